@@ -43,6 +43,7 @@ async function main(): Promise<void> {
   }
   const targets = Object.values(reports).flatMap((report) => report.targets);
   console.log(forTerminal(targetTable(targets)));
+  if (Object.keys(errors).length > 0) process.exitCode = 1;
   // A part of the benchmarks, or of the contestants, is for looking at: the results are those of a whole run.
   if (!isWhole(commandLine)) return;
   await draw(
@@ -129,7 +130,7 @@ function say({ name }: Benchmark, line: string): void {
 }
 
 void main().then(
-  () => process.exit(0),
+  () => process.exit(),
   (error: unknown) => {
     console.error(error instanceof Error ? error.message : error);
     process.exit(1);

@@ -29,12 +29,14 @@ const MODES = [
 const WAYS: readonly Way[] = ['typeorm', 'typeorm, mapped row', 'by hand'];
 const CALLERS = 64;
 const POOL_SIZE = 10;
-const ROUNDS = 3;
+const ROUNDS = 5;
+/** Rounds that don't count, because Node optimizes TypeORM and the lock for several seconds. */
+const WARM_UP_ROUNDS = 2;
 
 export const database: Benchmark = {
   name: 'database',
   subject: 'typeormLock against a hand-written transaction with pessimistic_write, 64 callers, a pool of 10',
-  seconds: 85,
+  seconds: 150,
   run,
 };
 
@@ -51,7 +53,7 @@ async function run(settings: Settings): Promise<Report> {
   const standings: Standing[] = [];
   const errors: Record<string, string> = {};
   const ways = WAYS.filter((way) => way === 'by hand' || isWanted(settings, way));
-  const part = settings.seconds / (DATABASES.length * ways.length * MODES.length * (ROUNDS + 1));
+  const part = settings.seconds / (DATABASES.length * ways.length * MODES.length * (ROUNDS + WARM_UP_ROUNDS));
   for (const { database: name, goal, start } of DATABASES) {
     settings.progress(`start ${name}`);
     const server = await start().catch((error: unknown) => {
@@ -82,7 +84,7 @@ async function play(
       const input: OpenInput = { url, way, poolSize: POOL_SIZE, prepare: at === 0 };
       await worker.ask('open', input);
     }
-    for (let round = -1; round < ROUNDS; round += 1) {
+    for (let round = -WARM_UP_ROUNDS; round < ROUNDS; round += 1) {
       settings.progress(
         `${standings[0]?.database}: ${round < 0 ? 'warm up' : `round ${round + 1} of ${ROUNDS}`}`,
       );
@@ -141,19 +143,16 @@ function report(standings: readonly Standing[], errors: Readonly<Record<string, 
     targets: ran
       .filter(({ way }) => way === 'typeorm')
       .flatMap((standing) =>
-        MODES.flatMap(({ label, work }, mode) =>
-          work === 'sell'
-            ? []
-            : [
-                {
-                  benchmark: 'database',
-                  what: `${standing.database}, ${label}, against a transaction by hand`,
-                  goal: `>= ${standing.goal} x`,
-                  measured: times(ratio(standing, mode)),
-                  met: ratio(standing, mode) >= standing.goal,
-                },
-              ],
-        ),
+        MODES.map(({ label, work }, mode) => {
+          const goal = work === 'sell' ? 1 : standing.goal;
+          return {
+            benchmark: 'database',
+            what: `${standing.database}, ${label}, against a transaction by hand`,
+            goal: `>= ${goal} x`,
+            measured: times(ratio(standing, mode)),
+            met: ratio(standing, mode) >= goal,
+          };
+        }),
       ),
     plots: [
       {

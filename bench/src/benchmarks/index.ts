@@ -6,6 +6,7 @@ import { hot } from './hot';
 import { limit } from './limit';
 import { many } from './many';
 import { memory } from './memory';
+import { page } from './page';
 import { pool } from './pool';
 import { recovery } from './recovery';
 import { uncontended } from './uncontended';
@@ -25,6 +26,7 @@ export const ALL_BENCHMARKS: readonly Run[] = [
   plain(herd),
   plain(limit),
   plain(many),
+  plain(page),
   plain(memory),
   plain(decorator),
   plain(database),

@@ -3,20 +3,22 @@ import { median } from '../measuring/statistics';
 import type { TurnFindings } from '../measuring/turns';
 import { digits, percent, times } from '../report/tables';
 import { sentence } from '../workers/worker';
-import { QueueTeam } from './queue-team';
+import { QueueTeam, rateWithoutLock } from './queue-team';
 
 const LIMIT = 5;
 const CALLERS = 100;
 const NAMES = ['redis', 'redis-semaphore'] as const;
 const ROUNDS = 3;
 const TTL = 10_000;
+/** Seconds in which Node can optimize the code of a contestant before it is measured. */
+const WARM_UP = 4;
 /** Seconds of a round, and of the start of its processes, beyond what is measured. */
-const AROUND = 2;
+const AROUND = 2 + WARM_UP;
 
 export const limit: Benchmark = {
   name: 'limit',
   subject: `4 processes x 25 callers that queue for one lock in Redis, ${LIMIT} of them inside together`,
-  seconds: 25,
+  seconds: 50,
   run,
 };
 
@@ -46,7 +48,7 @@ async function run(settings: Settings): Promise<Report> {
       if (standing.error === undefined) await play(standing, { url, round, seconds });
     }
   }
-  return report(standings);
+  return report(standings, await rateWithoutLock(url, LIMIT));
 }
 
 async function play(
@@ -57,6 +59,7 @@ async function play(
   const plan = { key: `limit:${standing.name}:${round}`, callers: CALLERS, inside: 1, seconds };
   try {
     await team.open(standing.name, { ttl: TTL, bypass: 0 });
+    await team.play({ ...plan, key: `${plan.key}:warm-up`, seconds: WARM_UP });
     standing.findings.push(await team.play(plan));
     if (round === 0) {
       standing.commands = await team.commandsPerLock({ ...plan, key: `${plan.key}:counted`, seconds: 0.5 });
@@ -68,7 +71,7 @@ async function play(
   }
 }
 
-function report(standings: readonly Standing[]): Report {
+function report(standings: readonly Standing[], maxRate: number): Report {
   const middle = ({ findings }: Standing, figure: keyof TurnFindings): number =>
     median(findings.map((found) => found[figure]));
   const [ours, peer] = NAMES.map((name) =>
@@ -92,9 +95,7 @@ function report(standings: readonly Standing[]): Report {
               ]
             : [standing.error]),
         ]),
-        note:
-          'A caller also counts as out of order when its process is slow to start it, while others that came later are let in ' +
-          'beside it. The contract of the strategies tries the order by fencing tokens.',
+        note: `${LIMIT} callers without a lock: ${digits(maxRate)} a second. No lock can make more.`,
       },
     ],
     targets: [

@@ -2,7 +2,7 @@ import { isWanted, type Benchmark, type Report, type Settings } from '../benchma
 import { digits, percent } from '../report/tables';
 import { Worker } from '../workers/team';
 import { sentence } from '../workers/worker';
-import type { Grown, Spent } from './many.worker';
+import type { Grown } from './many.worker';
 
 const HELD = 10_000;
 const TTL = 10_000;
@@ -48,7 +48,7 @@ async function play(
     settings.progress(`${name}: takes ${digits(HELD)} locks`);
     standing.heldBytes = (await holder.ask<Grown>('hold', HELD)).bytes;
     settings.progress(`${name}: keeps them`);
-    standing.core = (await holder.ask<Spent>('spend', seconds, seconds)).core;
+    standing.core = await holder.ask<number>('shareOfCore', seconds, seconds);
     const stolen = await rival.ask<number>('steal', SAMPLE);
     if (stolen > 0) throw new Error(`disqualified: ${stolen} of ${SAMPLE.length} held locks were given away`);
     if (name !== 'redis') return;

@@ -1,16 +1,11 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Contestant, ContestantOptions } from '../contestants/contestant';
 import { openContestant } from '../contestants/index';
-import { serve } from '../workers/worker';
+import { serve, shareOfCore } from '../workers/worker';
 
 export interface Grown {
   /** Bytes of the heap and beside it that each of them takes. */
   readonly bytes: number;
-}
-
-export interface Spent {
-  /** The share of one core. */
-  readonly core: number;
 }
 
 let contestant: Contestant;
@@ -44,14 +39,7 @@ serve({
     await sleep(1_000);
     return { bytes: ((await occupied()) - before) / count };
   },
-  /** What the process uses while it does nothing but keep its locks. */
-  async spend(seconds: number): Promise<Spent> {
-    const before = process.cpuUsage();
-    const startedAt = performance.now();
-    await sleep(seconds * 1_000);
-    const { user, system } = process.cpuUsage(before);
-    return { core: (user + system) / 1_000 / (performance.now() - startedAt) };
-  },
+  shareOfCore,
   /** How many of a sample somebody else gets: none, as long as they are held. */
   async steal(names: readonly string[]): Promise<number> {
     let stolen = 0;

@@ -48,7 +48,7 @@ async function run({ seconds, progress }: Settings): Promise<Report> {
       workers.set(way, worker);
       await worker.ask('open', input);
       // Connections are made and code is compiled before anything counts.
-      const warmUp: StormInput = { callers: CALLERS, inside: 0, seconds: Math.min(1, part) };
+      const warmUp: StormInput = { callers: CALLERS, inside: 0, seconds: part };
       await worker.ask('storm', warmUp);
     }
     for (let round = 0; round < ROUNDS; round += 1) {
@@ -93,12 +93,13 @@ function report(phases: readonly Phase[]): Report {
     ],
     targets: [0, INSIDE].map((inside) => {
       const ours = `typeorm, ${inside} ms inside`;
+      const goal = inside === 0 ? 3 : 2;
       return {
         benchmark: 'pool',
         what: `p99 of an unrelated query in a storm of methods of ${inside} ms, against the idle pool's`,
-        goal: '< 3 x',
+        goal: `< ${goal} x`,
         measured: `${against(ours)} (by hand ${against(`by hand, ${inside} ms inside`)})`,
-        met: middle(ours, 'p99') / middle('idle', 'p99') < 3,
+        met: middle(ours, 'p99') / middle('idle', 'p99') < goal,
       };
     }),
     plots: [

@@ -1,6 +1,6 @@
-import { connect } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { ContestantOptions } from '../contestants/contestant';
+import { countCommands } from '../measuring/commands';
 import { judge, type TurnFindings, type Turns } from '../measuring/turns';
 import { Team } from '../workers/team';
 import type { EndInput, QueueInput } from './queue.worker';
@@ -10,6 +10,7 @@ export interface QueueRound {
   /** Callers in all processes together. */
   readonly callers: number;
   readonly inside: number;
+  readonly maxPause?: number;
   readonly seconds: number;
   /** Milliseconds in which the last waiters can still get the lock, so that the processes can play again. */
   readonly drain?: number;
@@ -18,7 +19,7 @@ export interface QueueRound {
 /** What counts begins this long after everybody has asked, in milliseconds. */
 const RUN_UP = 300;
 const DRAIN = 4_000;
-const PROCESSES = 4;
+export const PROCESSES = 4;
 
 /** Four processes in which callers queue for one lock. */
 export class QueueTeam {
@@ -69,10 +70,10 @@ export class QueueTeam {
   }
 
   /** Resolves when everybody has asked: the queue stands. */
-  private async begin({ key, callers, inside }: QueueRound): Promise<void> {
+  private async begin({ key, callers, inside, maxPause = 0 }: QueueRound): Promise<void> {
     await this.team.ask('begin', (index: number): QueueInput => {
       const share = Math.floor(callers / PROCESSES) + (index < callers % PROCESSES ? 1 : 0);
-      return { key, callers: share, inside };
+      return { key, callers: share, inside, maxPause };
     });
   }
 
@@ -87,32 +88,13 @@ function now(): number {
   return seconds * 1_000 + nanoseconds / 1e6;
 }
 
-/**
- * Counts the commands that clients send while something runs, by MONITOR: what scripts call is left out. It slows Redis
- * down, so that nothing else may be measured meanwhile.
- */
-async function countCommands(url: string, run: () => Promise<void>): Promise<number> {
-  const { hostname, port } = new URL(url);
-  const socket = connect(Number(port), hostname);
-  let commands = 0;
-  let rest = '';
-  await new Promise<void>((resolve, reject) => {
-    socket.once('error', reject);
-    socket.on('data', (chunk: Buffer) => {
-      const lines = (rest + chunk.toString('latin1')).split('\r\n');
-      rest = lines.pop() ?? '';
-      for (const line of lines) {
-        if (line.startsWith('+OK')) resolve();
-        else if (!/^\+\S+ \[\d+ lua\]/.test(line)) commands += 1;
-      }
-    });
-    socket.write('MONITOR\r\n');
-  });
+/** Turns per second of callers that work for 1 ms without a lock. No lock with that many holders can make more. */
+export async function rateWithoutLock(url: string, callers: number): Promise<number> {
+  const team = new QueueTeam(url, callers);
   try {
-    commands = 0;
-    await run();
-    return commands;
+    await team.open('no-lock', { ttl: 0, bypass: 0 });
+    return (await team.play({ key: 'none', callers, inside: 1, seconds: 1 })).rate;
   } finally {
-    socket.destroy();
+    await team.end();
   }
 }

@@ -9,6 +9,8 @@ export interface QueueInput {
   readonly callers: number;
   /** Milliseconds that each caller stays inside. */
   readonly inside: number;
+  /** Each caller pauses for a random time between its calls: at most this many milliseconds. */
+  readonly maxPause: number;
 }
 
 export interface EndInput {
@@ -31,7 +33,7 @@ serve({
   end,
 });
 
-/** Lets callers ask for one lock, and again as soon as they have given it back. Resolves when all of them have asked. */
+/** Lets callers ask for one lock, again and again. Resolves when all of them have asked. */
 async function begin(input: QueueInput): Promise<void> {
   log = new TurnLog();
   isOver = false;
@@ -52,7 +54,7 @@ async function end({ until, drain }: EndInput): Promise<Turns> {
   return log.result();
 }
 
-async function call({ key, inside }: QueueInput, turns: TurnLog): Promise<void> {
+async function call({ key, inside, maxPause }: QueueInput, turns: TurnLog): Promise<void> {
   while (!isOver) {
     const index = turns.asks();
     await contestant.run(key, async () => {
@@ -62,6 +64,7 @@ async function call({ key, inside }: QueueInput, turns: TurnLog): Promise<void> 
       else await Promise.resolve();
       turns.leaves(index);
     });
+    if (maxPause > 0) await sleep(Math.random() * maxPause);
   }
 }
 

@@ -9,10 +9,10 @@ import { sentence } from '../workers/worker';
 import type { LoopInput, LoopResult } from './uncontended.worker';
 
 const MODES = [
-  { label: 'one at a time', keys: 1, place: 'near', goal: 1 },
-  { label: '64 keys in parallel', keys: 64, place: 'near', goal: 1.2 },
-  // 0.6 times as long.
-  { label: '1 ms of network each way', keys: 1, place: 'far', goal: 1.67 },
+  { label: 'one at a time', keys: 1, place: 'near', goal: 1.4 },
+  { label: '64 keys in parallel', keys: 64, place: 'near', goal: 1.3 },
+  // 0.55 times as long.
+  { label: '1 ms of network each way', keys: 1, place: 'far', goal: 1.82 },
 ] as const;
 const DELAY = 1;
 const ROUNDS = 7;

@@ -29,7 +29,7 @@ export function writePage(page: string, results: Results): string {
         .map(([name, version]) => `\`${name}\` ${version}`)
         .join(', '),
     ].join('\n'),
-    targets: forMarkdown(withEarlier(targetTable(targets), page)),
+    targets: forMarkdown(withRanges(targetTable(targets), page)),
     ...Object.fromEntries(
       Object.entries(reports).map(([title, { tables }]) => [title, tables.map(forMarkdown).join('\n\n')]),
     ),
@@ -40,20 +40,27 @@ export function writePage(page: string, results: Results): string {
   return Object.entries(sections).reduce(replaceSection, page);
 }
 
-/** Adds what the page says of each target so far, because machines and days differ. */
-function withEarlier(table: Table, page: string): Table {
+/** Adds the lowest and the highest figure of each target so far, because machines and days differ. The page keeps them. */
+function withRanges(table: Table, page: string): Table {
   const { from, to } = sectionOf(page, 'targets');
   const lines = page.slice(from, to).split('\n');
-  const earlier = new Map(
-    lines.map((line) => {
-      const [, benchmark, what, , measured = ''] = line.split('|').map((cell) => cell.trim());
-      return [`${benchmark} ${what}`, measured];
-    }),
+  const earlier = lines.map((line) =>
+    line
+      .split('|')
+      .slice(1, -1)
+      .map((cell) => cell.trim()),
   );
+  const rangeOf = ([benchmark, what, , measured = '']: readonly string[]): string => {
+    const range = earlier.find((row) => row[0] === benchmark && row[1] === what)?.at(-1) ?? '';
+    const figures = [measured, ...range.split(' to ')]
+      .map((text) => parseFloat(text.replaceAll(',', '')))
+      .filter(Number.isFinite);
+    return [...new Set([Math.min(...figures), Math.max(...figures)].map(digits))].join(' to ');
+  };
   return {
     ...table,
-    columns: [...table.columns, 'the run before'],
-    rows: table.rows.map((row) => [...row, earlier.get(`${row[0]} ${row[1]}`) ?? '']),
+    columns: [...table.columns, 'all runs'],
+    rows: table.rows.map((row) => [...row, rangeOf(row)]),
   };
 }
 

@@ -1,3 +1,5 @@
+import { setTimeout as sleep } from 'node:timers/promises';
+
 /** What a worker can be asked for: everything goes through messages between processes. */
 export type Operations = Readonly<Record<string, (input: never) => Promise<unknown>>>;
 
@@ -43,4 +45,12 @@ export function sentence(error: unknown): string {
 export function processorTime(): number {
   const { user, system } = process.cpuUsage();
   return (user + system) / 1_000;
+}
+
+/** The share of one core that this process uses in the next seconds. */
+export async function shareOfCore(seconds: number): Promise<number> {
+  const before = processorTime();
+  const startedAt = performance.now();
+  await sleep(seconds * 1_000);
+  return (processorTime() - before) / (performance.now() - startedAt);
 }
