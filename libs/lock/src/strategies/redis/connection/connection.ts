@@ -140,7 +140,9 @@ export class Connection implements ServerConnection {
   ): Command {
     this.expectAnswer();
     this.cork();
-    const command = new Command(name, args, { replyEncoding: 'utf8' });
+    const command = new Command(name, [], { replyEncoding: 'utf8' });
+    // The constructor would flatten and convert these strings, which takes 5 % of a free lock's processor time.
+    command.args = args;
     const sent = socket.sendCommand(command) as Promise<unknown>;
     // With tracing on, ioredis returns another promise, which settles later: messages could overtake replies.
     if (sent !== command.promise) sent.catch(() => undefined);

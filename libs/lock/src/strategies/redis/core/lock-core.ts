@@ -691,7 +691,7 @@ export class LockCore {
         known.confirm(deadline, now, isReply);
         continue;
       }
-      const entries = entryIds.flatMap((id) => this.entries.get(id) ?? []);
+      const entries = entryIds.map((id) => this.entries.get(id)).filter((entry) => entry !== undefined);
       // A late message: Redis has lost this grant since, and queued the entries again.
       const isOutdated = !isReply && entries.some(({ reportedAt }) => report.now < reportedAt);
       if (entries.length === 0) this.addRelease(token);
@@ -718,7 +718,7 @@ export class LockCore {
       this.requeue(lost);
       this.resendEntries();
     }
-    this.grants = this.grants.concat(grant);
+    this.grants = this.grants.concat([grant]);
   }
 
   private grantOf(token: string): Grant | undefined {
