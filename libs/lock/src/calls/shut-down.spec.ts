@@ -1,4 +1,4 @@
-import { setTimeout as pause } from 'node:timers/promises';
+import { setImmediate as turn, setTimeout as pause } from 'node:timers/promises';
 import { LockUnavailableError } from '../common/lock-error.js';
 import { LockEvents } from '../common/lock-events.js';
 import { LockStrategyProvider } from '../common/lock-strategy.provider.js';
@@ -95,6 +95,28 @@ describe('the shut-down', () => {
     const refused = outcomes.filter((outcome) => outcome !== 'done');
     expect(new Set(refused)).toEqual(new Set(['LOCK_SHUTDOWN']));
     expect(refused.length).toBeLessThanOrEqual(workers.length);
+  });
+
+  it('gives a spared call only the rest of its wait', async () => {
+    await executor.shutDown.finishCalls();
+    void run('stock:1', 60_000);
+    const acquire = jest.spyOn(strategies.get('default'), 'acquire');
+    const waiting = run('stock:1');
+    await pause(100);
+    strategies.rejectWaiters();
+    expect(await waiting).toBe('LOCK_SHUTDOWN');
+    expect(acquire.mock.lastCall?.[0].waitTime).toBeLessThan(950);
+  });
+
+  it('lets the process end though calls keep coming after the close', async () => {
+    await executor.shutDown.finishCalls();
+    await executor.shutDown.close();
+    const first = run('stock:1');
+    await pause(100);
+    const second = run('stock:1');
+    await first;
+    // No timer is left that would keep the process alive until a third call comes.
+    expect(await Promise.race([second, turn('pending')])).toBe('LOCK_SHUTDOWN');
   });
 
   it('does not wait for a holder that lost its lock', async () => {

@@ -24,6 +24,8 @@ export class ShutDown {
   /** How long the shut-down may still wait for holders (milliseconds). */
   private timeLeft: number;
   private isClosing = false;
+  /** Delays refused calls. They share it, because overlapping timers would keep the process alive for ever. */
+  private refusalPause: Promise<void> | undefined;
 
   constructor(
     private readonly calls: RunningCalls,
@@ -62,16 +64,17 @@ export class ShutDown {
     const refusal = shutdownError(event.key, event.strategy);
     if (this.isClosing && heldKeys().length === 0) {
       // Failing at once would let a worker that still fetches jobs fail its whole queue.
-      await sleep(LAST_WAIT);
+      this.refusalPause ??= sleep(LAST_WAIT).finally(() => (this.refusalPause = undefined));
+      await this.refusalPause;
       throw refusal;
     }
     const waitTime = Math.min(request.waitTime, LAST_WAIT);
-    const limited = { ...request, waitTime };
+    const endsAt = performance.now() + waitTime;
     try {
-      return await ask(limited).catch((error: unknown) => {
+      return await ask({ ...request, waitTime }).catch((error: unknown) => {
+        if (!(error instanceof LockShutdownError)) throw error;
         // `rejectWaiters` was meant for older calls. This one may try again.
-        if (error instanceof LockShutdownError) return ask(limited);
-        throw error;
+        return ask({ ...request, waitTime: Math.max(0, endsAt - performance.now()) });
       });
     } catch (error) {
       const isCutShort = error instanceof LockBusyError && waitTime < request.waitTime;
