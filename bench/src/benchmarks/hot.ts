@@ -29,14 +29,14 @@ const COUNTED_SECONDS = 0.5;
 const AROUND = 0.6;
 const LONGEST_ROUND = 2;
 /** Seconds in which Node can optimize the code of a contestant before it is measured. */
-const WARM_UP = 1;
+const WARM_UP = 3;
 /** Seconds until the processes of a contestant have started, and are warm. */
 const STARTING = 1.5 + WARM_UP;
 
 export const hot: Benchmark = {
   name: 'hot',
   subject: '4 processes x 25 callers that queue for one lock in Redis',
-  seconds: 200,
+  seconds: 220,
   run,
 };
 
@@ -166,7 +166,7 @@ async function floor(url: string): Promise<number> {
   try {
     await ring.ask('join', (position: number): RingInput => ({ url, position, size: PROCESSES }));
     await ring.ask('start', (position: number) => position === 0);
-    await ring.ask('count', 3 * WARM_UP);
+    await ring.ask('count', WARM_UP);
     return (await ring.ask<number>('count', 1)).reduce((sum, rate) => sum + rate);
   } finally {
     await ring.end();

@@ -15,7 +15,7 @@ const INTERVAL = 2;
 export const page: Benchmark = {
   name: 'page',
   subject: 'the live page, open and closed, while two servers hold 10,000 locks',
-  seconds: 60,
+  seconds: 80,
   run,
 };
 
@@ -33,7 +33,7 @@ interface Overview {
 
 async function run(settings: Settings): Promise<Report> {
   const { url } = await settings.startRedis();
-  const requests = Math.ceil(settings.seconds / (2 * ROUNDS * INTERVAL));
+  const requests = Math.ceil(settings.seconds / (2 * (ROUNDS + 1) * INTERVAL));
   const seconds = requests * INTERVAL;
   const servers = new Team('benchmarks/page.worker', SERVERS.length);
   const measure = async (visitor?: () => Promise<void>): Promise<Cost> => {
@@ -46,6 +46,8 @@ async function run(settings: Settings): Promise<Report> {
   try {
     const input: ServerInput = { url, locks: LOCKS / SERVERS.length };
     const [address = ''] = await servers.ask<string>('open', input);
+    // Meanwhile, Node compiles the code of the page and collects the garbage of the start.
+    await visit(address, 2 * requests);
     const open: Cost[] = [];
     const closed: Cost[] = [];
     for (let round = 0; round < ROUNDS; round += 1) {

@@ -10,6 +10,8 @@ import type { LoopInput, LoopResult } from './uncontended.worker';
 
 const MODES = [
   { label: 'one at a time', keys: 1, place: 'near', goal: 1.4 },
+  // The release of one key and the request for the next can't share a command.
+  { label: 'one at a time, changing keys', keys: 1, changesKey: true, place: 'near', goal: 1.4 },
   { label: '64 keys in parallel', keys: 64, place: 'near', goal: 1.3 },
   // 0.55 times as long.
   { label: '1 ms of network each way', keys: 1, place: 'far', goal: 1.82 },
@@ -23,7 +25,7 @@ const WARM_UP = 1;
 export const uncontended: Benchmark = {
   name: 'uncontended',
   subject: 'acquire and release of a free lock in Redis, one process',
-  seconds: 95,
+  seconds: 140,
   run,
 };
 
@@ -52,7 +54,7 @@ async function run(settings: Settings): Promise<Report> {
     costs: MODES.map(() => []),
     error: undefined,
   }));
-  const measured = Math.max(5, settings.seconds - 2 * WARM_UP * standings.length);
+  const measured = Math.max(5, settings.seconds - MODES.length * WARM_UP * standings.length);
   const part = measured / (standings.length * MODES.length * ROUNDS);
   for (const standing of standings) {
     settings.progress(`${standing.entry.name}: open`);
@@ -60,7 +62,7 @@ async function run(settings: Settings): Promise<Report> {
     const farUrl = `redis://127.0.0.1:${network.port}`;
     await attempt(standing, () => open(standing.workers.far, standing.entry, farUrl));
     await attempt(standing, async () => {
-      for (const place of ['near', 'far'] as const) await loop(standing, { place, keys: 64 }, WARM_UP);
+      for (const mode of MODES) await loop(standing, { ...mode, keys: 64 }, WARM_UP);
     });
   }
   for (let round = 0; round < ROUNDS; round += 1) {
@@ -89,10 +91,10 @@ async function open(worker: Team, { name }: Entry, url: string): Promise<void> {
 
 async function loop(
   standing: Standing,
-  mode: { readonly place: 'near' | 'far'; readonly keys: number },
+  mode: Omit<LoopInput, 'seconds'> & { readonly place: 'near' | 'far' },
   seconds: number,
 ): Promise<LoopResult> {
-  const input: LoopInput = { keys: mode.keys, seconds };
+  const input: LoopInput = { ...mode, seconds };
   const [result] = await standing.workers[mode.place].ask<LoopResult>('loop', input, seconds);
   if (result === undefined) throw new Error('no result');
   if (result.overlaps > 0) throw new Error(`disqualified: ${result.overlaps} were inside together`);
@@ -111,23 +113,20 @@ function report(standings: readonly Standing[]): Report {
   const ran = standings.filter(({ error }) => error === undefined);
   const ours = ran.find(({ entry }) => entry.kind === 'ours');
   return {
-    tables: [
-      {
-        title: 'A free lock, taken and given back: locks a second, and against plain ioredis',
-        columns: ['', ...MODES.flatMap(({ label }) => [label, 'ratio', 'Node µs'])],
-        rows: standings.map((standing) => [
-          standing.entry.name,
-          ...(standing.error === undefined
-            ? MODES.flatMap((_, mode) => [
-                digits(median(standing.rates[mode] ?? [])),
-                times(ratio(standing, mode)),
-                digits(median(standing.costs[mode] ?? [])),
-              ])
-            : [standing.error]),
-        ]),
-        note: "Node µs: processor time of the client's process for one lock.",
-      },
-    ],
+    tables: MODES.map(({ label }, mode) => ({
+      title: `A free lock, ${label}`,
+      columns: ['', 'locks/s', 'against plain ioredis', 'processor µs in Node'],
+      rows: standings.map((standing) => [
+        standing.entry.name,
+        ...(standing.error === undefined
+          ? [
+              digits(median(standing.rates[mode] ?? [])),
+              times(ratio(standing, mode)),
+              digits(median(standing.costs[mode] ?? [])),
+            ]
+          : [standing.error]),
+      ]),
+    })),
     targets: ours === undefined ? [] : targetsOf(ours, ran, ratio),
     plots: [
       {

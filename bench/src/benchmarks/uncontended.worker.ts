@@ -5,6 +5,8 @@ import { processorTime, serve } from '../workers/worker';
 
 export interface LoopInput {
   readonly keys: number;
+  /** Whether each call locks another key than the one before. */
+  readonly changesKey?: boolean;
   readonly seconds: number;
 }
 
@@ -21,6 +23,7 @@ const TURNS = 3;
 let contestant: Contestant;
 /** The contestants' keys may lie side by side in Redis, in whatever form each has. */
 let prefix = '';
+let lastKey = 0;
 
 serve({
   async open({ name, options }: { readonly name: string; readonly options: ContestantOptions }) {
@@ -32,7 +35,7 @@ serve({
 });
 
 /** Takes and gives back each key, over and over, the keys side by side. */
-async function loop({ keys, seconds }: LoopInput): Promise<LoopResult> {
+async function loop({ keys, changesKey = false, seconds }: LoopInput): Promise<LoopResult> {
   const startedAt = performance.now();
   const until = startedAt + seconds * 1_000;
   const processorBefore = processorTime();
@@ -47,7 +50,7 @@ async function loop({ keys, seconds }: LoopInput): Promise<LoopResult> {
       inside -= 1;
     };
     while (performance.now() < until) {
-      await contestant.run(key, work);
+      await contestant.run(changesKey ? `${key}:${(lastKey += 1)}` : key, work);
       count += 1;
     }
   };
