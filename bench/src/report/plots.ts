@@ -29,7 +29,7 @@ const CONFIG = {
   header: { labelFontSize: 13, labelFontWeight: 'bold' },
 } as const;
 
-/** Bars, ours in colour, one panel beside the other. */
+/** Bars, ours in colour, two panels per row. */
 export function bars({ title, value, rows, scale = 'linear' }: BarChart): object {
   const panels = [...new Set(rows.map(({ panel }) => panel))];
   const x = { field: 'value', type: 'quantitative', title: value, scale: { type: scale } };
@@ -38,7 +38,8 @@ export function bars({ title, value, rows, scale = 'linear' }: BarChart): object
     $schema: 'https://vega.github.io/schema/vega-lite/v6.json',
     title,
     config: CONFIG,
-    hconcat: panels.map((panel) => ({
+    columns: 2,
+    concat: panels.map((panel) => ({
       title: { text: panel, fontSize: 13 },
       width: 300,
       height: { step: 22 },
