@@ -33,6 +33,6 @@ module.exports = {
   reporters: ['default', '<rootDir>/test/support/closing-line.reporter.js'],
   testTimeout: 30_000,
   // Tests mostly wait for servers: one of them needs less than half a core.
-  maxWorkers: 4,
+  maxWorkers: 5,
   coverageProvider: 'v8',
 };
