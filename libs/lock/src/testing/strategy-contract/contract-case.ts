@@ -112,3 +112,12 @@ export function answerOf(call: Promise<unknown>): Promise<string> {
     (error: { code?: string; message?: string }) => error.code ?? String(error.message),
   );
 }
+
+/**
+ * Runs a case of `holdAtLeast`. It shows nothing if a busy machine needs that long to set it up, so it is then repeated with more time.
+ *
+ * @param run - returns after how many milliseconds only `holdAtLeast` kept the waiters out
+ */
+export async function withHoldAtLeast(run: (holdAtLeast: number) => Promise<number>): Promise<void> {
+  for (const holdAtLeast of [500, 1_000, 2_000]) if ((await run(holdAtLeast)) < holdAtLeast / 2) return;
+}

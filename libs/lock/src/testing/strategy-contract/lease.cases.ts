@@ -8,10 +8,10 @@ import {
   promiseEqual,
   SCALE,
   sharedStrategies,
+  withHoldAtLeast,
 } from './contract-case.js';
 
 const WAITERS = 8;
-const HOLD_AT_LEAST = 400;
 /** No case waits for its end. */
 const LONG_HOLD = 10_000;
 const RACES = 100 * SCALE;
@@ -198,20 +198,24 @@ export const leaseCases: readonly ContractCase[] = [
     appliesTo: everyStrategy,
     run: async (arena) => {
       const [holder, other] = await arena.contenders(2);
-      const key = arena.key('hold-at-least');
-      const askedAt = Date.now();
-      const lock = await holder.acquire(key, { holdAtLeast: HOLD_AT_LEAST });
-      const waiting = [other.attempt(key)];
-      await arena.untilLastWaits(key, waiting);
-      waiting.push(holder.attempt(key));
-      await lock.release();
-      const records = await serveAll(arena, waiting);
-      promiseEqual('the waiters get the lock afterwards', records.length, waiting.length);
-      const waited = Number(records[0]?.grantedAt) - askedAt;
-      // All processes have the same clock, cut to milliseconds.
-      promise('no waiter gets the lock before', waited >= HOLD_AT_LEAST - 2, { waited });
-      const { aborted } = await lock.state();
-      promise('a release is no loss, even if the lock is kept', !aborted);
+      await withHoldAtLeast(async (holdAtLeast) => {
+        const key = arena.key(`hold-at-least-${holdAtLeast}`);
+        const askedAt = Date.now();
+        const lock = await holder.acquire(key, { holdAtLeast });
+        const waiting = [other.attempt(key)];
+        await arena.untilLastWaits(key, waiting);
+        waiting.push(holder.attempt(key));
+        await lock.release();
+        const readyAfter = Date.now() - askedAt;
+        const records = await serveAll(arena, waiting);
+        promiseEqual('the waiters get the lock afterwards', records.length, waiting.length);
+        const waited = Number(records[0]?.grantedAt) - askedAt;
+        // All processes have the same clock, cut to milliseconds.
+        promise('no waiter gets the lock before', waited >= holdAtLeast - 2, { waited });
+        const { aborted } = await lock.state();
+        promise('a release is no loss, even if the lock is kept', !aborted);
+        return readyAfter;
+      });
     },
   },
   {

@@ -1,11 +1,17 @@
 import type { Arena } from './arena.js';
 import type { Attempt, AttemptOptions, Contender, HeldLock } from './contender.js';
-import { type ContractCase, eventually, limitedStrategies, promise, promiseEqual } from './contract-case.js';
+import {
+  type ContractCase,
+  eventually,
+  limitedStrategies,
+  promise,
+  promiseEqual,
+  withHoldAtLeast,
+} from './contract-case.js';
 
 const CALLERS = 24;
 const LIMIT = 3;
 const READERS = 6;
-const HOLD_AT_LEAST = 400;
 
 const reader = { limit: Infinity };
 const writer = {};
@@ -94,17 +100,21 @@ export const limitsCases: readonly ContractCase[] = [
     appliesTo: limitedStrategies,
     run: async (arena) => {
       const [one, two] = await arena.contenders(2);
-      const line = new Line(arena, 'place-at-least');
-      const askedAt = Date.now();
-      await line.join(one, { limit: 2, holdAtLeast: HOLD_AT_LEAST });
-      const [kept] = await line.granted(0, 1);
-      await kept?.release();
-      await line.join(two, { limit: 2 });
-      await line.join(one, { limit: 2 });
-      const [, late] = await line.granted(1, 2);
-      const waited = Number(late?.at) - askedAt;
-      // All processes have the same clock, cut to milliseconds.
-      promise('only the other place is free before holdAtLeast', waited >= HOLD_AT_LEAST - 2, { waited });
+      await withHoldAtLeast(async (holdAtLeast) => {
+        const line = new Line(arena, `place-at-least-${holdAtLeast}`);
+        const askedAt = Date.now();
+        await line.join(one, { limit: 2, holdAtLeast });
+        const [kept] = await line.granted(0, 1);
+        await kept?.release();
+        await line.join(two, { limit: 2 });
+        await line.join(one, { limit: 2 });
+        const readyAfter = Date.now() - askedAt;
+        const [, late] = await line.granted(1, 2);
+        const waited = Number(late?.at) - askedAt;
+        // All processes have the same clock, cut to milliseconds.
+        promise('only the other place is free before holdAtLeast', waited >= holdAtLeast - 2, { waited });
+        return readyAfter;
+      });
     },
   },
   {
