@@ -27,8 +27,6 @@ const CAUGHT_IN_ONE_PROCESS: readonly Catch[] = [
   ['forgets every hundredth release', 'locks and unlocks', /all rounds end/],
   ['waits for ever', 'gives up after 200 ms, and', /in vain: the wait ends/],
   ['waits for ever', 'gives up after 200 ms in every', /in vain: the decorator/],
-  ['gives up too early', 'gives up after 200 ms, and', /at least 200 ms/],
-  ['gives up too early', 'gives up after 200 ms in every', /at least 200 ms/],
   ['says "unavailable" instead of "busy"', 'gives up after 200 ms, and', /names the key/],
   ['does not name the key in its errors', 'gives up after 200 ms, and', /names the key/],
   ['stays in the queue when it gives up', 'gives up after 200 ms, and', /free for the next/],
@@ -64,7 +62,6 @@ const CAUGHT_IN_ONE_PROCESS: readonly Catch[] = [
   ['fails on spaces in keys', 'locks keys with any', /a space/],
   ['fails on long keys', 'locks keys with any', /too long/],
   ['never hands off a lock', 'hands off the lock at holdAtMost', /the next gets the lock/],
-  ['forgets holdAtLeast', 'stays locked until', /no waiter gets the lock before/],
   ['aborts its signal when it releases', 'stays locked until', /a release is no loss/],
   ['grants every call', 'runs a job once', /the job runs once/],
   [
@@ -89,12 +86,19 @@ const CAUGHT_IN_ONE_PROCESS: readonly Catch[] = [
   ['lets readers overtake a waiting writer', 'grants 6 readers', /no other call gets the lock/],
   ['grants nothing when a waiter gives up', 'grants waiting readers', /calls from 2 on get the lock/],
   ['ignores the limits of the holders', 'applies the smallest', /no other call gets the lock/],
-  ['forgets holdAtLeast', 'keeps one place', /only the other place is free/],
   [
     'forces a release on one of several holders only',
     'takes the lock from all',
     /calls from 2 on get the lock/,
   ],
+];
+
+/** These flaws make a call end too early. They run alone, because a test that blocks the event loop would hide them. */
+const CAUGHT_BY_THE_CLOCK: readonly Catch[] = [
+  ['gives up too early', 'gives up after 200 ms, and', /at least 200 ms/],
+  ['gives up too early', 'gives up after 200 ms in every', /at least 200 ms/],
+  ['forgets holdAtLeast', 'stays locked until', /no waiter gets the lock before/],
+  ['forgets holdAtLeast', 'keeps one place', /only the other place is free/],
 ];
 
 const CAUGHT_BETWEEN_PROCESSES: readonly Catch[] = [
@@ -144,6 +148,10 @@ describe('the contract suite', () => {
     });
   });
 
+  it.each(CAUGHT_BY_THE_CLOCK)('rejects a strategy that %s: "%s …"', (...caught) =>
+    expectRejection('process', caught),
+  );
+
   it('rejects no open promise of a failed case when it kills the processes of the case', async () => {
     const settled = jest.fn();
     await withFlaw('shared', 'never hands off a lock', async (arena) => {
@@ -155,7 +163,7 @@ describe('the contract suite', () => {
   });
 
   it('has a flaw for each of its cases, and a case for each flaw', () => {
-    const caught = [...CAUGHT_IN_ONE_PROCESS, ...CAUGHT_BETWEEN_PROCESSES];
+    const caught = [...CAUGHT_IN_ONE_PROCESS, ...CAUGHT_BY_THE_CLOCK, ...CAUGHT_BETWEEN_PROCESSES];
     const tried = [...WITHOUT_A_STRATEGY, ...caught.map(([, by]) => by)];
     const titles = CONTRACT_CASES.map(({ title }) => title);
     expect(titles.filter((title) => !tried.some((start) => title.startsWith(start)))).toEqual([]);
