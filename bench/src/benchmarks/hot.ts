@@ -254,14 +254,14 @@ function targetsOf(benchmark: string, ran: readonly Standing[], frame: Frame): T
       .filter(({ entry }) => entry.kind === 'peer')
       .sort((one, other) => middle(one, workload, figure) - middle(other, workload, figure))
       .at(isRate ? -1 : 0);
-    const wanted = `${isRate ? '>=' : '<='} ${goal} x`;
+    const wanted = `${isRate ? '>=' : '<'} ${goal} x`;
     if (best === undefined) return target(what, wanted, '-');
     const ratio = middle(ours, workload, figure) / middle(best, workload, figure);
     return target(
       what,
       wanted,
       `${times(ratio)} (${best.entry.name})`,
-      isRate ? ratio >= goal : ratio <= goal,
+      isRate ? ratio >= goal : ratio < goal,
     );
   };
   const goals = frame.bypass === 0 ? { rate: 4, p99: 0.05 } : { rate: 20, p99: 1 };
