@@ -96,20 +96,23 @@ async function measure(url: string, seconds: number): Promise<Omit<Figures, 'nam
 }
 
 function report(all: readonly Figures[]): Report {
-  const targets = ({ name, ratio, roundTrips, lost, connections }: Figures): Target[] => [
+  const ofEach = (figure: (figures: Figures) => string): string => all.map(figure).join(', ');
+  const most = (figure: 'roundTrips' | 'connections' | 'lost'): number =>
+    Math.max(...all.map((one) => one[figure]));
+  const targets: Target[] = [
     {
       benchmark: 'lease',
-      what: `a free lock on ${name}, against a lease row by hand`,
+      what: `a free lock, against a lease row by hand (${ofEach(({ name }) => name)})`,
       goal: '2 round trips, >= 0.9 x',
-      measured: `${digits(roundTrips)} round trips, ${times(ratio)}`,
-      met: roundTrips <= 2 && ratio >= 0.9,
+      measured: `${digits(most('roundTrips'))} round trips, ${ofEach(({ ratio }) => times(ratio))}`,
+      met: most('roundTrips') <= 2 && all.every(({ ratio }) => ratio >= 0.9),
     },
     {
       benchmark: 'lease',
-      what: `1,000 held locks on ${name}`,
+      what: '1,000 held locks, on the worst database',
       goal: '2 connections, none lost',
-      measured: `${connections} connections, ${lost} lost`,
-      met: connections <= 2 && lost === 0,
+      measured: `${most('connections')} connections, ${most('lost')} lost`,
+      met: most('connections') <= 2 && most('lost') === 0,
     },
   ];
   return {
@@ -127,7 +130,7 @@ function report(all: readonly Figures[]): Report {
         note: 'Durable commits, on loopback. The held locks have a ttl of 3 s, and are renewed when 67 % of it is left.',
       },
     ],
-    targets: all.flatMap(targets),
+    targets: all.length === 0 ? [] : targets,
     plots: [],
   };
 }

@@ -10,9 +10,14 @@ export interface Results {
   readonly errors: Readonly<Record<string, string>>;
 }
 
-/** Puts the figures of a run between the marks of the page. A benchmark without a mark shows only its targets there. */
+/**
+ * Puts the figures of a run between the marks of the page. A benchmark without a mark shows only its targets there. One with
+ * a mark shows only its missed targets, because its tables have the figures.
+ */
 export function writePage(page: string, { reports, machine, date, errors }: Results): string {
-  const targets = Object.values(reports).flatMap((report) => report.targets);
+  const targets = Object.entries(reports).flatMap(([name, report]) =>
+    report.targets.filter(({ met }) => met === false || !page.includes(markOf(name))),
+  );
   const failures = Object.entries(errors).map(([name, error]) => `\`${name}\` did not run: ${error}`);
   const versions = Object.entries({ Node: machine.node, ...machine.servers, ...machine.packages })
     .map(([name, version]) => `${name} ${version}`)
