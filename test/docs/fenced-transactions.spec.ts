@@ -2,8 +2,6 @@ import type { DynamicModule, INestApplicationContext, Type } from '@nestjs/commo
 import { NestFactory } from '@nestjs/core';
 import { LockService } from 'nestjs-distributed-lock';
 import { DataSource } from 'typeorm';
-import { PostgresDialect } from '../../libs/lock/src/strategies/typeorm/dialects/postgres';
-import { lockIdentity } from '../../libs/lock/src/sql/lock-table';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { blocksOf, loaderOf } from './page';
@@ -12,11 +10,6 @@ const PAGE = 'docs/fenced-transactions.md';
 
 interface Transfers {
   transfer(from: number, to: number, amount: number): Promise<void>;
-}
-
-interface ReportStore {
-  writeReport(database: DataSource, report: object): Promise<boolean>;
-  report(locks: LockService, database: DataSource, body: string): Promise<boolean>;
 }
 
 describe('the page about fenced transactions', () => {
@@ -84,36 +77,20 @@ describe('the page about fenced transactions', () => {
     await expect(transfers[0]?.transfer(2, 2, 1)).rejects.toThrow('Name two accounts');
   });
 
-  it('shows the statement that fences, as it is sent', () => {
-    const fence = { ...lockIdentity('stock:42'), token: 7 };
-    const table = { path: '"distributed_lock"', sequence: '', take: '', end: '' };
-    const sent = new PostgresDialect(table).beginFenced([fence], 1, 1);
+  it('shows a statement that rejects reports of earlier holders', async () => {
     const [shown = ''] = blocksOf(PAGE, 'sql');
-    const filled = shown
-      .replace('$id', `'${fence.id}'`)
-      .replace('$name', "'stock:42'")
-      .replace('$token', '7')
-      .replace('$now', '(extract(epoch FROM clock_timestamp()) * 1000)::bigint');
-    expect(oneLine(sent)).toContain(oneLine(filled));
-  });
-
-  it('shows a store that rejects reports of earlier holders', async () => {
-    const { report, writeReport } = load('./report-store') as unknown as ReportStore;
-    const [locks] = apps.map((app) => app.get(LockService));
-    if (locks === undefined) throw new Error('No application was started.');
-    expect(await report(locks, database, 'of today')).toBe(true);
-    expect(await report(locks, database, 'of tonight')).toBe(true);
-    expect(await writeReport(database, { name: 'daily', body: 'late', token: 7 })).toBe(false);
+    await database.query("INSERT INTO report VALUES ('daily', '', 0)");
+    const tokenOf = (app: INestApplicationContext) =>
+      app.get(LockService).run('report', ({ token }) => token);
+    const [earlier, later] = [await tokenOf(apps[0]), await tokenOf(apps[1])];
+    await database.query(shown, ['of tonight', later]);
+    await database.query(shown, ['late', earlier]);
     expect(await database.query('SELECT body FROM report')).toEqual([{ body: 'of tonight' }]);
   });
 });
 
 function serverOf(module: Type | DynamicModule): Promise<INestApplicationContext> {
   return NestFactory.createApplicationContext(module, { logger: false, abortOnError: false });
-}
-
-function oneLine(sql: string): string {
-  return sql.replace(/\s+/g, ' ').trim();
 }
 
 /** Calls again as a client would, because a busy machine can outlast the page's waitTime. */

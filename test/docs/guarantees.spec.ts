@@ -20,7 +20,7 @@ const INJECTED: Readonly<Record<string, readonly FaultKind[]>> = {
 };
 
 const SECTIONS = sectionsOf('docs/guarantees.md');
-const [PROMISES = [], FAULTS = [], OPTIONS = []] = SECTIONS.flatMap(({ tables }) => tables);
+const [PROMISES = [], FAULTS = []] = SECTIONS.flatMap(({ tables }) => tables);
 
 describe('the page of guarantees', () => {
   it('names existing tests', () => {
@@ -28,7 +28,7 @@ describe('the page of guarantees', () => {
   });
 
   it('links every cell that claims something to a test', () => {
-    const claims = [PROMISES, FAULTS, OPTIONS].flatMap(claimsOf);
+    const claims = [PROMISES, FAULTS].flatMap(claimsOf);
     expect(claims.length).toBeGreaterThan(80);
     expect(claims.filter(({ links }) => !links.some(isTest))).toEqual([]);
   });

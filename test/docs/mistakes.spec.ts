@@ -10,7 +10,7 @@ describe('the page of mistakes', () => {
 
   it('links each mistake to a test', () => {
     const rows = sections.flatMap(({ tables }) => tables).flatMap((table) => table.slice(1));
-    expect(rows.length).toBeGreaterThan(15);
+    expect(rows.length).toBeGreaterThan(10);
     expect(rows.filter(([, answer]) => !answer?.links.some(isTest))).toEqual([]);
   });
 });

@@ -72,12 +72,16 @@ describe('the page about operations', () => {
     expect(text).toContain(printed.replace(/^/gm, '    ').trimEnd());
   });
 
-  it('lists every option and every exit code of the command', () => {
-    const options = [...HELP.matchAll(/^ {2}(?:-\w, )?(--[a-z]+)/gm)].map(([, option = '']) => option);
+  it('names only options that the command has', () => {
+    const options = [...text.matchAll(/[` ](--[a-z]+)/g)].map(([, option = '']) => option);
     expect(options.length).toBeGreaterThan(6);
-    const explainingThemselves = ['--help', '--version'];
-    expect(options.filter((option) => !text.includes(`\`${option}`))).toEqual(explainingThemselves);
-    for (const code of Object.values(ExitCode)) expect(text).toMatch(new RegExp(`^\\| +${code} \\|`, 'm'));
+    const ofMysqldump = ['--routines'];
+    expect(options.filter((option) => !HELP.includes(option))).toEqual(ofMysqldump);
+  });
+
+  it('leaves the exit codes to a help that has them all', () => {
+    const [, codes = ''] = HELP.split('Exit codes:');
+    expect(codes.match(/\d/g)?.map(Number)).toEqual(Object.values(ExitCode));
   });
 
   it('gives a Redis user the permissions that the lock needs', async () => {

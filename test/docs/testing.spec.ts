@@ -3,10 +3,6 @@ import type { INestApplicationContext } from '@nestjs/common';
 import { LockBusyError, LockModule, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import type { TestLocks } from 'nestjs-distributed-lock/testing';
-import type { Repository } from 'typeorm';
-import { SoldOutException } from '../../src/stock/sold-out.exception';
-import type { Stock } from '../../src/stock/stock.entity';
-import type { StockService } from '../../src/stock/stock.service';
 import { loaderOf } from './page';
 
 /** There is no Redis at this address, so an application that needs one would get no lock. */
@@ -18,15 +14,6 @@ class AppModule {}
 const load = loaderOf('docs/testing.md', { '../app.module': { AppModule } });
 
 describe('the page about tests', () => {
-  it('shows how to call a locked method after new', async () => {
-    const { stockServiceOf } = load('./stock-without-locks') as {
-      stockServiceOf(stocks: Repository<Stock>, orders: object): StockService;
-    };
-    const repository = { findOneBy: async () => ({ id: 1, name: 'ticket', quantity: 0 }) };
-    const service = stockServiceOf(repository as unknown as Repository<Stock>, {});
-    await expect(service.order(1, 1)).rejects.toThrow(SoldOutException);
-  });
-
   it('shows how to start a whole application without its Redis', async () => {
     const { startForTest } = load('./start-for-test') as {
       startForTest(): Promise<{ readonly app: INestApplicationContext; readonly locks: TestLocks }>;

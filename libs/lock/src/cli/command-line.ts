@@ -48,7 +48,7 @@ Exit codes: 0 listed, held, or released; 1 the lock is free; 2 wrong usage; 3 th
 4 not released, because the answer was no, there is no terminal, or the holder has changed.
 `;
 
-/** docs/operations.md explains them. */
+/** {@link HELP} explains them. */
 export const ExitCode = { DONE: 0, FREE: 1, USAGE: 2, UNREACHABLE: 3, NOT_RELEASED: 4 } as const;
 export type ExitCode = (typeof ExitCode)[keyof typeof ExitCode];
 
