@@ -1,5 +1,10 @@
 import { randomUUID } from 'node:crypto';
-import { LockBusyError, LockLostError, LockUnavailableError } from '../common/lock-error.js';
+import {
+  LockBusyError,
+  LockLostError,
+  LockUnavailableError,
+  RELEASED_BY_FORCE,
+} from '../common/lock-error.js';
 import type { LockEvent } from '../common/lock-events.js';
 import { isLost, type StrategyLease } from '../common/lock-strategy.js';
 import { heldKeys, type Frame } from '../tree/frames.js';
@@ -37,7 +42,7 @@ export class RunningCall {
   /** Whether its lock was released by force, as far as its strategy knows. */
   get isForced(): boolean {
     const loss: unknown = this.isLost ? this.lease?.signal.reason : undefined;
-    return loss instanceof LockLostError && loss.reason === 'it was released by force';
+    return loss instanceof LockLostError && loss.reason === RELEASED_BY_FORCE;
   }
 
   /** The locks that its async context holds. */

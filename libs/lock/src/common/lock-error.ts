@@ -124,6 +124,9 @@ export class LockLostError extends LockError {
   }
 }
 
+/** The `reason` of a {@link LockLostError} after a forced release. The live page shows it as released. */
+export const RELEASED_BY_FORCE = 'it was released by force';
+
 /**
  * The store can't be reached, or its answer can't be used. Whether the lock is free is unknown.
  *

@@ -53,7 +53,10 @@ export interface LeaseStore {
 
   /** Gives the lock to the owner if it is free, or has expired. */
   take(claim: LeaseClaim): Promise<LeaseAnswer>;
-  /** Keeps the owner's lock for at least `duration` milliseconds from now, and never shortens it. Resolves to whether it had the lock. */
+  /**
+   * Keeps the owner's lock for at least `duration` milliseconds from now, and never shortens it. Resolves to whether it had the lock.
+   * A store that knows why the lock is gone may reject with a `LockLostError` instead. The holder gets its `reason`.
+   */
   renew(lease: StoredLease, duration: number): Promise<boolean>;
   /** Takes the lock from the owner, if it has it. The lock then stays closed for `delay` milliseconds. */
   release(lease: StoredLease, delay: number): Promise<void>;

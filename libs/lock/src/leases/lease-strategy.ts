@@ -12,7 +12,7 @@
  * - "Busy" needs an answer that another call holds the lock. Without an answer the store is unavailable.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
-import { shutdownError } from '../common/lock-error.js';
+import { RELEASED_BY_FORCE, shutdownError } from '../common/lock-error.js';
 import {
   LockStrategy,
   type LockRequest,
@@ -73,8 +73,7 @@ export class LeaseStrategy extends LockStrategy {
         const lease = this.calls.get(key)?.lease;
         const wasHeld = await access.ask(key, () => forceRelease(key, token));
         // A holder in another process learns it at its next renewal.
-        if (wasHeld && (token === undefined || token === lease?.token))
-          lease?.lose('it was released by force');
+        if (wasHeld && (token === undefined || token === lease?.token)) lease?.lose(RELEASED_BY_FORCE);
         return wasHeld;
       };
     }

@@ -1,4 +1,4 @@
-import { LockError, LockUnavailableError } from '../common/lock-error.js';
+import { LockError, LockLostError, LockUnavailableError } from '../common/lock-error.js';
 import type { LeaseAnswer, LeaseClaim, LeaseStore, StoredLease } from './lease-store.js';
 
 /** The pauses between the repeats of a release. They double. */
@@ -23,8 +23,15 @@ export class StoreAccess {
     return this.ask(claim.key, () => this.store.take({ ...claim, duration: withMargin(claim.duration) }));
   }
 
-  renew(lease: StoredLease, duration: number): Promise<boolean> {
-    return this.ask(lease.key, () => this.store.renew(lease, withMargin(duration)));
+  /** @param onLoss - gets the reason of a refusal, if the store knows it */
+  async renew(lease: StoredLease, duration: number, onLoss?: (reason: string) => void): Promise<boolean> {
+    try {
+      return await this.ask(lease.key, () => this.store.renew(lease, withMargin(duration)));
+    } catch (error) {
+      if (!(error instanceof LockLostError)) throw error;
+      onLoss?.(error.reason);
+      return false;
+    }
   }
 
   release(lease: StoredLease, delay: number): Promise<void> {

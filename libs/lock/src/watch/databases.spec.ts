@@ -133,6 +133,20 @@ describeOnDatabases('the watch over the locks of two servers', (bench, isPostgre
     await Promise.all(leases.map((lease) => lease.release()));
   });
 
+  it('shows its own holder as released by the other server with sqlLock', async () => {
+    const [here, there] = await two(sqlLock({ url: bench.server.url }));
+    const lease = await here.locks.acquire('export', LONG);
+    const waiting = there.locks.acquire('export', LONG);
+    expect(await there.watch.release('export', lease.token ?? 0)).toBe('released');
+    const next = await waiting;
+    await expect(lease.extend(2 * LONG.ttl)).rejects.toThrow('it was released by force');
+    const released = [{ key: 'export', trouble: 'lost', isReleased: true }];
+    expect((await here.watch.overview('none')).troubled).toMatchObject(released);
+    await lease.release();
+    expect((await here.watch.overview('none')).troubled).toMatchObject(released);
+    await next.release();
+  });
+
   it('takes no leader on the other server for stuck with sqlLock', async () => {
     const [here, there] = await two(sqlLock({ url: bench.server.url }));
     const lease = await there.locks.acquire('feed', LONG);

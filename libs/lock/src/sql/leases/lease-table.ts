@@ -1,3 +1,5 @@
+import { createHash } from 'node:crypto';
+
 /**
  * The table of `sqlLock()`, with one row per key. It is not the lock table: a fenced transaction locks its row there until
  * it ends, which would block the renewal.
@@ -10,6 +12,9 @@
  * | `taken_at`, `expires_at`   | the lock is closed until `expires_at`, also without an owner: that is `holdAtLeast`  |
  * | `next_owner`, `next_since` | the waiter for which the lock is reserved, and when its wait began                   |
  * | `next_until`               | when that reservation lapses, unless the waiter asks again                           |
+ *
+ * A forced release adds a *notice*: a free row whose id is {@link noticeIdOf} the holder. It tells that holder why its renewal is
+ * refused. The key's row can't, because the next holder overwrites it.
  *
  * Times are milliseconds since 1970 by the database's clock. Each statement is a transaction of its own, can run twice, and locks
  * its rows in the order of their ids, so that two can't deadlock. All values are ASCII without quotes or backslashes, so no
@@ -56,6 +61,9 @@ export interface LeaseRow {
 export abstract class LeaseTable {
   /** SQL for the database's clock. */
   protected abstract readonly now: string;
+
+  /** The end of an INSERT that leaves an existing row as it is. */
+  protected abstract readonly unlessPresent: string;
 
   /** The quoted name. */
   readonly path: string;
@@ -135,6 +143,13 @@ export abstract class LeaseTable {
     return this.change([id], `token = ${token}`, "expires_at = 0, owner = ''");
   }
 
+  /** Adds the notice for a row's holder. Its token is the end of the lease, so the purge keeps it while the holder may renew. */
+  addNotice({ key, owner, remaining }: LeaseRow): string {
+    const { now } = this;
+    return `INSERT INTO ${this.path} (id, name, owner, taken_at, expires_at, token)
+      VALUES ('${noticeIdOf(owner)}', '${encodeName(key)}', '', ${now}, 0, (${now} + ${remaining}) * 1000) ${this.unlessPresent}`;
+  }
+
   /** Answers the next ids after this one, with `unused` as 1 for rows that {@link purge} would delete. */
   scan(after: string, limit: number): string {
     return `SELECT id, CASE WHEN ${this.isUnused()} THEN 1 ELSE 0 END AS unused FROM ${this.path}
@@ -211,6 +226,11 @@ export function leaseRowOf(row: Readonly<Record<string, unknown>>): LeaseRow {
     remaining: time('expires_at'),
     next: next.remaining > 0 ? next : undefined,
   };
+}
+
+/** As long as the id of a key, and never equal to one. */
+export function noticeIdOf(owner: string): string {
+  return `forced_${createHash('sha256').update(owner).digest('hex')}`.slice(0, 64);
 }
 
 export function listOf(values: readonly string[]): string {

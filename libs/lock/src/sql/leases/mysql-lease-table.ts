@@ -8,6 +8,7 @@ export const FIND_MYSQL_SCHEMA = 'SELECT DATABASE() AS home';
 /** For MySQL and MariaDB. */
 export class MysqlLeaseTable extends LeaseTable {
   protected readonly now = NOW;
+  protected readonly unlessPresent: string = 'ON DUPLICATE KEY UPDATE id = id';
 
   constructor(schema?: string) {
     super(schema, quote);

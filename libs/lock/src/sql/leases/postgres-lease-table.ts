@@ -8,6 +8,7 @@ export const FIND_POSTGRES_SCHEMA = `SELECT coalesce((SELECT nspname FROM pg_nam
 
 export class PostgresLeaseTable extends LeaseTable {
   protected readonly now = NOW;
+  protected readonly unlessPresent: string = 'ON CONFLICT (id) DO NOTHING';
 
   constructor(schema?: string) {
     super(schema, (name) => POSTGRES.quote(name));

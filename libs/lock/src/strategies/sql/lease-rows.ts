@@ -1,5 +1,6 @@
 import {
   leaseRowOf,
+  noticeIdOf,
   type LeaseRow,
   type LeaseTable,
   type RowChange,
@@ -8,12 +9,14 @@ import {
 } from '../../sql/leases/lease-table.js';
 import type { Lane, Run } from './lane.js';
 
+/** Whether the owner has its row, was released by force, or has lost the row in another way. */
+export type Renewal = 'renewed' | 'forced' | 'lost';
+
 /** The rows of a lease table through one connection. Calls of the same operation that wait for it share one statement. */
 export class LeaseRows {
   /** Resolves to the token, or to undefined if the take was refused. */
   readonly take: (take: RowTake) => Promise<number | undefined>;
-  /** Resolves to whether the owner has the row. */
-  readonly renew: (change: RowChange) => Promise<boolean>;
+  readonly renew: (change: RowChange) => Promise<Renewal>;
   readonly release: (change: RowChange) => Promise<void>;
   readonly reserve: (reservation: RowReservation) => Promise<void>;
   readonly read: (id: string) => Promise<LeaseRow | undefined>;
@@ -30,11 +33,15 @@ export class LeaseRows {
       }
       return takes.length === 1 ? () => insertId || undefined : this.tokensOf(takes, run);
     });
-    this.renew = lane.batched(async (changes, run) => {
+    this.renew = lane.batched<RowChange, Renewal>(async (changes, run) => {
       const { count } = await run(table.renew(changes));
-      if (count === changes.length) return () => true;
-      const tokenOf = await this.tokensOf(changes, run);
-      return (change) => tokenOf(change) !== undefined;
+      if (count === changes.length) return () => 'renewed';
+      const ids = changes.flatMap(({ id, owner }) => [id, noticeIdOf(owner)]);
+      const rows = await this.rowsOf(ids, run);
+      return ({ id, owner }) => {
+        if (rows.get(id)?.owner === owner) return 'renewed';
+        return rows.has(noticeIdOf(owner)) ? 'forced' : 'lost';
+      };
     });
     this.release = lane.batched((changes, run) => run(table.release(changes)).then(() => nothing));
     this.reserve = lane.batched((wishes, run) => run(table.reserve(wishes)).then(() => nothing));

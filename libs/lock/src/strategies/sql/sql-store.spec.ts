@@ -3,7 +3,8 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { eventually } from 'test/support/eventually';
 import { closedLocksIn, describeOnSql, query } from 'test/support/sql-locks';
 import { outcome, wish } from 'test/support/typeorm/lock-bench';
-import { HELD_AT_LEAST, type LockStrategy } from '../../common/lock-strategy.js';
+import type { LockLostError } from '../../common/lock-error.js';
+import { HELD_AT_LEAST, type LockStrategy, type StrategyLease } from '../../common/lock-strategy.js';
 
 const TABLE = 'distributed_lock_lease';
 const [TAKE, RENEW, RELEASE] = [/INSERT INTO/, /SET expires_at = greatest/, /owner = '' WHERE/];
@@ -267,6 +268,62 @@ describeOnSql('sqlLock', (scene) => {
     expect((await other.inspect('tick')).holders[0]?.remaining).toBeGreaterThan(DAY / 2);
     await lease.release();
     expect(await tokenOf(other)).toBeGreaterThan(Number(lease.token));
+  });
+
+  describe('a holder that another process has released', () => {
+    const FORCED = 'it was released by force';
+    const LONG = { ttl: 600_000 };
+    const reasonOf = (lease: StrategyLease): Promise<string | void> =>
+      lease.extend(2 * DAY).catch((error: LockLostError) => error.reason);
+
+    it('learns why, though others have held the lock since', async () => {
+      const [lock, operator] = [await open(), await open()];
+      const lease = await lock.acquire(wish('job', LONG));
+      await operator.forceRelease('job');
+      await tokenOf(operator);
+      const next = await operator.acquire(wish('job', LONG));
+      expect(await reasonOf(lease)).toBe(FORCED);
+      expect(lease.signal.reason).toMatchObject({ code: 'LOCK_LOST', key: 'job', strategy: 'sql' });
+      expect(await operator.list({ limit: 10 })).toMatchObject([{ holders: [{ token: next.token }] }]);
+    });
+
+    it('is told apart from holders that lost their row', async () => {
+      const [lock, operator] = [await open(), await open()];
+      await lock.acquire(wish('job:1', LONG));
+      await lock.forceRelease('job:1');
+      const leases = await Promise.all(keys(4).map((key) => lock.acquire(wish(key, LONG))));
+      await operator.forceRelease('job:2');
+      await query(scene.url, `UPDATE ${TABLE} SET owner = '' WHERE name = 'job:1'`);
+      expect(await Promise.all(leases.map(reasonOf))).toEqual([
+        undefined,
+        expect.stringContaining('the store no longer has it'),
+        FORCED,
+        undefined,
+      ]);
+    });
+
+    it('learns why when the reply to the operator is lost', async () => {
+      const proxy = await scene.openProxy();
+      const [lock, operator] = [await open(), await open({ url: proxy.url, timeout: 60_000 })];
+      const lease = await lock.acquire(wish('job', LONG));
+      proxy.cause('lose the reply', /INSERT INTO/);
+      expect(await operator.forceRelease('job')).toBe(true);
+      expect([proxy.pending, await reasonOf(lease)]).toEqual([0, FORCED]);
+    });
+
+    it('learns why until its lease would have ended, then no row remains', async () => {
+      const [lock, operator] = [await open(), await open()];
+      const lease = await lock.acquire(wish('job', { ttl: DAY }));
+      await operator.forceRelease('job');
+      const purgeAfter = async (time: number): Promise<void> => {
+        await query(scene.url, `UPDATE ${TABLE} SET token = token - ${time}000`);
+        await open();
+      };
+      await purgeAfter(DAY / 2);
+      expect(await reasonOf(lease)).toBe(FORCED);
+      await purgeAfter(DAY);
+      expect(await names()).toEqual([]);
+    });
   });
 
   describe('for people', () => {

@@ -10,7 +10,12 @@
  * The reservation of one that stops asking lapses.
  */
 import { Logger } from '@nestjs/common';
-import { LockConfigurationError, LockError } from '../../common/lock-error.js';
+import {
+  LockConfigurationError,
+  LockError,
+  LockLostError,
+  RELEASED_BY_FORCE,
+} from '../../common/lock-error.js';
 import { HELD_AT_LEAST, type LockHolder, type LockState } from '../../common/lock-strategy.js';
 import { maskSecrets } from '../../common/secrets.js';
 import type { LeaseAnswer, LeaseClaim, LeaseStore, StoredLease } from '../../leases/lease-store.js';
@@ -102,13 +107,15 @@ export class SqlStore implements LeaseStore {
   }
 
   /** Uses the other connection too if its own is slow or broken. A firewall may have dropped that one without a word. */
-  renew({ key, owner }: StoredLease, duration: number): Promise<boolean> {
+  async renew({ key, owner }: StoredLease, duration: number): Promise<boolean> {
     const change = { id: lockIdentity(key).id, owner, duration };
-    return this.withTable(({ rows, renewals }) =>
+    const renewal = await this.withTable(({ rows, renewals }) =>
       withFallback(renewals.renew(change), Math.min(duration / 6, MAX_RENEWAL_WAIT_MS), () =>
         rows.renew(change),
       ),
     );
+    if (renewal === 'forced') throw new LockLostError(RELEASED_BY_FORCE, { key });
+    return renewal === 'renewed';
   }
 
   release({ key, owner }: StoredLease, delay: number): Promise<void> {
@@ -143,6 +150,8 @@ export class SqlStore implements LeaseStore {
     return this.withTable(async ({ table, rows }) => {
       const row = await rows.read(id);
       if (row === undefined || row.remaining <= 0 || (token ?? row.token) !== row.token) return false;
+      // The notice comes first, because the holder may renew between the two.
+      if (row.owner !== '') await this.lane.do((run) => run(table.addNotice(row)));
       await this.lane.do((run) => run(table.free(id, row.token)));
       return true;
     });
