@@ -1,3 +1,4 @@
+import type { LockLane } from './picture.types.js';
 import { duration, headlineOf, lastTime, troubleOf } from './words.js';
 
 it.each([
@@ -40,4 +41,10 @@ it('says that nothing is stuck, and how long calls wait', () => {
   expect(headlineOf(calm).rest).toBe('No call waits.');
   expect(headlineOf({ ...calm, longestWait: 4_230 }).rest).toBe('The longest wait is 4.2 s.');
   expect(headlineOf({ ...calm, found: undefined }).rest).toBe('No lock was used in the last 15 minutes.');
+});
+
+it('counts the waiters of other servers, whose wait is unknown', () => {
+  const held = [{ key: 'import', waiting: 1 } as LockLane];
+  const overview = { troubled: [], held, templates: [], jobs: [], longestWait: 0 };
+  expect(headlineOf(overview).rest).toBe('1 call waits.');
 });

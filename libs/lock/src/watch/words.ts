@@ -102,8 +102,7 @@ export function troubleOf(locks: readonly Lock[]): Headline | undefined {
   const [worst] = locks;
   if (worst?.trouble === undefined) return undefined;
   const { mood, answer } = stateOf(worst);
-  const calls = waitingBehind(worst, locks);
-  const waiting = calls === 0 ? 'No call waits' : count(calls, 'call waits', 'calls wait');
+  const waiting = waitingText(waitingBehind(worst, locks));
   const rest = {
     stuck: `${waiting} behind it.`,
     'stuck behind': `${waiting} behind it.`,
@@ -116,15 +115,21 @@ export function troubleOf(locks: readonly Lock[]): Headline | undefined {
   return { mood, answer: `${answer}.`, rest: rest[worst.trouble] };
 }
 
+function waitingText(calls: number): string {
+  return calls === 0 ? 'No call waits' : count(calls, 'call waits', 'calls wait');
+}
+
 type Locks = Pick<Overview, 'troubled' | 'held' | 'templates' | 'jobs' | 'found' | 'longestWait'>;
 
 /** The worst lock, or that nothing is wrong. */
 export function headlineOf(overview: Locks): Headline {
-  const { troubled, longestWait } = overview;
+  const { troubled, held = [], longestWait } = overview;
+  // The store counts the waiters of other servers, but doesn't say how long they have waited.
+  const calls = held.reduce((sum, { waiting }) => sum + waiting, 0);
   const rest = isUnused(overview)
     ? 'No lock was used in the last 15 minutes.'
     : longestWait < 50
-      ? 'No call waits.'
+      ? `${waitingText(calls)}.`
       : `The longest wait is ${duration(longestWait)}.`;
   return troubleOf(troubled) ?? { mood: 'calm', answer: 'Nothing is stuck.', rest };
 }
