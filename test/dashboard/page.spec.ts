@@ -251,6 +251,35 @@ describe('the live page', () => {
     expect(await page.evaluate(labels)).toEqual(['"wait "', '"held "']);
   });
 
+  it('draws the holders and waiters of a lock on one axis on a phone', async () => {
+    await page.setViewportSize({ width: 390, height: 800 });
+    await page.goto(`${url}${opened}`);
+    const { x, width } = (await page.locator('.hosts .time').boundingBox()) ?? {};
+    expect(await page.locator('.queued .time').first().boundingBox()).toMatchObject({ x, width });
+  });
+
+  it('labels the calls that a lock turned away on a phone', async () => {
+    await page.setViewportSize({ width: 390, height: 800 });
+    await page.goto(`${url}${opened}`);
+    expect(await page.locator('.queued').last().innerText()).toMatch(/11\s+turned away/);
+  });
+
+  it('keeps the buttons of a free lock apart from its history', async () => {
+    pictures.show(OVERVIEW, { ...LOCK, lane: { ...LOCK.lane, holders: [] } });
+    await page.goto(`${url}${opened}`);
+    const { y = 0, height = 0 } = (await page.locator('.introduction').boundingBox()) ?? {};
+    expect((await page.locator('.card').boundingBox())?.y).toBeGreaterThan(y + height);
+  });
+
+  it('shows no hold time before the first hold has ended', async () => {
+    pictures.show({
+      ...CALM,
+      templates: CALM.templates.slice(0, 1).map((row) => ({ ...row, held: undefined })),
+    });
+    await page.goto(url);
+    expect(await page.locator('.row.usual:not(.job) .held').innerText()).toBe('');
+  });
+
   it('fits on a phone', async () => {
     await page.setViewportSize({ width: 390, height: 800 });
     for (const address of [url, `${url}?again${opened}`]) {

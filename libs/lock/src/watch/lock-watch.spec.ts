@@ -63,7 +63,7 @@ describe('the watch over all locks', () => {
     expect((await watch(0).overview()).longestWait).toBeGreaterThan(0);
     const { processes, templates, found } = await watch(1).overview('stock:2');
     expect(processes).toBe(3);
-    expect(templates).toMatchObject([{ template: 'stock:<…>', holding: 2, waiting: 2 }]);
+    expect(templates).toMatchObject([{ template: 'stock:<…>', holding: 2, waiting: 2, held: undefined }]);
     expect(found).toMatchObject([{ key: 'stock:2', holders: [{ token: other.token }] }]);
 
     await Promise.all([held.release(), other.release()]);

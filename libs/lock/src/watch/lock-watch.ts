@@ -267,7 +267,7 @@ function rowOf(all: Template, shown: readonly Lane[]): TemplateRow {
     rate: rateOf(steps),
     activity: activityOf(steps),
     wait: all.usualWait ?? 0,
-    held: all.leads ?? all.usualHold ?? 0,
+    held: all.leads ?? all.usualHold,
     turnedAway: besides(
       sum(steps.turnedAway),
       lanes.map((lane) => lane.turnedAway),

@@ -96,7 +96,8 @@ export interface TemplateRow {
   readonly activity: Activity;
   /** The 99th percentiles. */
   readonly wait: number;
-  readonly held: number;
+  /** Undefined until a hold has ended. */
+  readonly held?: number;
   readonly turnedAway: number;
   /** The host of a leader (`LockService.lead`). */
   readonly leader?: string;

@@ -112,7 +112,9 @@ export function lockCard({ lane, queue, moreQueued, siblings }: LockPicture): Te
         html`<div class="row queued">
           <span class="name second">Turned away</span>${time(marks(ages, { top: 9, height: 10 }), PITCH)}
           <span class="who"
-            ><b class="figure">${turnedAwayCount.toLocaleString('en')}</b>${callerOf({ label })}</span
+            ><b class="figure">${turnedAwayCount.toLocaleString('en')}</b
+            ><span class="phone second">turned away</span
+            ><span class="label">${callerOf({ label })}</span></span
           >
         </div>`,
     )}

@@ -152,13 +152,13 @@ function templateRow(row: TemplateRow): TemplateResult {
   const drawing =
     leader === undefined
       ? usualActivity(row)
-      : bar({ from: held, to: 0 }, { top: 14, height: 4, class: 'usual' });
+      : bar({ from: held ?? 0, to: 0 }, { top: 14, height: 4, class: 'usual' });
   return html`<div class="row usual">
     <span class="name">${templateName(row)}<span class="pace">${paceOf(row)}</span></span>
     ${time(drawing)}
     <span class="who">${peopleOf(waiting)}</span>
     <span class="waited">${leader === undefined ? duration(wait) : nothing}</span>
-    <span class="held">${duration(held)}</span>
+    <span class="held">${held === undefined ? nothing : duration(held)}</span>
     <span class="away">${turnedAway === 0 ? nothing : turnedAway.toLocaleString('en')}</span>
   </div>`;
 }
