@@ -6,15 +6,23 @@ const TRY = { waitTime: 0 };
 
 describeOnDatabases('a call of typeormLock for a lock without a holder', (bench, isPostgres) => {
   it('waits for a connection longer than connectTimeout, also with waitTime 0', async () => {
-    const strategy = bench.strategy({}, await bench.openDataSource({ poolSize: 10 }));
+    const strategy = bench.strategy(
+      { connectTimeout: 5_000, connectionWaitTime: 60_000 },
+      await bench.openDataSource({ poolSize: 10 }),
+    );
+    // They open all connections, and have the time for that on a busy machine.
+    const holders = await Promise.all(
+      [0, 1, 2, 3, 4].map((index) => strategy.acquire(wish(`held:${index}`, { waitTime: 60_000 }))),
+    );
     const job = async (index: number): Promise<void> => {
       const lease = await strategy.acquire(wish(`job:${index}`, { ...TRY, holdAtLeast: index % 2 }));
-      await sleep(1_500);
       await lease.transaction?.commit();
       await lease.release();
     };
-    const outcomes = await Promise.all(Array.from({ length: 8 }, (_, index) => outcome(job(index))));
-    expect(outcomes).toEqual(Array(8).fill('fine'));
+    const outcomes = Promise.all([0, 1, 2].map((index) => outcome(job(index))));
+    expect(await Promise.race([outcomes, sleep(5_500, 'waiting')])).toBe('waiting');
+    await Promise.all(holders.map((holder) => holder.release()));
+    expect(await outcomes).toEqual(Array(3).fill('fine'));
   });
 
   it('is unavailable when no connection comes, also behind a call with its key', async () => {
