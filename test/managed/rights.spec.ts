@@ -105,6 +105,19 @@ describe('independent servers', () => {
     });
   });
 
+  it("warns once that afterRestart: 'always' does nothing without INFO", async () => {
+    const lock = () => redisLock({ url: server.url, options: LOGIN, afterRestart: 'always' });
+    const ofRestarts = () => warnings.filter((line) => line.includes('afterRestart'));
+    await allow([server], '');
+    await (await start(lock())).close?.();
+    expect(ofRestarts()).toEqual([]);
+    await allow([server], '-info');
+    const strategy = await start(lock());
+    await server.ask('CLIENT', 'KILL', 'USER', 'app');
+    await succeeds(() => lockOnce(strategy));
+    expect(ofRestarts()).toEqual([expect.stringMatching(/'always' has no effect.*INFO/)]);
+  });
+
   it('lets a user who may only read inspect a lock with the command', async () => {
     await allow([server], '-@write');
     const url = server.url.replace('//', '//app:first@');

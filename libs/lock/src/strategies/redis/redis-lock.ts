@@ -62,6 +62,8 @@ export interface RedisLockOptions extends DeprecatedRedisOptions {
    * - `'always'`: whenever Redis has run for less than the `ttl`. That closes the gap. The first calls after every start of
    *   Redis have to wait, in tests and on a new server too.
    *
+   * Both need the command `INFO`. Where it is forbidden, `'always'` logs a warning.
+   *
    * It is the `ttl` of the call that asks, because Redis has forgotten the holder's. So lock a key with the same `ttl`
    * everywhere.
    *

@@ -79,6 +79,7 @@ export class Connector implements Server {
   private verdict: Verdict | undefined;
   private hadShards = false;
   private isAskingInfo = false;
+  private hasWarnedOfUptime = false;
   private runId: string | undefined;
   /** Milliseconds of Redis' clock at which the server started, if it may have forgotten locks. */
   private restartedAt: number | undefined;
@@ -247,9 +248,19 @@ export class Connector implements Server {
     this.connection = connection;
     const hasRestarted = this.runId !== undefined && runId !== this.runId;
     if (hasRestarted || afterRestart === 'always') this.restartedAt = startedAt;
+    if (afterRestart === 'always' && startedAt === undefined) this.warnOfUnknownUptime();
     this.runId = runId;
     this.settings.evictions.see(address, connection.facts.info);
     this.user.connected(this);
+  }
+
+  private warnOfUnknownUptime(): void {
+    if (this.hasWarnedOfUptime) return;
+    this.hasWarnedOfUptime = true;
+    this.logger.warn(
+      `afterRestart: 'always' has no effect, because Redis (${this.settings.address}) doesn't tell its uptime by INFO. ` +
+        "After a restart without data, a lock can have two holders. Allow INFO: add +info to the user's ACL.",
+    );
   }
 
   private lost(reason: Error): void {
