@@ -785,7 +785,7 @@ describe('the lock in Redis', () => {
       await expect(a.acquire(request({ waitTime: 500 }))).rejects.toThrow(closed);
       expect((await a.inspect?.('stock:1'))?.holders[0]?.name).toMatch(/^grace period: Redis lost data/);
       expect(warnings.filter((line) => line.includes('stay closed'))).toEqual([
-        expect.stringMatching(/^Redis restarted or lost data. Locks that were in use stay closed/),
+        expect.stringMatching(/^Redis restarted or lost data. Any lock can stay closed .*even an unused one/),
       ]);
       warn.mockRestore();
     });

@@ -262,8 +262,8 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
     if (now < this.warnedUntil) return;
     this.warnedUntil = now + duration;
     this.logger.warn(
-      `Redis restarted or lost data. Locks that were in use stay closed for up to ${(duration / 1_000).toFixed(1)} s, ` +
-        'so that running holders can reclaim them.',
+      'Redis restarted or lost data. Any lock can stay closed for a grace period, even an unused one, ' +
+        `so that running holders can reclaim theirs. The first grace period ends within ${(duration / 1_000).toFixed(1)} s.`,
     );
   }
 
