@@ -7,6 +7,7 @@ import { startRedis, type RedisServer } from 'test/support/servers/redis-server'
 import { LockModule } from '../module/lock.module.js';
 import { LockService } from '../calls/lock.service.js';
 import { redisLock } from '../strategies/redis/index.js';
+import { RedisLockStrategy } from '../strategies/redis/redis-lock.strategy.js';
 import { escapeSegment } from '../common/lock-key.js';
 import type { LockInspection, LockRequest, LockStrategy } from '../common/lock-strategy.js';
 import { ExitCode } from './command-line.js';
@@ -276,6 +277,25 @@ describe('the command', () => {
       expect(code).toBe(ExitCode.NOT_RELEASED);
     });
 
+    it('tells of a holder that got the lock just before the release', async () => {
+      const held = await holder.acquire(REQUEST);
+      const next = others.acquire(REQUEST);
+      await queued(1, next);
+      beforeForceRelease(() => Promise.all([held.release(), next]));
+      const { code, printed, said } = await run(['release', 'stock:42', '--yes', '--json']);
+      const { token } = await next;
+      expect([code, said]).toEqual([ExitCode.NOT_RELEASED, 'Not released: it has another holder by now.\n']);
+      expect(JSON.parse(printed)).toMatchObject({ released: false, held: true, holders: [{ token }] });
+      await expectHeldBy(token);
+    });
+
+    it('tells of a lock that became free just before the release', async () => {
+      const held = await holder.acquire(REQUEST);
+      beforeForceRelease(() => held.release());
+      const { code, said } = await run(['release', 'stock:42', '--yes']);
+      expect([code, said]).toEqual([ExitCode.FREE, 'It was released meanwhile.\n']);
+    });
+
     it('says so when the lock is free, or became free while the question was open', async () => {
       expect((await run(['release', 'stock:42', '--yes'])).code).toBe(ExitCode.FREE);
       const held = await holder.acquire(REQUEST);
@@ -378,6 +398,16 @@ async function outcomeOf(args: readonly string[], more: Partial<Surroundings> = 
     ...more,
   });
   return { code, printed, said };
+}
+
+/** Runs a step between the command's last inspection and its release. */
+function beforeForceRelease(step: () => Promise<unknown>): void {
+  const spy = jest.spyOn(RedisLockStrategy.prototype, 'forceRelease');
+  spy.mockImplementation(async function (this: RedisLockStrategy, key, token) {
+    spy.mockRestore();
+    await step();
+    return this.forceRelease(key, token);
+  });
 }
 
 /** A way to a server on which no answer comes back any more, once something that contains the text was sent. */

@@ -18,6 +18,7 @@ const REDRAW_PAUSE = 2_000;
 /** Makes a terminal empty. */
 const CLEAR = '\u001b[H\u001b[2J';
 const RELEASED_MEANWHILE = 'It was released meanwhile.';
+const OTHER_HOLDER = 'Not released: it has another holder by now.';
 
 /** Runs `list`, `inspect` or `release`. */
 export async function runOnStore(command: Command, surroundings: Surroundings): Promise<ExitCode> {
@@ -121,7 +122,7 @@ class LockCommand {
       // The lock may have changed hands while the question was open.
       const now = await this.look();
       if (!now.held) return this.leaveAlone(now, RELEASED_MEANWHILE);
-      if (!isSameGrant(seen, now)) return this.leaveAlone(now, 'Not released: it has another holder by now.');
+      if (!isSameGrant(seen, now)) return this.leaveAlone(now, OTHER_HOLDER);
     }
     return this.take(seen);
   }
@@ -136,7 +137,9 @@ class LockCommand {
       throw error;
     });
     if (!released) {
-      return this.leaveAlone({ ...seen, key: seen.key, held: false, holders: [] }, RELEASED_MEANWHILE);
+      // The store gives the same answer for a free lock and for another holder.
+      const now = await this.inTime(store.strategy.inspect(seen.key));
+      return this.leaveAlone(now, now.held ? OTHER_HOLDER : RELEASED_MEANWHILE);
     }
     if (command.json) {
       this.show(seen, { released });
