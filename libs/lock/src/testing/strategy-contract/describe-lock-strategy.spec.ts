@@ -10,6 +10,29 @@ const subject: StrategyUnderTest = {
   create: () => (context) => Object.assign(memoryLock()(context), { forceRelease: undefined }),
 };
 
+describe('the contract under Mocha', () => {
+  it('finds its hook `after`, and sets the time limit on the suite', () => {
+    const suite = { timeout: jest.fn() };
+    const mocha = {
+      describe: (_title: string, body: () => void) => body.call(suite),
+      it: jest.fn(),
+      afterEach: jest.fn(),
+      after: jest.fn(),
+      afterAll: undefined,
+    };
+    const jestGlobals = { describe, it, afterEach, afterAll, after: undefined };
+    Object.assign(globalThis, mocha);
+    try {
+      describeLockStrategy(subject);
+    } finally {
+      Object.assign(globalThis, jestGlobals);
+    }
+    const [, , limit] = mocha.it.mock.calls[0] as [string, unknown, number];
+    expect(mocha.after).toHaveBeenCalledTimes(1);
+    expect(suite.timeout.mock.calls).toEqual([[limit]]);
+  });
+});
+
 describe('a case of the contract', () => {
   it('is reported as not run when the strategy lacks what it tests', async () => {
     const tests: (() => Promise<void>)[] = [];

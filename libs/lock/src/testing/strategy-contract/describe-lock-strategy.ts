@@ -27,7 +27,7 @@ export const CONTRACT_CASES: readonly ContractCase[] = [
   ...applicationCases,
 ];
 
-/** What tests are registered with. Jest and Mocha have it as globals, Vitest with `globals: true`. */
+/** What tests are registered with. Jest has it as globals, Vitest with `globals: true`. Mocha calls `afterAll` `after`. */
 export interface TestRunner {
   describe(title: string, body: () => void): void;
   it(title: string, body: () => Promise<void>, limit?: number): void;
@@ -35,6 +35,11 @@ export interface TestRunner {
   afterAll(body: () => Promise<void>, limit?: number): void;
   /** Reports the running test as not run, when its case could show nothing. Without it, a warning names the case. */
   notRun?(reason: string): void;
+}
+
+/** What Mocha passes to the body of `describe` as `this`. */
+interface MochaSuite {
+  timeout?(limit: number): void;
 }
 
 /** A case gives up before its test times out, so that the error says what it waited for. */
@@ -62,7 +67,9 @@ const LIMIT_PER_PATIENCE = 10;
 export function describeLockStrategy(subject: StrategyUnderTest, runner: TestRunner = globalRunner()): void {
   const arena = new Arena(subject);
   const limit = LIMIT_PER_PATIENCE * SCALE * arena.patience;
-  runner.describe(`the contract of ${subject.name}`, () => {
+  runner.describe(`the contract of ${subject.name}`, function (this: MochaSuite | void): void {
+    // Mocha ignores the limits below. Its tests and hooks inherit that of their suite.
+    if (typeof this?.timeout === 'function') this.timeout(limit);
     runner.afterEach(() => arena.clear(), limit);
     runner.afterAll(() => arena.close(), limit);
     for (const one of CONTRACT_CASES) {
@@ -84,10 +91,11 @@ async function runCase({ title, run }: ContractCase, arena: Arena, runner: TestR
 }
 
 function globalRunner(): TestRunner {
-  const { describe, it, afterEach, afterAll, notRun } = globalThis as Partial<TestRunner>;
+  const globals = globalThis as Partial<TestRunner> & { readonly after?: TestRunner['afterAll'] };
+  const { describe, it, afterEach, afterAll = globals.after, notRun } = globals;
   if (describe === undefined || it === undefined || afterEach === undefined || afterAll === undefined) {
     throw new Error(
-      'describeLockStrategy finds no describe, it, afterEach and afterAll: pass them as its second argument.',
+      'describeLockStrategy finds no describe, it, afterEach and afterAll (or after): pass them as its second argument.',
     );
   }
   return { describe, it, afterEach, afterAll, notRun };
