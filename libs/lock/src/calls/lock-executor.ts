@@ -69,9 +69,18 @@ export class LockExecutor {
   }
 
   /** Takes the locks and leaves their release to the caller. It ignores the defaults of `transaction` and `whenUnavailable`, because there is no method to run. */
-  async acquire(call: LockCall): Promise<Lease> {
+  acquire(call: LockCall): Promise<Lease> {
+    return this.acquireWith(call, this.app.defaults);
+  }
+
+  /** {@link acquire} for a leader. It also ignores the defaults of `holdAtMost` and `holdAtLeast`, which are meant for work that ends. */
+  acquireLeadership(call: LockCall): Promise<Lease> {
+    return this.acquireWith(call, { ...this.app.defaults, holdAtMost: undefined, holdAtLeast: undefined });
+  }
+
+  private async acquireWith(call: LockCall, defaults: LockDefaults | undefined): Promise<Lease> {
     const options: LockOptions = { ...call.options, transaction: false, whenUnavailable: 'throw' };
-    return leaseOf(await this.acquirer.take(call, this.resolve({ ...call, options }), true));
+    return leaseOf(await this.acquirer.take(call, resolve({ ...call, options }, defaults), true));
   }
 
   /** Takes the locks, runs the work inside them, and releases them. */
@@ -87,7 +96,7 @@ export class LockExecutor {
       await Promise.resolve();
       if (link.isSuspended?.() === true) return runAt(frame.outer, () => this.run(call, work));
     }
-    const options = this.resolve(call);
+    const options = resolve(call, this.app.defaults);
     let locked: LockedCall;
     try {
       locked = await this.acquirer.take(call, options, false);
@@ -103,7 +112,7 @@ export class LockExecutor {
    * because that would cost each waiting call several promises.
    */
   runBatched(call: LockCall, batch: BatchPart, work: () => Promise<unknown>): Promise<unknown> {
-    const options = this.resolve(call);
+    const options = resolve(call, this.app.defaults);
     return this.isOutermost(options) ? this.batches.run(call, batch, options) : this.run(call, work);
   }
 
@@ -174,12 +183,12 @@ export class LockExecutor {
     this.app.events.emit('skipped', eventOf(call, error.key, error.strategy));
     return undefined as T;
   }
+}
 
-  private resolve({ label, options }: LockCall): ResolvedLockOptions {
-    const resolved = resolveLockOptions(options, this.app.defaults);
-    checkCombinations(resolved, label);
-    return resolved;
-  }
+function resolve({ label, options }: LockCall, defaults: LockDefaults | undefined): ResolvedLockOptions {
+  const resolved = resolveLockOptions(options, defaults);
+  checkCombinations(resolved, label);
+  return resolved;
 }
 
 /** Refuses an Observable, because its work begins when the caller subscribes, after the release. */

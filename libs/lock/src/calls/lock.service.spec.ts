@@ -293,6 +293,26 @@ describe('locks without the decorator', () => {
       expect(terms).toEqual(['first', 'first ended', 'second']);
     });
 
+    it('leads without a time limit, though holdAtMost is a default', async () => {
+      build({ holdAtMost: 60_000 });
+      let remaining = 0;
+      await locks.lead('reports', (_signal, lease) => Promise.resolve(void (remaining = lease.remaining)));
+      expect(remaining).toBe(Infinity);
+    });
+
+    it('frees the lock at once, though holdAtLeast is a default', async () => {
+      build({ holdAtLeast: 60_000 });
+      await locks.lead('reports', () => Promise.resolve());
+      expect(await locks.inspect('reports')).toMatchObject({ held: false });
+    });
+
+    it('takes its ttl from the defaults', async () => {
+      build({ ttl: 30_000, holdAtMost: 5_000 });
+      const acquire = jest.spyOn(strategies.get('default'), 'acquire');
+      await locks.lead('reports', () => Promise.resolve());
+      expect(acquire.mock.calls).toMatchObject([[{ ttl: 30_000 }]]);
+    });
+
     it('applies again when its work fails or the lock is lost', async () => {
       let term = 0;
       await locks.lead(

@@ -36,7 +36,7 @@ export interface LeadOptions {
   /**
    * How long a crashed, paused or disconnected leader keeps the others from leading.
    *
-   * @defaultValue 10000
+   * @defaultValue the `ttl` of the module's `defaults`, else 10000
    */
   readonly ttl?: number;
   /**
@@ -145,6 +145,8 @@ export class LockService {
    * when another process may lead. Resolves when the work is done, `signal` aborts or the application shuts down: after its hooks
    * `onModuleDestroy`, so don't await it there. If the work fails, the process applies again. Use a strategy of scope 'shared' whose lock is no transaction, such as `redisLock()`.
    *
+   * The `holdAtMost` and `holdAtLeast` of the module's `defaults` don't apply to a leader.
+   *
    * @throws {LockConfigurationError} an option can't be right.
    */
   async lead(
@@ -161,7 +163,7 @@ export class LockService {
     let isFirst = true;
     while (!signal.aborted) {
       try {
-        const lease = await this.app.executor.acquire(call);
+        const lease = await this.app.executor.acquireLeadership(call);
         isFirst = false;
         if (await leadOnce(lease, work, signal)) return;
       } catch (error) {
