@@ -128,7 +128,7 @@ export class LockAcquirer {
     }
     if (!isReported) return locked;
     locked.hold();
-    if (this.app.events.hears('lost')) for (const hold of holds) reportOf(hold)?.listen();
+    for (const hold of holds) reportOf(hold)?.listen();
     return locked;
   }
 

@@ -46,10 +46,11 @@ export class LockReport implements HoldListener {
       events.emit('unavailable', { ...event, error, running: runsWithout });
   }
 
-  /** Tells a loss when it happens. Otherwise the release tells it. */
+  /** Tells a loss when it happens, if {@link isLossHeard}. Otherwise the release tells it. */
   listen(): void {
+    if (this.hold === undefined || !isLossHeard(this.events, this.hold)) return;
     const tell = (): void => this.tellLoss();
-    const signals = this.hold?.signals ?? [];
+    const { signals } = this.hold;
     tell(); // one of several locks can be lost while the call waits for the next
     for (const signal of signals) signal.addEventListener('abort', tell);
     this.stopListening = () => signals.forEach((signal) => signal.removeEventListener('abort', tell));
@@ -75,8 +76,15 @@ export class LockReport implements HoldListener {
   private tellLoss(): void {
     const lost = this.hold?.signals.find(({ aborted }) => aborted);
     const teller = this.normal ?? this;
-    if (lost === undefined || teller.isLossTold) return;
+    if (lost === undefined) return;
+    this.hold?.granted.lease.noteLoss?.();
+    if (teller.isLossTold) return;
     teller.isLossTold = true;
     this.events.emit('lost', { ...this.event, error: lost.reason });
   }
+}
+
+/** Whether the loss of a lock has a listener. Without one, the lock's signals need not be made. */
+export function isLossHeard(events: LockEvents, { granted }: Hold): boolean {
+  return granted.lease.noteLoss !== undefined || events.hears('lost');
 }

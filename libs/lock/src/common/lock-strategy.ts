@@ -80,6 +80,8 @@ export interface StrategyLease extends DeprecatedName {
    * get another of its keys.
    */
   releaseUnused?(): Promise<void>;
+  /** @internal Tells `TestLocks` that the call has lost the lock. A strategy sees the end of `holdAtMost` only as a release. */
+  noteLoss?(): void;
 }
 
 /** The lease of a user's strategy. The library adds a missing `key`, and ignores one that means something else. */

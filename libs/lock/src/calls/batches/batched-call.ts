@@ -61,10 +61,10 @@ export class BatchedCall extends AsyncResource implements Waiter {
     this.reject?.(error);
   }
 
-  taken(holds: readonly Hold[], hearsLoss: boolean): void {
+  taken(holds: readonly Hold[]): void {
     this.runInAsyncScope(() => {
       for (const [index, hold] of holds.entries()) this.reports[index]?.taken(hold);
-      if (hearsLoss) for (const report of this.reports) report.listen();
+      for (const report of this.reports) report.listen();
     });
     this.resolve?.();
   }

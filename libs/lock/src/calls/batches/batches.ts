@@ -7,6 +7,7 @@ import type { LockAcquirer } from '../lock-acquirer.js';
 import type { BatchPart, LockCall } from '../lock-call.js';
 import { waitSignalOf } from '../lock-context.js';
 import { LockedCall } from '../locked-call.js';
+import { isLossHeard } from '../lock-report.js';
 import { BatchQueue, kindOf, runsOf, type StoreRequest } from './batch-queue.js';
 import { BatchedCall, SharedRun } from './batched-call.js';
 import { startInEmptyContext } from './empty-context.js';
@@ -133,10 +134,9 @@ class Line {
     const run = new SharedRun(calls);
     this.answered();
     locked.hold();
-    const hearsLoss = app.events.hears('lost');
     // Each call listens, and Node warns of more than ten listeners.
-    if (hearsLoss) for (const { signals } of locked.holds) setMaxListeners(0, ...signals);
-    for (const call of calls) call.taken(locked.holds, hearsLoss);
+    for (const hold of locked.holds) if (isLossHeard(app.events, hold)) setMaxListeners(0, ...hold.signals);
+    for (const call of calls) call.taken(locked.holds);
     locked.holds.forEach((hold, index) => {
       hold.listener = { ended: (failure) => calls.forEach((call) => call.ended(index, failure)) };
     });

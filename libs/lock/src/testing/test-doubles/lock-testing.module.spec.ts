@@ -1,3 +1,4 @@
+import { once } from 'node:events';
 import { Injectable, Module } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
 import {
@@ -114,6 +115,17 @@ describe.each(Object.entries(APPLICATIONS))('the locks of %s', (_name, create) =
     expect(locks.log).toEqual([]);
   });
 
+  it('free one key after makeBusy or makeUnavailable of all', async () => {
+    locks.makeBusy();
+    locks.makeFree('stock:1');
+    await expect(stock.decrease(1)).resolves.toEqual([1, false]);
+    await expect(stock.decrease(2)).rejects.toThrow(LockBusyError);
+    locks.makeUnavailable();
+    await expect(stock.decrease(1)).rejects.toThrow(LockUnavailableError);
+    locks.makeFree('stock:1');
+    await expect(stock.decrease(1)).resolves.toEqual([1, false]);
+  });
+
   it('are the same for a strategy that is chosen by name or by resource', async () => {
     await expect(stock.careful(1)).resolves.toEqual([1, 1]);
   });
@@ -155,6 +167,32 @@ describe.each(Object.entries(APPLICATIONS))('the locks of %s', (_name, create) =
   it('are lost at once, also for a method that awaits nothing', async () => {
     const running = app.get(LockService).run('stock:1', () => void locks.makeLost('stock:1'));
     await expect(running).rejects.toThrow(LockLostError);
+  });
+
+  it.each([
+    ['alone', false],
+    ['inside a transaction', true],
+  ])('log the end of holdAtMost as a loss, %s', async (_where, transaction) => {
+    const service = app.get(LockService);
+    const overstay = () => service.run('stock:1', ({ signal }) => once(signal, 'abort'), { holdAtMost: 1 });
+    const running = transaction ? service.run('order:1', overstay, { transaction }) : overstay();
+    await expect(running).rejects.toThrow(LockLostError);
+    const ofStock = locks.log.filter(({ key }) => key === 'stock:1');
+    expect(ofStock.map(({ what }) => what)).toEqual(['acquired', 'lost']);
+  });
+
+  it('log a release when only a reentrant call exceeds its holdAtMost', async () => {
+    const service = app.get(LockService);
+    const overstay = () => service.run('stock:1', ({ signal }) => once(signal, 'abort'), { holdAtMost: 1 });
+    await service.run('stock:1', () => expect(overstay()).rejects.toThrow(LockLostError));
+    expect(locks.log.map(({ what }) => what)).toEqual(['acquired', 'released']);
+  });
+
+  it('log a forced release as a loss', async () => {
+    const lease = await app.get(LockService).acquire('stock:1');
+    await app.get(LockService).forceRelease('stock:1');
+    await lease.release();
+    expect(locks.log.map(({ what }) => what)).toEqual(['acquired', 'lost']);
   });
 
   it('reject makeLost when no call holds the lock', async () => {

@@ -50,10 +50,10 @@ export class TestLocks extends DeprecatedTestLocks {
     this.troubles.push({ what: 'unavailable', key });
   }
 
-  /** Ends `makeBusy` and `makeUnavailable`, for this lock or for all. */
+  /** Ends `makeBusy` and `makeUnavailable`, for this lock or for all. One lock becomes free even if all were made busy. */
   makeFree(key?: string): void {
-    const left = key === undefined ? [] : this.troubles.filter((trouble) => trouble.key !== key);
-    this.troubles.splice(0, Infinity, ...left);
+    if (key === undefined) this.troubles.length = 0;
+    else this.troubles.push({ what: undefined, key });
   }
 
   /**
@@ -67,7 +67,6 @@ export class TestLocks extends DeprecatedTestLocks {
       throw new Error(`No call holds "${key}", so it can't be lost. Wait until the method has its lock.`);
     }
     await this.strategy.forceRelease(key);
-    this.recorded.push({ what: 'lost', key });
   }
 
   /** Whether a call holds the lock. */
@@ -82,13 +81,14 @@ export class TestLocks extends DeprecatedTestLocks {
   }
 
   /** The latest trouble of this lock, or of all. */
-  private troubleWith(wanted: string): Trouble['what'] | undefined {
+  private troubleWith(wanted: string): Trouble['what'] {
     return this.troubles.findLast(({ key }) => key === undefined || key === wanted)?.what;
   }
 }
 
 interface Trouble {
-  readonly what: 'busy' | 'unavailable';
+  /** Undefined ends the earlier ones. */
+  readonly what: 'busy' | 'unavailable' | undefined;
   /** Undefined for every lock. */
   readonly key: string | undefined;
 }
@@ -99,7 +99,7 @@ class TestLockStrategy extends LockStrategy {
   override readonly traits = this.memory.traits;
 
   constructor(
-    private readonly troubleWith: (key: string) => Trouble['what'] | undefined,
+    private readonly troubleWith: (key: string) => Trouble['what'],
     private readonly log: TestLockEntry[],
   ) {
     super();
@@ -134,6 +134,7 @@ class TestLockStrategy extends LockStrategy {
   }
 
   override forceRelease(key: string): Promise<boolean> {
+    if (this.isHeld(key)) this.log.push({ what: 'lost', key });
     return this.memory.forceRelease(key);
   }
 
@@ -160,18 +161,22 @@ class LoggedLease extends LeaseAround {
   }
 
   override release(): Promise<void> {
-    this.logRelease();
+    this.logEnd('released');
     return this.lease.release();
   }
 
   releaseUnused(): Promise<void> {
-    this.logRelease();
+    this.logEnd('released');
     return this.lease.releaseUnused?.() ?? this.lease.release();
   }
 
-  private logRelease(): void {
-    // A lost lock can't be released.
-    if (!this.over && !this.isLost) this.log.push({ what: 'released', key: this.key });
+  noteLoss(): void {
+    this.logEnd('lost');
+  }
+
+  private logEnd(what: 'released' | 'lost'): void {
+    // A forced release is in the log already.
+    if (!this.over && !this.isLost) this.log.push({ what, key: this.key });
     this.over = true;
   }
 }
