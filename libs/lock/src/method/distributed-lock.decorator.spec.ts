@@ -233,6 +233,7 @@ describe('the host of a locked method', () => {
     expect(stock).toEqual(new Stock());
     await expect(stock.find(1)).resolves.toEqual([undefined, 1, 'acme']);
     await expect(stock.find(undefined as never)).rejects.toThrow(LockKeyError);
+    await expect(stock.find('x'.repeat(2_000) as never)).rejects.toThrow(/has 2006 bytes/);
   });
 });
 

@@ -1,4 +1,5 @@
 import { Inject } from '@nestjs/common';
+import { typedKeys } from '../calls/call-keys.js';
 import type { LockCall } from '../calls/lock-call.js';
 import type { LockExecutor } from '../calls/lock-executor.js';
 import { LOCK_DEFAULTS, type LockOptions } from '../common/lock-call-options.js';
@@ -75,8 +76,13 @@ Import the last two from 'nestjs-distributed-lock/testing'.
 /** What runs the locked methods of an object: a {@link LockHost}, or its replacement in a test. */
 export type Host = Pick<LockHost, 'run'>;
 
-/** Runs methods without their locks. */
-export const UNLOCKED: Host = { run: (_call, work) => work() };
+/** Runs methods without their locks. It refuses the keys that a real host refuses. */
+export const UNLOCKED: Host = {
+  run: (call, work) => {
+    typedKeys(call);
+    return work();
+  },
+};
 
 /** Sets the host of an object that Nest did not make. */
 export function setHost(instance: object, host: Host): void {
