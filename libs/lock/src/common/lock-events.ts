@@ -29,7 +29,10 @@ export interface LockEventMap {
   readonly acquired: LockEvent & { readonly waited: number; readonly token: number | undefined };
   /** Other calls held the lock for all the `waited` milliseconds. */
   readonly busy: LockEvent & { readonly waited: number };
-  /** The call skipped its work because the lock was busy. Follows `busy`. */
+  /**
+   * The call skipped its work. It follows `busy` if the lock was busy. It comes alone if another server has claimed the tick of
+   * a job with `oncePerTick`.
+   */
   readonly skipped: LockEvent;
   /** The lock was released, `held` milliseconds after it was taken. */
   readonly released: LockEvent & { readonly held: number };
