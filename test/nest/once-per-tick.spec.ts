@@ -307,6 +307,27 @@ describe('a job with oncePerTick', () => {
   });
 });
 
+describe('an application without ScheduleModule', () => {
+  const warningsOf = async (...providers: Provider[]): Promise<unknown[]> => {
+    const warn = jest.spyOn(Logger.prototype, 'warn');
+    const imports = [LockModule.forRoot({ strategy: () => store })];
+    const app = await Test.createTestingModule({ imports, providers }).compile();
+    app.useLogger(false);
+    apps.push(await app.init());
+    return warn.mock.calls.map(([line]): unknown => line);
+  };
+
+  it('gets one warning for all its jobs with oncePerTick', async () => {
+    expect(await warningsOf(job(Cron('* * * * *')), job(Interval(1_000)))).toEqual([
+      expect.stringMatching(/^No scheduler runs Job.run\b.*ScheduleModule.forRoot\(\)/),
+    ]);
+  });
+
+  it('gets no warning without such a job', async () => {
+    expect(await warningsOf(job(() => undefined, run, {}))).toEqual([]);
+  });
+});
+
 describe('a scheduled job that can run twice in a tick', () => {
   const warningsOf = async (provider: Provider, settings?: LockModuleSettings): Promise<unknown[]> => {
     const warn = jest.spyOn(Logger.prototype, 'warn');

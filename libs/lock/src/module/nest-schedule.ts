@@ -58,12 +58,14 @@ export function isScheduled(instance: object, propertyKey: string | symbol): boo
   return typeof method === 'function' && [CRON, INTERVAL].some((name) => Reflect.hasMetadata(name, method));
 }
 
+/** Whether the application has a scheduler that looks for scheduled methods, as `ScheduleModule.forRoot()` adds one. */
+export function hasScheduler(modules: ModulesContainer): boolean {
+  return providersWith('lookupSchedulers', modules).length > 0;
+}
+
 /** Whether the application has a scheduler whose calls {@link gateSchedules} can't reach. */
 export function hasUnknownScheduler(modules: ModulesContainer): boolean {
-  return (
-    providersWith('getCronJobs', modules).length > 0 &&
-    providersWith('lookupSchedulers', modules).length === 0
-  );
+  return providersWith('getCronJobs', modules).length > 0 && !hasScheduler(modules);
 }
 
 const gated = sharedByCopies('gated-explorers', () => new WeakSet<Explorer>());

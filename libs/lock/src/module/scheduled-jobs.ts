@@ -18,7 +18,14 @@ import { sharedByCopies } from '../common/shared-by-copies.js';
 import { isOverridden, tickKeyOf } from '../method/exclusive-job.decorator.js';
 import { hostOf, type Host, type LockedMethod } from '../method/lock-host.js';
 import { classOf, methodsOf, providedBy } from './locked-methods.js';
-import { gateSchedules, hasUnknownScheduler, isScheduled, type Gate, type Tick } from './nest-schedule.js';
+import {
+  gateSchedules,
+  hasScheduler,
+  hasUnknownScheduler,
+  isScheduled,
+  type Gate,
+  type Tick,
+} from './nest-schedule.js';
 
 /** How long a tick stays claimed after the next one is due: the most by which a server's clock may be late. */
 const MAX_LATENESS_MS = 600_000;
@@ -64,12 +71,13 @@ export function claimTicks(application: JobApplication): void {
 }
 
 /**
- * Returns warnings of scheduled methods that can run twice in a tick.
+ * Returns warnings of scheduled methods that can run twice in a tick, and one for all jobs with `oncePerTick` that never run.
  *
  * @throws {LockConfigurationError} `oncePerTick` can't work for a method.
  */
 export function checkJobs({ modules, defaults }: JobApplication): readonly string[] {
   const warnings = new Set<string>();
+  const tickJobs = new Set<string>();
   for (const instance of providedBy(modules)) {
     // The scheduler itself warns of providers that are made per request.
     if (typeof instance === 'function') continue;
@@ -78,12 +86,14 @@ export function checkJobs({ modules, defaults }: JobApplication): readonly strin
         if (!isScheduled(instance, propertyKey) && !isOverridden(instance, propertyKey))
           throw noSchedule(label);
         if (hasUnknownScheduler(modules)) throw unknownScheduler(label);
+        if (isScheduled(instance, propertyKey)) tickJobs.add(label);
       } else if (isScheduled(instance, propertyKey)) {
         const isMeant = (options.holdAtLeast ?? defaults?.holdAtLeast) !== undefined;
         if (!isMeant && resolveLockOptions(options).limit === undefined) warnings.add(mayRunTwice(label));
       }
     }
   }
+  if (tickJobs.size > 0 && !hasScheduler(modules)) warnings.add(noScheduler([...tickJobs]));
   return [...warnings];
 }
 
@@ -153,6 +163,13 @@ function mayRunTwice(label: string): string {
   return (
     `${label} is scheduled, and can run once per server in each tick, because its lock is free again when a run ends. ` +
     'Use @ExclusiveJob(key, { oncePerTick: true }). If every server may run it, set holdAtLeast: 0.'
+  );
+}
+
+function noScheduler(labels: readonly string[]): string {
+  return (
+    `No scheduler runs ${labels.join(', ')} in this application, because it doesn't import ScheduleModule.forRoot(). ` +
+    'Import it, unless only other processes should run these jobs.'
   );
 }
 
