@@ -149,6 +149,15 @@ describe('independent servers', () => {
       await expect(start(lock())).rejects.toThrow(/quorumLock: .* refuses DEL/);
     });
 
+    it('extends a lease where PTTL is forbidden', async () => {
+      await allow(servers, '-pttl');
+      const lease = await (await start(lock())).acquire(request({ key: 'no-pttl' }));
+      await lease.extend(600_000);
+      await succeeds(async () =>
+        expect(Number(await server.ask('PTTL', 'quorum-lock:no-pttl'))).toBeGreaterThan(480_000),
+      );
+    });
+
     it.each(['clients', 'options'])('reads a renewed password from its %s', async (kind) => {
       await allow(servers, '');
       const options = servers.map(({ host, port }) => ({ host, port, ...LOGIN, lazyConnect: true }));

@@ -1,6 +1,7 @@
 import { Logger } from '@nestjs/common';
 import { eventually } from 'test/support/eventually';
 import { blockFor, Masters, outcome, wish } from 'test/support/masters';
+import { StatementProxy } from 'test/support/statement-proxy';
 import type { LockStrategy, StrategyLease } from '../../common/lock-strategy.js';
 
 Logger.overrideLogger(false);
@@ -205,6 +206,80 @@ describe('a lease of quorumLock', () => {
       await lease.release();
       expect(['granted', 'LOCK_NOT_OWNED']).toContain(await extension);
       expect(await masters.values(lease.key)).toEqual([null, null, null]);
+    }
+  });
+
+  describe('with a command that reaches all masters late', () => {
+    const SCRIPT = /evalsha/i;
+    let proxies: StatementProxy[];
+    let late: LockStrategy;
+
+    beforeEach(async () => {
+      proxies = await Promise.all(masters.urls.map((url) => StatementProxy.open(url)));
+      late = await masters.lock({ nodes: proxies.map(({ url }) => url), nodeTimeout: 20_000 });
+      other = await masters.lock({ nodeTimeout: 20_000 });
+      // A master runs a late script only if it knows it.
+      const lease = await late.acquire(wish({ ttl: 60_000, waitTime: 20_000 }));
+      await lease.extend(120_000);
+      await lease.release();
+    });
+    afterEach(async () => {
+      await masters.closeLocks();
+      await Promise.all(proxies.map((proxy) => proxy.close()));
+    });
+
+    /** Breaks the connections, and keeps the command of this step until {@link deliver}. */
+    async function delay(step: () => Promise<unknown>): Promise<void> {
+      for (const proxy of proxies) proxy.cause('delay', SCRIPT);
+      expect(await outcome(step())).toBe('LOCK_UNAVAILABLE');
+      expect(proxies.map(({ pending }) => pending)).toEqual([0, 0, 0]);
+    }
+
+    async function deliver(): Promise<void> {
+      await Promise.all(proxies.map((proxy) => proxy.deliver()));
+    }
+
+    it.each(['take', 'renewal', 'release'])(
+      'leaves the next holder alone after a late %s',
+      async (command) => {
+        const request = wish({ ttl: 60_000 });
+        if (command === 'take') {
+          await delay(() => late.acquire(request));
+        } else {
+          const lease = await late.acquire(request);
+          await delay(() => (command === 'renewal' ? lease.extend(120_000) : lease.release()));
+          await other.forceRelease?.(request.key);
+        }
+        const next = await other.acquire({ ...request, ttl: 600_000 });
+        const holders = await masters.values(request.key);
+        await deliver();
+        expect(await masters.values(request.key)).toEqual(holders);
+        expect(Math.min(...(await lifetimesOf(masters, request.key)))).toBeGreaterThan(480_000);
+        await next.extend(1_200_000);
+      },
+    );
+
+    it('is not brought back by a late renewal after its release', async () => {
+      const lease = await late.acquire(wish({ ttl: 60_000 }));
+      await delay(() => lease.extend(120_000));
+      await eventually('all masters are connected again', () => extendsOnAll(lease, 180_000));
+      await lease.release();
+      await deliver();
+      expect(await masters.values(lease.key)).toEqual([null, null, null]);
+    });
+
+    it('is not shortened by a late renewal after an extension', async () => {
+      const lease = await late.acquire(wish({ ttl: 60_000 }));
+      await delay(() => lease.extend(120_000));
+      await eventually('all masters are connected again', () => extendsOnAll(lease, 600_000));
+      await deliver();
+      expect(Math.min(...(await lifetimesOf(masters, lease.key)))).toBeGreaterThan(480_000);
+    });
+
+    /** Whether every master has got an extension beyond this duration. */
+    async function extendsOnAll(lease: StrategyLease, duration: number): Promise<boolean> {
+      await outcome(lease.extend(duration + 30_000));
+      return Math.min(...(await lifetimesOf(masters, lease.key))) > duration;
     }
   });
 

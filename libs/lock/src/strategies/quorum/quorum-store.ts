@@ -46,7 +46,7 @@ export class QuorumStore implements LeaseStore {
     const lock = this.locks.get(owner);
     this.locks.delete(owner);
     try {
-      await (delay > 0 ? lock?.extend(delay) : lock?.release());
+      if (lock !== undefined) await this.quorum.release(lock, delay);
     } catch (failure) {
       const { mostAnswered, reason } = await this.quorum.votesOf(failure);
       if (mostAnswered) return;

@@ -35,18 +35,32 @@ export interface RedlockLock {
   readonly value: string;
   readonly expiration: number;
   readonly attempts: readonly Promise<RedlockVotes>[];
-  extend(duration: number): Promise<RedlockLock>;
   release(): Promise<unknown>;
 }
 
 interface RedlockClient {
   acquire(keys: readonly string[], duration: number): Promise<RedlockLock>;
+  extend(lock: RedlockLock, duration: number): Promise<RedlockLock>;
 }
 
 const RedlockPackage = Redlock as new (
   clients: readonly Redis[],
   settings: { readonly retryCount: number; readonly driftFactor: number },
+  scripts?: { readonly extendScript: () => string },
 ) => RedlockClient;
+
+/**
+ * Replaces the package's script, with which a renewal that arrives late would shorten a lease that was extended meanwhile.
+ * KEYS: the lock. ARGV: its value, milliseconds. Returns 1 if the lock has that value. An ACL may forbid PTTL.
+ */
+const RENEW_SCRIPT = `
+  if redis.call('get', KEYS[1]) ~= ARGV[1] then return 0 end
+  local remaining = redis.pcall('pttl', KEYS[1])
+  if type(remaining) ~= 'number' or remaining < tonumber(ARGV[2]) then
+    redis.call('set', KEYS[1], ARGV[1], 'PX', ARGV[2])
+  end
+  return 1
+`;
 
 interface RedlockVotes {
   readonly votesFor: ReadonlySet<Redis>;
@@ -88,6 +102,8 @@ const CONNECT_TIMEOUT_MS = 1_000;
 export class Quorum {
   private readonly clients: readonly Redis[];
   private readonly redlock: RedlockClient;
+  /** The package with {@link RENEW_SCRIPT}. */
+  private readonly renewals: RedlockClient;
   /** The last error of each node that is down. */
   private readonly troubles = new Map<Redis, string>();
   /** The nodes that may be asked for `INFO`. */
@@ -107,7 +123,9 @@ export class Quorum {
       for (const client of this.informative) void this.askInfo(client);
     });
     this.majority = Math.floor(nodes.length / 2) + 1;
-    this.redlock = new RedlockPackage(this.clients, { retryCount: 0, driftFactor: drift });
+    const settings = { retryCount: 0, driftFactor: drift };
+    this.redlock = new RedlockPackage(this.clients, settings);
+    this.renewals = new RedlockPackage(this.clients, settings, { extendScript: () => RENEW_SCRIPT });
   }
 
   /**
@@ -137,9 +155,14 @@ export class Quorum {
     return this.redlock.acquire([key], withDrift(duration, this.drift));
   }
 
-  /** Lets the lock last for `duration` from now, longer or shorter than before. */
+  /** Lets the lock last for `duration` from now. Never shortens it. */
   extend(lock: RedlockLock, duration: number): Promise<RedlockLock> {
-    return lock.extend(withDrift(duration, this.drift));
+    return this.renewals.extend(lock, withDrift(duration, this.drift));
+  }
+
+  /** Releases the lock after a delay, however long it would last: at once if that is 0. */
+  release(lock: RedlockLock, delay: number): Promise<unknown> {
+    return delay > 0 ? this.redlock.extend(lock, delay) : lock.release();
   }
 
   /** Returns how the nodes voted when the package rejected a command. */
