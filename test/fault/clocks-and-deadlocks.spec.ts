@@ -1,4 +1,5 @@
 /** Faults that the rounds don't inject: wrong clocks, and two calls that wait for each other. */
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
 import {
   LockBusyError,
@@ -43,12 +44,14 @@ describe('memoryLock', () => {
   };
 
   survivesWrongClients(open);
+  keepsRunningHolders((other) => (other === undefined ? connect(memoryLock()) : Promise.resolve(other)));
 });
 
 describe('redisLock', () => {
   const redis = using(sharedRedis);
 
   survivesWrongClients(() => twoOf(redisLock({ url: redis().url })));
+  keepsRunningHolders(() => connect(redisLock({ url: redis().url })));
 });
 
 describe('quorumLock', () => {
@@ -56,6 +59,7 @@ describe('quorumLock', () => {
   const open = () => twoOf(quorumLock({ nodes: masters().urls }));
 
   survivesWrongClients(open);
+  keepsRunningHolders(() => connect(quorumLock({ nodes: masters().urls, nodeTimeout: '20s' })));
   endsDeadlocks(open);
 });
 
@@ -79,6 +83,7 @@ describe('on PostgreSQL', () => {
     const open = () => twoOf(sqlLock({ url: postgres().url }));
 
     survivesWrongClients(open);
+    keepsRunningHolders(() => connect(sqlLock({ url: postgres().url })));
     endsDeadlocks(open);
 
     it("keeps exclusion and rising tokens when the store's clock goes back", async () => {
@@ -99,6 +104,12 @@ describe('on PostgreSQL', () => {
   });
 
   describe('typeormLock', () => {
+    keepsRunningHolders(async () => {
+      const own = await openDataSource(postgres().url);
+      cleanUps.push(() => own.destroy());
+      return connect(typeormLock(), own);
+    });
+
     it("keeps exclusion, but no holdAtLeast, when the store's clock jumps", async () => {
       const [[one, other], key] = [await twoOf(typeormLock(), database), randomUUID()];
       const first = await take(one, key, { holdAtLeast: HOUR / 2 });
@@ -135,6 +146,31 @@ function survivesWrongClients(open: Open): void {
     await (await take(one, key, { holdAtLeast: 200 })).release();
     setClientClock(-1);
     expect((await take(other, key)).signal.aborted).toBe(false);
+  });
+}
+
+/** @param openOne - opens the strategy of one client. The second time, it gets that of the first. */
+function keepsRunningHolders(openOne: (first?: LockStrategy) => Promise<LockStrategy>): void {
+  it.each([-1, 1])('keeps others out while a holder runs whose clock is wrong by %i h', async (hours) => {
+    // Timers and sockets inherit the context, so each client reads its own clock all the time.
+    const error = new AsyncLocalStorage<number>();
+    jest.spyOn(Date, 'now').mockImplementation(() => new Date().getTime() + (error.getStore() ?? 0) * HOUR);
+    const asHolder = <T>(work: () => T): T => error.run(hours, work);
+    const asOther = <T>(work: () => T): T => error.run(-hours, work);
+    const one = await asHolder(() => openOne());
+    const [other, key] = [await asOther(() => openOne(one)), randomUUID()];
+
+    const held = await asHolder(() => take(one, key));
+    await expect(asOther(() => take(other, key, { waitTime: 0 }))).rejects.toThrow(LockBusyError);
+    let isGranted = false;
+    const next = asOther(() => take(other, key)).finally(() => (isGranted = true));
+    await asHolder(() => held.extend(2 * LONG));
+    await expect(asOther(() => take(other, key, { waitTime: 500 }))).rejects.toThrow(LockBusyError);
+    expect([asHolder(() => held.signal.aborted), isGranted]).toEqual([false, false]);
+
+    await asHolder(() => held.release());
+    const lease = await next;
+    expect(asOther(() => lease.signal.aborted)).toBe(false);
   });
 }
 
