@@ -30,7 +30,7 @@ KEY is the lock as it was taken: 'stock:42' for @DistributedLock('stock:<id>') w
   --key FILE        its private key
   --sni NAME        the name of the server for TLS, if it isn't the host
   --timeout MS      how long to wait for the store, 5000 unless given; or 30s
-  -a, --all         list: also locks without waiters
+  -a, --all         list: also short holds without waiters, as with a TEXT
   -w, --watch       list: draws it again every two seconds
   --json            prints one line of JSON; durations are milliseconds
   -y, --yes         release: does not ask. Needed without a terminal

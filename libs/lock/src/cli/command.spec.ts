@@ -86,6 +86,9 @@ describe('the command', () => {
       expect(printed).toContain('and 1 more without waiters: --all');
       expect(code).toBe(ExitCode.DONE);
 
+      expect((await run(['list', 'stock:43'])).printed).toMatch(/^ {2}stock:43 +LockService\.acquire/m);
+      expect((await run(['list', 'cart'])).printed).toBe('No lock in use matches.\n');
+
       const { printed: json } = await run(['list', 'stock:43', '--json']);
       expect(JSON.parse(json)).toMatchObject({ locks: [{ key: 'stock:43', waiting: 0 }], processes: 1 });
       await held.release();

@@ -66,13 +66,15 @@ class LockCommand {
     const watch = new LockWatch({
       strategies: { names: ['default'], get: () => store.strategy, nameFor: () => 'default' },
     });
+    const isSearch = command.key !== undefined && command.key !== '';
+    const all = command.all || isSearch;
     const look = async (): Promise<string> => {
-      const limit = command.all || command.json ? MAX_LISTED : undefined;
+      const limit = all || command.json ? MAX_LISTED : undefined;
       const found = await watch.list({ search: command.key, limit });
       const list = { ...found, limitation: store.limitation ?? found.limitation };
       return command.json
         ? `${JSON.stringify(list)}\n`
-        : listText(list, command.all, store.strategy.peers !== undefined);
+        : listText(list, all, { asksProcesses: store.strategy.peers !== undefined, isSearch });
     };
     if (!command.watch) {
       surroundings.print(await this.inTime(look()));

@@ -58,6 +58,13 @@ describe('the list in the terminal', () => {
     expect(listText(list(), true)).toBe('No lock is held.\n');
   });
 
+  it('lists a long hold without waiters, such as a hung job', () => {
+    const job = lock('settle', 'Settlement.run', 'web-1', 40_000, []);
+    expect(listText(list(job, HELD), false)).toMatch(
+      /settle +Settlement\.run on web-1 +40 s\n {2}and 1 more/,
+    );
+  });
+
   it('does not say that locks have no waiters when it does not know them', () => {
     expect(listText({ ...list(STUCK), more: 200 }, false)).toContain('  and 200 more: --all\n');
     expect(listText({ ...list(STUCK), more: 200 }, true)).toContain('  and 200 more\n');

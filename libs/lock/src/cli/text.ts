@@ -1,5 +1,6 @@
 import type { ListedHolder, ListedLock, LockList } from '../common/lock-list.js';
 import type { LockHolder, LockInspection } from '../common/lock-strategy.js';
+import { MIN_STUCK } from '../watch/trouble.js';
 import { callerOf, duration, onHost, limitText, rate as pace, troubleOf } from '../watch/words.js';
 
 /** Holders and waiters that `inspect` names one by one. `--json` has them all. */
@@ -7,21 +8,25 @@ const MAX_LINES = 20;
 const HEAD = ['  LOCK', 'HOLDER', 'HELD', 'WAITING', 'LONGEST'] as const;
 const NUMBERS = HEAD.indexOf('WAITING');
 
-/** What `list` prints: locks that calls wait for, the worst first; with `all` also the others. */
+/** What `list` prints: locks that are waited for or held for long, the worst first; with `all` also the others. */
 export function listText(
   { locks, more, processes, limitation }: LockList,
   all: boolean,
-  asksProcesses = true,
+  {
+    asksProcesses = true,
+    isSearch = false,
+  }: { readonly asksProcesses?: boolean; readonly isSearch?: boolean } = {},
 ): string {
   if (asksProcesses && processes === 0)
     return 'No process answers. Check that one runs, and check --prefix and --redis.\n';
-  const listed = locks.filter(({ waiting, trouble }) => all || waiting > 0 || trouble !== undefined);
+  const listed = all ? locks : locks.filter(isNotable);
   const unlisted = locks.length - listed.length + more;
   // Locks with waiters come first. So if all of these have some, those that were left out may have some, too.
   const kind = listed.length < locks.length ? ' without waiters' : '';
   const rows = listed.length === 0 ? [] : [HEAD, ...listed.map(cellsOf)];
   const widths = HEAD.map((_, column) => Math.max(...rows.map((cells) => cells[column]?.length ?? 0)));
-  const calm = locks.length === 0 ? 'No lock is held.' : 'Nothing is stuck.';
+  const none = isSearch ? 'No lock in use matches.' : 'No lock is held.';
+  const calm = locks.length === 0 ? none : 'Nothing is stuck.';
   const { answer, rest } = troubleOf(locks) ?? { answer: calm, rest: '' };
   return textOf([
     `${answer} ${rest}`,
@@ -33,6 +38,11 @@ export function listText(
     ...(unlisted === 0 ? [] : [`  and ${unlisted} more${kind}${all ? '' : ': --all'}`]),
     ...(limitation === undefined ? [] : [limitation]),
   ]);
+}
+
+/** A hung job has no waiters, because the other servers skip it. */
+function isNotable({ waiting, trouble, holders }: ListedLock): boolean {
+  return waiting > 0 || trouble !== undefined || holders.some(({ held = 0 }) => held > MIN_STUCK);
 }
 
 function cellsOf({

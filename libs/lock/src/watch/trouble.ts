@@ -4,7 +4,7 @@ import { HELD_AT_LEAST } from '../common/lock-strategy.js';
 import type { Lane } from './lane.js';
 
 /** A hold is stuck when it has lasted for longer than this (milliseconds), and longer than three usual ones. */
-const MIN_STUCK = 30_000;
+export const MIN_STUCK = 30_000;
 const STUCK_FACTOR = 3;
 /** A lock is crowded when calls wait for longer than this (milliseconds), and longer than two usual holds. */
 export const MIN_CROWDED = 1_000;
