@@ -1,4 +1,5 @@
 import { setImmediate as turn, setTimeout as pause } from 'node:timers/promises';
+import { Logger } from '@nestjs/common';
 import { LockUnavailableError } from '../common/lock-error.js';
 import { LockEvents } from '../common/lock-events.js';
 import { LockStrategyProvider } from '../common/lock-strategy.provider.js';
@@ -70,6 +71,21 @@ describe('the shut-down', () => {
     await executor.shutDown.close();
     expect(await run('stock:2')).toBe('LOCK_SHUTDOWN');
     void holding;
+  });
+
+  it('names the methods that it cuts off, and only those', async () => {
+    const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation(() => undefined);
+    await run('stock:1');
+    await executor.shutDown.close();
+    expect(warn).not.toHaveBeenCalled();
+
+    build(0);
+    void run('stock:1', 600_000);
+    void run('stock:2', 600_000);
+    await turn();
+    await executor.shutDown.close();
+    expect(warn.mock.calls).toEqual([[expect.stringMatching(/locks of Test\.run\. .*shutdownTimeout/)]]);
+    warn.mockRestore();
   });
 
   it('spares later calls when it rejects the waiters', async () => {

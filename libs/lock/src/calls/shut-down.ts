@@ -1,5 +1,6 @@
 import { setMaxListeners } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { Logger } from '@nestjs/common';
 import {
   LockBusyError,
   LockShutdownError,
@@ -54,6 +55,7 @@ export class ShutDown {
     // One holder may have used up the time of all.
     this.timeLeft = Math.max(this.timeLeft, Math.min(this.strategies.shutdownTimeout, LAST_WAIT));
     await this.waitForCalls();
+    warnOfHolders(this.calls.holding);
     await this.strategies.close();
   }
 
@@ -90,6 +92,19 @@ export class ShutDown {
     this.timeLeft = await waitFor(this.calls.waiting, this.timeLeft);
     this.timeLeft = await waitFor(this.calls.holding, this.timeLeft);
   }
+}
+
+/** The process may end before these calls can report their loss. */
+function warnOfHolders(holding: CallList): void {
+  const labels = new Set<string>();
+  for (let call = holding.first; call !== undefined; call = call.next) {
+    if (!call.isLost) labels.add(call.facts.event.label);
+  }
+  if (labels.size === 0) return;
+  new Logger('DistributedLock').warn(
+    `The shut-down ends the locks of ${[...labels].join(', ')}. To let such calls finish, raise shutdownTimeout in ` +
+      'LockModule.forRoot(), or stop them when the application closes.',
+  );
 }
 
 /** For how long calls may wait during the shut-down (milliseconds). */
