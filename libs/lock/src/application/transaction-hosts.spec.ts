@@ -1,3 +1,4 @@
+import { setImmediate } from 'node:timers/promises';
 import { Test, type TestingModule } from '@nestjs/testing';
 import {
   ClsPluginTransactional,
@@ -32,6 +33,16 @@ describe('a transaction of an adapter that the library doesn’t know', () => {
     const isHeld = async (): Promise<boolean> => (await locks.inspect('a')).held;
     const method = jest.fn().mockRejectedValueOnce(new Error('conflict'));
     expect([await host.withTransaction(() => locks.run('a', method)), await isHeld()]).toEqual([true, false]);
+  });
+
+  it('leaves no unhandled rejection when it fails in a thenable, as with Knex', async () => {
+    const { host } = await start((work) => {
+      const running = work();
+      return { then: running.then.bind(running), finally: running.finally.bind(running) } as Promise<unknown>;
+    });
+    await expect(host.withTransaction(() => Promise.reject(new Error('no')))).rejects.toThrow('no');
+    // Jest fails the test that runs when Node reports the rejection.
+    await setImmediate();
   });
 
   it('leaves synchronous work synchronous', async () => {

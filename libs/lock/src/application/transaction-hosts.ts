@@ -142,7 +142,10 @@ export class WatchedHost {
     try {
       const outcome = begin(options, run, (begun) => setTx((tx = begun)));
       const ended = end(outcome);
-      return isPromise(outcome) ? ended : outcome;
+      if (isPromise(outcome)) return ended;
+      // The caller gets the error from the thenable itself, such as that of Knex.
+      ended.catch(() => undefined);
+      return outcome;
     } catch (error) {
       void attempt?.end(false);
       throw error;
