@@ -1,7 +1,8 @@
-import { isRead, tableWrittenBy, withCurrentRows } from '../common/statements.js';
-import { currentFrame, holderAround, nodesOf, type CallNode } from '../tree/frames.js';
+import { isRead, tableWrittenBy } from '../common/statements.js';
+import type { CallNode } from '../tree/frames.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot, warnOnce } from './reports.js';
 import { RunnerTransaction } from './runner-transaction.js';
+import { Snapshot } from './snapshot.js';
 import { librariesOf } from './transaction-libraries.js';
 import { sourceOf, type Runner, type Source } from './typeorm-parts.js';
 
@@ -14,8 +15,7 @@ const defaultIsolations = new WeakMap<Source, unknown>();
  */
 export class ApplicationTransaction extends RunnerTransaction {
   readonly isApplications = true;
-  /** The calls and transactions around its begin. */
-  private readonly around = nodesOf(currentFrame());
+  readonly snapshot: Snapshot = new Snapshot(this.tree, true);
   /** The tables that locked calls have written in it. */
   readonly lockedTables = new Set<string>();
   isSuspended: (() => boolean) | undefined;
@@ -23,9 +23,6 @@ export class ApplicationTransaction extends RunnerTransaction {
   private readonly counted: number[] = [];
   private isCounting = true;
   private hasSavepoints = false;
-  private hasSnapshot = false;
-  /** Whether locked calls must read around its snapshot. */
-  private isStale = false;
   /** PostgreSQL rolls back a transaction whose last query failed, and its COMMIT doesn't fail. */
   private isAborted = false;
   private isEndedByApplication = false;
@@ -67,9 +64,9 @@ export class ApplicationTransaction extends RunnerTransaction {
     });
   }
 
-  /** A query of its code runs on another connection. Its snapshot may lack what a locked call writes there. */
+  /** A query of its code runs on another connection. */
   noteOutside(sql: string): void {
-    this.isStale ||= this.family === 'mysql' && this.laterHolder !== undefined && !isRead(sql);
+    if (this.family === 'mysql' && !isRead(sql)) this.snapshot.noteWriteOutside();
   }
 
   /** Runs the callback of `transaction()`. */
@@ -106,11 +103,12 @@ export class ApplicationTransaction extends RunnerTransaction {
     this.runner.transactionDepth = Math.max(1, this.runner.transactionDepth - 1);
   }
 
-  async locked(label: string): Promise<void> {
-    const { source, family, hasSnapshot } = this;
+  async locked(label: string, key: string): Promise<void> {
+    const { source, family, snapshot } = this;
+    const { isTaken } = snapshot;
     // A lock in the database takes the snapshot: PostgreSQL before its wait, MariaDB after it.
-    this.hasSnapshot ||= this.guard !== undefined;
-    if (!(family === 'mysql' ? hasSnapshot : this.hasSnapshot)) return;
+    snapshot.isTaken ||= this.guard !== undefined;
+    if (!(family === 'mysql' ? isTaken : snapshot.isTaken)) return;
     if (this.isolation === undefined && !defaultIsolations.has(source)) {
       await this.tree
         .statement('renewal', async () =>
@@ -121,7 +119,7 @@ export class ApplicationTransaction extends RunnerTransaction {
     if (!keepsSnapshot(this.isolation ?? defaultIsolations.get(source), family)) return;
     warnOfSnapshot(source, label);
     // PostgreSQL itself refuses to change a row that is newer than the snapshot.
-    this.isStale = family === 'mysql';
+    if (family === 'mysql') await snapshot.noteLateLock(key);
   }
 
   abort(): void {
@@ -140,14 +138,13 @@ export class ApplicationTransaction extends RunnerTransaction {
   }
 
   protected override async guarded<T>(sql: string, send: (sql: string) => Promise<T>): Promise<T> {
-    this.hasSnapshot ||= (
-      this.family === 'mysql' ? /\bSELECT\b/i : /\b(?:SELECT|INSERT|UPDATE|DELETE)\b/i
-    ).test(sql);
+    const admitted = this.snapshot.admit(sql);
+    this.snapshot.isTaken ||= this.family === 'postgres' && /\b(?:INSERT|UPDATE|DELETE)\b/i.test(sql);
     const isLocked = this.tree.key !== undefined && this.laterHolder !== undefined;
     const table = isLocked ? tableWrittenBy(sql) : undefined;
     if (table !== undefined) this.lockedTables.add(table);
     try {
-      const answer = await super.guarded(isLocked && this.isStale ? withCurrentRows(sql) : sql, send);
+      const answer = await super.guarded(admitted, send);
       this.isAborted = false;
       return answer;
     } catch (error) {
@@ -201,8 +198,7 @@ export class ApplicationTransaction extends RunnerTransaction {
 
   /** The running call, if it took its lock after the begin. */
   private get laterHolder(): CallNode | undefined {
-    const holder = holderAround(currentFrame());
-    return holder === undefined || this.around.includes(holder) ? undefined : holder;
+    return this.snapshot.laterHolders[0];
   }
 
   private warnOfUnseenCall(): void {

@@ -12,6 +12,8 @@ export interface Client {
   readonly query: Query;
   /** The options of its adapter for a transaction with this isolation level. */
   readonly readCommitted: object;
+  /** Whether the client itself talks to MariaDB or MySQL. Known before any query, from its private members. */
+  readonly isMysql?: (client: never) => boolean;
 }
 
 /** Each client by its method for raw SQL, because none of the packages may be installed. */
@@ -20,23 +22,29 @@ const CLIENTS: Readonly<Record<string, Client>> = {
     name: 'Prisma',
     query: async (tx: { $queryRawUnsafe: (sql: string) => Promise<unknown> }, sql) => tx.$queryRawUnsafe(sql),
     readCommitted: { isolationLevel: 'ReadCommitted' },
+    isMysql: (client: { _activeProvider?: string }) => client._activeProvider === 'mysql',
   },
   executeQuery: {
     name: 'Kysely',
     query: (tx: { executeQuery: (query: object) => Promise<unknown> }, sql) =>
       tx.executeQuery({ sql, parameters: [], query: { kind: 'RawNode' }, queryId: { queryId: 'fence' } }),
     readCommitted: { isolationLevel: 'read committed' },
+    isMysql: (client: { getExecutor?: () => { adapter?: object } }) =>
+      /Mysql/.test(client.getExecutor?.().adapter?.constructor.name ?? ''),
   },
   raw: {
     name: 'Knex',
     // Its builder runs when it is awaited.
     query: async (tx: { raw: (sql: string) => PromiseLike<unknown> }, sql) => tx.raw(sql),
     readCommitted: { isolationLevel: 'read committed' },
+    isMysql: (knex: { client?: { dialect?: string } }) => knex.client?.dialect === 'mysql',
   },
   execute: {
     name: 'Drizzle',
     query: async (tx: { execute: (sql: string) => PromiseLike<unknown> }, sql) => tx.execute(sql),
     readCommitted: { isolationLevel: 'read committed' },
+    isMysql: (client: { dialect?: { escapeName?: (name: string) => string } }) =>
+      client.dialect?.escapeName?.('a') === '`a`',
   },
 };
 

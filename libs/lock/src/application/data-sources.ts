@@ -145,8 +145,11 @@ function watchRunners(runners: Runner): void {
     return sendUnjoined({ sql, runner: this, own: this.joined ?? own?.tree, send, sendOn });
   };
   runners.stream = function (sql, ...more) {
-    const open = (): ReturnType<Runner['stream']> => stream.call(this, sql, ...more);
     const transaction = transactionOf(this);
+    const { link } = this.joined ?? transaction?.tree ?? {};
+    const snapshot = link?.isApplications === true ? (link as ApplicationTransaction).snapshot : undefined;
+    const open = async (): ReturnType<Runner['stream']> =>
+      stream.call(this, snapshot?.admit(sql) ?? sql, ...more);
     // Only a guard ends the wait of a query inside the loop over a stream. The drivers can run it if the stream is short.
     return transaction?.guard !== undefined && transaction.isInCharge
       ? transaction.stream(sql, open, open)

@@ -2,11 +2,13 @@ import { isPromise } from 'node:util/types';
 import { sharedByCopies } from '../common/shared-by-copies.js';
 import type { SqlFamily } from '../common/statements.js';
 import { ASK_VERSION } from '../sql/databases.js';
-import { runAt, type Frame } from '../tree/frames.js';
+import { currentFrame, runAt, type Frame } from '../tree/frames.js';
 import { levelAround, Transaction, type TransactionLink } from '../tree/transaction.js';
 import { addContext } from '../tree/ways-out.js';
 import { knownClientOf, rowsOf, type Client } from './clients.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from './reports.js';
+import { ROUTES } from './routed-clients.js';
+import { Snapshot } from './snapshot.js';
 
 /** What is used of a `TransactionHost` of `@nestjs-cls/transactional`. */
 export interface TransactionHost {
@@ -53,7 +55,7 @@ export class WatchedHost {
   route: ((transaction: HostTransaction) => unknown) | undefined;
   /** The transaction that a locked call is beginning. */
   private wanted: HostTransaction | undefined;
-  private database: Promise<{ readonly family: SqlFamily; readonly isolation: unknown }> | undefined;
+  private database: { readonly family: SqlFamily; readonly isolation: unknown } | undefined;
 
   constructor(readonly host: TransactionHost) {
     const { _options: adapter } = host;
@@ -110,46 +112,72 @@ export class WatchedHost {
     }
   }
 
-  /** Whether a transaction reads from a snapshot. Asks the database once. */
-  async keepsSnapshot(transaction: HostTransaction, isolation: string | undefined): Promise<boolean> {
+  /** The kind of database, if a transaction reads from a snapshot there. Asks the database until it has answered once. */
+  async familyWithSnapshot(
+    transaction: HostTransaction,
+    isolation: string | undefined,
+  ): Promise<SqlFamily | undefined> {
     const ask = async (sql: string): Promise<unknown> =>
       rowsOf(await transaction.tree.statement('renewal', () => transaction.send(sql)));
-    this.database ??= ask(ASK_VERSION).then(async (version) => {
-      const family = /PostgreSQL|CockroachDB/.test(JSON.stringify(version)) ? 'postgres' : 'mysql';
-      return { family, isolation: await ask(ASK_ISOLATION[family]) };
-    });
-    const database = await this.database.catch(() => (this.database = undefined));
-    return database !== undefined && keepsSnapshot(isolation ?? database.isolation, database.family);
+    try {
+      if (this.database === undefined) {
+        const family = /PostgreSQL|CockroachDB/.test(JSON.stringify(await ask(ASK_VERSION)))
+          ? 'postgres'
+          : 'mysql';
+        this.database = { family, isolation: await ask(ASK_ISOLATION[family]) };
+      }
+    } catch {
+      return undefined;
+    }
+    const { family } = this.database;
+    return keepsSnapshot(isolation ?? this.database.isolation, family) ? family : undefined;
   }
 
   /** For adapters of any store. Some run the work again after a conflict, and some need it to be synchronous. */
   private hear(begin: Begin, ...[options, work, setTx]: Parameters<Begin>): Promise<unknown> {
     let tx: unknown;
-    let attempt: Transaction | undefined;
+    let attempt: HostTransaction | undefined;
+    let guardedTx: unknown;
+    const receive = (begun: unknown): void => {
+      tx = begun;
+      guardedTx = this.guardReads(begun, () => attempt);
+      setTx(guardedTx ?? begun);
+    };
     const run = (): Promise<unknown> => {
-      void attempt?.end(false);
-      const transaction = new HostTransaction(this, undefined, options?.isolationLevel);
-      transaction.receive(tx);
-      attempt = transaction.tree;
-      const running = attempt.enter(work);
-      return isPromise(running) ? attempt.complete(() => running) : running;
+      void attempt?.tree.end(false);
+      attempt = new HostTransaction(this, undefined, options?.isolationLevel);
+      attempt.receive(tx);
+      attempt.showsReads = guardedTx !== undefined;
+      const running = attempt.tree.enter(work);
+      return isPromise(running) ? attempt.tree.complete(() => running) : running;
     };
     const end = async (outcome: Promise<unknown>): Promise<unknown> => {
       const [{ status }] = await Promise.allSettled([outcome]);
-      await attempt?.end(status === 'fulfilled');
+      await attempt?.tree.end(status === 'fulfilled');
       return outcome;
     };
     try {
-      const outcome = begin(options, run, (begun) => setTx((tx = begun)));
+      const outcome = begin(options, run, receive);
       const ended = end(outcome);
       if (isPromise(outcome)) return ended;
       // The caller gets the error from the thenable itself, such as that of Knex.
       ended.catch(() => undefined);
       return outcome;
     } catch (error) {
-      void attempt?.end(false);
+      void attempt?.tree.end(false);
       throw error;
     }
+  }
+
+  /** On MariaDB and MySQL, returns the `tx` whose queries pass the {@link Snapshot}, though they don't go through the tree. */
+  private guardReads(tx: unknown, attempt: () => HostTransaction | undefined): unknown {
+    const { client } = this;
+    if (tx === undefined || client?.name === undefined || client.isMysql?.(this.fallback) !== true)
+      return undefined;
+    return ROUTES[client.name](tx as never, this.fallback, {
+      query: async (sql, inside) =>
+        inside(currentFrame() === OWN_STATEMENT ? sql : (attempt()?.snapshot.admit(sql) ?? sql)),
+    });
   }
 
   private watchLateWork(): void {
@@ -191,6 +219,7 @@ const committed = new WeakSet<object>();
 /** One transaction of a host. */
 export class HostTransaction implements TransactionLink {
   readonly tree: Transaction;
+  readonly snapshot: Snapshot;
   readonly source: TransactionHost;
   readonly isApplications: boolean;
   /** What the application gets. */
@@ -199,6 +228,8 @@ export class HostTransaction implements TransactionLink {
   plainTx: unknown;
   /** Whether its queries go through the tree. */
   isRouted = false;
+  /** Whether its queries pass its {@link snapshot}. */
+  showsReads = false;
   /** Whether the application has asked for its `tx`. */
   isUsed = false;
   beforeCommit: (() => Promise<unknown>) | undefined;
@@ -215,12 +246,14 @@ export class HostTransaction implements TransactionLink {
     this.source = watched.host;
     this.isApplications = key === undefined;
     this.tree = new Transaction(this, key);
+    this.snapshot = new Snapshot(this.tree, watched.client?.name !== 'Prisma');
   }
 
   receive(tx: unknown): unknown {
     this.plainTx = tx;
     const routed = this.watched.route?.(this);
     this.isRouted = routed !== undefined;
+    this.showsReads = this.isRouted;
     this.tx = routed ?? tx;
     this.tree.onEnd(() => {
       if (this.isRouted && this.tree.queue.root.state === 'kept') committed.add(this.tx as object);
@@ -242,9 +275,15 @@ export class HostTransaction implements TransactionLink {
     return runAt(OWN_STATEMENT, () => this.watched.client?.query(this.plainTx as never, sql));
   }
 
-  async locked(label: string): Promise<void> {
-    if (!this.isApplications || !this.isUsed || this.watched.client === undefined) return;
-    if (await this.watched.keepsSnapshot(this, this.isolation)) warnOfSnapshot(this.source, label);
+  async locked(label: string, key: string): Promise<void> {
+    const { snapshot, showsReads } = this;
+    const { isTaken } = snapshot;
+    if (!this.isApplications || !(this.isUsed || isTaken) || this.watched.client === undefined) return;
+    const family = await this.watched.familyWithSnapshot(this, this.isolation);
+    const isGuarded = family === 'mysql' && showsReads;
+    if (family === undefined || (isGuarded && !isTaken)) return;
+    warnOfSnapshot(this.source, label);
+    if (isGuarded) await snapshot.noteLateLock(key);
   }
 }
 

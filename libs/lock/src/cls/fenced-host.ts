@@ -3,6 +3,7 @@ import { Logger } from '@nestjs/common';
 import { type Client, clientOf, type Query, rowsOf } from '../application/clients.js';
 import { confirmFences } from '../application/old-fences.js';
 import { endingRefused } from '../application/reports.js';
+import { ROUTES, type Router } from '../application/routed-clients.js';
 import {
   HostTransaction,
   OWN_STATEMENT,
@@ -36,7 +37,6 @@ import type { SqlDatabase } from '../sql/sql-database.js';
 import { TablePurge } from '../sql/table-purge.js';
 import { currentFrame, runAt } from '../tree/frames.js';
 import { LAST_QUERY_LIMIT_MS } from '../tree/transaction.js';
-import { ROUTES, type Router } from './routed-clients.js';
 
 /** One connection of `@nestjs-cls/transactional`, with transactions that a later holder of the lock can refuse. */
 export class FencedHost {
@@ -111,7 +111,7 @@ export class FencedHost {
     return {
       query: (sql, inside, outside) => {
         // The clients send their own COMMIT and ROLLBACK this way, too.
-        if (currentFrame() === OWN_STATEMENT || /^(?:commit|rollback);?$/i.test(sql)) return inside();
+        if (currentFrame() === OWN_STATEMENT || /^(?:commit|rollback);?$/i.test(sql)) return inside(sql);
         transaction.isUsed = true;
         const isFenced = tree.isOpen && transaction.beforeCommit !== undefined;
         const word =
@@ -119,7 +119,8 @@ export class FencedHost {
         if (word !== undefined) return Promise.reject(endingRefused(word, tree.key));
         return tree.query(
           sql,
-          () => inside().catch((error: unknown) => this.judge(transaction, error)),
+          () =>
+            inside(transaction.snapshot.admit(sql)).catch((error: unknown) => this.judge(transaction, error)),
           outside,
         );
       },

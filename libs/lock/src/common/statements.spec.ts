@@ -49,7 +49,18 @@ describe('a statement', () => {
   });
 
   it('becomes a locking read unless it is one', () => {
-    expect(withCurrentRows('SELECT n FROM a;')).toBe('SELECT n FROM a\nLOCK IN SHARE MODE');
+    expect(withCurrentRows('SELECT n FROM a;')).toBe('SELECT n FROM a\nLOCK IN SHARE MODE;');
     expect(withCurrentRows('SELECT n FROM a FOR UPDATE')).toBe('SELECT n FROM a FOR UPDATE');
   });
+
+  it.each([
+    ['SELECT n FROM a UNION SELECT n FROM b LIMIT 1', '(SELECT n FROM a #) UNION SELECT n FROM b LIMIT 1#'],
+    ['(SELECT n FROM a) EXCEPT (SELECT 1)', '(SELECT n FROM a#) EXCEPT (SELECT 1)'],
+    ['WITH c AS (SELECT n FROM a) DELETE FROM b', 'WITH c AS (SELECT n FROM a#) DELETE FROM b'],
+    ['DELETE FROM b; SELECT n INTO @n FROM a', 'DELETE FROM b; SELECT n INTO @n FROM a#'],
+    ["SELECT a.union, ';)', EXTRACT(DAY FROM d) FROM a", "SELECT a.union, ';)', EXTRACT(DAY FROM d) FROM a#"],
+    ['INSERT INTO b SELECT n FROM a', 'INSERT INTO b SELECT n FROM a'],
+  ])('locks in each part that reads a table: %s', (sql, locking) =>
+    expect(withCurrentRows(sql)).toBe(locking.replaceAll('#', '\nLOCK IN SHARE MODE')),
+  );
 });

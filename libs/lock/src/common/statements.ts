@@ -43,9 +43,9 @@ export function tableWrittenBy(sql: string): string | undefined {
   return /;\s*\S/.test(sql) ? undefined : write.exec(sql)?.[1]?.toLowerCase();
 }
 
-/** @param table - as {@link tableWrittenBy} returns it */
+/** @param table - the name of a table or view, without quotes */
 export function mayRead(sql: string, table: string): boolean {
-  return new RegExp(`\\b${table}\\b`, 'i').test(sql);
+  return new RegExp(`(?<!\\w)${table.replace(/[$()*+.?[\\\]^{|}]/g, '\\$&')}(?!\\w)`, 'i').test(sql);
 }
 
 export function isSavepointStatement(sql: string): boolean {
@@ -78,24 +78,39 @@ export function endingStatementOf(sql: string, family: SqlFamily): string | unde
     .find((word) => word !== undefined && !(hasBody && word === 'END'));
 }
 
-/** For MariaDB and MySQL: the same query, but it reads the newest rows instead of the transaction's snapshot. */
+/** For MariaDB and MySQL: the same statements, but their queries read the newest rows instead of the transaction's snapshot. */
 export function withCurrentRows(sql: string): string {
-  const query = sql.replace(/;\s*$/, '');
-  const bare = query.replace(QUOTED.mysql, (quoted) => ' '.repeat(quoted.length));
-  if (!/^[\s(]*(?:SELECT|WITH)\b/i.test(bare) || /;|\bINTO\b/i.test(bare)) return sql;
-  // Each subquery needs the clause itself, such as those of `exists()` and of `findOne()` with relations.
-  const around: string[] = [];
-  let text = '';
+  const bare = sql.replace(QUOTED.mysql, (quoted) => ' '.repeat(quoted.length));
   let result = '';
-  const clause = (): string =>
-    /^\s*(?:SELECT|WITH)\b.*\bFROM\b/is.test(text) && !/\b(?:FOR\s+(?:UPDATE|SHARE)|LOCK\s+IN)\b/i.test(text)
-      ? '\nLOCK IN SHARE MODE'
-      : '';
-  for (const { 0: part, index } of bare.matchAll(/[()]|[^()]+/g)) {
-    if (part === '(') around.push(text);
-    if (part === ')') result += clause();
-    text = part === '(' ? '' : part === ')' ? `${around.pop() ?? ''} ` : text + part;
-    result += query.slice(index, index + part.length);
+  /** The SELECT inside the innermost parentheses: where it begins in the result, and its text without subqueries. */
+  let select: { readonly start: number; text: string } | undefined;
+  const around: (typeof select)[] = [];
+  let isQuery = IS_QUERY.test(bare);
+  // Each SELECT needs the clause itself: the subqueries of `exists()` and of `findOne()` with relations, and each part of a union.
+  const endSelect = (isBeforeUnion: boolean): void => {
+    if (isQuery && select !== undefined && /\bFROM\b/i.test(select.text) && !LOCKS.test(select.text)) {
+      const locking = `${result.slice(select.start)}\nLOCK IN SHARE MODE`;
+      result = result.slice(0, select.start) + (isBeforeUnion ? `(${locking}) ` : locking);
+    }
+    select = undefined;
+  };
+  let index = 0;
+  for (const part of bare.split(/([();]|(?<![.@$])\b(?:SELECT|UNION|EXCEPT|INTERSECT)\b)/i)) {
+    const isUnion = /^(?:UNION|EXCEPT|INTERSECT)$/i.test(part);
+    if (isUnion || part === ')' || part === ';') endSelect(isUnion);
+    if (part === ';') isQuery = IS_QUERY.test(bare.slice(index + 1));
+    else if (part === ')') select = around.pop();
+    else if (/^SELECT$/i.test(part)) select = { start: result.length, text: '' };
+    else if (part === '(') {
+      around.push(select);
+      select = undefined;
+    } else if (select !== undefined) select.text += ` ${part}`;
+    result += sql.slice(index, (index += part.length));
   }
-  return result + clause();
+  endSelect(false);
+  return result;
 }
+
+/** The subqueries of other statements read the newest rows anyway. */
+const IS_QUERY = /^[\s(]*(?:SELECT|WITH)\b/i;
+const LOCKS = /\b(?:FOR\s+(?:UPDATE|SHARE)|LOCK\s+IN)\b/i;

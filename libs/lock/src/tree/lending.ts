@@ -71,12 +71,16 @@ function keeps(transaction: Transaction, wish: KeyWish): boolean {
 
 async function keep(frame: LevelFrame, wish: KeyWish, owner: TreeNode): Promise<Hold> {
   const { transaction } = frame;
-  const { turn, strategy } = wish;
+  const { call, turn, strategy } = wish;
   const kept = keptLockOf(transaction, wish);
   transaction.key ??= turn.key;
+  if (call.isByHand) {
+    transaction.callsByHand.add(call);
+    void call.done().then(() => transaction.callsByHand.delete(call));
+  }
   if (!turn.isLent && turn.waitTime === 0 && kept.turns.wanted > 0) throw busyInTransaction(turn, 0);
   if (kept.hold !== undefined) return lend(kept.hold, owner, wish);
-  const asker: TurnTaker = { sharing: undefined, users: () => [wish.call] };
+  const asker: TurnTaker = { sharing: undefined, users: () => [call] };
   // Each call asks a database itself, because the rollback of a savepoint frees its locks.
   const asksAlone = turn.isLent || strategy.locksInTransaction !== true;
   if (asksAlone && !kept.asking.tryEnter(asker)) await kept.asking.enter(asker, turn, () => []);
@@ -101,7 +105,7 @@ async function takeFor(
     if (inDatabase === undefined) await hold.takeTurn();
     const hadOtherHolder = !wish.turn.isLent || (hold.lender?.turns?.passedAt ?? 0) > transaction.begunAt;
     if (transaction.isOpen && hadOtherHolder && !kept.isKnown)
-      await transaction.link.locked?.(wish.turn.label);
+      await transaction.link.locked?.(wish.turn.label, wish.turn.key);
     kept.isKnown = true;
   } catch (error) {
     await hold.leave();

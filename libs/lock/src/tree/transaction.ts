@@ -38,7 +38,7 @@ export interface TransactionLink {
   /** A savepoint was rolled back. */
   undone?(): void;
   /** A call inside it has got a lock that the transaction didn't have. */
-  locked?(label: string): Promise<void>;
+  locked?(label: string, key: string): Promise<void>;
 }
 
 /** The place of code in a transaction. */
@@ -77,6 +77,8 @@ export class Transaction {
   key: string | undefined;
   /** Why it can't be committed, if that wasn't the decision of its own work. */
   failure: Error | undefined;
+  /** The calls of `acquire()` that have a lock in it. Their code runs outside their frames. */
+  readonly callsByHand = new Set<CallNode>();
   private state: 'open' | 'ending' | 'committed' | 'undone' = 'open';
   private readonly decision = new Latch<void>();
   /** The nested calls that the commit waits for, and whether they have written. */

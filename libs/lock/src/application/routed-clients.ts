@@ -1,12 +1,16 @@
 /** Sends the queries of each client's transaction through the tree. All private members of these clients are used here. */
-import type { ClientName } from '../application/clients.js';
+import type { ClientName } from './clients.js';
 
 /** What decides on the queries of one transaction. */
 export interface Router {
-  /** `inside` sends the query in the transaction, `outside` on the client itself. */
-  query(sql: string, inside: () => Promise<unknown>, outside: () => Promise<unknown>): Promise<unknown>;
-  /** Runs a nested transaction: `inside` a savepoint, or `outside` after the commit. */
-  nest(inside: () => Promise<unknown>, outside: () => Promise<unknown>): Promise<unknown>;
+  /** `inside` sends a text for the query in the transaction, which Prisma ignores. `outside` sends the query on the client itself. */
+  query(
+    sql: string,
+    inside: (sql: string) => Promise<unknown>,
+    outside: () => Promise<unknown>,
+  ): Promise<unknown>;
+  /** Runs a nested transaction: `inside` a savepoint, or `outside` after the commit. Without this, the client runs it. */
+  readonly nest?: (inside: () => Promise<unknown>, outside: () => Promise<unknown>) => Promise<unknown>;
 }
 
 /** Returns the `tx` for the application. */
@@ -42,14 +46,18 @@ function routePrisma(tx: Members, client: Members, router: Router): unknown {
     );
   };
   const nest = (args: unknown[]): Promise<unknown> => {
-    const [work] = args;
+    const [work, ...more] = args;
+    if (router.nest === undefined && typeof work === 'function') {
+      const inner: Work<Members> = (nested) => (work as Work<unknown>)(routePrisma(nested, client, router));
+      return call(tx, '$transaction', [inner, ...more]) as Promise<unknown>;
+    }
     const inOrder = async (): Promise<unknown> => {
       const results: unknown[] = [];
       for (const operation of work as readonly unknown[]) results.push(await operation);
       return results;
     };
     const outside = (): Promise<unknown> => call(client, '$transaction', args) as Promise<unknown>;
-    return typeof work === 'function'
+    return typeof work === 'function' && router.nest !== undefined
       ? router.nest(() => (work as Work<unknown>)(routed), outside)
       : inOrder();
   };
@@ -62,13 +70,17 @@ function routePrisma(tx: Members, client: Members, router: Router): unknown {
         return (...args: unknown[]) => lazy(rawSql(args[0]), (on) => call(on, name, args));
       if (typeof (member as Members)['findMany'] !== 'function') return member;
       return wrapMethods(member as Members, (action, args) =>
-        lazy(/^(?:find|count|aggregate|groupBy)/.test(action) ? `SELECT * FROM ${name}` : 'UPDATE', (on) =>
-          call(on[name], action, args),
-        ),
+        lazy(modelSql(name, action), (on) => call(on[name], action, args)),
       );
     },
   });
   return routed;
+}
+
+/** On MariaDB and MySQL, the write of a single row reads it, too. */
+function modelSql(model: string, action: string): string {
+  if (/^(?:find|count|aggregate|groupBy)/.test(action)) return `SELECT * FROM ${model}`;
+  return action.endsWith('Many') ? 'UPDATE' : `SELECT * FROM ${model}; UPDATE`;
 }
 
 /** The text of a string, a template or `Prisma.sql`. */
@@ -91,6 +103,10 @@ function call(target: unknown, name: string, args: readonly unknown[]): unknown 
   return Reflect.apply((target as Members)[name] as () => unknown, target, args);
 }
 
+function withText<Query extends { readonly sql: string }>(query: Query, sql: string): Query {
+  return sql === query.sql ? query : { ...query, sql };
+}
+
 interface KyselyExecutor extends Members {
   executeQuery: (query: { readonly sql: string }, ...more: unknown[]) => Promise<unknown>;
   readonly plugins: readonly unknown[];
@@ -108,7 +124,7 @@ function routeKysely(tx: Kysely, client: Kysely, router: Router): unknown {
     executor.executeQuery = (query, ...more) =>
       router.query(
         query.sql,
-        () => execute(query, ...more),
+        (sql) => execute(withText(query, sql), ...more),
         () =>
           client
             .getExecutor()
@@ -142,7 +158,7 @@ function routeKnex(tx: Knex, knex: Knex, router: Router): Knex {
   client.query = (connection, query) =>
     router.query(
       typeof query === 'string' ? query : query.sql,
-      () => send(connection, query),
+      (sql) => send(connection, typeof query === 'string' ? sql : withText(query, sql)),
       async () => {
         const other = await knex.client.acquireConnection();
         return knex.client.query(other, query).finally(() => knex.client.releaseConnection(other));
@@ -154,7 +170,7 @@ function routeKnex(tx: Knex, knex: Knex, router: Router): Knex {
       return nest(work, ...more).then((inner) => routeKnex(inner as Knex, knex, router));
     // With a savepoint of Knex inside ours, because the work may call its `rollback()`.
     const natively = (): Promise<unknown> => nest((inner) => work(routeKnex(inner, knex, router)), ...more);
-    return router.nest(natively, () => knex.context.transaction(work, ...more));
+    return router.nest?.(natively, () => knex.context.transaction(work, ...more)) ?? natively();
   };
   return tx;
 }
@@ -177,21 +193,23 @@ function routeDrizzle(tx: Drizzle, client: Drizzle, router: Router): unknown {
   session.prepareQuery = (query, ...more) => {
     const prepared = prepare(query, ...more);
     const execute = prepared.execute.bind(prepared);
+    const likePrepared = (other: typeof prepared): typeof prepared =>
+      Object.assign(other, { joinsNotNullableMap: prepared.joinsNotNullableMap });
     prepared.execute = (values) =>
       router.query(
         query.sql,
-        () => execute(values),
-        () => {
-          const { joinsNotNullableMap } = prepared;
-          return Object.assign(client.session.prepareQuery(query, ...more), { joinsNotNullableMap }).execute(
-            values,
-          );
-        },
+        (sql) =>
+          sql === query.sql
+            ? execute(values)
+            : likePrepared(prepare(withText(query, sql), ...more)).execute(values),
+        () => likePrepared(client.session.prepareQuery(query, ...more)).execute(values),
       );
     return prepared;
   };
+  const { nest } = router;
+  if (nest === undefined) return tx;
   tx.transaction = (work, ...more) =>
-    router.nest(
+    nest(
       () => work(tx),
       () => client.transaction(work, ...more),
     );

@@ -1,0 +1,326 @@
+import { randomUUID } from 'node:crypto';
+import { Logger, Module, type ModuleMetadata } from '@nestjs/common';
+import { Test } from '@nestjs/testing';
+import {
+  ClsPluginTransactional,
+  TransactionHost,
+  type TransactionalAdapter,
+} from '@nestjs-cls/transactional';
+import type { Knex } from 'knex';
+import type { IsolationLevel, Kysely } from 'kysely';
+import { ClsModule } from 'nestjs-cls';
+import { LockModule, LockService, outsideLocks } from 'nestjs-distributed-lock';
+import { clsTransactions } from 'nestjs-distributed-lock/cls';
+import { redisLock } from 'nestjs-distributed-lock/redis';
+import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { DataSource, type EntityManager } from 'typeorm';
+import { clientOf, rowsOf } from '../../libs/lock/src/application/clients';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/contract-case';
+import { DATA_LAYERS } from '../support/cls/data-layers';
+import { notRun } from '../support/not-run';
+import type { PrismaClient } from '../support/prisma/generated/prisma/client';
+import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
+import { DATABASES, LockBench } from '../support/typeorm/lock-bench';
+
+type ClientName = 'TypeORM' | keyof typeof DATA_LAYERS;
+type Mode = 'transaction: true' | 'a plain lock' | 'a plain lock, and no transactions' | 'typeormLock';
+
+/** The application's own transaction. */
+interface Own {
+  readonly tx: unknown;
+  query(sql: string): Promise<unknown>;
+  /** Reads the quantity, and then writes one more. */
+  count(): Promise<unknown>;
+}
+
+interface Shop {
+  readonly locks: LockService;
+  /** Of TypeORM's data source. */
+  readonly manager?: EntityManager;
+  transaction(work: (own: Own) => Promise<unknown>, isReadCommitted?: boolean): Promise<unknown>;
+  close(): Promise<unknown>;
+}
+
+const SETUPS: readonly { readonly client: ClientName; readonly mode: Mode }[] = [
+  ...(['Prisma', 'Drizzle', 'Knex', 'Kysely'] as const).flatMap((client) =>
+    (['transaction: true', 'a plain lock', 'a plain lock, and no transactions'] as const).map((mode) => ({
+      client,
+      mode,
+    })),
+  ),
+  ...(['transaction: true', 'a plain lock', 'typeormLock'] as const).map((mode) => ({
+    client: 'TypeORM' as const,
+    mode,
+  })),
+];
+
+const CALLS = 5;
+const REFUSAL = /older than the lock.*READ COMMITTED/;
+
+let redis: SharedServer;
+beforeAll(async () => (redis = await sharedRedis()));
+afterAll(() => redis.stop());
+
+describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
+  'a lock in the application’s transaction on $database',
+  ({ start, database }) => {
+    let bench: LockBench;
+    let shop: Shop;
+
+    const quantity = async (): Promise<unknown> =>
+      rowsOf(await bench.dataSource.query('SELECT quantity FROM Stock'))[0]?.['quantity'];
+
+    beforeAll(async () => {
+      jest.spyOn(Logger.prototype, 'warn').mockImplementation();
+      bench = await LockBench.open(start);
+      for (const sql of [
+        'CREATE TABLE Stock (id integer PRIMARY KEY, quantity integer NOT NULL)',
+        'INSERT INTO Stock VALUES (1, 0)',
+        'CREATE VIEW simple_view AS SELECT quantity FROM Stock',
+        'CREATE VIEW sum_view AS SELECT sum(quantity) AS quantity FROM Stock',
+        'CREATE ALGORITHM = TEMPTABLE VIEW copied_view AS SELECT quantity FROM Stock',
+        'CREATE VIEW union_view AS SELECT quantity FROM Stock UNION SELECT quantity FROM Stock',
+        'CREATE VIEW subquery_view AS SELECT id, (SELECT quantity FROM Stock) AS quantity FROM Stock',
+        'CREATE VIEW outer_view AS SELECT quantity FROM subquery_view',
+      ])
+        await bench.dataSource.query(sql);
+    });
+
+    afterAll(() => bench.close());
+
+    describe.each(SETUPS)('with $client and $mode', ({ client, mode }) => {
+      const showsSql = client !== 'Prisma';
+      const locked = (work: () => Promise<unknown>, key = 'stock:1'): Promise<unknown> =>
+        shop.locks.run(key, work, { transaction: mode === 'transaction: true' });
+      const read = (own: Own): Promise<unknown> => own.query('SELECT quantity FROM Stock');
+      const countBy = (select: string) => async (own: Own) =>
+        own.query(
+          `UPDATE Stock SET quantity = ${Number(rowsOf(await own.query(select))[0]?.['quantity']) + 1}`,
+        );
+
+      beforeAll(async () => {
+        await bench.dataSource.query('DELETE FROM distributed_lock');
+        shop = await (client === 'TypeORM' ? typeormShop(bench, mode) : clsShop(bench, client, mode));
+        // MySQL may find a deadlock among the waiters for a new row whose insert is rolled back.
+        if (mode === 'typeormLock') await locked(() => Promise.resolve());
+      });
+      beforeEach(() => bench.dataSource.query('UPDATE Stock SET quantity = 0'));
+      afterAll(() => shop.close());
+
+      /**
+       * All transactions run `first` before any of them runs `then`. Each that resolves must have counted, and each other one
+       * must name the remedy. Returns how many resolved.
+       */
+      async function race(
+        first: (own: Own) => Promise<unknown>,
+        then: (own: Own) => Promise<unknown>,
+        isReadCommitted = false,
+      ): Promise<number> {
+        const all = gate();
+        let ready = 0;
+        const work = async (own: Own): Promise<unknown> => {
+          await first(own).finally(() => (ready += 1) === CALLS && all.open());
+          await all.passed;
+          return then(own);
+        };
+        const before = Number(await quantity());
+        const ends = await Promise.allSettled(
+          Array.from({ length: CALLS }, () => shop.transaction(work, isReadCommitted)),
+        );
+        const errors = ends.flatMap((end) => (end.status === 'rejected' ? [String(end.reason)] : []));
+        expect(errors.filter((error) => !REFUSAL.test(error))).toEqual([]);
+        expect(Number(await quantity()) - before).toBe(CALLS - errors.length);
+        return CALLS - errors.length;
+      }
+
+      const count = (own: Own): Promise<unknown> => locked(() => own.count());
+
+      it('loses no update after an earlier read', async () => {
+        const resolved = await race(read, count);
+        if (showsSql) expect(resolved).toBe(CALLS);
+      });
+
+      it('loses no update after the read of another locked call', async () => {
+        await race((own) => locked(() => read(own), `cart:${randomUUID()}`), count);
+      });
+
+      it('loses no update under a lease that was acquired by hand', async () => {
+        await race(read, async (own) => {
+          await using _lease = await shop.locks.acquire('stock:1');
+          await own.count();
+        });
+      });
+
+      it('loses no update in a nested transaction', async () => {
+        if (client === 'Kysely') notRun('Kysely has no nested transactions.');
+        const nest = (tx: unknown, work: (inner: unknown) => Promise<unknown>): Promise<unknown> =>
+          client === 'Prisma' ? (tx as PrismaClient).$transaction(work) : (tx as Knex).transaction(work);
+        await race(read, ({ tx }) =>
+          locked(() => nest(tx, (inner) => countBy(SELECT)(rawOwn(client, inner)))),
+        );
+      });
+
+      it.each([
+        'SELECT quantity FROM Stock UNION ALL SELECT 0 ORDER BY quantity DESC',
+        'WITH s AS (SELECT * FROM Stock) SELECT min(quantity) AS quantity FROM (SELECT quantity FROM Stock UNION SELECT quantity FROM s) u',
+        'SELECT quantity FROM simple_view',
+      ])('loses no update by %s', async (select) => {
+        const resolved = await race(read, (own) => locked(() => countBy(select)(own)));
+        if (showsSql) expect(resolved).toBe(CALLS);
+      });
+
+      it.each(['sum_view', 'copied_view', 'union_view', 'subquery_view', 'outer_view'])(
+        'loses no update through %s',
+        async (view) => {
+          const resolved = await race(read, (own) =>
+            locked(() => countBy(`SELECT quantity FROM ${view}`)(own)),
+          );
+          if (showsSql && view === 'sum_view' && database === 'MySQL') expect(resolved).toBe(CALLS);
+        },
+      );
+
+      it('loses no update through a view that is read with a row lock', async () => {
+        await race(read, (own) => locked(() => countBy(`${FROM_VIEW} FOR UPDATE`)(own)));
+      });
+
+      it('runs every call that locks before its first read', async () => {
+        const write = (own: Own): Promise<unknown> =>
+          client === 'Prisma'
+            ? (own.tx as PrismaClient).stock.createMany({ data: [] })
+            : own.query("INSERT INTO stock_order (buyer) VALUES ('a')");
+        expect(await race(write, count)).toBe(CALLS);
+        expect(await race(write, (own) => locked(() => countBy(FROM_VIEW)(own)))).toBe(CALLS);
+      });
+
+      it('runs every call at READ COMMITTED', async () => {
+        expect(await race(read, count, true)).toBe(CALLS);
+        expect(await race(read, (own) => locked(() => countBy(FROM_VIEW)(own)), true)).toBe(CALLS);
+      });
+
+      it('runs every call that only writes, or reads with a row lock', async () => {
+        const add = (own: Own): Promise<unknown> => own.query('UPDATE Stock SET quantity = quantity + 1');
+        expect(await race(read, (own) => locked(() => add(own)))).toBe(CALLS);
+        expect(await race(read, (own) => locked(() => countBy(`${SELECT} FOR UPDATE`)(own)))).toBe(CALLS);
+      });
+
+      it('keeps the snapshot for reads after the call', async () => {
+        await shop.transaction(async (own) => {
+          await read(own);
+          await outsideLocks(() => bench.dataSource.query('UPDATE Stock SET quantity = 7'));
+          await locked(() => Promise.resolve());
+          expect(rowsOf(await read(own))).toEqual([{ quantity: 0 }]);
+        });
+      });
+
+      if (client === 'Prisma') {
+        it('sells nothing twice by an update with a condition', async () => {
+          const take = ({ tx }: Own): Promise<unknown> =>
+            (tx as PrismaClient).stock.update({ where: { id: 1, quantity: 0 }, data: { quantity: 1 } });
+          await race(read, (own) => locked(() => take(own)));
+        });
+      }
+
+      if (client === 'TypeORM') {
+        it.each(['the transaction', 'the data source'])(
+          'loses no update by a stream of %s',
+          async (owner) => {
+            const builder = (manager: EntityManager) =>
+              manager.createQueryBuilder().select('quantity').from('simple_view', 's');
+            const stream = async (manager: EntityManager): Promise<unknown[]> => {
+              const rows = await builder(manager).stream();
+              const closed = new Promise((resolve) => rows.once('close', resolve));
+              return rows.toArray().finally(() => closed);
+            };
+            const countStreamed = async (own: Own): Promise<unknown> => {
+              const manager = own.tx as EntityManager;
+              const [row] = rowsOf(
+                await stream(owner === 'the transaction' ? manager : (shop.manager ?? manager)),
+              );
+              return own.query(`UPDATE Stock SET quantity = ${Number(row?.['quantity']) + 1}`);
+            };
+            const first = ({ tx }: Own): Promise<unknown> => stream(tx as EntityManager);
+            expect(await race(first, (own) => locked(() => countStreamed(own)))).toBe(CALLS);
+          },
+        );
+      }
+    });
+  },
+);
+
+const SELECT = 'SELECT quantity FROM Stock';
+const FROM_VIEW = 'SELECT quantity FROM union_view';
+
+function rawOwn(client: ClientName, tx: unknown): Own {
+  const query = (sql: string): Promise<unknown> =>
+    client === 'TypeORM' ? (tx as EntityManager).query(sql) : clientOf(tx, undefined).query(tx as never, sql);
+  const count = async (): Promise<unknown> =>
+    query(`UPDATE Stock SET quantity = ${Number(rowsOf(await query(SELECT))[0]?.['quantity']) + 1}`);
+  return { tx, query, count };
+}
+
+async function open(metadata: ModuleMetadata) {
+  return (await Test.createTestingModule(metadata).compile()).init();
+}
+
+const inRedis = () => redisLock({ url: redis.url, prefix: `${randomUUID()}:` });
+const defaults = { waitTime: 60_000 };
+
+async function typeormShop(bench: LockBench, mode: Mode): Promise<Shop> {
+  const dataSource = await bench.openDataSource();
+  const strategy = mode === 'typeormLock' ? typeormLock() : inRedis();
+  const module = await open({
+    imports: [LockModule.forRoot({ strategy, defaults, transactions: typeormTransactions() })],
+    providers: [{ provide: DataSource, useValue: dataSource }],
+  });
+  return {
+    locks: module.get(LockService),
+    manager: dataSource.manager,
+    transaction: (work, isReadCommitted) => {
+      const inside = (manager: EntityManager): Promise<unknown> => work(rawOwn('TypeORM', manager));
+      return isReadCommitted
+        ? dataSource.transaction('READ COMMITTED', inside)
+        : dataSource.transaction(inside);
+    },
+    close: () => module.close().then(() => bench.clear()),
+  };
+}
+
+/** Begins with the server's isolation level unless the options name one. */
+const KYSELY: TransactionalAdapter<Kysely<object>, Kysely<object>, { isolationLevel?: IsolationLevel }> = {
+  connectionToken: 'CLIENT',
+  optionsFactory: (kysely) => ({
+    getFallbackInstance: () => kysely,
+    wrapWithTransaction: ({ isolationLevel }, work, setTx) =>
+      (isolationLevel
+        ? kysely.transaction().setIsolationLevel(isolationLevel)
+        : kysely.transaction()
+      ).execute((tx) => {
+        setTx(tx);
+        return work();
+      }),
+  }),
+};
+
+async function clsShop(bench: LockBench, client: keyof typeof DATA_LAYERS, mode: Mode): Promise<Shop> {
+  const layer = DATA_LAYERS[client](bench.server.url);
+  @Module({ providers: [{ provide: 'CLIENT', useValue: layer.client }], exports: ['CLIENT'] })
+  class ClientModule {}
+  const adapter = client === 'Kysely' ? KYSELY : layer.adapter;
+  const transactions = mode === 'a plain lock, and no transactions' ? undefined : clsTransactions();
+  const module = await open({
+    imports: [
+      ClsModule.forRoot({ plugins: [new ClsPluginTransactional({ imports: [ClientModule], adapter })] }),
+      LockModule.forRoot({ strategy: inRedis(), defaults, transactions }),
+    ],
+  });
+  const host = module.get<TransactionHost<TransactionalAdapter<unknown, unknown, object>>>(TransactionHost);
+  const { readCommitted } = clientOf(layer.client, undefined);
+  return {
+    locks: module.get(LockService),
+    transaction: (work, isReadCommitted) =>
+      host.withTransaction({ ...(isReadCommitted && readCommitted), timeout: 60_000, maxWait: 60_000 }, () =>
+        work({ ...rawOwn(client, host.tx), count: () => layer.count(host.tx) }),
+      ),
+    close: () => module.close().then(() => layer.close()),
+  };
+}
