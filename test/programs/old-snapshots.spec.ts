@@ -212,6 +212,52 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
         });
       });
 
+      if (mode === 'transaction: true') {
+        const countAnyhow = (own: Own): Promise<unknown> =>
+          showsSql ? countBy(FROM_VIEW)(own) : own.count();
+
+        it.each(['a new key', 'a known key'])(
+          'runs the calls that no holder of %s has overtaken',
+          async (kind) => {
+            const key = `stock:${randomUUID()}`;
+            if (kind === 'a known key') await locked(() => Promise.resolve(), key);
+            const twice = async (own: Own): Promise<void> => {
+              await locked(() => countAnyhow(own), key);
+              await locked(() => countAnyhow(own), key);
+            };
+            await shop.transaction((own) => read(own).then(() => twice(own)));
+            expect(await quantity()).toBe(2);
+            expect(await race(read, (own) => locked(() => countAnyhow(own), `${key}:race`))).toBe(1);
+          },
+        );
+
+        it('refuses an overtaken read also after a call that only wrote', async () => {
+          await race(read, async (own) => {
+            await locked(() => Promise.resolve());
+            await locked(() => countAnyhow(own));
+          });
+        });
+
+        it('refuses a read that a second transaction of the last holder has overtaken', async () => {
+          const [first, taken] = [gate(), gate()];
+          const add = (): Promise<unknown> => shop.transaction((own) => locked(() => own.count()));
+          const twice = async (): Promise<void> => {
+            await add().finally(() => first.open());
+            await taken.passed;
+            await add();
+          };
+          const holder = shop.locks.run('stock:1', twice);
+          await first.passed;
+          const late = shop.transaction(async (own) => {
+            await read(own).finally(() => taken.open());
+            await holder;
+            await locked(() => countAnyhow(own));
+          });
+          await expect(late).rejects.toThrow(REFUSAL);
+          expect(await quantity()).toBe(2);
+        });
+      }
+
       if (client === 'Prisma') {
         it('sells nothing twice by an update with a condition', async () => {
           const take = ({ tx }: Own): Promise<unknown> =>

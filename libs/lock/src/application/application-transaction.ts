@@ -15,7 +15,7 @@ const defaultIsolations = new WeakMap<Source, unknown>();
  */
 export class ApplicationTransaction extends RunnerTransaction {
   readonly isApplications = true;
-  readonly snapshot: Snapshot = new Snapshot(this.tree, true);
+  override readonly snapshot: Snapshot = new Snapshot(this.tree, true);
   /** The tables that locked calls have written in it. */
   readonly lockedTables = new Set<string>();
   isSuspended: (() => boolean) | undefined;

@@ -146,8 +146,7 @@ function watchRunners(runners: Runner): void {
   };
   runners.stream = function (sql, ...more) {
     const transaction = transactionOf(this);
-    const { link } = this.joined ?? transaction?.tree ?? {};
-    const snapshot = link?.isApplications === true ? (link as ApplicationTransaction).snapshot : undefined;
+    const snapshot = ((this.joined?.link as RunnerTransaction | undefined) ?? transaction)?.snapshot;
     const open = async (): ReturnType<Runner['stream']> =>
       stream.call(this, snapshot?.admit(sql) ?? sql, ...more);
     // Only a guard ends the wait of a query inside the loop over a stream. The drivers can run it if the stream is short.

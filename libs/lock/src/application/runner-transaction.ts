@@ -5,6 +5,7 @@ import type { Slot } from '../tree/connection-queue.js';
 import type { Level } from '../tree/level.js';
 import { Transaction, type TransactionLink } from '../tree/transaction.js';
 import { endingRefused } from './reports.js';
+import type { Snapshot } from './snapshot.js';
 import { familyOf, type Runner, type Source } from './typeorm-parts.js';
 
 /** Watches the connection of a transaction that has locks or fences in the database. */
@@ -24,6 +25,8 @@ export interface ConnectionGuard {
 export abstract class RunnerTransaction implements TransactionLink {
   readonly tree: Transaction;
   guard: ConnectionGuard | undefined;
+  /** Absent in the transaction of a lock, which is READ COMMITTED. */
+  declare readonly snapshot?: Snapshot;
   /** The query runner that subscribers see. */
   abstract readonly runner: Runner;
   /** Number of further query runners on its connection that are in use. */

@@ -1,10 +1,24 @@
 import { LockConfigurationError } from '../common/lock-error.js';
 import { mayRead, withCurrentRows } from '../common/statements.js';
+import type { Fence } from '../sql/fence.js';
+import type { LockTable } from '../sql/lock-table.js';
 import { quote } from '../sql/mysql-family.js';
+import type { StatementResult } from '../sql/script.js';
 import { currentFrame, nodesOf } from '../tree/frames.js';
 import type { Transaction } from '../tree/transaction.js';
 import { callsAround, type HoldingCall } from './calls-around.js';
 import { rowsOf } from './clients.js';
+
+type Rows = StatementResult['rows'];
+
+/** The lock table, on the connection of a transaction. */
+export interface FenceTable {
+  readonly table: LockTable;
+  /** Sends a query as it is. */
+  read(sql: string): Promise<Rows>;
+  /** Answers the row of `SqlDatabase.fence`. */
+  write(fence: Fence): Promise<Rows[number] | undefined>;
+}
 
 /**
  * The snapshot of an application's transaction on MariaDB and MySQL. Under REPEATABLE READ, the first read takes it, and it lacks
@@ -16,6 +30,7 @@ import { rowsOf } from './clients.js';
  *
  * - `LOCK IN SHARE MODE` is added, because a locking read passes the snapshot.
  * - That can't be done for Prisma, which shows no SQL, and has no effect on some views. Those reads are refused.
+ * - They may run if the key's fence is still as the snapshot has it. A holder without a transaction leaves no trace there.
  */
 export class Snapshot {
   isTaken = false;
@@ -44,6 +59,27 @@ export class Snapshot {
     this.closedViews = await closedViewsOf(this.tree);
     this.isOld = true;
     this.lateKeys.add(key);
+  }
+
+  /** Allows all reads under a key if no holder has written its fence since the snapshot. Call it before the fence is written. */
+  async compareFence(fence: Fence, fences: FenceTable): Promise<void> {
+    const mayRefuse = this.lateKeys.has(fence.name) && (!this.showsSql || this.closedViews.length > 0);
+    if (mayRefuse && (await this.hasNewestFence(fence, fences))) this.lateKeys.delete(fence.name);
+  }
+
+  private async hasNewestFence(fence: Fence, fences: FenceTable): Promise<boolean> {
+    const select = `SELECT token, taken_at FROM ${fences.table.path} WHERE id = '${fence.id}'`;
+    const [old] = await fences.read(select);
+    if (old === undefined) {
+      const mayBePurged = performance.now() - this.tree.begunAt >= MIN_PURGE_AGE_MS;
+      // A locking read of a missing row would lock its gap, and the inserts of two new keys would deadlock.
+      return !mayBePurged && Number((await fences.write({ ...fence, token: 0 }))?.['seen']) === 0;
+    }
+    // An earlier call of this transaction has written the row, which hides what the snapshot had.
+    if (Number(old['token']) >= fence.token) return false;
+    const [newest] = await fences.read(`${select} FOR UPDATE SKIP LOCKED`);
+    // One holder may write the same token in several transactions.
+    return ['token', 'taken_at'].every((column) => Number(newest?.[column]) === Number(old[column]));
   }
 
   /** Its code writes on another connection. The snapshot may lack what a locked call writes there. */
@@ -80,6 +116,9 @@ export class Snapshot {
   }
 }
 
+/** The shortest `purgeAfter`. In an older transaction, the row of another holder may have come and gone. */
+const MIN_PURGE_AGE_MS = 60_000;
+
 /** Per data source or transaction host. */
 const knownViews = new WeakMap<object, readonly string[]>();
 
@@ -95,7 +134,7 @@ async function closedViewsOf(tree: Transaction): Promise<readonly string[]> {
   const { source = tree } = tree.link;
   const known = knownViews.get(source);
   if (known !== undefined) return known;
-  const ask = async (sql: string): Promise<ReturnType<typeof rowsOf>> =>
+  const ask = async (sql: string): Promise<Rows> =>
     rowsOf(await tree.statement('renewal', async () => tree.link.send?.(sql)));
   const queries = new Map<string, string>();
   const closed = new Set<string>();

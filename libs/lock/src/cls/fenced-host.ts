@@ -4,6 +4,7 @@ import { type Client, clientOf, type Query, rowsOf } from '../application/client
 import { confirmFences } from '../application/old-fences.js';
 import { endingRefused } from '../application/reports.js';
 import { ROUTES, type Router } from '../application/routed-clients.js';
+import type { FenceTable } from '../application/snapshot.js';
 import {
   HostTransaction,
   OWN_STATEMENT,
@@ -197,21 +198,26 @@ export class FencedHost {
     const isReadCommitted = !transaction.isApplications && this.client.name !== undefined;
     transaction.beforeCommit = () => play(database.beforeCommit, session);
     const waited = (): number => performance.now() - startedAt;
-    const old: TransactionFence[] = [];
-    for (const fence of fences) {
-      const write = database.fence(
-        lockTableIn(database),
-        fenceOf(fence),
-        fenceWaitOf(this.waitTime, waited()),
-        isReadCommitted,
-      );
+    const table = lockTableIn(database);
+    const write: FenceTable['write'] = async (fence) => {
+      const statements = database.fence(table, fence, fenceWaitOf(this.waitTime, waited()), isReadCommitted);
       const results = await transaction.tree
-        .statement('lock', () => play(write, session))
+        .statement('lock', () => play(statements, session))
         .catch((cause: unknown) => {
-          const call = { key: fence.key, waited: waited(), cause };
+          const call = { key: fence.name, waited: waited(), cause };
           throw blockedFence(failureOf(cause, database.failures), call) ?? cause;
         });
-      const row = results[0]?.rows[0];
+      return results[0]?.rows[0];
+    };
+    const old: TransactionFence[] = [];
+    for (const fence of fences) {
+      const stored = fenceOf(fence);
+      await transaction.snapshot.compareFence(stored, {
+        table,
+        write,
+        read: (sql) => send(sql).then(rowsOf),
+      });
+      const row = await write(stored);
       checkFence(fence, row);
       (this.purge ??= this.purgeOf(database)).wrote(fence.key);
       if (mayHaveLostRow(fence, row)) old.push(fence);

@@ -1,6 +1,7 @@
 import { Logger } from '@nestjs/common';
 import { confirmFences } from '../../application/old-fences.js';
 import type { RunnerTransaction } from '../../application/runner-transaction.js';
+import type { FenceTable } from '../../application/snapshot.js';
 import {
   keysOf,
   LockTransactions,
@@ -12,12 +13,13 @@ import type { StrategyContext } from '../../common/lock-strategy.js';
 import {
   blockedFence,
   checkFence,
+  type Fence,
   fenceOf,
   fenceWaitOf,
   mayHaveLostRow,
   MIN_FENCE_ANSWER_MS,
 } from '../../sql/fence.js';
-import type { StatementResult, Statements } from '../../sql/script.js';
+import type { StatementResult } from '../../sql/script.js';
 import { levelAround } from '../../tree/transaction.js';
 import type { DatabaseTuning } from './database-tuning.js';
 import { openTransactionOf } from './joined-queries.js';
@@ -142,9 +144,17 @@ export class TypeormTransactions extends LockTransactions {
       for (let inner = session.claimantOf(keys); inner !== undefined; inner = session.claimantOf(keys))
         await wait.until(inner.decided(), wait.answerLimit);
       for (const key of keys) session.claim(key);
-      const write = (): Statements =>
-        database.dialect.fence(fences.map(fenceOf), fenceWaitOf(wait.waitTime, wait.waited));
-      await checkFences(fences, await session.exclusively(write, wait), database);
+      const { dialect } = database;
+      const write = (some: readonly Fence[]): Promise<readonly StatementResult[]> =>
+        session.exclusively(() => dialect.fence(some, fenceWaitOf(wait.waitTime, wait.waited)), wait);
+      const table: FenceTable = {
+        table: dialect.table,
+        read: async (sql) => (await session.exclusively(() => sql, wait))[0]?.rows ?? [],
+        write: async (fence) => fenceRowsOf(await write([fence]))[0],
+      };
+      const stored = fences.map(fenceOf);
+      for (const fence of stored) await around.snapshot?.compareFence(fence, table);
+      await checkFences(fences, await write(stored), database);
     });
   }
 
@@ -186,13 +196,17 @@ export class TypeormTransactions extends LockTransactions {
 
 const SLOW_POOL_MS = 2_000;
 
+function fenceRowsOf(results: readonly StatementResult[]): StatementResult['rows'] {
+  return results.flatMap(({ rows: [row] }) => (row !== undefined && 'seen' in row ? [row] : []));
+}
+
 /** Reads the answers of the statements that wrote the fences. */
 async function checkFences(
   fences: readonly TransactionFence[],
   results: readonly StatementResult[],
   { strategy, purge }: LockDatabase,
 ): Promise<void> {
-  const rows = results.flatMap(({ rows: [row] }) => (row !== undefined && 'seen' in row ? [row] : []));
+  const rows = fenceRowsOf(results);
   fences.forEach((fence, index) => checkFence(fence, rows[index], strategy));
   for (const { key } of fences) purge.wrote(key);
   const old = fences.filter((fence, index) => mayHaveLostRow(fence, rows[index]));
