@@ -16,6 +16,7 @@ import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager, type QueryRunner } from 'typeorm';
+import { LockSession } from '../../libs/lock/src/strategies/typeorm/lock-session';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/contract-case';
 import { eventually } from '../support/eventually';
 import { notRun } from '../support/not-run';
@@ -435,6 +436,27 @@ describeOnDatabases('an application with TypeORM', (bench, isPostgres) => {
     const add = async () => void write(dataSource.manager, (await quantity()) + 1);
     await times(5, () => locks.run('stock:1', add));
     expect(await locks.run('stock:1', quantity)).toBe(5);
+  });
+
+  it('writes no fence ahead of a transaction inside it that has the turn', async () => {
+    const { dataSource, shop } = await start('transaction: true');
+    const sessions = jest.spyOn(LockSession, 'of');
+    const [innerHasTurn, outerWantsFence] = [gate(), gate()];
+    await dataSource.transaction(async () => {
+      const inner = dataSource.transaction(async () => {
+        await shop.add().finally(() => innerHasTurn.open());
+        await outerWantsFence.passed;
+        await shop.add();
+      });
+      await innerHasTurn.passed;
+      sessions.mockClear();
+      const both = Promise.all([inner, shop.add()]);
+      await eventually('the outer call joins', () => sessions.mock.calls.length > 0);
+      await sessions.mock.results[0]?.value;
+      outerWantsFence.open();
+      await both;
+    });
+    expect(await quantity()).toBe(3);
   });
 
   it('lends the key to the subscriber of an un-awaited save', async () => {
