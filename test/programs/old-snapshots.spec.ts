@@ -6,6 +6,8 @@ import {
   TransactionHost,
   type TransactionalAdapter,
 } from '@nestjs-cls/transactional';
+import { int, mysqlTable } from 'drizzle-orm/mysql-core';
+import type { MySql2Database } from 'drizzle-orm/mysql2';
 import type { Knex } from 'knex';
 import type { IsolationLevel, Kysely } from 'kysely';
 import { ClsModule } from 'nestjs-cls';
@@ -146,8 +148,8 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
 
       it('loses no update under a lease that was acquired by hand', async () => {
         await race(read, async (own) => {
-          await using _lease = await shop.locks.acquire('stock:1');
-          await own.count();
+          const lease = await shop.locks.acquire('stock:1');
+          await own.count().finally(() => lease.release());
         });
       });
 
@@ -266,6 +268,22 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
         });
       }
 
+      if (client !== 'Prisma' && client !== 'TypeORM') {
+        it.each(['Stock', 'union_view'])('loses no update by a stream of %s', async (table) => {
+          const last = async ({ tx }: Own, from: string): Promise<number> => {
+            let quantity = NaN;
+            for await (const row of STREAMS[client](tx as never, from)) quantity = Number(row.quantity);
+            return quantity;
+          };
+          const resolved = await race(
+            (own) => last(own, 'Stock'),
+            (own) =>
+              locked(async () => own.query(`UPDATE Stock SET quantity = ${(await last(own, table)) + 1}`)),
+          );
+          if (table === 'Stock') expect(resolved).toBe(CALLS);
+        });
+      }
+
       if (client === 'TypeORM') {
         it.each(['the transaction', 'the data source'])(
           'loses no update by a stream of %s',
@@ -295,6 +313,19 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
 
 const SELECT = 'SELECT quantity FROM Stock';
 const FROM_VIEW = 'SELECT quantity FROM union_view';
+
+type Rows = AsyncIterable<{ readonly quantity: unknown }>;
+
+const STREAMS = {
+  Knex: (tx: Knex, table: string): Rows => tx(table).stream(),
+  Kysely: (tx: Kysely<Record<string, { quantity: number }>>, table: string): Rows =>
+    tx.selectFrom(table).select('quantity').stream(),
+  Drizzle: (tx: MySql2Database, table: string): Rows =>
+    tx
+      .select()
+      .from(mysqlTable(table, { quantity: int() }))
+      .iterator(),
+};
 
 function rawOwn(client: ClientName, tx: unknown): Own {
   const query = (sql: string): Promise<unknown> =>

@@ -9,6 +9,8 @@ export interface Router {
     inside: (sql: string) => Promise<unknown>,
     outside: () => Promise<unknown>,
   ): Promise<unknown>;
+  /** Returns the text to send for a stream, which waits for no turn. */
+  stream(sql: string): string;
   /** Runs a nested transaction: `inside` a savepoint, or `outside` after the commit. Without this, the client runs it. */
   readonly nest?: (inside: () => Promise<unknown>, outside: () => Promise<unknown>) => Promise<unknown>;
 }
@@ -109,6 +111,7 @@ function withText<Query extends { readonly sql: string }>(query: Query, sql: str
 
 interface KyselyExecutor extends Members {
   executeQuery: (query: { readonly sql: string }, ...more: unknown[]) => Promise<unknown>;
+  stream: (query: { readonly sql: string }, ...more: unknown[]) => unknown;
   readonly plugins: readonly unknown[];
   withoutPlugins(): KyselyExecutor;
   withPlugins(plugins: readonly unknown[]): KyselyExecutor;
@@ -132,6 +135,8 @@ function routeKysely(tx: Kysely, client: Kysely, router: Router): unknown {
             .withPlugins(executor.plugins)
             .executeQuery(query, ...more),
       );
+    const stream = executor.stream.bind(executor);
+    executor.stream = (query, ...more) => stream(withText(query, router.stream(query.sql)), ...more);
     // `withSchema()` and plugins make copies of the executor.
     for (const name of ['withPlugin', 'withPlugins', 'withPluginAtFront', 'withoutPlugins']) {
       const copy = executor[name] as (...args: unknown[]) => KyselyExecutor;
@@ -146,6 +151,7 @@ function routeKysely(tx: Kysely, client: Kysely, router: Router): unknown {
 interface Knex {
   readonly client: {
     query: (connection: unknown, query: string | { readonly sql: string }) => Promise<unknown>;
+    stream: (connection: unknown, query: { readonly sql: string }, ...more: unknown[]) => Promise<unknown>;
     acquireConnection(): Promise<unknown>;
     releaseConnection(connection: unknown): Promise<unknown>;
   };
@@ -164,6 +170,9 @@ function routeKnex(tx: Knex, knex: Knex, router: Router): Knex {
         return knex.client.query(other, query).finally(() => knex.client.releaseConnection(other));
       },
     );
+  const stream = client.stream.bind(client);
+  client.stream = (connection, query, ...more) =>
+    stream(connection, withText(query, router.stream(query.sql)), ...more);
   const nest = context.transaction.bind(context);
   context.transaction = (work, ...more) => {
     if (typeof work !== 'function')
@@ -180,7 +189,12 @@ interface Drizzle {
     prepareQuery: (
       query: { readonly sql: string },
       ...more: unknown[]
-    ) => { execute: (values?: unknown) => Promise<unknown>; joinsNotNullableMap?: unknown };
+    ) => {
+      execute: (values?: unknown) => Promise<unknown>;
+      /** Only on MariaDB and MySQL. */
+      iterator?: (values?: unknown) => unknown;
+      joinsNotNullableMap?: unknown;
+    };
   };
   transaction: (work: Work<Drizzle>, ...more: unknown[]) => Promise<unknown>;
 }
@@ -204,6 +218,10 @@ function routeDrizzle(tx: Drizzle, client: Drizzle, router: Router): unknown {
             : likePrepared(prepare(withText(query, sql), ...more)).execute(values),
         () => likePrepared(client.session.prepareQuery(query, ...more)).execute(values),
       );
+    if (prepared.iterator !== undefined) {
+      prepared.iterator = (values) =>
+        likePrepared(prepare(withText(query, router.stream(query.sql)), ...more)).iterator?.(values);
+    }
     return prepared;
   };
   const { nest } = router;

@@ -174,9 +174,11 @@ export class WatchedHost {
     const { client } = this;
     if (tx === undefined || client?.name === undefined || client.isMysql?.(this.fallback) !== true)
       return undefined;
+    const admit = (sql: string): string =>
+      currentFrame() === OWN_STATEMENT ? sql : (attempt()?.snapshot.admit(sql) ?? sql);
     return ROUTES[client.name](tx as never, this.fallback, {
-      query: async (sql, inside) =>
-        inside(currentFrame() === OWN_STATEMENT ? sql : (attempt()?.snapshot.admit(sql) ?? sql)),
+      query: async (sql, inside) => inside(admit(sql)),
+      stream: admit,
     });
   }
 

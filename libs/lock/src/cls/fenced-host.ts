@@ -125,6 +125,7 @@ export class FencedHost {
           outside,
         );
       },
+      stream: (sql) => transaction.snapshot.admit(sql),
       nest: (inside, outside) => tree.inSavepoint(inside, outside),
     };
   }
