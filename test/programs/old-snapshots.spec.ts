@@ -92,8 +92,9 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
 
     describe.each(SETUPS)('with $client and $mode', ({ client, mode }) => {
       const showsSql = client !== 'Prisma';
+      const isFenced = mode === 'transaction: true';
       const locked = (work: () => Promise<unknown>, key = 'stock:1'): Promise<unknown> =>
-        shop.locks.run(key, work, { transaction: mode === 'transaction: true' });
+        shop.locks.run(key, work, { transaction: isFenced });
       const read = (own: Own): Promise<unknown> => own.query('SELECT quantity FROM Stock');
       const countBy = (select: string) => async (own: Own) =>
         own.query(
@@ -137,53 +138,67 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
 
       const count = (own: Own): Promise<unknown> => locked(() => own.count());
 
-      it('loses no update after an earlier read', async () => {
-        const resolved = await race(read, count);
-        if (showsSql) expect(resolved).toBe(CALLS);
-      });
-
-      it('loses no update after the read of another locked call', async () => {
-        await race((own) => locked(() => read(own), `cart:${randomUUID()}`), count);
-      });
-
-      it('loses no update under a lease that was acquired by hand', async () => {
-        await race(read, async (own) => {
-          const lease = await shop.locks.acquire('stock:1');
-          await own.count().finally(() => lease.release());
+      if (showsSql || isFenced) {
+        it('loses no update after an earlier read', async () => {
+          const resolved = await race(read, count);
+          if (showsSql) expect(resolved).toBe(CALLS);
         });
-      });
 
-      it('loses no update in a nested transaction', async () => {
-        if (client === 'Kysely') notRun('Kysely has no nested transactions.');
-        const nest = (tx: unknown, work: (inner: unknown) => Promise<unknown>): Promise<unknown> =>
-          client === 'Prisma' ? (tx as PrismaClient).$transaction(work) : (tx as Knex).transaction(work);
-        await race(read, ({ tx }) =>
-          locked(() => nest(tx, (inner) => countBy(SELECT)(rawOwn(client, inner)))),
-        );
-      });
+        it('loses no update after the read of another locked call', async () => {
+          await race((own) => locked(() => read(own), `cart:${randomUUID()}`), count);
+        });
 
-      it.each([
-        'SELECT quantity FROM Stock UNION ALL SELECT 0 ORDER BY quantity DESC',
-        'WITH s AS (SELECT * FROM Stock) SELECT min(quantity) AS quantity FROM (SELECT quantity FROM Stock UNION SELECT quantity FROM s) u',
-        'SELECT quantity FROM simple_view',
-      ])('loses no update by %s', async (select) => {
-        const resolved = await race(read, (own) => locked(() => countBy(select)(own)));
-        if (showsSql) expect(resolved).toBe(CALLS);
-      });
-
-      it.each(['sum_view', 'copied_view', 'union_view', 'subquery_view', 'outer_view'])(
-        'loses no update through %s',
-        async (view) => {
-          const resolved = await race(read, (own) =>
-            locked(() => countBy(`SELECT quantity FROM ${view}`)(own)),
+        it('loses no update in a nested transaction', async () => {
+          if (client === 'Kysely') notRun('Kysely has no nested transactions.');
+          const nest = (tx: unknown, work: (inner: unknown) => Promise<unknown>): Promise<unknown> =>
+            client === 'Prisma' ? (tx as PrismaClient).$transaction(work) : (tx as Knex).transaction(work);
+          await race(read, ({ tx }) =>
+            locked(() => nest(tx, (inner) => countBy(SELECT)(rawOwn(client, inner)))),
           );
-          if (showsSql && view === 'sum_view' && database === 'MySQL') expect(resolved).toBe(CALLS);
-        },
-      );
+        });
 
-      it('loses no update through a view that is read with a row lock', async () => {
-        await race(read, (own) => locked(() => countBy(`${FROM_VIEW} FOR UPDATE`)(own)));
+        it.each([
+          'SELECT quantity FROM Stock UNION ALL SELECT 0 ORDER BY quantity DESC',
+          'WITH s AS (SELECT * FROM Stock) SELECT min(quantity) AS quantity FROM (SELECT quantity FROM Stock UNION SELECT quantity FROM s) u',
+          'SELECT quantity FROM simple_view',
+        ])('loses no update by %s', async (select) => {
+          const resolved = await race(read, (own) => locked(() => countBy(select)(own)));
+          if (showsSql) expect(resolved).toBe(CALLS);
+        });
+      }
+
+      if (showsSql) {
+        it('loses no update under a lease that was acquired by hand', async () => {
+          await race(read, async (own) => {
+            const lease = await shop.locks.acquire('stock:1');
+            await own.count().finally(() => lease.release());
+          });
+        });
+      }
+
+      it('runs a call that no holder has overtaken, whatever it reads', async () => {
+        await shop.transaction(async (own) => {
+          await read(own);
+          await locked(() => own.count().then(() => countBy(FROM_VIEW)(own)));
+        });
+        expect(await quantity()).toBe(2);
       });
+
+      if (isFenced) {
+        it.each(['sum_view', 'copied_view', 'union_view', 'subquery_view', 'outer_view'])(
+          'loses no update through %s',
+          async (view) => {
+            const resolved = await race(read, (own) =>
+              locked(() => countBy(`SELECT quantity FROM ${view}`)(own)),
+            );
+            if (showsSql && view === 'sum_view' && database === 'MySQL') expect(resolved).toBe(CALLS);
+          },
+        );
+
+        it('loses no update through a view that is read with a row lock', async () => {
+          await race(read, (own) => locked(() => countBy(`${FROM_VIEW} FOR UPDATE`)(own)));
+        });
+      }
 
       it('runs every call that locks before its first read', async () => {
         const write = (own: Own): Promise<unknown> =>
@@ -214,7 +229,7 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
         });
       });
 
-      if (mode === 'transaction: true') {
+      if (isFenced) {
         const countAnyhow = (own: Own): Promise<unknown> =>
           showsSql ? countBy(FROM_VIEW)(own) : own.count();
 
@@ -261,6 +276,17 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
       }
 
       if (client === 'Prisma') {
+        it('undoes a whole list of $transaction if one operation fails', async () => {
+          await shop.transaction(async (own) => {
+            const tx = own.tx as PrismaClient;
+            const list = [1, 404].map((id) => tx.stock.update({ where: { id }, data: { quantity: 9 } }));
+            await expect(tx.$transaction(list)).rejects.toMatchObject({ code: 'P2025' });
+          });
+          expect(await quantity()).toBe(0);
+        });
+      }
+
+      if (client === 'Prisma' && isFenced) {
         it('sells nothing twice by an update with a condition', async () => {
           const take = ({ tx }: Own): Promise<unknown> =>
             (tx as PrismaClient).stock.update({ where: { id: 1, quantity: 0 }, data: { quantity: 1 } });
@@ -269,19 +295,22 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
       }
 
       if (client !== 'Prisma' && client !== 'TypeORM') {
-        it.each(['Stock', 'union_view'])('loses no update by a stream of %s', async (table) => {
-          const last = async ({ tx }: Own, from: string): Promise<number> => {
-            let quantity = NaN;
-            for await (const row of STREAMS[client](tx as never, from)) quantity = Number(row.quantity);
-            return quantity;
-          };
-          const resolved = await race(
-            (own) => last(own, 'Stock'),
-            (own) =>
-              locked(async () => own.query(`UPDATE Stock SET quantity = ${(await last(own, table)) + 1}`)),
-          );
-          if (table === 'Stock') expect(resolved).toBe(CALLS);
-        });
+        it.each(isFenced ? ['Stock', 'union_view'] : ['Stock'])(
+          'loses no update by a stream of %s',
+          async (table) => {
+            const last = async ({ tx }: Own, from: string): Promise<number> => {
+              let quantity = NaN;
+              for await (const row of STREAMS[client](tx as never, from)) quantity = Number(row.quantity);
+              return quantity;
+            };
+            const resolved = await race(
+              (own) => last(own, 'Stock'),
+              (own) =>
+                locked(async () => own.query(`UPDATE Stock SET quantity = ${(await last(own, table)) + 1}`)),
+            );
+            if (table === 'Stock') expect(resolved).toBe(CALLS);
+          },
+        );
       }
 
       if (client === 'TypeORM') {

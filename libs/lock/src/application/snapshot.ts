@@ -26,17 +26,17 @@ export interface FenceTable {
  *
  *     none ── a read ──► taken ── a lock ──► old
  *
- * Once it is old, each read of a locked call gets the newest rows, or is refused:
- *
- * - `LOCK IN SHARE MODE` is added, because a locking read passes the snapshot.
- * - That can't be done for Prisma, which shows no SQL, and has no effect on some views. Those reads are refused.
- * - They may run if the key's fence is still as the snapshot has it. A holder without a transaction leaves no trace there.
+ * Once it is old, each read of a locked call gets `LOCK IN SHARE MODE`, because a locking read passes the snapshot. That can't be
+ * done for Prisma, which shows no SQL, and has no effect on some views. Those reads are refused if the key's fence shows a holder
+ * since the snapshot. Without a fence nothing shows one, and a refusal would fail calls that are right. They have only the warning.
  */
 export class Snapshot {
   isTaken = false;
   private isOld = false;
   /** The keys whose last holder may have written after it was taken. */
   private readonly lateKeys = new Set<string>();
+  /** Those of them whose fence says so. */
+  private readonly overtakenKeys = new Set<string>();
   private closedViews: readonly string[] = [];
   /** The calls and transactions around the begin. */
   private readonly around = nodesOf(currentFrame());
@@ -61,10 +61,12 @@ export class Snapshot {
     this.lateKeys.add(key);
   }
 
-  /** Allows all reads under a key if no holder has written its fence since the snapshot. Call it before the fence is written. */
+  /** Finds out whether a holder has written the key's fence since the snapshot. Call it before the fence is written. */
   async compareFence(fence: Fence, fences: FenceTable): Promise<void> {
     const mayRefuse = this.lateKeys.has(fence.name) && (!this.showsSql || this.closedViews.length > 0);
-    if (mayRefuse && (await this.hasNewestFence(fence, fences))) this.lateKeys.delete(fence.name);
+    if (!mayRefuse) return;
+    if (await this.hasNewestFence(fence, fences)) this.lateKeys.delete(fence.name);
+    else this.overtakenKeys.add(fence.name);
   }
 
   private async hasNewestFence(fence: Fence, fences: FenceTable): Promise<boolean> {
@@ -98,14 +100,14 @@ export class Snapshot {
     if (holders.length === 0) return sql;
     const current = withCurrentRows(sql);
     const view = /\bSELECT\b/i.test(sql) ? this.closedViews.find((name) => mayRead(sql, name)) : undefined;
-    if (view !== undefined) this.refuseIfLate(holders, `the view ${view}`);
-    if (current !== sql && !this.showsSql) this.refuseIfLate(holders, 'through Prisma');
+    if (view !== undefined) this.refuseIfOvertaken(holders, `the view ${view}`);
+    if (current !== sql && !this.showsSql) this.refuseIfOvertaken(holders, 'through Prisma');
     return current;
   }
 
-  private refuseIfLate(holders: readonly HoldingCall[], what: string): void {
+  private refuseIfOvertaken(holders: readonly HoldingCall[], what: string): void {
     for (const { label, holds } of holders) {
-      const key = holds.find(({ granted }) => this.lateKeys.has(granted.key))?.granted.key;
+      const key = holds.find(({ granted }) => this.overtakenKeys.has(granted.key))?.granted.key;
       if (key === undefined) continue;
       throw new LockConfigurationError(
         `${label} can't read ${what}: its transaction has read before, under REPEATABLE READ. That snapshot is older than the ` +
