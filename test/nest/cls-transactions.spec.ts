@@ -1,3 +1,4 @@
+import { AsyncResource } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
 import { inspect } from 'node:util';
 import { Inject, Injectable, Logger, Module } from '@nestjs/common';
@@ -16,6 +17,7 @@ import {
 } from 'nestjs-distributed-lock';
 import { clsTransactions, type ClsTransactionsOptions } from 'nestjs-distributed-lock/cls';
 import { redisLock } from 'nestjs-distributed-lock/redis';
+import type { Knex } from 'knex';
 import type { EntityManager } from 'typeorm';
 import { clientOf, rowsOf } from '../../libs/lock/src/application/clients';
 import { DATA_LAYERS, type DataLayer } from '../support/cls/data-layers';
@@ -88,7 +90,7 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
   beforeEach(() => sql('UPDATE "Stock" SET quantity = 0'));
   afterAll(() => bench.close());
 
-  describe.each(Object.entries(DATA_LAYERS))('with %s', (_name, open) => {
+  describe.each(Object.entries(DATA_LAYERS))('with %s', (name, open) => {
     // An application per test: closing it ends the calls that a failed test has left.
     beforeEach(async () => {
       layer = open(bench.server.url);
@@ -120,6 +122,76 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
       expect(await outcome(app.get(Shop).countAndLose())).toBe('LOCK_LOST');
       expect(await quantity()).toBe(0);
     });
+
+    const afterCount = (work: (tx: never) => unknown): Promise<unknown> =>
+      app.get(LockService).run(
+        'stock:1',
+        async () => {
+          await layer.count(txOf(app));
+          await work(txOf(app) as never);
+        },
+        { transaction: true },
+      );
+    const send = (tx: never, text: string): Promise<unknown> => clientOf(tx, undefined).query(tx, text);
+
+    it.each(['COMMIT', 'commit;', 'ROLLBACK'])(
+      'fails and stores nothing if the method sends %s',
+      async (word) => {
+        const error: unknown = await afterCount((tx) => send(tx, word)).catch((thrown: unknown) => thrown);
+        expect(inspect(error)).toMatch(/was not sent/);
+        expect(await quantity()).toBe(0);
+        await app.get(Shop).count();
+        expect(await quantity()).toBe(1);
+      },
+    );
+
+    it('commits nothing after a caught ROLLBACK', async () => {
+      await expect(afterCount((tx) => outcome(send(tx, 'ROLLBACK')))).rejects.toThrow('was not sent');
+      expect(await quantity()).toBe(0);
+    });
+
+    if (name === 'Knex') {
+      it.each([
+        ['commit()', (tx: Knex.Transaction) => tx.commit()],
+        ['rollback()', (tx: Knex.Transaction) => tx.rollback()],
+        ['rollback() without await', (tx: Knex.Transaction) => void tx.rollback()],
+      ])('fails and stores nothing if the method calls %s', async (_call, end) => {
+        await expect(afterCount(end)).rejects.toThrow('was not sent');
+        await app.get(Shop).count();
+        expect(await quantity()).toBe(1);
+      });
+    }
+
+    if (name === 'Prisma') {
+      const add = ({ stock }: PrismaClient, id: number) =>
+        stock.update({ where: { id }, data: { quantity: { increment: 10 } } });
+
+      it('undoes a whole list of $transaction if one operation fails', async () => {
+        await afterCount((tx: PrismaClient) =>
+          expect(tx.$transaction([add(tx, 1), add(tx, 404)])).rejects.toMatchObject({ code: 'P2025' }),
+        );
+        expect(await quantity()).toBe(1);
+      });
+
+      it('runs each operation of a list once, also if it is awaited again', async () => {
+        await afterCount(async (tx: PrismaClient) => {
+          const list = [add(tx, 1), add(tx, 1)];
+          expect(await tx.$transaction(list)).toMatchObject([{ quantity: 11 }, { quantity: 21 }]);
+          await Promise.all(list);
+        });
+        expect(await quantity()).toBe(21);
+      });
+
+      it('undoes a whole list that begins after the commit', async () => {
+        let late = (): Promise<unknown> => Promise.resolve();
+        await afterCount(
+          (tx: PrismaClient) =>
+            (late = AsyncResource.bind(() => tx.$transaction([add(tx, 1), add(tx, 404)]))),
+        );
+        await expect(late()).rejects.toMatchObject({ code: 'P2025' });
+        expect(await quantity()).toBe(1);
+      });
+    }
 
     it('commits before it releases', async () => {
       const order: string[] = [];
@@ -228,7 +300,7 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
     });
 
     it('keeps the client’s own parallel nested transactions apart', async () => {
-      if (_name === 'Kysely') notRun('Kysely has no nested transactions.');
+      if (name === 'Kysely') notRun('Kysely has no nested transactions.');
       const nest = (fails: boolean) => {
         const tx = txOf(app) as Record<
           string,
@@ -236,7 +308,7 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
         >;
         const work = (inner: unknown) =>
           layer.count(inner).then(() => fails && Promise.reject(new Error('no')));
-        return outcome(Promise.resolve(tx[_name === 'Prisma' ? '$transaction' : 'transaction']?.(work)));
+        return outcome(Promise.resolve(tx[name === 'Prisma' ? '$transaction' : 'transaction']?.(work)));
       };
       expect(await fenced(app, 'stock:6', 1, () => Promise.all([true, false, false].map(nest)))).toEqual([
         'no',

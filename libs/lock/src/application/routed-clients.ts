@@ -21,7 +21,7 @@ type Route = (tx: never, client: never, router: Router) => unknown;
 export const ROUTES: Readonly<Record<ClientName, Route>> = {
   Prisma: routePrisma,
   Kysely: routeKysely,
-  Knex: routeKnex,
+  Knex: routeOuterKnex,
   Drizzle: routeDrizzle,
 };
 
@@ -29,7 +29,9 @@ type Work<Tx> = (tx: Tx) => Promise<unknown>;
 type Members = Record<string | symbol, unknown>;
 
 /** Prisma shows no SQL, so a text that tells reads from writes stands for each operation. */
-function routePrisma(tx: Members, client: Members, router: Router): unknown {
+function routePrisma(tx: Members, client: Members, router: Router): Members {
+  /** Per operation: runs it on another `tx` instead, unless it has run. */
+  const starts = new WeakMap<object, Work<Members>>();
   /** An operation runs when it is awaited. Until then, calls such as `.author()` can refine it. */
   const lazy = (sql: string, operation: (on: Members) => unknown): unknown => {
     const own = operation(tx) as Members | undefined;
@@ -41,29 +43,34 @@ function routePrisma(tx: Members, client: Members, router: Router): unknown {
         () => Promise.resolve(own),
         () => Promise.resolve(operation(client)),
       ));
-    return wrapMethods(own, (name, args) =>
+    const wrapped = wrapMethods(own, (name, args) =>
       name === 'then' || name === 'catch' || name === 'finally'
         ? call(run(), name, args)
         : lazy(sql, (on) => call(operation(on), name, args)),
     );
+    starts.set(wrapped, (on) => (running ??= Promise.resolve(operation(on))));
+    return wrapped;
   };
-  const nest = (args: unknown[]): Promise<unknown> => {
-    const [work, ...more] = args;
-    if (router.nest === undefined && typeof work === 'function') {
-      const inner: Work<Members> = (nested) => (work as Work<unknown>)(routePrisma(nested, client, router));
-      return call(tx, '$transaction', [inner, ...more]) as Promise<unknown>;
-    }
-    const inOrder = async (): Promise<unknown> => {
-      const results: unknown[] = [];
-      for (const operation of work as readonly unknown[]) results.push(await operation);
-      return results;
-    };
-    const outside = (): Promise<unknown> => call(client, '$transaction', args) as Promise<unknown>;
-    return typeof work === 'function' && router.nest !== undefined
-      ? router.nest(() => (work as Work<unknown>)(routed), outside)
-      : inOrder();
+  const inOrder = async (operations: readonly object[], on: Members): Promise<unknown> => {
+    const results: unknown[] = [];
+    for (const operation of operations)
+      results.push(await (starts.get(operation)?.(on) ?? Promise.resolve(operation)));
+    return results;
   };
-  const routed: unknown = new Proxy(tx, {
+  const nest = ([given, ...more]: unknown[]): Promise<unknown> => {
+    const work: Work<Members> = Array.isArray(given)
+      ? (on) => inOrder(given as object[], on)
+      : (given as Work<Members>);
+    const natively = (on: Members, inner: Work<Members>): Promise<unknown> =>
+      call(on, '$transaction', [inner, ...more]) as Promise<unknown>;
+    return (
+      router.nest?.(
+        () => work(routed),
+        () => natively(client, work),
+      ) ?? natively(tx, (nested) => work(routePrisma(nested, client, router)))
+    );
+  };
+  const routed: Members = new Proxy(tx, {
     get(_tx, name): unknown {
       const member = tx[name];
       if (typeof name !== 'string' || member === undefined || member === null) return member;
@@ -93,7 +100,7 @@ function rawSql(query: unknown): string {
     : ((query as { readonly sql?: string } | undefined)?.sql ?? '');
 }
 
-function wrapMethods(target: Members, wrapper: (name: string, args: unknown[]) => unknown): unknown {
+function wrapMethods(target: Members, wrapper: (name: string, args: unknown[]) => unknown): Members {
   const get = (_target: Members, name: string | symbol): unknown =>
     typeof name === 'string' && typeof target[name] === 'function' && name !== 'constructor'
       ? (...args: unknown[]) => wrapper(name, args)
@@ -156,6 +163,28 @@ interface Knex {
     releaseConnection(connection: unknown): Promise<unknown>;
   };
   readonly context: { transaction: (work?: Work<Knex>, ...more: unknown[]) => Promise<unknown> };
+}
+
+/** Asks before `commit()` and `rollback()` begin. If their statement fails, Knex frees the connection in the open transaction. */
+function routeOuterKnex(
+  tx: Knex & Record<'commit' | 'rollback', Work<unknown>>,
+  knex: Knex,
+  router: Router,
+): Knex {
+  for (const name of ['commit', 'rollback'] as const) {
+    const end = tx[name];
+    tx[name] = (value) => {
+      const ending = router.query(
+        name,
+        () => end(value),
+        () => end(value),
+      );
+      // They never reject in Knex, so callers may not await them.
+      ending.catch(() => undefined);
+      return ending;
+    };
+  }
+  return routeKnex(tx, knex, router);
 }
 
 function routeKnex(tx: Knex, knex: Knex, router: Router): Knex {

@@ -111,13 +111,19 @@ export class FencedHost {
     const { tree } = transaction;
     return {
       query: (sql, inside, outside) => {
-        // The clients send their own COMMIT and ROLLBACK this way, too.
-        if (currentFrame() === OWN_STATEMENT || /^(?:commit|rollback);?$/i.test(sql)) return inside(sql);
+        // The clients send their own COMMIT and ROLLBACK this way, too, but never from inside a locked method.
+        const isEnd = /^(?:commit|rollback);?$/i.test(sql) && tree.frame?.captures !== true;
+        if (currentFrame() === OWN_STATEMENT || isEnd) return inside(sql);
         transaction.isUsed = true;
         const isFenced = tree.isOpen && transaction.beforeCommit !== undefined;
         const word =
           isFenced && this.database !== undefined ? endingStatementOf(sql, this.database.family) : undefined;
-        if (word !== undefined) return Promise.reject(endingRefused(word, tree.key));
+        if (word !== undefined) {
+          const refusal = endingRefused(word, tree.key);
+          // The method wants its writes undone, even if it ignores the refusal.
+          if (word === 'ROLLBACK') tree.fail(refusal);
+          return Promise.reject(refusal);
+        }
         return tree.query(
           sql,
           () =>
