@@ -647,17 +647,18 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     await acquireAndRelease(strategy, wish('done'));
   });
 
-  /** Locks the lock table, as soon as no transaction uses it. Returns a function that unlocks it. */
-  async function lockTable(): Promise<() => Promise<void>> {
+  /** Locks the lock table, as soon as no transaction uses it. */
+  async function lockTable(): Promise<{ locked: Promise<unknown>; unlockTable: () => Promise<void> }> {
     const runner = bench.dataSource.createQueryRunner();
     if (isPostgres) await runner.query('BEGIN');
     const sql = isPostgres ? 'LOCK TABLE distributed_lock' : 'LOCK TABLES distributed_lock WRITE';
     const locked = outcome(runner.query(sql));
-    return async () => {
+    const unlockTable = async (): Promise<void> => {
       await locked;
       await runner.query(isPostgres ? 'COMMIT' : 'UNLOCK TABLES');
       await runner.release();
     };
+    return { locked, unlockTable };
   }
 
   async function untilAwaited(sql: string): Promise<void> {
@@ -676,7 +677,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     const lease = await strategy.acquire(wish('done'));
     const session = await sessionOf(lease, dataSource);
     const next = outcome(acquireAndRelease(strategy, wish('next')));
-    const unlockTable = await lockTable();
+    const { unlockTable } = await lockTable();
     await untilAwaited('LOCK TABLE');
     const committed = outcome(lease.transaction?.commit() ?? Promise.resolve());
     await untilAwaited(isPostgres ? 'COMMIT;BEGIN' : 'SKIP LOCKED');
@@ -692,7 +693,8 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     const dataSource = await bench.openDataSource();
     const strategy = bench.strategy({}, dataSource);
     await strategy.connect?.();
-    const unlockTable = await lockTable();
+    const { locked, unlockTable } = await lockTable();
+    await locked;
     const inspecting = outcome(strategy.inspect?.('unanswered') ?? Promise.resolve());
     // PostgreSQL shows only the first kilobyte of a query.
     await untilAwaited(isPostgres ? 'pg_locks' : 'held_until');
