@@ -17,9 +17,13 @@ import {
 } from 'nestjs-distributed-lock';
 import { clsTransactions, type ClsTransactionsOptions } from 'nestjs-distributed-lock/cls';
 import { redisLock } from 'nestjs-distributed-lock/redis';
+import { sql as drizzleSql } from 'drizzle-orm';
+import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
 import type { Knex } from 'knex';
+import type { Kysely } from 'kysely';
 import type { EntityManager } from 'typeorm';
 import { clientOf, rowsOf } from '../../libs/lock/src/application/clients';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/contract-case';
 import { DATA_LAYERS, type DataLayer } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
@@ -150,7 +154,69 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
       expect(await quantity()).toBe(0);
     });
 
+    if (name === 'Kysely') {
+      it('refuses startTransaction(), which would commit for the lock', async () => {
+        const commit = async (tx: Kysely<object>) =>
+          (await tx.startTransaction().execute()).commit().execute();
+        await expect(afterCount(commit)).rejects.toThrow('was not sent');
+        expect(await quantity()).toBe(0);
+      });
+    } else {
+      it('undoes only the savepoint of a callback that returns its failing query', async () => {
+        const insertTwice = {
+          Prisma: (tx: PrismaClient) =>
+            tx.$transaction((inner) => inner.stock.create({ data: { id: 1, quantity: 0 } })),
+          Drizzle: (tx: NodePgDatabase) =>
+            tx.transaction((inner) => inner.execute(drizzleSql`SELECT no_such_column`)),
+          Knex: (tx: Knex) => tx.transaction((inner) => inner('Stock').insert({ id: 1, quantity: 0 })),
+        }[name];
+        await afterCount((tx) => expect(insertTwice?.(tx)).rejects.toThrow());
+        expect(await quantity()).toBe(1);
+      });
+    }
+
     if (name === 'Knex') {
+      it.each([
+        ['commit', 12],
+        ['rollback', 2],
+      ] as const)('ends a savepoint that was begun by hand with %s()', async (end, expected) => {
+        await afterCount(async (tx: Knex) => {
+          const inner = await tx.transaction();
+          await inner('Stock').increment('quantity', 10);
+          await inner[end]();
+          await layer.count(tx);
+        });
+        expect(await quantity()).toBe(expected);
+      });
+
+      it.each(['by hand', 'with a callback'])(
+        'fails if rollback() of a savepoint %s undoes a write beside it',
+        async (kind) => {
+          const beside = async (tx: Knex): Promise<void> => {
+            const begun = gate();
+            const write = begun.passed.then(() => tx('Stock').increment('quantity', 10));
+            const undo = async (inner: Knex.Transaction): Promise<void> => {
+              begun.open();
+              await write;
+              await inner.rollback();
+            };
+            await (kind === 'by hand' ? tx.transaction().then(undo) : tx.transaction(undo));
+          };
+          await expect(afterCount(beside)).rejects.toThrow('code that ran beside it');
+          expect(await quantity()).toBe(0);
+        },
+      );
+
+      it('leaves a savepoint by hand to Knex in a transaction without a lock', async () => {
+        await app.get(TransactionHost).withTransaction(async () => {
+          await layer.count(txOf(app));
+          const inner = await (txOf(app) as Knex).transaction();
+          await layer.count(txOf(app));
+          await inner.rollback();
+        });
+        expect(await quantity()).toBe(1);
+      });
+
       it.each([
         ['commit()', (tx: Knex.Transaction) => tx.commit()],
         ['rollback()', (tx: Knex.Transaction) => tx.rollback()],
@@ -165,6 +231,40 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
     if (name === 'Prisma') {
       const add = ({ stock }: PrismaClient, id: number) =>
         stock.update({ where: { id }, data: { quantity: { increment: 10 } } });
+
+      it.each(['addTen', 'addThroughParent'])(
+        'keeps the write of the extension %s beside a failing savepoint',
+        async (method) => {
+          await app.close();
+          const client = (layer.client as PrismaClient).$extends({
+            model: {
+              stock: {
+                async addTen(this: PrismaClient['stock']) {
+                  await add({ stock: this } as PrismaClient, 1);
+                },
+                addThroughParent(this: { $parent: PrismaClient }) {
+                  return add(this.$parent, 1);
+                },
+              },
+            },
+          });
+          app = await startApplication({ ...layer, client });
+          const call = afterCount(async (tx: PrismaClient) => {
+            const begun = gate();
+            const write = begun.passed.then(() =>
+              (tx.stock as never as Record<string, () => Promise<unknown>>)[method](),
+            );
+            const fail = async (): Promise<void> => {
+              begun.open();
+              await Promise.race([write, new Promise((resolve) => setTimeout(resolve, 200))]);
+              throw new Error('no');
+            };
+            await Promise.all([outcome(tx.$transaction(fail)), write]);
+          });
+          // On a busy machine the write may enter the idle savepoint, which fails the call.
+          expect(['fine 11', 'LOCK_CONFIGURATION 0']).toContain(`${await outcome(call)} ${await quantity()}`);
+        },
+      );
 
       it('undoes a whole list of $transaction if one operation fails', async () => {
         await afterCount((tx: PrismaClient) =>

@@ -1,4 +1,5 @@
 /** Sends the queries of each client's transaction through the tree. All private members of these clients are used here. */
+import { currentFrame, runAt } from '../tree/frames.js';
 import type { ClientName } from './clients.js';
 
 /** What decides on the queries of one transaction. */
@@ -9,10 +10,14 @@ export interface Router {
     inside: (sql: string) => Promise<unknown>,
     outside: () => Promise<unknown>,
   ): Promise<unknown>;
-  /** Returns the text to send for a stream, which waits for no turn. */
-  stream(sql: string): string;
+  /** Returns the text to send for a statement that waits for no turn, such as a stream. Throws if it is refused. */
+  admit(sql: string): string;
   /** Runs a nested transaction: `inside` a savepoint, or `outside` after the commit. Without this, the client runs it. */
-  readonly nest?: (inside: () => Promise<unknown>, outside: () => Promise<unknown>) => Promise<unknown>;
+  readonly nest?: (
+    inside: () => Promise<unknown>,
+    outside: () => Promise<unknown>,
+    isByHand?: boolean,
+  ) => Promise<unknown>;
 }
 
 /** Returns the `tx` for the application. */
@@ -28,14 +33,15 @@ export const ROUTES: Readonly<Record<ClientName, Route>> = {
 type Work<Tx> = (tx: Tx) => Promise<unknown>;
 type Members = Record<string | symbol, unknown>;
 
+/** Per operation of Prisma: runs it on another `tx` instead, unless it has run. */
+const starts = new WeakMap<object, Work<Members>>();
+
 /** Prisma shows no SQL, so a text that tells reads from writes stands for each operation. */
 function routePrisma(tx: Members, client: Members, router: Router): Members {
-  /** Per operation: runs it on another `tx` instead, unless it has run. */
-  const starts = new WeakMap<object, Work<Members>>();
   /** An operation runs when it is awaited. Until then, calls such as `.author()` can refine it. */
   const lazy = (sql: string, operation: (on: Members) => unknown): unknown => {
     const own = operation(tx) as Members | undefined;
-    if (own?.[Symbol.toStringTag] !== 'PrismaPromise') return own;
+    if (own?.[Symbol.toStringTag] !== 'PrismaPromise' || starts.has(own)) return own;
     let running: Promise<unknown> | undefined;
     const run = (): Promise<unknown> =>
       (running ??= router.query(
@@ -70,6 +76,18 @@ function routePrisma(tx: Members, client: Members, router: Router): Members {
       ) ?? natively(tx, (nested) => work(routePrisma(nested, client, router)))
     );
   };
+  /** The methods of `$extends` send their queries through `this`, or through its `$parent`. */
+  const routeModel = (name: string, model: Members): Members => {
+    const methods = wrapMethods(model, (action, args) =>
+      lazy(modelSql(name, action), (on) => call(on[name], action, args, on === tx ? routedModel : on[name])),
+    );
+    const parent = (): Members =>
+      routePrisma(model['$parent'] as Members, (client[name] as Members)['$parent'] as Members, router);
+    const routedModel: Members = new Proxy(methods, {
+      get: (_methods, key) => (key === '$parent' ? parent() : methods[key]),
+    });
+    return routedModel;
+  };
   const routed: Members = new Proxy(tx, {
     get(_tx, name): unknown {
       const member = tx[name];
@@ -78,9 +96,7 @@ function routePrisma(tx: Members, client: Members, router: Router): Members {
       if (/^\$(?:query|execute)Raw/.test(name))
         return (...args: unknown[]) => lazy(rawSql(args[0]), (on) => call(on, name, args));
       if (typeof (member as Members)['findMany'] !== 'function') return member;
-      return wrapMethods(member as Members, (action, args) =>
-        lazy(modelSql(name, action), (on) => call(on[name], action, args)),
-      );
+      return routeModel(name, member as Members);
     },
   });
   return routed;
@@ -108,8 +124,8 @@ function wrapMethods(target: Members, wrapper: (name: string, args: unknown[]) =
   return new Proxy(target, { get });
 }
 
-function call(target: unknown, name: string, args: readonly unknown[]): unknown {
-  return Reflect.apply((target as Members)[name] as () => unknown, target, args);
+function call(target: unknown, name: string, args: readonly unknown[], self = target): unknown {
+  return Reflect.apply((target as Members)[name] as () => unknown, self, args);
 }
 
 function withText<Query extends { readonly sql: string }>(query: Query, sql: string): Query {
@@ -126,6 +142,7 @@ interface KyselyExecutor extends Members {
 
 interface Kysely {
   getExecutor(): KyselyExecutor;
+  startTransaction?: () => unknown;
 }
 
 function routeKysely(tx: Kysely, client: Kysely, router: Router): unknown {
@@ -143,7 +160,7 @@ function routeKysely(tx: Kysely, client: Kysely, router: Router): unknown {
             .executeQuery(query, ...more),
       );
     const stream = executor.stream.bind(executor);
-    executor.stream = (query, ...more) => stream(withText(query, router.stream(query.sql)), ...more);
+    executor.stream = (query, ...more) => stream(withText(query, router.admit(query.sql)), ...more);
     // `withSchema()` and plugins make copies of the executor.
     for (const name of ['withPlugin', 'withPlugins', 'withPluginAtFront', 'withoutPlugins']) {
       const copy = executor[name] as (...args: unknown[]) => KyselyExecutor;
@@ -152,6 +169,14 @@ function routeKysely(tx: Kysely, client: Kysely, router: Router): unknown {
     return executor;
   };
   route(tx.getExecutor());
+  // It begins and commits on the same connection, past the executor.
+  const start = tx.startTransaction?.bind(tx);
+  if (start !== undefined) {
+    tx.startTransaction = () => {
+      router.admit('BEGIN');
+      return start();
+    };
+  }
   return tx;
 }
 
@@ -162,15 +187,15 @@ interface Knex {
     acquireConnection(): Promise<unknown>;
     releaseConnection(connection: unknown): Promise<unknown>;
   };
-  readonly context: { transaction: (work?: Work<Knex>, ...more: unknown[]) => Promise<unknown> };
+  readonly context: {
+    transaction: (work?: (inner: Knex) => unknown, ...more: unknown[]) => Promise<unknown>;
+  };
+  commit: Work<unknown>;
+  rollback: Work<unknown>;
 }
 
 /** Asks before `commit()` and `rollback()` begin. If their statement fails, Knex frees the connection in the open transaction. */
-function routeOuterKnex(
-  tx: Knex & Record<'commit' | 'rollback', Work<unknown>>,
-  knex: Knex,
-  router: Router,
-): Knex {
+function routeOuterKnex(tx: Knex, knex: Knex, router: Router): Knex {
   for (const name of ['commit', 'rollback'] as const) {
     const end = tx[name];
     tx[name] = (value) => {
@@ -201,16 +226,58 @@ function routeKnex(tx: Knex, knex: Knex, router: Router): Knex {
     );
   const stream = client.stream.bind(client);
   client.stream = (connection, query, ...more) =>
-    stream(connection, withText(query, router.stream(query.sql)), ...more);
+    stream(connection, withText(query, router.admit(query.sql)), ...more);
   const nest = context.transaction.bind(context);
-  context.transaction = (work, ...more) => {
-    if (typeof work !== 'function')
-      return nest(work, ...more).then((inner) => routeKnex(inner as Knex, knex, router));
-    // With a savepoint of Knex inside ours, because the work may call its `rollback()`.
-    const natively = (): Promise<unknown> => nest((inner) => work(routeKnex(inner, knex, router)), ...more);
-    return router.nest?.(natively, () => knex.context.transaction(work, ...more)) ?? natively();
+  /** With a savepoint of Knex inside ours, because the work may call its `rollback()`. Ours is rolled back then, too. */
+  const inSavepoint = async (
+    work: (inner: Knex) => unknown,
+    more: unknown[],
+    isByHand = false,
+  ): Promise<unknown> => {
+    let result: unknown;
+    const inside = async (): Promise<unknown> => {
+      const innerRouter = isByHand ? atCurrentFrame(router) : router;
+      const savepoint = { isRolledBack: false };
+      result = await nest(
+        (inner) => {
+          const { rollback } = inner;
+          inner.rollback = (error) => {
+            savepoint.isRolledBack = true;
+            return rollback(error);
+          };
+          return work(routeKnex(inner, knex, innerRouter));
+        },
+        ...more,
+      );
+      if (savepoint.isRolledBack) throw ROLLED_BACK;
+      return result;
+    };
+    try {
+      return await (router.nest?.(inside, () => knex.context.transaction(work, ...more), isByHand) ??
+        inside());
+    } catch (error) {
+      if (error !== ROLLED_BACK) throw error;
+      return result;
+    }
   };
+  context.transaction = (work, ...more) =>
+    typeof work === 'function'
+      ? inSavepoint(work, more)
+      : new Promise((resolve, reject) => void inSavepoint(resolve, more, true).catch(reject));
   return tx;
+}
+
+const ROLLED_BACK = new Error('The savepoint of Knex was rolled back.');
+
+/** For a savepoint without a callback, whose queries come from code outside of it. */
+function atCurrentFrame(router: Router): Router {
+  const frame = currentFrame();
+  const { nest } = router;
+  return {
+    query: (...request) => runAt(frame, () => router.query(...request)),
+    admit: (sql) => router.admit(sql),
+    nest: nest && ((...request) => runAt(frame, () => nest(...request))),
+  };
 }
 
 interface Drizzle {
@@ -249,7 +316,7 @@ function routeDrizzle(tx: Drizzle, client: Drizzle, router: Router): unknown {
       );
     if (prepared.iterator !== undefined) {
       prepared.iterator = (values) =>
-        likePrepared(prepare(withText(query, router.stream(query.sql)), ...more)).iterator?.(values);
+        likePrepared(prepare(withText(query, router.admit(query.sql)), ...more)).iterator?.(values);
     }
     return prepared;
   };

@@ -178,7 +178,7 @@ export class WatchedHost {
       currentFrame() === OWN_STATEMENT ? sql : (attempt()?.snapshot.admit(sql) ?? sql);
     return ROUTES[client.name](tx as never, this.fallback, {
       query: async (sql, inside) => inside(admit(sql)),
-      stream: admit,
+      admit,
     });
   }
 

@@ -115,15 +115,8 @@ export class FencedHost {
         const isEnd = /^(?:commit|rollback);?$/i.test(sql) && tree.frame?.captures !== true;
         if (currentFrame() === OWN_STATEMENT || isEnd) return inside(sql);
         transaction.isUsed = true;
-        const isFenced = tree.isOpen && transaction.beforeCommit !== undefined;
-        const word =
-          isFenced && this.database !== undefined ? endingStatementOf(sql, this.database.family) : undefined;
-        if (word !== undefined) {
-          const refusal = endingRefused(word, tree.key);
-          // The method wants its writes undone, even if it ignores the refusal.
-          if (word === 'ROLLBACK') tree.fail(refusal);
-          return Promise.reject(refusal);
-        }
+        const refusal = this.refusalOf(transaction, sql);
+        if (refusal !== undefined) return Promise.reject(refusal);
         return tree.query(
           sql,
           () =>
@@ -131,9 +124,28 @@ export class FencedHost {
           outside,
         );
       },
-      stream: (sql) => transaction.snapshot.admit(sql),
-      nest: (inside, outside) => tree.inSavepoint(inside, outside),
+      admit: (sql) => {
+        const refusal = this.refusalOf(transaction, sql);
+        if (refusal !== undefined) throw refusal;
+        return transaction.snapshot.admit(sql);
+      },
+      // Without a lock, a savepoint by hand is the client's own: it takes in all that the transaction sends meanwhile.
+      nest: (inside, outside, isByHand) =>
+        isByHand === true && tree.key === undefined
+          ? inside()
+          : tree.inSavepoint(inside, outside, { isByHand }),
     };
+  }
+
+  /** The error for a statement that would end a fenced transaction. */
+  private refusalOf({ tree, beforeCommit }: HostTransaction, sql: string): Error | undefined {
+    if (!tree.isOpen || beforeCommit === undefined || this.database === undefined) return undefined;
+    const word = endingStatementOf(sql, this.database.family);
+    if (word === undefined) return undefined;
+    const refusal = endingRefused(word, tree.key);
+    // The method wants its writes undone, even if it ignores the refusal.
+    if (word === 'ROLLBACK') tree.fail(refusal);
+    return refusal;
   }
 
   /** After a deadlock, MariaDB and MySQL have rolled back, and would store each later write by itself. */

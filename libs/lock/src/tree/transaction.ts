@@ -308,11 +308,16 @@ export class Transaction {
   }
 
   /** Runs work in a savepoint, or `afresh` if the transaction was committed first. */
-  async inSavepoint<T>(work: () => Promise<T>, afresh: () => Promise<T>, captures = false): Promise<T> {
-    const level = await this.begin();
+  async inSavepoint<T>(
+    work: () => Promise<T>,
+    afresh: () => Promise<T>,
+    { captures = false, isByHand = false }: { readonly captures?: boolean; readonly isByHand?: boolean } = {},
+  ): Promise<T> {
+    const level = await this.begin(isByHand);
     if (level === undefined) return afresh();
     try {
-      const result = await this.enter(work, captures, level);
+      // A query that the work returns may begin only when it is awaited, and that must happen inside the savepoint.
+      const result = await this.enter(() => Promise.resolve(work()), captures, level);
       await this.release(level);
       return result;
     } catch (error) {
@@ -328,7 +333,7 @@ export class Transaction {
   ): Promise<T> {
     const { frame } = this;
     const hasLevel = frame?.captures === true && frame.node.call === holderAround(currentFrame());
-    return hasLevel && this.isOpen ? work() : this.inSavepoint(work, afresh, true);
+    return hasLevel && this.isOpen ? work() : this.inSavepoint(work, afresh, { captures: true });
   }
 
   /** Fails the transaction when one of the signals aborts, until the returned function is called. */
