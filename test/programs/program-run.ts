@@ -82,7 +82,12 @@ export class ProgramRun {
     } catch (error) {
       const { code } = error as { code?: string };
       // MariaDB may find a deadlock between its gap locks under REPEATABLE READ. The call says so.
-      if (/Deadlock found/.test(`${String(error)} ${String((error as Error).cause)}`))
+      // So does a call whose key is in use on the connection of a transaction around its own.
+      if (
+        /Deadlock found|a transaction around this one/.test(
+          `${String(error)} ${String((error as Error).cause)}`,
+        )
+      )
         place.request.hasThrown = true;
       else if (
         !place.request.hasThrown ||

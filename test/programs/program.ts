@@ -128,6 +128,13 @@ export const RARE_PROGRAMS: readonly Program[] = [
       all([THROW], [WRITE, { do: 'outsideLocks' }], [{ do: 'pause', ms: 0 }, { do: 'outsideLocks' }]),
     ),
   ],
+  // A transactional call on a second connection wants rows that the transaction around it has not committed.
+  [
+    nest('transaction', lock(['a'], false), nest('forget', nest('transaction', lock(['a'], true))), {
+      do: 'pause',
+      ms: 50,
+    }),
+  ],
   // An un-awaited transaction fails after its write has joined the one around it.
   [
     nest(

@@ -438,6 +438,18 @@ describeOnDatabases('an application with TypeORM', (bench, isPostgres) => {
     expect(await locks.run('stock:1', quantity)).toBe(5);
   });
 
+  it('refuses a read that misses the outer transaction’s write under its key', async () => {
+    const { dataSource, locks } = await start('transaction: true');
+    const count = (key: string) =>
+      dataSource.transaction(() => locks.run(key, () => dataSource.manager.count(Order)));
+    await dataSource.transaction(async (manager) => {
+      await locks.run('orders:1', () => manager.insert(Order, { buyer: 'a' }), { transaction: false });
+      await expect(count('orders:1')).rejects.toThrow('an update could be lost');
+      expect(await count('orders:2')).toBe(0);
+    });
+    expect(await buyers()).toEqual(['a']);
+  });
+
   it('writes no fence ahead of a transaction inside it that has the turn', async () => {
     const { dataSource, shop } = await start('transaction: true');
     const sessions = jest.spyOn(LockSession, 'of');

@@ -16,8 +16,8 @@ const defaultIsolations = new WeakMap<Source, unknown>();
 export class ApplicationTransaction extends RunnerTransaction {
   readonly isApplications = true;
   override readonly snapshot: Snapshot = new Snapshot(this.tree, true);
-  /** The tables that locked calls have written in it. */
-  readonly lockedTables = new Set<string>();
+  /** The tables that locked calls have written in it, and under which keys. */
+  readonly lockedTables = new Map<string, Set<string>>();
   isSuspended: (() => boolean) | undefined;
   /** For each open savepoint that the runner's depth counts: the number of savepoints below it. */
   private readonly counted: number[] = [];
@@ -62,6 +62,11 @@ export class ApplicationTransaction extends RunnerTransaction {
       await this.rollingBack;
       return send(sql);
     });
+  }
+
+  /** The keys of the running calls that took their locks after the begin. */
+  get laterKeys(): readonly string[] {
+    return this.snapshot.laterHolders.flatMap(({ holds }) => holds.map(({ granted }) => granted.key));
   }
 
   /** A query of its code runs on another connection. */
@@ -142,7 +147,7 @@ export class ApplicationTransaction extends RunnerTransaction {
     this.snapshot.isTaken ||= this.family === 'postgres' && /\b(?:INSERT|UPDATE|DELETE)\b/i.test(sql);
     const isLocked = this.tree.key !== undefined && this.laterHolder !== undefined;
     const table = isLocked ? tableWrittenBy(sql) : undefined;
-    if (table !== undefined) this.lockedTables.add(table);
+    if (table !== undefined) this.noteLockedWrite(table);
     try {
       const answer = await super.guarded(admitted, send);
       this.isAborted = false;
@@ -152,6 +157,12 @@ export class ApplicationTransaction extends RunnerTransaction {
         this.family === 'postgres' && typeof error === 'object' && error !== null && 'severity' in error;
       throw error;
     }
+  }
+
+  private noteLockedWrite(table: string): void {
+    const keys = this.lockedTables.get(table) ?? new Set<string>();
+    for (const key of this.laterKeys) keys.add(key);
+    this.lockedTables.set(table, keys);
   }
 
   /** TypeORM ignores the level of a nested transaction. A locked method that asks for a stricter one must learn of that. */

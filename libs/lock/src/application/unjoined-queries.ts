@@ -30,6 +30,8 @@ export function sendUnjoined(query: UnjoinedQuery): Promise<unknown> {
   const link = others.find(({ transaction }) => transaction.link.source === source)?.transaction.link;
   if (link?.isApplications !== true) return send();
   const around = link as ApplicationTransaction;
+  const missed = isTransactional ? missedKey(sql, own.link as ApplicationTransaction, around) : undefined;
+  if (missed !== undefined) return Promise.reject(missesWrites(missed));
   if (isTransactional || !needs(source, sql, around.lockedTables)) {
     around.noteOutside(sql);
     return familyOf(source) === 'postgres' ? failIfBlocked(query, around) : send();
@@ -55,13 +57,35 @@ function otherLevels(own: Transaction | undefined): readonly LevelFrame[] {
 }
 
 /** Whether a query would miss what was written to these tables, or wait for it: by their names, or by a foreign key. */
-function needs(source: Source, sql: string, tables: ReadonlySet<string>): boolean {
-  if ([...tables].some((table) => mayRead(sql, table))) return true;
+function needs(source: Source, sql: string, tables: ReadonlyMap<string, unknown>): boolean {
+  if ([...tables.keys()].some((table) => mayRead(sql, table))) return true;
   const written = tableWrittenBy(sql);
   const entity = source.entityMetadatas.find(({ tableName }) => tableName.toLowerCase() === written);
   return (
     entity?.foreignKeys.some((key) => tables.has(key.referencedEntityMetadata.tableName.toLowerCase())) ===
     true
+  );
+}
+
+/**
+ * A key under which the transaction around has written a table that a transactional call reads under the same key. That call
+ * can't join, because its writes belong to its own transaction, and it can't see those rows from there.
+ */
+function missedKey(
+  sql: string,
+  own: ApplicationTransaction,
+  around: ApplicationTransaction,
+): string | undefined {
+  if (!own.isApplications || !around.tree.isOpen || !/\bSELECT\b/i.test(sql)) return undefined;
+  const read = [...around.lockedTables].filter(([table]) => mayRead(sql, table));
+  return own.laterKeys.find((key) => read.some(([, keys]) => keys.has(key)));
+}
+
+function missesWrites(key: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `A read under "${key}" was refused: a transaction around this one has written that table under the same lock, on another ` +
+      "connection, so an update could be lost. Nest transactions with the outer one's manager.transaction(), or take the lock first.",
+    { key },
   );
 }
 
