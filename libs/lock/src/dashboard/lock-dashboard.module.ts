@@ -59,6 +59,11 @@ export class LockDashboardModule {
    */
   static forRoot(
     typed: Omit<LockDashboardOptions, 'release'> & Settings<Pick<LockDashboardOptions, 'release'>>,
+  ): DynamicModule;
+  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  static forRoot(options: LockDashboardOptions): DynamicModule;
+  static forRoot(
+    typed: Omit<LockDashboardOptions, 'release'> & Settings<Pick<LockDashboardOptions, 'release'>>,
   ): DynamicModule {
     const options = fromText<LockDashboardOptions>(typed, { release: 'boolean' });
     checkOptions(options);

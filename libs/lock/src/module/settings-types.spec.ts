@@ -1,4 +1,5 @@
 import { LockModule, type LockService } from 'nestjs-distributed-lock';
+import { LockDashboardModule, type LockDashboardOptions } from 'nestjs-distributed-lock/dashboard';
 import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 
@@ -11,8 +12,15 @@ function fromEnvironment(text: string | undefined, locks: LockService): unknown[
     quorumLock({ nodes: text, eviction: text }),
     quorumLock({ nodes: [text, { url: text }, Symbol('client')] }),
     LockModule.forRoot({ isGlobal: text }),
+    LockDashboardModule.forRoot({ guards: 'none', release: text }),
   ];
 }
+
+it('keeps the released type of the live page’s options', () => {
+  const given: Parameters<typeof LockDashboardModule.forRoot>[0] = { guards: 'none', release: true };
+  const read = (options: typeof given): LockDashboardOptions => options;
+  expect(LockDashboardModule.forRoot(read(given)).controllers).toHaveLength(2);
+});
 
 it('refuses at the start what the types let pass', () => {
   expect(() => quorumLock({ nodes: undefined })).toThrow('nodes must be an odd number');
