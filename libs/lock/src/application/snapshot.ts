@@ -1,6 +1,6 @@
 import { LockConfigurationError } from '../common/lock-error.js';
 import { mayRead, withCurrentRows } from '../common/statements.js';
-import type { Fence } from '../sql/fence.js';
+import { MIN_PURGE_AGE_MS, type Fence } from '../sql/fence.js';
 import type { LockTable } from '../sql/lock-table.js';
 import { quote } from '../sql/mysql-family.js';
 import type { StatementResult } from '../sql/script.js';
@@ -73,6 +73,7 @@ export class Snapshot {
     const select = `SELECT token, taken_at FROM ${fences.table.path} WHERE id = '${fence.id}'`;
     const [old] = await fences.read(select);
     if (old === undefined) {
+      // In an older transaction, the row of another holder may have come and gone.
       const mayBePurged = performance.now() - this.tree.begunAt >= MIN_PURGE_AGE_MS;
       // A locking read of a missing row would lock its gap, and the inserts of two new keys would deadlock.
       return !mayBePurged && Number((await fences.write({ ...fence, token: 0 }))?.['seen']) === 0;
@@ -117,9 +118,6 @@ export class Snapshot {
     }
   }
 }
-
-/** The shortest `purgeAfter`. In an older transaction, the row of another holder may have come and gone. */
-const MIN_PURGE_AGE_MS = 60_000;
 
 /** Per data source or transaction host. */
 const knownViews = new WeakMap<object, readonly string[]>();

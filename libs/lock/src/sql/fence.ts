@@ -58,8 +58,11 @@ export function mayHaveLostRow(
   return !(Math.abs(Number(row?.['clock']) - token / 1_000) < YOUNG_TOKEN_MS);
 }
 
-/** Half of the shortest `purgeAfter`, because the clocks of store and database differ. */
-const YOUNG_TOKEN_MS = 30_000;
+/** The shortest `purgeAfter`: an unused row stays at least this long. */
+export const MIN_PURGE_AGE_MS = 60_000;
+
+/** Half of that, because the clocks of store and database differ. */
+const YOUNG_TOKEN_MS = MIN_PURGE_AGE_MS / 2;
 
 /** The error of a call whose fence has waited in vain for its row. Undefined if the write failed for another reason. */
 export function blockedFence(
