@@ -1,46 +1,71 @@
 // `npm run check:releases` packs each release from git, and the working tree. It runs them as processes on throwaway servers.
+// `-- 062b516` picks releases.
 import assert from 'node:assert/strict';
+import { randomBytes } from 'node:crypto';
 import { cpSync, existsSync, mkdtempSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import type { LockOptions } from 'nestjs-distributed-lock';
 import { removeWorkFolder, ROOT, workFolder } from '../package/packed-library';
-import { startMariadb } from '../support/servers/mariadb-server';
+import { createMariadbDatabase, startMariadb } from '../support/servers/mariadb-server';
+import { startMysql } from '../support/servers/mysql-server';
 import { startPostgres } from '../support/servers/postgres-server';
+import { provideServer } from '../support/servers/provide-servers';
 import { startRedis } from '../support/servers/redis-server';
+import { startTlsRedis } from '../support/servers/tls-redis';
 import { InstalledRelease, type ReleaseProcess } from './installed-release';
-import { leaveLocks, leaveTable } from './leave-data';
+import { leaveLeases, leaveLocks, leaveTable } from './leave-data';
 import type { Store } from './release.worker';
-import type { Servers } from './scene';
-import { RELEASES, rowsOf, runScript, type StoredData, storedDataFile } from './stored-data';
+import type { SceneDatabase, Servers } from './scene';
+import {
+  type Database,
+  databaseOf,
+  type Release,
+  RELEASES,
+  rowsOf,
+  runScript,
+  type StoredData,
+  storedDataFile,
+  type StoredLeases,
+  type StoredTable,
+  SUPPORT,
+} from './stored-data';
+
+/** Each function makes an empty database, and resolves to its address. */
+type Databases = Readonly<Record<Database, () => Promise<string>>>;
 
 const folder = workFolder();
 const installed: InstalledRelease[] = [];
 const servers: { stop(): Promise<void> }[] = [];
+const counts = { passed: 0, failed: 0 };
 let current: InstalledRelease;
 
 async function main(): Promise<void> {
+  await provideServer('mysql', { say: console.log }); // it is no package of the system
   current = await install();
-  const databases = { postgres: await started(startPostgres()), mariadb: await started(startMariadb()) };
-  for (const commit of RELEASES) {
+  const [postgres, mariadb, mysql] = [
+    await started(startPostgres()),
+    await started(startMariadb()),
+    await started(startMysql()),
+  ];
+  const { url, certificateFile, keyFile } = await started(startTlsRedis());
+  const databases: Databases = {
+    postgres: () => postgres.createDatabase(),
+    mariadb: () => mariadb.createDatabase(),
+    mysql: () => createMariadbDatabase(mysql.url, `db_${randomBytes(6).toString('hex')}`),
+  };
+  const picked = RELEASES.filter((commit) => process.argv.includes(commit));
+  for (const commit of picked.length > 0 ? picked : RELEASES) {
     const release = await install(commit);
     const redis = await Promise.all([1, 2, 3].map(async () => (await started(startRedis())).url));
     for (const [name, library] of [
       ['itself', release],
       ['the working tree', current],
     ] as const) {
-      await check(`the program of ${commit} compiles and runs on ${name}`, async () =>
-        runProgram(library, commit, { postgres: await databases.postgres.createDatabase(), redis }),
+      await check(`the program of ${commit} compiles and runs on ${name}`, () =>
+        runProgram(library, commit, databases, { redis, tlsRedis: { url, certificateFile, keyFile } }),
       );
     }
-    const stored: Partial<Record<keyof StoredData, unknown>> = {};
-    await check(`the locks of ${commit} open in Redis`, async () => {
-      stored.redis = await openLocks(release, redis[0]);
-    });
-    for (const kind of ['postgres', 'mariadb'] as const) {
-      await check(`the table of ${commit} opens in ${kind}`, async () => {
-        stored[kind] = await openTable(release, await databases[kind].createDatabase(), redis[1]);
-      });
-    }
+    const stored = await checkStoredData(release, commit, databases, redis);
     if (
       process.argv.includes('--record') &&
       process.exitCode === undefined &&
@@ -48,30 +73,89 @@ async function main(): Promise<void> {
     ) {
       writeFileSync(storedDataFile(commit), `${JSON.stringify(stored, undefined, 2)}\n`);
     }
-    if (commit === RELEASES[0]) continue; // it has to be stopped before an upgrade
-    await check(`${commit} takes turns in Redis`, async () =>
-      takeTurns(await pair(release, { redis: redis[0] })),
+    // The first release has to be stopped before an upgrade.
+    if (commit !== RELEASES[0]) await checkSideBySide(release, commit, databases, redis);
+  }
+  console.log(`${counts.passed} passed, ${counts.failed} failed`);
+}
+
+/** Opens with the working tree what a release leaves in each store. Resolves to that data. */
+async function checkStoredData(
+  release: InstalledRelease,
+  commit: Release,
+  databases: Databases,
+  redis: readonly string[],
+): Promise<Partial<StoredData>> {
+  const { databases: kinds, lockTable, leaseTable } = SUPPORT[commit];
+  let stored: Partial<StoredData> = {};
+  await check(`the locks of ${commit} open in Redis`, async () => {
+    stored = { redis: await openLocks(release, redis[0]) };
+  });
+  for (const kind of kinds) {
+    await check(`the lock table of ${commit} opens in ${kind}`, async () => {
+      stored = { ...stored, [kind]: await openTable(release, lockTable, await databases[kind](), redis[1]) };
+    });
+  }
+  for (const kind of leaseTable === undefined ? [] : kinds) {
+    await check(`the lease table of ${commit} opens in ${kind}`, async () => {
+      stored = {
+        ...stored,
+        leases: { ...stored.leases, [kind]: await openLeases(release, await databases[kind]()) },
+      };
+    });
+  }
+  return stored;
+}
+
+/** Runs processes of a release beside those of the working tree. */
+async function checkSideBySide(
+  release: InstalledRelease,
+  commit: Release,
+  databases: Databases,
+  redis: readonly string[],
+): Promise<void> {
+  const { databases: kinds, lockTable, leaseTable } = SUPPORT[commit];
+  await check(`${commit} takes turns in Redis`, async () =>
+    takeTurns(await pair(release, { redis: redis[0] })),
+  );
+  await check(`${commit} reads and writes beside 300 readers in Redis`, async () =>
+    share(await pair(release, { redis: redis[0] })),
+  );
+  await check(`${commit} takes turns on a quorum`, async () =>
+    takeTurns(await pair(release, { masters: redis })),
+  );
+  for (const kind of kinds) {
+    await check(`${commit} takes turns in ${kind}, before, during and after the migration`, async () =>
+      shareTable(release, await databases[kind](), redis[2]),
     );
-    await check(`${commit} reads and writes beside 300 readers in Redis`, async () =>
-      share(await pair(release, { redis: redis[0] })),
-    );
-    await check(`${commit} takes turns on a quorum`, async () =>
-      takeTurns(await pair(release, { masters: redis })),
-    );
-    for (const [kind, server] of Object.entries(databases)) {
-      await check(`${commit} takes turns in ${kind}, before, during and after the migration`, async () =>
-        shareTable(release, await server.createDatabase(), redis[2]),
+    if (lockTable >= 3) {
+      await check(`${commit} takes turns in ${kind}, on a finished table of the working tree`, async () => {
+        const database = await databases[kind]();
+        await runScript(database, await schemaScript(database, '--finish'));
+        return takeTurns(await pair(release, { database }));
+      });
+    }
+    if (leaseTable !== undefined) {
+      await check(`${commit} takes turns with sqlLock in ${kind}`, async () =>
+        shareLeases(release, await databases[kind](), await databases[kind]()),
       );
     }
+  }
+  if (lockTable < 3) {
     await check(`${commit} doesn't start on version 3 in postgres, even with synchronize`, async () => {
-      const store = { database: await databases.postgres.createDatabase(), synchronize: true };
+      const store = { database: await databases.postgres(), synchronize: true };
       await current.start(store);
       await assert.rejects(release.start(store), /LOCK_CONFIGURATION/);
     });
   }
 }
 
-async function runProgram(library: InstalledRelease, commit: string, addresses: Servers): Promise<void> {
+async function runProgram(
+  library: InstalledRelease,
+  commit: Release,
+  databases: Databases,
+  redis: Pick<Servers, 'redis' | 'tlsRedis'>,
+): Promise<void> {
   for (const file of ['scene.ts', `${commit}/program.ts`])
     cpSync(join(__dirname, file), join(library.project, file));
   const flags =
@@ -81,10 +165,22 @@ async function runProgram(library: InstalledRelease, commit: string, addresses: 
     ...flags.split(' '),
     `${commit}/program.ts`,
   ]);
-  const play = `(async () => {
-    for (const scene of Object.values(require('./${commit}/program.js').SCENES)) await scene(JSON.parse(process.env.SERVERS));
-  })()`;
-  await library.node(['--eval', play], { SERVERS: JSON.stringify(addresses) });
+  const program = `require('./${commit}/program.js')`;
+  const play = (code: string, input: unknown) =>
+    library.node(['--eval', `(async (input) => { ${code} })(JSON.parse(process.env.INPUT))`], {
+      INPUT: JSON.stringify(input),
+    });
+  const command = [library.command];
+  const addresses: Servers = { ...redis, postgres: await databases.postgres(), command };
+  await play(`for (const scene of Object.values(${program}.SCENES)) await scene(input);`, addresses);
+
+  const scenes = `Object.values(${program}.DATABASE_SCENES ?? {})`;
+  const count = Number(await library.node(['--print', `String(${scenes}.length)`]));
+  for (const type of count === 0 ? [] : SUPPORT[commit].databases) {
+    const empty: SceneDatabase[] = [];
+    while (empty.length < count) empty.push({ type, url: await databases[type](), command });
+    await play(`for (const scene of ${scenes}) await scene(input.shift());`, empty);
+  }
 }
 
 async function openLocks(release: InstalledRelease, redis: string): Promise<StoredData['redis']> {
@@ -102,10 +198,11 @@ async function openLocks(release: InstalledRelease, redis: string): Promise<Stor
 
 async function openTable(
   release: InstalledRelease,
+  version: number,
   database: string,
   redis: string,
-): Promise<StoredData['postgres']> {
-  const table = await leaveTable(release, database, redis);
+): Promise<StoredTable> {
+  const table = await leaveTable(release, version, database, redis);
   for (const flags of [[], ['--finish']]) {
     await runScript(database, await schemaScript(database, ...flags));
     const rows = await rowsOf(database);
@@ -118,6 +215,25 @@ async function openTable(
     assert.ok((await application.ask('run', 'other', {})) > table.token);
   }
   return table;
+}
+
+async function openLeases(release: InstalledRelease, database: string): Promise<StoredLeases> {
+  const leases = await leaveLeases(release, database, 3_600_000);
+  const application = await current.start({ leases: database });
+  for (const key of ['held', 'job', 'wanted'])
+    await assert.rejects(application.ask('run', key, { waitTime: 0 }), /LOCK_BUSY/);
+  const free = leases.rows.find(({ name }) => name === 'free');
+  assert.ok((await application.ask('run', 'free', { waitTime: 0 })) > Number(free?.token));
+  return leases;
+}
+
+/** The release creates the tables in one database, and the working tree in the other. */
+async function shareLeases(release: InstalledRelease, theirs: string, ours: string): Promise<string> {
+  const store = { leases: theirs, database: theirs, synchronize: true };
+  const running = [await release.start(store), await current.start(store)];
+  const plain = await takeTurns(running);
+  const fenced = await takeTurns(running, 'fenced', { transaction: true });
+  return `${plain}; fenced: ${fenced}; on a new table: ${await takeTurns(await pair(release, { leases: ours }))}`;
 }
 
 async function shareTable(release: InstalledRelease, database: string, redis: string): Promise<string> {
@@ -169,17 +285,20 @@ async function pair(release: InstalledRelease, store: Store): Promise<readonly R
   return [await current.start(store), await release.start(store)];
 }
 
-function schemaScript(url: string, ...flags: string[]): Promise<string> {
-  const command = 'node_modules/nestjs-distributed-lock/dist/cjs/cli/main.js';
-  return current.node([command, 'schema', url.startsWith('postgres') ? 'postgres' : 'mariadb', ...flags]);
+async function schemaScript(url: string, ...flags: string[]): Promise<string> {
+  const script = await current.node([current.command, 'schema', databaseOf(url), ...flags]);
+  // Only MySQL's console knows DELIMITER.
+  return script.replace(/^DELIMITER \$\$\n(.*?)\$\$\nDELIMITER ;$/gms, '$1;');
 }
 
 async function check(title: string, work: () => Promise<string | void>): Promise<void> {
   try {
     const detail = await work();
     console.log(`ok      ${title}${detail === undefined ? '' : `: ${detail}`}`);
+    counts.passed += 1;
   } catch (error) {
     console.log(`FAILED  ${title}\n${String(error)}`);
+    counts.failed += 1;
     process.exitCode = 1;
   }
   await Promise.all(installed.map((release) => release.kill()));

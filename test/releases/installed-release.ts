@@ -42,6 +42,15 @@ export class InstalledRelease {
     return new InstalledRelease(project);
   }
 
+  /** The file of the command `nestjs-distributed-lock`. */
+  get command(): string {
+    const installed = join(this.project, 'node_modules/nestjs-distributed-lock');
+    const { bin } = JSON.parse(readFileSync(join(installed, 'package.json'), 'utf8')) as {
+      bin: Record<string, string>;
+    };
+    return join(installed, bin['nestjs-distributed-lock']);
+  }
+
   /** Starts a process, and with a store its application. */
   async start(store?: Store): Promise<ReleaseProcess> {
     const started = new ReleaseProcess(

@@ -1,34 +1,49 @@
 import { Redis } from 'ioredis';
 import { eventually } from '../support/eventually';
+import { StatementProxy } from '../support/statement-proxy';
 import type { InstalledRelease } from './installed-release';
-import { rowsOf, runScript, type StoredLocks, type StoredTable } from './stored-data';
+import type { Store } from './release.worker';
+import {
+  creationIn,
+  leaseRowsOf,
+  rowsOf,
+  runMigration,
+  type StoredLeases,
+  type StoredLocks,
+  type StoredTable,
+} from './stored-data';
+
+const CREATE = 'CreateDistributedLock1767225600000';
+const INSTALL = 'InstallDistributedLock1798156800000';
+const FINISH = 'FinishDistributedLockUpgrade1798156800001';
 
 /** Lets a release create its table and use it, and kills its processes. */
 export async function leaveTable(
   release: InstalledRelease,
+  version: number,
   database: string,
   redis: string,
 ): Promise<StoredTable> {
   const locking = await release.start();
-  const migration = await locking.ask('migration', database);
-  for (const statement of migration) await runScript(database, statement);
+  const migration = await locking.ask('migration', database, version < 3 ? CREATE : INSTALL);
+  const finish =
+    version < 3
+      ? undefined
+      : {
+          up: await locking.ask('migration', database, FINISH),
+          down: await locking.ask('migration', database, FINISH, 'down'),
+        };
+  await runMigration(database, migration);
   await locking.ask('start', { database });
   const token = await locking.ask('run', 'job', { holdAtLeast: 3_600_000 });
   await (await release.start({ database, redis })).ask('run', 'fenced', { transaction: true });
   await release.kill();
-  return { migration, rows: await rowsOf(database), token };
+  return { migration, finish, rows: await rowsOf(database), token };
 }
 
 /** Lets a release take locks in Redis, and kills its processes. The locks end after `ttl` milliseconds. */
 export async function leaveLocks(release: InstalledRelease, url: string, ttl: number): Promise<StoredLocks> {
-  const [holder, waiter] = await Promise.all([release.start({ redis: url }), release.start({ redis: url })]);
-  const tokens = {
-    free: await holder.ask('run', 'free', {}),
-    job: await holder.ask('run', 'job', { holdAtLeast: ttl }),
-    held: await holder.ask('hold', 'held', { ttl }),
-    wanted: await holder.ask('hold', 'wanted', { ttl }),
-  };
-  waiter.ask('hold', 'wanted', { waitTime: 60_000 }).catch(() => undefined);
+  const tokens = await takeLocks(release, { redis: url }, ttl);
   const redis = new Redis(url);
   try {
     await eventually('a call waits', async () => (await redis.zcard('lock:{wanted}:queue')) === 1);
@@ -42,4 +57,41 @@ export async function leaveLocks(release: InstalledRelease, url: string, ttl: nu
   } finally {
     redis.disconnect();
   }
+}
+
+/** Lets `sqlLock()` of a release create its table and take locks, and kills its processes. The locks end after `ttl` milliseconds. */
+export async function leaveLeases(
+  release: InstalledRelease,
+  database: string,
+  ttl: number,
+): Promise<StoredLeases> {
+  const proxy = await StatementProxy.open(database);
+  try {
+    await release.start({ leases: proxy.url });
+    await takeLocks(release, { leases: database }, ttl);
+    await eventually('a call waits', async () =>
+      (await leaseRowsOf(database)).some((row) => row.next_owner !== ''),
+    );
+    await release.kill();
+    return { creation: creationIn(proxy.sent), rows: await leaseRowsOf(database) };
+  } finally {
+    await proxy.close();
+  }
+}
+
+/** Resolves to the token of each key. A second process begins to wait for `wanted`. */
+async function takeLocks(
+  release: InstalledRelease,
+  store: Store,
+  ttl: number,
+): Promise<Record<string, number>> {
+  const [holder, waiter] = await Promise.all([release.start(store), release.start(store)]);
+  const tokens = {
+    free: await holder.ask('run', 'free', {}),
+    job: await holder.ask('run', 'job', { holdAtLeast: ttl }),
+    held: await holder.ask('hold', 'held', { ttl }),
+    wanted: await holder.ask('hold', 'wanted', { ttl }),
+  };
+  waiter.ask('hold', 'wanted', { waitTime: 60_000 }).catch(() => undefined);
+  return tokens;
 }

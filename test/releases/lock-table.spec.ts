@@ -19,7 +19,17 @@ import { play } from '../../libs/lock/src/sql/script';
 import { eventually } from '../support/eventually';
 import { requireServer } from '../support/servers/server-package';
 import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
-import { RELEASES, type Row, rowsOf, runScript, storedDataOf } from './stored-data';
+import {
+  insertRow,
+  RELEASES,
+  type Row,
+  rowsOf,
+  runMigration,
+  runScript,
+  storedDataOf,
+  type StoredTable,
+  SUPPORT,
+} from './stored-data';
 
 /** As the documentation of the second release has it. */
 const FIVE_COLUMNS = `CREATE TABLE distributed_lock (id varchar(64) NOT NULL PRIMARY KEY, name varchar(1024) NOT NULL,
@@ -36,10 +46,11 @@ const Place = new EntitySchema({
 beforeAll(() => void Logger.overrideLogger(false));
 
 describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
-  const kind = isPostgres ? 'postgres' : 'mariadb';
-  const word = isMysql ? 'mysql' : kind;
-  // No release ran on MySQL.
-  const releases: readonly string[] = isMysql ? [] : RELEASES;
+  const word = isPostgres ? 'postgres' : isMysql ? 'mysql' : 'mariadb';
+  const releases: readonly string[] = RELEASES.filter((release) => SUPPORT[release].databases.includes(word));
+  /** Their tables have the routine that executes a text, until the last step. */
+  const unfinished: readonly string[] = RELEASES.filter((release) => SUPPORT[release].lockTable < 3);
+  const tableOf = (release: string) => storedDataOf(release)[word] as StoredTable;
   const existing = (...origins: string[]) =>
     origins.filter((origin) => ['nothing', 'five columns', ...releases].includes(origin));
   let url: string;
@@ -99,22 +110,30 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
 
   async function restore(origin: string) {
     if (origin === 'nothing') return;
-    const insert = (row: Row) =>
-      sql(
-        `INSERT INTO distributed_lock (${Object.keys(row).join()}) VALUES ('${Object.values(row).join("','")}')`,
-      );
+    const insert = (row: Row) => insertRow(url, 'distributed_lock', row);
     if (origin === 'five columns') {
       await sql(FIVE_COLUMNS);
       await insert({ ...fenceOf({ key: 'fenced', token: 7 }), fenced_by: 'lease', taken_at: Date.now() });
       return;
     }
-    const { migration, rows } = storedDataOf(origin)[kind];
-    for (const statement of migration) await sql(statement);
+    const { migration, rows } = tableOf(origin);
+    await runMigration(url, migration);
     for (const row of rows) await insert(row);
     await sql(`UPDATE distributed_lock SET held_until = ${Date.now() + 3_600_000} WHERE held_until > 0`);
     await sql(
-      `SELECT setval(${isPostgres ? "'distributed_lock_token'" : 'distributed_lock_token'}, ${LAST_TOKEN})`,
+      {
+        postgres: `SELECT setval('distributed_lock_${unfinished.includes(origin) ? 'token' : 'sequence'}', ${LAST_TOKEN})`,
+        mariadb: `SELECT setval(distributed_lock_token, ${LAST_TOKEN})`,
+        mysql: `INSERT INTO distributed_lock_token VALUES (${LAST_TOKEN}, 0)`,
+      }[word],
     );
+  }
+
+  async function statementsOf(migration: MigrationInterface, way: 'up' | 'down' = 'up') {
+    const statements: string[] = [];
+    const printer = { connection: bench.dataSource, query: (text: string) => statements.push(text) };
+    await migration[way](printer as unknown as QueryRunner);
+    return statements;
   }
 
   async function tokenOf(strategy: LockStrategy, key: string, request?: Partial<LockRequest>) {
@@ -168,7 +187,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
         await install();
         await install();
         await expectIntact(origin, rows);
-        expect(await executesText()).toBe(origin !== 'five columns');
+        expect(await executesText()).toBe(unfinished.includes(origin));
         await migrate(new Finish());
         await install();
         await expectIntact(origin, rows);
@@ -176,13 +195,13 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
       },
     );
 
-    it.each(['nothing', releases[0] ?? 'five columns'])(
+    it.each(['nothing', isMysql ? 'five columns' : '098ebc2', '062b516'])(
       'is installed on %s by ten servers at once',
       async (origin) => {
         await restore(origin);
         await Promise.all(Array.from({ length: 10 }, install));
         expect(await tokenOf(await strategyOn(), 'other')).toBeGreaterThan(0);
-        expect(await executesText()).toBe(releases.includes(origin));
+        expect(await executesText()).toBe(unfinished.includes(origin));
       },
     );
 
@@ -210,7 +229,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     );
   });
 
-  it.each(existing('nothing', 'fa1cf2c'))(
+  it.each(existing('nothing', 'fa1cf2c', '062b516'))(
     'locks mapped rows with any characters, installed on %s',
     async (origin) => {
       await restore(origin);
@@ -286,14 +305,25 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     });
   }
 
-  if (isMysql) return;
-
   it('keeps the first migration as it was released', async () => {
-    const statements: string[] = [];
-    const printer = { connection: bench.dataSource, query: (text: string) => statements.push(text) };
-    await new Create().up(printer as unknown as QueryRunner);
-    expect(statements).toEqual(storedDataOf('fa1cf2c')[kind].migration);
+    // On MySQL, it has always created version 3.
+    expect(await statementsOf(new Create())).toEqual(tableOf(isMysql ? '062b516' : 'fa1cf2c').migration);
   });
+
+  it('keeps the migrations Install and Finish as they were released', async () => {
+    const { migration, finish } = tableOf('062b516');
+    expect(await statementsOf(new Install())).toEqual(migration);
+    expect(await statementsOf(new Install(), 'down')).toEqual([]);
+    expect(await statementsOf(new Finish())).toEqual(finish?.up);
+    expect(await statementsOf(new Finish(), 'down')).toEqual(finish?.down);
+  });
+
+  it('works as 062b516 has left it, without a migration', async () => {
+    await restore('062b516');
+    await expectIntact('062b516', await rowsOf(url));
+  });
+
+  if (isMysql) return;
 
   it('works as fa1cf2c has left it, and after the last step was undone', async () => {
     await restore('fa1cf2c');

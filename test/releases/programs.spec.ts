@@ -3,8 +3,13 @@ import ts from 'typescript';
 import { ROOT } from '../package/packed-library';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
-import type { Scenes } from './scene';
-import { RELEASES } from './stored-data';
+import { startTlsRedis, type TlsRedisServer } from '../support/servers/tls-redis';
+import { describeOnSql } from '../support/sql-locks';
+import type { Program } from './scene';
+import { RELEASES, SUPPORT } from './stored-data';
+
+const command = ['--import', 'tsx', join(ROOT, 'libs/lock/src/cli/main.ts')];
+const programOf = (release: string) => jest.requireActual<Program>(`./${release}/program`);
 
 it('compiles the program of each release', () => {
   const files = RELEASES.map((release) => join(__dirname, release, 'program.ts'));
@@ -19,16 +24,24 @@ it('compiles the program of each release', () => {
 }, 300_000);
 
 describe.each(RELEASES)('the program of %s', (release) => {
-  const { SCENES } = jest.requireActual<{ SCENES: Scenes }>(`./${release}/program`);
   const servers: SharedServer[] = [];
+  let tlsRedis: TlsRedisServer;
 
   beforeAll(async () => {
     for (const start of [sharedPostgres, startRedis, startRedis, startRedis]) servers.push(await start());
+    tlsRedis = await startTlsRedis();
   });
-  afterAll(() => Promise.all(servers.map((server) => server.stop())));
+  afterAll(() => Promise.all([...servers, tlsRedis].map(async (server) => server?.stop())));
 
-  it.each(Object.entries(SCENES))('%s', (_title, play) => {
+  it.each(Object.entries(programOf(release).SCENES))('%s', (_title, play) => {
     const [postgres, ...redis] = servers.map(({ url }) => url);
-    return play({ postgres, redis });
+    return play({ postgres, redis, tlsRedis, command });
   });
+});
+
+describeOnSql('the programs', (scene) => {
+  for (const release of RELEASES.filter((each) => SUPPORT[each].databases.includes(scene.id))) {
+    for (const [title, play] of Object.entries(programOf(release).DATABASE_SCENES ?? {}))
+      it(`${release} ${title}`, () => play({ type: scene.id, url: scene.url, command }));
+  }
 });

@@ -1,4 +1,4 @@
-// An application on whichever release is installed beside this file. It uses only what all releases have.
+// An application on whichever release is installed beside this file. It loads later entry points only on demand.
 import { appendFileSync, existsSync, mkdirSync, readdirSync, rmdirSync } from 'node:fs';
 import { createRequire, syncBuiltinESMExports } from 'node:module';
 import os from 'node:os';
@@ -11,13 +11,17 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import * as typeorm from 'nestjs-distributed-lock/typeorm';
 import { DataSource, EntitySchema, type QueryRunner } from 'typeorm';
 
-/** With Redis and a database, Redis locks and the database fences. */
+/** Beside `redis` or `leases`, which lock, the database fences. */
 export interface Store {
   readonly redis?: string;
   readonly database?: string;
   readonly synchronize?: boolean;
   readonly masters?: readonly string[];
+  /** The database of `sqlLock()`. */
+  readonly leases?: string;
 }
+
+type Migration = Extract<keyof typeof typeorm, `${'Create' | 'Install' | 'Finish'}${string}`>;
 
 export type Actions = typeof actions;
 
@@ -26,17 +30,18 @@ const Item = new EntitySchema({ name: 'item', columns: { id: { type: 'int', prim
 os.hostname = () => 'web-1';
 syncBuiltinESMExports();
 
+const load = createRequire(__filename);
 let locks: LockService;
 
 const actions = {
-  /** The statements of the first migration. */
-  async migration(url: string): Promise<string[]> {
+  /** The statements that a migration sends. */
+  async migration(url: string, name: Migration, way: 'up' | 'down' = 'up'): Promise<string[]> {
     const statements: string[] = [];
     const printer = {
       connection: new DataSource({ type: typeOf(url) }),
       query: (sql: string) => statements.push(sql),
     };
-    await new typeorm.CreateDistributedLock1767225600000().up(printer as unknown as QueryRunner);
+    await new typeorm[name]()[way](printer as unknown as QueryRunner);
     return statements;
   },
 
@@ -95,10 +100,13 @@ const actions = {
   },
 };
 
-function strategyOf({ redis, masters }: Store): LockStrategyFactory {
+function strategyOf({ redis, masters, leases }: Store): LockStrategyFactory {
+  if (leases !== undefined) {
+    const { sqlLock } = load('nestjs-distributed-lock/sql') as typeof import('nestjs-distributed-lock/sql');
+    return sqlLock({ url: leases, retryDelay: 5 });
+  }
   if (redis !== undefined) return redisLock({ url: redis });
   if (masters === undefined) return typeorm.typeormLock({ resources: { item: Item } });
-  const load = createRequire(__filename);
   const { exports: entries } = load('nestjs-distributed-lock/package.json') as { exports: object };
   const entry = `nestjs-distributed-lock/${'./quorum' in entries ? 'quorum' : 'redlock'}`;
   return (load(entry) as typeof import('nestjs-distributed-lock/quorum')).quorumLock({
@@ -108,8 +116,9 @@ function strategyOf({ redis, masters }: Store): LockStrategyFactory {
   });
 }
 
-function typeOf(url: string): 'postgres' | 'mariadb' {
-  return url.startsWith('postgres') ? 'postgres' : 'mariadb';
+function typeOf(url: string): 'postgres' | 'mariadb' | 'mysql' {
+  if (url.startsWith('postgres')) return 'postgres';
+  return url.startsWith('mysql') ? 'mysql' : 'mariadb';
 }
 
 process.on('message', ([id, action, args]: [number, keyof Actions, unknown[]]) => {

@@ -4,21 +4,49 @@ import { createConnection } from 'mysql2/promise';
 import { Client } from 'pg';
 
 /** The commits of all releases, the oldest first. Each has a folder here. */
-export const RELEASES = ['098ebc2', 'fa1cf2c'] as const;
+export const RELEASES = ['098ebc2', 'fa1cf2c', '062b516'] as const;
+
+export type Release = (typeof RELEASES)[number];
+
+export type Database = 'postgres' | 'mariadb' | 'mysql';
+
+interface Support {
+  readonly databases: readonly Database[];
+  /** The version of the lock table that it creates. */
+  readonly lockTable: number;
+  /** The version of the table of `sqlLock()`. Absent if it has no `sqlLock()`. */
+  readonly leaseTable?: number;
+}
+
+/** What each release runs on, and which tables it has there. */
+export const SUPPORT: Readonly<Record<Release, Support>> = {
+  '098ebc2': { databases: ['postgres', 'mariadb'], lockTable: 1 },
+  fa1cf2c: { databases: ['postgres', 'mariadb'], lockTable: 2 },
+  '062b516': { databases: ['postgres', 'mariadb', 'mysql'], lockTable: 3, leaseTable: 1 },
+};
 
 /** What a release has left in its stores. `npm run check:releases -- --record` writes it for a release that has none. */
-export interface StoredData {
-  readonly postgres: StoredTable;
-  readonly mariadb: StoredTable;
+export interface StoredData extends Partial<Record<Database, StoredTable>> {
   readonly redis: StoredLocks;
+  readonly leases?: Partial<Record<Database, StoredLeases>>;
 }
 
 /** With the rows `job`, which `holdAtLeast` keeps closed, and `fenced`. */
 export interface StoredTable {
+  /** The statements that created it. */
   readonly migration: readonly string[];
+  /** The statements of the last step of an upgrade, since version 3. */
+  readonly finish?: { readonly up: readonly string[]; readonly down: readonly string[] };
   readonly rows: readonly Row[];
   /** The last token of `typeormLock()`. */
   readonly token: number;
+}
+
+/** The table of `sqlLock()`, with the same keys as {@link StoredLocks}. */
+export interface StoredLeases {
+  /** The statement that created it, without the schema. */
+  readonly creation: string;
+  readonly rows: readonly Row[];
 }
 
 /** By key: `free`, `held`, `job` (closed by `holdAtLeast`), and `wanted`, which is held and has a waiter. */
@@ -34,6 +62,17 @@ export function storedDataOf(release: string): StoredData {
   return JSON.parse(readFileSync(storedDataFile(release), 'utf8')) as StoredData;
 }
 
+export function databaseOf(url: string): Database {
+  if (url.startsWith('postgres')) return 'postgres';
+  return url.startsWith('mysql') ? 'mysql' : 'mariadb';
+}
+
+/** Finds the statement that created the lease table in what a client has sent, and removes its schema. */
+export function creationIn(sent: readonly string[]): string {
+  const [statement = ''] = /(?:DO \$|CREATE TABLE)[^\0]*/.exec(sent.join('\0')) ?? [];
+  return statement.replace(/["`]\w+["`]\./g, '');
+}
+
 /** Runs a script in one message, on a new connection. Resolves to the rows of a single query. */
 export async function runScript(url: string, script: string): Promise<Row[]> {
   if (url.startsWith('postgres')) {
@@ -47,6 +86,20 @@ export async function runScript(url: string, script: string): Promise<Row[]> {
   return rows as Row[];
 }
 
-export function rowsOf(url: string): Promise<Row[]> {
-  return runScript(url, 'SELECT * FROM distributed_lock ORDER BY id');
+export function rowsOf(url: string, table = 'distributed_lock'): Promise<Row[]> {
+  return runScript(url, `SELECT * FROM ${table} ORDER BY id`);
+}
+
+export function leaseRowsOf(url: string): Promise<Row[]> {
+  return rowsOf(url, 'distributed_lock_lease');
+}
+
+/** Runs the statements of a migration on one connection, because those of MySQL share variables. */
+export async function runMigration(url: string, statements: readonly string[]): Promise<void> {
+  await runScript(url, statements.join(';\n'));
+}
+
+export async function insertRow(url: string, table: string, row: Row): Promise<void> {
+  const values = Object.values(row).join("','");
+  await runScript(url, `INSERT INTO ${table} (${Object.keys(row).join()}) VALUES ('${values}')`);
 }
