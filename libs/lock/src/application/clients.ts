@@ -26,8 +26,11 @@ const CLIENTS: Readonly<Record<string, Client>> = {
   },
   executeQuery: {
     name: 'Kysely',
-    query: (tx: { executeQuery: (query: object) => Promise<unknown> }, sql) =>
-      tx.executeQuery({ sql, parameters: [], query: { kind: 'RawNode' }, queryId: { queryId: 'fence' } }),
+    // Plugins may change the rows in any way.
+    query: (tx: { withoutPlugins(): { executeQuery: (query: object) => Promise<unknown> } }, sql) =>
+      tx
+        .withoutPlugins()
+        .executeQuery({ sql, parameters: [], query: { kind: 'RawNode' }, queryId: { queryId: 'fence' } }),
     readCommitted: { isolationLevel: 'read committed' },
     isMysql: (client: { getExecutor?: () => { adapter?: object } }) =>
       /Mysql/.test(client.getExecutor?.().adapter?.constructor.name ?? ''),
@@ -68,5 +71,11 @@ export function clientOf(tx: unknown, query: Query | undefined): Client {
 export function rowsOf(answer: unknown): readonly Readonly<Record<string, unknown>>[] {
   const rows: unknown = Array.isArray(answer) ? answer : (answer as { readonly rows: unknown }).rows;
   const [first] = rows as readonly unknown[];
-  return (Array.isArray(first) ? first : rows) as readonly Readonly<Record<string, unknown>>[];
+  return ((Array.isArray(first) ? first : rows) as readonly object[]).map(inSnakeCase);
+}
+
+/** Gives columns the names that they have in the library's SQL. A client may have changed `taken_at` to `takenAt` or `TAKEN_AT`. */
+function inSnakeCase(row: object): Readonly<Record<string, unknown>> {
+  const nameOf = (column: string): string => column.replace(/(?<=[a-z])[A-Z]/g, '_$&').toLowerCase();
+  return Object.fromEntries(Object.entries(row).map(([column, value]) => [nameOf(column), value as unknown]));
 }

@@ -112,6 +112,8 @@ export class TablePurge {
     if (!this.hasHeldUntil) {
       const [row] = await database.query(`SELECT * FROM ${database.table.path} LIMIT 1`);
       if (row === undefined) return undefined;
+      // Otherwise a renamed `held_until` would count as missing, and its rows would be deleted.
+      if (!('taken_at' in row)) throw new RenamedColumns();
       this.hasHeldUntil = 'held_until' in row;
     }
     const isOld = `taken_at < ${now} - ${age}`;
@@ -121,16 +123,25 @@ export class TablePurge {
       : isOld;
   }
 
-  /** A later step finds the same rows. Only a missing right needs a person. */
+  /** A later step finds the same rows. Only a missing right and renamed columns need a person. */
   private fail(error: unknown): void {
     this.writes = 0;
     const { cause = error } = error as { readonly cause?: unknown };
-    if (this.hasWarned || failureOf(cause, this.database().sql.failures) !== 'schema') return;
+    const isRenamed = error instanceof RenamedColumns;
+    if (this.hasWarned || !(isRenamed || failureOf(cause, this.database().sql.failures) === 'schema')) return;
     this.hasWarned = true;
     new Logger('DistributedLock').warn(
       `Unused rows of distributed_lock can't be deleted, so the table grows (${maskSecrets(errorText(cause))}). ` +
-        "Grant DELETE on it to the application's user.",
+        (isRenamed
+          ? 'Let the client change only their case.'
+          : "Grant DELETE on it to the application's user."),
     );
+  }
+}
+
+class RenamedColumns extends Error {
+  constructor() {
+    super('the database client renames the columns of its rows');
   }
 }
 
