@@ -1,5 +1,6 @@
-import { isRead, tableWrittenBy } from '../common/statements.js';
+import { isRead, plainEndOf, tableWrittenBy } from '../common/statements.js';
 import type { CallNode } from '../tree/frames.js';
+import { listenToCommands, type PgProtocol } from './pg-commands.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot, warnOnce } from './reports.js';
 import { RunnerTransaction } from './runner-transaction.js';
 import { Snapshot } from './snapshot.js';
@@ -23,7 +24,7 @@ export class ApplicationTransaction extends RunnerTransaction {
   private readonly counted: number[] = [];
   private isCounting = true;
   private hasSavepoints = false;
-  /** PostgreSQL rolls back a transaction whose last query failed, and its COMMIT doesn't fail. */
+  /** Whether PostgreSQL rolls it back at its COMMIT, without an error. A guess by the last query, until the COMMIT is answered. */
   private isAborted = false;
   private isEndedByApplication = false;
   private rollingBack: Promise<unknown> | undefined;
@@ -53,9 +54,9 @@ export class ApplicationTransaction extends RunnerTransaction {
 
   /** Takes each query of the runner. */
   receive(sql: string, send: (sql: string) => Promise<unknown>): Promise<unknown> {
-    const isEnd = sql === 'COMMIT' || sql === 'ROLLBACK';
-    if (isEnd && this.tree.frame?.captures !== true)
-      return sql === 'COMMIT' ? this.commit() : this.rollBack();
+    const end = plainEndOf(sql, this.family);
+    if (end !== undefined && this.tree.frame?.captures !== true)
+      return end === 'COMMIT' ? this.commit() : this.rollBack();
     if (this.tree.isOpen && this.tree.frame === undefined) this.warnOfUnseenCall();
     if (!this.isInCharge) return this.isEndedByApplication ? send(sql) : this.guarded(sql, send);
     return this.query(sql, send, async () => {
@@ -176,16 +177,28 @@ export class ApplicationTransaction extends RunnerTransaction {
     if (this.isInCharge) await tree.settle();
     tree.seal();
     let isCommitted = false;
+    let stopListening: (() => void) | undefined;
     try {
       await tree.drain();
       await this.guard?.leave();
+      if (this.family === 'postgres') stopListening = await this.listenToCommit();
       this.isEndedByApplication = true;
       const answer = await this.sendNow('COMMIT');
       isCommitted = !this.isAborted;
       return answer;
     } finally {
+      stopListening?.();
       await tree.end(isCommitted);
     }
+  }
+
+  /** TypeORM doesn't pass on what the server has answered to a COMMIT. */
+  private async listenToCommit(): Promise<(() => void) | undefined> {
+    // The COMMIT itself tells why there is no connection.
+    const client = await this.connect().catch(() => ({}));
+    return listenToCommands(client as PgProtocol, (tag) => {
+      if (tag === 'COMMIT' || tag === 'ROLLBACK') this.isAborted = tag === 'ROLLBACK';
+    });
   }
 
   private rollBack(): Promise<unknown> {

@@ -2,6 +2,8 @@ import { isPromise } from 'node:util/types';
 import { sharedByCopies } from '../common/shared-by-copies.js';
 import type { SqlFamily } from '../common/statements.js';
 import { ASK_VERSION } from '../sql/databases.js';
+import { hasCode } from '../sql/failures.js';
+import { IN_FAILED_TRANSACTION } from '../sql/postgres.js';
 import { currentFrame, runAt, type Frame } from '../tree/frames.js';
 import { levelAround, Transaction, type TransactionLink } from '../tree/transaction.js';
 import { addContext } from '../tree/ways-out.js';
@@ -70,7 +72,7 @@ export class WatchedHost {
         const result = await body().finally(() =>
           Promise.all([transaction.tree.drain(), transaction.cancelling]),
         );
-        await transaction.beforeCommit?.();
+        await (transaction.beforeCommit?.() ?? transaction.noteAbort());
         return result;
       };
       return transaction.tree.within(
@@ -236,6 +238,8 @@ export class HostTransaction implements TransactionLink {
   isUsed = false;
   beforeCommit: (() => Promise<unknown>) | undefined;
   abort: (() => void) | undefined;
+  /** Whether one of its queries has failed. */
+  hasFailedQuery = false;
   /** The rollback waits for it. */
   cancelling: Promise<unknown> | undefined;
 
@@ -271,6 +275,17 @@ export class HostTransaction implements TransactionLink {
     if (tree.level.isUndone) throw tree.refusal();
     tree.enlist(true);
     tree.queue.noteQuery({ purpose: 'write', level: tree.level, frame: undefined, sql: '' });
+  }
+
+  /**
+   * Tells `afterCommit` if PostgreSQL will answer the COMMIT with a rollback, because a query has failed. The clients don't show
+   * that answer, so this asks the database.
+   */
+  async noteAbort(): Promise<void> {
+    if (!this.hasFailedQuery || !this.tree.queue.root.ended.isAwaited) return;
+    await this.send('SELECT 1').catch((error: unknown) => {
+      if (hasCode(error, IN_FAILED_TRANSACTION)) this.tree.abandon();
+    });
   }
 
   async send(sql: string): Promise<unknown> {

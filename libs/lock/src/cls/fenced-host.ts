@@ -149,7 +149,9 @@ export class FencedHost {
   }
 
   /** After a deadlock, MariaDB and MySQL have rolled back, and would store each later write by itself. */
-  private judge({ tree }: HostTransaction, cause: unknown): never {
+  private judge(transaction: HostTransaction, cause: unknown): never {
+    const { tree } = transaction;
+    transaction.hasFailedQuery = true;
     if (this.database?.family === 'mysql' && failureOf(cause, this.database.failures) === 'deadlock') {
       tree.fail(new LockLostError('a deadlock ended its transaction', { key: tree.key, cause }));
     }

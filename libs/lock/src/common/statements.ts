@@ -19,6 +19,13 @@ function statementsOf(sql: string, family: SqlFamily): readonly string[] {
     .filter((statement) => statement !== '');
 }
 
+/** The word of a text that is only a COMMIT or a ROLLBACK, apart from comments that a tracer has added. */
+export function plainEndOf(sql: string, family: SqlFamily): 'COMMIT' | 'ROLLBACK' | undefined {
+  if (typeof sql !== 'string' || !(sql.includes('COMMIT') || sql.includes('ROLLBACK'))) return undefined;
+  const text = statementsOf(sql, family).join(';');
+  return text === 'COMMIT' || text === 'ROLLBACK' ? text : undefined;
+}
+
 const QUERY = /^[\s(]*(?:SELECT|WITH|SHOW|EXPLAIN|DESCRIBE|VALUES|TABLE)\b/i;
 const CHANGE = /\b(?:INTO|DELETE|MERGE|(?<!\b(?:FOR|KEY)\s+)UPDATE)\b/i;
 /** `SELECT credit(7, 100)` is how PostgreSQL calls a function that writes. */

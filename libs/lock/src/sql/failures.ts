@@ -16,7 +16,7 @@ export function failureOf(error: unknown, failures: FailureCodes): DatabaseFailu
   return (known?.[0] as DatabaseFailure | undefined) ?? 'unavailable';
 }
 
-export function hasCode(error: unknown, code: number): boolean {
+export function hasCode(error: unknown, code: number | string): boolean {
   return codesOf(error).includes(String(code));
 }
 

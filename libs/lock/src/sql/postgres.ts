@@ -5,6 +5,9 @@ import type { SqlDatabase } from './sql-database.js';
 /** The database's clock in milliseconds. Not `now()`, which stands still while the transaction waits for the lock. */
 export const NOW = '(extract(epoch FROM clock_timestamp()) * 1000)::bigint';
 
+/** The error of each statement in a transaction in which one has failed. */
+export const IN_FAILED_TRANSACTION = '25P02';
+
 export const POSTGRES: SqlDatabase = {
   name: 'PostgreSQL',
   id: 'postgres',

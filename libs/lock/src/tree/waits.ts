@@ -51,6 +51,11 @@ export class Latch<T> {
       : new Promise((resolve) => (this.resolve = resolve)));
   }
 
+  /** Whether code has asked for its promise. */
+  get isAwaited(): boolean {
+    return this.waiting !== undefined;
+  }
+
   set(value: T): void {
     if (this.isSet) return;
     this.isSet = true;

@@ -4,7 +4,7 @@ import { errorText } from '../../sql/failures.js';
 import type { Script, StatementResult, Statements } from '../../sql/script.js';
 import type { Borrower, ConnectionGate } from './connection-gate.js';
 import type { Dialect, Grant } from './dialects/dialect.js';
-import type { DriverConnection } from './drivers/driver.js';
+import type { DriverConnection, ResultListener } from './drivers/driver.js';
 import { LimitOver, WaitLimit, within } from './wait-limit.js';
 
 export type Gate = ConnectionGate<PooledConnection>;
@@ -59,12 +59,12 @@ export class PooledConnection {
     statements: Statements,
     limit: number,
     wait = new WaitLimit(),
-    onFirst?: (result: StatementResult) => void,
+    onResult?: ResultListener,
   ): Promise<readonly StatementResult[]> {
     if (this.endReason !== undefined) throw new Error(this.endReason);
     wait.throwIfAborted();
     const answer =
-      typeof statements === 'string' ? this.send(statements, onFirst) : this.play(statements, onFirst);
+      typeof statements === 'string' ? this.send(statements, onResult) : this.play(statements, onResult);
     try {
       return await (typeof statements === 'string'
         ? wait.until(answer, limit)
@@ -88,31 +88,23 @@ export class PooledConnection {
     return waitFor(limit);
   }
 
-  private send(
-    text: string,
-    onFirst?: (result: StatementResult) => void,
-  ): Promise<readonly StatementResult[]> {
+  private send(text: string, onResult?: ResultListener): Promise<readonly StatementResult[]> {
     this.database.dataSource.logger.logQuery(text, undefined, this.runner);
-    return this.driver.run(text, onFirst);
+    return this.driver.run(text, onResult);
   }
 
-  private play(
-    script: Script,
-    onFirst?: (result: StatementResult) => void,
-  ): Promise<readonly StatementResult[]> {
-    let tellFirst = onFirst;
+  private play(script: Script, onResult?: ResultListener): Promise<readonly StatementResult[]> {
     return script({
       runAside: (statement) => this.database.ask(statement, ASIDE_LIMIT_MS, ASIDE_POOL_LIMIT_MS),
       run: async (statement, cancelAfter = Infinity) => {
-        const answer = this.send(statement, tellFirst);
+        const answer = this.send(statement, onResult);
         const timer =
           cancelAfter > LONGEST_TIMER ? undefined : setTimeout(() => void this.cancel(answer), cancelAfter);
         try {
           const results = await answer;
-          if (results[0] !== undefined) tellFirst?.(results[0]);
+          if (onResult !== undefined) results.forEach(onResult);
           return results;
         } finally {
-          tellFirst = undefined;
           this.answeredAt = performance.now();
           clearTimeout(timer);
           // It would end the next statement instead.
@@ -150,20 +142,25 @@ export class PooledConnection {
     const { dialect } = this.database;
     const next = await this.gate?.choose();
     const wish = next?.wish;
-    let committed: StatementResult | undefined;
+    let answer: StatementResult | undefined;
+    const keepAnswer = (result: StatementResult): void => {
+      if (dialect.answersCommit(result)) answer ??= result;
+    };
     try {
       const sentAt = performance.now();
       const statements = wish === undefined ? dialect.commit : dialect.commitAndTry(wish);
-      const results = await this.run(statements, limit, undefined, (first) => (committed = first));
+      const results = await this.run(statements, limit, undefined, keepAnswer);
+      answer = results.find((result) => dialect.answersCommit(result));
+      if (answer === undefined) throw new Error('the driver gave no result for it');
       if (wish !== undefined) this.begun = dialect.grantOf(results, sentAt);
-      return results[0] ?? { command: '', rows: [] };
+      return answer;
     } catch (error) {
-      // Read now, because `pg` would take the answer to the ROLLBACK for the first one.
-      const answer = committed;
+      // Read now, because an unanswered message would take the result of the ROLLBACK for its own.
+      const committed = answer;
       // An interrupted COMMIT may leave the transaction open, and the next call's begin would commit it.
       await this.rollback();
-      if (answer === undefined) throw error;
-      return answer;
+      if (committed === undefined) throw error;
+      return committed;
     } finally {
       this.giveBack(next);
     }

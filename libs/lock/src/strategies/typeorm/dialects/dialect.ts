@@ -53,6 +53,8 @@ export abstract class Dialect {
   abstract fence(fences: readonly Fence[], waitTime: number): Statements;
   /** Makes the server keep a silent holder for this many milliseconds. */
   abstract limitSilence(duration: number): string;
+  /** Whether a result is that of {@link commit}. Its position doesn't tell, because other code may add statements. */
+  abstract answersCommit(result: StatementResult): boolean;
   /** Why the answer to a commit means that nothing was committed; undefined if everything was. */
   abstract commitProblem(answer: StatementResult): string | undefined;
   /** Whether the transaction, and with it the lock, is gone after this error. `depth`: 1 outside of nested transactions. */

@@ -17,6 +17,10 @@ export abstract class MysqlFamilyDialect extends Dialect {
   readonly driver = MYSQL2;
   readonly rollback = `CALL ${this.table.end}(FALSE)`;
 
+  answersCommit({ rows: [row] }: StatementResult): boolean {
+    return row !== undefined && 'was_open' in row;
+  }
+
   commitProblem({ rows: [row] }: StatementResult): string | undefined {
     if (Number(row?.['was_open']) === 1) return undefined;
     return (

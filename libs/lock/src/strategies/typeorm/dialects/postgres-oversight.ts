@@ -32,9 +32,10 @@ export class PostgresOversight implements Oversight {
     );
   }
 
+  // The tag may stand anywhere, because a tracer can put its own comment first.
   cancelWait(session: number): string {
     return `SELECT pg_cancel_backend(pid) FROM pg_stat_activity
-      WHERE (pid = ${session} OR starts_with(query, '${tagOf(session)}')) AND wait_event_type = 'Lock' AND query ~ 'distributed_lock_(take|wait)'`;
+      WHERE (pid = ${session} OR strpos(query, '${tagOf(session)}') > 0) AND wait_event_type = 'Lock' AND query ~ 'distributed_lock_(take|wait)'`;
   }
 
   // With the age, because behind PgBouncer the session may be in a later transaction of another call. There is room for

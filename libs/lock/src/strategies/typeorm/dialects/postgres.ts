@@ -126,6 +126,10 @@ export class PostgresDialect extends Dialect {
     return `SELECT ${silenceLimits(`'${milliseconds(duration)}'`).join()}`;
   }
 
+  answersCommit({ command }: StatementResult): boolean {
+    return command === 'COMMIT' || command === 'ROLLBACK';
+  }
+
   // PostgreSQL answers ROLLBACK, and no error, to the COMMIT of a transaction in which a statement has failed.
   commitProblem({ command }: StatementResult): string | undefined {
     if (command !== 'ROLLBACK') return undefined;

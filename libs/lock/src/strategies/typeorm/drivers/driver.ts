@@ -9,14 +9,20 @@ export interface Driver {
   isRefusal(error: unknown): boolean;
 }
 
+export type ResultListener = (result: StatementResult) => void;
+
 /** The driver's side of one connection, which TypeORM doesn't see. */
 export interface DriverConnection {
   /** The server's number of the connection, if the driver knows it. */
   readonly session: number | undefined;
   /** Whether the server's last answer said that no transaction is open. MariaDB says so only at the commit. */
   readonly hasNoTransaction?: boolean;
-  /** Runs statements, separated by semicolons. `onFirst` gets the first answer, even if a later statement fails. */
-  run(statements: string, onFirst?: (result: StatementResult) => void): Promise<readonly StatementResult[]>;
+  /**
+   * Runs statements, separated by semicolons.
+   *
+   * @param onResult - gets the results that came before a failure. It may get others, too, such as those of a tracer's statements.
+   */
+  run(statements: string, onResult?: ResultListener): Promise<readonly StatementResult[]>;
   /** The events that say that the connection has ended. */
   readonly endEvents: readonly (readonly [emitter: EventEmitter, event: string])[];
   /** Ends the connection at once, even during a query. Resolves when its pool can't reuse it any more. */

@@ -9,7 +9,7 @@ export const MYSQL2: Driver = {
     const client = connection as Mysql2Connection;
     const { stream } = client;
     stream.setKeepAlive(true, KEEP_ALIVE_DELAY);
-    let tellFirst: (() => void) | undefined;
+    let tellResults: (() => void) | undefined;
     return {
       session: client.threadId ?? undefined,
       // A connection that ends while a query waits tells that query only; its stream ends in any case.
@@ -17,32 +17,28 @@ export const MYSQL2: Driver = {
         [client, 'error'],
         [stream, 'close'],
       ],
-      async run(statements, onFirst) {
+      async run(statements, onResult) {
         let query: ReturnType<typeof client.query>;
-        const answered = new Promise<Error | null>((resolve) => (query = client.query(statements, resolve)));
-        tellFirst = () => {
-          const [rows] = query?._rows ?? [];
-          if (Array.isArray(rows) && rows.length > 0) onFirst?.({ command: '', rows });
-        };
+        const answered = new Promise<Parameters<Callback>>(
+          (resolve) => (query = client.query(statements, (...answer) => resolve(answer))),
+        );
+        tellResults = () => query?._rows?.forEach((rows) => onResult?.(resultOf(rows)));
         // The answer comes behind a stream that is read slowly. Its rest, which the server has sent, is read into memory.
         if (stream.isPaused()) {
           client.pause = () => undefined;
           void answered.then(() => delete client.pause);
           client.resume();
         }
-        const error = await answered;
+        const [error, rows, fields] = await answered;
         if (error !== null) {
-          tellFirst();
+          tellResults();
           throw error;
         }
-        return (query?._rows ?? []).map((rows) => ({
-          command: '',
-          rows: Array.isArray(rows) ? (rows as StatementResult['rows']) : [],
-        }));
+        return (hasSeveralResults(fields) ? (rows as readonly unknown[]) : [rows]).map(resultOf);
       },
       async destroy() {
-        // A later statement may hang. `mysql2` has the first answer, and would tell of it only after that.
-        tellFirst?.();
+        // A later statement may hang. `mysql2` has the earlier results, and would tell of them only after that.
+        tellResults?.();
         // `client.destroy()` alone would leave a running query unsettled. Without it, the pool would notice the closed stream
         // too late, and reuse the connection.
         if (!stream.destroyed) {
@@ -61,19 +57,28 @@ export const MYSQL2: Driver = {
   },
 };
 
+type Callback = (error: Error | null, rows?: unknown, fields?: readonly unknown[]) => void;
+
+/** The `fields` of one result are objects. Those of several are a list per result, or undefined for one without rows. */
+function hasSeveralResults(fields: readonly unknown[] | undefined): boolean {
+  return fields !== undefined && (fields[0] === undefined || Array.isArray(fields[0]));
+}
+
+/** @param rows - the rows of a statement, or what it has changed */
+function resultOf(rows: unknown): StatementResult {
+  return { command: '', rows: Array.isArray(rows) ? (rows as StatementResult['rows']) : [] };
+}
+
 /** MySQL sends it before it closes the connection, so it can look like the answer to a statement. */
 const IDLE_TOO_LONG = 4031;
 
 /** What is used of a connection of `mysql2`, so that its types are not needed to install the library. */
 interface Mysql2Connection extends EventEmitter {
   /**
-   * Returns the command, which gathers one result per statement: its rows, or what it has changed. A closed connection
-   * returns nothing, and calls back at once.
+   * Returns the command, whose private `_rows` has the results so far. A closed connection returns nothing, and calls back at
+   * once.
    */
-  query(
-    sql: string,
-    callback: (error: Error | null) => void,
-  ): { readonly _rows: readonly unknown[] } | undefined;
+  query(sql: string, callback: Callback): { readonly _rows?: readonly unknown[] } | undefined;
   destroy(): void;
   /** Called when a stream of rows is full. */
   pause?(): void;

@@ -1,5 +1,6 @@
 import { type EventEmitter, once } from 'node:events';
 import type { Socket } from 'node:net';
+import { listenToCommands } from '../../../application/pg-commands.js';
 import { LONGEST_TIMER } from '../../../common/lock-call-options.js';
 import { unwrapped } from '../../../sql/failures.js';
 import { type Driver, type DriverConnection, KEEP_ALIVE_DELAY } from './driver.js';
@@ -21,21 +22,23 @@ export const PG: Driver = {
         [client, 'error'],
         [client, 'end'],
       ],
-      async run(statements, onFirst) {
-        if (onFirst !== undefined && client.connection !== undefined) {
-          // After the user's `query_timeout`, a query goes on in the server. Its answer comes first.
-          if (client.readyForQuery === false) await once(client.connection, 'readyForQuery');
-          client.connection.once('commandComplete', ({ text }: { readonly text: string }) =>
-            onFirst({ command: text, rows: [] }),
-          );
+      async run(statements, onResult) {
+        // After the user's `query_timeout`, a query goes on in the server. Its answer comes first.
+        while (onResult !== undefined && client.connection !== undefined && client.readyForQuery === false)
+          await once(client.connection, 'readyForQuery');
+        const stopListening =
+          onResult && listenToCommands(client, (command) => onResult({ command, rows: [] }));
+        try {
+          // The user's `query_timeout` must not end a wait for a lock, which has limits of its own.
+          const answer = await client.query({
+            text: tagOf(client.processID) + statements,
+            query_timeout: LONGEST_TIMER,
+          });
+          const results = Array.isArray(answer) ? answer : [answer];
+          return results.map(({ command, rows }) => ({ command: command ?? '', rows: rows ?? [] }));
+        } finally {
+          stopListening?.();
         }
-        // The user's `query_timeout` must not end a wait for a lock, which has limits of its own.
-        const answer = await client.query({
-          text: tagOf(client.processID) + statements,
-          query_timeout: LONGEST_TIMER,
-        });
-        const results = Array.isArray(answer) ? answer : [answer];
-        return results.map(({ command, rows }) => ({ command: command ?? '', rows: rows ?? [] }));
       },
       destroy() {
         // `end` marks the client, so that its pool drops it without an error. It would wait for a paused server, so the
@@ -53,7 +56,7 @@ export const PG: Driver = {
   },
 };
 
-/** Begins the lock's statements. Behind PgBouncer, the driver's number of a session is not the server's, so only this finds them. */
+/** Marks the lock's statements. Behind PgBouncer, the driver's number of a session is not the server's, so only this finds them. */
 export function tagOf(session: number | null | undefined): string {
   return `/* session ${session} */`;
 }

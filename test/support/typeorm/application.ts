@@ -1,0 +1,14 @@
+import { Test, type TestingModule } from '@nestjs/testing';
+import { LockModule, type LockModuleSettings } from 'nestjs-distributed-lock';
+import { DataSource } from 'typeorm';
+
+/** An application with a data source. It is compiled, and not started yet. */
+export function compileWithDataSource(
+  dataSource: DataSource,
+  locks: LockModuleSettings,
+): Promise<TestingModule> {
+  return Test.createTestingModule({
+    imports: [LockModule.forRoot(locks)],
+    providers: [{ provide: DataSource, useValue: dataSource }],
+  }).compile();
+}
