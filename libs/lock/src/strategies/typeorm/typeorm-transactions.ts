@@ -99,7 +99,7 @@ export class TypeormTransactions extends LockTransactions {
   /** Writes the fencing tokens in a new transaction. */
   private begin(request: TransactionRequest, database: LockDatabase): Promise<LockTransaction> {
     const { ttl } = this.options;
-    return this.fence(request, database, async (wait, key) => {
+    return this.fence(request, database, false, async (wait, key) => {
       const connection = await database.connect(wait, key);
       if (wait.waited > SLOW_POOL_MS) this.warnOfPool(wait.waited);
       try {
@@ -136,7 +136,7 @@ export class TypeormTransactions extends LockTransactions {
     around: RunnerTransaction,
   ): Promise<void> {
     const { fences } = request;
-    return this.fence(request, database, async (wait) => {
+    return this.fence(request, database, true, async (wait) => {
       const session = await LockSession.of(around, database, this.options.ttl, wait);
       if (fences.length === 0) return;
       const keys = fences.map(({ key }) => key);
@@ -162,6 +162,7 @@ export class TypeormTransactions extends LockTransactions {
   private async fence<T>(
     request: TransactionRequest,
     database: LockDatabase,
+    isJoining: boolean,
     write: (wait: WaitLimit, key: string) => Promise<T>,
   ): Promise<T> {
     const { strategy } = database;
@@ -170,8 +171,12 @@ export class TypeormTransactions extends LockTransactions {
     try {
       wait.throwIfAborted();
       database.assertInitialised(key);
-      if (request.fences.length > 0) await database.table.check(wait, key);
-      else await database.identify((question) => database.ask(question, wait.leftToReach));
+      if (request.fences.length > 0) {
+        await database.table.check(wait, key);
+      } else {
+        const dialect = await database.identify((question) => database.ask(question, wait.leftToReach));
+        if (dialect.needsProcedures(isJoining)) await database.table.checkProcedures(wait, key);
+      }
       return await write(wait, key);
     } catch (error) {
       request.signal.throwIfAborted();

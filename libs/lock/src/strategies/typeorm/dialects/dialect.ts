@@ -25,7 +25,7 @@ export abstract class Dialect {
   abstract readonly undoJoin: Statements;
   /** The version of the schema whose routines the statements call. The check of the lock table sets it. */
   schemaVersion = LATEST_SCHEMA_VERSION;
-  /** Whether that check has found the routines. Transactions without fences work without them. */
+  /** Whether that check has found the routines. Transactions without fences don't wait for it. */
   isChecked = false;
 
   constructor(readonly table: LockTable) {}
@@ -59,6 +59,9 @@ export abstract class Dialect {
   abstract commitProblem(answer: StatementResult): string | undefined;
   /** Whether the transaction, and with it the lock, is gone after this error. `depth`: 1 outside of nested transactions. */
   abstract endsTransaction(error: unknown, depth: number, grant: Grant): boolean;
+
+  /** Whether a transaction without fences calls procedures of the lock table. `isAdopted`: the application has begun it. */
+  abstract needsProcedures(isAdopted: boolean): boolean;
 
   /** Restarts the server's idle time of `ttl`, which it has already. */
   renew(ttl: number): string {

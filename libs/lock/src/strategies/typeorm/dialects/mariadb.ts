@@ -83,6 +83,10 @@ export class MariadbDialect extends MysqlFamilyDialect {
     return compound([...begin, ...write, `SELECT ${answerOf('0')} AS taken`], waitTime);
   }
 
+  needsProcedures(isAdopted: boolean): boolean {
+    return !isAdopted;
+  }
+
   fence(fences: readonly Fence[], waitTime: number): string {
     const write = fences.map((fence) => writeFence(this.table, fence));
     return nested(write, waitTime);

@@ -90,6 +90,10 @@ export class MysqlDialect extends MysqlFamilyDialect {
     return timed(inOrder([begin, this.fence(fences, waitTime, true)]));
   }
 
+  needsProcedures(): boolean {
+    return true;
+  }
+
   fence(fences: readonly Fence[], waitTime: number, isReadCommitted = false): Script {
     const left = countdown(waitTime);
     return inOrder(

@@ -95,6 +95,10 @@ export class PostgresDialect extends Dialect {
     return `${this.limitSilence(ttl)};SELECT ${answerOf('0')} AS taken`;
   }
 
+  needsProcedures(): boolean {
+    return false;
+  }
+
   fence(fences: readonly Fence[], waitTime: number): string {
     return inSavepoint(this.writeFences(fences, waitTime)).join(';');
   }

@@ -9,6 +9,7 @@ import type { TableDatabase } from './table-database.js';
 export class TableCheck {
   /** Whether {@link check} has found the lock table. */
   isFound = false;
+  private hasProcedures = false;
   private checking: Promise<void> | undefined;
 
   constructor(private readonly database: TableDatabase) {}
@@ -30,6 +31,20 @@ export class TableCheck {
         strategy,
       });
     });
+  }
+
+  /**
+   * Makes sure, once, that a transaction without fences can end. It needs no right to the table, so this tries its procedure first.
+   *
+   * @throws {LockConfigurationError} the procedures are missing, and `synchronize` doesn't install them.
+   */
+  async checkProcedures(wait: WaitLimit, key: string): Promise<void> {
+    if (this.isFound || this.hasProcedures) return;
+    await this.database.ask(this.database.dialect.rollback, wait.leftToReach).catch((error: unknown) => {
+      if (!(error instanceof LockConfigurationError)) throw error;
+      return this.check(wait, key);
+    });
+    this.hasProcedures = true;
   }
 
   /**
@@ -59,7 +74,7 @@ export class TableCheck {
 
   /** The error for a statement that missed a table, a routine or a right. The next call checks the table again. */
   refusal(cause: unknown, key?: string): LockConfigurationError {
-    this.isFound = this.database.dialect.isChecked = false;
+    this.isFound = this.hasProcedures = this.database.dialect.isChecked = false;
     const text = errorText(cause);
     // MariaDB hides routines from a user without the right to call them, and with them the version of the table.
     const upgraded =

@@ -11,4 +11,6 @@ export interface TableDatabase {
   identify(): Promise<Dialect>;
   /** Runs statements on a connection of their own. */
   run(statements: Statements): Promise<readonly StatementResult[]>;
+  /** The same while the pool is full. `limit`: milliseconds to reach the database. */
+  ask(statements: Statements, limit: number): Promise<readonly StatementResult[]>;
 }
