@@ -148,7 +148,7 @@ export class LockExecutor {
         throw lostAfterwards(locked.signal.reason, result);
     } catch (error) {
       await locked.finish(false).catch(() => undefined);
-      throw error;
+      throw locked.explain(error);
     }
     await locked.finish(true);
     return result;

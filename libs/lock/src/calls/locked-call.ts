@@ -5,6 +5,7 @@ import type { LockTransactions, TransactionFence } from '../common/lock-transact
 import { currentFrame, livingFrame, runInside, type Frame } from '../tree/frames.js';
 import type { Hold } from '../tree/hold.js';
 import type { Lender } from '../tree/lending.js';
+import type { Level } from '../tree/level.js';
 import { TimeLimit } from '../tree/time-limit.js';
 import { isLevelFrame, levelAround, Transaction } from '../tree/transaction.js';
 import { Latch } from '../tree/waits.js';
@@ -44,6 +45,8 @@ export class LockedCall implements Lender {
   private transaction: Transaction | undefined;
   /** Stands in the tree for the transaction of a strategy that knows nothing of the tree. */
   private standIn: Transaction | undefined;
+  /** The transactions in which its work has run, and its level in each. */
+  private levels: Map<Transaction, Level> | undefined;
   private timeLimit: TimeLimit | undefined;
   private combined: AbortSignal | undefined;
   private releasing: Promise<void> | undefined;
@@ -186,7 +189,7 @@ export class LockedCall implements Lender {
       return result;
     } catch (error) {
       this.result = 'failed';
-      throw error;
+      throw this.explain(error);
     } finally {
       this.running -= 1;
     }
@@ -206,18 +209,41 @@ export class LockedCall implements Lender {
   private runInLock<T>(hold: Hold, work: () => Promise<T>): Promise<T> {
     const entered = transactionEntered();
     if (!ownsTransaction(hold))
-      return entered === undefined || this.isByHand ? work() : entered.runCall(work);
+      return entered === undefined || this.isByHand
+        ? work()
+        : entered.runCall(() => this.runIn(entered, work));
     const transaction = entered ?? (this.standIn ??= new Transaction({}, this.key));
     if (this.transaction === undefined && (this.holds.length > 1 || this.timeLimit !== undefined)) {
       transaction.onEnd(transaction.dependOn(() => [this.signal]));
     }
     this.transaction ??= transaction;
-    return entered === undefined ? transaction.enter(work, true) : work();
+    const inside = (): Promise<T> => this.runIn(transaction, work);
+    return entered === undefined ? transaction.enter(inside, true) : inside();
+  }
+
+  private runIn<T>(transaction: Transaction, work: () => Promise<T>): Promise<T> {
+    (this.levels ??= new Map()).set(transaction, transaction.level);
+    return work();
+  }
+
+  /** The error for its caller. The loss of its lock says so if all its transactions are rolled back for certain. */
+  explain(error: unknown): unknown {
+    if (!(error instanceof LockLostError) || error.isRolledBack) return error;
+    const levels = [...(this.levels ?? [])];
+    const isOwnLoss = this.isLost || levels.some(([{ failure }]) => failure !== undefined);
+    // What a user's own transactions have done is unknown.
+    const isUndone = levels.every(
+      ([{ link, mayBeStored }, level]) => link.source !== undefined && !mayBeStored && level.isUndone,
+    );
+    if (!isOwnLoss || !isUndone || (levels.length === 0 && this.options.transaction === false)) return error;
+    const { reason, key, strategy } = error;
+    return new LockLostError(reason, { key, strategy, cause: error, isRolledBack: true });
   }
 
   /** `transaction: true`: begins or joins a transaction, fences it, runs the work, and commits what it has begun. */
   async runFenced<T>(transactions: LockTransactions, work: () => Promise<T>): Promise<T> {
-    const request = { dataSource: dataSourceOf(this.options), fences: this.fences, signal: this.signal };
+    const { fences, keys, signal } = this;
+    const request = { dataSource: dataSourceOf(this.options), fences, keys, signal };
     let standIn: Transaction | undefined;
     let running: Promise<T> | undefined;
     let stopDepending: (() => void) | undefined;
@@ -225,7 +251,7 @@ export class LockedCall implements Lender {
       stopDepending = transaction.dependOn(() => [this.signal]);
       transaction.enlist();
       for (const hold of this.holds) hold.transaction = transaction;
-      const result = await (running = work());
+      const result = await (running = this.runIn(transaction, work));
       if (transaction.queue.root.call === this) await transaction.settle(this.options.ttl);
       // Otherwise the next holder may have read already.
       this.assertHeld();
@@ -282,7 +308,9 @@ export class LockedCall implements Lender {
   release(): Promise<void> {
     this.state = 'done';
     if (this.isByHand) this.becomeFinished();
-    return (this.releasing ??= this.endsTransaction ? this.commitAndRelease() : this.leaveAfterWrites());
+    return (this.releasing ??= this.endsTransaction
+      ? this.commitAndRelease().catch((error: unknown) => Promise.reject(this.explain(error)))
+      : this.leaveAfterWrites());
   }
 
   private leaveAfterWrites(): Promise<void> {

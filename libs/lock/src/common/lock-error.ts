@@ -101,8 +101,8 @@ export class LockBusyError extends LockError {
 }
 
 /**
- * The lock was lost while the work ran: it expired, or the store does not know it any more. The work may be done, so don't
- * retry blindly.
+ * The lock was lost while the work ran: it expired, or the store does not know it any more. Unless `isRolledBack`, the work may
+ * be done, so don't retry blindly.
  *
  * @publicApi
  */
@@ -112,13 +112,19 @@ export class LockLostError extends LockError {
   readonly reason: string;
   /** The result of the method, where it ran to its end without the lock. */
   readonly result: unknown;
+  /** Whether it is certain that the call's transaction was rolled back. */
+  readonly isRolledBack: boolean;
 
-  constructor(reason: string, context: LockErrorContext & { readonly result?: unknown } = {}) {
-    super(
-      `The lock on "${context.key}" was lost: ${reason}. ` +
-        "The work may be done, wholly or in part, so don't retry blindly: check first, or use fenced transactions.",
-      context,
-    );
+  constructor(
+    reason: string,
+    context: LockErrorContext & { readonly result?: unknown; readonly isRolledBack?: boolean } = {},
+  ) {
+    const { key, isRolledBack = false } = context;
+    const advice = isRolledBack
+      ? 'Its transaction was rolled back, so you can retry what the call did in it.'
+      : "The work may be done, wholly or in part, so don't retry blindly: check first, or use fenced transactions.";
+    super(`The lock on "${key}" was lost: ${reason}. ${advice}`, context);
+    this.isRolledBack = isRolledBack;
     this.reason = maskSecrets(reason);
     this.result = context.result;
   }

@@ -16,6 +16,8 @@ export interface TransactionRequest {
   /** The name of the data source. Absent for the default one. */
   readonly dataSource?: string;
   readonly fences: readonly TransactionFence[];
+  /** The keys of the call, for messages. Those of `memoryLock()` and `quorumLock()` have no fence. */
+  readonly keys?: readonly string[];
   /** Aborts when the lock is lost. The transaction is rolled back then. */
   readonly signal: AbortSignal;
 }
@@ -58,6 +60,6 @@ export abstract class LockTransactions {
 export type LockTransactionsFactory = (nest: StrategyContext) => LockTransactions;
 
 /** The keys of a transaction, for messages. */
-export function keysOf({ fences }: TransactionRequest): string {
-  return fences.map(({ key }) => key).join(', ') || 'a transaction';
+export function keysOf({ fences, keys = [] }: TransactionRequest): string {
+  return (fences.length > 0 ? fences.map(({ key }) => key) : keys).join(', ') || 'a transaction';
 }

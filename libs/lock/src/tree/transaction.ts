@@ -77,6 +77,8 @@ export class Transaction {
   key: string | undefined;
   /** Why it can't be committed, if that wasn't the decision of its own work. */
   failure: Error | undefined;
+  /** Whether the database may have its writes though it has failed: a statement has committed, or its COMMIT got no answer. */
+  mayBeStored = false;
   /** The calls of `acquire()` that have a lock in it. Their code runs outside their frames. */
   readonly callsByHand = new Set<CallNode>();
   private state: 'open' | 'ending' | 'committed' | 'undone' = 'open';

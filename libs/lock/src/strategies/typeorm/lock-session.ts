@@ -220,6 +220,7 @@ export class LockSession implements ConnectionGuard {
       const answer = await query();
       this.heard(sentAt);
       if (this.connection?.hasNoTransaction === true || saysNoTransaction(answer)) {
+        this.tree.mayBeStored = true;
         this.lose(
           'a statement ended its transaction, such as a procedure with COMMIT or DDL. What was written before is stored',
         );

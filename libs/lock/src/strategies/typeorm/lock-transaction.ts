@@ -134,6 +134,7 @@ export class LockTransaction extends RunnerTransaction implements LeaseTransacti
     }
     // Subscribers get neither event, because the outcome is unknown.
     this.endFailure = error as Error;
+    this.tree.mayBeStored = true;
     session.lose(`the COMMIT was not confirmed (${errorText(error)}), so it is unknown whether it was done`);
     throw session.loss();
   }
