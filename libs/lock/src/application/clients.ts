@@ -1,4 +1,5 @@
 import { LockConfigurationError } from '../common/lock-error.js';
+import { missingMembers, warnOfMissingMembers } from './private-members.js';
 
 /** Runs a statement as it is. Resolves to whatever the client answers: see {@link rowsOf}. */
 export type Query = (tx: never, sql: string) => Promise<unknown>;
@@ -14,6 +15,8 @@ export interface Client {
   readonly readCommitted: object;
   /** Whether the client itself talks to MariaDB or MySQL. Known before any query, from its private members. */
   readonly isMysql?: (client: never) => boolean;
+  /** The private members that `isMysql` reads, and those that `routed-clients.ts` uses. */
+  readonly privateMembers?: { readonly isMysql: string; readonly routing: readonly string[] };
 }
 
 /** Each client by its method for raw SQL, because none of the packages may be installed. */
@@ -23,6 +26,7 @@ const CLIENTS: Readonly<Record<string, Client>> = {
     query: async (tx: { $queryRawUnsafe: (sql: string) => Promise<unknown> }, sql) => tx.$queryRawUnsafe(sql),
     readCommitted: { isolationLevel: 'ReadCommitted' },
     isMysql: (client: { _activeProvider?: string }) => client._activeProvider === 'mysql',
+    privateMembers: { isMysql: '_activeProvider', routing: [] },
   },
   executeQuery: {
     name: 'Kysely',
@@ -34,6 +38,12 @@ const CLIENTS: Readonly<Record<string, Client>> = {
     readCommitted: { isolationLevel: 'read committed' },
     isMysql: (client: { getExecutor?: () => { adapter?: object } }) =>
       /Mysql/.test(client.getExecutor?.().adapter?.constructor.name ?? ''),
+    privateMembers: {
+      isMysql: 'getExecutor().adapter',
+      routing: ['executeQuery', 'stream', 'plugins', 'withPlugins', 'withoutPlugins'].map(
+        (name) => `getExecutor().${name}`,
+      ),
+    },
   },
   raw: {
     name: 'Knex',
@@ -41,6 +51,16 @@ const CLIENTS: Readonly<Record<string, Client>> = {
     query: async (tx: { raw: (sql: string) => PromiseLike<unknown> }, sql) => tx.raw(sql),
     readCommitted: { isolationLevel: 'read committed' },
     isMysql: (knex: { client?: { dialect?: string } }) => knex.client?.dialect === 'mysql',
+    privateMembers: {
+      isMysql: 'client.dialect',
+      routing: [
+        'client.query',
+        'client.stream',
+        'client.acquireConnection',
+        'client.releaseConnection',
+        'context.transaction',
+      ],
+    },
   },
   execute: {
     name: 'Drizzle',
@@ -48,6 +68,7 @@ const CLIENTS: Readonly<Record<string, Client>> = {
     readCommitted: { isolationLevel: 'read committed' },
     isMysql: (client: { dialect?: { escapeName?: (name: string) => string } }) =>
       client.dialect?.escapeName?.('a') === '`a`',
+    privateMembers: { isMysql: 'dialect.escapeName', routing: ['session.prepareQuery'] },
   },
 };
 
@@ -55,6 +76,21 @@ export function knownClientOf(tx: unknown): Client | undefined {
   const members = tx as Readonly<Record<string, unknown>> | undefined;
   return Object.entries(CLIENTS).find(([method]) => typeof members?.[method] === 'function')?.[1];
 }
+
+/** Returns whether the queries of a client can be routed. Warns of what its missing private members cost. */
+export function checkClient(instance: object, { name, privateMembers }: Client): boolean {
+  if (name === undefined || privateMembers === undefined) return false;
+  const routing = missingMembers(instance, privateMembers.routing);
+  if (routing.length > 0) warnOfMissingMembers(instance, name, routing, `${UNSEEN_QUERIES} ${OLD_SNAPSHOT}`);
+  else warnOfMissingMembers(instance, name, missingMembers(instance, [privateMembers.isMysql]), OLD_SNAPSHOT);
+  return routing.length === 0;
+}
+
+const UNSEEN_QUERIES =
+  "The library can't see its queries: await them all, run none beside a nested call, and send no COMMIT inside a lock.";
+
+const OLD_SNAPSHOT =
+  'On MySQL and MariaDB, a lock inside your own transaction can read an old snapshot: begin those with READ COMMITTED.';
 
 /** @throws {LockConfigurationError} the client is unknown, and there is no `query`. */
 export function clientOf(tx: unknown, query: Query | undefined): Client {

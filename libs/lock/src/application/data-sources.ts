@@ -10,6 +10,7 @@ import { currentFrame, holderAround, nodesOf } from '../tree/frames.js';
 import { levelAround, Transaction } from '../tree/transaction.js';
 import { noteProgress } from '../tree/waits.js';
 import { ApplicationTransaction } from './application-transaction.js';
+import { missingMembers, warnOfMissingMembers } from './private-members.js';
 import type { RunnerTransaction } from './runner-transaction.js';
 import {
   familyOf,
@@ -41,7 +42,10 @@ export function watchDataSource(source: Source): void {
   if (isNew(managers)) watchManagers(managers);
   watchWrites(source, isNew);
   if (familyOf(source) === undefined) return;
-  const runners = Object.getPrototypeOf(source.driver.createQueryRunner('master')) as Runner;
+  const runner = source.driver.createQueryRunner('master');
+  const missing = missingMembers(runner, ['transactionDepth', 'broadcaster.broadcast']);
+  warnOfMissingMembers(source, 'TypeORM', missing, 'Nested transactions can fail.');
+  const runners = Object.getPrototypeOf(runner) as Runner;
   if (isNew(runners)) watchRunners(runners);
 }
 

@@ -1,4 +1,5 @@
 import { isPromise } from 'node:util/types';
+import { LockConfigurationError } from '../common/lock-error.js';
 import { sharedByCopies } from '../common/shared-by-copies.js';
 import type { SqlFamily } from '../common/statements.js';
 import { ASK_VERSION } from '../sql/databases.js';
@@ -7,7 +8,8 @@ import { IN_FAILED_TRANSACTION } from '../sql/postgres.js';
 import { currentFrame, runAt, type Frame } from '../tree/frames.js';
 import { levelAround, Transaction, type TransactionLink } from '../tree/transaction.js';
 import { addContext } from '../tree/ways-out.js';
-import { knownClientOf, rowsOf, type Client } from './clients.js';
+import { checkClient, knownClientOf, rowsOf, type Client } from './clients.js';
+import { missingMembers, missingMembersText } from './private-members.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from './reports.js';
 import { ROUTES } from './routed-clients.js';
 import { Snapshot } from './snapshot.js';
@@ -44,7 +46,20 @@ export function isTransactionHost(prototype: unknown): boolean {
 
 const hosts = sharedByCopies('hosts', () => new WeakMap<TransactionHost, WatchedHost>());
 
+export const HOST_PACKAGE = '@nestjs-cls/transactional';
+
+/** The private members that {@link watchHost} needs, and this host lacks. */
+export function missingOfHost(host: TransactionHost): readonly string[] {
+  return missingMembers(host, ['_options.wrapWithTransaction', '_options.getFallbackInstance']);
+}
+
+/** @throws {LockConfigurationError} the host lacks a private member. */
 export function watchHost(host: TransactionHost): WatchedHost {
+  const missing = missingOfHost(host);
+  if (missing.length > 0)
+    throw new LockConfigurationError(
+      missingMembersText(HOST_PACKAGE, missing, "transaction: true can't work."),
+    );
   const watched = hosts.get(host) ?? new WatchedHost(host);
   hosts.set(host, watched);
   return watched;
@@ -53,6 +68,8 @@ export function watchHost(host: TransactionHost): WatchedHost {
 /** Makes each transaction of a host one of the tree, so that locks inside it last until its end. */
 export class WatchedHost {
   client: Client | undefined;
+  /** Whether its client is known, and has all that the routing of its queries uses. */
+  readonly canRoute: boolean;
   /** Set by `clsTransactions()`: returns the `tx` whose queries go through the tree, if it knows the client. */
   route: ((transaction: HostTransaction) => unknown) | undefined;
   /** The transaction that a locked call is beginning. */
@@ -62,6 +79,7 @@ export class WatchedHost {
   constructor(readonly host: TransactionHost) {
     const { _options: adapter } = host;
     this.client = knownClientOf(this.fallback);
+    this.canRoute = this.client !== undefined && checkClient(this.fallback, this.client);
     const begin = adapter.wrapWithTransaction.bind(adapter);
     adapter.wrapWithTransaction = (options, work, setTx) => {
       if (this.route === undefined) return this.hear(begin, options, work, setTx);
@@ -174,7 +192,12 @@ export class WatchedHost {
   /** On MariaDB and MySQL, returns the `tx` whose queries pass the {@link Snapshot}, though they don't go through the tree. */
   private guardReads(tx: unknown, attempt: () => HostTransaction | undefined): unknown {
     const { client } = this;
-    if (tx === undefined || client?.name === undefined || client.isMysql?.(this.fallback) !== true)
+    if (
+      tx === undefined ||
+      !this.canRoute ||
+      client?.name === undefined ||
+      client.isMysql?.(this.fallback) !== true
+    )
       return undefined;
     const admit = (sql: string): string =>
       currentFrame() === OWN_STATEMENT ? sql : (attempt()?.snapshot.admit(sql) ?? sql);
@@ -186,7 +209,11 @@ export class WatchedHost {
 
   private watchLateWork(): void {
     const { host } = this;
-    const livingTx = forgetCommitted(host, (tx) => committed.has(tx));
+    const livingTx = forgetCommitted(
+      host,
+      () => this.fallback,
+      (tx) => committed.has(tx),
+    );
     const get = (): unknown => {
       const { current } = this;
       if (current !== undefined) current.noteUse();
@@ -308,11 +335,15 @@ export class HostTransaction implements TransactionLink {
  * A nested `@Transactional()` has a copy of the context, which keeps the transaction after its commit. This hides it, so that
  * later work begins afresh. Returns the host's new getter of `tx`.
  */
-export function forgetCommitted(host: TransactionHost, isCommitted: (tx: object) => boolean): () => unknown {
+export function forgetCommitted(
+  host: TransactionHost,
+  fallback: () => unknown,
+  isCommitted: (tx: object) => boolean,
+): () => unknown {
   const prototype = Object.getPrototypeOf(host) as { readonly tx: object };
   const ownTx = (): object => Reflect.get(prototype, 'tx', host);
   const isActive = host.isTransactionActive.bind(host);
-  const get = (): unknown => (isCommitted(ownTx()) ? host._options.getFallbackInstance() : ownTx());
+  const get = (): unknown => (isCommitted(ownTx()) ? fallback() : ownTx());
   host.isTransactionActive = () => isActive() && !isCommitted(ownTx());
   Object.defineProperty(host, 'tx', { configurable: true, get });
   return get;

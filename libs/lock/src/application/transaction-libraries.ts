@@ -1,6 +1,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { carriers } from '../tree/carriers.js';
 import { addContext, type TransactionContext } from '../tree/ways-out.js';
+import { warnOnce } from './reports.js';
 import { forgetCommitted, withoutTransactionOf, type TransactionHost } from './transaction-hosts.js';
 import type { Manager, Source } from './typeorm-parts.js';
 
@@ -28,12 +29,23 @@ export function addHost(source: Source, host: TransactionHost): void {
   hosts.set(source, addContext(library));
   forgetCommitted(
     host,
+    () => source.manager,
     (tx) => carriers.get((tx as Manager).queryRunner ?? tx)?.transaction.queue.root.state === 'kept',
   );
 }
 
 /** Where `typeorm-transactional` notes the name of a data source. All its private parts are used below. */
 const MARK = '@transactional/data-source';
+
+/** Warns of a package that takes the manager from an async context, but lacks the mark of `typeorm-transactional`. */
+export function warnOfUnknownLibrary(source: Source): void {
+  if (MARK in source || Object.getOwnPropertyDescriptor(source, 'manager')?.get === undefined) return;
+  warnOnce(
+    source,
+    'A package has replaced the manager of a data source, and it is no version of typeorm-transactional that nestjs-distributed-lock ' +
+      "knows. outsideLocks() and afterCommit() can't leave its transactions, so their queries may still run in one.",
+  );
+}
 
 /** What is used of a namespace of `cls-hooked`, the older one of its two storages. */
 interface Namespace {

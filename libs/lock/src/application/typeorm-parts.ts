@@ -72,6 +72,15 @@ export function isDataSource(instance: unknown): instance is Source {
   return markOf(instance) === Symbol.for('DataSource');
 }
 
+/** Whether an object has the methods of a data source. Only its class is read, which has no getters of these names. */
+export function looksLikeDataSource(instance: unknown): boolean {
+  if (typeof instance !== 'object' || instance === null || types.isProxy(instance)) return false;
+  const prototype = Object(Object.getPrototypeOf(instance)) as object;
+  const methods = ['createQueryRunner', 'createEntityManager', 'getMetadata'];
+  // Nest has an empty object in place of a provider that is made per request.
+  return methods.every((name) => name in prototype) && Object.hasOwn(instance, 'driver');
+}
+
 export function isManager(instance: unknown): instance is Manager {
   return markOf(instance) === Symbol.for('EntityManager');
 }

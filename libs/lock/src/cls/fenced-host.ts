@@ -57,7 +57,7 @@ export class FencedHost {
   ) {
     this.client = clientOf(host.tx, query);
     this.watched = watchHost(host);
-    const { name } = this.client;
+    const name = this.watched.canRoute ? this.client.name : undefined;
     this.watched.client = this.client;
     this.watched.route = (transaction) =>
       name && ROUTES[name](transaction.plainTx as never, this.watched.fallback, this.routerOf(transaction));

@@ -1,8 +1,15 @@
 import type { ModulesContainer } from '@nestjs/core';
 import { watchDataSource } from '../application/data-sources.js';
-import { isTransactionHost, watchHost, type TransactionHost } from '../application/transaction-hosts.js';
-import { addHost } from '../application/transaction-libraries.js';
-import { isDataSource, isManager, sourceOf } from '../application/typeorm-parts.js';
+import { EARLY_RELEASE, warnOfMissingMembers } from '../application/private-members.js';
+import {
+  HOST_PACKAGE,
+  isTransactionHost,
+  missingOfHost,
+  watchHost,
+  type TransactionHost,
+} from '../application/transaction-hosts.js';
+import { addHost, warnOfUnknownLibrary } from '../application/transaction-libraries.js';
+import { isDataSource, isManager, looksLikeDataSource, sourceOf } from '../application/typeorm-parts.js';
 import { LockTransactions, type TransactionRequest } from '../common/lock-transactions.js';
 import { withFenceNames } from '../deprecated/transactions.js';
 
@@ -42,19 +49,35 @@ export class LazyTransactions extends LockTransactions {
  * may be installed. From then on, a lock inside one of their transactions lasts until that ends.
  */
 export function watchTransactions(modules: ModulesContainer): void {
-  for (const { instance, metatype } of [...modules.values()].flatMap(({ providers }) => [
-    ...providers.values(),
-  ])) {
-    if (isDataSource(instance)) watchDataSource(instance);
-    if (!isTransactionHost(metatype?.prototype) || !Object.hasOwn(Object(instance) as object, '_options'))
-      continue;
-    const host = instance as TransactionHost;
-    const tx: unknown = host.tx;
-    if (isManager(tx)) {
-      watchDataSource(sourceOf(tx));
-      addHost(sourceOf(tx), host);
-    } else {
-      watchHost(host);
+  for (const provider of [...modules.values()].flatMap(({ providers }) => [...providers.values()])) {
+    const instance: unknown = provider.instance;
+    if (isDataSource(instance)) {
+      watchDataSource(instance);
+      warnOfUnknownLibrary(instance);
+    } else if (looksLikeDataSource(instance)) {
+      warnOfMissingMembers(instance as object, 'TypeORM', ['@instanceof'], EARLY_RELEASE);
+    } else if (isTransactionHost(provider.metatype?.prototype) && provider.isDependencyTreeStatic()) {
+      watchProvidedHost(instance as TransactionHost);
     }
+  }
+}
+
+function watchProvidedHost(host: TransactionHost): void {
+  const tx = txOf(host);
+  if (isManager(tx)) {
+    watchDataSource(sourceOf(tx));
+    return addHost(sourceOf(tx), host);
+  }
+  const missing = missingOfHost(host);
+  if (missing.length === 0) watchHost(host);
+  else warnOfMissingMembers(host, HOST_PACKAGE, missing, EARLY_RELEASE);
+}
+
+/** A host that a test has replaced may have nothing but the methods of its class. */
+function txOf(host: TransactionHost): unknown {
+  try {
+    return host.tx;
+  } catch {
+    return undefined;
   }
 }

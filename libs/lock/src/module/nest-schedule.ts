@@ -65,7 +65,20 @@ export function hasScheduler(modules: ModulesContainer): boolean {
 
 /** Whether the application has a scheduler whose calls {@link gateSchedules} can't reach. */
 export function hasUnknownScheduler(modules: ModulesContainer): boolean {
-  return providersWith('getCronJobs', modules).length > 0 && !hasScheduler(modules);
+  const hasExplorer = providersOf(modules).some(({ name }) => name === 'ScheduleExplorer');
+  return (hasExplorer || providersWith('getCronJobs', modules).length > 0) && !hasScheduler(modules);
+}
+
+/** What this version of the package lacks to tell the ticks of a scheduled method. */
+export function missingForTicks(
+  modules: ModulesContainer,
+  instance: object,
+  propertyKey: string | symbol,
+): readonly string[] {
+  const method = (instance as Methods)[propertyKey];
+  if (isCron(method))
+    return providersWith('getCronJobs', modules).length > 0 ? [] : ['SchedulerRegistry.getCronJobs'];
+  return 'timeout' in Object(Reflect.getMetadata(INTERVAL, method)) ? [] : [`${INTERVAL}.timeout`];
 }
 
 const gated = sharedByCopies('gated-explorers', () => new WeakSet<Explorer>());
@@ -101,12 +114,19 @@ function behind(gate: Gate, instance: object, method: Method): Method {
   for (const name of Reflect.getMetadataKeys(method) as unknown[]) {
     Reflect.defineMetadata(name, Reflect.getMetadata(name, method), scheduled);
   }
-  const isCron = Reflect.getMetadata('SCHEDULER_TYPE', method) === CRON_TYPE;
-  const tickNow = isCron ? cronTicks(scheduled) : intervalTicks(scheduled);
+  const tickNow = isCron(method) ? cronTicks(scheduled) : intervalTicks(scheduled);
   return scheduled;
 }
 
-/** `SchedulerType.CRON`. Of two decorators on one method, the scheduler uses the upper one. */
+/** Of two decorators on one method, the scheduler uses the upper one. */
+function isCron(method: Method): boolean {
+  if (!Reflect.hasMetadata(CRON, method)) return false;
+  return (
+    !Reflect.hasMetadata(INTERVAL, method) || Reflect.getMetadata('SCHEDULER_TYPE', method) === CRON_TYPE
+  );
+}
+
+/** `SchedulerType.CRON`. */
 const CRON_TYPE = 1;
 
 function intervalTicks(scheduled: Method): TickNow {
@@ -155,12 +175,22 @@ function lastTick(job: CronJob, time: number): Tick {
   return { at, until };
 }
 
+interface Provider {
+  readonly name: unknown;
+  readonly instance: unknown;
+  readonly metatype: { readonly prototype: unknown } | null;
+}
+
+function providersOf(modules: ModulesContainer): readonly Provider[] {
+  return [...modules.values()].flatMap(({ providers }) => [...providers.values()]);
+}
+
 /** By a method, because a bundler may rename classes. */
 function providersWith(
   method: keyof Explorer | keyof Registry,
   modules: ModulesContainer,
-): readonly { readonly instance: unknown; readonly metatype: { readonly prototype: unknown } | null }[] {
-  return [...modules.values()]
-    .flatMap(({ providers }) => [...providers.values()])
-    .filter(({ metatype }) => typeof metatype === 'function' && method in Object(metatype.prototype));
+): readonly Provider[] {
+  return providersOf(modules).filter(
+    ({ metatype }) => typeof metatype === 'function' && method in Object(metatype.prototype),
+  );
 }

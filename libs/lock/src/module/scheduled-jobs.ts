@@ -8,6 +8,7 @@
 import { createHash } from 'node:crypto';
 import { setImmediate as nextTurn } from 'node:timers/promises';
 import type { ModulesContainer } from '@nestjs/core';
+import { missingMembersText } from '../application/private-members.js';
 import type { LockExecutor } from '../calls/lock-executor.js';
 import { LONGEST_TIMER, resolveLockOptions, type LockDefaults } from '../common/lock-call-options.js';
 import { LockBusyError, LockConfigurationError, LockUnavailableError } from '../common/lock-error.js';
@@ -23,6 +24,7 @@ import {
   hasScheduler,
   hasUnknownScheduler,
   isScheduled,
+  missingForTicks,
   type Gate,
   type Tick,
 } from './nest-schedule.js';
@@ -86,7 +88,10 @@ export function checkJobs({ modules, defaults }: JobApplication): readonly strin
         if (!isScheduled(instance, propertyKey) && !isOverridden(instance, propertyKey))
           throw noSchedule(label);
         if (hasUnknownScheduler(modules)) throw unknownScheduler(label);
-        if (isScheduled(instance, propertyKey)) tickJobs.add(label);
+        if (!isScheduled(instance, propertyKey)) continue;
+        tickJobs.add(label);
+        const missing = hasScheduler(modules) ? missingForTicks(modules, instance, propertyKey) : [];
+        if (missing.length > 0) warnings.add(missesTicks(label, missing));
       } else if (isScheduled(instance, propertyKey)) {
         const isMeant = (options.holdAtLeast ?? defaults?.holdAtLeast) !== undefined;
         if (!isMeant && resolveLockOptions(options).limit === undefined) warnings.add(mayRunTwice(label));
@@ -164,6 +169,11 @@ function mayRunTwice(label: string): string {
     `${label} is scheduled, and can run once per server in each tick, because its lock is free again when a run ends. ` +
     'Use @ExclusiveJob(key, { oncePerTick: true }). If every server may run it, set holdAtLeast: 0.'
   );
+}
+
+function missesTicks(label: string, missing: readonly string[]): string {
+  const loss = `oncePerTick doesn't work, so ${label} can run on every server in one tick. Set holdAtLeast.`;
+  return missingMembersText('@nestjs/schedule', missing, loss);
 }
 
 function noScheduler(labels: readonly string[]): string {

@@ -47,6 +47,10 @@ export class PooledConnection {
     for (const [emitter, event] of this.driver.endEvents) emitter.on(event, this.listener);
   }
 
+  get missingMembers(): readonly string[] {
+    return this.driver.missingMembers;
+  }
+
   get hasNoTransaction(): boolean {
     return this.driver.hasNoTransaction === true;
   }
@@ -141,7 +145,8 @@ export class PooledConnection {
   async commit(limit: number): Promise<StatementResult> {
     const { dialect } = this.database;
     const next = await this.gate?.choose();
-    const wish = next?.wish;
+    // Otherwise a failure of the next call's part would look like that of the commit.
+    const wish = next?.wish !== undefined && this.missingMembers.length === 0 ? next.wish : undefined;
     let answer: StatementResult | undefined;
     const keepAnswer = (result: StatementResult): void => {
       if (dialect.answersCommit(result)) answer ??= result;

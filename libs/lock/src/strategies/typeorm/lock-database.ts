@@ -1,6 +1,7 @@
 import type { EventEmitter } from 'node:events';
 import { getDataSourceToken } from '@nestjs/typeorm';
 import type { DataSource, QueryRunner } from 'typeorm';
+import { warnOfMissingMembers } from '../../application/private-members.js';
 import type { RunnerTransaction } from '../../application/runner-transaction.js';
 import { LockConfigurationError, LockKeyError, LockUnavailableError } from '../../common/lock-error.js';
 import type { StrategyContext } from '../../common/lock-strategy.js';
@@ -14,7 +15,7 @@ import { type DatabaseTuning, DEFAULT_TUNING } from './database-tuning.js';
 import { dialectOf, needsVersion } from './dialects/dialect-of.js';
 import type { Dialect } from './dialects/dialect.js';
 import { joinQueries, type Runners } from './joined-queries.js';
-import { SpareConnection } from './spare-connection.js';
+import { checkDriverInternals, SpareConnection } from './spare-connection.js';
 import { TableCheck } from './table/table-check.js';
 import { pause, WaitLimit } from './wait-limit.js';
 
@@ -31,6 +32,7 @@ export class LockDatabase {
   /** How many connections of the pool the lock uses: for calls, and for its own questions to the server. */
   private used = 0;
   private isIdentified: boolean;
+  private hasCheckedMembers = false;
   private heard: { readonly at: number; readonly answer: Promise<unknown> } | undefined;
 
   /**
@@ -179,7 +181,9 @@ export class LockDatabase {
     wait: WaitLimit,
   ): Promise<readonly StatementResult[]> {
     try {
-      return await connection.run(statements, wait.answerLimit, wait);
+      const results = await connection.run(statements, wait.answerLimit, wait);
+      this.checkPrivateMembers(connection);
+      return results;
     } catch (error) {
       // The statements may have begun a transaction. The application's next writes on this connection would join it.
       await connection.rollback();
@@ -188,6 +192,16 @@ export class LockDatabase {
     } finally {
       connection.giveBack();
     }
+  }
+
+  /** The first statement is the check of the lock table, at the start. */
+  private checkPrivateMembers({ missingMembers }: PooledConnection): void {
+    if (this.hasCheckedMembers) return;
+    this.hasCheckedMembers = true;
+    checkDriverInternals(this.dataSource);
+    const loss =
+      'A contended lock takes one more round trip, and a statement that ends the transaction of a lock may go unnoticed.';
+    warnOfMissingMembers(this.dataSource, this.dialect.driver.name, missingMembers, loss);
   }
 
   /** Whether the server runs a query in a transaction that began at least `age` milliseconds ago. */

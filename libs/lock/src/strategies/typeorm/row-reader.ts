@@ -1,4 +1,5 @@
 import type { DataSource, EntityMetadata, ObjectLiteral, SelectQueryBuilder } from 'typeorm';
+import { missingMembers, warnOfMissingMembers } from '../../application/private-members.js';
 import { type LockedRow, ROW_MARK, type RowQuery } from './dialects/dialect.js';
 
 /** A row as the driver answers it. */
@@ -26,6 +27,9 @@ export class RowReader {
       .where(CONDITION)
       .getQueryAndParameters();
     const [before = '', after = ''] = text.split(CONDITION);
+    const missing = missingMembers(this.builder(), ['loadRawResults']);
+    warnOfMissingMembers(dataSource, 'TypeORM', missing, 'lockedRow() takes one more round trip.');
+    if (missing.length > 0) return;
     // Eager relations are joins, whose rows would be locked, too. A child entity has a parameter for its type.
     if (metadata.eagerRelations.length === 0 && parameters.length === 0) this.query = { before, after };
   }

@@ -1,5 +1,6 @@
 import type { EventEmitter } from 'node:events';
 import type { DataSource } from 'typeorm';
+import { missingMembers, warnOfMissingMembers } from '../../application/private-members.js';
 import { play, type StatementResult, type Statements } from '../../sql/script.js';
 import type { Driver, DriverConnection } from './drivers/driver.js';
 import { within } from './wait-limit.js';
@@ -58,6 +59,16 @@ interface DriverInternals {
   readonly mysql: { createConnection(options: object): Client };
   readonly options: { readonly replication?: { readonly master: object } };
   createConnectionOptions(options: object, credentials: object): object;
+}
+
+/** Warns if TypeORM's driver doesn't show how to open a connection. Call it when the data source is initialised. */
+export function checkDriverInternals(dataSource: DataSource): void {
+  const members =
+    dataSource.options.type === 'postgres'
+      ? ['master.Client', 'master.options']
+      : ['mysql.createConnection', 'createConnectionOptions'];
+  const loss = 'While the pool is used up, a holder with a long query can lose its lock.';
+  warnOfMissingMembers(dataSource, 'TypeORM', missingMembers(dataSource.driver, members), loss);
 }
 
 /** A connection with the settings of the pool. */

@@ -3,6 +3,7 @@ import type { StatementResult } from '../../../sql/script.js';
 
 /** The package that talks to the database. Its private members are used in its own file only. */
 export interface Driver {
+  readonly name: string;
   /** The driver's side of a connection that a query runner has. */
   wrap(connection: unknown): DriverConnection;
   /** Whether the server rejected a statement and goes on, so that it certainly wasn't done. */
@@ -23,6 +24,8 @@ export interface DriverConnection {
    * @param onResult - gets the results that came before a failure. It may get others, too, such as those of a tracer's statements.
    */
   run(statements: string, onResult?: ResultListener): Promise<readonly StatementResult[]>;
+  /** The private members that this version of the driver lacks. Without them, `onResult` may get nothing. Known after a `run`. */
+  readonly missingMembers: readonly string[];
   /** The events that say that the connection has ended. */
   readonly endEvents: readonly (readonly [emitter: EventEmitter, event: string])[];
   /** Ends the connection at once, even during a query. Resolves when its pool can't reuse it any more. */

@@ -5,12 +5,18 @@ import type { StatementResult } from '../../../sql/script.js';
 import { type Driver, type DriverConnection, KEEP_ALIVE_DELAY } from './driver.js';
 
 export const MYSQL2: Driver = {
+  name: 'mysql2',
+
   wrap(connection: unknown): DriverConnection {
     const client = connection as Mysql2Connection;
     const { stream } = client;
     stream.setKeepAlive(true, KEEP_ALIVE_DELAY);
     let tellResults: (() => void) | undefined;
+    let hasRows = true;
     return {
+      get missingMembers() {
+        return hasRows ? [] : ['_rows'];
+      },
       session: client.threadId ?? undefined,
       // A connection that ends while a query waits tells that query only; its stream ends in any case.
       endEvents: [
@@ -34,6 +40,7 @@ export const MYSQL2: Driver = {
           tellResults();
           throw error;
         }
+        hasRows = query?._rows !== undefined;
         return (hasSeveralResults(fields) ? (rows as readonly unknown[]) : [rows]).map(resultOf);
       },
       async destroy() {

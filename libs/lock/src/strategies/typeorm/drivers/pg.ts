@@ -1,11 +1,14 @@
 import { type EventEmitter, once } from 'node:events';
 import type { Socket } from 'node:net';
 import { listenToCommands } from '../../../application/pg-commands.js';
+import { missingMembers } from '../../../application/private-members.js';
 import { LONGEST_TIMER } from '../../../common/lock-call-options.js';
 import { unwrapped } from '../../../sql/failures.js';
 import { type Driver, type DriverConnection, KEEP_ALIVE_DELAY } from './driver.js';
 
 export const PG: Driver = {
+  name: 'pg',
+
   wrap(connection: unknown): DriverConnection {
     const client = connection as PgClient;
     client.connection?.stream?.setKeepAlive(true, KEEP_ALIVE_DELAY);
@@ -14,6 +17,9 @@ export const PG: Driver = {
     }
     return {
       session: client.processID ?? undefined,
+      get missingMembers() {
+        return missingMembers(client, PRIVATE_MEMBERS);
+      },
       get hasNoTransaction() {
         return client.connection !== undefined && statuses.get(client.connection) === 'I';
       },
@@ -55,6 +61,9 @@ export const PG: Driver = {
     return severity !== undefined && !SESSION_ENDED.test([severity, code].join(' '));
   },
 };
+
+/** The native client lacks some of them. */
+const PRIVATE_MEMBERS = ['connection', 'readyForQuery', 'processID'];
 
 /** Marks the lock's statements. Behind PgBouncer, the driver's number of a session is not the server's, so only this finds them. */
 export function tagOf(session: number | null | undefined): string {

@@ -1,0 +1,228 @@
+import { Injectable, Logger } from '@nestjs/common';
+import { Cron, Interval, ScheduleModule, SchedulerRegistry } from '@nestjs/schedule';
+import { Test, type TestingModule } from '@nestjs/testing';
+import { TransactionHost } from '@nestjs-cls/transactional';
+import { Connection } from 'mysql2';
+import { ExclusiveJob, LockModule, LockService } from 'nestjs-distributed-lock';
+import { clsTransactions } from 'nestjs-distributed-lock/cls';
+import { lockedRow, typeormLock } from 'nestjs-distributed-lock/typeorm';
+import { type DataSource, SelectQueryBuilder } from 'typeorm';
+import { clientOf } from '../../libs/lock/src/application/clients';
+import { compileWithHost } from '../support/cls/application';
+import { DATA_LAYERS } from '../support/cls/data-layers';
+import { compileWithDataSource } from '../support/typeorm/application';
+import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
+import { Stock } from '../support/typeorm/stock.entity';
+
+type Members = Record<string, unknown>;
+
+const cleanUps: (() => unknown)[] = [];
+let warnings: string[];
+
+beforeEach(() => {
+  warnings = [];
+  jest.spyOn(Logger.prototype, 'warn').mockImplementation((text) => void warnings.push(String(text)));
+});
+
+async function cleanUp(): Promise<void> {
+  for (const each of cleanUps.splice(0).reverse()) await each();
+  jest.restoreAllMocks();
+}
+
+afterEach(cleanUp);
+
+async function start(app: TestingModule): Promise<TestingModule> {
+  await app.init();
+  cleanUps.push(() => app.close());
+  return app;
+}
+
+/** Takes a member from the object or prototype that has it, until the end of the test. */
+function remove(object: unknown, name: string): void {
+  let owner = object as object;
+  while (!Object.hasOwn(owner, name)) owner = Object.getPrototypeOf(owner) as object;
+  const member = Object.getOwnPropertyDescriptor(owner, name) as PropertyDescriptor;
+  Reflect.deleteProperty(owner, name);
+  cleanUps.push(() => Object.defineProperty(owner, name, member));
+}
+
+/** As if the package had renamed a member: its own code finds it, and other code doesn't. */
+function hiding<T extends object>(object: T, name: string): T {
+  return new Proxy(object, {
+    get(_object, key) {
+      const member: unknown = key === name ? undefined : Reflect.get(object, key);
+      return typeof member === 'function' ? (member.bind(object) as unknown) : member;
+    },
+  });
+}
+
+const expectWarning = (pattern: RegExp) => expect(warnings).toEqual([expect.stringMatching(pattern)]);
+
+describeOnDatabases('a missing private member', (bench, isPostgres) => {
+  afterEach(cleanUp);
+
+  function open(name: keyof typeof DATA_LAYERS) {
+    const layer = DATA_LAYERS[name](bench.server.url);
+    cleanUps.push(() => layer.close());
+    return layer;
+  }
+
+  describe('of a transaction host', () => {
+    it.each(Object.keys(DATA_LAYERS) as 'Knex'[])('is no warning with %s as it is', async (name) => {
+      await start(await compileWithHost(open(name), { transactions: clsTransactions() }));
+      expect(warnings).toEqual([]);
+    });
+
+    it.each([
+      ['_options', (host: Members) => remove(host, '_options')],
+      ['_options.wrapWithTransaction', (host: Members) => remove(host['_options'], 'wrapWithTransaction')],
+    ])('warns of an early release, and refuses transaction: true, without %s', async (member, change) => {
+      const app = await compileWithHost(open('Knex'), { transactions: clsTransactions() });
+      const host = app.get(TransactionHost);
+      Object.defineProperty(host, 'tx', { value: host.tx, configurable: true });
+      change(host as never);
+      await start(app);
+      expectWarning(new RegExp(`@nestjs-cls/transactional has no ${member}.*released before the commit`));
+      await expect(app.get(LockService).run('a', () => 1, { transaction: true })).rejects.toMatchObject({
+        code: 'LOCK_CONFIGURATION',
+        message: expect.stringContaining(member) as string,
+      });
+    });
+
+    it.each([
+      ['Drizzle', 'session', /Drizzle has no session\.prepareQuery.*can't see its queries/],
+      ['Drizzle', 'dialect', /Drizzle has no dialect\.escapeName.*old snapshot/],
+      ['Prisma', '_activeProvider', /Prisma has no _activeProvider.*old snapshot/],
+      ['Knex', 'context', /Knex has no context\.transaction.*can't see its queries/],
+      ['Kysely', 'getExecutor', /Kysely has no getExecutor\(\).*can't see its queries/],
+    ] as const)('warns, and still commits, when %s has no %s', async (name, member, warning) => {
+      const layer = open(name);
+      const client = hiding(layer.client as object, member);
+      const app = await start(
+        await compileWithHost({ ...layer, client }, { transactions: clsTransactions() }),
+      );
+      expectWarning(warning);
+      const id = Math.floor(Math.random() * 1e9);
+      const insert = () =>
+        clientOf(client, undefined).query(
+          app.get(TransactionHost).tx,
+          `INSERT INTO stock (id, sku, quantity) VALUES (${id}, '${id}', 0)`,
+        );
+      await app.get(LockService).run('a', insert, { transaction: true });
+      expect(await bench.dataSource.manager.countBy(Stock, { id })).toBe(1);
+    });
+  });
+
+  describe('of TypeORM or its driver', () => {
+    async function startWith(change: (dataSource: DataSource) => void): Promise<LockService> {
+      const dataSource = await bench.openDataSource();
+      change(dataSource);
+      const strategy = typeormLock({ resources: { stock: Stock } });
+      return (await start(await compileWithDataSource(dataSource, { strategy }))).get(LockService);
+    }
+
+    it('is no warning as they are', async () => {
+      await startWith(() => undefined);
+      expect(warnings).toEqual([]);
+    });
+
+    it('warns of an early release if a data source has no mark', async () => {
+      const dataSource = await bench.openDataSource();
+      remove(dataSource, '@instanceof');
+      await start(await compileWithDataSource(dataSource, {}));
+      expectWarning(/TypeORM has no @instanceof.*released before the commit/);
+    });
+
+    it('warns if query runners have no depth', async () => {
+      await startWith(({ driver }) => {
+        const create = driver.createQueryRunner.bind(driver);
+        driver.createQueryRunner = (mode) => Object.assign(create(mode), { transactionDepth: undefined });
+      });
+      expectWarning(/TypeORM has no transactionDepth.*Nested transactions/);
+    });
+
+    it('warns if another package provides the manager in an unknown way', async () => {
+      await startWith((dataSource) => {
+        const { manager } = dataSource;
+        Object.defineProperty(dataSource, 'manager', { get: () => manager });
+      });
+      expectWarning(/typeorm-transactional.*outsideLocks/);
+    });
+
+    it('warns, and reads the right row, if query builders have no loadRawResults', async () => {
+      await bench.dataSource.manager.save(
+        Stock,
+        [1, 2].map((id) => ({ id, sku: `sku ${id}`, quantity: id })),
+      );
+      const builders = SelectQueryBuilder.prototype as unknown as Members;
+      const { loadRawResults } = builders;
+      remove(builders, 'loadRawResults');
+      const locks = await startWith(() => undefined);
+      expectWarning(/TypeORM has no loadRawResults.*round trip/);
+      builders['loadRawResults'] = loadRawResults;
+      expect((await locks.run('stock:2', () => lockedRow(Stock))).id).toBe(2);
+    });
+
+    it('warns, and commits in a message of its own, if the driver hides its results', async () => {
+      let source!: DataSource;
+      const locks = await startWith((dataSource) => {
+        source = dataSource;
+        if (isPostgres) {
+          const runners = Object.getPrototypeOf(dataSource.createQueryRunner()) as {
+            connect(): Promise<object>;
+          };
+          const { connect } = runners;
+          jest.spyOn(runners, 'connect').mockImplementation(async function (this: object) {
+            return hiding(await connect.call(this), 'connection');
+          });
+        } else {
+          const connections = Object.getPrototypeOf(Connection.prototype) as { query(): unknown };
+          const { query } = connections;
+          jest.spyOn(connections, 'query').mockImplementation(function (this: object, ...request: unknown[]) {
+            return hiding(Reflect.apply(query, this, request) as object, '_rows');
+          });
+        }
+      });
+      expectWarning(isPostgres ? /pg has no connection.*round trip/ : /mysql2 has no _rows.*round trip/);
+      const sent = jest.spyOn(source.logger, 'logQuery');
+      const calls = [1, 2, 3].map(() => outcome(locks.run('report', () => undefined)));
+      expect(await Promise.all(calls)).toEqual(['fine', 'fine', 'fine']);
+      expect(sent.mock.calls.filter(([text]) => /COMMIT;BEGIN|commit and try/.test(text))).toEqual([]);
+    });
+  });
+});
+
+describe('a missing private member of @nestjs/schedule', () => {
+  async function startJob(schedule: MethodDecorator, change: (method: object) => void): Promise<void> {
+    @Injectable()
+    class Jobs {
+      @schedule
+      @ExclusiveJob('report', { oncePerTick: true })
+      async report(): Promise<void> {}
+    }
+    const imports = [ScheduleModule.forRoot(), LockModule.forRoot()];
+    change(Jobs.prototype.report);
+    await start(await Test.createTestingModule({ imports, providers: [Jobs] }).compile());
+  }
+
+  it.each([Cron('0 0 1 1 *'), Interval(3_600_000)])('is no warning as it is', async (schedule) => {
+    await startJob(schedule, () => undefined);
+    expect(warnings).toEqual([]);
+  });
+
+  it('warns that each server runs a cron job if the registry hides its jobs', async () => {
+    await startJob(Cron('0 0 1 1 *'), () => remove(SchedulerRegistry.prototype, 'getCronJobs'));
+    // The scheduler itself needs the method to stop its jobs.
+    cleanUps.reverse();
+    expectWarning(
+      /@nestjs\/schedule has no SchedulerRegistry.getCronJobs.*Jobs.report can run on every server/,
+    );
+  });
+
+  it('warns that each server runs an interval whose period is hidden', async () => {
+    await startJob(Interval(3_600_000), (method) =>
+      Reflect.defineMetadata('SCHEDULE_INTERVAL_OPTIONS', { period: 3_600_000 }, method),
+    );
+    expectWarning(/@nestjs\/schedule has no .*timeout.*Jobs.report can run on every server/);
+  });
+});
