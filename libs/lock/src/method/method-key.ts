@@ -1,6 +1,8 @@
+import { types } from 'node:util';
 import { Logger } from '@nestjs/common';
 import { LockConfigurationError, LockKeyError } from '../common/lock-error.js';
 import { checkKey, escapeSegment, normalSegment, printable } from '../common/lock-key.js';
+import { hexOfObjectId } from '../common/object-id.js';
 import type { LockKey, LockKeyFunction } from './lock-decorator-types.js';
 import type { NamedParameter } from './parameter-names.js';
 
@@ -62,6 +64,12 @@ const FORGOTTEN = new Set(['', 'undefined', 'null', 'NaN', '[object Object]', '[
 
 function checkedKey(key: unknown, label: string): string {
   if (typeof key !== 'string') {
+    if (hexOfObjectId(key) !== undefined) {
+      throw new LockKeyError(
+        `The key function of ${label} returned an ObjectId, not a string. ` +
+          'Put it behind the name of what is locked, as in `order:${id}`.',
+      );
+    }
     throw new LockKeyError(
       `The key function of ${label} returned ${typeof key === 'object' && key !== null && 'then' in key ? 'a promise' : typeof key}, ` +
         'not a string. It must return a key, or a list of keys, at once.',
@@ -119,7 +127,7 @@ const SEGMENT_IN_REQUEST = /^[\p{ID_Start}$_\d][\p{ID_Continue}$-]*$/u;
  * - `<0>` is the first argument, `<0.sku>` a property of it;
  * - `<this.tenant>` is a property of the instance.
  *
- * Values are escaped, so that user input can't make the key of another lock.
+ * An ObjectId is its hex text. Values are escaped, so that user input can't make the key of another lock.
  *
  * @throws {LockConfigurationError} the template is malformed, or names no parameter of the method.
  */
@@ -286,26 +294,39 @@ function valueOf(
   source: string,
   owner: TemplateOwner,
 ): string {
+  let parent: unknown;
   let value: unknown = placeholder.from === 'this' ? self : args[placeholder.from];
   for (const property of placeholder.path) {
+    parent = value;
     if (value === null || value === undefined) break;
     value = (value as Record<string, unknown>)[property];
   }
+  // The `id` of an ObjectId is its bytes. That of a populated Mongoose document is the hex text, and both must be one lock.
+  const segment = segmentOf(value) ?? (placeholder.path.at(-1) === 'id' ? hexOfObjectId(parent) : undefined);
+  if (segment !== undefined) return segment;
+  const reason =
+    typeof value === 'object' && value !== null
+      ? 'whose text may differ for one row, or be the same for all'
+      : 'so all such calls would share one lock';
+  throw new LockKeyError(
+    `<${placeholder.text}> in the key '${source}' of ${owner.label} is ${describe(value)}, ${reason}. ` +
+      (otherId(placeholder, value, parent) ?? nextStep(placeholder, value, owner)),
+  );
+}
+
+/** Undefined for a value that can't stand in a key. */
+function segmentOf(value: unknown): string | undefined {
   switch (typeof value) {
     case 'string':
-      if (value !== '') return escapeSegment(value);
-      break;
+      return value === '' ? undefined : escapeSegment(value);
     case 'number':
-      if (Number.isFinite(value)) return String(value);
-      break;
+      return Number.isFinite(value) ? String(value) : undefined;
     case 'bigint':
     case 'boolean':
       return String(value);
+    default:
+      return hexOfObjectId(value);
   }
-  throw new LockKeyError(
-    `<${placeholder.text}> in the key '${source}' of ${owner.label} is ${describe(value)}, so all such calls would share one lock. ` +
-      nextStep(value, owner),
-  );
 }
 
 function describe(value: unknown): string {
@@ -316,17 +337,44 @@ function describe(value: unknown): string {
   return type === undefined || type === Object ? 'an object' : `an object (${type.name})`;
 }
 
-function nextStep(value: unknown, { parameters }: TemplateOwner): string {
+const ID_NAMES = ['_id', 'id'];
+
+/** Advises a placeholder that works for this call: the id of an entity, or the id by its other name. */
+function otherId({ text, from, path }: Placeholder, value: unknown, parent: unknown): string | undefined {
+  const idOf = (object: unknown, name: string): string | undefined => {
+    if (typeof object !== 'object' || object === null) return undefined;
+    const id = ID_NAMES.find((each) => segmentOf((object as Record<string, unknown>)[each]) !== undefined);
+    return id && `${name}.${id}`;
+  };
+  let other = idOf(value, text);
+  if (value === undefined && ID_NAMES.includes(path.at(-1) ?? '') && text.includes('.')) {
+    const name = text.slice(0, text.lastIndexOf('.'));
+    other = segmentOf(parent) === undefined ? idOf(parent, name) : name;
+  }
+  return (
+    other && `Write <${other}> if that is its id${from === 'this' ? '' : ', or use a function as the key'}.`
+  );
+}
+
+function nextStep({ from }: Placeholder, value: unknown, { parameters }: TemplateOwner): string {
+  const isObject = typeof value === 'object' && value !== null;
+  // A key function gets only the arguments.
+  if (from === 'this' && value === undefined) return 'Set the property before the call.';
+  if (from === 'this' && isObject) return 'Name a property or a getter that has its id as text.';
   if (value === undefined && parameters === 'properties') {
     return 'Let a guard or a middleware set it, or refuse requests without it: the key is made after the guards and before the pipes.';
   }
   if (value === undefined) {
     return "Pass a value. The key can't see default values of parameters: pass them too, or use a function as the key.";
   }
-  if (value instanceof Date) {
+  if (types.isDate(value)) {
     return 'Say how exactly it counts with a function: (day: Date) => `report:${day.toISOString().slice(0, 10)}`.';
   }
-  if (typeof value === 'object' && value !== null)
-    return 'Name a property of it, as <order.id>, or use a function as the key.';
-  return 'A key needs a string that is not empty, a finite number, a bigint or a boolean.';
+  if (types.isPromise(value)) return 'Await it before the call.';
+  if (Array.isArray(value)) return 'Use a function as the key, which returns a list of keys.';
+  if (types.isUint8Array(value)) {
+    return "Use a function as the key: (id: Uint8Array) => `order:${Buffer.from(id).toString('hex')}`.";
+  }
+  if (isObject) return 'Use a function as the key, which returns text that is always the same for one row.';
+  return 'A key needs a string that is not empty, a finite number, a bigint, a boolean or an ObjectId.';
 }
