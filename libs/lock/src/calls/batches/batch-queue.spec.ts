@@ -1,3 +1,4 @@
+import { ObjectId } from 'bson';
 import { BatchQueue, kindOf, runsOf, type Waiter } from './batch-queue.js';
 
 const call = (since: number, length = 1): Waiter => ({ since, items: Array.from({ length }) });
@@ -84,6 +85,16 @@ describe('the kind of a call', () => {
     ];
     expect(values.map((value) => kind(value))).toEqual(values.map((value) => kind(value)));
     expect(new Set(values.map((value) => kind(value))).size).toBe(values.length);
+  });
+
+  it('is the same for equal ObjectIds, but not for their text', () => {
+    const id = new ObjectId();
+    const hex = id.toHexString();
+    expect(kind(new ObjectId(hex))).toBe(kind(id));
+    class OtherId extends ObjectId {}
+    const claim = () => ({ _bsontype: 'ObjectId', id: hex });
+    const others = [id, hex, new ObjectId(), new OtherId(hex), claim(), claim()];
+    expect(new Set(others.map((value) => kind(value))).size).toBe(others.length);
   });
 
   it('differs by the number and the borders of arguments', () => {

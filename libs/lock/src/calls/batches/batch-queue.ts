@@ -9,6 +9,7 @@
  * - A queue has one **request** at the store. It belongs to no call, so it keeps its position when a signal ends one of them.
  * - Calls that are left after a grant or a refusal make the next request. It waits behind those of other processes.
  */
+import { hexOfObjectId } from '../../common/object-id.js';
 
 /** A waiting call. Times are milliseconds of one clock. */
 export interface Waiter {
@@ -128,7 +129,7 @@ function joinsRun(maxItems: number): (call: Waiter) => boolean {
 
 /** What calls must have in common to share a run. */
 export interface Kind {
-  /** The method, the keys, and the arguments that are no objects. */
+  /** The method, the keys, and the arguments that are values. */
   readonly values: string;
   /** The object of the method, and the other arguments. */
   readonly objects: string;
@@ -136,7 +137,7 @@ export interface Kind {
 
 /**
  * Values are the same as for `Object.is`. Objects count by identity, also dates: a method may compare them with `===`, write into
- * them, or read them after a caller has changed its own.
+ * them, or read them after a caller has changed its own. An ObjectId is a value, because each request makes its own.
  */
 export function kindOf(
   method: object,
@@ -171,8 +172,12 @@ function textOf(value: unknown): string | undefined {
       const name = Symbol.keyFor(value);
       return name === undefined ? undefined : `@${JSON.stringify(name)}`;
     }
-    default:
-      return value === null ? 'null' : undefined;
+    default: {
+      if (value === null) return 'null';
+      const hex = hexOfObjectId(value);
+      // With its class, because a driver refuses the ObjectId of another version of bson.
+      return hex && `#${identityOf((value as object).constructor ?? Object)}:${hex}`;
+    }
   }
 }
 

@@ -3,6 +3,7 @@ import { getEventListeners } from 'node:events';
 import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises';
 import { Injectable, Logger, Scope, type Provider } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
+import { ObjectId } from 'bson';
 import {
   afterCommit,
   currentLease,
@@ -114,6 +115,15 @@ describe('a method with batch', () => {
       const results = await Promise.all(ids.map((id, index) => shop.sell(id, [String(index)])));
       results.forEach(([id], index) => expect(id).toBe(ids[index]));
       expect(shop.runs).toEqual(['02', '1', '3', '4']);
+    });
+
+    it('calls with equal ObjectIds', async () => {
+      const shop = await open({}, (items, id) => items.map(() => id), 'stock:<id>');
+      const [one, other] = [new ObjectId(), new ObjectId()];
+      const ids = [one, other, new ObjectId(one.toHexString()), one.toHexString()];
+      const results = await Promise.all(ids.map((id, index) => shop.sell(id, [String(index)])));
+      expect(results.flat()).toEqual(ids);
+      expect(shop.runs.toSorted()).toEqual(['02', '1', '3']);
     });
 
     it('no calls with fresh objects, and warns of that once', async () => {
