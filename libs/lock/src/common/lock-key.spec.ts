@@ -1,3 +1,4 @@
+import { ObjectId } from 'bson';
 import { LockKeyError } from './lock-error.js';
 import { checkKey, escapeSegment, resourceOf, unescapeSegment } from './lock-key.js';
 
@@ -13,6 +14,15 @@ describe('the name of a lock', () => {
 
   it('gives two different values two different segments', () => {
     expect(escapeSegment('a:b')).not.toBe(escapeSegment('a%3Ab'));
+  });
+
+  it('escapes an ObjectId or a number as a placeholder does', () => {
+    const id = new ObjectId();
+    expect([id, 42, 42n].map(escapeSegment)).toEqual([id.toHexString(), '42', '42']);
+  });
+
+  it.each([undefined, null, NaN, { _bsontype: 'ObjectId' }, ['a']])('refuses to escape %p', (value) => {
+    expect(() => escapeSegment(value as never)).toThrow(LockKeyError);
   });
 
   it('names the resource by the first segment', () => {

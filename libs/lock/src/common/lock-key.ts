@@ -1,4 +1,5 @@
 import { LockKeyError } from './lock-error.js';
+import { hexOfObjectId } from './object-id.js';
 
 /** The longest key, in bytes of UTF-8. */
 export const MAX_KEY_BYTES = 1_024;
@@ -11,11 +12,25 @@ const ESCAPE = /%([0-9A-F]{2})/g;
 /** Control characters, and halves of a surrogate pair: UTF-8 has no form for those, so that two keys would become one. */
 const UNUSABLE = /[\p{Cc}\p{Cs}]/u;
 
-/** Escapes a value, so that it can't reach beyond its own segment of a key: `a:b` becomes `a%3Ab`. */
-export function escapeSegment(value: string): string {
+/**
+ * Escapes a value, so that it can't reach beyond its own segment of a key: `a:b` becomes `a%3Ab`. An ObjectId is its hex text.
+ *
+ * @throws {LockKeyError} the value is no string, finite number, bigint or ObjectId.
+ */
+export function escapeSegment(value: string | number | bigint | { toHexString(): string }): string {
+  if (typeof value !== 'string') return textOfId(value);
   return value.replace(
     RESERVED,
     (character) => `%${character.charCodeAt(0).toString(16).toUpperCase().padStart(2, '0')}`,
+  );
+}
+
+function textOfId(value: unknown): string {
+  const text = typeof value === 'bigint' || Number.isFinite(value) ? String(value) : hexOfObjectId(value);
+  if (text !== undefined) return text;
+  const got = value === null || typeof value === 'number' ? String(value) : `a value of type ${typeof value}`;
+  throw new LockKeyError(
+    `escapeSegment needs a string, a finite number, a bigint or an ObjectId, but got ${got}. Pass the id of what is locked.`,
   );
 }
 
