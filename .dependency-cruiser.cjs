@@ -29,7 +29,15 @@ const FOLDERS = {
   'dashboard/page': { imports: ['common', 'watch'], packages: ['lit-html'] },
   module: { imports: ['application', 'common', 'calls', 'method', 'http', 'watch', 'strategies/memory'] },
   cli: {
-    imports: ['common', 'redis', 'sql', 'strategies/redis/index', 'strategies/sql/index', 'watch'],
+    imports: [
+      'common',
+      'redis',
+      'sql',
+      'strategies/redis/index',
+      'strategies/sql/index',
+      'strategies/sql/drivers',
+      'watch',
+    ],
     packages: ['ioredis'],
   },
   testing: { imports: ['common', 'calls', 'method', 'module', 'strategies/memory'] },

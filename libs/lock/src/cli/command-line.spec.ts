@@ -1,6 +1,7 @@
 import { readCommandLine, UsageError } from './command-line.js';
 
 const URL = 'redis://user:secret@localhost:6379/2';
+const DATABASE = 'mysql://user:secret@localhost/shop';
 
 describe('the command line', () => {
   it('says what to do, to which lock, and where', () => {
@@ -49,6 +50,13 @@ describe('the command line', () => {
     expect(() => readCommandLine(['list', '--cluster'], { DATABASE_URL })).toThrow(/is missing/);
   });
 
+  it('never takes REDIS_URL for clear-typeorm', () => {
+    expect(readCommandLine(['clear-typeorm'], { DATABASE_URL: DATABASE, REDIS_URL: URL })).toMatchObject({
+      address: { urls: [{ href: DATABASE }] },
+    });
+    expect(() => read(['clear-typeorm'], URL)).toThrow(/needs the database.*set DATABASE_URL/);
+  });
+
   it('reads a password with a comma, and a timeout with a unit', () => {
     expect(read(['list', '--url', ' "VALKEY://:a,b@host" ', '--timeout', '30s'])).toMatchObject({
       address: { urls: [{ href: 'redis://:a,b@host' }] },
@@ -70,8 +78,8 @@ describe('the command line', () => {
     ['an option of Redis for a schema', ['schema', 'postgres', '--json'], /--json is not for/],
     ['an option of a schema for Redis', ['list', '--finish'], /--finish is only for/],
     ['a name that would end a block of SQL', ['schema', 'postgres', '--user', 'a$step$'], /need a name/],
-    ['nothing to do', [], /first word has to be list, inspect, release or schema/],
-    ['something else to do', ['free', 'a', '--redis', URL], /inspect, release or schema/],
+    ['nothing to do', [], /first word has to be list, inspect, release, clear-typeorm or schema/],
+    ['something else to do', ['free', 'a', '--redis', URL], /first word has to be/],
     ['no key', ['inspect', '--redis', URL], /Name the lock/],
     ['two keys', ['inspect', 'a', 'b', '--redis', URL], /Name one lock/],
     ['no address', ['inspect', 'a'], /address of the store is missing/],
@@ -87,6 +95,16 @@ describe('the command line', () => {
     ['a prefix for a database', ['list', '--url', 'mysql://:secret@db', '--prefix', 'a'], /only for Redis/],
     ['a schema for Redis', ['list', '--url', URL, '--schema', 'a'], /only for a database/],
     ['a last step for leases', ['schema', 'mysql', '--leases', '--finish'], /Leave it out with --leases/],
+    ['Redis to clear', ['clear-typeorm', '--url', URL], /needs the database of the lock table/],
+    ['a prefix to clear', ['clear-typeorm', '--url', DATABASE, '--prefix', 'a'], /nothing of Redis/],
+    ['an address in the place of a key to clear', ['clear-typeorm', DATABASE], /Put .+ behind --url/],
+    ['a key beside a resource', ['clear-typeorm', 'a:1', '--resource', 'a'], /one key or one --resource/],
+    ['two resources', ['clear-typeorm', '--resource', 'a', '--resource', 'b'], /one key or one --resource/],
+    ['a key as a resource', ['clear-typeorm', '--resource', 'a:1'], /first segment of a key/],
+    ['an empty resource, which is not all', ['clear-typeorm', '--resource', ''], /first segment of a key/],
+    ['an empty key, which is not all', ['clear-typeorm', ''], /not empty/],
+    ['an empty schema to clear', ['clear-typeorm', '--schema', ''], /--schema needs a name/],
+    ['a resource to list', ['list', '--resource', 'a'], /only for the command clear-typeorm/],
     ['an unknown option', ['inspect', 'a', '--force', '--redis', URL], /'--force'/],
     ['a misspelt option with an address', ['inspect', 'a', `--${URL}`], /Unknown option/],
     ['an endless wait', ['inspect', 'a', '--redis', URL, '--timeout', 'Infinity'], /whole milliseconds/],

@@ -5,11 +5,12 @@ import { readStoreUrl, splitUrls, storeKindOf, type StoreUrl } from '../common/s
 import { type SchemaCommand, SCHEMAS } from './schema-script.js';
 
 export const HELP = `Shows the locks of redisLock() and sqlLock() with their holders and waiters, and releases stuck ones.
-Prints the SQL of the lock table.
+Prints the SQL of the lock table, and clears it after a change of strategy.
 
   nestjs-distributed-lock list [TEXT] [--url URL]
   nestjs-distributed-lock inspect KEY [--url URL]
   nestjs-distributed-lock release KEY [--url URL]
+  nestjs-distributed-lock clear-typeorm [KEY | --resource NAME] [--url URL]
   nestjs-distributed-lock schema postgres|mariadb|mysql [--user NAME] [--schema NAME] [--finish | --leases]
 
 TEXT is part of a key; on Redis also of a method, a server or a trace id, because list asks the running processes.
@@ -33,7 +34,8 @@ KEY is the lock as it was taken: 'stock:42' for @DistributedLock('stock:<id>') w
   -a, --all         list: also short holds without waiters, as with a TEXT
   -w, --watch       list: draws it again every two seconds
   --json            prints one line of JSON; durations are milliseconds
-  -y, --yes         release: does not ask. Needed without a terminal
+  -y, --yes         release, clear-typeorm: does not ask. Needed without a terminal
+  --resource NAME   clear-typeorm: only the keys with this first segment, such as stock
   --user NAME       schema: grants the rights to the application's user; NAME@HOST on MariaDB and MySQL. Can be repeated
   --schema NAME     where the table is, if not in the connection's own schema
   --finish          schema: adds the last step of an upgrade, for when no earlier release runs any more
@@ -44,8 +46,11 @@ KEY is the lock as it was taken: 'stock:42' for @DistributedLock('stock:<id>') w
 release takes the lock away from a holder that may still be running: make sure that it is not. The next
 waiter gets the lock at once, and the holder's signal aborts.
 
-Exit codes: 0 listed, held, or released; 1 the lock is free; 2 wrong usage; 3 the store can't be reached or used;
-4 not released, because the answer was no, there is no terminal, or the holder has changed.
+clear-typeorm deletes the rows that typeormLock() has left in the lock table, because fenced calls for their keys
+fail. Run it when no server uses typeormLock() for these keys any more. It never reads REDIS_URL.
+
+Exit codes: 0 listed, held, released, or cleared; 1 the lock is free; 2 wrong usage; 3 the store can't be reached or used;
+4 not released or not all cleared, because the answer was no, there is no terminal, the holder has changed, or rows are in use.
 `;
 
 /** {@link HELP} explains them. */
@@ -71,6 +76,7 @@ const OPTIONS = {
   ...SCHEMA_OPTIONS,
   ...TLS_OPTIONS,
   schema: { type: 'string' },
+  resource: { type: 'string', multiple: true },
   url: { type: 'string', multiple: true },
   redis: { type: 'string', multiple: true },
   cluster: { type: 'boolean', default: false },
@@ -98,6 +104,13 @@ export interface Command {
   readonly timeout: number;
 }
 
+/** The command `clear-typeorm`, checked. */
+export interface ClearCommand extends Pick<Command, 'address' | 'json' | 'yes' | 'timeout'> {
+  readonly action: 'clear-typeorm';
+  readonly key: string | undefined;
+  readonly resource: string | undefined;
+}
+
 export interface StoreAddress {
   readonly urls: readonly [StoreUrl, ...StoreUrl[]];
   /** For messages. */
@@ -123,11 +136,15 @@ const MAX_TIMEOUT = 600_000;
 export function readCommandLine(
   args: readonly string[],
   environment: NodeJS.ProcessEnv,
-): Command | SchemaCommand | 'help' | 'version' {
+): Command | ClearCommand | SchemaCommand | 'help' | 'version' {
   const { values, positionals, tokens } = parse(args);
   if (values.help) return 'help';
   if (values.version) return 'version';
   const isSchema = positionals[0] === 'schema';
+  const isClear = positionals[0] === 'clear-typeorm';
+  if (values.resource !== undefined && !isClear) {
+    throw new UsageError('--resource is only for the command clear-typeorm. Leave it out.');
+  }
   for (const token of tokens) {
     if (token.kind !== 'option' || token.name === 'schema' || token.name in SCHEMA_OPTIONS === isSchema)
       continue;
@@ -136,6 +153,7 @@ export function readCommandLine(
     );
   }
   if (isSchema) return schemaCommand(positionals, values);
+  if (isClear) return clearCommand(positionals, values, environment);
   const { json, yes, all, watch } = values;
   const [action, key] = actionAndKey(positionals);
   return {
@@ -176,13 +194,44 @@ function schemaCommand(
   return { action: 'schema', ...command };
 }
 
-function actionAndKey(positionals: readonly string[]): readonly [Command['action'], string] {
-  const [action, key, ...more] = positionals;
-  if (action !== 'list' && action !== 'inspect' && action !== 'release') {
-    throw new UsageError('The first word has to be list, inspect, release or schema.');
+function clearCommand(
+  positionals: readonly string[],
+  flags: Flags,
+  { DATABASE_URL }: NodeJS.ProcessEnv,
+): ClearCommand {
+  const { json, yes, resource: resources = [] } = flags;
+  const key = keyAmong(positionals);
+  const [resource] = resources;
+  if (resources.length > (key === undefined ? 1 : 0)) {
+    throw new UsageError('Name one key or one --resource, and run the command again for the next.');
   }
-  if (key === undefined && action === 'list') return [action, ''];
-  if (key === undefined) throw new UsageError(`Name the lock: ${action} stock:42`);
+  if (resource !== undefined && !/^[^:\p{Cc}]+$/u.test(resource)) {
+    throw new UsageError("--resource needs the first segment of a key: stock for 'stock:42'.");
+  }
+  if (flags.schema === '') throw new UsageError('--schema needs a name.');
+  const noDatabase = new UsageError(
+    'clear-typeorm needs the database of the lock table, and nothing of Redis. Give --url postgres://… or mysql://…, or set DATABASE_URL.',
+  );
+  const isForRedis = flags.cluster || flags.sentinel !== undefined || flags.prefix !== undefined;
+  if (isForRedis || !(flags.url ?? flags.redis ?? DATABASE_URL)) throw noDatabase;
+  const address = addressOf(flags, { DATABASE_URL });
+  if (address.urls[0].kind === 'redis') throw noDatabase;
+  return { action: 'clear-typeorm', key, resource, address, json, yes, timeout: timeoutOf(flags.timeout) };
+}
+
+function actionAndKey(positionals: readonly string[]): readonly [Command['action'], string] {
+  const [action] = positionals;
+  if (action !== 'list' && action !== 'inspect' && action !== 'release') {
+    throw new UsageError('The first word has to be list, inspect, release, clear-typeorm or schema.');
+  }
+  const key = keyAmong(positionals);
+  if (key === undefined && action !== 'list') throw new UsageError(`Name the lock: ${action} stock:42`);
+  return [action, key ?? ''];
+}
+
+function keyAmong(positionals: readonly string[]): string | undefined {
+  const [, key, ...more] = positionals;
+  if (key === undefined) return undefined;
   if (positionals.some((word) => storeKindOf(word) !== undefined)) {
     throw new UsageError('Put the address behind --url.');
   }
@@ -194,7 +243,7 @@ function actionAndKey(positionals: readonly string[]): readonly [Command['action
   } catch (error) {
     throw new UsageError((error as Error).message);
   }
-  return [action, key];
+  return key;
 }
 
 function addressOf(flags: Flags, { REDIS_URL, DATABASE_URL }: NodeJS.ProcessEnv): StoreAddress {

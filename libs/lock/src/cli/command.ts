@@ -2,6 +2,7 @@ import { maskSettings } from '../common/secrets.js';
 import { ExitCode, HELP, readCommandLine, UsageError } from './command-line.js';
 import { schemaScript } from './schema-script.js';
 import type { Surroundings } from './surroundings.js';
+import { UnreachableError } from './unreachable.js';
 
 /** Runs one command, and leaves nothing open behind it. */
 export async function runCommand(args: readonly string[], surroundings: Surroundings): Promise<ExitCode> {
@@ -10,13 +11,20 @@ export async function runCommand(args: readonly string[], surroundings: Surround
     if (command === 'help') surroundings.print(HELP);
     else if (command === 'version') surroundings.print(`${surroundings.version}\n`);
     else if (command.action === 'schema') surroundings.print(schemaScript(command));
-    else {
+    else if (command.action === 'clear-typeorm') {
+      const { clearTypeorm } = await import('./clear-command.js');
+      return await clearTypeorm(command, surroundings);
+    } else {
       // Imported here, because the other commands work without Nest.
       const { runOnStore } = await import('./lock-command.js');
       return await runOnStore(command, surroundings);
     }
     return ExitCode.DONE;
   } catch (error) {
+    if (error instanceof UnreachableError) {
+      surroundings.say(`${error.message}\n`);
+      return ExitCode.UNREACHABLE;
+    }
     if (!(error instanceof UsageError)) throw error;
     surroundings.say(`${maskSettings(error.message)}\nSee nestjs-distributed-lock --help.\n`);
     return ExitCode.USAGE;

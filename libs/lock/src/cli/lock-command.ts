@@ -12,6 +12,7 @@ import { type Command, ExitCode, UsageError } from './command-line.js';
 import type { Store } from './store.js';
 import type { Surroundings } from './surroundings.js';
 import { inspectionText, listText } from './text.js';
+import { inTime, unusable } from './unreachable.js';
 
 /** Between two drawings of `list --watch` (milliseconds). */
 const REDRAW_PAUSE = 2_000;
@@ -27,10 +28,6 @@ export async function runOnStore(command: Command, surroundings: Surroundings): 
   const store = await storeOf(command, surroundings);
   try {
     return await new LockCommand(command, surroundings, store)[command.action]();
-  } catch (error) {
-    if (!(error instanceof UnreachableError)) throw error;
-    surroundings.say(`${error.message}\n`);
-    return ExitCode.UNREACHABLE;
   } finally {
     await store.strategy.close();
   }
@@ -50,9 +47,6 @@ async function storeOf({ address, timeout }: Command, { environment }: Surroundi
     throw error;
   }
 }
-
-/** The store gave no useful answer. */
-class UnreachableError extends Error {}
 
 class LockCommand {
   constructor(
@@ -195,45 +189,21 @@ class LockCommand {
 
   /** @throws {UnreachableError} the store could not be asked, or did not answer in time. */
   private async inTime<T>(answer: Promise<T>): Promise<T> {
-    const { timeout } = this.command;
-    const { hosts } = this.command.address;
-    let timer: NodeJS.Timeout | undefined;
-    const late = new Promise<never>((_, reject) => {
-      timer = setTimeout(
-        () => reject(new UnreachableError(`No answer from ${hosts} within ${timeout} ms.`)),
-        timeout,
-      );
-    });
     try {
-      return await Promise.race([answer, late]);
+      return await inTime(answer, this.command);
     } catch (error) {
-      throw explain(error, hosts, this.store);
-    } finally {
-      clearTimeout(timer);
+      throw explain(error, this.command.address.hosts, this.store);
     }
   }
 }
-
-/** What the command has for the options that an error of the library names. */
-const HINTS: readonly (readonly [RegExp, string])[] = [
-  [/is a node of a Cluster/, 'Here that is --cluster.'],
-  [
-    /self.signed|unable to (verify|get).* certificate/i,
-    "Give the certificate of the server's authority with --cacert FILE.",
-  ],
-];
 
 function explain(error: unknown, hosts: string, { name, limitation }: Store): unknown {
   if (!(error instanceof LockUnavailableError || error instanceof LockConfigurationError)) return error;
   const cause = error instanceof LockUnavailableError ? (error.cause as Error | undefined) : undefined;
   // That option is the command's, and not the application's.
   const reason = cause?.message || error.message.replace('has createTable: false, and ', '');
-  const hints = HINTS.filter(([sign]) => sign.test(reason)).map(([, hint]) => hint);
   // A database without the table may have locks of another strategy.
-  if (error instanceof LockConfigurationError && limitation !== undefined) hints.push(limitation);
-  return new UnreachableError(
-    [`${name} at ${hosts} can't be used: ${maskSettings(reason)}`, ...hints].join('\n'),
-  );
+  return unusable(name, hosts, reason, error instanceof LockConfigurationError ? limitation : undefined);
 }
 
 function isUsed({ held, waiters }: LockInspection): boolean {

@@ -16,6 +16,8 @@ import type { Surroundings } from './surroundings.js';
  *         lock-command.ts   list, inspect and release
  *           store.ts        what they need of a store: redis-store.ts or sql-store.ts
  *           text.ts         what is printed
+ *         clear-command.ts  clear-typeorm: deletes the rows that typeormLock() has left
+ *         unreachable.ts    time-outs and failures of a store
  */
 
 /** A connection that can't be closed must not keep the shell waiting (milliseconds). */

@@ -1,15 +1,14 @@
 import { sqlLock } from '../strategies/sql/index.js';
 import type { StoreAddress } from './command-line.js';
-import { strategyOf, tlsOptionsOf, type Store } from './store.js';
+import { databaseAt, strategyOf, type Store } from './store.js';
 
 /** The least that the strategy takes (milliseconds). */
 const MIN_TIMEOUT = 100;
 
 /** The locks of `sqlLock()`. The command never creates their table. */
-export function sqlStore({ urls: [{ href }], hosts, schema, tls }: StoreAddress, timeout: number): Store {
-  // pg would prefer the URL's own TLS settings to the flags.
-  const url = tls === undefined ? href : href.replace(/(?<=[?&])ssl\w*=[^&]*&?/g, '');
-  const options = tls && { ssl: tlsOptionsOf(tls) };
+export function sqlStore(address: StoreAddress, timeout: number): Store {
+  const { hosts, schema } = address;
+  const { url, options } = databaseAt(address);
   return {
     strategy: strategyOf(
       sqlLock({ url, options, schema, timeout: Math.max(timeout, MIN_TIMEOUT), createTable: false }),

@@ -1,7 +1,7 @@
 import { readFileSync } from 'node:fs';
 import type { ConnectionOptions } from 'node:tls';
 import type { LockStrategy, LockStrategyFactory } from '../common/lock-strategy.js';
-import { UsageError, type TlsFlags } from './command-line.js';
+import { UsageError, type StoreAddress, type TlsFlags } from './command-line.js';
 
 /** The store whose locks a command shows. */
 export interface Store {
@@ -23,6 +23,20 @@ export function strategyOf(factory: LockStrategyFactory): Store['strategy'] {
       throw new Error('There is no application here.');
     },
   }) as Store['strategy'];
+}
+
+/**
+ * The URL of a database, and the options for its driver.
+ *
+ * @throws {UsageError} a file can't be read.
+ */
+export function databaseAt({ urls: [{ href }], tls }: StoreAddress): {
+  readonly url: string;
+  readonly options?: object;
+} {
+  if (tls === undefined) return { url: href };
+  // pg would prefer the URL's own TLS settings to the flags.
+  return { url: href.replace(/(?<=[?&])ssl\w*=[^&]*&?/g, ''), options: { ssl: tlsOptionsOf(tls) } };
 }
 
 /** @throws {UsageError} a file can't be read. */

@@ -30,8 +30,9 @@ export function checkFence(
 ): void {
   if (row?.['source'] !== 'lease') {
     throw new LockConfigurationError(
-      `"${key}" was locked by typeormLock() before, whose tokens can't be compared with those of this lock. Delete its row from ` +
-        'distributed_lock when no server uses typeormLock() for it any more.',
+      `"${key}" was locked by typeormLock() before, whose tokens can't be compared with those of this lock. ` +
+        'When no server uses typeormLock() for it any more, run "npx nestjs-distributed-lock clear-typeorm" ' +
+        'with this database in DATABASE_URL. It deletes the rows of typeormLock() from distributed_lock.',
       { key, strategy },
     );
   }

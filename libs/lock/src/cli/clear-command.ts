@@ -1,0 +1,183 @@
+import { printable } from '../common/lock-key.js';
+import { errorText } from '../sql/failures.js';
+import { lockTableIn } from '../sql/lock-table.js';
+import { MYSQL } from '../sql/mysql.js';
+import { POSTGRES } from '../sql/postgres.js';
+import { TypeormRows } from '../sql/typeorm-rows.js';
+import {
+  failureIn,
+  type SqlConnection,
+  type SqlDriver,
+  type SqlResult,
+} from '../strategies/sql/drivers/driver.js';
+import { mysqlDriver } from '../strategies/sql/drivers/mysql2.js';
+import { pgDriver } from '../strategies/sql/drivers/pg.js';
+import { sourceOfUrl } from '../strategies/sql/drivers/url-source.js';
+import { count, duration } from '../watch/words.js';
+import { type ClearCommand, ExitCode, UsageError } from './command-line.js';
+import { databaseAt } from './store.js';
+import type { Surroundings } from './surroundings.js';
+import { inTime, UnreachableError, unusable } from './unreachable.js';
+
+/**
+ * Runs `clear-typeorm`. `typeorm-rows.ts` says why the rows can go.
+ *
+ * @throws {UnreachableError}
+ * @throws {UsageError}
+ */
+export async function clearTypeorm(command: ClearCommand, surroundings: Surroundings): Promise<ExitCode> {
+  const database = new Database(command);
+  const { sql, table } = database;
+  const rows = new TypeormRows(sql, table, command, (statement) => database.run(statement));
+  try {
+    await rows.prepare();
+    const found = command.yes ? undefined : await rows.count();
+    if (found && !(await isConfirmed(found, command, surroundings))) {
+      if (command.json) surroundings.print(`${JSON.stringify({ cleared: false, found, deleted: 0 })}\n`);
+      return ExitCode.NOT_RELEASED;
+    }
+    if (found !== 0) await rows.clear();
+    return report(rows, command, surroundings);
+  } catch (error) {
+    const failure = await database.explain(error);
+    if (rows.deleted > 0) {
+      failure.message += `\nAt least ${count(rows.deleted, 'row')} had been deleted by then. Run the command again for the rest.`;
+    }
+    throw failure;
+  } finally {
+    database.close();
+  }
+}
+
+async function isConfirmed(
+  found: number,
+  command: ClearCommand,
+  surroundings: Surroundings,
+): Promise<boolean> {
+  surroundings.say(
+    `The lock table at ${command.address.hosts} has ${rowsText(found, command)}.\n` +
+      'Make sure that no server uses typeormLock() for these keys any more: two strategies do not exclude each other.\n',
+  );
+  if (surroundings.ask === undefined) {
+    surroundings.say('Not deleted: there is no terminal to confirm in. Use --yes to skip the question.\n');
+    return false;
+  }
+  const isSure = await surroundings.ask(`Delete ${count(found, 'row')}? [y/N] `);
+  if (!isSure) surroundings.say('Not deleted.\n');
+  return isSure;
+}
+
+function report(
+  { deleted, left, longestHold }: TypeormRows,
+  command: ClearCommand,
+  surroundings: Surroundings,
+): ExitCode {
+  const { locked, heldAtLeast, ticks } = left;
+  const found = deleted + locked + heldAtLeast + ticks;
+  const cleared = locked + heldAtLeast === 0;
+  const lines = [
+    `Deleted ${rowsText(deleted, command)}.`,
+    locked > 0 &&
+      `Left ${count(locked, 'row')} with a running holder. Stop the servers that use typeormLock(), and run this again.`,
+    heldAtLeast > 0 &&
+      `Left ${count(heldAtLeast, 'row')} inside holdAtLeast. Run this again in ${duration(longestHold)}.`,
+    ticks > 0 && `Left ${count(ticks, 'row')} with a claimed tick. Those hinder no fenced call.`,
+    found === 0 &&
+      `If you expected some, check ${whatToCheck(command)}--schema, and the address and name of the database (${command.address.hosts}).`,
+  ].filter((line) => line !== false);
+  surroundings.print(
+    `${command.json ? JSON.stringify({ cleared, found, deleted, left }) : lines.join('\n')}\n`,
+  );
+  return cleared ? ExitCode.DONE : ExitCode.NOT_RELEASED;
+}
+
+function rowsText(rows: number, { key, resource }: ClearCommand): string {
+  const text = `${count(rows, 'row')} of typeormLock()`;
+  if (key !== undefined) return `${text} for the key "${printable(key)}"`;
+  return resource === undefined ? text : `${text} for the resource "${printable(resource)}"`;
+}
+
+function whatToCheck({ key, resource }: ClearCommand): string {
+  if (key !== undefined) return 'the key (a first segment needs --resource), ';
+  return resource === undefined ? '' : '--resource, ';
+}
+
+/** How often a statement is sent if it conflicts with other transactions. */
+const MAX_TRIES = 3;
+
+/** One connection to the database of the lock table, by a driver of `sqlLock()`. */
+class Database {
+  readonly sql;
+  readonly table;
+  private readonly driver: SqlDriver;
+  private connection: SqlConnection | undefined;
+
+  /** @throws {UsageError} the driver is not installed, or refuses the address. */
+  constructor(private readonly command: ClearCommand) {
+    const { address } = command;
+    const { url, options } = databaseAt(address);
+    const isPostgres = address.urls[0].kind === 'postgres';
+    // What is used here is the same on MariaDB.
+    this.sql = isPostgres ? POSTGRES : MYSQL;
+    try {
+      const source = sourceOfUrl({ ...address.urls[0], href: url }, options);
+      this.driver = (isPostgres ? pgDriver : mysqlDriver)(source);
+      this.table = lockTableIn(this.sql, address.schema ?? source.schema);
+    } catch (error) {
+      throw new UsageError(errorText(error).replace(/^sqlLock/, 'clear-typeorm'));
+    }
+  }
+
+  async run(statement: string): Promise<SqlResult> {
+    const { command, driver } = this;
+    // A statement on a broken connection fails by itself.
+    const connection = (this.connection ??= driver.open(command.timeout, () => undefined));
+    await inTime(connection.opened, command);
+    for (let tries = 1; ; tries += 1) {
+      try {
+        return await inTime(connection.run(statement), command);
+      } catch (error) {
+        if (tries === MAX_TRIES || failureIn(driver, error) !== 'conflict') throw error;
+      }
+    }
+  }
+
+  async explain(error: unknown): Promise<UnreachableError> {
+    if (error instanceof UnreachableError) return error;
+    return unusable(
+      'The database',
+      this.command.address.hosts,
+      errorText(error),
+      await this.adviceFor(error),
+    );
+  }
+
+  close(): void {
+    this.connection?.end();
+  }
+
+  private async adviceFor(error: unknown): Promise<string | undefined> {
+    switch (failureIn(this.driver, error)) {
+      case 'no table':
+        return this.whereTheTableIs();
+      case 'schema':
+        return `The command needs the rights SELECT, UPDATE and DELETE on the lock table ${this.table.path}.`;
+      case 'read-only':
+        return 'Give the address of the primary.';
+      default:
+        return undefined;
+    }
+  }
+
+  private async whereTheTableIs(): Promise<string> {
+    const homes = await this.run(
+      "SELECT table_schema AS home FROM information_schema.tables WHERE table_name = 'distributed_lock' ORDER BY 1 LIMIT 5",
+    ).then(
+      ({ rows }) => rows.map(({ home }) => `--schema ${printable(String(home))}`),
+      () => [],
+    );
+    return homes.length === 0
+      ? 'Give the database that has the lock table: that of your transactions.'
+      : `A lock table is found with ${homes.join(', or ')}.`;
+  }
+}
