@@ -86,6 +86,12 @@ describeOnDatabases('a client that renames columns', (bench) => {
     expect(await oldRows()).toBe(1);
   });
 
+  it('refuses the call if its fence can’t be read', async () => {
+    await expect(fenceManyKeys(knexWith((column) => `x${column}`.replace('xversion', 'version')))).rejects.toThrow(
+      'lacks the columns seen and source',
+    );
+  });
+
   it('warns and deletes nothing if the purge can’t read its rows', async () => {
     await fenceManyKeys(knexWith((column) => column.replace('_', '-')));
     await eventually('it warns', () => warn.mock.calls.some(([text]) => /table grows/.test(String(text))));

@@ -28,7 +28,14 @@ export function checkFence(
   row: Readonly<Record<string, unknown>> | undefined,
   strategy?: string,
 ): void {
-  if (row?.['source'] !== 'lease') {
+  if (row?.['source'] === undefined || row['seen'] === undefined) {
+    throw new LockConfigurationError(
+      `The fence of "${key}" can't be checked: the answer of the database lacks the columns seen and source. Let the client ` +
+        'answer rows as objects, and change only the case of their columns.',
+      { key, strategy },
+    );
+  }
+  if (row['source'] !== 'lease') {
     throw new LockConfigurationError(
       `"${key}" was locked by typeormLock() before, whose tokens can't be compared with those of this lock. ` +
         'When no server uses typeormLock() for it any more, run "npx nestjs-distributed-lock clear-typeorm" ' +
