@@ -1,14 +1,13 @@
-import {
-  SpanKind,
-  SpanStatusCode,
-  metrics,
-  trace,
-  type Attributes,
-  type Histogram,
-} from '@opentelemetry/api';
+import * as api from '@opentelemetry/api';
+import type { Attributes, Histogram } from '@opentelemetry/api';
 import { LockBusyError, LockError, LockLostError, LockUnavailableError } from '../common/lock-error.js';
 import { LockInstrumentation, type LockEvent } from '../common/lock-events.js';
 import { OTHER_KEYS, resourceOf } from '../common/lock-key.js';
+import { exportOf, unfitPackage } from '../common/optional-packages.js';
+
+const { SpanKind, SpanStatusCode, trace } = api;
+/** Undefined before version 1.3. */
+const metrics = exportOf(api, 'metrics') as typeof api.metrics;
 
 const SCOPE = 'nestjs-distributed-lock';
 
@@ -27,9 +26,13 @@ const BUCKET_BOUNDS_S = [
  * `lock.resource` is the key as it stands on the method, else the part of the key before the colon, else `<other keys>`. It
  * is never a raw key, for cardinality and privacy.
  *
+ * @throws {LockConfigurationError} this version of `@opentelemetry/api` has no metrics.
+ *
  * @publicApi
  */
 export function openTelemetry(): LockInstrumentation {
+  if (metrics === undefined)
+    throw unfitPackage('openTelemetry()', '@opentelemetry/api', 'the installed one has no metrics');
   return new OpenTelemetryInstrumentation();
 }
 

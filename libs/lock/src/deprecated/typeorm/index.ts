@@ -1,7 +1,14 @@
-import { Column, Entity, PrimaryColumn, VirtualColumn } from 'typeorm';
+import * as typeorm from 'typeorm';
+import { exportOf } from '../../common/optional-packages.js';
 
 export { currentEntityManager } from './managers.js';
 export type { MappedResource, RowLockMode } from './options.js';
+
+const { Column, Entity, PrimaryColumn } = typeorm;
+
+/** TypeORM has it since 0.3.11. Before that, the entity has no `session`. */
+const VirtualColumn = (exportOf(typeorm, 'VirtualColumn') ??
+  (() => () => undefined)) as typeof typeorm.VirtualColumn;
 
 /** @deprecated A column of {@link DistributedLockEntity}. */
 export type FencedBy = 'sequence' | 'lease';

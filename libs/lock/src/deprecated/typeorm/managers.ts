@@ -1,4 +1,4 @@
-import { getDataSourceToken } from '@nestjs/typeorm';
+import * as nestTypeorm from '@nestjs/typeorm';
 import type { DataSource, EntityManager } from 'typeorm';
 import { LockNotOwnedError } from '../../common/lock-error.js';
 import type { LockRequest, LockStrategy, StrategyContext } from '../../common/lock-strategy.js';
@@ -35,7 +35,8 @@ export function currentEntityManager(dataSource?: string): EntityManager {
   ) {
     const { source } = frame.transaction.link;
     if (source === undefined || !tokens.has(source) || !frame.captures) continue;
-    if (dataSource !== undefined && tokens.get(source) !== getDataSourceToken(dataSource)) continue;
+    if (dataSource !== undefined && tokens.get(source) !== nestTypeorm.getDataSourceToken(dataSource))
+      continue;
     if (frame.transaction.isOpen) return (source as DataSource).createQueryRunner().manager;
     break;
   }

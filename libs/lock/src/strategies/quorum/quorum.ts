@@ -1,12 +1,14 @@
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
-import { Redis, type RedisOptions } from 'ioredis';
+import type { Redis, RedisOptions } from 'ioredis';
 // @ts-expect-error: the package has types, but its `exports` hide them. What is used of it is declared below.
-import Redlock from 'redlock';
+import * as redlock from 'redlock';
 import { LockConfigurationError, LockUnavailableError } from '../../common/lock-error.js';
+import { exportOf, unfitPackage } from '../../common/optional-packages.js';
 import { withoutSecrets } from '../../common/secrets.js';
 import { EvictionWatch, fieldsOf } from '../../redis/evictions.js';
+import { checkCommandTimeout, newRedis } from '../../redis/ioredis.js';
 import { addressOf, followLogin, type CurrentOptions } from '../../redis/redis-address.js';
 import { MissingRights, refusedIn, tryCommands } from '../../redis/refusals.js';
 
@@ -43,11 +45,18 @@ interface RedlockClient {
   extend(lock: RedlockLock, duration: number): Promise<RedlockLock>;
 }
 
-const RedlockPackage = Redlock as new (
+const RedlockPackage = exportOf(redlock as object, 'default') as new (
   clients: readonly Redis[],
   settings: { readonly retryCount: number; readonly driftFactor: number },
   scripts?: { readonly extendScript: () => string },
 ) => RedlockClient;
+
+/** @throws {LockConfigurationError} the package doesn't tell a node that refuses from one that is down, as before version 5. */
+function checkRedlock(): void {
+  if (RedlockPackage === undefined || exportOf(redlock as object, 'ResourceLockedError') === undefined) {
+    throw unfitPackage('quorumLock()', 'redlock', "the installed one doesn't report how each node voted");
+  }
+}
 
 /**
  * Replaces the package's script, with which a renewal that arrives late would shorten a lease that was extended meanwhile.
@@ -117,6 +126,8 @@ export class Quorum {
     readonly strategy: string,
     { nodes, nodeTimeout, eviction, drift }: QuorumSettings,
   ) {
+    checkRedlock();
+    checkCommandTimeout('quorumLock()');
     this.drift = drift;
     this.clients = nodes.map((node) => this.watched(clientOf(node, nodeTimeout)));
     this.evictions = new EvictionWatch('quorumLock', eviction === 'accept', this.logger, () => {
@@ -295,7 +306,7 @@ export class Quorum {
 }
 
 function clientOf({ options, prefix }: QuorumNode, commandTimeout: number): Redis {
-  const client = new Redis({ ...options(), ...CONNECTION, commandTimeout, keyPrefix: prefix });
+  const client = newRedis({ ...options(), ...CONNECTION, commandTimeout, keyPrefix: prefix });
   followLogin(client.options, options);
   return client;
 }

@@ -1,9 +1,12 @@
 import { inspect } from 'node:util';
+import * as nestTypeorm from '@nestjs/typeorm';
+import * as typeorm from 'typeorm';
 import type { EntityTarget, ObjectLiteral } from 'typeorm';
 import { checkKnownOptions, type OptionNames } from '../../common/known-options.js';
 import { checkDuration } from '../../common/lock-call-options.js';
 import { LockConfigurationError } from '../../common/lock-error.js';
 import type { LockStrategyFactory } from '../../common/lock-strategy.js';
+import { exportOf, unfitPackage } from '../../common/optional-packages.js';
 import { fromText, type SettingKinds, type Settings } from '../../common/settings.js';
 import { without } from '../../deprecated/options.js';
 import { adaptBuiltIn } from '../../deprecated/strategies.js';
@@ -25,7 +28,7 @@ import { TypeormLockStrategy } from './typeorm-lock.strategy.js';
  * Needs the migration {@link InstallDistributedLock1798156800000}, and PostgreSQL, MySQL or MariaDB. The isolation level is READ
  * COMMITTED: under a stricter one the method would read data from before its wait.
  *
- * @throws {LockConfigurationError} an option has a value that can't work.
+ * @throws {LockConfigurationError} an option has a value that can't work, or TypeORM is too old.
  *
  * @example
  * ```ts
@@ -38,6 +41,7 @@ export function typeormLock(settings?: TypeormLockSettings): LockStrategyFactory
 /** The same without text, for `Parameters<…>`, which reads the last signature. */
 export function typeormLock(options?: TypeormLockOptions): LockStrategyFactory;
 export function typeormLock(settings: TypeormLockSettings = {}): LockStrategyFactory {
+  checkTypeorm('typeormLock()');
   const options = fromText(settings as Settings<TypeormLockOptions>, KINDS);
   checkKnownOptions('typeormLock', without(options, ...OLD_TYPEORM_OPTIONS), OPTIONS);
   const { resources = {}, maxConnections, connectTimeout = 1_000, currentManager } = options;
@@ -67,6 +71,14 @@ export function typeormLock(settings: TypeormLockSettings = {}): LockStrategyFac
 }
 
 /** Other strategies take a list of names here. An entity can't be told from such a name. */
+/** @throws {LockConfigurationError} a package is from before TypeORM 0.3, which brought data sources. */
+export function checkTypeorm(user: string): void {
+  const fault = 'the installed one has no data sources';
+  if (exportOf(typeorm, 'DataSource') === undefined) throw unfitPackage(user, 'typeorm', fault);
+  if (exportOf(nestTypeorm, 'getDataSourceToken') === undefined)
+    throw unfitPackage(user, '@nestjs/typeorm', fault);
+}
+
 function checkResources(resources: unknown): void {
   if (
     typeof resources === 'object' &&

@@ -9,6 +9,7 @@ import {
   OLD_TRANSACTIONS_OPTIONS,
   tuningOf,
 } from '../../deprecated/typeorm/options.js';
+import { checkTypeorm } from './typeorm-lock.js';
 import { TypeormTransactions } from './typeorm-transactions.js';
 
 /** How {@link typeormTransactions} works. All durations are milliseconds. */
@@ -40,7 +41,7 @@ export interface TypeormTransactionsOptions extends DeprecatedTransactionsOption
  *
  * Needs the migration {@link InstallDistributedLock1798156800000}.
  *
- * @throws {LockConfigurationError} an option is unknown, or has a value that can't work.
+ * @throws {LockConfigurationError} an option is unknown, or has a value that can't work. Or TypeORM is too old.
  *
  * @publicApi
  */
@@ -50,6 +51,7 @@ export function typeormTransactions(options?: TypeormTransactionsOptions): LockT
 export function typeormTransactions(
   settings: Settings<TypeormTransactionsOptions> = {},
 ): LockTransactionsFactory {
+  checkTypeorm('typeormTransactions()');
   const options = fromText<TypeormTransactionsOptions>(settings, { ttl: 'duration', waitTime: 'duration' });
   checkKnownOptions('typeormTransactions', without(options, ...OLD_TRANSACTIONS_OPTIONS), OPTIONS, '');
   const { ttl = 10_000, waitTime = 15_000, currentManager } = options;

@@ -1,5 +1,6 @@
-import { Redis, type Cluster, type ClusterOptions, type RedisOptions } from 'ioredis';
+import type { Cluster, ClusterOptions, Redis, RedisOptions } from 'ioredis';
 import { LockConfigurationError } from '../../../common/lock-error.js';
+import { newRedis } from '../../../redis/ioredis.js';
 import { addressOf, followLogin, type CurrentOptions, type Login } from '../../../redis/redis-address.js';
 
 /**
@@ -81,7 +82,7 @@ export function sourceFromOptions(options: CurrentOptions): ConnectionSource {
   return {
     keyPrefix: prefixOf(options()),
     address: addressOf(options()),
-    connection: () => new Redis({ ...options(), ...PLAIN }),
+    connection: () => newRedis({ ...options(), ...PLAIN }),
   };
 }
 

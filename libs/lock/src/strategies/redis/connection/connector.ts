@@ -3,6 +3,7 @@ import type { Redis } from 'ioredis';
 import { LockConfigurationError } from '../../../common/lock-error.js';
 import { withoutSecrets } from '../../../common/secrets.js';
 import { fieldsOf, type EvictionWatch } from '../../../redis/evictions.js';
+import { checkShardedChannels } from '../../../redis/ioredis.js';
 import { answerTo, MissingRights } from '../../../redis/refusals.js';
 import { sixteenDigits } from '../core/wire.js';
 import type { LocalClock } from '../local-clock.js';
@@ -182,6 +183,7 @@ export class Connector implements Server {
     const answeredAt = localClock.now();
     if (told.isCluster !== isCluster) throw wrongKind(isCluster);
     if (isCluster && !told.sharded) throw tooOldForCluster();
+    if (told.sharded) checkShardedChannels(commands);
     let inbox = commands;
     const clients = [told.client];
     if (!told.resp3) {

@@ -1,4 +1,4 @@
-import { LockConfigurationError } from '../../../common/lock-error.js';
+import { type OptionalPackage, unfitPackage } from '../../../common/optional-packages.js';
 import type { LeaseTable } from '../../../sql/leases/lease-table.js';
 
 /** The answer to one statement. Values are text or null, whatever parsers the application has set. */
@@ -64,13 +64,10 @@ export function failureIn({ failures }: SqlDriver, error: unknown): SqlFailure |
 
 /** @throws {LockConfigurationError} the package is not installed. */
 export function loaded<Package>(
-  name: string,
+  name: OptionalPackage,
   load: () => { readonly exports?: unknown; readonly cause?: unknown },
 ): Package {
   const { exports, cause } = load();
   if (exports !== undefined) return exports as Package;
-  throw new LockConfigurationError(
-    `sqlLock can't load the package ${name}. Install it: npm install ${name}`,
-    { cause },
-  );
+  throw unfitPackage('sqlLock()', name, "it can't be loaded", cause);
 }

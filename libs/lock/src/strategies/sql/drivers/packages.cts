@@ -18,6 +18,15 @@ export function loadPg(): Loading {
   }
 }
 
+/** Undefined if the package hides its manifest. */
+export function versionOfPg(): string | undefined {
+  try {
+    return (require('pg/package.json') as { readonly version: string }).version;
+  } catch {
+    return undefined;
+  }
+}
+
 export function loadMysql2(): Loading {
   try {
     return { exports: require('mysql2') };

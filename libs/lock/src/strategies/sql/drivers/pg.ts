@@ -1,7 +1,8 @@
 import type { Client, ClientConfig, CustomTypesConfig, QueryResult } from 'pg';
+import { unfitPackage } from '../../../common/optional-packages.js';
 import { FIND_POSTGRES_SCHEMA, PostgresLeaseTable } from '../../../sql/leases/postgres-lease-table.js';
 import { APPLICATION_NAME, type DriverSource, KEEP_ALIVE_MS, loaded, type SqlDriver } from './driver.js';
-import { loadPg } from './packages.cjs';
+import { loadPg, versionOfPg } from './packages.cjs';
 
 /** What is read of a pool. `Client` is no documented member: without it, that of the package is used. */
 interface PgPool {
@@ -18,10 +19,10 @@ export function isPgPool(pool: object): boolean {
   return 'connect' in pool && 'totalCount' in pool && 'options' in pool;
 }
 
-/** @throws {LockConfigurationError} the package is not installed. */
+/** @throws {LockConfigurationError} the package is not installed, or too old. */
 export function pgDriver(source: DriverSource): SqlDriver {
   const pool = source.pool as PgPool | undefined;
-  const PgClient = pool?.Client ?? loaded<{ Client: typeof Client }>('pg', loadPg).Client;
+  const PgClient = pool?.Client ?? installedClient();
   // Whether statements bring their own settings, which cost a free lock a tenth more. They do so once one has conflicted under
   // a stricter isolation level, or was given up: it may still wait for a row, and keep its session.
   let isGuarded = false;
@@ -83,4 +84,14 @@ export function pgDriver(source: DriverSource): SqlDriver {
       };
     },
   };
+}
+
+/** Before version 8.0.3, `connect()` never settles on Node 14 and later. No feature shows that, so the version has to. */
+function installedClient(): typeof Client {
+  const pg = loaded<{ Client: typeof Client }>('pg', loadPg);
+  const version = versionOfPg() ?? '';
+  if (/^([0-7]\.|8\.0\.[0-2]$)/.test(version)) {
+    throw unfitPackage('sqlLock()', 'pg', `the installed ${version} can't connect on this version of Node`);
+  }
+  return pg.Client;
 }
