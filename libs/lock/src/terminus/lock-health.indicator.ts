@@ -1,10 +1,19 @@
 import { randomUUID } from 'node:crypto';
-import { Inject, Injectable } from '@nestjs/common';
-import { HealthIndicatorService, type HealthIndicatorResult } from '@nestjs/terminus';
+import { Inject, Injectable, type Type } from '@nestjs/common';
+import { ModuleRef } from '@nestjs/core';
+import * as terminus from '@nestjs/terminus';
 import { readDuration } from '../common/lock-call-options.js';
 import { LockBusyError } from '../common/lock-error.js';
 import { LockStrategyProvider } from '../common/lock-strategy.provider.js';
+import { exportOf, unfitPackage } from '../common/optional-packages.js';
 import { type Settings } from '../common/settings.js';
+
+/** Makes the results since Terminus 11. */
+const IndicatorService = exportOf(terminus, 'HealthIndicatorService') as Type | undefined;
+
+/** How an indicator says "down" in Terminus 10, which counts every returned result as healthy. */
+const HealthCheckError = exportOf(terminus, 'HealthCheckError') as
+  (new (message: string, causes: object) => Error) | undefined;
 
 /** The options of {@link LockHealthIndicator.isHealthy}. */
 export interface LockHealthOptions {
@@ -36,22 +45,45 @@ export class LockHealthIndicator {
    */
   private readonly tries = new Map<string, Promise<string>>();
 
+  /**
+   * @param health - the `HealthIndicatorService`. Terminus 10 has none, and ignores this parameter.
+   * @throws {LockConfigurationError} this version of Terminus can't work.
+   */
   constructor(
-    @Inject(HealthIndicatorService) private readonly health: HealthIndicatorService,
+    @Inject(IndicatorService ?? ModuleRef) private readonly health: object,
     @Inject(LockStrategyProvider) private readonly strategies: LockStrategyProvider,
-  ) {}
+  ) {
+    if (IndicatorService === undefined && HealthCheckError === undefined) {
+      throw unfitPackage(
+        'LockHealthIndicator',
+        '@nestjs/terminus',
+        'the installed one has no HealthIndicatorService',
+      );
+    }
+  }
 
-  /** Up with the time of each strategy, or down with the message of the one that failed. */
+  /**
+   * Up with the time of each strategy, or down with the message of the one that failed.
+   *
+   * @throws with Terminus 10, its `HealthCheckError` in place of the result "down".
+   */
   async isHealthy<const Key extends string>(
     key: Key,
     { strategy, timeout: typed = 1_000 }: Settings<LockHealthOptions> = {},
-  ): Promise<HealthIndicatorResult<Key>> {
+  ): Promise<Record<Key, terminus.HealthIndicatorResult[string]>> {
     const timeout = typeof typed === 'string' ? readDuration('LockHealthIndicator', 'timeout', typed) : typed;
-    const indicator = this.health.check(key);
     const names = strategy === undefined ? this.strategies.names : [strategy];
     const tried = await Promise.all(names.map((name) => this.tryLock(name, timeout)));
     const details = Object.fromEntries(names.map((name, place) => [name, tried[place] ?? '']));
-    return tried.some((result) => result.startsWith(DOWN)) ? indicator.down(details) : indicator.up(details);
+    const status = tried.some((result) => result.startsWith(DOWN)) ? 'down' : 'up';
+    if (IndicatorService !== undefined) {
+      const indicator = (this.health as terminus.HealthIndicatorService).check(key);
+      return status === 'up' ? indicator.up(details) : indicator.down(details);
+    }
+    const result = { [key]: { ...details, status } } as terminus.HealthIndicatorResult<Key>;
+    if (status === 'down' && HealthCheckError !== undefined)
+      throw new HealthCheckError(`${key} is down`, result);
+    return result;
   }
 
   private tryLock(name: string, timeout: number): Promise<string> {
