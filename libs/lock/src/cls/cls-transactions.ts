@@ -1,6 +1,7 @@
-import { getTransactionHostToken } from '@nestjs-cls/transactional';
+import { ModulesContainer } from '@nestjs/core';
+import * as transactional from '@nestjs-cls/transactional';
 import type { Query } from '../application/clients.js';
-import type { TransactionHost } from '../application/transaction-hosts.js';
+import { isTransactionHost, type TransactionHost } from '../application/transaction-hosts.js';
 import { checkKnownOptions, type OptionNames } from '../common/known-options.js';
 import { checkDuration } from '../common/lock-call-options.js';
 import { LockConfigurationError } from '../common/lock-error.js';
@@ -10,6 +11,7 @@ import {
   type LockTransactionsFactory,
   type TransactionRequest,
 } from '../common/lock-transactions.js';
+import { exportOf, unfitPackage } from '../common/optional-packages.js';
 import { fromText, type Settings } from '../common/settings.js';
 import { FencedHost } from './fenced-host.js';
 
@@ -35,7 +37,7 @@ export interface ClsTransactionsOptions {
  *
  * Needs the table `distributed_lock` in PostgreSQL, MariaDB or MySQL.
  *
- * @throws {LockConfigurationError} an option is unknown, or has a value that can't work.
+ * @throws {LockConfigurationError} an option is unknown, or has a value that can't work. Or the version of the package can't.
  *
  * @publicApi
  */
@@ -52,6 +54,7 @@ export function clsTransactions(settings: Settings<ClsTransactionsOptions> = {})
       `clsTransactions: query must be a function such as (tx, sql) => tx.any(sql), got a ${typeof query}.`,
     );
   }
+  if (!isHostClass(exportOf(transactional, 'TransactionHost'))) throw unfit('has another TransactionHost');
   return (nest) => new FencedTransactions(nest, Math.ceil(waitTime), query);
 }
 
@@ -93,10 +96,42 @@ class FencedTransactions extends LockTransactions {
   private hostOf(connectionName: string | undefined): FencedHost {
     let host = this.hosts.get(connectionName);
     if (host === undefined) {
-      const found = this.nest.get<TransactionHost>(getTransactionHostToken(connectionName));
+      const found = findHost(this.nest, connectionName);
+      const adapter = (found as Partial<TransactionHost>)._options;
+      if (typeof adapter?.wrapWithTransaction !== 'function')
+        throw unfit('hides the adapter of its TransactionHost');
       host = new FencedHost(found, this.waitTime, this.query);
       this.hosts.set(connectionName, host);
     }
     return host;
   }
+}
+
+/**
+ * The token of the default connection is a class. A package with both an ESM and a CommonJS build has that class twice, and a
+ * CommonJS application provides the one that this file doesn't get.
+ */
+function findHost(nest: StrategyContext, connectionName: string | undefined): TransactionHost {
+  if (connectionName) {
+    const tokenOf = exportOf(transactional, 'getTransactionHostToken') as
+      ((name: string) => unknown) | undefined;
+    if (tokenOf === undefined) throw unfit('has no named connections');
+    return nest.get(tokenOf(connectionName));
+  }
+  try {
+    return nest.get(exportOf(transactional, 'TransactionHost'));
+  } catch (error) {
+    const modules = [...nest.get<ModulesContainer>(ModulesContainer).values()];
+    const token = modules.flatMap(({ providers }) => [...providers.keys()]).find(isHostClass);
+    if (token === undefined) throw error;
+    return nest.get(token);
+  }
+}
+
+function isHostClass(token: unknown): boolean {
+  return typeof token === 'function' && isTransactionHost(token.prototype);
+}
+
+function unfit(fault: string): LockConfigurationError {
+  return unfitPackage('clsTransactions()', '@nestjs-cls/transactional', `the installed one ${fault}`);
 }
