@@ -1,6 +1,7 @@
 import { cpSync, existsSync, mkdirSync, readFileSync, renameSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { join } from 'node:path';
+import { snippetsOf } from '../docs/page.js';
 import type { Consumer, Format, Resolution } from './consumers.js';
 import { ROOT } from './packed-library.js';
 import { endingOf, type Program, run } from './program.js';
@@ -25,6 +26,9 @@ const JEST = `import { play } from './play.js';
 declare function it(title: string, test: () => Promise<void>, limit: number): void;
 it('plays', () => play(), 60_000);
 `;
+
+/** The files of the README's application. */
+const README_FILES = ['app.module.ts', 'shop.service.ts'];
 
 /** The addresses of the servers, and what only this scene uses on them. */
 export type SceneEnvironment = Readonly<
@@ -53,6 +57,8 @@ export class ConsumerProject {
         '--no-audit',
         '--no-fund',
         '--prefer-offline',
+        // The machine's settings must not hide a conflict of peers.
+        '--no-legacy-peer-deps',
         // From git, `prepare` builds the library.
         ...(fromGit ? [] : ['--ignore-scripts']),
         '--loglevel=error',
@@ -177,6 +183,14 @@ export class ConsumerProject {
     cpSync(join(__dirname, `consumer/${this.consumer.play}.play.ts`), join(folder, 'play.ts'));
     writeFileSync(join(folder, 'main.ts'), MAIN);
     writeFileSync(join(folder, 'play.jest.ts'), JEST);
+    for (const { file = '', code } of snippetsOf('README.md')) {
+      if (!this.readmeFiles.includes(file)) continue;
+      writeFileSync(join(folder, file), code.replace("'redis://localhost:6379'", 'process.env.REDIS_URL'));
+    }
+  }
+
+  private get readmeFiles(): readonly string[] {
+    return this.consumer.play === 'old-packages' ? README_FILES : [];
   }
 
   private tsc(format: Format, resolution: Resolution, options: Readonly<Record<string, boolean>>): Program {
@@ -188,7 +202,7 @@ export class ConsumerProject {
         ...{ experimentalDecorators: true, emitDecoratorMetadata: true, esModuleInterop: true },
         ...options,
       },
-      files: ['main.ts', 'play.jest.ts'].map((file) => join(folderOf(format), file)),
+      files: ['main.ts', 'play.jest.ts', ...this.readmeFiles].map((file) => join(folderOf(format), file)),
     });
     const tsc = join(this.folder, 'node_modules/typescript/bin/tsc');
     return { file: process.execPath, args: [tsc, '-p', config], cwd: this.folder, limit: 180_000 };

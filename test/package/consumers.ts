@@ -1,5 +1,5 @@
 /** The application that a consumer runs: the file of that name in the folder `consumer`. */
-export type Play = 'redis' | 'typeorm' | 'every-entry';
+export type Play = 'redis' | 'typeorm' | 'every-entry' | 'old-packages';
 
 export type Format = 'CommonJS' | 'ESM';
 
@@ -81,7 +81,22 @@ const EVERYTHING: Consumer = {
   without: [],
 };
 
-/** Each Nest with Redis alone, with TypeORM alone, and with everything. */
+/** Has an old version of every optional package. Some of them work, and none may block the install. */
+const OLD_PACKAGES: Consumer = {
+  name: 'Nest 10, old packages',
+  play: 'old-packages',
+  formats: ['CommonJS', 'ESM'],
+  resolutions: [NODE16, NODE10],
+  dependencies: {
+    ...NEST_10,
+    ...{ '@nestjs/platform-express': '^10.0.0', '@nestjs/terminus': '^10.0.0', '@nestjs/typeorm': '^10.0.0' },
+    ...{ '@nestjs-cls/transactional': '2.4.2', 'nestjs-cls': '^4.4.1', '@opentelemetry/api': '1.2.0' },
+    ...{ ioredis: '5.3.2', redlock: '^4.2.0', typeorm: '0.3.10', pg: '8.5.1', mysql2: '2.2.5' },
+  },
+  without: [],
+};
+
+/** Each Nest with Redis alone and with TypeORM alone. Then all optional packages, new and old. */
 export const CONSUMERS: readonly Consumer[] = [
   {
     name: 'Nest 10, ioredis 5',
@@ -149,4 +164,12 @@ export const CONSUMERS: readonly Consumer[] = [
   },
   EVERYTHING,
   { ...EVERYTHING, name: 'Nest 12, from git', fromGit: true, resolutions: [NODENEXT], without: NO_SHOP },
+  OLD_PACKAGES,
+  {
+    ...OLD_PACKAGES,
+    name: 'Nest 10, old packages, from git',
+    fromGit: true,
+    formats: ['CommonJS'],
+    resolutions: [NODE10],
+  },
 ];
