@@ -16,7 +16,7 @@ function memberOf(object: unknown, step: string): unknown {
 export function missingMembersText(packageName: string, missing: readonly string[], loss: string): string {
   return (
     `This version of ${packageName} has no ${missing.join(', ')}, which nestjs-distributed-lock uses. ${loss} ` +
-    'Use a version that docs/upgrading.md lists, or update nestjs-distributed-lock.'
+    'Go back to the version that you had, or update nestjs-distributed-lock.'
   );
 }
 

@@ -96,11 +96,7 @@ class FencedTransactions extends LockTransactions {
   private hostOf(connectionName: string | undefined): FencedHost {
     let host = this.hosts.get(connectionName);
     if (host === undefined) {
-      const found = findHost(this.nest, connectionName);
-      const adapter = (found as Partial<TransactionHost>)._options;
-      if (typeof adapter?.wrapWithTransaction !== 'function')
-        throw unfit('hides the adapter of its TransactionHost');
-      host = new FencedHost(found, this.waitTime, this.query);
+      host = new FencedHost(findHost(this.nest, connectionName), this.waitTime, this.query);
       this.hosts.set(connectionName, host);
     }
     return host;
