@@ -7,15 +7,19 @@ import {
   TransactionHost,
   type TransactionalAdapter,
 } from '@nestjs-cls/transactional';
+import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
+import type { Knex } from 'knex';
+import { CompiledQuery, type Kysely } from 'kysely';
 import { ClsModule } from 'nestjs-cls';
 import { DistributedLock, LockModule, LockService, memoryLock } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
-import { clientOf, rowsOf } from '../../libs/lock/src/application/clients';
 import { DATA_LAYERS } from '../support/cls/data-layers';
+import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { openDataSource } from '../support/typeorm/lock-data-source';
+import { Counter, Line, Note } from './entities';
 
 /** A strategy, and the client that the application's queries use. */
 export interface Setup {
@@ -56,14 +60,32 @@ export class BatchedMethods {
   }
 }
 
+/** A lock learns of a transaction that was begun by hand only from the arguments of its method. */
+@Injectable()
+export class MethodsWithManager {
+  @DistributedLock(keysOf)
+  async plain(_keys: string, _manager: EntityManager, work: () => Promise<unknown>): Promise<void> {
+    await work();
+  }
+
+  @DistributedLock(keysOf, { transaction: true })
+  async transactional(_keys: string, _manager: EntityManager, work: () => Promise<unknown>): Promise<void> {
+    await work();
+  }
+}
+
 /** One Nest application. `manager` is what a transaction of TypeORM passes to its work. */
 export interface Application {
   readonly setup: Setup;
   readonly module: TestingModule;
   readonly locks: LockService;
+  /** Reads the quantity in the table `Stock` and writes one more, with the client's own methods instead of SQL. */
+  count(manager?: EntityManager): Promise<unknown>;
   query(sql: string, manager?: EntityManager): Promise<unknown>;
   rows(sql: string, manager?: EntityManager): Promise<readonly Readonly<Record<string, unknown>>[]>;
   transaction<T>(work: (manager?: EntityManager) => Promise<T>, manager?: EntityManager): Promise<T>;
+  /** An outermost transaction with REPEATABLE READ. */
+  repeatableRead<T>(work: (manager?: EntityManager) => Promise<T>): Promise<T>;
   close(): Promise<unknown>;
 }
 
@@ -75,19 +97,50 @@ export interface Servers {
 export const CREATE_ENTRIES = [
   'CREATE TABLE entries (book varchar(80) NOT NULL, id int NOT NULL, number int NOT NULL, PRIMARY KEY (book, id))',
   'CREATE TABLE notes (book varchar(80) NOT NULL, id int NOT NULL, PRIMARY KEY (book, id))',
+  `CREATE TABLE note_lines (book varchar(80) NOT NULL, id int NOT NULL, text varchar(80) NOT NULL, note_book varchar(80),
+    note_id int, PRIMARY KEY (book, id))`,
 ];
+
+/** The time limits of the locks and of their transactions, in milliseconds. */
+export interface Limits {
+  readonly lock: { readonly waitTime: number; readonly ttl?: number };
+  readonly transaction?: { readonly waitTime: number; readonly ttl: number };
+}
+
+/** How each client runs a text. */
+const RAW_QUERIES = {
+  Prisma: (tx: PrismaClient, sql: string) => tx.$queryRawUnsafe(sql),
+  Drizzle: (tx: NodePgDatabase, sql: string) => tx.execute(sql),
+  Knex: (tx: Knex, sql: string) => tx.raw(sql),
+  Kysely: (tx: Kysely<unknown>, sql: string) => tx.executeQuery(CompiledQuery.raw(sql)),
+} satisfies Record<keyof typeof DATA_LAYERS, (tx: never, sql: string) => PromiseLike<unknown>>;
+
+type Rows = Awaited<ReturnType<Application['rows']>>;
+
+/** Clients answer the rows, an object that has them, or an array that begins with them. */
+function rowsOf(answer: unknown): Rows {
+  if (!Array.isArray(answer)) return (answer as { readonly rows: Rows }).rows;
+  return (Array.isArray(answer[0]) ? answer[0] : answer) as Rows;
+}
 
 const prefix = `${randomUUID()}:`;
 
-export async function startApplication(setup: Setup, servers: Servers): Promise<Application> {
-  const strategy = { typeormLock, memoryLock, redisLock: () => redisLock({ url: servers.redis, prefix }) }[
-    setup.strategy
-  ]();
-  const options = { strategy, shutdownTimeout: 100, defaults: { waitTime: 20_000 } };
+export async function startApplication(
+  setup: Setup,
+  servers: Servers,
+  limits: Limits = { lock: { waitTime: 20_000 } },
+): Promise<Application> {
+  const strategy = {
+    typeormLock: () => typeormLock({ resources: { counter: Counter } }),
+    memoryLock,
+    redisLock: () => redisLock({ url: servers.redis, prefix }),
+  }[setup.strategy]();
+  const options = { strategy, shutdownTimeout: 100, defaults: limits.lock };
   if (setup.client === 'TypeORM') {
-    const dataSource = await openDataSource(servers.database, { poolSize: 30 });
+    const more = { entities: [Counter, Note, Line] };
+    const dataSource = await openDataSource(servers.database, { poolSize: 30, more });
     const module = await start({
-      imports: [LockModule.forRoot({ ...options, transactions: typeormTransactions() })],
+      imports: [LockModule.forRoot({ ...options, transactions: typeormTransactions(limits.transaction) })],
       providers: [{ provide: DataSource, useValue: dataSource }],
     });
     const query = (sql: string, manager = dataSource.manager) =>
@@ -97,8 +150,13 @@ export async function startApplication(setup: Setup, servers: Servers): Promise<
       module,
       query,
       rows: query,
+      count: async (manager = dataSource.manager) => {
+        const { quantity } = await manager.findOneByOrFail(Counter, { id: 1 });
+        await manager.update(Counter, 1, { quantity: quantity + 1 });
+      },
       locks: module.get(LockService),
       transaction: (work, manager = dataSource.manager) => manager.transaction(work),
+      repeatableRead: (work) => dataSource.transaction('REPEATABLE READ', work),
       close: () => module.close().then(() => dataSource.destroy()),
     };
   }
@@ -109,29 +167,41 @@ export async function startApplication(setup: Setup, servers: Servers): Promise<
   const module = await start({
     imports: [
       ClsModule.forRoot({ plugins }),
-      LockModule.forRoot({ ...options, transactions: clsTransactions() }),
+      LockModule.forRoot({
+        ...options,
+        transactions: clsTransactions({ waitTime: limits.transaction?.waitTime }),
+      }),
     ],
   });
   const host = module.get<TransactionHost<TransactionalAdapter<unknown, unknown, object>>>(TransactionHost);
-  const client = clientOf(layer.client, undefined);
-  const query = async (sql: string) => client.query(host.tx as never, sql);
+  const rawQuery = RAW_QUERIES[setup.client];
+  const query = async (sql: string): Promise<unknown> => rawQuery(host.tx as never, sql);
+  const transactionWith =
+    (level: string, levelOfPrisma: string): Application['transaction'] =>
+    (work) =>
+      host.withTransaction(
+        Propagation.Nested,
+        {
+          isolationLevel: setup.client === 'Prisma' ? levelOfPrisma : level,
+          timeout: 60_000,
+          maxWait: 60_000,
+        },
+        () => work(),
+      );
   return {
     setup,
     module,
     query,
     locks: module.get(LockService),
     rows: async (sql) => rowsOf(await query(sql)),
-    transaction: (work) =>
-      host.withTransaction(
-        Propagation.Nested,
-        { ...client.readCommitted, timeout: 60_000, maxWait: 60_000 },
-        () => work(),
-      ),
+    count: () => layer.count(host.tx),
+    transaction: transactionWith('read committed', 'ReadCommitted'),
+    repeatableRead: transactionWith('repeatable read', 'RepeatableRead'),
     close: () => module.close().then(() => layer.close()),
   };
 }
 
 async function start(metadata: ModuleMetadata): Promise<TestingModule> {
-  const providers = [...(metadata.providers ?? []), BatchedMethods];
+  const providers = [...(metadata.providers ?? []), BatchedMethods, MethodsWithManager];
   return (await Test.createTestingModule({ ...metadata, providers }).compile()).init();
 }

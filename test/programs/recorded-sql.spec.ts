@@ -1,0 +1,54 @@
+/**
+ * Compares the SQL of the scenarios with the files in `recordings`. After an intended change, rewrite them and read the difference:
+ *
+ *     RECORD_SQL=true npx jest test/programs/recorded-sql
+ *
+ * A statement begins with its connection: 1 is the first that the scenario used. `=>` tells how code ended, and what is stored.
+ * `<…>` stands for a value that differs between runs.
+ */
+import { readFileSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+import type { DataSource } from 'typeorm';
+import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
+import { DATABASES } from '../support/typeorm/lock-bench';
+import { openDataSource, prepareDatabase } from '../support/typeorm/lock-data-source';
+import { CREATE_ENTRIES, SETUPS } from './applications';
+import { Counter } from './entities';
+import { record } from './recording';
+
+let redis: SharedServer;
+beforeAll(async () => (redis = await sharedRedis()));
+afterAll(() => redis.stop());
+
+describe.each(DATABASES)('the SQL on $database', ({ database, start }) => {
+  let server: SharedServer;
+  let direct: DataSource;
+
+  beforeAll(async () => {
+    server = await start();
+    direct = await openDataSource(server.url, { more: { entities: [Counter] } });
+    await prepareDatabase(direct);
+    for (const sql of CREATE_ENTRIES) await direct.query(sql);
+  });
+
+  afterAll(async () => {
+    await direct.destroy();
+    await server.stop();
+  });
+
+  it.each(SETUPS.filter(({ strategy }) => strategy !== 'memoryLock'))(
+    'is as recorded with $strategy and $client',
+    async (setup) => {
+      const layer = setup.strategy === 'typeormLock' ? 'typeorm-lock' : setup.client;
+      const file = join(__dirname, 'recordings', `${layer}.${database}.txt`.toLowerCase());
+      const sent = await record(setup, { database: server.url, redis: redis.url }, direct);
+      if (process.env.RECORD_SQL === 'true') writeFileSync(file, sent.join('\n'));
+      const recorded = readFileSync(file, 'utf8').split(/\n(?=## )/);
+      // Only the scenarios that differ, so that the report shows their titles.
+      const without = (texts: string[], others: string[]) =>
+        texts.filter((text) => !others.includes(text)).join('\n');
+      expect(without(sent, recorded)).toBe(without(recorded, sent));
+    },
+    600_000,
+  );
+});
