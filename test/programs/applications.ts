@@ -60,6 +60,24 @@ export class BatchedMethods {
   }
 }
 
+/** Runs work in a transaction that is begun, ended and released by hand. */
+export async function byHand(
+  source: DataSource,
+  work: (manager: EntityManager) => Promise<unknown>,
+): Promise<void> {
+  const runner = source.createQueryRunner();
+  try {
+    await runner.startTransaction();
+    await work(runner.manager);
+    await runner.commitTransaction();
+  } catch (error) {
+    if (runner.isTransactionActive) await runner.rollbackTransaction();
+    throw error;
+  } finally {
+    await runner.release();
+  }
+}
+
 /** A lock learns of a transaction that was begun by hand only from the arguments of its method. */
 @Injectable()
 export class MethodsWithManager {

@@ -1,23 +1,39 @@
 import { randomUUID } from 'node:crypto';
+import type { Readable } from 'node:stream';
 import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises';
 import { afterCommit, outsideLocks } from 'nestjs-distributed-lock';
-import type { EntityManager } from 'typeorm';
+import { DataSource, type EntityManager } from 'typeorm';
 import { eventually } from '../support/eventually';
-import { BatchedMethods, type Application } from './applications';
+import { BatchedMethods, byHand, MethodsWithManager, type Application } from './applications';
+import { newNote } from './entities';
 import type { Body, Key, Program, Step } from './program';
 
 /** A call or transaction, and what its caller saw. */
 interface Scope {
-  readonly kind: 'plain call' | 'transactional call' | 'transaction';
+  readonly kind: 'plain call' | 'transactional call' | 'transaction' | 'runner';
   hasFailed: boolean;
   /** Whether the work of a transaction has ended. */
   hasEnded?: boolean;
+  /** Whether a locked method has begun inside it. */
+  hasLock?: boolean;
+  /** Whether the method of a call has ended. */
+  hasReturned?: boolean;
+  /** Whether its caller has seen its end. */
+  isOver?: boolean;
 }
 
 /** Where a step runs. */
 interface Place {
   readonly application: Application;
   readonly manager?: EntityManager;
+  /** Whether the manager is that of a query runner, which a locked method must get as an argument. */
+  readonly isByHand?: boolean;
+  /** Whether it is inside code that is not awaited. */
+  readonly isForgotten?: boolean;
+  /** Whether it is inside code that is not awaited, or that has siblings. A scope around it may end first. */
+  readonly isParallel?: boolean;
+  /** Whether its queries may use another connection than the application's own transaction around it. */
+  readonly isBeside?: boolean;
   /** All scopes around it. */
   readonly around: readonly Scope[];
   /** Those whose failure must undo its writes. */
@@ -38,12 +54,90 @@ function boundNow({ bound }: Place): readonly Scope[] {
   return bound.filter(({ hasEnded }) => hasEnded !== true);
 }
 
+function isInTransactionalCall(scopes: readonly Scope[]): boolean {
+  return scopes.some(({ kind }) => kind === 'transactional call');
+}
+
+function transactionsAround({ around }: Place): readonly Scope[] {
+  return around.filter(({ kind }) => kind !== 'plain call');
+}
+
+/** Whether the outermost transaction around it is one that the application began. */
+function isInOwnTransaction(place: Place): boolean {
+  const outermost = transactionsAround(place).at(0);
+  return outermost !== undefined && outermost.kind !== 'transactional call';
+}
+
+function managerOf({ application, manager }: Place): EntityManager {
+  return manager ?? application.module.get(DataSource).manager;
+}
+
+/**
+ * As `Promise.all`, but code on a query runner with its own connection also awaits the siblings of a failed branch. With or without
+ * locks, TypeORM would roll back only a sibling's savepoint, and return the connection to the pool with its transaction open.
+ */
+async function allOf(
+  branches: readonly Promise<void>[],
+  { manager, isByHand, around }: Place,
+): Promise<unknown> {
+  if (manager !== undefined && isByHand === true && !isInTransactionalCall(around))
+    await Promise.allSettled(branches);
+  return Promise.all(branches);
+}
+
+/** One inserted row. */
+interface Write {
+  readonly id: number;
+  readonly place: Place;
+  hasFailed: boolean;
+  /** Whether it may be stored although its `save()` has failed. */
+  mayStay?: boolean;
+  /** Whether the library promises nothing about it. */
+  isUnchecked?: boolean;
+}
+
+/** Places at which the library is known to break its promise. Delete each with its fix. */
+const DEFECTS = {
+  /**
+   * On PostgreSQL, the end of a transaction or savepoint closes a stream that has only just been opened. The driver then gives each
+   * answer to the wrong query, and a call resolves without its writes. Example: a transactional call that doesn't await a stream.
+   */
+  closesNewStream: (place: Place) =>
+    place.isParallel === true &&
+    transactionsAround(place).length > 0 &&
+    place.application.module.get(DataSource).options.type === 'postgres',
+  /**
+   * The end of a savepoint closes the stream of an un-awaited plain call. With mysql2, its reader sees an ordinary end after too few
+   * rows, so an update is lost.
+   */
+  cutsStreamShort: (place: Place) => place.isParallel === true && transactionsAround(place).length > 1,
+  /**
+   * A query that would miss what a locked call wrote in the transaction around it joins that transaction, or is refused. A stream
+   * does neither, so an update is lost. Example: in a transaction, a transactional call and then a plain one without the manager.
+   */
+  streamMissesRows: (place: Place) =>
+    place.isBeside === true && place.application.setup.strategy !== 'typeormLock',
+  /**
+   * A query runner that is created during the commit of a call gets a connection of its own, but its `manager.transaction()` gets
+   * yet another, and outlives its rollback.
+   */
+  splitsLateRunner: (place: Place) => {
+    const outermost = transactionsAround(place).at(0);
+    return outermost?.hasReturned === true && outermost.isOver !== true;
+  },
+  /** A `save()` that fails while the savepoint around it is being released is committed. */
+  keepsFailedSave: (place: Place) => place.isForgotten === true && transactionsAround(place).length > 1,
+  /** A failed `save()` on the manager of a transaction is committed if its error is caught, as it is without locks. */
+  keepsFailedSaveOfManager: (place: Place) => place.manager !== undefined,
+};
+
 class Thrown extends Error {}
 
 /** Runs one program, and checks the promise against the stored rows. */
 export class ProgramRun {
   private readonly book = randomUUID();
-  private readonly writes: { readonly place: Place; hasFailed: boolean }[] = [];
+  private readonly writes: Write[] = [];
+  private readonly runners: Scope[] = [];
   private readonly hooks: { readonly place: Place; runs: number }[] = [];
   private readonly holders = new Set<Key>();
   private readonly pending: Promise<unknown>[] = [];
@@ -109,6 +203,12 @@ export class ProgramRun {
         return this.write(place, (id) => `INSERT INTO notes VALUES ('${this.book}', ${id})`);
       case 'read':
         return application.rows("SELECT id FROM notes WHERE book = ''", manager);
+      case 'save':
+        return this.save(place, step.fails);
+      case 'stream':
+        return this.countRows(place, 'notes', this.book, true);
+      case 'runner':
+        return this.runner(place, step.body);
       case 'pause':
         return step.ms === 0 ? nextTurn() : sleep(step.ms);
       case 'throw':
@@ -117,16 +217,35 @@ export class ProgramRun {
       case 'catch':
         return this.body(step.body, place).catch(() => undefined);
       case 'all':
-        return Promise.all(step.branches.map((body) => this.branch(body, place)));
+        return allOf(
+          step.branches.map((body) => this.branch(body, { ...place, isParallel: true })),
+          place,
+        );
       case 'forget': {
         // Such as a listener of an event, which gets no manager.
-        const bound = place.bound.filter(({ kind }) => kind !== 'transaction');
-        return void this.branch(step.body, { ...place, manager: undefined, bound });
+        const bound = place.bound.filter(({ kind }) => kind === 'transactional call');
+        return void this.branch(step.body, {
+          ...place,
+          manager: undefined,
+          isByHand: false,
+          bound,
+          isForgotten: true,
+          isParallel: true,
+          isBeside: isInOwnTransaction(place),
+        });
       }
       case 'outsideLocks':
         return void outsideLocks(() => this.branch([{ do: 'write' }], outside));
       case 'afterCommit': {
-        const hook = { place, runs: 0 };
+        // Outside a transactional call, it can't see the transaction of a query runner.
+        const bound = isInTransactionalCall(place.bound)
+          ? place.bound
+          : place.bound.filter(({ kind }) => kind !== 'runner');
+        // Inside, the rollback of a query runner drops it even if it only ran beside that.
+        const beside = isInTransactionalCall(place.around)
+          ? this.runners.filter(({ isOver }) => isOver !== true)
+          : [];
+        const hook = { place: { ...place, bound, around: [...place.around, ...beside] }, runs: 0 };
         this.hooks.push(hook);
         return afterCommit(() => {
           hook.runs += 1;
@@ -143,7 +262,7 @@ export class ProgramRun {
         );
       case 'call':
         return this.call(step, place, step.body, (part, keys) =>
-          application.locks.run(keys, () => part.run([part]), { transaction: step.transaction }),
+          this.lock(place, keys, step.transaction, () => part.run([part])),
         );
       case 'batch': {
         const methods = application.module.get(BatchedMethods);
@@ -151,20 +270,84 @@ export class ProgramRun {
           // Only calls of one request share a run, because an error of one fails the others.
           const own = await methods[step.transaction ? 'transactional' : 'plain'](
             keys.join(' '),
-            place.request,
+            (place.isByHand === true ? manager : undefined) ?? place.request,
             [part],
           );
           if (own.length !== 1 || own[0] !== part) this.faults.push('a call got the results of another');
         };
-        const calls = step.bodies.map((body) => this.call(step, place, body, batched));
+        const calls = step.bodies.map((body) =>
+          this.call(
+            step,
+            { ...place, isParallel: step.bodies.length > 1 || place.isParallel },
+            body,
+            batched,
+          ),
+        );
         this.pending.push(Promise.allSettled(calls));
-        return Promise.all(calls);
+        return allOf(calls, place);
       }
     }
   }
 
+  private lock(
+    { application, manager, isByHand }: Place,
+    keys: readonly string[],
+    transaction: boolean,
+    work: () => Promise<void>,
+  ): Promise<void> {
+    if (manager === undefined || isByHand !== true) return application.locks.run(keys, work, { transaction });
+    const methods = application.module.get(MethodsWithManager);
+    return methods[transaction ? 'transactional' : 'plain'](keys.join(' '), manager, work);
+  }
+
+  /** A savepoint in a transactional call. Anywhere else, it has a connection of its own. */
+  private runner(place: Place, body: Body): Promise<unknown> {
+    // Inside another, it would wait for that one: as a savepoint for 10 seconds, and on its own connection for its keys.
+    const blockers = isInTransactionalCall(place.around) ? place.bound.slice(-1) : place.bound;
+    if (blockers.some(({ kind }) => kind === 'runner') || DEFECTS.splitsLateRunner(place))
+      return this.step({ do: 'transaction', body }, place);
+    const isSavepoint = isInTransactionalCall(place.bound);
+    const [bound, isBeside] = isSavepoint ? [place.bound, place.isBeside] : [[], isInOwnTransaction(place)];
+    return this.scope('runner', { ...place, bound, isBeside }, (inner, scope) => {
+      this.runners.push(scope);
+      return byHand(place.application.module.get(DataSource), (manager) =>
+        this.branch(body, { ...inner, manager, isByHand: true }).finally(() => (scope.hasEnded = true)),
+      );
+    });
+  }
+
+  private async save(place: Place, fails: boolean): Promise<void> {
+    const [note, line] = [this.beginWrite(place), this.beginWrite(place)];
+    if (fails) place.request.hasThrown = true;
+    const entity = newNote(this.book, note.id, line.id, fails);
+    note.mayStay = line.mayStay =
+      fails && (DEFECTS.keepsFailedSave(place) || DEFECTS.keepsFailedSaveOfManager(place));
+    try {
+      await managerOf(place).save(entity);
+    } finally {
+      // After the rollback of a transaction without locks, TypeORM stores each further statement of its manager by itself.
+      const own = place.bound.at(-1);
+      if (own?.hasEnded === true && own.hasLock !== true && !isInTransactionalCall(place.around))
+        note.isUnchecked = line.isUnchecked = true;
+    }
+    note.hasFailed = line.hasFailed = false;
+  }
+
+  private async countRows(place: Place, table: string, book: string, streams: boolean): Promise<number> {
+    if (!streams || DEFECTS.closesNewStream(place))
+      return (await place.application.rows(`SELECT id FROM ${table} WHERE book = '${book}'`, place.manager))
+        .length;
+    const query = managerOf(place)
+      .createQueryBuilder()
+      .select('t.id')
+      .from(table, 't')
+      .where('t.book = :book', { book });
+    const rows: Readable = await query.stream();
+    return (await rows.map((row) => nextTurn(row)).toArray()).length;
+  }
+
   private call(
-    { keys, transaction }: Extract<Step, { do: 'call' | 'batch' }>,
+    { keys, transaction, streams }: Extract<Step, { do: 'call' | 'batch' }>,
     place: Place,
     body: Body,
     locked: (part: Part, keys: readonly string[]) => Promise<void>,
@@ -174,11 +357,13 @@ export class ProgramRun {
     const run = async (parts: readonly Part[]): Promise<void> => {
       if (outermost.some((key) => this.holders.has(key))) this.faults.push('two holders ran side by side');
       for (const key of outermost) this.holders.add(key);
+      for (const scope of boundNow(place)) scope.hasLock = true;
       try {
-        for (const part of parts) for (const key of keys) await this.count(key, part.place);
+        for (const part of parts) for (const key of keys) await this.count(key, part.place, streams);
         for (const part of parts) await this.body(part.body, part.place);
       } finally {
         for (const key of outermost) this.holders.delete(key);
+        for (const part of parts) part.place.around[part.place.around.length - 1].hasReturned = true;
       }
     };
     return this.scope(isTransactional ? 'transactional call' : 'plain call', place, (inner) =>
@@ -194,37 +379,48 @@ export class ProgramRun {
     place: Place,
     run: (inner: Place, scope: Scope) => Promise<void>,
   ): Promise<void> {
-    const scope = { kind, hasFailed: false };
+    const scope: Scope = { kind, hasFailed: false };
     const outer = boundNow(place);
     const bound = kind === 'plain call' ? outer : [...outer, scope];
-    await run({ ...place, around: [...place.around, scope], bound }, scope).catch((error: unknown) => {
-      scope.hasFailed = true;
-      throw error;
-    });
+    await run({ ...place, around: [...place.around, scope], bound }, scope)
+      .catch((error: unknown) => {
+        scope.hasFailed = true;
+        throw error;
+      })
+      .finally(() => (scope.isOver = true));
   }
 
   /** Loses updates unless calls take turns, and read only what stays. */
-  private async count(key: Key, place: Place): Promise<void> {
+  private async count(key: Key, place: Place, streams = false): Promise<void> {
     const book = `${key}:${this.book}`;
-    const { length } = await place.application.rows(
-      `SELECT id FROM entries WHERE book = '${book}'`,
-      place.manager,
+    const length = await this.countRows(
+      place,
+      'entries',
+      book,
+      streams && !DEFECTS.streamMissesRows(place) && !DEFECTS.cutsStreamShort(place),
     );
     await this.write(place, (id) => `INSERT INTO entries VALUES ('${book}', ${id}, ${length})`);
   }
 
   private async write(place: Place, sql: (id: number) => string): Promise<void> {
-    const write = { place: { ...place, bound: boundNow(place) }, hasFailed: true };
-    await place.application.query(sql(this.writes.push(write) - 1), place.manager);
+    const write = this.beginWrite(place);
+    await place.application.query(sql(write.id), place.manager);
     write.hasFailed = false;
+  }
+
+  private beginWrite(place: Place): Write {
+    const write = { id: this.writes.length, place: { ...place, bound: boundNow(place) }, hasFailed: true };
+    this.writes.push(write);
+    return write;
   }
 
   private async check(): Promise<void> {
     const { book, faults } = this;
     // A hook of a call that has failed after its commit may still come.
-    const writes = [...this.writes];
+    const writes = this.writes.filter(({ isUnchecked }) => isUnchecked !== true);
     const rows = await this.applications[0].rows(
       `SELECT book, id, number FROM entries WHERE book IN ('a:${book}', 'b:${book}')
+       UNION ALL SELECT book, id, 0 FROM note_lines WHERE book = '${book}'
        UNION ALL SELECT book, id, 0 FROM notes WHERE book = '${book}' ORDER BY number`,
     );
     for (const key of ['a', 'b']) {
@@ -235,9 +431,9 @@ export class ProgramRun {
     }
     const isUndone = (scopes: readonly Scope[]) =>
       scopes.some(({ kind, hasFailed }) => hasFailed && kind !== 'plain call');
-    writes.forEach(({ place, hasFailed }, id) => {
+    writes.forEach(({ id, place, hasFailed, mayStay }) => {
       const isStored = rows.some((row) => Number(row['id']) === id);
-      if (isStored && (hasFailed || isUndone(place.bound)))
+      if (isStored && ((hasFailed && mayStay !== true) || isUndone(place.bound)))
         faults.push(`write ${id} of a failed call is stored`);
       if (!isStored && !hasFailed && !isUndone(place.around)) faults.push(`write ${id} is lost`);
     });

@@ -2,19 +2,28 @@ import fc from 'fast-check';
 
 export type Key = 'a' | 'b';
 
+/** How a locked method is declared. */
+interface Lock {
+  readonly keys: readonly Key[];
+  readonly transaction: boolean;
+  /** TypeORM: whether it counts the rows of a stream. */
+  readonly streams?: boolean;
+}
+
 /** One statement of an application. */
 export type Step =
   | { readonly do: 'write' | 'read' | 'throw' | 'afterCommit' | 'outsideLocks' }
   | { readonly do: 'pause'; readonly ms: number }
   /** Each locked call first counts the rows of its keys, and adds one with that number. */
-  | { readonly do: 'call'; readonly keys: readonly Key[]; readonly transaction: boolean; readonly body: Body }
+  | (Lock & { readonly do: 'call'; readonly body: Body })
   /** Calls of a method with `batch: 2`, all at once. A run counts for each of its calls, then runs their bodies. */
-  | {
-      readonly do: 'batch';
-      readonly keys: readonly Key[];
-      readonly transaction: boolean;
-      readonly bodies: readonly Body[];
-    }
+  | (Lock & { readonly do: 'batch'; readonly bodies: readonly Body[] })
+  /** TypeORM: saves a note, and its line by a cascade. If it `fails`, a listener throws after the inserts. */
+  | { readonly do: 'save'; readonly fails: boolean }
+  /** TypeORM: reads the notes of the program from a stream, slowly. */
+  | { readonly do: 'stream' }
+  /** TypeORM: a transaction that is begun, ended and released by hand. Its steps get the manager of its query runner. */
+  | { readonly do: 'runner'; readonly body: Body }
   | { readonly do: 'transaction' | 'catch' | 'forget'; readonly body: Body }
   | { readonly do: 'all'; readonly branches: readonly Body[] };
 
@@ -31,68 +40,84 @@ type Choice = 'any' | Key;
 
 const KEYS: Record<Choice, Key[][]> = { any: [['a'], ['b'], ['a', 'b']], a: [['a'], ['a', 'b']], b: [['b']] };
 
-const leaf = fc.oneof(
+const LEAVES: fc.WeightedArbitrary<Step>[] = [
   { weight: 6, arbitrary: fc.record({ do: fc.constantFrom('write', 'write', 'read') }) },
   { weight: 3, arbitrary: fc.record({ do: fc.constant('pause'), ms: fc.constantFrom(0, 1, 4) }) },
   {
     weight: 3,
     arbitrary: fc.record({ do: fc.constantFrom('throw', 'throw', 'afterCommit', 'outsideLocks') }),
   },
-);
+];
 
-function call(depth: number, choice: Choice): fc.Arbitrary<Step> {
-  return fc.oneof(
-    ...KEYS[choice].flatMap((keys) => {
-      const lock = { keys: fc.constant(keys), transaction: fc.boolean() };
-      const inner = (levels: number) => body(Math.max(0, depth - levels), keys.includes('b') ? 'b' : 'any');
-      const bodies = fc.array(inner(2), { minLength: 1, maxLength: 3 });
-      return [
-        { weight: 3, arbitrary: fc.record({ do: fc.constant('call'), ...lock, body: inner(1) }) },
-        { weight: 1, arbitrary: fc.record({ do: fc.constant('batch'), ...lock, bodies }) },
-      ];
-    }),
-  );
-}
+const TYPEORM_LEAVES: fc.WeightedArbitrary<Step>[] = [
+  {
+    weight: 3,
+    arbitrary: fc.record({ do: fc.constant('save'), fails: fc.constantFrom(false, false, true) }),
+  },
+  { weight: 1, arbitrary: fc.record({ do: fc.constant('stream') }) },
+];
 
-function transaction(depth: number, choice: Choice): fc.Arbitrary<Step> {
-  const choices: Choice[] = choice === 'any' ? ['a', 'b'] : [choice];
-  return fc.record({
-    do: fc.constant('transaction'),
-    body: fc.oneof(...choices.map((each) => body(depth - 1, each))),
-  });
-}
+/** @param hasTypeorm - whether the programs also use `save()`, streams and query runners */
+export function programsOf(hasTypeorm: boolean): fc.Arbitrary<Program> {
+  const leaf = fc.oneof(...LEAVES, ...(hasTypeorm ? TYPEORM_LEAVES : []));
+  const bodies = new Map<string, fc.Arbitrary<Body>>();
 
-const bodies = new Map<string, fc.Arbitrary<Body>>();
-
-function body(depth: number, choice: Choice): fc.Arbitrary<Body> {
-  const known = bodies.get(`${depth} ${choice}`) ?? fc.array(step(depth, choice), { maxLength: 3 });
-  bodies.set(`${depth} ${choice}`, known);
-  return known;
-}
-
-function step(depth: number, choice: Choice): fc.Arbitrary<Step> {
-  if (depth === 0) return leaf;
-  const inner = body(depth - 1, choice);
-  return fc.oneof(
-    { withCrossShrink: true },
-    { weight: 4, arbitrary: leaf },
-    { weight: 3, arbitrary: call(depth, choice) },
-    { weight: 1, arbitrary: transaction(depth, choice) },
-    { weight: 3, arbitrary: fc.record({ do: fc.constantFrom('catch', 'forget'), body: inner }) },
-    {
-      weight: 2,
-      arbitrary: fc.record({
-        do: fc.constant('all'),
-        branches: fc.array(inner, { minLength: 2, maxLength: 3 }),
+  function call(depth: number, choice: Choice): fc.Arbitrary<Step> {
+    return fc.oneof(
+      ...KEYS[choice].flatMap((keys) => {
+        const lock = {
+          keys: fc.constant(keys),
+          transaction: fc.boolean(),
+          ...(hasTypeorm && { streams: fc.constantFrom(false, false, false, true) }),
+        };
+        const inner = (levels: number) => body(Math.max(0, depth - levels), keys.includes('b') ? 'b' : 'any');
+        const bodies = fc.array(inner(2), { minLength: 1, maxLength: 3 });
+        return [
+          { weight: 3, arbitrary: fc.record({ do: fc.constant('call'), ...lock, body: inner(1) }) },
+          { weight: 1, arbitrary: fc.record({ do: fc.constant('batch'), ...lock, bodies }) },
+        ];
       }),
-    },
+    );
+  }
+
+  function transaction(depth: number, choice: Choice): fc.Arbitrary<Step> {
+    const choices: Choice[] = choice === 'any' ? ['a', 'b'] : [choice];
+    return fc.record({
+      do: hasTypeorm ? fc.constantFrom('transaction', 'runner') : fc.constant('transaction'),
+      body: fc.oneof(...choices.map((each) => body(depth - 1, each))),
+    });
+  }
+
+  function body(depth: number, choice: Choice): fc.Arbitrary<Body> {
+    const known = bodies.get(`${depth} ${choice}`) ?? fc.array(step(depth, choice), { maxLength: 3 });
+    bodies.set(`${depth} ${choice}`, known);
+    return known;
+  }
+
+  function step(depth: number, choice: Choice): fc.Arbitrary<Step> {
+    if (depth === 0) return leaf;
+    const inner = body(depth - 1, choice);
+    return fc.oneof(
+      { withCrossShrink: true },
+      { weight: 4, arbitrary: leaf },
+      { weight: 3, arbitrary: call(depth, choice) },
+      { weight: hasTypeorm ? 2 : 1, arbitrary: transaction(depth, choice) },
+      { weight: 3, arbitrary: fc.record({ do: fc.constantFrom('catch', 'forget'), body: inner }) },
+      {
+        weight: 2,
+        arbitrary: fc.record({
+          do: fc.constant('all'),
+          branches: fc.array(inner, { minLength: 2, maxLength: 3 }),
+        }),
+      },
+    );
+  }
+
+  return fc.array(
+    fc.oneof({ weight: 3, arbitrary: call(4, 'any') }, { weight: 1, arbitrary: transaction(4, 'any') }),
+    { minLength: 1, maxLength: 3 },
   );
 }
-
-export const programs: fc.Arbitrary<Program> = fc.array(
-  fc.oneof({ weight: 3, arbitrary: call(4, 'any') }, { weight: 1, arbitrary: transaction(4, 'any') }),
-  { minLength: 1, maxLength: 3 },
-);
 
 const [WRITE, THROW]: readonly Step[] = [{ do: 'write' }, { do: 'throw' }];
 const lock = (keys: readonly Key[], transaction: boolean, ...body: Step[]): Step => ({
@@ -102,7 +127,10 @@ const lock = (keys: readonly Key[], transaction: boolean, ...body: Step[]): Step
   body,
 });
 const all = (...branches: Body[]): Step => ({ do: 'all', branches });
-const nest = (kind: 'transaction' | 'forget', ...body: Step[]): Step => ({ do: kind, body });
+const nest = (kind: 'transaction' | 'runner' | 'catch' | 'forget', ...body: Step[]): Step => ({
+  do: kind,
+  body,
+});
 
 /** Programs that only one in hundreds of generated ones resembles. Each run begins with them. */
 export const RARE_PROGRAMS: readonly Program[] = [
@@ -143,4 +171,20 @@ export const RARE_PROGRAMS: readonly Program[] = [
       nest('forget', nest('transaction', WRITE, { do: 'pause', ms: 20 }, THROW)),
     ),
   ],
+];
+
+const [SAVE, FAILING_SAVE]: readonly Step[] = [
+  { do: 'save', fails: false },
+  { do: 'save', fails: true },
+];
+const STREAMING: Step = { do: 'call', keys: ['a'], transaction: true, streams: true, body: [] };
+
+/** The same for the steps of TypeORM. */
+export const RARE_TYPEORM_PROGRAMS: readonly Program[] = [
+  // The error of a `save()` is caught after its writes, or never seen.
+  [lock(['a'], true, nest('catch', FAILING_SAVE)), lock(['b'], true, nest('forget', FAILING_SAVE))],
+  // A query runner is rolled back beside one that commits, and beside a `save()`.
+  [lock(['a'], true, all([nest('catch', nest('runner', SAVE, THROW))], [nest('runner', SAVE)], [SAVE]))],
+  // A stream reads in a snapshot that is older than the last holder.
+  [nest('runner', { do: 'read' }, { do: 'pause', ms: 50 }, STREAMING), lock(['a'], true)],
 ];

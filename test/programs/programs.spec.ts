@@ -2,7 +2,7 @@ import fc from 'fast-check';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 import { CREATE_ENTRIES, SETUPS, startApplication } from './applications';
-import { programs, RARE_PROGRAMS } from './program';
+import { programsOf, RARE_PROGRAMS, RARE_TYPEORM_PROGRAMS } from './program';
 import { ProgramRun } from './program-run';
 
 /** `npm run test:programs` sets them. */
@@ -24,7 +24,9 @@ describeOnDatabases('generated programs', (bench, isPostgres) => {
       const start = () => startApplication(setup, { database: bench.server.url, redis: redis.url });
       const one = await start();
       const other = setup.strategy === 'memoryLock' ? one : await start();
-      const keepsPromise = fc.asyncProperty(programs, async (program) => {
+      const hasTypeorm = setup.client === 'TypeORM';
+      const rare = [...RARE_PROGRAMS, ...(hasTypeorm ? RARE_TYPEORM_PROGRAMS : [])];
+      const keepsPromise = fc.asyncProperty(programsOf(hasTypeorm), async (program) => {
         const faults = await new ProgramRun([one, other]).run(program);
         if (faults.length > 0)
           throw new Error(`${[...new Set(faults)].join('\n')}\n${JSON.stringify(program)}`);
@@ -32,8 +34,8 @@ describeOnDatabases('generated programs', (bench, isPostgres) => {
       const own = seed * 100 + SETUPS.indexOf(setup) * 2 + Number(isPostgres);
       try {
         await fc.assert(keepsPromise, {
-          numRuns: numRuns + RARE_PROGRAMS.length,
-          examples: RARE_PROGRAMS.map((program) => [program]),
+          numRuns: numRuns + rare.length,
+          examples: rare.map((program) => [program]),
           seed: own,
           timeout: 90_000,
           includeErrorInReport: true,

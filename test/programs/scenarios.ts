@@ -2,7 +2,14 @@ import type { Readable } from 'node:stream';
 import { afterCommit, outsideLocks } from 'nestjs-distributed-lock';
 import { lockedRow } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager, type QueryRunner } from 'typeorm';
-import { type Application, BatchedMethods, type Item, MethodsWithManager, type Setup } from './applications';
+import {
+  type Application,
+  BatchedMethods,
+  byHand,
+  type Item,
+  MethodsWithManager,
+  type Setup,
+} from './applications';
 import { Counter, Note } from './entities';
 
 /** What a scenario works with. It begins with a quantity of 0, no notes, and an empty lock table. */
@@ -182,19 +189,6 @@ const WITH_FENCES: Scenarios = {
 
 const noteWith = (text: string | null) => ({ book: 'b', id: 1, lines: [{ book: 'b', id: 2, text }] });
 
-async function byHand(source: DataSource, work: (runner: QueryRunner) => Promise<unknown>): Promise<void> {
-  const runner = source.createQueryRunner();
-  try {
-    await runner.startTransaction();
-    await work(runner).then(
-      () => runner.commitTransaction(),
-      (error: Error) => runner.rollbackTransaction().then(() => Promise.reject(error)),
-    );
-  } finally {
-    await runner.release();
-  }
-}
-
 async function readStream(manager: EntityManager): Promise<void> {
   const rows: Readable = await manager.createQueryBuilder(Counter, 'counter').stream();
   await rows.toArray();
@@ -211,10 +205,10 @@ const TYPEORM: Scenarios<[source: DataSource]> = {
     locked('a', () => readStream(manager).then(() => write(1))),
   'query runners by hand in a call, committed and rolled back': ({ locked, write, attempt }, source) =>
     locked('a', async () => {
-      await byHand(source, ({ manager }) => write(1, manager));
+      await byHand(source, (manager) => write(1, manager));
       await attempt(
         'the second runner',
-        byHand(source, ({ manager }) => write(2, manager).then(fail)),
+        byHand(source, (manager) => write(2, manager).then(fail)),
       );
     }),
   'a query runner that is released with its transaction open': ({ locked, write }, source) =>
@@ -225,7 +219,7 @@ const TYPEORM: Scenarios<[source: DataSource]> = {
       await runner.release();
     }),
   'a call that gets the manager of a query runner': ({ app, write }, source) =>
-    byHand(source, async ({ manager }) => {
+    byHand(source, async (manager) => {
       await app.module.get(MethodsWithManager).transactional('a', manager, () => write(1));
       await write(2, manager);
     }),
@@ -253,7 +247,7 @@ const TYPEORM: Scenarios<[source: DataSource]> = {
   },
   'no lock: save() with cascades, a stream and a query runner': async ({ write }, source) => {
     await source.manager.save(Note, noteWith('text'));
-    await byHand(source, ({ manager }) => readStream(manager).then(() => write(3, manager)));
+    await byHand(source, (manager) => readStream(manager).then(() => write(3, manager)));
   },
 };
 
