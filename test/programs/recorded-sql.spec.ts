@@ -44,7 +44,7 @@ describe.each(DATABASES)('the SQL on $database', ({ database, start }) => {
       const sent = await record(setup, { database: server.url, redis: redis.url }, direct);
       if (process.env.RECORD_SQL === 'true') writeFileSync(file, sent.join('\n'));
       const recorded = readFileSync(file, 'utf8').split(/\n(?=## )/);
-      // Only the scenarios that differ, so that the report shows their titles.
+      // Only the scenarios that differ. With `--expand`, Jest shows them whole, with their titles.
       const without = (texts: string[], others: string[]) =>
         texts.filter((text) => !others.includes(text)).join('\n');
       expect(without(sent, recorded)).toBe(without(recorded, sent));
