@@ -1,54 +1,62 @@
 /**
- * What each folder of the library may import: other folders, and packages that may be missing. docs/architecture.md explains the
- * folders. Specs may import everything. `npm run lint:imports`
+ * The floors of the library, the lowest first. A folder may import `contracts`, the folders that it lists, and the packages that it
+ * lists, which can be missing. docs/architecture.md explains the folders. Specs may import everything. `npm run lint:imports`
  */
 const FOLDERS = {
-  common: { imports: [] },
-  sql: { imports: ['common'] },
-  leases: { imports: ['common'] },
-  redis: { imports: ['common'], packages: ['ioredis'] },
-  tree: { imports: ['common'] },
-  application: { imports: ['common', 'sql', 'tree'] },
-  calls: { imports: ['tree', 'common'] },
-  'strategies/memory': { imports: ['common'] },
-  'strategies/redis': { imports: ['common', 'redis'], packages: ['ioredis'] },
-  'strategies/quorum': { imports: ['common', 'leases', 'redis'], packages: ['ioredis', 'redlock'] },
-  'strategies/sql': { imports: ['common', 'leases', 'sql'], packages: ['pg', '@types/pg', 'mysql2'] },
-  'strategies/typeorm': {
-    imports: ['tree', 'application', 'common', 'sql'],
+  contracts: {},
+  core: {},
+  sql: {},
+  transactions: { imports: ['core', 'sql'] },
+  'data-layers/clients': {},
+  'data-layers/typeorm': {
+    imports: ['transactions', 'core', 'sql'],
     packages: ['typeorm', '@nestjs/typeorm'],
   },
-  cls: { imports: ['tree', 'application', 'common', 'sql'], packages: ['@nestjs-cls/transactional'] },
-  opentelemetry: { imports: ['common'], packages: ['@opentelemetry/api'] },
-  terminus: { imports: ['common'], packages: ['@nestjs/terminus'] },
-  method: { imports: ['tree', 'common', 'calls'] },
-  http: { imports: ['common', 'calls', 'method'] },
-  watch: { imports: ['common', 'calls'] },
-  dashboard: { imports: ['common', 'watch'] },
+  'data-layers/cls': {
+    imports: ['transactions', 'core', 'sql', 'data-layers/clients'],
+    packages: ['@nestjs-cls/transactional'],
+  },
+  'stores/store-url': {},
+  'stores/leases': {},
+  'stores/memory': {},
+  'stores/redis-server': { imports: ['stores/store-url'], packages: ['ioredis'] },
+  'stores/redis': { imports: ['stores/store-url', 'stores/redis-server'], packages: ['ioredis'] },
+  'stores/quorum': {
+    imports: ['stores/store-url', 'stores/leases', 'stores/redis-server'],
+    packages: ['ioredis', 'redlock'],
+  },
+  'stores/sql': {
+    imports: ['stores/store-url', 'stores/leases', 'sql'],
+    packages: ['pg', '@types/pg', 'mysql2'],
+  },
+  'observe/watch': { imports: ['core'] },
+  'observe/opentelemetry': { packages: ['@opentelemetry/api'] },
+  'observe/terminus': { imports: ['core'], packages: ['@nestjs/terminus'] },
+  'observe/dashboard': { imports: ['observe/watch'] },
   // Becomes part of the page when the library is built.
-  'dashboard/page': { imports: ['common', 'watch'], packages: ['lit-html'] },
-  module: { imports: ['application', 'common', 'calls', 'method', 'http', 'watch', 'strategies/memory'] },
-  cli: {
-    imports: [
-      'common',
-      'redis',
-      'sql',
-      'strategies/redis/index',
-      'strategies/sql/index',
-      'strategies/sql/drivers',
-      'watch',
-    ],
-    packages: ['ioredis'],
-  },
-  testing: { imports: ['common', 'calls', 'method', 'module', 'strategies/memory'] },
-  deprecated: { imports: ['tree', 'common', 'calls', 'http'] },
+  'observe/dashboard/page': { imports: ['observe/watch'], packages: ['lit-html'] },
+  nest: { imports: ['core', 'transactions', 'data-layers', 'stores/memory', 'observe/watch'] },
+  cli: { imports: ['sql', 'stores', 'observe/watch'], packages: ['ioredis'] },
+  testing: { imports: ['core', 'nest', 'stores/memory'] },
+  deprecated: { imports: ['core', 'transactions', 'nest'] },
   'deprecated/typeorm': {
-    imports: ['tree', 'common', 'strategies/typeorm'],
+    imports: ['core', 'transactions', 'data-layers/typeorm', 'deprecated'],
     packages: ['typeorm', '@nestjs/typeorm'],
   },
-  'index.ts': {
-    imports: ['tree', 'common', 'leases', 'calls', 'method', 'http', 'module', 'strategies/memory'],
-  },
+  entries: { imports: ['data-layers', 'stores', 'observe', 'testing', 'deprecated'] },
+  index: { imports: ['core', 'stores/leases', 'stores/memory', 'nest', 'deprecated'] },
+};
+
+/** Arrows that still point upwards, by the folder that they start in. */
+const UPWARDS = {
+  contracts: ['transactions'],
+  core: ['transactions'],
+  sql: ['data-layers/typeorm'],
+  transactions: ['data-layers/clients'],
+  'data-layers/clients': ['core'],
+  'data-layers/typeorm': ['data-layers/cls'],
+  'data-layers/cls': [],
+  cli: ['entries'],
 };
 
 /** Packages that are always installed with the library. */
@@ -57,54 +65,50 @@ const ALWAYS_THERE = ['acorn', 'rxjs', 'reflect-metadata', '@nestjs/common', '@n
 const SRC = '^libs/lock/src';
 const SPEC = '[.]spec[.]ts$';
 
-/** The files that meet programs: only these may translate old names. */
-const EDGE = [
-  'index',
-  'deprecated/.*',
-  'module/.*',
-  'testing/.*',
-  'strategies/[a-z]+/(index|[a-z]+-lock|.*[.]factory)',
-  'calls/lock.service',
-  'cli/(redis|lock)-command',
-  'http/distributed-lock.interceptor',
-].map((file) => `${SRC}/${file}[.]ts$`);
+/** Matches the files of these folders. A name can also be that of one file. */
+const inside = (folders) => `${SRC}/(${folders.join('|')})(/|[.]ts$)`;
 
-const folders = Object.entries(FOLDERS).flatMap(([folder, { imports, packages = [] }]) => {
+const floors = Object.entries(FOLDERS).flatMap(([folder, { imports = [], packages = [] }]) => {
   const inner = Object.keys(FOLDERS).filter((other) => other.startsWith(`${folder}/`));
-  const from = { path: `${SRC}/${folder}`, pathNot: [SPEC, ...inner.map((other) => `${SRC}/${other}/`)] };
+  const from = { path: inside([folder]), pathNot: [SPEC, ...inner.map((other) => inside([other]))] };
+  const allowed = [...ALWAYS_THERE, ...packages];
   return [
     {
       name: `${folder}-folders`,
-      comment: `${folder} may import ${imports.join(', ') || 'no other folder'}.`,
+      comment: `${folder} may import ${['contracts', ...imports].join(', ')}.`,
       severity: 'error',
       from,
-      to: { path: SRC, pathNot: `${SRC}/(${[folder, 'deprecated', ...imports].join('|')})` },
+      to: {
+        path: SRC,
+        pathNot: inside([folder, 'contracts', ...imports, 'deprecated', ...(UPWARDS[folder] ?? [])]),
+      },
     },
     {
       name: `${folder}-packages`,
-      comment: `${folder} may import ${[...ALWAYS_THERE, ...packages].join(', ')}. Other packages can be missing.`,
+      comment: `${folder} may import ${allowed.join(', ')}. Other packages can be missing.`,
       severity: 'error',
       from,
-      to: { path: 'node_modules/', pathNot: `node_modules/(${[...ALWAYS_THERE, ...packages].join('|')})/` },
+      to: { path: 'node_modules/', pathNot: `node_modules/(${allowed.join('|')})/` },
     },
   ];
 });
 
 module.exports = {
   forbidden: [
-    ...folders,
+    ...floors,
     {
-      name: 'old-names-stay-at-the-edge',
-      comment: 'Other files may import only the old members of interfaces.',
+      name: 'every-file-has-a-floor',
       severity: 'error',
-      from: { path: SRC, pathNot: [SPEC, ...EDGE] },
-      to: { path: `${SRC}/deprecated/`, pathNot: 'members[.]ts$' },
+      from: { path: SRC, pathNot: [SPEC, inside(Object.keys(FOLDERS))] },
+      to: {},
     },
     {
-      name: 'typeorm-can-be-missing',
+      name: 'the-main-entry-needs-no-optional-package',
+      comment:
+        'LockModule patches TypeORM and nestjs-cls where they are installed, so that code must not import them.',
       severity: 'error',
-      from: { path: SRC, pathNot: [SPEC, '/typeorm/'] },
-      to: { path: `${SRC}/deprecated/typeorm/` },
+      from: { path: `${SRC}/index[.]ts$` },
+      to: { path: 'node_modules/', pathNot: `node_modules/(${ALWAYS_THERE.join('|')})/`, reachable: true },
     },
     {
       name: 'stays-inside',
@@ -114,19 +118,10 @@ module.exports = {
       to: { path: ['^(test|src|demo|bench)/', SPEC] },
     },
     {
-      name: 'no-cycles',
-      comment:
-        'In a cycle, the file that is loaded first sees the other one unfinished. Cycles of types are harmless.',
+      name: 'no-circles',
+      comment: 'Each file can be read without those that use it. Imports of types count, too.',
       severity: 'error',
-      from: { path: SRC },
-      to: { circular: true, viaOnly: { dependencyTypesNot: ['type-only'] } },
-    },
-    {
-      name: 'no-cycles-of-types',
-      comment:
-        'These folders decide what becomes of data. Each of their files can be read without those that use it.',
-      severity: 'error',
-      from: { path: `${SRC}/(tree|calls|application|cls|leases|sql|strategies/sql|strategies/typeorm)/` },
+      from: { path: SRC, pathNot: inside(['observe', 'testing']) },
       to: { circular: true },
     },
     {

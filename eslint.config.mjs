@@ -11,7 +11,7 @@ export default tseslint.config(
     languageOptions: {
       globals: globals.node,
       parserOptions: {
-        project: ['./tsconfig.json', './libs/lock/src/dashboard/page/tsconfig.json'],
+        project: ['./tsconfig.json', './libs/lock/src/observe/dashboard/page/tsconfig.json'],
         tsconfigRootDir: import.meta.dirname,
       },
     },

@@ -26,10 +26,8 @@ module.exports = {
   transformIgnorePatterns: ['/node_modules/(?!@nestjs/|wasmoon/|(?:.*/)?content-disposition/)'],
   moduleNameMapper: {
     '^nestjs-distributed-lock$': '<rootDir>/libs/lock/src/index.ts',
-    '^nestjs-distributed-lock/(quorum|redis|sql|typeorm)$': '<rootDir>/libs/lock/src/strategies/$1/index.ts',
-    '^nestjs-distributed-lock/(cls|testing|opentelemetry|terminus|dashboard)$':
-      '<rootDir>/libs/lock/src/$1/index.ts',
-    '^nestjs-distributed-lock/redlock$': '<rootDir>/libs/lock/src/strategies/quorum/index.ts',
+    '^nestjs-distributed-lock/redlock$': '<rootDir>/libs/lock/src/entries/quorum.ts',
+    '^nestjs-distributed-lock/(\\w+)$': '<rootDir>/libs/lock/src/entries/$1.ts',
     '^\\./packages\\.cjs$': './packages.cts',
     '^test/(.*)$': '<rootDir>/test/$1',
     '^(\\.{1,2}/.*)\\.js$': '$1',

@@ -4,9 +4,9 @@ import { dirname, join } from 'node:path';
 import { fileURLToPath } from 'node:url';
 import { build } from 'esbuild';
 
-const folder = join(dirname(fileURLToPath(import.meta.url)), 'src/dashboard');
+const folder = join(dirname(fileURLToPath(import.meta.url)), 'src/observe/dashboard');
 
-const LICENSE = join(folder, '../../../../node_modules/lit-html/LICENSE');
+const LICENSE = join(folder, '../../../../../node_modules/lit-html/LICENSE');
 
 /** Writes `page.generated.ts`. */
 export async function buildPage() {

@@ -3,7 +3,12 @@ import { join } from 'node:path';
 
 const ROOT = join(__dirname, '../..');
 
-it.each(readdirSync(join(ROOT, 'libs/lock/src/strategies')))(
+/** What several stores share is no strategy. */
+const STORES = readdirSync(join(ROOT, 'libs/lock/src/stores')).filter(
+  (name) => !['leases', 'redis-server'].includes(name) && !name.endsWith('.ts'),
+);
+
+it.each([...STORES, 'typeorm'])(
   'the strategy "%s" is tested by the contract suite and by rounds of faults',
   (strategy) => {
     const specs = [...readdirSync(__dirname), ...readdirSync(join(ROOT, 'test/fault/rounds'))];

@@ -1,8 +1,8 @@
 import { Global, Module, type DynamicModule, type INestApplication } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { LockDashboardModule, type LockDashboardOptions } from 'nestjs-distributed-lock/dashboard';
-import { LockWatch } from '../../libs/lock/src/watch/lock-watch';
-import type { LockPicture, Overview, ReleaseOutcome } from '../../libs/lock/src/watch/picture.types';
+import { LockWatch } from '../../libs/lock/src/observe/watch/lock-watch';
+import type { LockPicture, Overview, ReleaseOutcome } from '../../libs/lock/src/observe/watch/picture.types';
 import { LOCK, OVERVIEW } from './sample';
 
 /** Shows the page what a test gives it, and records what the page asked for. */

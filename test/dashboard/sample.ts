@@ -1,4 +1,4 @@
-import type { ListedHolder } from '../../libs/lock/src/common/lock-list';
+import type { ListedHolder } from '../../libs/lock/src/contracts/lock-list';
 import type {
   Activity,
   Hold,
@@ -7,7 +7,7 @@ import type {
   Overview,
   StoreState,
   TemplateRow,
-} from '../../libs/lock/src/watch/picture.types';
+} from '../../libs/lock/src/observe/watch/picture.types';
 
 /*
  * A shop at 03:14:07, in trouble: an import hangs, the catalogue waits for it, and article 42 is in demand.

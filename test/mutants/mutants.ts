@@ -24,10 +24,10 @@ export interface NamedTest {
 }
 
 const LOCK = 'libs/lock/src';
-const REDIS = `${LOCK}/strategies/redis`;
+const REDIS = `${LOCK}/stores/redis`;
 const CORE = `${REDIS}/core/lock-core.ts`;
 const SCRIPTS = `${REDIS}/core/scripts`;
-const QUORUM = `${LOCK}/strategies/quorum`;
+const QUORUM = `${LOCK}/stores/quorum`;
 
 const ROUND = {
   file: 'test/fault/rounds/redis.fault.spec.ts',
@@ -53,7 +53,7 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'serves the last first, in memory',
     edits: [
       {
-        file: `${LOCK}/common/fifo-mutex.ts`,
+        file: `${LOCK}/contracts/fifo-mutex.ts`,
         find: 'admitWaiters(): void {\n    for (const waiter of this.waiters ?? []) {',
         replace: 'admitWaiters(): void {\n    for (const waiter of [...(this.waiters ?? [])].reverse()) {',
       },
@@ -68,7 +68,7 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'ignores the limits of the holders, in memory',
     edits: [
       {
-        file: `${LOCK}/common/fifo-mutex.ts`,
+        file: `${LOCK}/contracts/fifo-mutex.ts`,
         find: 'Math.min(limit, this.limits[0] ?? Infinity)',
         replace: 'limit',
       },
@@ -83,7 +83,7 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'keeps readers waiting for a writer that gave up, in memory',
     edits: [
       {
-        file: `${LOCK}/common/fifo-mutex.ts`,
+        file: `${LOCK}/contracts/fifo-mutex.ts`,
         find: 'reject(signal.reason as Error);\n          this.admitWaiters();',
         replace: 'reject(signal.reason as Error);',
       },
@@ -98,13 +98,13 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'lets a reader write inside its own shared lock',
     edits: [
       {
-        file: `${LOCK}/tree/hold.ts`,
+        file: `${LOCK}/core/tree/hold.ts`,
         find: 'if ((wanted ?? 1) >= (held ?? 1)) return;',
         replace: 'if (key !== undefined) return;',
       },
     ],
     caughtBy: {
-      file: `${LOCK}/calls/lock-executor.spec.ts`,
+      file: `${LOCK}/core/calls/lock-executor.spec.ts`,
       title: 'refuses a nested call with a lower limit',
       because: /LockConfigurationError/,
     },
@@ -205,13 +205,13 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'releases before the commit',
     edits: [
       {
-        file: `${LOCK}/calls/locked-call.ts`,
+        file: `${LOCK}/core/calls/locked-call.ts`,
         find: 'this.assertHeld();',
         replace: 'await this.release();',
       },
     ],
     caughtBy: {
-      file: `${LOCK}/calls/lock-executor.spec.ts`,
+      file: `${LOCK}/core/calls/lock-executor.spec.ts`,
       title: 'is committed before the lock is released',
       because: /- +"commit",\n +"release stock:1",\n\+ +"commit",/,
     },
@@ -333,7 +333,7 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'locks nothing in the database',
     edits: [
       {
-        file: `${LOCK}/sql/schema/postgres-routines.ts`,
+        file: `${LOCK}/sql/postgres/postgres-routines.ts`,
         find: 'pg_try_advisory_xact_lock(own_key)',
         replace: 'pg_try_advisory_xact_lock_shared(own_key)',
       },

@@ -9,7 +9,7 @@ function without(
 ): Mutant {
   return {
     name: `tree: ${name}`,
-    edits: [{ file: `libs/lock/src/tree/${file}.ts`, find, replace }],
+    edits: [{ file: `libs/lock/src/${file}.ts`, find, replace }],
     caughtBy: {
       file: 'test/programs/inside-a-lock.spec.ts',
       within: 'PostgreSQL redisLock and TypeORM',
@@ -27,8 +27,12 @@ function batchThat(
 ): Mutant {
   return {
     name: `batch: ${name}`,
-    edits: [{ file: `libs/lock/src/calls/${file}.ts`, find, replace }],
-    caughtBy: { file: 'libs/lock/src/calls/batches/batches.spec.ts', title, because: /expect\(received\)/ },
+    edits: [{ file: `libs/lock/src/core/calls/${file}.ts`, find, replace }],
+    caughtBy: {
+      file: 'libs/lock/src/core/calls/batches/batches.spec.ts',
+      title,
+      because: /expect\(received\)/,
+    },
   };
 }
 
@@ -37,20 +41,20 @@ const OTHER_ROWS = /deep equality/;
 export const TREE_MUTANTS: readonly Mutant[] = [
   without(
     'lets siblings run side by side',
-    ['hold', 'loan.queueAt(this.turns, wish);', ''],
+    ['core/tree/hold', 'loan.queueAt(this.turns, wish);', ''],
     'siblings take turns',
     /Expected: 10/,
   ),
   without(
     'commits before the work that has begun',
-    ['transaction', 'while (this.isOpen && !this.isSettled)', 'while (false)'],
+    ['transactions/transaction', 'while (this.isOpen && !this.isSettled)', 'while (false)'],
     'the commit waits for the queries',
     /deep equality|too late/,
   ),
   without(
     'lets work write after a rollback',
     [
-      'transaction',
+      'transactions/transaction',
       'if (isRefused()) throw this.refusal();',
       "if (isRefused() && purpose !== 'write') throw this.refusal();",
     ],
@@ -59,49 +63,49 @@ export const TREE_MUTANTS: readonly Mutant[] = [
   ),
   without(
     'keeps later work in a committed transaction',
-    ['transaction', "state === 'committed' ? 'kept' : 'undone'", "'undone'"],
+    ['transactions/transaction', "state === 'committed' ? 'kept' : 'undone'", "'undone'"],
     'work after the commit',
     /too late/,
   ),
   without(
     'lets savepoints share the connection',
-    ['connection-queue', "? 'first' : level.living", "? 'first' : 'first'"],
+    ['transactions/connection-queue', "? 'first' : level.living", "? 'first' : 'first'"],
     'a savepoint that fails',
     /deep equality|beside it/,
   ),
   without(
     'undoes the write of a guest in silence',
-    ['transaction', ' || each.harmsOthers', ''],
+    ['transactions/transaction', ' || each.harmsOthers', ''],
     'the call fails when a rollback undoes the write',
     /resolved instead of rejected/,
   ),
   without(
     'keeps the writes of a nested call that throws',
-    ['transaction', 'hasLevel && this.isOpen ?', 'this.isOpen ?'],
+    ['transactions/transaction', 'hasLevel && this.isOpen ?', 'this.isOpen ?'],
     'a nested call on stock is undone',
     OTHER_ROWS,
   ),
   without(
     'releases before the application’s commit',
-    ['lending', 'wish.limit === undefined || transaction.link', 'transaction.link'],
+    ['core/tree/lending', 'wish.limit === undefined || transaction.link', 'transaction.link'],
     'a lock lasts until the application',
     /Expected: 8/,
   ),
   without(
     'leaves the transaction of a lost lease open',
-    ['transaction', "signal.addEventListener('abort', check);", ''],
+    ['transactions/transaction', "signal.addEventListener('abort', check);", ''],
     'the next call runs after forceRelease',
     /open transaction of an earlier holder/,
   ),
   without(
     'keeps outsideLocks inside',
-    ['ways-out', 'runAt(undefined, outside)', 'work()'],
+    ['core/tree/ways-out', 'runAt(undefined, outside)', 'work()'],
     'outsideLocks leaves',
     OTHER_ROWS,
   ),
   without(
     'runs afterCommit after a rollback',
-    ['ways-out', 'if (results.slice(byHand).includes(false)) return;', 'results.length = 0;'],
+    ['core/tree/ways-out', 'if (results.slice(byHand).includes(false)) return;', 'results.length = 0;'],
     'afterCommit never runs',
     /Expected number of calls: 0/,
   ),

@@ -22,7 +22,7 @@ import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
 import type { Knex } from 'knex';
 import type { Kysely } from 'kysely';
 import type { EntityManager } from 'typeorm';
-import { clientOf, rowsOf } from '../../libs/lock/src/application/clients';
+import { clientOf, rowsOf } from '../../libs/lock/src/data-layers/clients/clients';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/contract-case';
 import { DATA_LAYERS, type DataLayer } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';

@@ -7,7 +7,7 @@ import { ExclusiveJob, LockModule, LockService } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { lockedRow, typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { type DataSource, SelectQueryBuilder } from 'typeorm';
-import { clientOf } from '../../libs/lock/src/application/clients';
+import { clientOf } from '../../libs/lock/src/data-layers/clients/clients';
 import { compileWithHost } from '../support/cls/application';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { compileWithDataSource } from '../support/typeorm/application';

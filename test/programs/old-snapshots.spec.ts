@@ -16,7 +16,7 @@ import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
-import { clientOf, rowsOf } from '../../libs/lock/src/application/clients';
+import { clientOf, rowsOf } from '../../libs/lock/src/data-layers/clients/clients';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/contract-case';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { notRun } from '../support/not-run';

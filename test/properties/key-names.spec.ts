@@ -6,9 +6,9 @@ import {
   MAX_KEY_BYTES,
   resourceOf,
   unescapeSegment,
-} from '../../libs/lock/src/common/lock-key';
-import { compileKeyTemplate, type KeyTemplate } from '../../libs/lock/src/method/method-key';
-import { stateKey } from '../../libs/lock/src/strategies/redis/lock-route';
+} from '../../libs/lock/src/contracts/lock-key';
+import { compileKeyTemplate, type KeyTemplate } from '../../libs/lock/src/core/method/method-key';
+import { stateKey } from '../../libs/lock/src/stores/redis/lock-route';
 import { alikeTexts, hostileText } from './hostile-text';
 
 /** The value of a placeholder. */

@@ -12,9 +12,9 @@ import { type DataSource, EntitySchema, type MigrationInterface, type QueryRunne
 import { runCommand } from '../../libs/lock/src/cli/command';
 import { fenceOf } from '../../libs/lock/src/sql/fence';
 import { lockTableIn } from '../../libs/lock/src/sql/lock-table';
-import { MARIADB } from '../../libs/lock/src/sql/mariadb';
-import { MYSQL } from '../../libs/lock/src/sql/mysql';
-import { POSTGRES } from '../../libs/lock/src/sql/postgres';
+import { MARIADB } from '../../libs/lock/src/sql/mariadb/mariadb';
+import { MYSQL } from '../../libs/lock/src/sql/mysql/mysql';
+import { POSTGRES } from '../../libs/lock/src/sql/postgres/postgres';
 import { play } from '../../libs/lock/src/sql/script';
 import { eventually } from '../support/eventually';
 import { requireServer } from '../support/servers/server-package';

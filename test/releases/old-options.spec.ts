@@ -14,7 +14,7 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import { currentEntityManager, typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import type { EntityManager } from 'typeorm';
 import { tuningOf } from '../../libs/lock/src/deprecated/typeorm/options';
-import { LockDatabase } from '../../libs/lock/src/strategies/typeorm/lock-database';
+import { LockDatabase } from '../../libs/lock/src/data-layers/typeorm/connections/lock-database';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
 import { contextOf } from '../support/typeorm/lock-data-source';
 import { Stock } from '../support/typeorm/stock.entity';

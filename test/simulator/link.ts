@@ -1,9 +1,9 @@
-import { RedisClock } from '../../libs/lock/src/strategies/redis/core/redis-clock';
+import { RedisClock } from '../../libs/lock/src/stores/redis/core/redis-clock';
 import type {
   ScriptName,
   Server as KnownServer,
   ServerConnection,
-} from '../../libs/lock/src/strategies/redis/lock-route.types';
+} from '../../libs/lock/src/stores/redis/lock-route.types';
 import type { Process } from './process';
 import { Connection, type ConnectionOwner, type Server } from './server';
 

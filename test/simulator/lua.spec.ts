@@ -1,5 +1,5 @@
 import { Redis } from 'ioredis';
-import { SCRIPTS } from '../../libs/lock/src/strategies/redis/core/scripts/scripts.generated';
+import { SCRIPTS } from '../../libs/lock/src/stores/redis/core/scripts/scripts.generated';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { Scripts } from './lua';
 import { planOf } from './plan';

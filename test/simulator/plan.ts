@@ -1,4 +1,4 @@
-import type { Caller } from '../../libs/lock/src/strategies/redis/core/lock-core.types';
+import type { Caller } from '../../libs/lock/src/stores/redis/core/lock-core.types';
 import { Random } from '../support/random';
 import { FAULTS, type FaultKind } from './faults';
 

@@ -1,6 +1,6 @@
-import type { Caller, Refusal } from '../../libs/lock/src/strategies/redis/core/lock-core.types';
-import type { LockRoute, RouteSettings } from '../../libs/lock/src/strategies/redis/lock-route';
-import type { Alarm, Clock, Servers, Sleeper } from '../../libs/lock/src/strategies/redis/lock-route.types';
+import type { Caller, Refusal } from '../../libs/lock/src/stores/redis/core/lock-core.types';
+import type { LockRoute, RouteSettings } from '../../libs/lock/src/stores/redis/lock-route';
+import type { Alarm, Clock, Servers, Sleeper } from '../../libs/lock/src/stores/redis/lock-route.types';
 import type { Checks } from './checks';
 import { Link } from './link';
 import type { CallPlan, Settings } from './plan';

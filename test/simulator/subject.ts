@@ -8,7 +8,7 @@ import { Scripts } from './lua';
 import type { RouteClass } from './process';
 import type { Subject } from './simulation';
 
-const REDIS = join(__dirname, '../../libs/lock/src/strategies/redis');
+const REDIS = join(__dirname, '../../libs/lock/src/stores/redis');
 
 /** A replacement in a source: of the core, the route, or a script. */
 export interface Edit {

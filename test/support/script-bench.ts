@@ -1,7 +1,7 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { Redis } from 'ioredis';
-import { SCRIPTS } from '../../libs/lock/src/strategies/redis/core/scripts/scripts.generated';
+import { SCRIPTS } from '../../libs/lock/src/stores/redis/core/scripts/scripts.generated';
 
 const INBOX = 'lock:inbox:';
 /** Microseconds. */

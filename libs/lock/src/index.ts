@@ -1,14 +1,14 @@
-export { LockModule } from './module/lock.module.js';
+export { LockModule } from './nest/module/lock.module.js';
 export type {
   LockModuleExtras,
   LockModuleOptions,
   LockModuleOptionsFactory,
   LockModuleSettings,
-} from './module/lock-module-options.js';
-export { createLocks, type CreateLocksOptions, type Locks } from './module/create-locks.js';
+} from './nest/module/lock-module-options.js';
+export { createLocks, type CreateLocksOptions, type Locks } from './nest/module/create-locks.js';
 
-export { DistributedLock } from './method/distributed-lock.decorator.js';
-export { ExclusiveJob, type ExclusiveJobOptions } from './method/exclusive-job.decorator.js';
+export { DistributedLock } from './core/method/distributed-lock.decorator.js';
+export { ExclusiveJob, type ExclusiveJobOptions } from './core/method/exclusive-job.decorator.js';
 export type {
   BatchOption,
   BatchSize,
@@ -17,16 +17,16 @@ export type {
   LockKeyFunction,
   MethodLockOptions,
   WhenBusy,
-} from './method/lock-decorator-types.js';
+} from './core/method/lock-decorator-types.js';
 
 export {
   DistributedLockInterceptor,
   type LockedRequest,
   type RequestKey,
   type RequestLockOptions,
-} from './http/distributed-lock.interceptor.js';
-export { DistributedLockExceptionFilter } from './http/distributed-lock-exception.filter.js';
-export type { LockHttpOptions } from './http/lock-http-answers.js';
+} from './nest/http/distributed-lock.interceptor.js';
+export { DistributedLockExceptionFilter } from './nest/http/distributed-lock-exception.filter.js';
+export type { LockHttpOptions } from './nest/http/lock-http-answers.js';
 
 export {
   LockService,
@@ -34,11 +34,11 @@ export {
   type LockAcquireOptions,
   type LockRunOptions,
   type RunSettings,
-} from './calls/lock.service.js';
-export { currentLease, Lease } from './calls/lease.js';
-export type { LockDefaults, LockOptions } from './common/lock-call-options.js';
-export type { Settings } from './common/settings.js';
-export { afterCommit, outsideLocks } from './tree/ways-out.js';
+} from './core/calls/lock.service.js';
+export { currentLease, Lease } from './core/calls/lease.js';
+export type { LockDefaults, LockOptions } from './contracts/lock-call-options.js';
+export type { Settings } from './contracts/settings.js';
+export { afterCommit, outsideLocks } from './core/tree/ways-out.js';
 export {
   LockBusyError,
   LockConfigurationError,
@@ -53,8 +53,13 @@ export {
   type LockBusyDetails,
   type LockErrorCode,
   type LockErrorContext,
-} from './common/lock-error.js';
-export { LockEvents, LockInstrumentation, type LockEvent, type LockEventMap } from './common/lock-events.js';
+} from './contracts/lock-error.js';
+export {
+  LockEvents,
+  LockInstrumentation,
+  type LockEvent,
+  type LockEventMap,
+} from './contracts/lock-events.js';
 export type {
   ListedHolder,
   ListedLock,
@@ -63,11 +68,11 @@ export type {
   LockList,
   LockListOptions,
   LockTrouble,
-} from './common/lock-list.js';
-export { ExpiringLease } from './leases/expiring-lease.js';
-export { leaseLock, type LeaseLockOptions } from './leases/lease-lock.js';
-export type { LeaseAnswer, LeaseClaim, LeaseStore, StoredLease } from './leases/lease-store.js';
-export { escapeSegment } from './common/lock-key.js';
+} from './contracts/lock-list.js';
+export { ExpiringLease } from './stores/leases/expiring-lease.js';
+export { leaseLock, type LeaseLockOptions } from './stores/leases/lease-lock.js';
+export type { LeaseAnswer, LeaseClaim, LeaseStore, StoredLease } from './stores/leases/lease-store.js';
+export { escapeSegment } from './contracts/lock-key.js';
 export { LockStrategyProvider } from './deprecated/strategy-provider.js';
 export {
   LockStrategy,
@@ -82,14 +87,14 @@ export {
   type StrategyContext,
   type OwnLease as StrategyLease,
   type StrategyLease as KeyedLease,
-} from './common/lock-strategy.js';
+} from './contracts/lock-strategy.js';
 export {
   LockTransactions,
   type LockTransactionsFactory,
   type TransactionFence,
   type TransactionRequest,
-} from './common/lock-transactions.js';
+} from './contracts/lock-transactions.js';
 
-export { memoryLock, type MemoryLockOptions } from './strategies/memory/index.js';
+export { memoryLock, type MemoryLockOptions } from './stores/memory/index.js';
 
 export * from './deprecated/index.js';

@@ -1,19 +1,19 @@
-import { printable } from '../common/lock-key.js';
+import { printable } from '../contracts/lock-key.js';
 import { errorText } from '../sql/failures.js';
 import { lockTableIn } from '../sql/lock-table.js';
-import { MYSQL } from '../sql/mysql.js';
-import { POSTGRES } from '../sql/postgres.js';
+import { MYSQL } from '../sql/mysql/mysql.js';
+import { POSTGRES } from '../sql/postgres/postgres.js';
 import { TypeormRows } from '../sql/typeorm-rows.js';
 import {
   failureIn,
   type SqlConnection,
   type SqlDriver,
   type SqlResult,
-} from '../strategies/sql/drivers/driver.js';
-import { mysqlDriver } from '../strategies/sql/drivers/mysql2.js';
-import { pgDriver } from '../strategies/sql/drivers/pg.js';
-import { sourceOfUrl } from '../strategies/sql/drivers/url-source.js';
-import { count, duration } from '../watch/words.js';
+} from '../stores/sql/drivers/driver.js';
+import { mysqlDriver } from '../stores/sql/drivers/mysql2.js';
+import { pgDriver } from '../stores/sql/drivers/pg.js';
+import { sourceOfUrl } from '../stores/sql/drivers/url-source.js';
+import { count, duration } from '../observe/watch/words.js';
 import { type ClearCommand, ExitCode, UsageError } from './command-line.js';
 import { databaseAt } from './store.js';
 import type { Surroundings } from './surroundings.js';

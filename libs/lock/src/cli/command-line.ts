@@ -1,7 +1,7 @@
 import { parseArgs, type ParseArgsConfig } from 'node:util';
-import { checkKey } from '../common/lock-key.js';
-import { valueOf } from '../common/settings.js';
-import { readStoreUrl, splitUrls, storeKindOf, type StoreUrl } from '../common/store-url.js';
+import { checkKey } from '../contracts/lock-key.js';
+import { valueOf } from '../contracts/settings.js';
+import { readStoreUrl, splitUrls, storeKindOf, type StoreUrl } from '../stores/store-url.js';
 import { type SchemaCommand, SCHEMAS } from './schema-script.js';
 
 export const HELP = `Shows the locks of redisLock() and sqlLock() with their holders and waiters, and releases stuck ones.

@@ -1,8 +1,8 @@
 import { Cluster } from 'ioredis';
 import { startRedisCluster } from 'test/support/servers/redis-cluster';
 import { startSentinels } from 'test/support/servers/redis-sentinel';
-import type { LockRequest, StrategyContext } from '../common/lock-strategy.js';
-import { redisLock } from '../strategies/redis/index.js';
+import type { LockRequest, StrategyContext } from '../contracts/lock-strategy.js';
+import { redisLock } from '../entries/redis.js';
 import { ExitCode } from './command-line.js';
 import { runCommand } from './command.js';
 

@@ -1,4 +1,4 @@
-import { maskSettings } from '../common/secrets.js';
+import { maskSettings } from '../contracts/secrets.js';
 import { ExitCode, HELP, readCommandLine, UsageError } from './command-line.js';
 import { schemaScript } from './schema-script.js';
 import type { Surroundings } from './surroundings.js';

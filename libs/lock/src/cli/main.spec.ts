@@ -3,8 +3,8 @@ import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { eventually } from 'test/support/eventually';
 import { startRedis, type RedisServer } from 'test/support/servers/redis-server';
-import type { LockStrategy } from '../common/lock-strategy.js';
-import { redisLock } from '../strategies/redis/index.js';
+import type { LockStrategy } from '../contracts/lock-strategy.js';
+import { redisLock } from '../entries/redis.js';
 import { ExitCode } from './command-line.js';
 import { needsLinux } from 'test/support/not-run';
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env node
 import { createRequire } from 'node:module';
 import { createInterface } from 'node:readline';
-import { withoutSecrets } from '../common/secrets.js';
+import { withoutSecrets } from '../contracts/secrets.js';
 import { runCommand } from './command.js';
 import { ExitCode } from './command-line.js';
 import type { Surroundings } from './surroundings.js';

@@ -1,12 +1,12 @@
-import { MysqlLeaseTable } from '../sql/leases/mysql-lease-table.js';
-import { PostgresLeaseTable } from '../sql/leases/postgres-lease-table.js';
+import { MysqlLeaseTable } from '../sql/mysql-family/mysql-lease-table.js';
+import { PostgresLeaseTable } from '../sql/postgres/postgres-lease-table.js';
 import { lockTableIn } from '../sql/lock-table.js';
-import { MARIADB } from '../sql/mariadb.js';
-import { MYSQL } from '../sql/mysql.js';
-import { POSTGRES } from '../sql/postgres.js';
-import { MARIADB_SCHEMA } from '../sql/schema/mariadb-schema.js';
-import { MYSQL_SCHEMA } from '../sql/schema/mysql-schema.js';
-import { POSTGRES_SCHEMA } from '../sql/schema/postgres-schema.js';
+import { MARIADB } from '../sql/mariadb/mariadb.js';
+import { MYSQL } from '../sql/mysql/mysql.js';
+import { POSTGRES } from '../sql/postgres/postgres.js';
+import { MARIADB_SCHEMA } from '../sql/mariadb/mariadb-schema.js';
+import { MYSQL_SCHEMA } from '../sql/mysql/mysql-schema.js';
+import { POSTGRES_SCHEMA } from '../sql/postgres/postgres-schema.js';
 
 export const SCHEMAS = {
   postgres: { sql: POSTGRES, steps: POSTGRES_SCHEMA, Leases: PostgresLeaseTable },

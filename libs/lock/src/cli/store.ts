@@ -1,6 +1,6 @@
 import { readFileSync } from 'node:fs';
 import type { ConnectionOptions } from 'node:tls';
-import type { LockStrategy, LockStrategyFactory } from '../common/lock-strategy.js';
+import type { LockStrategy, LockStrategyFactory } from '../contracts/lock-strategy.js';
 import { UsageError, type StoreAddress, type TlsFlags } from './command-line.js';
 
 /** The store whose locks a command shows. */

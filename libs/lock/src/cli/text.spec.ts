@@ -1,4 +1,4 @@
-import type { ListedLock, LockList } from '../common/lock-list.js';
+import type { ListedLock, LockList } from '../contracts/lock-list.js';
 import { inspectionText, listText } from './text.js';
 
 function lock(key: string, label: string, host: string, held: number, waits: readonly number[]): ListedLock {

@@ -1,7 +1,7 @@
-import type { ListedHolder, ListedLock, LockList } from '../common/lock-list.js';
-import type { LockHolder, LockInspection } from '../common/lock-strategy.js';
-import { MIN_STUCK } from '../watch/trouble.js';
-import { callerOf, duration, onHost, limitText, rate as pace, troubleOf } from '../watch/words.js';
+import type { ListedHolder, ListedLock, LockList } from '../contracts/lock-list.js';
+import type { LockHolder, LockInspection } from '../contracts/lock-strategy.js';
+import { MIN_STUCK } from '../observe/watch/trouble.js';
+import { callerOf, duration, onHost, limitText, rate as pace, troubleOf } from '../observe/watch/words.js';
 
 /** Holders and waiters that `inspect` names one by one. `--json` has them all. */
 const MAX_LINES = 20;

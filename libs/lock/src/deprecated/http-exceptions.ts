@@ -1,7 +1,7 @@
 import { type ExecutionContext, HttpException, Logger } from '@nestjs/common';
-import { LockError, type LockErrorCode } from '../common/lock-error.js';
-import { type HttpResponse, nodeResponse } from '../http/http-response.js';
-import { answerTo, type LockHttpOptions } from '../http/lock-http-answers.js';
+import { LockError, type LockErrorCode } from '../contracts/lock-error.js';
+import { type HttpResponse, nodeResponse } from '../nest/http/http-response.js';
+import { answerTo, type LockHttpOptions } from '../nest/http/lock-http-answers.js';
 
 /** @deprecated The body of a {@link LockHttpException}. Read `code` and `key` of the `LockError`. */
 export interface LockHttpAnswer {

@@ -1,7 +1,7 @@
-import * as context from '../calls/lock-context.js';
-import * as keys from '../common/lock-key.js';
-import * as provider from '../common/lock-strategy.provider.js';
-import { ClientHungUpException as HungUp } from '../http/distributed-lock.interceptor.js';
+import * as context from '../core/calls/lock-context.js';
+import * as keys from '../contracts/lock-key.js';
+import * as provider from '../core/lock-strategy.provider.js';
+import { ClientHungUpException as HungUp } from '../nest/http/distributed-lock.interceptor.js';
 
 export { LockGraphqlException, type LockHttpAnswer, LockHttpException } from './http-exceptions.js';
 export { LockStrategies } from './strategy-provider.js';

@@ -1,5 +1,5 @@
-import type { LockInspection, LockState } from '../common/lock-strategy.js';
-import type { DeprecatedInspection } from './members.js';
+import type { LockInspection, LockState } from '../contracts/lock-strategy.js';
+import type { DeprecatedInspection } from '../contracts/old-members.js';
 
 /** Adds the fields of the first release, which knew one holder. They are part of its JSON. */
 export function withOldFields(inspection: LockInspection): LockState {

@@ -1,8 +1,8 @@
 import { Logger } from '@nestjs/common';
-import { checkDuration } from '../common/lock-call-options.js';
-import { LockConfigurationError } from '../common/lock-error.js';
-import type { StrategyContext } from '../common/lock-strategy.js';
-import type { DeprecatedStrategyOptions } from './members.js';
+import { checkDuration } from '../contracts/lock-call-options.js';
+import { LockConfigurationError } from '../contracts/lock-error.js';
+import type { StrategyContext } from '../contracts/lock-strategy.js';
+import type { DeprecatedStrategyOptions } from '../contracts/old-members.js';
 
 /** Today's options, for `checkKnownOptions`. What is no object stays as it is, because that check explains it. */
 export function without<Options extends object, Old extends keyof Options>(

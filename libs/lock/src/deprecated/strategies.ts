@@ -1,7 +1,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
-import { checkDuration, LONGEST_TIMER } from '../common/lock-call-options.js';
-import { shutdownError } from '../common/lock-error.js';
-import { DEFAULT_SHUTDOWN_TIMEOUT } from '../common/lock-strategy.provider.js';
+import { checkDuration, LONGEST_TIMER } from '../contracts/lock-call-options.js';
+import { shutdownError } from '../contracts/lock-error.js';
+import { DEFAULT_SHUTDOWN_TIMEOUT } from '../core/lock-strategy.provider.js';
 import {
   LeaseAround,
   type LockRequest,
@@ -10,10 +10,10 @@ import {
   type OwnLease,
   type StrategyContext,
   type StrategyLease,
-} from '../common/lock-strategy.js';
-import { sharedByCopies } from '../common/shared-by-copies.js';
+} from '../contracts/lock-strategy.js';
+import { sharedByCopies } from '../contracts/shared-by-copies.js';
 import { completeInspection } from './inspection.js';
-import type { DeprecatedStrategyOptions } from './members.js';
+import type { DeprecatedStrategyOptions } from '../contracts/old-members.js';
 
 /** Strategies that take and answer the names of both releases. They are changed in place, because programs compare them. */
 const adapted = sharedByCopies('adapted strategies', () => new WeakSet<LockStrategy>());

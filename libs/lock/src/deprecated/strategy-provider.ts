@@ -4,8 +4,8 @@ import {
   LockStrategyProvider as StrategyRegistry,
   type LockStrategyProviderOptions,
   settleAll,
-} from '../common/lock-strategy.provider.js';
-import type { LockStrategy, StrategyContext } from '../common/lock-strategy.js';
+} from '../core/lock-strategy.provider.js';
+import type { LockStrategy, StrategyContext } from '../contracts/lock-strategy.js';
 import { adaptOwnStrategy, isDrainedAtShutDown, shutdownTimeouts } from './strategies.js';
 
 /**

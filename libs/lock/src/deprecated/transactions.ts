@@ -1,4 +1,4 @@
-import type { TransactionFence, TransactionRequest } from '../common/lock-transactions.js';
+import type { TransactionFence, TransactionRequest } from '../contracts/lock-transactions.js';
 
 /** Gives each fence its key under both names, for transactions of either release. */
 export function withFenceNames(request: TransactionRequest): TransactionRequest {

@@ -1,7 +1,7 @@
-import { LockConfigurationError } from '../common/lock-error.js';
-import { MARIADB } from './mariadb.js';
-import { MYSQL } from './mysql.js';
-import { POSTGRES } from './postgres.js';
+import { LockConfigurationError } from '../contracts/lock-error.js';
+import { MARIADB } from './mariadb/mariadb.js';
+import { MYSQL } from './mysql/mysql.js';
+import { POSTGRES } from './postgres/postgres.js';
 import type { SqlDatabase } from './sql-database.js';
 
 /** Only MariaDB runs the comment. Its version can be set to any text. */

@@ -1,5 +1,5 @@
-import { LockBusyError, LockConfigurationError, StaleLockError } from '../common/lock-error.js';
-import type { TransactionFence } from '../common/lock-transactions.js';
+import { LockBusyError, LockConfigurationError, StaleLockError } from '../contracts/lock-error.js';
+import type { TransactionFence } from '../contracts/lock-transactions.js';
 import type { DatabaseFailure } from './failures.js';
 import { type LockIdentity, lockIdentity, type LockTable } from './lock-table.js';
 

@@ -1,4 +1,4 @@
-import type { SqlFamily } from '../common/statements.js';
+import type { SqlFamily } from './statements.js';
 import type { FailureCodes } from './failures.js';
 import type { Fence } from './fence.js';
 import type { LockTable } from './lock-table.js';

@@ -11,7 +11,7 @@ import { DATA_LAYERS } from 'test/support/cls/data-layers';
 import { eventually } from 'test/support/eventually';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
 import { contextOf } from 'test/support/typeorm/lock-data-source';
-import { LockDatabase } from '../strategies/typeorm/lock-database.js';
+import { LockDatabase } from '../data-layers/typeorm/connections/lock-database.js';
 import { gate } from '../testing/strategy-contract/contract-case.js';
 
 const DAYS_8 = 8 * 86_400_000;

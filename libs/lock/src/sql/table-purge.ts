@@ -1,5 +1,5 @@
 import { Logger } from '@nestjs/common';
-import { maskSecrets } from '../common/secrets.js';
+import { maskSecrets } from '../contracts/secrets.js';
 import { errorText, failureOf } from './failures.js';
 import type { LockTable } from './lock-table.js';
 import type { StatementResult } from './script.js';

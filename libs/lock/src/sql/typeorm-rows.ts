@@ -6,12 +6,12 @@
  * - **No lock ends.** A row stays while it has a holder, a `holdAtLeast` or a claimed tick.
  * - **No statement waits for a row.** Each looks at one page of the primary key, and commits by itself.
  */
-import { resourceOf } from '../common/lock-key.js';
+import { resourceOf } from '../contracts/lock-key.js';
 import { hasCode } from './failures.js';
 import { asciiName, lockIdentity, type LockTable } from './lock-table.js';
-import { literal as mysqlLiteral } from './mysql-family.js';
-import { literal as postgresLiteral } from './postgres.js';
-import { keyOfTable } from './schema/postgres-routines.js';
+import { literal as mysqlLiteral } from './mysql-family/mysql-family.js';
+import { literal as postgresLiteral } from './postgres/postgres.js';
+import { keyOfTable } from './postgres/postgres-routines.js';
 import type { SqlDatabase } from './sql-database.js';
 
 /** Runs one statement, and commits it. `count` is the number of rows that it changed. */

@@ -1,5 +1,5 @@
 import * as typeorm from 'typeorm';
-import { exportOf } from '../../common/optional-packages.js';
+import { exportOf } from '../../contracts/optional-packages.js';
 
 export { currentEntityManager } from './managers.js';
 export type { MappedResource, RowLockMode } from './options.js';

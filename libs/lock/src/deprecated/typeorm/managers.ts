@@ -1,10 +1,10 @@
 import * as nestTypeorm from '@nestjs/typeorm';
 import type { DataSource, EntityManager } from 'typeorm';
-import { LockNotOwnedError } from '../../common/lock-error.js';
-import type { LockRequest, LockStrategy, StrategyContext } from '../../common/lock-strategy.js';
-import type { LockTransactions } from '../../common/lock-transactions.js';
-import { carriedBy, levelOf } from '../../tree/carriers.js';
-import { levelAround } from '../../tree/transaction.js';
+import { LockNotOwnedError } from '../../contracts/lock-error.js';
+import type { LockRequest, LockStrategy, StrategyContext } from '../../contracts/lock-strategy.js';
+import type { LockTransactions } from '../../contracts/lock-transactions.js';
+import { carriedBy, levelOf } from '../../transactions/carriers.js';
+import { levelAround } from '../../transactions/transaction.js';
 import { withFenceNames } from '../transactions.js';
 import type { CurrentManager } from './options.js';
 

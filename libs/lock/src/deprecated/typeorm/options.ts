@@ -1,9 +1,12 @@
 import type { EntityManager, EntityTarget, ObjectLiteral } from 'typeorm';
-import { checkKnownOptions } from '../../common/known-options.js';
-import { LockConfigurationError } from '../../common/lock-error.js';
-import { type DatabaseTuning, DEFAULT_TUNING } from '../../strategies/typeorm/database-tuning.js';
-import type { RowMapping } from '../../strategies/typeorm/mapped-rows.js';
-import type { DeprecatedStrategyOptions } from '../members.js';
+import { checkKnownOptions } from '../../contracts/known-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import {
+  type DatabaseTuning,
+  DEFAULT_TUNING,
+} from '../../data-layers/typeorm/connections/database-tuning.js';
+import type { RowMapping } from '../../data-layers/typeorm/rows/mapped-rows.js';
+import type { DeprecatedStrategyOptions } from '../../contracts/old-members.js';
 
 export type CurrentManager = () => EntityManager | undefined;
 

@@ -1,6 +1,6 @@
 import { randomBytes } from 'node:crypto';
-import { LockConfigurationError } from '../../common/lock-error.js';
-import type { LockInspection, LockTraits } from '../../common/lock-strategy.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { LockInspection, LockTraits } from '../../contracts/lock-strategy.js';
 import type { Attempt, AttemptOptions, Contender, HeldLock } from './contender.js';
 import { LocalContender } from './contender-host.js';
 import { type ContractApplication, openApplication } from './contract-application.js';

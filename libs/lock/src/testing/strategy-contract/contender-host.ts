@@ -9,7 +9,7 @@
 import { getEventListeners } from 'node:events';
 import { closeSync, openSync, readFileSync, unlinkSync, writeFileSync } from 'node:fs';
 import { monitorEventLoopDelay } from 'node:perf_hooks';
-import type { LockStrategy, StrategyLease } from '../../common/lock-strategy.js';
+import type { LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
 import { adaptOwnStrategy } from '../../deprecated/strategies.js';
 import {
   Contender,

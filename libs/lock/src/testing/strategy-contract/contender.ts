@@ -1,4 +1,4 @@
-import type { LockInspection, LockRequest, LockTraits } from '../../common/lock-strategy.js';
+import type { LockInspection, LockRequest, LockTraits } from '../../contracts/lock-strategy.js';
 import { promiseEqual } from './contract-case.js';
 
 /** A command to a contender. Plain data, because it may travel to another process. */

@@ -1,11 +1,11 @@
 import { Injectable, Module } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
-import { LockModule } from '../../module/lock.module.js';
-import { currentLease } from '../../calls/lease.js';
-import { LockTransactions, type TransactionRequest } from '../../common/lock-transactions.js';
-import { LockService } from '../../calls/lock.service.js';
-import { DistributedLock } from '../../method/distributed-lock.decorator.js';
-import { DEFAULT_STRATEGY, LockStrategyProvider } from '../../common/lock-strategy.provider.js';
+import { LockModule } from '../../nest/module/lock.module.js';
+import { currentLease } from '../../core/calls/lease.js';
+import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
+import { LockService } from '../../core/calls/lock.service.js';
+import { DistributedLock } from '../../core/method/distributed-lock.decorator.js';
+import { DEFAULT_STRATEGY, LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { isDrainedAtShutDown } from '../../deprecated/strategies.js';
 import { gate } from './contract-case.js';
 import { prepare, type StrategyRecipe } from './strategy-under-test.js';

@@ -1,4 +1,4 @@
-import type { LockTraits } from '../../common/lock-strategy.js';
+import type { LockTraits } from '../../contracts/lock-strategy.js';
 import type { Arena } from './arena.js';
 
 /** One promise of the contract: `run` throws when the strategy breaks it. */

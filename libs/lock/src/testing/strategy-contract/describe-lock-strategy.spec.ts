@@ -1,4 +1,4 @@
-import { memoryLock } from '../../strategies/memory/index.js';
+import { memoryLock } from '../../stores/memory/index.js';
 import { Arena } from './arena.js';
 import { withHoldAtLeast } from './contract-case.js';
 import { describeLockStrategy } from './describe-lock-strategy.js';

@@ -1,7 +1,7 @@
 import { mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
-import type { LockTraits } from '../../common/lock-strategy.js';
+import type { LockTraits } from '../../contracts/lock-strategy.js';
 import type { Arena } from './arena.js';
 import type { CountPlan } from './contender.js';
 import { numberIn } from './contender-host.js';

@@ -1,4 +1,4 @@
-import type { LockStrategyFactory, LockTraits, StrategyContext } from '../../common/lock-strategy.js';
+import type { LockStrategyFactory, LockTraits, StrategyContext } from '../../contracts/lock-strategy.js';
 
 /** A strategy, and what it needs. */
 export interface StrategySetup {

@@ -8,12 +8,12 @@
  * TestLocks lock in memory, and make a lock busy, unavailable or lost when the test says so.
  */
 import { Module, type DynamicModule } from '@nestjs/common';
-import { strategyFactories, type LockModuleOptions } from '../../module/lock-module-options.js';
-import { LockModule, CHECKED_OPTIONS } from '../../module/lock.module.js';
+import { strategyFactories, type LockModuleOptions } from '../../nest/module/lock-module-options.js';
+import { LockModule, CHECKED_OPTIONS } from '../../nest/module/lock.module.js';
 import { LockStrategies } from '../../deprecated/strategy-provider.js';
-import type { LockStrategy, StrategyContext } from '../../common/lock-strategy.js';
-import { LockTransactions, type TransactionRequest } from '../../common/lock-transactions.js';
-import { setHost, UNLOCKED } from '../../method/lock-host.js';
+import type { LockStrategy, StrategyContext } from '../../contracts/lock-strategy.js';
+import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
+import { setHost, UNLOCKED } from '../../core/method/lock-host.js';
 import { SHUTDOWN_TIMEOUT, TestLocks } from './test-locks.js';
 
 /** Options of {@link LockTestingModule.forTest}. */

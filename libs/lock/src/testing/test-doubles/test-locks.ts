@@ -4,11 +4,11 @@ import {
   type LockInspection,
   type LockRequest,
   type StrategyLease,
-} from '../../common/lock-strategy.js';
-import { LockBusyError, LockUnavailableError } from '../../common/lock-error.js';
-import { DEFAULT_STRATEGY } from '../../common/lock-strategy.provider.js';
+} from '../../contracts/lock-strategy.js';
+import { LockBusyError, LockUnavailableError } from '../../contracts/lock-error.js';
+import { DEFAULT_STRATEGY } from '../../core/lock-strategy.provider.js';
 import { DeprecatedTestLocks } from '../../deprecated/test-locks.js';
-import { MemoryLockStrategy } from '../../strategies/memory/memory-lock.strategy.js';
+import { MemoryLockStrategy } from '../../stores/memory/memory-lock.strategy.js';
 
 /** What happened to a lock in a test. */
 export interface TestLockEntry {

@@ -1,2 +1,0 @@
-export { clsTransactions } from './cls-transactions.js';
-export type { ClsTransactionsOptions } from './cls-transactions.js';

@@ -1,0 +1,271 @@
+import type { DeprecatedInspection, DeprecatedName, Filled, FilledKey } from './old-members.js';
+
+/** What a strategy promises. Claim only what is true: the contract suite tests it, and the start-up checks rely on it. */
+export interface LockTraits {
+  /** Which calls exclude each other: those of one application in one process, or of all processes that share the store. */
+  readonly scope: 'process' | 'shared';
+  /** Where calls get the lock in order of arrival: everywhere, among the calls of one process, or nowhere. */
+  readonly order: 'strict' | 'process' | 'none';
+  /** Whether every grant carries a token that is higher than those of all earlier holders. */
+  readonly fencing: boolean;
+  /** Whether several calls may hold a lock together (`limit`, `shared`). False unless given: requests then have no `limit`. */
+  readonly limits?: boolean;
+}
+
+/** One call that wants one lock. All durations are milliseconds. */
+export interface LockRequest extends DeprecatedName {
+  /** What the store sees, for example `stock:42`: at most 1 024 bytes of UTF-8, any characters but control characters. */
+  readonly key: string;
+  /** How long to wait; 0 tries once, `Infinity` waits for ever. */
+  readonly waitTime: number;
+  /** How long a crashed, paused or disconnected holder blocks others. The strategy renews the lock while it is held. */
+  readonly ttl: number;
+  /** How long the lock stays closed for others after it was taken, even if its holder releases it sooner, or crashes. */
+  readonly holdAtLeast: number;
+  /**
+   * How many calls may hold the lock at the same time, this one included: 1 unless given, `Infinity` for a reader. A call
+   * gets the lock when fewer hold it than its own `limit` and the `limit` of every holder.
+   */
+  readonly limit?: number;
+  /** Ends the waiting: `acquire` then rejects with the signal's reason. A lock that is held stays. */
+  readonly signal?: AbortSignal;
+}
+
+/**
+ * The transaction in which a lock lives, for strategies whose lock *is* a transaction.
+ * `release()` without a `commit()` before it rolls back.
+ */
+export interface LeaseTransaction {
+  /** Whether the transaction was begun elsewhere. The lock then lasts until its end, even if it is released before. */
+  readonly isForeign?: boolean;
+  /** Runs work whose queries join the transaction. It neither commits nor rolls back. */
+  run<T>(work: () => Promise<T>): Promise<T>;
+  /** Commits the work. If this rejects, the work is not permanent, and the call rejects with the same error. */
+  commit(): Promise<void>;
+}
+
+/** One lock that is held: the strategy's side of a {@link Lease}. */
+export interface StrategyLease extends DeprecatedName {
+  readonly key: string;
+  /** The fencing token: rises with every holder of this lock. Undefined where the strategy has none. A safe integer. */
+  readonly token: number | undefined;
+  /** Aborts with a `LockLostError`, before another call can get the lock. A release does not abort it. */
+  readonly signal: AbortSignal;
+  /** Whether `signal` is aborted, for strategies that make the signal only when it is read. */
+  readonly isLost?: boolean;
+  /** Milliseconds until the lock expires unless it is renewed. `Infinity` where it can't expire, 0 once lost or released. */
+  readonly remaining: number;
+  /**
+   * Whether a locked method may return before `release` has resolved. The next call of its process must still get the lock
+   * in its turn.
+   */
+  readonly releasesInBackground?: boolean;
+  /** Present where the lock lives in a transaction of its own. */
+  readonly transaction?: LeaseTransaction;
+  /**
+   * Makes sure that the lock lasts for at least this many milliseconds from now. Never shortens it.
+   *
+   * @throws {LockLostError} the store does not know the lock any more.
+   * @throws {LockUnavailableError} the store did not answer. The lock is held until `signal` aborts.
+   */
+  extend(duration: number): Promise<void>;
+  /**
+   * Releases the lock. Does nothing the second time, or when another call has the lock by now.
+   *
+   * @throws {LockUnavailableError} the store did not confirm it.
+   */
+  release(): Promise<void>;
+  /**
+   * Releases the lock and ends its `holdAtLeast`. Called instead of `release` when the work never ran, because the call did not
+   * get another of its keys.
+   */
+  releaseUnused?(): Promise<void>;
+  /** @internal Tells `TestLocks` that the call has lost the lock. A strategy sees the end of `holdAtMost` only as a release. */
+  noteLoss?(): void;
+}
+
+/** The lease of a user's strategy. The library adds a missing `key`, and ignores one that means something else. */
+export interface OwnLease extends Omit<StrategyLease, 'key'> {
+  readonly [member: string]: FilledKey;
+}
+
+/** A {@link LockState} as a strategy answers it. One of the first release leaves out `key` and `holders`. */
+export interface LockInspection
+  extends
+    Omit<LockState, 'key' | 'holders'>,
+    Filled<'key', string>,
+    Filled<'holders', readonly LockHolder[]> {}
+
+/** The holders and the waiters of a lock, for people: it may have changed when the answer arrives. */
+// No interface, because that would not be a `LockInspection`.
+export type LockState = Readonly<DeprecatedInspection> & {
+  readonly key: string;
+  /** Whether it is closed for others: by a holder, or by the `holdAtLeast` of an earlier one. */
+  readonly held: boolean;
+  /** Several with `limit` or `shared`, the oldest first. */
+  readonly holders: readonly LockHolder[];
+  /** The waiters, in their order where the strategy has one. */
+  readonly waiters: readonly string[];
+};
+
+/** In place of a holder that has released the lock, while its `holdAtLeast` keeps others out. */
+export const HELD_AT_LEAST = 'holdAtLeast of an earlier holder';
+
+/** A holder, as the store knows it. */
+export interface LockHolder {
+  /** In the strategy's words: `process 4711 on web-1`. */
+  readonly name: string;
+  readonly since?: Date;
+  /** Milliseconds since then by the store's clock, where it was asked. Clocks of processes may differ. */
+  readonly heldFor?: number;
+  /** Milliseconds until its lease ends unless it is renewed, where the store knows. */
+  readonly remaining?: number;
+  readonly token?: number;
+  /** With `redisLock()`: the `limit` and `shared` of its call, if it has one of them. */
+  readonly limit?: number;
+  readonly shared?: boolean;
+}
+
+/** The processes that share a store, where they can ask each other: see {@link LockStrategy.peers}. */
+export interface LockPeers {
+  /** This process, in the words of `inspect`. */
+  readonly name: string;
+  /** Answers the questions of other processes from now on: at once, and usually with less than 100 KB. */
+  join(answer: (question: string) => string): void;
+  /**
+   * Asks the other processes. Resolves to their answers by process name, when all have answered, or those of `names`, and
+   * after half a second at the latest.
+   *
+   * @throws {LockUnavailableError} the store can't be reached.
+   */
+  ask(question: string, names?: readonly string[]): Promise<ReadonlyMap<string, string>>;
+}
+
+/**
+ * A way to lock. A strategy waits for the lock, renews it, and reports its loss. The library does the rest for all
+ * strategies: keys, reentrant calls, outcomes, `holdAtMost`, several keys, transactions, events.
+ *
+ * @publicApi
+ */
+export abstract class LockStrategy {
+  abstract readonly traits: LockTraits;
+
+  /** The first segments of the keys that this strategy locks, unless a method names another strategy. */
+  readonly resources?: readonly string[];
+
+  /** @internal Whether its locks live in transactions, and its `resources` name rows. */
+  readonly locksInTransaction?: boolean;
+
+  /** The store, for people: `Redis`. */
+  readonly storeName?: string;
+
+  /** Present where processes can ask each other what they hold and wait for. Without it, each knows only its own calls. */
+  readonly peers?: LockPeers;
+
+  /**
+   * Waits for the lock.
+   *
+   * @throws {LockBusyError} other calls held it for the whole `waitTime`.
+   * @throws {LockUnavailableError} the store can't be reached within `waitTime`.
+   * @throws {LockShutdownError} `close` was called.
+   */
+  abstract acquire<Held extends StrategyLease = StrategyLease>(request: LockRequest): Promise<Held>;
+  /**
+   * Also takes a request with `name` in place of `key`. This signature says what a subclass has to return, because TypeScript
+   * takes `Held` for `any` when it checks one.
+   */
+  // eslint-disable-next-line @typescript-eslint/no-unused-vars -- without it, an object literal's `request` has no type
+  abstract acquire<_Held extends StrategyLease = StrategyLease>(request: FilledKey): Promise<OwnLease>;
+
+  /**
+   * Called once, when the application starts. Throws a `LockConfigurationError` for what can never work. An unreachable
+   * store is no reason to throw, because it may come back: calls fail with `LockUnavailableError` meanwhile.
+   */
+  connect?(): Promise<void>;
+
+  /**
+   * Rejects the calls that wait now with `LockShutdownError`, because the application shuts down. Holders keep their locks, and
+   * later calls can take others.
+   */
+  rejectWaiters?(): void;
+
+  /** @deprecated Implement `rejectWaiters`. Without that, the shut-down calls this and waits for it. */
+  drain?(): Promise<void>;
+
+  /**
+   * Refuses new calls, rejects waiters, releases the last locks, and ends connections and timers. Called last: nothing may keep
+   * the process running.
+   */
+  close?(): Promise<void>;
+
+  /** Lists the holders and waiters of a lock. */
+  inspect?(key: string): Promise<LockInspection>;
+
+  /**
+   * Lists the locks that are held in the store, by all processes: at most `limit`. Those with a holder come first, then the
+   * oldest. With `search`, only those whose key contains this text, in any case.
+   */
+  list?(options: { search?: string; limit: number }): Promise<readonly LockState[]>;
+
+  /**
+   * Takes a lock away from all its holders, or with a `token` from the holder with that token. Resolves to whether a call
+   * held it. A strategy may ignore the token.
+   */
+  forceRelease?(key: string, token?: number): Promise<boolean>;
+}
+
+/** The application that a strategy is built for. */
+export interface StrategyContext {
+  /** The name under which the strategy was registered, for its errors and log lines. */
+  readonly strategy: string;
+  /** Finds a provider in any module. Throws when there is none. */
+  get<T>(token: unknown): T;
+}
+
+/**
+ * Builds a strategy. Called once per application, when its providers exist.
+ * `redisLock(…)`, `typeormLock(…)` and `memoryLock()` return one.
+ *
+ * @publicApi
+ */
+export type LockStrategyFactory = (nest: StrategyContext) => LockStrategy;
+
+/** Whether a lock was lost. Reads no signal that the strategy would have to make first. */
+export function isLost(lease: StrategyLease): boolean {
+  return lease.isLost ?? lease.signal.aborted;
+}
+
+/** A lease with another meaning of its release. */
+export abstract class LeaseAround implements StrategyLease {
+  constructor(protected readonly lease: StrategyLease) {}
+
+  get key(): string {
+    return this.lease.key;
+  }
+
+  get token(): number | undefined {
+    return this.lease.token;
+  }
+
+  get signal(): AbortSignal {
+    return this.lease.signal;
+  }
+
+  get isLost(): boolean {
+    return isLost(this.lease);
+  }
+
+  get remaining(): number {
+    return this.lease.remaining;
+  }
+
+  get transaction(): LeaseTransaction | undefined {
+    return this.lease.transaction;
+  }
+
+  extend(duration: number): Promise<void> {
+    return this.lease.extend(duration);
+  }
+
+  abstract release(): Promise<void>;
+}

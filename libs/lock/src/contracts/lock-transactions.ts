@@ -1,0 +1,65 @@
+import type { DeprecatedName } from './old-members.js';
+import type { StrategyContext } from './lock-strategy.js';
+
+/** The next step in errors about missing transactions. */
+export const ADD_TRANSACTIONS =
+  'Add transactions: typeormTransactions() to LockModule.forRoot, or clsTransactions() for Prisma, Drizzle, Knex and Kysely.';
+
+/** A lock that fences a transaction: the database refuses the transaction once it has seen a higher token. */
+export interface TransactionFence extends DeprecatedName {
+  readonly key: string;
+  readonly token: number;
+}
+
+/** One transaction that a locked method asks for. */
+export interface TransactionRequest {
+  /** The name of the data source. Absent for the default one. */
+  readonly dataSource?: string;
+  readonly fences: readonly TransactionFence[];
+  /** The keys of the call, for messages. Those of `memoryLock()` and `quorumLock()` have no fence. */
+  readonly keys?: readonly string[];
+  /** Aborts when the lock is lost. The transaction is rolled back then. */
+  readonly signal: AbortSignal;
+}
+
+/**
+ * Runs a locked method in a database transaction that is committed before its lock is released.
+ * `typeormTransactions()` and `clsTransactions()` build one.
+ *
+ * @publicApi
+ */
+export abstract class LockTransactions {
+  /**
+   * Begins, fences, runs the work, commits. Rolls back when the work throws or the signal aborts.
+   *
+   * @throws {StaleLockError} a later holder of the lock has written already.
+   * @throws {LockLostError} the lock was lost before the commit.
+   */
+  abstract run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T>;
+
+  /**
+   * Called when the application starts, for each data source in which locked methods have fenced transactions. Throws a
+   * `LockConfigurationError` for what can never work. An unreachable database is no reason to throw.
+   *
+   * @param dataSource - its name. Absent for the default one.
+   */
+  connect?(dataSource?: string): Promise<void>;
+
+  /** Called when the application ends, before its databases close. Waits for work in the background. */
+  close?(): Promise<void>;
+
+  /** Whether a transaction is open in this async context: one of `run`, or one that was begun elsewhere. */
+  abstract isActive(dataSource?: string): boolean;
+}
+
+/**
+ * Builds the transactions of one application.
+ *
+ * @publicApi
+ */
+export type LockTransactionsFactory = (nest: StrategyContext) => LockTransactions;
+
+/** The keys of a transaction, for messages. */
+export function keysOf({ fences, keys = [] }: TransactionRequest): string {
+  return (fences.length > 0 ? fences.map(({ key }) => key) : keys).join(', ') || 'a transaction';
+}

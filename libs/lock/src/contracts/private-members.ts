@@ -1,0 +1,36 @@
+/** Checks for the private members of other packages, which any of their versions may rename. */
+import { warnOnce } from '../transactions/reports.js';
+
+/** @param paths - such as `session.prepareQuery`, or `getExecutor().plugins` for a member of what a method returns */
+export function missingMembers(object: unknown, paths: readonly string[]): readonly string[] {
+  return paths.filter((path) => path.split('.').reduce(memberOf, object) === undefined);
+}
+
+function memberOf(object: unknown, step: string): unknown {
+  const member = (object as Readonly<Record<string, unknown>> | null | undefined)?.[step.replace('()', '')];
+  if (!step.endsWith('()')) return member;
+  return typeof member === 'function' ? member.call(object) : undefined;
+}
+
+/** @param loss - a sentence that says what doesn't work without these members */
+export function missingMembersText(packageName: string, missing: readonly string[], loss: string): string {
+  return (
+    `This version of ${packageName} has no ${missing.join(', ')}, which nestjs-distributed-lock uses. ${loss} ` +
+    'Go back to the version that you had, or update nestjs-distributed-lock.'
+  );
+}
+
+/** Warns once per owner, such as a data source. Does nothing if no member is missing. */
+export function warnOfMissingMembers(
+  owner: object,
+  packageName: string,
+  missing: readonly string[],
+  loss: string,
+): void {
+  if (missing.length > 0) warnOnce(owner, missingMembersText(packageName, missing, loss));
+}
+
+/** The loss when the library can't see the application's transactions. */
+export const EARLY_RELEASE =
+  'A lock inside one of its transactions is released before the commit, so the next holder can read old data, and afterCommit() ' +
+  "doesn't wait for that commit. Take the lock before the transaction.";

@@ -1,0 +1,210 @@
+import { setMaxListeners } from 'node:events';
+import { Logger } from '@nestjs/common';
+import type { ResolvedLockOptions } from '../../../contracts/lock-call-options.js';
+import { LockBusyError, LockShutdownError, LockUnavailableError } from '../../../contracts/lock-error.js';
+import type { LockEvent, LockEvents, LockInstrumentation } from '../../../contracts/lock-events.js';
+import type { LockAcquirer } from '../lock-acquirer.js';
+import type { BatchPart, LockCall } from '../lock-call.js';
+import { waitSignalOf } from '../lock-context.js';
+import { LockedCall } from '../locked-call.js';
+import { isLossHeard } from '../lock-report.js';
+import { BatchQueue, kindOf, runsOf, type StoreRequest } from './batch-queue.js';
+import { BatchedCall, SharedRun } from './batched-call.js';
+import { startInEmptyContext } from './empty-context.js';
+
+/** What {@link Batches} work with. */
+export interface BatchParts {
+  readonly acquirer: LockAcquirer;
+  readonly events: LockEvents;
+  readonly instrumentation: LockInstrumentation | undefined;
+  /** Runs work in a call's locks and transaction, and releases them. */
+  runAndRelease<T>(locked: LockedCall, work: () => Promise<T>): Promise<T>;
+  answerBusy(error: LockBusyError, call: LockCall, options: ResolvedLockOptions): Promise<unknown>;
+}
+
+/** From this number of queues that differ only in objects, these are most likely made per call. */
+const MANY_QUEUES = 10;
+
+/** The waiting calls of the methods with `batch`. `batch-queue.ts` has the rules. */
+export class Batches {
+  private readonly logger = new Logger('DistributedLock');
+  /** By the two parts of their kind. A line exists only while it has calls. */
+  private readonly lines = new Map<string, Map<string, Line>>();
+  private readonly warned = new Set<string>();
+
+  constructor(private readonly app: BatchParts) {}
+
+  /** Waits until the call is in a run, and resolves to its part of the results. */
+  run(call: LockCall, batch: BatchPart, options: ResolvedLockOptions): Promise<unknown> {
+    const { app } = this;
+    const { acquirer, instrumentation } = app;
+    const signal = waitSignalOf(call.signal);
+    const reports = acquirer.report(call, options);
+    const event = reports.at(0)?.event as LockEvent;
+    const batched = new BatchedCall(batch, reports, signal);
+    const join = (): Promise<void> => this.lineOf(call, batch, options, event).join(batched);
+    const answer = (refusal: unknown): Promise<unknown> => {
+      const { part } = batched;
+      if (part !== undefined)
+        return instrumentation === undefined ? part() : instrumentation.hold(event, part);
+      if (refusal instanceof LockBusyError) return app.answerBusy(refusal, call, options);
+      throw refusal;
+    };
+    return (instrumentation === undefined ? join() : instrumentation.wait(event, join)).then(answer, answer);
+  }
+
+  private lineOf(call: LockCall, batch: BatchPart, options: ResolvedLockOptions, event: LockEvent): Line {
+    const keys = call.keys.length === 1 ? call.keys : [...new Set(call.keys)].sort();
+    const { values, objects } = kindOf(batch.method, batch.self, keys, batch.others);
+    const alike = this.lines.get(values) ?? new Map<string, Line>();
+    const known = alike.get(objects);
+    if (known !== undefined) return known;
+    const line = new Line(this.app, call, options, event, batch.method.maxItems, () => {
+      alike.delete(objects);
+      if (alike.size === 0) this.lines.delete(values);
+    });
+    this.lines.set(values, alike.set(objects, line));
+    if (alike.size === MANY_QUEUES) this.warnOfObjects(call.label);
+    return line;
+  }
+
+  private warnOfObjects(label: string): void {
+    if (this.warned.has(label)) return;
+    this.warned.add(label);
+    this.logger.warn(
+      `${label} has batch, but ${MANY_QUEUES} waiting calls can't share a run, because they pass different objects. ` +
+        'Pass ids, text and numbers beside the list, also for a date. Put what differs per call into the items.',
+    );
+  }
+}
+
+/** A {@link BatchQueue} at work: asks the store, and starts the runs. All of that happens in no caller's async context. */
+class Line {
+  private readonly queue: BatchQueue<BatchedCall>;
+  /** Aborts the request when the last call has left. */
+  private controller: AbortController | undefined;
+  private timer: NodeJS.Timeout | undefined;
+  private isClosed = false;
+
+  /** @param call - any of its calls, for the keys and the label */
+  constructor(
+    private readonly app: BatchParts,
+    private readonly call: LockCall,
+    private readonly options: ResolvedLockOptions,
+    private readonly event: LockEvent,
+    private readonly maxItems: number,
+    private readonly onClose: () => void,
+  ) {
+    this.queue = new BatchQueue(maxItems, options.waitTime);
+    this.askAgain();
+  }
+
+  join(call: BatchedCall): Promise<void> {
+    this.queue.add(call);
+    return call.wait(() => {
+      this.queue.delete(call);
+      this.closeIfEmpty();
+    });
+  }
+
+  private askAgain(): void {
+    startInEmptyContext(() => void this.ask());
+  }
+
+  private async ask(): Promise<void> {
+    if (this.isClosed) return;
+    const request = this.queue.request(performance.now());
+    const { signal } = (this.controller = new AbortController());
+    if (request.outlastsCalls) this.watchTime(request);
+    let locked: LockedCall;
+    try {
+      const options = { ...this.options, waitTime: request.waitTime };
+      locked = await this.app.acquirer.takeUnreported(this.call, options, signal);
+    } catch (error) {
+      if (!this.isClosed) this.refused(request, error);
+      return;
+    }
+    if (this.isClosed) await locked.finish(false).catch(() => undefined);
+    else this.granted(locked);
+  }
+
+  private granted(locked: LockedCall): void {
+    const { app } = this;
+    const calls = this.queue.granted();
+    const run = new SharedRun(calls);
+    this.answered();
+    locked.hold();
+    // Each call listens, and Node warns of more than ten listeners.
+    for (const hold of locked.holds) if (isLossHeard(app.events, hold)) setMaxListeners(0, ...hold.signals);
+    for (const call of calls) call.taken(locked.holds);
+    locked.holds.forEach((hold, index) => {
+      hold.listener = { ended: (failure) => calls.forEach((call) => call.ended(index, failure)) };
+    });
+    run.start((method) => app.runAndRelease(locked, method));
+  }
+
+  private refused(request: StoreRequest, error: unknown): void {
+    const isUnavailable = error instanceof LockUnavailableError;
+    const calls =
+      error instanceof LockShutdownError
+        ? this.queue.take(() => true)
+        : this.queue.refused(request, performance.now(), isUnavailable);
+    for (const call of calls) call.stopListening();
+    this.answered();
+    if (isUnavailable && this.options.whenUnavailable === 'run')
+      for (const run of runsOf(calls, this.maxItems)) this.runWithoutLock(run, error);
+    for (const [index, call] of calls.entries()) {
+      // The store's error tells how long the request has waited.
+      const isOwn = !(error instanceof LockBusyError) || (index === 0 && !request.outlastsCalls);
+      call.refused(isOwn ? error : this.busy(call, error));
+    }
+  }
+
+  private runWithoutLock(calls: readonly BatchedCall[], error: LockUnavailableError): void {
+    const run = new SharedRun(calls);
+    const noLocks = this.app.acquirer.withoutLocks(this.call, this.options, error);
+    startInEmptyContext(() => run.start((method) => this.app.runAndRelease(noLocks, method)));
+  }
+
+  /** Goes on before any listener or method runs, because they may make new calls. */
+  private answered(): void {
+    clearTimeout(this.timer);
+    this.controller = undefined;
+    this.closeIfEmpty();
+    if (!this.isClosed) this.askAgain();
+  }
+
+  /** Refuses the calls that a request outlasts, each at the end of its own `waitTime`. */
+  private watchTime(request: StoreRequest): void {
+    const { queue, controller } = this;
+    const expire = (): void => {
+      if (this.controller !== controller) return;
+      const calls = queue.expired(request, performance.now());
+      for (const call of calls) call.stopListening();
+      if (queue.hasCallsBefore(request)) this.watchTime(request);
+      this.closeIfEmpty();
+      for (const call of calls) call.refused(this.busy(call));
+    };
+    // After a pause of the process, Node runs timers before it reads a grant that has arrived.
+    this.timer = setTimeout(() => setImmediate(expire), Math.max(0, queue.deadline - performance.now()));
+  }
+
+  private busy({ since }: BatchedCall, cause?: LockBusyError): LockBusyError {
+    const { key, strategy } = cause ?? this.event;
+    return new LockBusyError({
+      key,
+      strategy,
+      waited: performance.now() - since,
+      holder: cause?.holder,
+      cause,
+    });
+  }
+
+  private closeIfEmpty(): void {
+    if (this.queue.length > 0 || this.isClosed) return;
+    this.isClosed = true;
+    this.onClose();
+    clearTimeout(this.timer);
+    this.controller?.abort();
+  }
+}

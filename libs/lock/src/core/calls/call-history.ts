@@ -1,0 +1,317 @@
+import type { LockEvent } from '../../contracts/lock-events.js';
+import { OTHER_KEYS, resourceOf } from '../../contracts/lock-key.js';
+import type { LockRequest } from '../../contracts/lock-strategy.js';
+import type { CallFacts } from './lock-call.js';
+
+/** Milliseconds of one step of {@link Activity}. */
+export const STEP = 10_000;
+export const STEPS = 90;
+/** The time that the history covers (milliseconds). */
+export const FIFTEEN_MINUTES = STEP * STEPS;
+
+/** From this number of rows on, only templates of methods get their own. All others share one. */
+const MAX_TEMPLATES = 100;
+/** Maximum number of these rows for keys without a colon, such as UUIDs: millions of them would hide the templates. */
+const MAX_SINGLE_KEYS = 50;
+const MAX_CONTENDED = 200;
+/** A call that waited longer found the lock taken (milliseconds). */
+const CONTENDED_WAIT = 10;
+const MAX_HOLDS = 256;
+const MAX_TURNED_AWAY = 64;
+const MAX_LOSSES = 32;
+
+/** The label of leaders, which hold their lock as long as they can. */
+export const LEADER = 'LockService.lead';
+
+/** Something that happened to a key. */
+export interface PastCall {
+  readonly key: string;
+  readonly label: string;
+  readonly from: number;
+  readonly to: number;
+  /** The end of its `holdAtLeast`. */
+  readonly closedUntil?: number;
+  /** Of a loss: whether the lock was released by force. */
+  readonly isForced?: boolean;
+}
+
+/** One call and one lock. Times are of `performance.now()`. */
+interface TimedCall {
+  readonly facts: CallFacts;
+  readonly template: TemplateHistory;
+  readonly startedAt: number;
+  readonly takenAt: number;
+}
+
+/** What a template takes from its first call. */
+interface TemplateFacts {
+  readonly event: LockEvent;
+  readonly request: Pick<LockRequest, 'limit'>;
+  readonly call: Pick<CallFacts['call'], 'options'>;
+}
+
+/** What a strategy's calls did here in the last 15 minutes, in buffers of fixed size: a million keys need no more. */
+export class CallHistory {
+  readonly templates = new Map<string, TemplateHistory>();
+  readonly contended = new ContendedKeys();
+  readonly losses = new Ring<PastCall>(MAX_LOSSES);
+  /** Calls that failed since the store stopped answering. */
+  failures = 0;
+  private singleKeys = 0;
+
+  templateHistoryOf(facts: TemplateFacts): TemplateHistory {
+    const { templates } = this;
+    const name = templateOf(facts.event);
+    const known = templates.get(name);
+    if (known !== undefined) return known;
+    const isOther =
+      facts.event.template === undefined &&
+      (templates.size >= MAX_TEMPLATES || (!name.includes(':') && (this.singleKeys += 1) > MAX_SINGLE_KEYS));
+    return getOrAdd(templates, isOther ? OTHER_KEYS : name, () => new TemplateHistory(facts));
+  }
+
+  taken(call: TimedCall): void {
+    const { startedAt, takenAt, template } = call;
+    template.holding += 1;
+    template.took(startedAt, takenAt);
+    template.waits.add(takenAt - startedAt);
+    if (takenAt - startedAt > CONTENDED_WAIT) this.contended.of(call).took(startedAt, takenAt);
+    this.failures = 0;
+  }
+
+  ended(call: TimedCall, isLost: boolean, isForced = false): void {
+    const { takenAt, facts, template } = call;
+    const { key, label } = facts.event;
+    const closedUntil = takenAt + facts.request.holdAtLeast;
+    const now = performance.now();
+    template.holding -= 1;
+    if (isLost) this.losses.push({ key, label, from: takenAt, to: now, isForced });
+    else template.holds.add(now - takenAt);
+    template.past.push({ key, label, from: takenAt, to: now, closedUntil });
+  }
+
+  turnedAway(call: TimedCall): void {
+    const now = performance.now();
+    const { key, label } = call.facts.event;
+    call.template.refused(call.startedAt, now);
+    const contended = this.contended.of(call);
+    contended.refused(call.startedAt, now);
+    contended.turnedAway.push({ key, label, from: call.startedAt, to: now });
+    if (call.template.isJob) call.template.skips.push({ key, label, from: now, to: now });
+  }
+
+  /** A job was skipped without a call for its key. */
+  skipped(event: LockEvent): void {
+    const { key, label } = event;
+    const now = performance.now();
+    const job = { event, request: {}, call: { options: { whenBusy: 'skip' } } } as const;
+    this.templateHistoryOf(job).skips.push({ key, label, from: now, to: now });
+  }
+}
+
+/** The key as it stands on the method. Keys of `LockService` have none: `stock:7` counts as `stock:<…>`, `user-7` as `user-<…>`. */
+export function templateOf({ key, template }: { readonly key: string; readonly template?: string }): string {
+  if (template !== undefined) return template;
+  const resource = resourceOf(key);
+  if (resource.length < key.length) return `${resource}:<…>`;
+  const end = key.search(/[-_./][^\W_]*\d/);
+  return end < 0 ? key : `${key.slice(0, end + 1)}<…>`;
+}
+
+/** Fifteen minutes in steps of ten seconds. */
+export class Activity {
+  // No typed arrays: creating one takes microseconds, and new keys come all the time.
+  private readonly takenIn = new Array<number>(STEPS).fill(0);
+  private readonly refusedIn = new Array<number>(STEPS).fill(0);
+  /** Milliseconds that calls waited. */
+  private readonly waitedIn = new Array<number>(STEPS).fill(0);
+  private step = Math.floor(performance.now() / STEP);
+
+  took(startedAt: number, now: number): void {
+    increase(this.takenIn, this.goTo(now), 1);
+    this.waited(startedAt, now);
+  }
+
+  refused(startedAt: number, now: number): void {
+    increase(this.refusedIn, this.goTo(now), 1);
+    this.waited(startedAt, now);
+  }
+
+  /** The oldest step first; empty when all are 0. `waited` is how many calls waited at one time, on average. */
+  steps(now: number): Readonly<Record<'taken' | 'waited' | 'turnedAway', readonly number[]>> {
+    const first = (this.goTo(now) + 1) % STEPS;
+    const inOrder = (steps: readonly number[]): number[] =>
+      steps.some((value) => value > 0) ? [...steps.slice(first), ...steps.slice(0, first)] : [];
+    return {
+      taken: inOrder(this.takenIn),
+      turnedAway: inOrder(this.refusedIn),
+      waited: inOrder(this.waitedIn).map((time) => Math.round((100 * time) / STEP) / 100),
+    };
+  }
+
+  private waited(from: number, to: number): void {
+    if (to - from <= CONTENDED_WAIT) return;
+    const oldest = (this.step - STEPS + 1) * STEP;
+    for (let at = Math.max(from, oldest); at < to;) {
+      const end = Math.min(to, (Math.floor(at / STEP) + 1) * STEP);
+      increase(this.waitedIn, Math.floor(at / STEP) % STEPS, end - at);
+      at = end;
+    }
+  }
+
+  /** Returns the index of the current step. The steps since the last call were empty, so it sets them to 0. */
+  private goTo(now: number): number {
+    const step = Math.floor(now / STEP);
+    for (let past = Math.max(this.step + 1, step - STEPS + 1); past <= step; past += 1) {
+      const place = past % STEPS;
+      this.takenIn[place] = this.refusedIn[place] = this.waitedIn[place] = 0;
+    }
+    this.step = step;
+    return step % STEPS;
+  }
+}
+
+/** All keys of one template. The options of its first call count for all of its calls. */
+export class TemplateHistory extends Activity {
+  readonly waits = new Durations();
+  readonly holds = new Durations();
+  readonly past = new Ring<PastCall>(MAX_HOLDS);
+  /** When a job was skipped. */
+  readonly skips = new Ring<PastCall>(MAX_HOLDS);
+  /** Calls that hold a lock now. */
+  holding = 0;
+  readonly limit: number;
+  /** Whether its calls skip their work when the lock is busy. */
+  readonly isJob: boolean;
+  /** Whether its holder is a leader. */
+  readonly isLed: boolean;
+
+  constructor({ event, request, call }: TemplateFacts) {
+    super();
+    this.limit = limitOf(request);
+    this.isJob = call.options.whenBusy === 'skip';
+    this.isLed = event.label === LEADER;
+  }
+}
+
+/** How many calls may hold a lock together. It is 1 for readers (`shared`), whose number has no limit. */
+export function limitOf({ limit = 1 }: Pick<LockRequest, 'limit'>): number {
+  return limit === Infinity ? 1 : limit;
+}
+
+/** One key that calls waited for. */
+export class ContendedKey extends Activity {
+  readonly template: string;
+  readonly turnedAway = new Ring<PastCall>(MAX_TURNED_AWAY);
+
+  constructor(event: LockEvent) {
+    super();
+    this.template = templateOf(event);
+  }
+}
+
+/** Keys that calls waited for: the last 200 at least, and never more than 400. */
+export class ContendedKeys {
+  private latest = new Map<string, ContendedKey>();
+  private earlier = new Map<string, ContendedKey>();
+
+  get(key: string): ContendedKey | undefined {
+    return this.latest.get(key) ?? this.earlier.get(key);
+  }
+
+  /** Returns the key of a call, and keeps it among the latest. */
+  of({ facts: { event } }: TimedCall): ContendedKey {
+    const known = this.latest.get(event.key);
+    if (known !== undefined) return known;
+    const key = this.earlier.get(event.key) ?? new ContendedKey(event);
+    // Two maps, because deleting the oldest keys one by one costs the garbage collector ten microseconds per key.
+    if (this.latest.size === MAX_CONTENDED) {
+      this.earlier = this.latest;
+      this.latest = new Map();
+    }
+    this.latest.set(event.key, key);
+    return key;
+  }
+
+  all(): ReadonlyMap<string, ContendedKey> {
+    return new Map([...this.earlier, ...this.latest]);
+  }
+}
+
+/** The last `size` items. */
+export class Ring<T> {
+  private readonly items: T[] = [];
+  private place = 0;
+
+  constructor(readonly size: number) {}
+
+  push(item: T): void {
+    this.items[this.place] = item;
+    this.place = (this.place + 1) % this.size;
+  }
+
+  /** The oldest first. */
+  all(): readonly T[] {
+    return [...this.items.slice(this.place), ...this.items.slice(0, this.place)];
+  }
+}
+
+/** Durations are counted in buckets that are an eighth of their value wide, from a sixteenth of a millisecond on. */
+const BUCKETS = 232;
+const MAX_UNITS = 2 ** 31 - 1;
+/** At this number of durations each count is halved, so that recent durations weigh more, and rare ones are kept. */
+const MAX_DURATIONS = 10_000;
+
+/** How long something takes, for percentiles. */
+export class Durations {
+  private readonly counts = new Uint16Array(BUCKETS);
+  private count = 0;
+
+  add(duration: number): void {
+    const units = Math.min(MAX_UNITS, duration * 16) | 0;
+    const power = 28 - Math.clz32(units);
+    const bucket = units < 8 ? units : (power + 1) * 8 + ((units >> power) & 7);
+    increase(this.counts, bucket, 1);
+    this.count += 1;
+    if (this.count >= MAX_DURATIONS) this.halve();
+  }
+
+  /** Pairs of a bucket and its count. */
+  pairs(): readonly number[] {
+    const pairs: number[] = [];
+    this.counts.forEach((count, bucket) => count > 0 && pairs.push(bucket, count));
+    return pairs;
+  }
+
+  private halve(): void {
+    this.count = 0;
+    this.counts.forEach((count, bucket) => (this.count += this.counts[bucket] = count >> 1));
+  }
+}
+
+/** The 99th percentile of {@link Durations.pairs}, those of several processes in a row. Undefined without any. */
+export function usualDuration(pairs: readonly number[] = []): number | undefined {
+  const counts = new Array<number>(BUCKETS).fill(0);
+  let left = 0;
+  for (let at = 0; at < pairs.length; at += 2) {
+    const [bucket = 0, count = 0] = [pairs[at], pairs[at + 1]];
+    increase(counts, bucket, count);
+    left += count;
+  }
+  if (left === 0) return undefined;
+  left *= 0.99;
+  const bucket = counts.findIndex((count) => (left -= count) <= 0);
+  if (bucket < 8) return bucket / 16;
+  const power = (bucket >> 3) - 1;
+  return ((8.5 + (bucket & 7)) * 2 ** power) / 16;
+}
+
+function getOrAdd<Key, Value>(map: Map<Key, Value>, key: Key, make: () => Value): Value {
+  let value = map.get(key);
+  if (value === undefined) map.set(key, (value = make()));
+  return value;
+}
+
+export function increase(counts: { [place: number]: number }, place: number, by: number): void {
+  counts[place] = (counts[place] ?? 0) + by;
+}

@@ -1,0 +1,86 @@
+import { LockConfigurationError, LockKeyError } from '../../contracts/lock-error.js';
+import { checkKey, normalKey, withLowerCaseUuids } from '../../contracts/lock-key.js';
+import { currentFrame, isCall } from '../tree/frames.js';
+import type { LockCall } from './lock-call.js';
+
+/** A key that a call takes. */
+export interface CallKey {
+  /** What the store sees. */
+  readonly key: string;
+  /** What the caller, its lease and its events see. */
+  readonly typed: string;
+  /** For another spelling of a key: its normal form, which the call has taken before. */
+  readonly normal?: string;
+}
+
+/** Keys are taken one after another, so many more would outlast any `waitTime`. */
+const MAX_KEYS_PER_CALL = 10_000;
+
+/** A call looks at all calls around it, so the time of a recursion grows with the square of its depth. */
+const MAX_NESTED_CALLS = 5_000;
+
+/**
+ * Every key as typed, once, in the order of all calls.
+ *
+ * @throws {LockKeyError} a key can't be locked, or there are too many.
+ * @throws {LockConfigurationError} there is no key, or the call is nested too deeply.
+ */
+export function typedKeys({ keys, label }: LockCall): readonly string[] {
+  checkNesting(label);
+  keys.forEach(checkKey);
+  if (keys.length === 0) throw new LockConfigurationError('There is no key to lock: name at least one.');
+  if (keys.length === 1) return keys;
+  const distinct = new Set(keys);
+  if (distinct.size <= MAX_KEYS_PER_CALL) return [...distinct].sort();
+  throw new LockKeyError(
+    `${label} wants ${distinct.size} keys, and one call can lock ${MAX_KEYS_PER_CALL} at most. ` +
+      'Lock one key that stands for them all, or work in parts.',
+  );
+}
+
+function checkNesting(label: string): void {
+  let depth = 0;
+  for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
+    if (isCall(frame.node) && frame.node.isHolding) depth += 1;
+  }
+  if (depth < MAX_NESTED_CALLS) return;
+  throw new LockConfigurationError(
+    `${label} is inside ${depth} locked calls, and ${MAX_NESTED_CALLS} can be nested at most. ` +
+      'Check for an endless recursion, or use a loop.',
+  );
+}
+
+/**
+ * The keys to take, in order. First come the normal forms, which make one lock of all spellings. Then come the other spellings,
+ * which exclude the processes and methods that lock only those.
+ *
+ * @param namesRow - whether the strategy itself finds one row for all spellings of a key
+ */
+export function keysToTake(
+  call: LockCall,
+  typed: readonly string[],
+  namesRow: (call: LockCall, key: string) => boolean,
+): readonly CallKey[] {
+  const keys = typed.map((each): CallKey => {
+    const key = normalOf(call, each);
+    return { key: key === each || namesRow(call, each) ? each : key, typed: each };
+  });
+  if (keys.every(isNormal)) return keys;
+  const normals = new Map(keys.map((each) => [each.key, each]));
+  for (const key of normals.keys()) checkKey(key);
+  return [
+    ...[...normals.values()].sort((one, other) => (one.key < other.key ? -1 : 1)),
+    ...keys
+      .filter((each) => !normals.has(each.typed))
+      .map((each) => ({ ...each, key: each.typed, normal: each.key })),
+  ];
+}
+
+function normalOf({ options, keys, normalKeys }: LockCall, key: string): string {
+  if (options.normalize !== true) return withLowerCaseUuids(key);
+  return withLowerCaseUuids(normalKeys?.[keys.indexOf(key)] ?? normalKey(key));
+}
+
+function isNormal({ key, typed }: CallKey): boolean {
+  return key === typed;
+}

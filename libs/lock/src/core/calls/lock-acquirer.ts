@@ -1,0 +1,338 @@
+import { Logger } from '@nestjs/common';
+import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
+import { LockConfigurationError, LockError } from '../../contracts/lock-error.js';
+import { eventOf, type LockEvents, type LockInstrumentation } from '../../contracts/lock-events.js';
+import { resourceOf } from '../../contracts/lock-key.js';
+import type { LockStrategyProvider } from '../lock-strategy.provider.js';
+import type { LockRequest, LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
+import type { LockTransactions } from '../../contracts/lock-transactions.js';
+import { heldKeys, runAt, runInside, type Frame } from '../tree/frames.js';
+import { Hold, type Granted } from '../tree/hold.js';
+import { lenderOf, obtain } from '../tree/lending.js';
+import { levelAround } from '../../transactions/transaction.js';
+import { keysToTake, typedKeys, type CallKey } from './call-keys.js';
+import type { CallFacts, LockCall } from './lock-call.js';
+import { waitSignalOf } from './lock-context.js';
+import type { LockOrderCheck } from './lock-order.js';
+import { LockReport } from './lock-report.js';
+import { dataSourceOf, LockedCall, ownsTransaction } from './locked-call.js';
+import { RunningCalls } from './running-calls.js';
+import { ShutDown } from './shut-down.js';
+import { SlowWaits } from './slow-waits.js';
+
+/** What a {@link LockAcquirer} works with. */
+export interface LockAcquirerParts {
+  readonly strategies: LockStrategyProvider;
+  readonly events: LockEvents;
+  readonly transactions?: LockTransactions;
+  readonly instrumentation?: LockInstrumentation;
+  /** Warns of locks taken in opposite orders. Absent in production. */
+  readonly order?: LockOrderCheck;
+}
+
+/**
+ * Takes the locks that one call wants, one after another. All calls take them in the same order, so that two calls can't wait
+ * for each other. A nested call asks the tree first.
+ */
+export class LockAcquirer {
+  private readonly logger = new Logger('DistributedLock');
+  readonly calls = new RunningCalls();
+  private readonly slowWaits = new SlowWaits(this.calls.waiting);
+  private readonly warned = new Set<string>();
+  readonly shutDown: ShutDown;
+
+  constructor(private readonly app: LockAcquirerParts) {
+    this.shutDown = new ShutDown(this.calls, app.strategies);
+  }
+
+  /** Takes all of the locks, or none. */
+  take(call: LockCall, options: ResolvedLockOptions, isByHand: boolean): Promise<LockedCall> {
+    const locked = this.lockedCallOf(call, options, isByHand);
+    const signal = waitSignalOf(call.signal);
+    if (locked.outer === undefined) return this.takeAll(call, locked, signal, true);
+    return runInside(locked, () => this.takeAll(call, locked, signal, true));
+  }
+
+  /** Takes the locks of a run that calls share, outside any other. They {@link report} it, and it holds once it has calls. */
+  takeUnreported(call: LockCall, options: ResolvedLockOptions, signal: AbortSignal): Promise<LockedCall> {
+    return this.takeAll(call, this.lockedCallOf(call, options, false), signal, false);
+  }
+
+  /** Reports that a call waits for all its keys, without asking the store. */
+  report(call: LockCall, options: ResolvedLockOptions): readonly LockReport[] {
+    const keys = keysToTake(call, typedKeys(call), this.namesRow);
+    const facts = keys.map((key) => this.factsOf(call, options, key, options.waitTime, undefined));
+    const reports = new Map<string | undefined, LockReport>();
+    return keys.map((key, index) => {
+      const report = this.beginReport(facts.at(index) as CallFacts, undefined, key, reports.get(key.normal));
+      reports.set(key.key, report);
+      return report;
+    });
+  }
+
+  /** `whenUnavailable: 'run'`: a call that holds nothing. */
+  withoutLocks({ label, keys }: LockCall, options: ResolvedLockOptions, error: Error): LockedCall {
+    this.logger.warn(`${label} runs WITHOUT its lock, as whenUnavailable: 'run' asks for. ${error.message}`);
+    const noLocks = new LockedCall(label, keys, [], options, false);
+    noLocks.hold();
+    return noLocks;
+  }
+
+  private lockedCallOf(call: LockCall, options: ResolvedLockOptions, isByHand: boolean): LockedCall {
+    const typed = typedKeys(call);
+    return new LockedCall(call.label, typed, keysToTake(call, typed, this.namesRow), options, isByHand);
+  }
+
+  private readonly namesRow = ({ options }: LockCall, key: string): boolean => {
+    const { strategies } = this.app;
+    const { locksInTransaction, resources = [] } = strategies.get(strategies.nameFor(key, options.strategy));
+    return locksInTransaction === true && resources.includes(resourceOf(key));
+  };
+
+  private async takeAll(
+    call: LockCall,
+    locked: LockedCall,
+    signal: AbortSignal | undefined,
+    isReported: boolean,
+  ): Promise<LockedCall> {
+    const { options, holds, keysToTake: keys, outer } = locked;
+    let hasPutOffTurn = false;
+    const around = locked.outer === undefined ? undefined : levelAround()?.transaction;
+    try {
+      if (around?.isEnding === true) await around.decided();
+      if (locked.outer !== undefined || keys.length > 1) for (const key of keys) this.check(locked, key);
+      let { waitTime } = options;
+      for (const key of keys) {
+        const askedAt = keys.length === 1 ? 0 : performance.now();
+        const facts = this.factsOf(call, options, key, waitTime, signal);
+        const hold = await inTransactionsOf(locked.entries, () =>
+          isReported ? this.takeOne(locked, key, facts) : this.takeOneUnreported(locked, key, facts),
+        );
+        locked.add(hold);
+        if (keys.length > 1) waitTime = Math.max(0, waitTime - (performance.now() - askedAt));
+        if (key.normal !== undefined) tie(hold, locked.holdOf(key.typed));
+        if (around?.isOpen === true) {
+          hasPutOffTurn ||= hold.needsTurn;
+        } else if (hasPutOffTurn) {
+          // The transaction has ended meanwhile, so a sibling may have that turn and wait for this key.
+          await Promise.all([locked.finish(false), locked.release()]);
+          return await runAt(outer, () => this.take(call, options, locked.isByHand));
+        } else if (hold.needsTurn) {
+          await hold.takeTurn();
+        }
+      }
+      if (locked.needsTurns && !this.beginsSavepoint(locked)) await locked.takeTurns();
+    } catch (error) {
+      await Promise.all([locked.finish(false), locked.release()]);
+      throw error;
+    }
+    if (!isReported) return locked;
+    locked.hold();
+    for (const hold of holds) reportOf(hold)?.listen();
+    return locked;
+  }
+
+  /** A call that can never get its last lock must fail before it waits for the others. */
+  private check(locked: LockedCall, { key, typed }: CallKey): void {
+    const strategy = this.strategyOf(
+      locked.label,
+      locked.options,
+      this.app.strategies.nameFor(typed, locked.options.strategy),
+    );
+    const lender = lenderOf(locked.outer, strategy, key);
+    if (lender === undefined) return;
+    lender.checkReentry(locked.options.limit);
+    // The commits around wait for a call that borrows a key.
+    for (
+      let level = levelAround();
+      level !== undefined;
+      level = level.outer && levelAround(undefined, level.outer)
+    ) {
+      if (level.isEntry) level.transaction.enlist();
+    }
+  }
+
+  private beginsSavepoint({ holds, options, isByHand }: LockedCall): boolean {
+    if (isByHand) return false;
+    if (holds.some((hold) => hold.granted.lease.transaction !== undefined))
+      return !holds.some(ownsTransaction);
+    return options.transaction !== false && this.app.transactions?.isActive(dataSourceOf(options)) === true;
+  }
+
+  private async takeOne(locked: LockedCall, key: CallKey, facts: CallFacts): Promise<Hold> {
+    if (lenderOf(locked.outer, facts.strategy, key.key) !== undefined)
+      return this.askTree(locked, facts, undefined);
+    const normal = key.normal === undefined ? undefined : reportOf(locked.holdOf(key.typed));
+    const report = this.beginReport(facts, locked.outer, key, normal);
+    try {
+      const isInUnknownTransaction =
+        this.app.transactions?.isActive() === true && levelAround() === undefined;
+      const hold =
+        locked.outer === undefined
+          ? new Hold(grantedOf(facts, await this.askStore(facts, report)), locked)
+          : await this.askTree(locked, facts, report);
+      if (isInUnknownTransaction) this.warnOfCommit(hold.granted.lease, locked.label);
+      report.taken(hold);
+      return hold;
+    } catch (error) {
+      report.refused(withTypedKey(error, key), locked.options.whenUnavailable === 'run');
+      throw error;
+    }
+  }
+
+  private async takeOneUnreported(locked: LockedCall, key: CallKey, facts: CallFacts): Promise<Hold> {
+    try {
+      const lease = await this.ask(facts, (request) => facts.strategy.acquire(request));
+      return new Hold(grantedOf(facts, lease), locked);
+    } catch (error) {
+      throw withTypedKey(error, key);
+    }
+  }
+
+  private beginReport(
+    facts: CallFacts,
+    outer: Frame | undefined,
+    key: CallKey,
+    normal: LockReport | undefined,
+  ): LockReport {
+    const report = new LockReport(this.app.events, this.calls, this.calls.began(facts, outer), key, normal);
+    this.slowWaits.watch(report.running);
+    return report;
+  }
+
+  /** @param report - undefined if a caller has the key */
+  private askTree(locked: LockedCall, facts: CallFacts, report: LockReport | undefined): Promise<Hold> {
+    const { event, request, strategy } = facts;
+    const { key, waitTime, signal, limit } = request;
+    const { order, events } = this.app;
+    if (order !== undefined && report !== undefined) {
+      for (const held of heldKeys(locked.outer)) order.note(resourceOf(held), resourceOf(key), event.label);
+    }
+    const askedAt = performance.now();
+    return obtain(locked.outer, {
+      call: locked,
+      strategy,
+      limit,
+      turn: {
+        key,
+        strategy: event.strategy,
+        label: event.label,
+        waitTime,
+        signal,
+        isLent: report === undefined,
+      },
+      ignoresLoss: locked.options.whenLost === 'ignore',
+      lateRelease: {
+        ended: (failure) =>
+          failure && events.emit('releaseFailed', { ...(report?.event ?? event), ...failure }),
+      },
+      askStore: async () => {
+        const left = Math.max(0, waitTime - Math.floor(performance.now() - askedAt));
+        return grantedOf(
+          facts,
+          await this.askStore({ ...facts, request: { ...request, waitTime: left } }, report),
+        );
+      },
+    });
+  }
+
+  private askStore(facts: CallFacts, report: LockReport | undefined): Promise<StrategyLease> {
+    const { instrumentation } = this.app;
+    return this.ask(facts, (request) =>
+      instrumentation === undefined
+        ? facts.strategy.acquire(request)
+        : instrumentation.wait(report?.event ?? facts.event, () => facts.strategy.acquire(request)),
+    );
+  }
+
+  private ask(
+    facts: CallFacts,
+    ask: (request: LockRequest) => Promise<StrategyLease>,
+  ): Promise<StrategyLease> {
+    return this.shutDown.signal.aborted ? this.shutDown.askLate(facts, ask) : ask(facts.request);
+  }
+
+  private factsOf(
+    call: LockCall,
+    options: ResolvedLockOptions,
+    { key, typed }: CallKey,
+    waitTime: number,
+    signal: AbortSignal | undefined,
+  ): CallFacts {
+    const { holdAtMost, holdAtLeast, limit, strategy: requested, ttl: wanted } = options;
+    const name = this.app.strategies.nameFor(typed, requested);
+    const ttl = holdAtMost === undefined ? wanted : Math.max(SHORTEST_TTL, Math.min(wanted, holdAtMost));
+    return {
+      call,
+      event: eventOf(call, key, name),
+      request: { key, waitTime, ttl, holdAtLeast, limit, signal },
+      strategy: this.strategyOf(call.label, options, name),
+      trace: this.app.instrumentation?.traceId?.(),
+    };
+  }
+
+  /** @throws {LockConfigurationError} the call can never get a lock of this strategy. */
+  private strategyOf(label: string, options: ResolvedLockOptions, name: string): LockStrategy {
+    const strategy = this.app.strategies.get(name);
+    if (options.limit !== undefined && strategy.traits.limits !== true) throw limitsMissing(label, name);
+    return strategy;
+  }
+
+  /** Warns once per method of a lock in a transaction whose end can't be heard, unless the lock lives in it. */
+  private warnOfCommit(lease: StrategyLease, label: string): void {
+    if (lease.transaction?.isForeign === true || this.warned.has(label)) return;
+    this.warned.add(label);
+    this.logger.warn(
+      `${label} takes its lock inside an open transaction and releases it before the commit, so the next holder reads ` +
+        'old data. Put @DistributedLock above @Transactional(), or replace both by @DistributedLock(key, { transaction: true }).',
+    );
+  }
+}
+
+function grantedOf({ strategy, event, request }: CallFacts, lease: StrategyLease): Granted {
+  return { key: request.key, lease, strategy, strategyName: event.strategy, limit: request.limit };
+}
+
+function withTypedKey(error: unknown, { key, typed }: CallKey): unknown {
+  return error instanceof LockError && error.key === key ? Object.assign(error, { key: typed }) : error;
+}
+
+function reportOf(hold: Hold | undefined): LockReport | undefined {
+  return hold?.listener instanceof LockReport ? hold.listener : undefined;
+}
+
+/** Runs work inside the transactions of locks, so that further locks join them. */
+function inTransactionsOf<T>(holds: readonly Hold[], work: () => Promise<T>): Promise<T> {
+  return holds.reduceRight<() => Promise<T>>(
+    (
+      inner,
+      {
+        granted: {
+          lease: { transaction },
+        },
+      },
+    ) => {
+      return transaction === undefined ? inner : () => transaction.run(inner);
+    },
+    work,
+  )();
+}
+
+/** Two spellings of a key are lost together, so that one forced release frees both. */
+function tie(one: Hold, other: Hold | undefined): void {
+  if (other === undefined || one.lender !== undefined || other.lender !== undefined) return;
+  one.granted.lease.signal.addEventListener('abort', () => queueMicrotask(() => void other.end()));
+  other.granted.lease.signal.addEventListener('abort', () => queueMicrotask(() => void one.end()));
+}
+
+/** The start-up checks find it too, unless the strategy depends on the arguments of the call. */
+export function limitsMissing(label: string, strategy: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} has limit or shared, and its strategy "${strategy}" lets one call at a time hold a lock. ` +
+      'Use redisLock() or memoryLock() for it, or drop the option.',
+    { strategy },
+  );
+}
+
+/** A lease shorter than this would be renewed in a hot loop. */
+const SHORTEST_TTL = 100;

@@ -1,0 +1,48 @@
+import type { LockOptions } from '../../contracts/lock-call-options.js';
+import type { LockEvent } from '../../contracts/lock-events.js';
+import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
+
+/** One call that wants locks: of a locked method, or of `LockService`. */
+export interface LockCall {
+  /** The resolved keys, in any order. */
+  readonly keys: readonly string[];
+  /** With `normalize` and templates: the same keys, with the normal form of each placeholder's value. */
+  readonly normalKeys?: readonly string[];
+  /** The method that calls, for messages: `StockService.decrease`. */
+  readonly label: string;
+  /** The key as it stands on the method: `stock:<id>`. */
+  readonly template?: string;
+  /** The options of the call, already checked. */
+  readonly options: LockOptions;
+  /** Ends the waiting. */
+  readonly signal?: AbortSignal;
+  /** Present if it may share a run with other calls. */
+  readonly batch?: BatchPart;
+}
+
+/** A method with `batch`. */
+export interface BatchMethod {
+  readonly maxItems: number;
+  /** Runs it once. Resolves to one result per item, or rejects. */
+  run(self: object, others: readonly unknown[], items: readonly unknown[]): Promise<readonly unknown[]>;
+}
+
+/** What one call brings to a run. */
+export interface BatchPart {
+  readonly method: BatchMethod;
+  readonly self: object;
+  /** The arguments before the list. */
+  readonly others: readonly unknown[];
+  /** The list, as it was when the call was made. */
+  readonly items: readonly unknown[];
+}
+
+/** What is known of a call when it begins to wait for a lock. */
+export interface CallFacts {
+  readonly call: LockCall;
+  readonly event: LockEvent;
+  readonly request: LockRequest;
+  readonly strategy: LockStrategy;
+  /** The trace that the call belongs to. */
+  readonly trace: string | undefined;
+}

@@ -1,0 +1,213 @@
+import { isObservable } from 'rxjs';
+import {
+  checkCombinations,
+  resolveLockOptions,
+  type LockDefaults,
+  type LockOptions,
+  type ResolvedLockOptions,
+} from '../../contracts/lock-call-options.js';
+import {
+  LockBusyError,
+  LockConfigurationError,
+  LockLostError,
+  LockUnavailableError,
+} from '../../contracts/lock-error.js';
+import { eventOf } from '../../contracts/lock-events.js';
+import { ADD_TRANSACTIONS } from '../../contracts/lock-transactions.js';
+import { currentFrame, livingFrame, nodesOf, runAt } from '../tree/frames.js';
+import { isLevelFrame } from '../../transactions/transaction.js';
+import { Batches } from './batches/batches.js';
+import { leaseOf, type Lease } from './lease.js';
+import { LockAcquirer, type LockAcquirerParts } from './lock-acquirer.js';
+import type { BatchPart, LockCall } from './lock-call.js';
+import { dataSourceOf, type LockedCall } from './locked-call.js';
+import type { RunningCalls } from './running-calls.js';
+import type { ShutDown } from './shut-down.js';
+
+/** What a {@link LockExecutor} works with. */
+export interface LockExecutorParts extends LockAcquirerParts {
+  readonly defaults?: LockDefaults;
+}
+
+/**
+ * Runs a locked call. Its way through this folder:
+ *
+ *     LockExecutor          takes the locks, runs the method, and answers as the options say
+ *       LockAcquirer        takes the locks of one call, one after another: from the tree of calls, or from the store
+ *         LockReport        tells what happens to each lock, by events and in RunningCalls
+ *         ShutDown          ends the waits, and lets the holders finish
+ *       Batches             lets the waiting calls of a method with `batch` share one LockedCall
+ *       LockedCall          the life of one call: begin → run the method → commit → release
+ *         Lease             what the method sees of it
+ *
+ * A call waits for each lock, holds it, and releases it. Or it fails, because the lock is busy, unavailable or lost. The result or
+ * the error of the method wins over an error of the release.
+ */
+export class LockExecutor {
+  private readonly acquirer: LockAcquirer;
+  private readonly batches: Batches;
+
+  constructor(private readonly app: LockExecutorParts) {
+    this.acquirer = new LockAcquirer(app);
+    this.batches = new Batches({
+      acquirer: this.acquirer,
+      events: app.events,
+      instrumentation: app.instrumentation,
+      runAndRelease: (locked, work) => this.runAndRelease(locked, work),
+      answerBusy: (error, call, options) => this.answerBusy(error, call, options),
+    });
+  }
+
+  /** What the calls of this process wait for, hold, and did lately. */
+  get calls(): RunningCalls {
+    return this.acquirer.calls;
+  }
+
+  /** The end of the application. */
+  get shutDown(): ShutDown {
+    return this.acquirer.shutDown;
+  }
+
+  /** Takes the locks and leaves their release to the caller. It ignores the defaults of `transaction` and `whenUnavailable`, because there is no method to run. */
+  acquire(call: LockCall): Promise<Lease> {
+    return this.acquireWith(call, this.app.defaults);
+  }
+
+  /** {@link acquire} for a leader. It also ignores the defaults of `holdAtMost` and `holdAtLeast`, which are meant for work that ends. */
+  acquireLeadership(call: LockCall): Promise<Lease> {
+    return this.acquireWith(call, { ...this.app.defaults, holdAtMost: undefined, holdAtLeast: undefined });
+  }
+
+  private async acquireWith(call: LockCall, defaults: LockDefaults | undefined): Promise<Lease> {
+    const options: LockOptions = { ...call.options, transaction: false, whenUnavailable: 'throw' };
+    return leaseOf(await this.acquirer.take(call, resolve({ ...call, options }, defaults), true));
+  }
+
+  /** Takes the locks, runs the work inside them, and releases them. */
+  async run<T>(call: LockCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {
+    const frame = currentFrame();
+    if (
+      frame !== undefined &&
+      isLevelFrame(frame) &&
+      frame.isEntry &&
+      frame.transaction.link.isSuspended !== undefined
+    ) {
+      const { link } = frame.transaction;
+      await Promise.resolve();
+      if (link.isSuspended?.() === true) return runAt(frame.outer, () => this.run(call, work));
+    }
+    const options = resolve(call, this.app.defaults);
+    let locked: LockedCall;
+    try {
+      locked = await this.acquirer.take(call, options, false);
+    } catch (error) {
+      return this.runWithout(error, call, options, work);
+    }
+    // `await` saves two promises per call.
+    return await this.runInside(locked, call, work);
+  }
+
+  /**
+   * {@link run} for a method with `batch`. Inside another lock or a transaction, the call runs its `work` alone. Not async,
+   * because that would cost each waiting call several promises.
+   */
+  runBatched(call: LockCall, batch: BatchPart, work: () => Promise<unknown>): Promise<unknown> {
+    const options = resolve(call, this.app.defaults);
+    return this.isOutermost(options) ? this.batches.run(call, batch, options) : this.run(call, work);
+  }
+
+  /** Whether the running code is inside no lock and no transaction. */
+  private isOutermost(options: ResolvedLockOptions): boolean {
+    const { transactions } = this.app;
+    if (nodesOf(livingFrame()).some(({ kind }) => kind !== 'request')) return false;
+    return transactions?.isActive() !== true && transactions?.isActive(dataSourceOf(options)) !== true;
+  }
+
+  private runInside<T>(
+    locked: LockedCall,
+    call: LockCall,
+    work: (lease: Lease) => Promise<T> | T,
+  ): Promise<T> {
+    const { instrumentation } = this.app;
+    if (instrumentation === undefined) return this.runAndRelease(locked, work);
+    const event = eventOf(call, locked.key, locked.holds[0]?.granted.strategyName);
+    return instrumentation.hold(event, () => this.runAndRelease(locked, work));
+  }
+
+  private async runAndRelease<T>(locked: LockedCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {
+    const { transaction, whenLost } = locked.options;
+    const method = async (): Promise<T> => {
+      if (locked.needsTurns) await locked.takeTurns();
+      return finished(await work(leaseOf(locked)), locked.label);
+    };
+    let result: T;
+    try {
+      result = await locked.run(transaction === false ? method : () => this.runFenced(locked, method));
+      // A committed transaction stands, even if the lock was lost since: the database has checked its fencing token.
+      if (transaction === false && whenLost === 'throw' && locked.isLost)
+        throw lostAfterwards(locked.signal.reason, result);
+    } catch (error) {
+      await locked.finish(false).catch(() => undefined);
+      throw locked.explain(error);
+    }
+    await locked.finish(true);
+    return result;
+  }
+
+  private runFenced<T>(locked: LockedCall, method: () => Promise<T>): Promise<T> {
+    const { transactions } = this.app;
+    if (transactions === undefined) throw transactionsMissing(locked.label);
+    return locked.runFenced(transactions, method);
+  }
+
+  /** The locks could not be taken: answers as `whenBusy` and `whenUnavailable` say. */
+  private async runWithout<T>(
+    error: unknown,
+    call: LockCall,
+    options: ResolvedLockOptions,
+    work: (lease: Lease) => Promise<T> | T,
+  ): Promise<T> {
+    if (error instanceof LockBusyError) return this.answerBusy<T>(error, call, options);
+    if (!(error instanceof LockUnavailableError) || options.whenUnavailable !== 'run') throw error;
+    return this.runInside(this.acquirer.withoutLocks(call, options, error), call, work);
+  }
+
+  private async answerBusy<T>(
+    error: LockBusyError,
+    call: LockCall,
+    { whenBusy }: ResolvedLockOptions,
+  ): Promise<T> {
+    if (whenBusy === 'throw') throw error;
+    // The types of the decorator and of the service check that the answer fits the method.
+    if (typeof whenBusy === 'function') return (await whenBusy(error)) as T;
+    this.app.events.emit('skipped', eventOf(call, error.key, error.strategy));
+    return undefined as T;
+  }
+}
+
+function resolve({ label, options }: LockCall, defaults: LockDefaults | undefined): ResolvedLockOptions {
+  const resolved = resolveLockOptions(options, defaults);
+  checkCombinations(resolved, label);
+  return resolved;
+}
+
+/** Refuses an Observable, because its work begins when the caller subscribes, after the release. */
+function finished<T>(result: T, label: string): T {
+  // A mock that has every method also has those of an Observable. Its prototype doesn't.
+  if (!isObservable(result) || !isObservable(Object.getPrototypeOf(result))) return result;
+  throw new LockConfigurationError(
+    `${label} returned an Observable, which would run after the lock is released. ` +
+      'Use LockService.observe, or await its value inside the lock: await firstValueFrom(…).',
+  );
+}
+
+function lostAfterwards(lost: unknown, result: unknown): unknown {
+  if (!(lost instanceof LockLostError)) return lost;
+  return new LockLostError(lost.reason, { key: lost.key, strategy: lost.strategy, cause: lost, result });
+}
+
+function transactionsMissing(label: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} has transaction: true, but LockModule has no transactions. ${ADD_TRANSACTIONS}`,
+  );
+}

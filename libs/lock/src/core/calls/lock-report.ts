@@ -1,0 +1,90 @@
+import { LockBusyError, LockUnavailableError } from '../../contracts/lock-error.js';
+import type { LockEvent, LockEvents } from '../../contracts/lock-events.js';
+import type { Hold, HoldListener } from '../tree/hold.js';
+import type { CallKey } from './call-keys.js';
+import type { RunningCall, RunningCalls } from './running-calls.js';
+
+/** Tells what happens to one lock of one call: by events, and in the list of running calls. */
+export class LockReport implements HoldListener {
+  readonly event: LockEvent;
+  private hold: Hold | undefined;
+  private isLossTold = false;
+  private stopListening: (() => void) | undefined;
+
+  /** @param normal - for another spelling of a key: the report of its normal form, which tells the events of both */
+  constructor(
+    private readonly events: LockEvents,
+    private readonly calls: RunningCalls,
+    readonly running: RunningCall,
+    private readonly key: CallKey,
+    private readonly normal: LockReport | undefined,
+  ) {
+    const { facts } = running;
+    this.event = key.typed === key.key ? facts.event : { ...facts.event, key: key.typed };
+    if (key.normal === undefined) events.emit('waiting', this.event);
+  }
+
+  taken(hold: Hold): void {
+    const { running, events } = this;
+    const { lease } = hold.granted;
+    this.hold = hold;
+    hold.listener = this;
+    this.calls.taken(running, lease);
+    if (this.key.normal !== undefined || !events.hears('acquired')) return;
+    events.emit('acquired', {
+      ...this.event,
+      waited: running.takenAt - running.startedAt,
+      token: lease.token,
+    });
+  }
+
+  refused(error: unknown, runsWithout: boolean): void {
+    const { event, events } = this;
+    this.calls.refused(this.running, error);
+    if (error instanceof LockBusyError) events.emit('busy', { ...event, waited: error.waited });
+    if (error instanceof LockUnavailableError)
+      events.emit('unavailable', { ...event, error, running: runsWithout });
+  }
+
+  /** Tells a loss when it happens, if {@link isLossHeard}. Otherwise the release tells it. */
+  listen(): void {
+    if (this.hold === undefined || !isLossHeard(this.events, this.hold)) return;
+    const tell = (): void => this.tellLoss();
+    const { signals } = this.hold;
+    tell(); // one of several locks can be lost while the call waits for the next
+    for (const signal of signals) signal.addEventListener('abort', tell);
+    this.stopListening = () => signals.forEach((signal) => signal.removeEventListener('abort', tell));
+  }
+
+  ended(failure?: { readonly error: unknown }): void {
+    const { event, events, running } = this;
+    const isLost = this.hold?.isLost === true;
+    if (failure !== undefined) events.emit('releaseFailed', { ...event, ...failure });
+    this.stopListening?.();
+    this.calls.ended(running, isLost);
+    if (isLost) this.tellLoss();
+    if (
+      this.isLossTold ||
+      failure !== undefined ||
+      this.key.normal !== undefined ||
+      !events.hears('released')
+    )
+      return;
+    events.emit('released', { ...event, held: performance.now() - running.takenAt });
+  }
+
+  private tellLoss(): void {
+    const lost = this.hold?.signals.find(({ aborted }) => aborted);
+    const teller = this.normal ?? this;
+    if (lost === undefined) return;
+    this.hold?.granted.lease.noteLoss?.();
+    if (teller.isLossTold) return;
+    teller.isLossTold = true;
+    this.events.emit('lost', { ...this.event, error: lost.reason });
+  }
+}
+
+/** Whether the loss of a lock has a listener. Without one, the lock's signals need not be made. */
+export function isLossHeard(events: LockEvents, { granted }: Hold): boolean {
+  return granted.lease.noteLoss !== undefined || events.hears('lost');
+}

@@ -1,0 +1,335 @@
+import { setTimeout as sleep } from 'node:timers/promises';
+import { Logger } from '@nestjs/common';
+import { Observable, defer, type Subscriber } from 'rxjs';
+import { readDuration, readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
+import { LockBusyError, LockConfigurationError, LockShutdownError } from '../../contracts/lock-error.js';
+import { checkKey } from '../../contracts/lock-key.js';
+import type { LockList, LockListOptions } from '../../contracts/lock-list.js';
+import type { LockStrategyProvider } from '../lock-strategy.provider.js';
+import type { LockState, LockStrategy } from '../../contracts/lock-strategy.js';
+import { fromText, type Settings } from '../../contracts/settings.js';
+import { withOldFields } from '../../deprecated/inspection.js';
+import type { Lease } from './lease.js';
+import type { LockCall } from './lock-call.js';
+import type { LockExecutor } from './lock-executor.js';
+
+/** {@link LockOptions} for work without the decorator. */
+export interface LockRunOptions<Result = unknown> extends LockOptions<Result> {
+  /** Ends the waiting: the call then rejects with the signal's reason. Work that runs goes on. */
+  readonly signal?: AbortSignal;
+}
+
+/** {@link LockRunOptions} as they may be typed. */
+export type RunSettings<Result> = Settings<Omit<LockRunOptions, 'whenBusy'>> &
+  Pick<LockRunOptions<Result>, 'whenBusy'>;
+
+/** The options of {@link LockService.acquire}: see {@link LockOptions}. */
+export type LockAcquireOptions = Pick<
+  LockRunOptions,
+  'strategy' | 'waitTime' | 'ttl' | 'holdAtMost' | 'holdAtLeast' | 'limit' | 'shared' | 'normalize' | 'signal'
+>;
+
+/** How a process applies for leadership. All durations are milliseconds. */
+export interface LeadOptions {
+  /** The name of a strategy of `forRoot`. It must be shared, or every process leads. */
+  readonly strategy?: string;
+  /**
+   * How long a crashed, paused or disconnected leader keeps the others from leading.
+   *
+   * @defaultValue the `ttl` of the module's `defaults`, else 10000
+   */
+  readonly ttl?: number;
+  /**
+   * How long to wait before applying again, after the work failed or the store could not be reached.
+   *
+   * @defaultValue 1000
+   */
+  readonly retryDelay?: number;
+  /** Ends the leadership or the wait for it: the work's signal aborts, and `lead` resolves when the work has ended. */
+  readonly signal?: AbortSignal;
+}
+
+/** What {@link LockService} works with. */
+export interface LockServiceParts {
+  readonly executor: LockExecutor;
+  readonly strategies: LockStrategyProvider;
+  /** Lists the locks of all processes. */
+  readonly list: (options: LockListOptions) => Promise<LockList>;
+}
+
+/**
+ * Locks without the decorator. A key is not escaped: put `escapeSegment(value)` around user input.
+ *
+ * @publicApi
+ */
+export class LockService {
+  private readonly logger = new Logger('DistributedLock');
+
+  constructor(private readonly app: LockServiceParts) {}
+
+  /**
+   * Runs work inside a lock, or several.
+   *
+   * @throws {LockBusyError} the lock was not free within `waitTime`, unless `whenBusy` says otherwise.
+   * @throws {LockUnavailableError} the store can't be reached, unless `whenUnavailable` says otherwise.
+   * @throws {LockLostError} the lock was lost while the work ran, unless `whenLost` says otherwise.
+   */
+  async run<T>(
+    key: string | readonly string[],
+    work: (lease: Lease) => Promise<T> | T,
+    options: RunSettings<T> & { readonly whenBusy: 'skip' },
+  ): Promise<T | undefined>;
+  async run<T>(
+    key: string | readonly string[],
+    work: (lease: Lease) => Promise<T> | T,
+    options?: RunSettings<T>,
+  ): Promise<T>;
+  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  async run<T>(
+    key: string | readonly string[],
+    work: (lease: Lease) => Promise<T> | T,
+    options?: LockRunOptions<T>,
+  ): Promise<T>;
+  async run<T>(
+    key: string | readonly string[],
+    work: (lease: Lease) => Promise<T> | T,
+    options: RunSettings<T> = {},
+  ): Promise<T> {
+    return this.app.executor.run(callOf('run', key, options), work);
+  }
+
+  /**
+   * Takes a lock, or several, until the lease is released.
+   *
+   * @throws {LockBusyError} the lock was not free within `waitTime`.
+   * @throws {LockUnavailableError} the store can't be reached.
+   */
+  async acquire(key: string | readonly string[], options?: Settings<LockAcquireOptions>): Promise<Lease>;
+  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  async acquire(key: string | readonly string[], options?: LockAcquireOptions): Promise<Lease>;
+  async acquire(key: string | readonly string[], options: Settings<LockAcquireOptions> = {}): Promise<Lease> {
+    return this.app.executor.acquire(callOf('acquire', key, options));
+  }
+
+  /**
+   * Takes a lock if it is free within `waitTime`, which is 0 unless given.
+   *
+   * @returns null when another call holds it.
+   * @throws {LockUnavailableError} the store can't be reached.
+   */
+  async tryAcquire(
+    key: string | readonly string[],
+    options?: Settings<LockAcquireOptions>,
+  ): Promise<Lease | null>;
+  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  async tryAcquire(key: string | readonly string[], options?: LockAcquireOptions): Promise<Lease | null>;
+  async tryAcquire(
+    key: string | readonly string[],
+    options: Settings<LockAcquireOptions> = {},
+  ): Promise<Lease | null> {
+    try {
+      return await this.app.executor.acquire(
+        callOf('tryAcquire', key, {
+          ...options,
+          waitTime: options.waitTime === undefined ? 0 : options.waitTime,
+        }),
+      );
+    } catch (error) {
+      if (error instanceof LockBusyError) return null;
+      throw error;
+    }
+  }
+
+  /**
+   * Runs work in one process at a time, the leader. The work's signal aborts when the leadership is lost, at the latest
+   * when another process may lead. Resolves when the work is done, `signal` aborts or the application shuts down: after its hooks
+   * `onModuleDestroy`, so don't await it there. If the work fails, the process applies again. Use a strategy of scope 'shared' whose lock is no transaction, such as `redisLock()`.
+   *
+   * The `holdAtMost` and `holdAtLeast` of the module's `defaults` don't apply to a leader.
+   *
+   * @throws {LockConfigurationError} an option can't be right.
+   */
+  async lead(
+    key: string,
+    work: (signal: AbortSignal, lease: Lease) => Promise<void>,
+    options: Settings<LeadOptions> = {},
+  ): Promise<void> {
+    const { retryDelay: delay = 1_000, signal: own, ...lockOptions } = options;
+    const { signal: shutDown } = this.app.executor.shutDown;
+    const signal = own === undefined ? shutDown : AbortSignal.any([own, shutDown]);
+    checkKey(key);
+    const call = callOf('lead', key, { ...lockOptions, waitTime: Infinity, signal });
+    const retryDelay = readDuration('LockService.lead', 'retryDelay', delay);
+    let isFirst = true;
+    while (!signal.aborted) {
+      try {
+        const lease = await this.app.executor.acquireLeadership(call);
+        isFirst = false;
+        if (await leadOnce(lease, work, signal)) return;
+      } catch (error) {
+        if (signal.aborted || error instanceof LockShutdownError) return;
+        // Later, the options are right. The store may have restarted with a wrong configuration, which can be corrected.
+        if (isFirst && error instanceof LockConfigurationError) throw error;
+        isFirst = false;
+        this.logger.error(`Leading "${key}" failed; applying again in ${retryDelay} ms.`, error);
+      }
+      // If the signal aborts the sleep, the loop notices.
+      await sleep(retryDelay, undefined, { signal, ref: false }).catch(() => undefined);
+    }
+  }
+
+  /**
+   * Subscribes to a stream inside a lock. The lock is held until the stream completes, fails or is unsubscribed from. The
+   * stream fails when the lock is lost. Unsubscribing also ends the waiting. It begins no transaction, which could stay open
+   * for hours.
+   */
+  observe<T>(
+    key: string | readonly string[],
+    source: (lease: Lease) => Observable<T>,
+    options?: Settings<LockAcquireOptions>,
+  ): Observable<T>;
+  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  observe<T>(
+    key: string | readonly string[],
+    source: (lease: Lease) => Observable<T>,
+    options?: LockAcquireOptions,
+  ): Observable<T>;
+  observe<T>(
+    key: string | readonly string[],
+    source: (lease: Lease) => Observable<T>,
+    options: Settings<LockAcquireOptions> = {},
+  ): Observable<T> {
+    return new Observable<T>((subscriber) => {
+      const unsubscribed = new AbortController();
+      const signal = options.signal
+        ? AbortSignal.any([options.signal, unsubscribed.signal])
+        : unsubscribed.signal;
+      const call = callOf('observe', key, { ...options, transaction: false, signal });
+      const drained = this.app.executor.run(call, (lease) =>
+        drain(
+          defer(() => source(lease)),
+          subscriber,
+          unsubscribed.signal,
+          lease.signal,
+        ),
+      );
+      drained.then(
+        () => subscriber.complete(),
+        (error: unknown) => subscriber.error(error),
+      );
+      return () =>
+        unsubscribed.abort(
+          new Error(`The stream inside the lock on "${String(key)}" was unsubscribed from.`),
+        );
+    });
+  }
+
+  /**
+   * The locks that calls hold or wait for now, those in trouble first. It asks all processes that share the store. Where the
+   * strategy can't, it lists the calls of this process.
+   *
+   * @example
+   * ```ts
+   * const { locks } = await this.locks.list({ limit: 20 });
+   * const stuck = locks.filter(({ trouble }) => trouble === 'stuck');
+   * ```
+   */
+  list(options?: Settings<LockListOptions>): Promise<LockList>;
+  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  list(options?: LockListOptions): Promise<LockList>;
+  list(options: Settings<LockListOptions> = {}): Promise<LockList> {
+    return this.app.list(fromText<LockListOptions>(options, { limit: 'number' }));
+  }
+
+  /**
+   * The holders and waiters of a lock.
+   *
+   * @throws {LockConfigurationError} the strategy can't tell them.
+   */
+  async inspect(key: string, options: Pick<LockOptions, 'strategy'> = {}): Promise<LockState> {
+    const strategy = this.strategyOf(key, options);
+    if (strategy.inspect === undefined) throw unsupported('inspect', key);
+    return withOldFields(await strategy.inspect(key));
+  }
+
+  /**
+   * Takes a lock away from its holder, whose signal aborts as soon as it notices. For emergencies: the holder may still be
+   * running.
+   *
+   * @returns whether a call held it.
+   * @throws {LockConfigurationError} the strategy can't do so.
+   */
+  async forceRelease(key: string, options: Pick<LockOptions, 'strategy'> = {}): Promise<boolean> {
+    const strategy = this.strategyOf(key, options);
+    if (strategy.forceRelease === undefined) throw unsupported('forceRelease', key);
+    return strategy.forceRelease(key);
+  }
+
+  private strategyOf(key: string, { strategy }: Pick<LockOptions, 'strategy'>): LockStrategy {
+    checkKey(key);
+    const { strategies } = this.app;
+    return strategies.get(strategies.nameFor(key, strategy));
+  }
+}
+
+function callOf(method: string, key: string | readonly string[], given: Settings<LockRunOptions>): LockCall {
+  const { signal, ...settings } = given;
+  const label = `LockService.${method}`;
+  const options = readLockOptions<LockOptions>(settings, label);
+  return { keys: Array.isArray(key) ? (key as readonly string[]) : [key as string], label, options, signal };
+}
+
+function unsupported(method: string, key: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `The strategy that locks "${key}" has no ${method}. Implement it in that LockStrategy.`,
+    { key },
+  );
+}
+
+/**
+ * Passes a stream on. Resolves when it completes, or when its subscriber has what it wanted: `firstValueFrom` unsubscribes after
+ * the first value. Rejects when it fails, when the lock is lost, and when it is unsubscribed from before it has passed anything on.
+ */
+function drain<T>(
+  source: Observable<T>,
+  subscriber: Subscriber<T>,
+  unsubscribed: AbortSignal,
+  lost: AbortSignal,
+): Promise<void> {
+  const ending = AbortSignal.any([unsubscribed, lost]);
+  return new Promise((resolve, reject) => {
+    let hasValue = false;
+    const subscription = source.subscribe({
+      next: (value) => {
+        hasValue = true;
+        subscriber.next(value);
+      },
+      error: reject,
+      complete: resolve,
+    });
+    const end = (): void => {
+      subscription.unsubscribe();
+      if (hasValue && !lost.aborted) resolve();
+      else reject(ending.reason as Error);
+    };
+    if (ending.aborted) end();
+    else ending.addEventListener('abort', end, { once: true });
+  });
+}
+
+/** Runs the work until it ends or the leadership is lost. Resolves to whether the work is done. */
+async function leadOnce(
+  lease: Lease,
+  work: (signal: AbortSignal, lease: Lease) => Promise<void>,
+  signal: AbortSignal,
+): Promise<boolean> {
+  await using held = lease;
+  const ending = AbortSignal.any([held.signal, signal]);
+  try {
+    await held.run(() => work(ending, held));
+  } catch (error) {
+    // Work that stops because its signal aborted may reject.
+    if (!ending.aborted) throw error;
+  }
+  return !held.isLost;
+}

@@ -1,0 +1,128 @@
+import { randomUUID } from 'node:crypto';
+import {
+  LockBusyError,
+  LockLostError,
+  LockUnavailableError,
+  RELEASED_BY_FORCE,
+} from '../../contracts/lock-error.js';
+import type { LockEvent } from '../../contracts/lock-events.js';
+import { isLost, type StrategyLease } from '../../contracts/lock-strategy.js';
+import { heldKeys, type Frame } from '../tree/frames.js';
+import { CallHistory, type TemplateHistory } from './call-history.js';
+import type { CallFacts } from './lock-call.js';
+
+/** One call and one lock. The call waits for the lock, then holds it. Times are of `performance.now()`. */
+export class RunningCall {
+  readonly startedAt = performance.now();
+  /** When the call got the lock. 0 while it waits. */
+  takenAt = 0;
+  /** Whether its long wait was logged. */
+  isLogged = false;
+  lease: StrategyLease | undefined;
+  next: RunningCall | undefined;
+  previous: RunningCall | undefined;
+
+  constructor(
+    readonly facts: CallFacts,
+    readonly history: CallHistory,
+    readonly template: TemplateHistory,
+    private readonly frame: Frame | undefined,
+  ) {}
+
+  /** When it began to hold its lock, or else to wait for it. */
+  get since(): number {
+    return this.takenAt || this.startedAt;
+  }
+
+  /** Whether it lost its lock, and still runs. */
+  get isLost(): boolean {
+    return this.lease !== undefined && isLost(this.lease);
+  }
+
+  /** Whether its lock was released by force, as far as its strategy knows. */
+  get isForced(): boolean {
+    const loss: unknown = this.isLost ? this.lease?.signal.reason : undefined;
+    return loss instanceof LockLostError && loss.reason === RELEASED_BY_FORCE;
+  }
+
+  /** The locks that its async context holds. */
+  get held(): readonly string[] {
+    return heldKeys(this.frame);
+  }
+}
+
+/** Calls, the oldest first. Linked, because a `Set` costs a free lock ten times as much. */
+export class CallList {
+  first: RunningCall | undefined;
+  private last: RunningCall | undefined;
+
+  add(call: RunningCall): void {
+    call.previous = this.last;
+    if (this.last === undefined) this.first = call;
+    else this.last.next = call;
+    this.last = call;
+  }
+
+  delete(call: RunningCall): void {
+    const { previous, next } = call;
+    if (previous === undefined) this.first = next;
+    else previous.next = next;
+    if (next === undefined) this.last = previous;
+    else next.previous = previous;
+    call.next = call.previous = undefined;
+  }
+
+  forEach(run: (call: RunningCall) => void): void {
+    for (let call = this.first; call !== undefined; call = call.next) run(call);
+  }
+}
+
+/** The calls that wait for a lock or hold one in this process, and what they did lately: for people. */
+export class RunningCalls {
+  /** Identifies the application to others, of which a process can have several. */
+  readonly application = randomUUID();
+  readonly startedAt = performance.now();
+  readonly waiting = new CallList();
+  readonly holding = new CallList();
+  private readonly histories = new Map<string, CallHistory>();
+
+  /** Per strategy, because two of them can lock the same key. */
+  historyOf(strategy: string): CallHistory {
+    let history = this.histories.get(strategy);
+    if (history === undefined) this.histories.set(strategy, (history = new CallHistory()));
+    return history;
+  }
+
+  began(facts: CallFacts, frame?: Frame): RunningCall {
+    const history = this.historyOf(facts.event.strategy);
+    const call = new RunningCall(facts, history, history.templateHistoryOf(facts), frame);
+    this.waiting.add(call);
+    return call;
+  }
+
+  taken(call: RunningCall, lease: StrategyLease): void {
+    this.waiting.delete(call);
+    call.takenAt = performance.now();
+    call.lease = lease;
+    this.holding.add(call);
+    call.history.taken(call);
+  }
+
+  /** The call got no lock. */
+  refused(call: RunningCall, error: unknown): void {
+    this.waiting.delete(call);
+    if (error instanceof LockBusyError) call.history.turnedAway(call);
+    if (error instanceof LockUnavailableError) call.history.failures += 1;
+  }
+
+  /** The lock was released, or its release failed. */
+  ended(call: RunningCall, isLost: boolean): void {
+    this.holding.delete(call);
+    call.history.ended(call, isLost, isLost && call.isForced);
+  }
+
+  /** Another server has claimed the tick of a job. */
+  ranElsewhere(event: LockEvent): void {
+    this.historyOf(event.strategy).skipped(event);
+  }
+}

@@ -1,0 +1,154 @@
+import { setImmediate as turn, setTimeout as pause } from 'node:timers/promises';
+import { Logger } from '@nestjs/common';
+import { LockUnavailableError } from '../../contracts/lock-error.js';
+import { LockEvents } from '../../contracts/lock-events.js';
+import { LockStrategyProvider } from '../lock-strategy.provider.js';
+import { memoryLock } from '../../stores/memory/index.js';
+import { LockExecutor } from './lock-executor.js';
+
+describe('the shut-down', () => {
+  let executor: LockExecutor;
+  let strategies: LockStrategyProvider;
+
+  function build(shutdownTimeout?: number): void {
+    const factories = { default: memoryLock() };
+    strategies = new LockStrategyProvider({
+      factories,
+      resolve: () => undefined as never,
+      shutdownTimeout,
+    });
+    executor = new LockExecutor({ strategies, events: new LockEvents() });
+  }
+  beforeEach(() => build());
+
+  function run(key: string, duration = 0, waitTime = 60_000): Promise<string> {
+    const call = { keys: [key], label: 'Test.run', options: { waitTime } };
+    return executor
+      .run(call, () => pause(duration, 'done', { ref: false }))
+      .catch((error: unknown) => (error as { readonly code: string }).code);
+  }
+
+  it('lets calls finish that get their lock within a second', async () => {
+    const calls = [run('stock:1', 50), run('stock:1', 50), run('stock:1', 50)];
+    await executor.shutDown.finishCalls();
+    await executor.shutDown.close();
+    expect(await Promise.all(calls)).toEqual(['done', 'done', 'done']);
+  });
+
+  it('rejects calls that wait longer, and lets the holder finish', async () => {
+    const calls = [run('stock:1', 1_500), run('stock:1')];
+    await executor.shutDown.finishCalls();
+    expect(await Promise.all(calls)).toEqual(['done', 'LOCK_SHUTDOWN']);
+  });
+
+  it('gives later calls free locks, and lets them wait for a second', async () => {
+    void run('stock:1', 1_800);
+    const over = executor.shutDown.finishCalls();
+    const later = [run('stock:2'), run('stock:1'), run('stock:1', 0, 0), run('stock:1', 0, 50)];
+    expect(await Promise.all(later)).toEqual(['done', 'LOCK_SHUTDOWN', 'LOCK_BUSY', 'LOCK_BUSY']);
+    await over;
+  });
+
+  it('is not prolonged by later calls', async () => {
+    let isOver = false;
+    const busy = async (): Promise<void> => {
+      while (!isOver) await run('stock:1', 20);
+    };
+    const workers = [busy(), busy(), busy()];
+    const began = performance.now();
+    await executor.shutDown.finishCalls();
+    expect(performance.now() - began).toBeLessThan(5_000);
+    isOver = true;
+    await Promise.all(workers);
+  });
+
+  it('waits for holders up to shutdownTimeout', async () => {
+    build(300);
+    const holding = run('stock:1', 10_000);
+    const began = performance.now();
+    await executor.shutDown.finishCalls();
+    expect(performance.now() - began).toBeGreaterThanOrEqual(299);
+    await executor.shutDown.close();
+    expect(await run('stock:2')).toBe('LOCK_SHUTDOWN');
+    void holding;
+  });
+
+  it('names the methods that it cuts off, and only those', async () => {
+    const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation(() => undefined);
+    await run('stock:1');
+    await executor.shutDown.close();
+    expect(warn).not.toHaveBeenCalled();
+
+    build(0);
+    void run('stock:1', 600_000);
+    void run('stock:2', 600_000);
+    await turn();
+    await executor.shutDown.close();
+    expect(warn.mock.calls).toEqual([[expect.stringMatching(/locks of Test\.run\. .*shutdownTimeout/)]]);
+    warn.mockRestore();
+  });
+
+  it('spares later calls when it rejects the waiters', async () => {
+    void run('stock:1', 1_800);
+    const waiting = run('stock:1');
+    const over = executor.shutDown.finishCalls();
+    await pause(900);
+    const later = [run('stock:2', 300), run('stock:2')];
+    expect(await waiting).toBe('LOCK_SHUTDOWN');
+    expect(await Promise.all(later)).toEqual(['done', 'done']);
+    await over;
+  });
+
+  it('cuts off no call at the end, and refuses the next one of each worker', async () => {
+    const outcomes: string[] = [];
+    const work = async (): Promise<void> => {
+      while (outcomes.at(-1) !== 'LOCK_SHUTDOWN') outcomes.push(await run('stock:1', 20));
+    };
+    const workers = [work(), work(), work()];
+    await executor.shutDown.finishCalls();
+    await executor.shutDown.close();
+    await Promise.all(workers);
+    const refused = outcomes.filter((outcome) => outcome !== 'done');
+    expect(new Set(refused)).toEqual(new Set(['LOCK_SHUTDOWN']));
+    expect(refused.length).toBeLessThanOrEqual(workers.length);
+  });
+
+  it('gives a spared call only the rest of its wait', async () => {
+    await executor.shutDown.finishCalls();
+    void run('stock:1', 60_000);
+    const acquire = jest.spyOn(strategies.get('default'), 'acquire');
+    const waiting = run('stock:1');
+    await pause(100);
+    strategies.rejectWaiters();
+    expect(await waiting).toBe('LOCK_SHUTDOWN');
+    expect((acquire.mock.lastCall?.[0] as { waitTime: number }).waitTime).toBeLessThan(950);
+  });
+
+  it('lets the process end though calls keep coming after the close', async () => {
+    await executor.shutDown.finishCalls();
+    await executor.shutDown.close();
+    const first = run('stock:1');
+    await pause(100);
+    const second = run('stock:1');
+    await first;
+    // No timer is left that would keep the process alive until a third call comes.
+    expect(await Promise.race([second, turn('pending')])).toBe('LOCK_SHUTDOWN');
+  });
+
+  it('does not wait for a holder that lost its lock', async () => {
+    void run('stock:1', 60_000);
+    await strategies.get('default').forceRelease?.('stock:1');
+    const began = performance.now();
+    await executor.shutDown.finishCalls();
+    expect(performance.now() - began).toBeLessThan(5_000);
+  });
+
+  it('lets no call run without its lock because the store closes', async () => {
+    await executor.shutDown.finishCalls();
+    const away = new LockUnavailableError('the data source was destroyed', {});
+    jest.spyOn(strategies.get('default'), 'acquire').mockRejectedValue(away);
+    const options = { whenUnavailable: 'run' } as const;
+    const call = { keys: ['stock:1'], label: 'Test.run', options };
+    await expect(executor.run(call, () => 'done')).rejects.toMatchObject({ code: 'LOCK_SHUTDOWN' });
+  });
+});

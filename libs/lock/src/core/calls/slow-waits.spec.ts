@@ -1,0 +1,76 @@
+import { Logger } from '@nestjs/common';
+import { eventOf } from '../../contracts/lock-events.js';
+import type { LockStrategy } from '../../contracts/lock-strategy.js';
+import { RunningCalls, type RunningCall } from './running-calls.js';
+import { SlowWaits } from './slow-waits.js';
+
+describe('the warning of a slow wait', () => {
+  const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
+  const event = eventOf({ label: 'Shop.sell', template: 'stock:<id>' }, 'stock:42', 'default');
+  const strategyThat = (inspect: LockStrategy['inspect']): LockStrategy => ({ inspect }) as LockStrategy;
+  const busy = strategyThat((key) =>
+    Promise.resolve({
+      key,
+      held: true,
+      holders: [{ name: 'server 1', since: new Date(Date.now() - 2_400) }],
+      waiters: ['a', 'b', 'c'],
+    }),
+  );
+
+  let calls: RunningCalls;
+  let waits: SlowWaits;
+  const wait = (strategy: LockStrategy, waitTime: number): RunningCall => {
+    const request = { key: event.key, waitTime, ttl: 10_000, holdAtLeast: 0 };
+    const call = { keys: [event.key], label: event.label, options: {} };
+    const waiting = calls.began({ call, event, request, strategy, trace: undefined });
+    waits.watch(waiting);
+    return waiting;
+  };
+
+  beforeEach(() => {
+    calls = new RunningCalls();
+    waits = new SlowWaits(calls.waiting);
+    warn.mockClear();
+    jest.useFakeTimers();
+  });
+  afterEach(() => jest.useRealTimers());
+  afterAll(() => warn.mockRestore());
+
+  it('names the oldest of several holders, and how many there are', async () => {
+    const holders = ['server 1', 'server 2', 'server 3'].map((name) => ({ name }));
+    const full = strategyThat((key) => Promise.resolve({ key, held: true, holders, waiters: ['a'] }));
+    wait(full, 5_000);
+    await jest.advanceTimersByTimeAsync(2_500);
+    expect(warn).toHaveBeenCalledWith(
+      expect.stringContaining('1 in the queue, held by server 1 and 2 more. '),
+    );
+  });
+
+  it('comes once in a while, however many wait', async () => {
+    for (let caller = 0; caller < 100; caller += 1) wait(busy, 5_000);
+    await jest.advanceTimersByTimeAsync(5_000);
+    expect(warn).toHaveBeenCalledTimes(1);
+    wait(busy, 60_000);
+    await jest.advanceTimersByTimeAsync(30_000);
+    expect(warn).toHaveBeenCalledTimes(2);
+  });
+
+  it('does not come when the wait is over, was short, or never ends', async () => {
+    calls.refused(wait(busy, 5_000), new Error('it was over'));
+    wait(busy, 999);
+    wait(busy, Infinity);
+    await jest.advanceTimersByTimeAsync(60_000);
+    expect(warn).not.toHaveBeenCalled();
+  });
+
+  it('says that the store may be down, and no advice, when it does not answer', async () => {
+    wait(
+      strategyThat(() => Promise.reject(new Error('down'))),
+      5_000,
+    );
+    await jest.advanceTimersByTimeAsync(2_500);
+    expect(warn).toHaveBeenCalledWith(
+      "Shop.sell has waited 2.5 s for stock:<id>. The lock store can't say who has the lock: it may be down.",
+    );
+  });
+});

@@ -1,0 +1,136 @@
+import { Logger } from '@nestjs/common';
+import { LockConfigurationError } from '../contracts/lock-error.js';
+import { resourceOf } from '../contracts/lock-key.js';
+import type { LockStrategy, LockStrategyFactory } from '../contracts/lock-strategy.js';
+
+/** The name of the strategy that `forRoot({ strategy })` configures. */
+export const DEFAULT_STRATEGY = 'default';
+
+/** Milliseconds. */
+export const DEFAULT_SHUTDOWN_TIMEOUT = 10_000;
+
+/** What the strategies of one application are built from. */
+export interface LockStrategyProviderOptions {
+  readonly factories: Readonly<Record<string, LockStrategyFactory>>;
+  /** Finds an instance of the application's by its injection token. */
+  readonly resolve: <T>(token: unknown) => T;
+  /** How long a shut-down waits for holders (milliseconds). */
+  readonly shutdownTimeout?: number;
+}
+
+/**
+ * Has the strategies of one application by name, and chooses one for each key. Each is built once, at its first use.
+ *
+ * Two strategies for one key do not exclude each other, so every call of a key must have the same one.
+ */
+export class LockStrategyProvider {
+  private readonly built = new Map<string, LockStrategy>();
+  /** The names of strategies by the first segments that they claim. */
+  private claims: ReadonlyMap<string, string> | undefined;
+
+  constructor(private readonly options: LockStrategyProviderOptions) {}
+
+  get shutdownTimeout(): number {
+    return this.options.shutdownTimeout ?? DEFAULT_SHUTDOWN_TIMEOUT;
+  }
+
+  get names(): readonly string[] {
+    return Object.keys(this.options.factories);
+  }
+
+  /** @throws {LockConfigurationError} there is no strategy of that name. */
+  get(name: string): LockStrategy {
+    const existing = this.built.get(name);
+    if (existing !== undefined) return existing;
+    const strategy = this.build(name);
+    this.built.set(name, strategy);
+    return strategy;
+  }
+
+  /**
+   * The name of the strategy that locks a key. The strategy that the method names comes first, then the one whose
+   * `resources` have the key's first segment, then the default.
+   */
+  nameFor(key: string, requested?: string): string {
+    if (requested !== undefined) return requested;
+    this.claims ??= this.readClaims();
+    return this.claims.get(resourceOf(key)) ?? DEFAULT_STRATEGY;
+  }
+
+  /**
+   * {@link nameFor} of all keys of a resource, for the checks at the start. Undefined if it depends on the whole key.
+   *
+   * @internal
+   */
+  nameForResource(resource: string, requested?: string): string | undefined {
+    return this.nameFor(resource, requested);
+  }
+
+  /** Builds and connects all of them. */
+  async connect(): Promise<void> {
+    await Promise.all(this.names.map(async (name) => this.get(name).connect?.()));
+  }
+
+  rejectWaiters(): void {
+    for (const strategy of this.built.values()) strategy.rejectWaiters?.();
+  }
+
+  async close(): Promise<void> {
+    await settleAll([...this.built.values()].map(async (strategy) => strategy.close?.()));
+  }
+
+  private readClaims(): ReadonlyMap<string, string> {
+    const claims = new Map<string, string>();
+    for (const name of this.names) {
+      for (const resource of this.get(name).resources ?? []) {
+        if (/[:*,]/.test(resource)) warnOfPattern(name, resource);
+        const other = claims.get(resource);
+        if (other !== undefined && other !== name) throw claimedTwice(resource, other, name);
+        claims.set(resource, name);
+      }
+    }
+    return claims;
+  }
+
+  private build(name: string): LockStrategy {
+    const { factories, resolve } = this.options;
+    const factory = Object.hasOwn(factories, name) ? factories[name] : undefined;
+    if (factory === undefined) throw this.unknown(name);
+    const strategy: Partial<LockStrategy> | undefined = factory({ strategy: name, get: resolve });
+    if (typeof strategy?.acquire === 'function') return strategy as LockStrategy;
+    throw new LockConfigurationError(
+      `The factory of the lock strategy "${name}" must return a LockStrategy, but returned ${typeof strategy}. ` +
+        'Perhaps it has to be called: redisLock({ … }) instead of redisLock.',
+      { strategy: name },
+    );
+  }
+
+  private unknown(name: string): LockConfigurationError {
+    return new LockConfigurationError(
+      `There is no lock strategy "${name}". LockModule knows ${this.names.map((known) => `"${known}"`).join(', ')}: ` +
+        `use one of them, or add "${name}" to the strategies of LockModule.forRoot.`,
+      { strategy: name },
+    );
+  }
+}
+
+/** Waits until all promises have settled, then rejects if one of them did. */
+export async function settleAll(endings: readonly Promise<void>[]): Promise<void> {
+  const failed = (await Promise.allSettled(endings)).find((ending) => ending.status === 'rejected');
+  if (failed !== undefined) throw failed.reason;
+}
+
+/** No error, because applications have started with it. */
+function warnOfPattern(strategy: string, resource: string): void {
+  new Logger('DistributedLock').warn(
+    `The strategy "${strategy}" has the resource ${JSON.stringify(resource)}, which is no pattern and no list. ` +
+      "A resource is the first segment of a key: 'stock' for stock:42.",
+  );
+}
+
+function claimedTwice(resource: string, first: string, second: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `The strategies "${first}" and "${second}" both claim the resource "${resource}" in their resources option. ` +
+      'Two strategies for one key do not exclude each other: leave it to one of them.',
+  );
+}

@@ -1,0 +1,198 @@
+import { readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
+import { LockConfigurationError, type LockBusyError } from '../../contracts/lock-error.js';
+import type { Settings } from '../../contracts/settings.js';
+import { carriedBy, levelOf } from '../../transactions/carriers.js';
+import { batchMethodOf, partOf, withoutBatch } from './batch-method.js';
+import { addLockedMethod, hostOf } from './lock-host.js';
+import type {
+  BatchOption,
+  BatchSize,
+  LockDecorator,
+  LockKey,
+  MethodLockOptions,
+  WhenBusy,
+} from './lock-decorator-types.js';
+import { compileKey } from './method-key.js';
+import { parameterNames } from './parameter-names.js';
+
+type Method = (this: unknown, ...args: unknown[]) => unknown;
+
+/**
+ * Runs a method one call at a time per key: on all servers, or in this process only, depending on the strategy.
+ *
+ * @example
+ * ```ts
+ * @DistributedLock('stock:<id>', { transaction: true })
+ * async decrease(id: number, quantity: number): Promise<Stock> {}
+ *
+ * @DistributedLock((order: Order) => order.lines.map((line) => `stock:${line.id}`))
+ * async reserve(order: Order): Promise<void> {}
+ * ```
+ *
+ * @param key - a template, several templates, or a function of the arguments. In a template, `<id>` is the parameter of
+ * that name, and `<order.sku>` is a property of it. `<0>` is the first argument, and `<this.tenant>` is a property of
+ * the instance.
+ * @param settings - see {@link MethodLockOptions} and {@link BatchOption}.
+ * @throws {LockConfigurationError} when the class is defined: the template names no parameter, an option is out of its
+ * range, or the method can't be locked.
+ *
+ * It locks methods of all classes that Nest makes, `private` ones included. The compiler rejects it on `#private`
+ * methods, arrow functions in properties, generators and static methods. But swc does not check types, and silently
+ * drops a decorator on a `#private` method. So run `tsc --noEmit` too.
+ *
+ * A call can reject with `LockKeyError`, `LockBusyError`, `LockUnavailableError`, `LockLostError` or `LockShutdownError`,
+ * unless an option says otherwise.
+ *
+ * @publicApi
+ */
+export function DistributedLock<
+  const Key extends LockKey,
+  Busy extends WhenBusy,
+  Size extends BatchSize = undefined,
+>(
+  key: Key,
+  settings?: Settings<Omit<MethodLockOptions, 'whenBusy'>> &
+    Pick<MethodLockOptions<Busy>, 'whenBusy'> &
+    BatchOption<Size>,
+): LockDecorator<Key, Busy, Size>;
+/** The same without text, for `Parameters<…>`, which reads the last signature. */
+export function DistributedLock<
+  const Key extends LockKey,
+  Busy extends WhenBusy,
+  Size extends BatchSize = undefined,
+>(key: Key, options?: MethodLockOptions<Busy> & BatchOption<Size>): LockDecorator<Key, Busy, Size>;
+export function DistributedLock<
+  const Key extends LockKey,
+  Busy extends WhenBusy,
+  Size extends BatchSize = undefined,
+>(
+  key: Key,
+  settings: Settings<Omit<MethodLockOptions, 'whenBusy'>> &
+    Pick<MethodLockOptions<Busy>, 'whenBusy'> &
+    BatchOption<Size> = {},
+): LockDecorator<Key, Busy, Size> {
+  return (target: object, propertyKey: string | symbol, descriptor?: PropertyDescriptor) => {
+    if (propertyKey === undefined) {
+      throw new LockConfigurationError('@DistributedLock belongs on a method, not on a class.');
+    }
+    const label = labelOf(target, propertyKey);
+    const method = lockableMethod(target, descriptor, label);
+    const options = readLockOptions<MethodLockOptions>(withoutBatch(settings), label);
+    const batchMethod = batchMethodOf(settings.batch, { target, propertyKey, method, label }, (self, args) =>
+      promised(method.apply(self, args), label),
+    );
+    const methodKey = compileKey(key, {
+      label,
+      get parameters() {
+        return parameterNames(target, propertyKey, method);
+      },
+    });
+    const optionsOf = callOptions(options);
+
+    // Not async, because every promise costs Node 20 a quarter of a microsecond once AsyncLocalStorage is in use.
+    const locked: Method = function (this: unknown, ...args) {
+      try {
+        const self = this as object | undefined;
+        const host = hostOf(self, label);
+        const batch = batchMethod && partOf(batchMethod, self as object, args, label);
+        if (batch !== undefined) args[args.length - 1] = batch.items;
+        const keys = methodKey.resolve(self as object, args);
+        const normalKeys = options.normalize ? methodKey.resolveNormal?.(self as object, args) : undefined;
+        const call = {
+          keys,
+          normalKeys,
+          label,
+          template: methodKey.template,
+          options: optionsOf(args),
+          batch,
+        };
+        const work = (): Promise<unknown> =>
+          batch === undefined
+            ? promised(method.apply(this, args), label)
+            : batch.method.run(batch.self, batch.others, batch.items);
+        const carried = carriedBy(args);
+        if (carried === undefined) return host.run(call, work);
+        return carried.transaction.enter(() => host.run(call, work), false, levelOf(carried));
+      } catch (error) {
+        return Promise.reject(error);
+      }
+    };
+    copyFunctionMetadata(method, locked);
+    addLockedMethod(target, {
+      label,
+      propertyKey,
+      resources: methodKey.resources,
+      options,
+      hasBatch: batchMethod !== undefined,
+    });
+    (descriptor as PropertyDescriptor).value = locked;
+  };
+}
+
+export function labelOf(target: object, propertyKey: string | symbol): string {
+  const owner = typeof target === 'function' ? target : target?.constructor;
+  return `${owner?.name || '(a class without a name)'}.${String(propertyKey)}`;
+}
+
+/** The classes of `function*` and `async function*`, which have no name of their own. */
+const GENERATORS = [function* () {}, async function* () {}].map(({ constructor }) => constructor);
+
+function lockableMethod(target: object, descriptor: PropertyDescriptor | undefined, label: string): Method {
+  if (typeof descriptor === 'undefined' && typeof target === 'function') {
+    throw new LockConfigurationError(
+      'A locked class was compiled with standard decorators, which Nest does not use. Set "experimentalDecorators": true in tsconfig.json.',
+    );
+  }
+  const method: unknown = descriptor?.value;
+  if (typeof method !== 'function') {
+    throw new LockConfigurationError(
+      `${label} can't be locked: it is no method. Turn the property or accessor into an async method.`,
+    );
+  }
+  if (typeof target === 'function') {
+    throw new LockConfigurationError(
+      `${label} can't be locked: a static method belongs to no application. Make it a method of a provider, or use LockService.run.`,
+    );
+  }
+  if (GENERATORS.some((kind) => method instanceof kind)) {
+    throw new LockConfigurationError(
+      `${label} can't be locked: a generator runs after the call has returned. Return a Promise, or use LockService.observe for a stream.`,
+    );
+  }
+  return method as Method;
+}
+
+/** The same object for all calls, unless `whenBusy` needs their arguments. */
+function callOptions({ whenBusy, ...others }: MethodLockOptions): (args: readonly unknown[]) => LockOptions {
+  if (typeof whenBusy !== 'function') {
+    const options = { ...others, whenBusy };
+    return () => options;
+  }
+  const answer = whenBusy as (error: LockBusyError, ...args: unknown[]) => unknown;
+  return (args) => ({ ...others, whenBusy: (error) => answer(error, ...args) });
+}
+
+function promised(result: unknown, label: string): Promise<unknown> {
+  if (typeof (result as PromiseLike<unknown> | null | undefined)?.then === 'function')
+    return result as Promise<unknown>;
+  throw new LockConfigurationError(
+    `${label} returned no promise, so the end of its work is unknown. Make it async. A stream needs LockService.observe instead.`,
+  );
+}
+
+/** Properties that every function has of its own. */
+const OWN_TO_EACH = new Set<string | symbol>(['prototype', 'arguments', 'caller']);
+
+/**
+ * Copies name, length, own properties and Reflect metadata, so that `@Get`, `@Cron`, `@OnEvent` or guards below find what they
+ * left on the method.
+ */
+function copyFunctionMetadata(from: object, to: object): void {
+  for (const key of Reflect.ownKeys(from)) {
+    const descriptor = Reflect.getOwnPropertyDescriptor(from, key);
+    if (descriptor !== undefined && !OWN_TO_EACH.has(key)) Object.defineProperty(to, key, descriptor);
+  }
+  for (const key of Reflect.getOwnMetadataKeys(from) as unknown[]) {
+    Reflect.defineMetadata(key, Reflect.getOwnMetadata(key, from), to);
+  }
+}

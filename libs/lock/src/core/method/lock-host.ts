@@ -1,0 +1,137 @@
+import { Inject } from '@nestjs/common';
+import { typedKeys } from '../calls/call-keys.js';
+import type { LockCall } from '../calls/lock-call.js';
+import type { LockExecutor } from '../calls/lock-executor.js';
+import { LOCK_DEFAULTS, type LockOptions } from '../../contracts/lock-call-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+
+/** The longest time that a call waits for the module while the application starts, in milliseconds. */
+const MAX_START_WAIT = 30_000;
+
+/** Marks a real host. The mock of a test has functions as properties, never `true`. */
+const IS_HOST = Symbol.for('nestjs-distributed-lock:is-host');
+
+/**
+ * Runs the locked methods of one application. Nest injects it into every object with locked methods, so that several
+ * applications in one process stay apart.
+ *
+ * It has no dependencies, so it can be injected into everything, even into a service that the options of `LockModule` are made
+ * from. The module binds the executor when it is ready. Calls that come earlier wait for it.
+ */
+export class LockHost {
+  readonly [IS_HOST] = true;
+  private executor: LockExecutor | undefined;
+  private readonly waiting = new Set<() => void>();
+
+  bind(executor: LockExecutor): void {
+    this.executor = executor;
+    for (const wake of this.waiting) wake();
+    this.waiting.clear();
+  }
+
+  run<T>(call: LockCall, work: () => Promise<T>): Promise<T> {
+    const { executor } = this;
+    if (executor === undefined) return this.runOnceBound(call, work);
+    return call.batch === undefined
+      ? executor.run(call, work)
+      : (executor.runBatched(call, call.batch, work) as Promise<T>);
+  }
+
+  private async runOnceBound<T>(call: LockCall, work: () => Promise<T>): Promise<T> {
+    const limit = Math.min(call.options.waitTime ?? LOCK_DEFAULTS.waitTime, MAX_START_WAIT);
+    await new Promise<void>((resolve) => {
+      const wake = (): void => {
+        clearTimeout(timer);
+        this.waiting.delete(wake);
+        resolve();
+      };
+      const timer = setTimeout(wake, limit);
+      this.waiting.add(wake);
+    });
+    if (this.executor !== undefined) return this.run(call, work);
+    throw new LockConfigurationError(
+      `${call.label} was called while the application is starting, and the options of LockModule were not there after ${limit} ms. ` +
+        'The options may depend on this call. Remove that dependency, or call it in onModuleInit or later.',
+    );
+  }
+}
+
+/** The injection token of {@link LockHost}. A class, because the mocker in Nest's documentation mocks nothing else. */
+export const LOCK_HOST = sharedByCopies<new () => object>('host-token', () => class LockHostToken {});
+
+/**
+ * The property of an object that has its host. A symbol can't collide with a member. Nest prints its text when it finds no host to
+ * inject, so the text says how to provide one.
+ */
+const HOST = Symbol.for(`LockHost, which methods with @DistributedLock need. Add one line:
+
+  root module of the application   imports: [LockModule.forRoot({ strategy: … })]
+  testing module                   imports: [LockTestingModule.forTest()]
+  test without a module            withoutLocks(new MyService(…))
+
+Import the last two from 'nestjs-distributed-lock/testing'.
+`);
+
+/** What runs the locked methods of an object: a {@link LockHost}, or its replacement in a test. */
+export type Host = Pick<LockHost, 'run'>;
+
+/** Runs methods without their locks. It refuses the keys that a real host refuses. */
+export const UNLOCKED: Host = {
+  run: (call, work) => {
+    typedKeys(call);
+    return work();
+  },
+};
+
+/** Sets the host of an object that Nest did not make. */
+export function setHost(instance: object, host: Host): void {
+  Object.defineProperty(instance, HOST, { value: host, configurable: true, writable: true });
+}
+
+/** @throws {LockConfigurationError} the object has no host, or not yet. */
+export function hostOf(instance: object | undefined, label: string): Host {
+  const host = (instance as { readonly [HOST]?: Host } | undefined)?.[HOST];
+  if (host !== undefined) return host;
+  throw new LockConfigurationError(
+    instance === undefined
+      ? `${label} was called without its object, so its lock can't be found. Call it on the instance, or bind it first.`
+      : `${label} can't take its lock, because its object was made by new, useFactory or useValue, or its constructor makes this call. ` +
+          'Provide the class itself. Or, with useFactory and useValue, import LockModule and call the method after app.init(). ' +
+          `In a test without a module, write withoutLocks(new ${instance.constructor.name}(…)), from 'nestjs-distributed-lock/testing'.`,
+  );
+}
+
+/** A locked method, for the checks when the application starts. */
+export interface LockedMethod {
+  /** For example `StockService.decrease`. */
+  readonly label: string;
+  readonly propertyKey: string | symbol;
+  /** The first segments of its keys that are the same at every call. */
+  readonly resources: readonly string[];
+  readonly options: Omit<LockOptions, 'whenBusy'>;
+  readonly hasBatch?: boolean;
+}
+
+/** In the metadata of the class, not in a variable: the package may be loaded twice, as CommonJS and as ESM. */
+const LOCKED_METHODS = Symbol.for('nestjs-distributed-lock:locked-methods');
+
+/** Records a locked method of a class, and lets Nest inject the host into the objects of the class. */
+export function addLockedMethod(prototype: object, method: LockedMethod): void {
+  const owner = prototype.constructor;
+  Reflect.defineMetadata(LOCKED_METHODS, [...lockedMethodsOf(owner), method], owner);
+  Inject(LOCK_HOST)(prototype, HOST);
+  // Nest assigns the property. The setter hides it from code that inspects, spreads or compares the object.
+  Object.defineProperty(prototype, HOST, {
+    configurable: true,
+    set(this: object, host: Host) {
+      // The mock of a host would never run the method.
+      setHost(this, (host as Partial<LockHost>)[IS_HOST] === true ? host : UNLOCKED);
+    },
+  });
+}
+
+/** The locked methods that a class itself declares, without those of its parents. */
+export function lockedMethodsOf(owner: object): readonly LockedMethod[] {
+  return (Reflect.getOwnMetadata(LOCKED_METHODS, owner) as readonly LockedMethod[] | undefined) ?? [];
+}

@@ -1,0 +1,196 @@
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { isLost, type LockStrategy, type StrategyLease } from '../../contracts/lock-strategy.js';
+import type { TreeNode } from './frames.js';
+import type { TimeLimit } from './time-limit.js';
+import type { Transaction } from '../../transactions/transaction.js';
+import { Turns, type TurnTaker, type TurnWish } from './turns.js';
+import { Latch } from './waits.js';
+
+/** A lock that a store has granted. All holds of its key in one tree share it. */
+export interface Granted {
+  readonly key: string;
+  readonly lease: StrategyLease;
+  readonly strategy: LockStrategy;
+  readonly strategyName: string;
+  readonly limit: number | undefined;
+}
+
+export interface HoldListener {
+  /** Called once. With a `failure`, the store did not confirm the release. */
+  ended(failure?: { readonly error: unknown }): void;
+}
+
+/**
+ * The right of one call or transaction to one key: from the store, or borrowed from a hold further out.
+ *
+ *     held ──► left: its owner is done, borrowers still run ──► ended: released, or its turn is passed on
+ */
+export class Hold implements TurnTaker {
+  sharing: number | undefined;
+  /** The `holdAtMost` of its owner, and of the calls that it borrows from. */
+  timeLimits: readonly TimeLimit[];
+  /** The transaction that relies on it. */
+  transaction: Transaction | undefined;
+  listener: HoldListener | undefined;
+  /** Where its borrowers take turns. */
+  turns: Turns | undefined;
+  /** Where exclusive calls inside its shared borrowers take turns. */
+  private upgrades: Turns | undefined;
+  /** Where it takes a turn itself. */
+  private queue: Turns | undefined;
+  private wish: TurnWish | undefined;
+  private borrowers: Set<Hold> | undefined;
+  private readonly first: Hold;
+  private isLeft = false;
+  private isUsed = false;
+  private ending: Promise<void> | undefined;
+  private hasEnded: Latch<void> | undefined;
+
+  constructor(
+    readonly granted: Granted,
+    public owner: TreeNode,
+    readonly lender?: Hold,
+  ) {
+    this.first = lender?.first ?? this;
+    this.timeLimits = lender?.timeLimits ?? NO_LIMITS;
+    if (lender !== undefined) (lender.borrowers ??= new Set()).add(this);
+  }
+
+  get isEnded(): boolean {
+    return this.ending !== undefined || this.first.ending !== undefined;
+  }
+
+  get isLost(): boolean {
+    return isLost(this.granted.lease) || this.timeLimits.some(isOverdue);
+  }
+
+  /** One of them aborts when it is lost. Reading them lets a strategy notice an expired lease whose timer is late. */
+  get signals(): readonly AbortSignal[] {
+    return [this.granted.lease.signal, ...this.timeLimits.map(({ signal }) => signal)];
+  }
+
+  /**
+   * Refuses a reader that wants to write, because it would wait for itself.
+   *
+   * @throws {LockConfigurationError}
+   */
+  checkReentry(wanted: number | undefined): void {
+    const { key, limit: held } = this.granted;
+    if ((wanted ?? 1) >= (held ?? 1)) return;
+    throw new LockConfigurationError(
+      `"${key}" can't be locked with ${limitText(wanted)} by a call whose caller or transaction holds it with ${limitText(held)}: ` +
+        `the call would wait for itself. Take the lock with ${limitText(wanted)} first, or call it when the other lock is released.`,
+      { key },
+    );
+  }
+
+  /** The lock is held until the borrower has ended. Without a wish, the borrower enters without a turn. */
+  lendTo(owner: TreeNode, limit: number | undefined, wish: TurnWish | undefined): Hold {
+    this.checkReentry(limit);
+    if (this.isLost) for (const signal of this.signals) signal.throwIfAborted();
+    const loan = new Hold(this.granted, owner, this);
+    this.turns ??= new Turns();
+    const isShared = limit !== undefined && (this.sharing ?? this.granted.limit) !== undefined;
+    if (wish === undefined || (isShared && wish.isLent)) {
+      loan.turns = this.turns;
+      loan.sharing = this.sharing;
+      return loan;
+    }
+    // Calls with a limit use one place of the store between them, unless the tree has the whole lock.
+    loan.sharing = isShared ? undefined : limit;
+    if (loan.sharing !== undefined) loan.turns = this.upgrades ??= new Turns();
+    loan.queueAt(this.turns, wish);
+    return loan;
+  }
+
+  queueAt(queue: Turns, wish: TurnWish): void {
+    if (this.queue !== undefined) this.queue.wanted -= 1;
+    queue.wanted += 1;
+    this.queue = queue;
+    this.wish = wish;
+  }
+
+  get needsTurn(): boolean {
+    return this.wish !== undefined;
+  }
+
+  async takeTurn(): Promise<void> {
+    const { queue, wish } = this;
+    if (queue === undefined || wish === undefined) return;
+    this.wish = undefined;
+    await queue.enter(this, wish, () => this.signals);
+    if (this.ending !== undefined) queue.leave(this);
+  }
+
+  users(): readonly TreeNode[] {
+    return this.withBorrowers().flatMap((hold) => (hold.isLeft ? [] : [hold.owner]));
+  }
+
+  /** A call has all its locks, so their `holdAtLeast` counts. */
+  use(): void {
+    this.first.isUsed = true;
+  }
+
+  /** Its owner is done. The last borrower ends it. Never rejects. */
+  leave(): Promise<void> {
+    this.isLeft = true;
+    if (this.borrowers !== undefined && this.borrowers.size > 0) return Promise.resolve();
+    return this.transaction?.isEnding === true ? this.end() : (this.ending ??= this.endNow());
+  }
+
+  /** Ends it though borrowers run, but after running commits: a holder that came before their end would read old data. */
+  end(): Promise<void> {
+    const commits = this.withBorrowers().flatMap(({ transaction }) =>
+      transaction?.isEnding === true ? [transaction.decided()] : [],
+    );
+    return (this.ending ??=
+      commits.length === 0 ? this.endNow() : Promise.all(commits).then(() => this.endNow()));
+  }
+
+  /** Resolves when it has ended. */
+  ended(): Promise<void> {
+    return this.ending ?? (this.hasEnded ??= new Latch()).promise;
+  }
+
+  private tellEnd(failure?: { readonly error: unknown }): void {
+    this.listener?.ended(failure);
+    this.hasEnded?.set();
+  }
+
+  private withBorrowers(): readonly Hold[] {
+    const holds: Hold[] = [this];
+    for (const { borrowers = [] } of holds) for (const borrower of borrowers) holds.push(borrower);
+    return holds;
+  }
+
+  private endNow(): Promise<void> {
+    const { lender, queue } = this;
+    if (queue !== undefined) {
+      queue.wanted -= 1;
+      queue.leave(this);
+    }
+    if (lender !== undefined) return this.giveBack(lender);
+    const { lease } = this.granted;
+    return (this.isUsed || lease.releaseUnused === undefined ? lease.release() : lease.releaseUnused()).then(
+      () => this.tellEnd(),
+      (error: unknown) => this.tellEnd({ error }),
+    );
+  }
+
+  private async giveBack(lender: Hold): Promise<void> {
+    lender.borrowers?.delete(this);
+    // In a later step, because a long chain of un-awaited calls would overflow the stack.
+    if (lender.isLeft) await Promise.resolve().then(() => lender.leave());
+    this.tellEnd();
+  }
+}
+
+const NO_LIMITS: readonly TimeLimit[] = [];
+
+function isOverdue({ signal }: TimeLimit): boolean {
+  return signal.aborted;
+}
+
+function limitText(limit: number | undefined): string {
+  return limit === Infinity ? 'shared: true' : `limit: ${limit ?? 1}`;
+}

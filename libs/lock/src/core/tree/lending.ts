@@ -1,0 +1,155 @@
+import type { LockStrategy } from '../../contracts/lock-strategy.js';
+import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { isCall, type CallNode, type Frame, type TreeNode } from './frames.js';
+import { Hold, type Granted, type HoldListener } from './hold.js';
+import { isLevelFrame, type LevelFrame, type Transaction } from '../../transactions/transaction.js';
+import { busyInTransaction, Turns, type TurnTaker, type TurnWish } from './turns.js';
+
+/** A call that has holds. */
+export interface Lender extends CallNode {
+  lendable(strategy: LockStrategy, key: string): Hold | undefined;
+}
+
+/** One key that a nested call wants. */
+export interface KeyWish {
+  readonly call: CallNode;
+  readonly strategy: LockStrategy;
+  readonly limit: number | undefined;
+  readonly turn: TurnWish;
+  readonly ignoresLoss: boolean;
+  /** Hears of the release, if that happens after the call. */
+  readonly lateRelease: HoldListener;
+  askStore(): Promise<Granted>;
+}
+
+/** The hold of the innermost call that has a key. */
+export function lenderOf(
+  innermost: Frame | undefined,
+  strategy: LockStrategy,
+  key: string,
+): Hold | undefined {
+  for (let frame = innermost; frame !== undefined; frame = frame.outer) {
+    const hold = lendableAt(frame, strategy, key);
+    if (hold !== undefined) return hold;
+  }
+  return undefined;
+}
+
+function lendableAt({ node }: Frame, strategy: LockStrategy, key: string): Hold | undefined {
+  return isCall(node) ? (node as Lender).lendable(strategy, key) : undefined;
+}
+
+/**
+ * Gets a key from the nearest call that has it, or else from the store. The hold may still need its turn. An open transaction
+ * on the way keeps the key until its end, because the next holder must read what was written.
+ */
+export async function obtain(
+  innermost: Frame | undefined,
+  wish: KeyWish,
+  owner: TreeNode = wish.call,
+): Promise<Hold> {
+  for (let frame = innermost; frame !== undefined; frame = frame.outer) {
+    const lender = lendableAt(frame, wish.strategy, wish.turn.key);
+    if (lender !== undefined) return lend(lender, owner, wish);
+    if (isLevelFrame(frame) && frame.isEntry && keeps(frame.transaction, wish))
+      return keep(frame, wish, owner);
+  }
+  return new Hold(await wish.askStore(), owner);
+}
+
+function lend(lender: Hold, owner: TreeNode, { call, limit, turn }: KeyWish): Hold {
+  return lender.lendTo(owner, limit, call.isByHand && turn.isLent ? undefined : turn);
+}
+
+function keeps(transaction: Transaction, wish: KeyWish): boolean {
+  if (!transaction.isOpen) return false;
+  if (keptLocks.get(transaction)?.get(wish.strategy)?.get(wish.turn.key)?.hold !== undefined) return true;
+  // These take no exclusive turn, so they leave nothing to keep.
+  if (wish.turn.isLent && (wish.call.isByHand || wish.limit !== undefined)) return false;
+  return wish.limit === undefined || transaction.link.isApplications !== true;
+}
+
+async function keep(frame: LevelFrame, wish: KeyWish, owner: TreeNode): Promise<Hold> {
+  const { transaction } = frame;
+  const { call, turn, strategy } = wish;
+  const kept = keptLockOf(transaction, wish);
+  transaction.key ??= turn.key;
+  if (call.isByHand) {
+    transaction.callsByHand.add(call);
+    void call.done().then(() => transaction.callsByHand.delete(call));
+  }
+  if (!turn.isLent && turn.waitTime === 0 && kept.turns.wanted > 0) throw busyInTransaction(turn, 0);
+  if (kept.hold !== undefined) return lend(kept.hold, owner, wish);
+  const asker: TurnTaker = { sharing: undefined, users: () => [call] };
+  // Each call asks a database itself, because the rollback of a savepoint frees its locks.
+  const asksAlone = turn.isLent || strategy.locksInTransaction !== true;
+  if (asksAlone && !kept.asking.tryEnter(asker)) await kept.asking.enter(asker, turn, () => []);
+  try {
+    if (!transaction.isOpen) return await obtain(frame.outer, wish, owner);
+    return kept.hold === undefined ? await takeFor(frame, kept, wish, owner) : lend(kept.hold, owner, wish);
+  } finally {
+    kept.asking.leave(asker);
+  }
+}
+
+/** Gets the key for a transaction that doesn't have it yet, and lends it to the owner. */
+async function takeFor(
+  { transaction, outer }: LevelFrame,
+  kept: KeptLock,
+  wish: KeyWish,
+  owner: TreeNode,
+): Promise<Hold> {
+  const hold = await obtain(outer, wish, owner);
+  const inDatabase = hold.lender === undefined ? hold.granted.lease.transaction : undefined;
+  try {
+    if (inDatabase === undefined) await hold.takeTurn();
+    const hadOtherHolder = !wish.turn.isLent || (hold.lender?.turns?.passedAt ?? 0) > transaction.begunAt;
+    if (transaction.isOpen && hadOtherHolder && !kept.isKnown)
+      await transaction.link.locked?.(wish.turn.label, wish.turn.key);
+    kept.isKnown = true;
+  } catch (error) {
+    await hold.leave();
+    throw error;
+  }
+  // The database itself keeps a lock that lives in a transaction.
+  if (inDatabase?.isForeign === true) hold.queueAt(kept.turns, wish.turn);
+  if (inDatabase !== undefined || !transaction.isOpen) return hold;
+  kept.hold = hold;
+  hold.owner = transaction.queue.root;
+  hold.turns = kept.turns;
+  hold.transaction = transaction;
+  hold.listener = wish.lateRelease;
+  transaction.onEnd(() => hold.leave());
+  if (!wish.ignoresLoss || transaction.link.isApplications !== true) {
+    transaction.onEnd(transaction.dependOn(() => hold.signals));
+  }
+  return lend(hold, owner, wish);
+}
+
+/** A key that calls inside one transaction have wanted. */
+interface KeptLock {
+  /** One call at a time asks for it, and the others use its answer. */
+  readonly asking: Turns;
+  readonly turns: Turns;
+  hold: Hold | undefined;
+  /** Whether the transaction was told that it has the lock. */
+  isKnown: boolean;
+}
+
+const keptLocks = sharedByCopies(
+  'kept-locks',
+  () => new WeakMap<Transaction, Map<LockStrategy, Map<string, KeptLock>>>(),
+);
+
+function keptLockOf(transaction: Transaction, { strategy, turn: { key } }: KeyWish): KeptLock {
+  const ofTransaction = keptLocks.get(transaction) ?? new Map<LockStrategy, Map<string, KeptLock>>();
+  const ofStrategy = ofTransaction.get(strategy) ?? new Map<string, KeptLock>();
+  const kept = ofStrategy.get(key) ?? {
+    asking: new Turns(),
+    turns: new Turns(),
+    hold: undefined,
+    isKnown: false,
+  };
+  keptLocks.set(transaction, ofTransaction.set(strategy, ofStrategy.set(key, kept)));
+  return kept;
+}

@@ -1,1 +1,0 @@
-export { LockDashboardModule, type LockDashboardOptions } from './lock-dashboard.module.js';

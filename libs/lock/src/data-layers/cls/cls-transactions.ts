@@ -1,0 +1,133 @@
+import { ModulesContainer } from '@nestjs/core';
+import * as transactional from '@nestjs-cls/transactional';
+import type { Query } from '../clients/clients.js';
+import { isTransactionHost, type TransactionHost } from './patches.js';
+import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { checkDuration } from '../../contracts/lock-call-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { StrategyContext } from '../../contracts/lock-strategy.js';
+import {
+  LockTransactions,
+  type LockTransactionsFactory,
+  type TransactionRequest,
+} from '../../contracts/lock-transactions.js';
+import { exportOf, unfitPackage } from '../../contracts/optional-packages.js';
+import { fromText, type Settings } from '../../contracts/settings.js';
+import { FencedHost } from './fenced-host.js';
+
+/** The options of {@link clsTransactions}. */
+export interface ClsTransactionsOptions {
+  /**
+   * Milliseconds that a call waits for a connection, and for the open transaction of an earlier holder that lost the lock.
+   *
+   * @defaultValue 15000
+   */
+  readonly waitTime?: number;
+  /**
+   * Runs a statement in the transaction of another adapter: `(tx, sql) => tx.any(sql)` for pg-promise. Prisma, Drizzle,
+   * Knex and Kysely don't need it. On MariaDB and MySQL, tell the adapter to begin its transactions with READ COMMITTED.
+   */
+  readonly query?: (tx: never, sql: string) => Promise<unknown>;
+}
+
+/**
+ * `transaction: true` over `@nestjs-cls/transactional`, for Prisma, Drizzle, Knex and Kysely. It begins a transaction, writes
+ * the lock's fencing token into it, runs the method, commits, and then releases the lock. The method's queries join through
+ * `txHost.tx`. If a later holder has written already, the call fails with a `StaleLockError` and writes nothing.
+ *
+ * Needs the table `distributed_lock` in PostgreSQL, MariaDB or MySQL.
+ *
+ * @throws {LockConfigurationError} an option is unknown, or has a value that can't work. Or the version of the package can't.
+ *
+ * @publicApi
+ */
+export function clsTransactions(settings?: Settings<ClsTransactionsOptions>): LockTransactionsFactory;
+/** The same without text, for `Parameters<…>`, which reads the last signature. */
+export function clsTransactions(options?: ClsTransactionsOptions): LockTransactionsFactory;
+export function clsTransactions(settings: Settings<ClsTransactionsOptions> = {}): LockTransactionsFactory {
+  const options = fromText<ClsTransactionsOptions>(settings, { waitTime: 'duration' });
+  checkKnownOptions('clsTransactions', options, OPTIONS, '');
+  const { waitTime = 15_000, query } = options;
+  checkDuration('clsTransactions', 'waitTime', waitTime, { least: 1 });
+  if (query !== undefined && typeof query !== 'function') {
+    throw new LockConfigurationError(
+      `clsTransactions: query must be a function such as (tx, sql) => tx.any(sql), got a ${typeof query}.`,
+    );
+  }
+  if (!isHostClass(exportOf(transactional, 'TransactionHost'))) throw unfit('has another TransactionHost');
+  return (nest) => new FencedTransactions(nest, Math.ceil(waitTime), query);
+}
+
+const OPTIONS: OptionNames<ClsTransactionsOptions> = { waitTime: true, query: true };
+
+class FencedTransactions extends LockTransactions {
+  private readonly hosts = new Map<string | undefined, FencedHost>();
+
+  constructor(
+    private readonly nest: StrategyContext,
+    private readonly waitTime: number,
+    private readonly query: Query | undefined,
+  ) {
+    super();
+    try {
+      // From now on its queries are routed, also in a transaction that a locked call joins later.
+      this.hostOf(undefined);
+    } catch {
+      // A call that wants a transaction there fails with the reason. The others don't need this connection.
+    }
+  }
+
+  override connect(connectionName?: string): Promise<void> {
+    return this.hostOf(connectionName).checkTable();
+  }
+
+  override run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
+    return this.hostOf(request.dataSource).run(request, work);
+  }
+
+  override async close(): Promise<void> {
+    await Promise.all([...this.hosts.values()].map((host) => host.close()));
+  }
+
+  override isActive(connectionName?: string): boolean {
+    return this.hosts.get(connectionName)?.isActive ?? false;
+  }
+
+  private hostOf(connectionName: string | undefined): FencedHost {
+    let host = this.hosts.get(connectionName);
+    if (host === undefined) {
+      host = new FencedHost(findHost(this.nest, connectionName), this.waitTime, this.query);
+      this.hosts.set(connectionName, host);
+    }
+    return host;
+  }
+}
+
+/**
+ * The token of the default connection is a class. A package with both an ESM and a CommonJS build has that class twice, and a
+ * CommonJS application provides the one that this file doesn't get.
+ */
+function findHost(nest: StrategyContext, connectionName: string | undefined): TransactionHost {
+  if (connectionName) {
+    const tokenOf = exportOf(transactional, 'getTransactionHostToken') as
+      ((name: string) => unknown) | undefined;
+    if (tokenOf === undefined) throw unfit('has no named connections');
+    return nest.get(tokenOf(connectionName));
+  }
+  try {
+    return nest.get(exportOf(transactional, 'TransactionHost'));
+  } catch (error) {
+    const modules = [...nest.get<ModulesContainer>(ModulesContainer).values()];
+    const token = modules.flatMap(({ providers }) => [...providers.keys()]).find(isHostClass);
+    if (token === undefined) throw error;
+    return nest.get(token);
+  }
+}
+
+function isHostClass(token: unknown): boolean {
+  return typeof token === 'function' && isTransactionHost(token.prototype);
+}
+
+function unfit(fault: string): LockConfigurationError {
+  return unfitPackage('clsTransactions()', '@nestjs-cls/transactional', `the installed one ${fault}`);
+}

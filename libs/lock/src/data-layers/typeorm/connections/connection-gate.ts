@@ -1,0 +1,211 @@
+import { FifoMutex, type TurnRequest } from '../../../contracts/fifo-mutex.js';
+import { Latch } from '../../../core/tree/waits.js';
+import type { LockWish } from '../../../sql/dialect.js';
+import { LimitOver, type WaitLimit } from './wait-limit.js';
+
+/** How far the call whose turn it is has come. */
+export type TurnStage = 'connecting' | 'asking' | 'holding';
+
+/** The calls of this process for one lock. */
+class Turns extends FifoMutex {
+  stage: TurnStage = 'connecting';
+  changed: Latch<void> | undefined;
+}
+
+/** A call that waits for a connection. */
+export interface Borrower<Connection> {
+  /** The lock that is taken in the message that commits the last call's transaction. */
+  readonly wish: LockWish | undefined;
+  /** Gives the call a connection, or none if it may open its own. Returns false if the call has given up. */
+  take(connection?: Connection): boolean;
+}
+
+/**
+ * Where calls wait *before* they take a connection, first come, first served.
+ *
+ * Only one call of this process per lock holds it or waits for it in the database. So five hundred calls for one row
+ * use one connection. All locks of this process together use `maxConnections` at most, so that the application's other
+ * queries always find one. While calls wait, a connection goes from one to the next instead of back to the pool.
+ */
+export class ConnectionGate<Connection> {
+  private readonly turns = new Map<string, Turns>();
+  private borrowers = new Set<Borrower<Connection>>();
+  private used = 0;
+  /** How many connections the pool has given. */
+  connected = 0;
+  /** How many connections look for their next borrower. */
+  private choosing = 0;
+
+  /** @param connectionWaitTime - milliseconds that a non-waiting call waits for a connection that other locks use */
+  constructor(
+    readonly maxConnections: number,
+    private readonly open: (
+      wait: WaitLimit,
+      key: string,
+      gate: ConnectionGate<Connection>,
+    ) => Promise<Connection>,
+    private readonly connectionWaitTime = 0,
+  ) {}
+
+  /** How many calls wait behind the one whose turn it is. */
+  waiting(name: string): number {
+    return this.turns.get(name)?.queueLength ?? 0;
+  }
+
+  /**
+   * Waits for the call's turn. Hundreds of calls may wait here, and the garbage collector copies what they refer to again
+   * and again, so they should refer to little.
+   *
+   * @returns true when it is the call's turn, which must end with {@link leave}; false after the wait time, or after
+   *   {@link dismissWaiters}.
+   * @throws the signal's reason when it aborts first.
+   */
+  enter(name: string, request: TurnRequest): Promise<boolean> {
+    return this.turnsOf(name).enter(request);
+  }
+
+  /** Notes how far the call whose turn it is has come. */
+  advance(name: string, stage: TurnStage): void {
+    const turns = this.turns.get(name);
+    if (turns === undefined) return;
+    turns.stage = stage;
+    turns.changed?.set();
+    turns.changed = undefined;
+  }
+
+  /**
+   * For a call whose wait time is over. The call before it may have no connection yet, and may never get the lock. So this waits
+   * until that call has a connection, and resolves to its stage. It resolves to undefined if the turn has become the caller's.
+   *
+   * @throws {LimitOver} no connection came in time.
+   */
+  async outwait(name: string, wait: WaitLimit): Promise<TurnStage | undefined> {
+    for (;;) {
+      const turns = this.turnsOf(name);
+      if (turns.tryEnter()) {
+        wait.reachAnew();
+        return undefined;
+      }
+      if (turns.stage !== 'connecting') return turns.stage;
+      await this.untilConnected((turns.changed ??= new Latch()).promise, wait);
+    }
+  }
+
+  leave(name: string): void {
+    const turns = this.turns.get(name);
+    this.advance(name, 'connecting');
+    turns?.leave();
+    // The map would grow with every key that was ever locked.
+    if (turns?.isTaken === false) this.turns.delete(name);
+  }
+
+  /** Ends the wait of all calls that don't have their turn yet. */
+  dismissWaiters(): void {
+    for (const turns of this.turns.values()) turns.dismissWaiters();
+  }
+
+  /**
+   * Waits for a connection.
+   *
+   * @throws {LimitOver} none came in time.
+   */
+  async connect(wait: WaitLimit, key: string, wish?: LockWish): Promise<Connection> {
+    wait.throwIfAborted();
+    if (this.hasRoom) {
+      this.used += 1;
+      return this.open(wait, key, this);
+    }
+    let given: { readonly connection: Connection | undefined } | undefined;
+    let isWaiting = true;
+    let tell: () => void = () => undefined;
+    const borrower: Borrower<Connection> = {
+      wish,
+      take(connection) {
+        if (!isWaiting) return false;
+        given = { connection };
+        tell();
+        return true;
+      },
+    };
+    this.borrowers.add(borrower);
+    try {
+      await this.untilConnected(new Promise<void>((resolve) => (tell = resolve)), wait);
+    } catch (error) {
+      // A connection that came at the last moment goes to the call, which returns it to the pool.
+      if (given === undefined) {
+        isWaiting = false;
+        this.borrowers.delete(borrower);
+        throw error;
+      }
+    }
+    if (given?.connection !== undefined) return given.connection;
+    wait.reachAnew();
+    return this.open(wait, key, this);
+  }
+
+  /** `waitTime: 0` means "not behind a holder", and sets no limit for a free lock. Any other `waitTime` does. */
+  private async untilConnected(connected: Promise<void>, wait: WaitLimit): Promise<void> {
+    const isWithin = (limit: number): Promise<boolean> =>
+      wait.until(connected, limit).then(
+        () => true,
+        (error: unknown) => (error instanceof LimitOver ? false : Promise.reject(error as Error)),
+      );
+    if (await isWithin(wait.leftToReach)) return;
+    if (this.connected === 0) {
+      throw new LimitOver(
+        'the pool gave no connection in time. Check that the server runs, and the size of the pool',
+      );
+    }
+    if (wait.waitTime === 0 && (await isWithin(Math.max(0, this.connectionWaitTime - wait.waited)))) return;
+    throw new LimitOver(
+      `other locks used all ${this.maxConnections} connections for locks for ${Math.round(wait.waited)} ms. Lock for a shorter ` +
+        'time, raise maxConnections of typeormLock() and the pool, or use sqlLock(), whose holders keep no connection',
+    );
+  }
+
+  private turnsOf(name: string): Turns {
+    let turns = this.turns.get(name);
+    if (turns === undefined) this.turns.set(name, (turns = new Turns()));
+    return turns;
+  }
+
+  /**
+   * Picks the next call for a connection that is about to commit. It waits one tick, because calls whose turn begins with
+   * this commit need that long to arrive here.
+   */
+  async choose(): Promise<Borrower<Connection> | undefined> {
+    this.choosing += 1;
+    await new Promise<void>((resolve) => process.nextTick(resolve));
+    this.choosing -= 1;
+    const next = this.takeBorrower();
+    this.letOpen();
+    return next;
+  }
+
+  takeBorrower(): Borrower<Connection> | undefined {
+    const first = this.borrowers.values().next().value;
+    if (first !== undefined) this.borrowers.delete(first);
+    return first;
+  }
+
+  /** The connection that a call was to get has ended: the call is the first in the queue again. */
+  putBack(borrower: Borrower<Connection>): void {
+    this.borrowers = new Set([borrower, ...this.borrowers]);
+    this.letOpen();
+  }
+
+  /** A connection has ended, or is the pool's again. */
+  gone(): void {
+    this.used -= 1;
+    this.letOpen();
+  }
+
+  private get hasRoom(): boolean {
+    return this.used < this.maxConnections && this.choosing === 0;
+  }
+
+  /** Lets calls open connections of their own while there is room for more. */
+  private letOpen(): void {
+    while (this.borrowers.size > 0 && this.hasRoom) if (this.takeBorrower()?.take()) this.used += 1;
+  }
+}

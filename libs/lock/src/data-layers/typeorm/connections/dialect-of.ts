@@ -1,0 +1,31 @@
+import type { DataSource } from 'typeorm';
+import { databaseOfVersion, type DatabaseUser, unsupportedDatabase } from '../../../sql/databases.js';
+import { lockTableIn } from '../../../sql/lock-table.js';
+import { MARIADB } from '../../../sql/mariadb/mariadb.js';
+import { MYSQL } from '../../../sql/mysql/mysql.js';
+import { POSTGRES } from '../../../sql/postgres/postgres.js';
+import type { Dialect } from '../../../sql/dialect.js';
+import { MariadbDialect } from '../../../sql/mariadb/mariadb-dialect.js';
+import { MysqlDialect } from '../../../sql/mysql/mysql-dialect.js';
+import { PostgresDialect } from '../../../sql/postgres/postgres-dialect.js';
+
+/**
+ * The dialect of a data source's database. The lock table is in the data source's schema, if it names one.
+ *
+ * @param version - what the server answered to `ASK_VERSION`. Without it, the dialect is a guess if {@link needsVersion}.
+ * @throws {LockConfigurationError} the database is not supported.
+ */
+export function dialectOf(dataSource: DataSource, user: DatabaseUser, version?: string): Dialect {
+  const { type, schema } = dataSource.options as { readonly type: string; readonly schema?: string };
+  if (type === 'postgres') return new PostgresDialect(lockTableIn(POSTGRES, schema));
+  if (!needsVersion(dataSource)) throw unsupportedDatabase(user, `a data source of type "${type}"`);
+  const isMysql = version === undefined ? type === 'mysql' : databaseOfVersion(version, user) === MYSQL;
+  return isMysql
+    ? new MysqlDialect(lockTableIn(MYSQL, schema))
+    : new MariadbDialect(lockTableIn(MARIADB, schema));
+}
+
+/** Both of these types work with both servers. */
+export function needsVersion({ options: { type } }: DataSource): boolean {
+  return type === 'mariadb' || type === 'mysql';
+}

@@ -1,0 +1,308 @@
+import type { EventEmitter } from 'node:events';
+import { getDataSourceToken } from '@nestjs/typeorm';
+import type { DataSource, QueryRunner } from 'typeorm';
+import { warnOfMissingMembers } from '../../../contracts/private-members.js';
+import type { RunnerTransaction } from '../joining/runner-link.js';
+import { LockConfigurationError, LockKeyError, LockUnavailableError } from '../../../contracts/lock-error.js';
+import type { StrategyContext } from '../../../contracts/lock-strategy.js';
+import { ALTERNATIVES, ASK_VERSION, type DatabaseUser } from '../../../sql/databases.js';
+import { errorText } from '../../../sql/failures.js';
+import type { LockIdentity } from '../../../sql/lock-table.js';
+import { hasRows, type StatementResult, type Statements, valueOf } from '../../../sql/script.js';
+import { TablePurge } from '../../../sql/table-purge.js';
+import { type Gate, POLL_INTERVAL_MS, PooledConnection } from './connections.js';
+import { type DatabaseTuning, DEFAULT_TUNING } from './database-tuning.js';
+import { dialectOf, needsVersion } from './dialect-of.js';
+import type { Dialect } from '../../../sql/dialect.js';
+import { joinQueries, type Runners } from '../joining/joined-queries.js';
+import { checkDriverInternals, SpareConnection } from './spare-connection.js';
+import { TableCheck } from '../table/table-check.js';
+import { pause, WaitLimit } from './wait-limit.js';
+
+/** The database of one data source, as the lock uses it. */
+export class LockDatabase {
+  readonly dataSource: DataSource;
+  /** Only its driver is certain before {@link identify}. */
+  dialect: Dialect;
+  readonly strategy: string;
+  readonly table: TableCheck;
+  readonly purge: TablePurge;
+  readonly runners: Runners;
+  private readonly spare: SpareConnection;
+  /** How many connections of the pool the lock uses: for calls, and for its own questions to the server. */
+  private used = 0;
+  private isIdentified: boolean;
+  private hasCheckedMembers = false;
+  private heard: { readonly at: number; readonly answer: Promise<unknown> } | undefined;
+
+  /**
+   * @param name - the data source's name; the default one when absent
+   * @throws {LockConfigurationError} the application has no such data source, or its database can't lock.
+   */
+  constructor(
+    nest: StrategyContext,
+    readonly name?: string,
+    readonly tuning: DatabaseTuning = DEFAULT_TUNING,
+    private readonly user: DatabaseUser = 'typeormLock()',
+  ) {
+    const { strategy } = nest;
+    this.strategy = strategy;
+    const dataSource = findDataSource(nest, name);
+    this.dataSource = dataSource;
+    this.dialect = dialectOf(dataSource, user);
+    this.isIdentified = !needsVersion(dataSource);
+    const { isolationLevel = 'READ COMMITTED' } = dataSource.options as { readonly isolationLevel?: string };
+    if (isolationLevel !== 'READ COMMITTED' && !tuning.overridesIsolation) {
+      throw new LockConfigurationError(
+        `The data source's isolation level is ${isolationLevel}, but inside a lock it must be READ COMMITTED: under a ` +
+          'stricter one a transaction reads what was before it waited for the lock, or fails. Remove isolationLevel from ' +
+          'the data source, and name it in the transactions outside locks that need it: dataSource.transaction(level, …).',
+        { strategy },
+      );
+    }
+    this.runners = joinQueries(dataSource);
+    this.spare = new SpareConnection(dataSource, this.dialect.driver);
+    this.table = new TableCheck(this);
+    if (user === 'typeormLock()') purgeAges.set(dataSource, tuning.purgeAge);
+    const query = async (statement: string): Promise<StatementResult['rows']> =>
+      (await this.run(statement))[0]?.rows ?? [];
+    this.purge = new TablePurge(
+      () => ({ sql: this.dialect.sql, table: this.dialect.table, query }),
+      () => purgeAges.get(dataSource) ?? tuning.purgeAge,
+    );
+  }
+
+  get isIdle(): boolean {
+    return this.used === 0;
+  }
+
+  /** @throws {LockUnavailableError} the data source knows no entities and has no pool yet, or not any more. */
+  assertInitialised(key: string): void {
+    if (this.dataSource.isInitialized) return;
+    const name = this.name === undefined ? '' : ` "${this.name}"`;
+    const reason = `the data source${name} is not initialised, or was destroyed. Take locks while it is there.`;
+    throw this.unavailable(reason, key);
+  }
+
+  /**
+   * Asks the server once which database it is.
+   *
+   * @param run - sends the question. A call inside a transaction may get no second connection from the pool.
+   * @throws {LockConfigurationError} it is not supported.
+   */
+  async identify(
+    run = (question: string): Promise<readonly StatementResult[]> => this.run(question),
+  ): Promise<Dialect> {
+    if (this.isIdentified) return this.dialect;
+    const version = String(valueOf(await run(ASK_VERSION), 'version'));
+    // Another call may have been faster, and the check of the lock table may have told its dialect the schema's version.
+    if (!this.isIdentified) this.dialect = dialectOf(this.dataSource, this.user, version);
+    this.isIdentified = true;
+    return this.dialect;
+  }
+
+  /**
+   * Takes a connection from the pool.
+   *
+   * @throws {LockUnavailableError} none came in time. One that comes later goes back to the pool.
+   */
+  async connect(wait: WaitLimit, key?: string, gate?: Gate): Promise<PooledConnection> {
+    guardCheckouts(this.dataSource);
+    const runner = this.runners.createUnjoined('master');
+    this.used += 1;
+    const connecting = Promise.resolve().then(() => runner.connect() as Promise<unknown>);
+    try {
+      const connected = await wait.until(connecting, wait.leftToReach);
+      return new PooledConnection(
+        this,
+        runner,
+        connected,
+        (usable) => this.release(runner, usable, gate),
+        gate,
+      );
+    } catch (error) {
+      this.release(runner, connecting, gate);
+      wait.throwIfAborted();
+      const reason = `no connection to ${this.dialect.database} (${errorText(error)}). Check that it runs and has a large enough pool.`;
+      throw this.unavailable(reason, key, error);
+    }
+  }
+
+  /** The connection of an application's transaction, which the application gives back itself. */
+  async adopt(transaction: RunnerTransaction): Promise<PooledConnection> {
+    return new PooledConnection(
+      this,
+      transaction.runner as unknown as QueryRunner,
+      await transaction.connect(),
+      () => undefined,
+    );
+  }
+
+  /** Gives a connection back to the pool, as soon as the pool can take it. */
+  private release(runner: QueryRunner, usable: Promise<unknown>, gate?: Gate): void {
+    const released = usable.then(() => runner.release()).catch(() => undefined);
+    void released.finally(() => {
+      this.used -= 1;
+      gate?.gone();
+    });
+  }
+
+  /** Runs statements on a connection of their own. */
+  async run(
+    statements: Statements,
+    key?: string,
+    wait = new WaitLimit(),
+  ): Promise<readonly StatementResult[]> {
+    return this.runOn(await this.connect(wait, key), statements, key, wait);
+  }
+
+  /**
+   * Runs statements about another session, also while the pool is full.
+   *
+   * @param limit - milliseconds to reach the database
+   * @param poolLimit - how many of them to wait for the pool
+   */
+  async ask(
+    statements: Statements,
+    limit: number,
+    poolLimit = limit / 4,
+  ): Promise<readonly StatementResult[]> {
+    const wait = new WaitLimit(0, limit);
+    const pooled = await this.connect(new WaitLimit(0, poolLimit)).catch(() => undefined);
+    if (pooled !== undefined) return this.runOn(pooled, statements, undefined, wait);
+    // The server may allow no further connection.
+    return this.spare.run(statements, wait.leftToReach).catch(() => this.run(statements, undefined, wait));
+  }
+
+  private async runOn(
+    connection: PooledConnection,
+    statements: Statements,
+    key: string | undefined,
+    wait: WaitLimit,
+  ): Promise<readonly StatementResult[]> {
+    try {
+      const results = await connection.run(statements, wait.answerLimit, wait);
+      this.checkPrivateMembers(connection);
+      return results;
+    } catch (error) {
+      // The statements may have begun a transaction. The application's next writes on this connection would join it.
+      await connection.rollback();
+      wait.throwIfAborted();
+      throw this.failure(error, key);
+    } finally {
+      connection.giveBack();
+    }
+  }
+
+  /** The first statement is the check of the lock table, at the start. */
+  private checkPrivateMembers({ missingMembers }: PooledConnection): void {
+    if (this.hasCheckedMembers) return;
+    this.hasCheckedMembers = true;
+    checkDriverInternals(this.dataSource);
+    const loss =
+      'A contended lock takes one more round trip, and a statement that ends the transaction of a lock may go unnoticed.';
+    warnOfMissingMembers(this.dataSource, this.dialect.driver.name, missingMembers, loss);
+  }
+
+  /** Whether the server runs a query in a transaction that began at least `age` milliseconds ago. */
+  async isAtWork(session: number, age: number, limit: number): Promise<boolean> {
+    const results = await this.ask(this.dialect.oversight.lookAtWork(session, age), limit);
+    return hasRows(results);
+  }
+
+  /**
+   * Makes sure that the server answers. Calls within `limit` milliseconds share one question.
+   *
+   * @throws it doesn't.
+   */
+  async hear(limit: number): Promise<void> {
+    const at = performance.now();
+    if (this.heard === undefined || at - this.heard.at > limit)
+      this.heard = { at, answer: this.ask('SELECT 1', limit, SHORT_POOL_LIMIT_MS) };
+    await this.heard.answer;
+  }
+
+  /** Whether a call holds the lock for which a statement has waited in vain. True if the server doesn't say. */
+  async hasHolder(lock: LockIdentity, limit: number): Promise<boolean> {
+    const question = this.dialect.oversight.lookForHolder?.(lock);
+    return question === undefined || this.ask(question, limit, SHORT_POOL_LIMIT_MS).then(hasRows, () => true);
+  }
+
+  /** The error for a caller. It handles `busy` and `deadlock` itself. */
+  failure(error: unknown, key?: string): Error {
+    const context = { key, strategy: this.strategy, cause: error };
+    const { dialect } = this;
+    switch (dialect.failureOf(error)) {
+      case 'schema':
+        return this.table.refusal(error, key);
+      case 'unsupported':
+        return new LockConfigurationError(
+          `The server does not understand the lock (${errorText(error)}): it must be ${dialect.servers} ` +
+            `Use such a server. ${ALTERNATIVES[this.user]}`,
+          context,
+        );
+      case 'value':
+        return new LockKeyError(
+          `The database can't read the value in the key "${key}" (${errorText(error)}).`,
+          context,
+        );
+      default:
+        return this.unavailable(`${dialect.database} failed (${errorText(error)}).`, key, error);
+    }
+  }
+
+  unavailable(reason: string, key?: string, cause?: unknown): LockUnavailableError {
+    return new LockUnavailableError(reason, { key, strategy: this.strategy, cause });
+  }
+
+  /**
+   * Ends the purge, and waits until the lock uses no connection. The data source is destroyed next, and the pool of mysql2 fails
+   * if a connection ends meanwhile.
+   */
+  async close(): Promise<void> {
+    const wait = new WaitLimit(CLOSE_LIMIT_MS);
+    await this.purge.stop();
+    while (!this.isIdle && wait.left > 0) await pause(POLL_INTERVAL_MS);
+  }
+}
+
+/** The `purgeAfter` of `typeormLock()` also holds for the transactions on its data source. */
+const purgeAges = new WeakMap<DataSource, number>();
+
+/** Longer than the lock's own questions take: each has 5 s to get a connection, and 5 s to be answered. */
+const CLOSE_LIMIT_MS = 11_000;
+
+/** Short, because a non-waiting call waits for the answer. */
+const SHORT_POOL_LIMIT_MS = 20;
+
+function findDataSource(nest: StrategyContext, name: string | undefined): DataSource {
+  try {
+    return nest.get<DataSource>(getDataSourceToken(name));
+  } catch (error) {
+    const [what, how] = name === undefined ? ['', ''] : [` named "${name}"`, ` with name: '${name}'`];
+    throw new LockConfigurationError(
+      `The application has no data source${what}, which the lock "${nest.strategy}" needs. Import TypeOrmModule.forRoot(…)${how}, ` +
+        'or say with the option dataSource which one to use.',
+      { strategy: nest.strategy, cause: error },
+    );
+  }
+}
+
+/**
+ * Keeps the process alive when the server ends a new connection at the moment of its checkout.
+ *
+ * `pg-pool` removes its own `error` listener from a connection that it lends, and TypeORM adds one a microtask later.
+ * One packet can bring both the log-in and the end of the connection. Then nothing listens, and Node ends the process.
+ * `mysql2` itself listens for the first error of a pooled connection.
+ */
+function guardCheckouts({ driver }: DataSource): void {
+  // Where TypeORM keeps the pools of PostgreSQL, and does not declare it.
+  const { master, slaves = [] } = driver as { master?: EventEmitter; slaves?: readonly EventEmitter[] };
+  for (const pool of [master, ...slaves]) {
+    if (pool?.listeners('connect').includes(hearErrors) === false) pool.on('connect', hearErrors);
+  }
+}
+
+function hearErrors(connection: EventEmitter): void {
+  connection.on('error', () => undefined);
+}

@@ -1,0 +1,187 @@
+import { RunnerTransaction } from '../joining/runner-link.js';
+import type { Source, TransactionEvent } from '../private-members.js';
+import type { LeaseTransaction } from '../../../contracts/lock-strategy.js';
+import { errorText } from '../../../sql/failures.js';
+import { livingFrame, runAt, type Frame } from '../../../core/tree/frames.js';
+import { type PooledConnection, ROLLBACK_LIMIT_MS } from './connections.js';
+import type { Grant } from '../../../sql/dialect.js';
+import type { JoinedRunner } from '../joining/joined-runner.js';
+import type { LockDatabase } from './lock-database.js';
+import { LockSession } from './lock-session.js';
+import { within } from './wait-limit.js';
+
+/**
+ * A transaction that a locked call has begun: its commit, its rollback, and what TypeORM's subscribers hear of them. The tree
+ * decides which work belongs to it, and its {@link LockSession} watches the server.
+ */
+export class LockTransaction extends RunnerTransaction implements LeaseTransaction {
+  /** Set when the server didn't answer the COMMIT or ROLLBACK. */
+  endFailure: Error | undefined;
+  readonly session: LockSession;
+  private mainRunner: JoinedRunner | undefined;
+  /** Where it was begun. The subscribers run there after a rollback. */
+  private outer: Frame | undefined = livingFrame();
+  private starting: Promise<void> | undefined;
+  private rollingBack: Promise<void> | undefined;
+
+  /**
+   * @param connection - on which the transaction was just begun
+   * @param key - for messages: the key, or the keys
+   * @param ttl - milliseconds after which the server drops a silent holder
+   * @param onEnding - called once, when the next call may begin: behind the commit, or after the rollback
+   */
+  constructor(
+    private readonly database: LockDatabase,
+    connection: PooledConnection,
+    grant: Grant,
+    key: string,
+    ttl: number,
+    private readonly onEnding?: () => void,
+  ) {
+    super(database.dataSource as unknown as Source, key);
+    this.session = new LockSession(this, database, connection, grant, ttl);
+    this.session.start();
+  }
+
+  get runner(): JoinedRunner {
+    return (this.mainRunner ??= new this.database.runners.Joined(this));
+  }
+
+  connect(): Promise<unknown> {
+    return Promise.resolve(this.session.openConnection.driverConnection);
+  }
+
+  /** Runs work whose queries join. */
+  run<T>(work: () => Promise<T>): Promise<T> {
+    if (!this.hasSubscribers || this.tree.frame !== undefined) return this.tree.enter(work, true);
+    return this.tree.enter(async () => {
+      await (this.starting ??= this.tell('BeforeTransactionStart').then(() =>
+        this.tell('AfterTransactionStart'),
+      ));
+      return work();
+    }, true);
+  }
+
+  /** Commits. If it rejects, nothing was committed, unless the error says otherwise. */
+  async commit(): Promise<void> {
+    const { tree, session } = this;
+    await tree.settle(session.ttl);
+    if (this.hasSubscribers && tree.isOpen) {
+      await this.run(() => this.tell('BeforeTransactionCommit'));
+      await tree.settle(session.ttl);
+    }
+    tree.seal();
+    try {
+      await this.sendCommit(Math.max(session.ttl, MIN_COMMIT_LIMIT_MS));
+    } catch (error) {
+      await this.rollback();
+      throw error;
+    }
+    this.outer = undefined;
+    await tree.end(true);
+    if (this.hasSubscribers) await this.tell('AfterTransactionCommit').catch(throwAfterCommit);
+  }
+
+  /** Rolls back. Never fails: without a confirmation the connection ends, and the server rolls back then. */
+  rollback(): Promise<void> {
+    return (this.rollingBack ??= this.undo());
+  }
+
+  /** The method may run on for long, and other locks need the connection. */
+  abort(): void {
+    void this.rollback();
+  }
+
+  protected sendNow(sql: string): Promise<unknown> {
+    return this.runner.sendNow(sql);
+  }
+
+  private async sendCommit(limit: number): Promise<void> {
+    const { tree, session } = this;
+    const { dialect } = this.database;
+    if (tree.queue.isBusy) {
+      await within(tree.drain(), limit).catch(() =>
+        session.cut('a query that was not awaited was still running at the commit'),
+      );
+    }
+    // The answer to the COMMIT decides, because the connection may end while it takes the next call's lock.
+    const connection = session.lossReason === undefined ? session.detach() : undefined;
+    if (connection === undefined) throw session.loss();
+    let decide: () => void = () => undefined;
+    this.rollingBack = new Promise((resolve) => (decide = resolve));
+    this.onEnding?.();
+    try {
+      const problem = dialect.commitProblem(
+        await connection.commit(limit).catch((error: unknown) => this.failCommit(error)),
+      );
+      if (problem !== undefined) throw tree.misuse(problem);
+    } catch (error) {
+      await tree.end(false);
+      throw error;
+    } finally {
+      decide();
+    }
+  }
+
+  private async failCommit(error: unknown): Promise<never> {
+    const { session } = this;
+    // A deferred constraint, for example.
+    if (this.database.dialect.endsTransaction(error, 1, session.grant)) {
+      await this.tree.end(false);
+      await this.tellOutside('BeforeTransactionRollback');
+      await this.tellOutside('AfterTransactionRollback');
+      throw error;
+    }
+    // Subscribers get neither event, because the outcome is unknown.
+    this.endFailure = error as Error;
+    this.tree.mayBeStored = true;
+    session.lose(`the COMMIT was not confirmed (${errorText(error)}), so it is unknown whether it was done`);
+    throw session.loss();
+  }
+
+  private async undo(): Promise<void> {
+    const { tree, session, hasSubscribers } = this;
+    const wasOpen = tree.isOpen;
+    if (hasSubscribers && wasOpen) {
+      const told = tree.enter(() => this.tell('BeforeTransactionRollback'), true, tree.queue.root);
+      await within(told, ROLLBACK_LIMIT_MS).catch(() => undefined);
+    }
+    // Nothing of it can be committed any more, so the locks that were taken inside needn't wait for the answer.
+    const released = tree.end(false);
+    await session.stop();
+    const connection = session.detach();
+    if (connection === undefined) return;
+    if (connection.endReason === undefined) this.endFailure = await connection.rollback();
+    // Begun first, because the next call could take the pool's last connection. That call doesn't wait for it.
+    const ended = connection.endReason === undefined ? undefined : session.endWork();
+    connection.giveBack();
+    this.onEnding?.();
+    await Promise.all([ended, released]);
+    if (hasSubscribers && !wasOpen) await this.tellOutside('BeforeTransactionRollback');
+    if (hasSubscribers) await this.tellOutside('AfterTransactionRollback');
+  }
+
+  private get hasSubscribers(): boolean {
+    return this.database.dataSource.subscribers.length > 0;
+  }
+
+  /** After the end, the queries of subscribers use another connection, because the next call may have this one. */
+  private tell(event: TransactionEvent): Promise<void> {
+    return this.runner.broadcaster.broadcast(event);
+  }
+
+  private tellOutside(event: TransactionEvent): Promise<void> {
+    return runAt(this.outer, () => this.tell(event)).catch(() => undefined);
+  }
+}
+
+/** TypeORM passes the errors of subscribers on, too. The caller must not take this one for a rollback. */
+function throwAfterCommit(error: unknown): never {
+  const note = ' (in afterTransactionCommit: the transaction was committed)';
+  if (error instanceof Error && !error.message.endsWith(note))
+    Reflect.set(error, 'message', error.message + note);
+  throw error;
+}
+
+/** Long, because a COMMIT may have to wait for a replica. */
+const MIN_COMMIT_LIMIT_MS = 10_000;

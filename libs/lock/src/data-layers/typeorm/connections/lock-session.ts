@@ -1,0 +1,427 @@
+import type { Readable } from 'node:stream';
+import type { ConnectionGuard, RunnerTransaction } from '../joining/runner-link.js';
+import { LockConfigurationError, LockLostError } from '../../../contracts/lock-error.js';
+import { errorText } from '../../../sql/failures.js';
+import type { StatementResult, Statements } from '../../../sql/script.js';
+import type { Level } from '../../../transactions/level.js';
+import { LAST_QUERY_LIMIT_MS, levelAround, type Transaction } from '../../../transactions/transaction.js';
+import { CANCEL_LIMIT_MS, type PooledConnection, ROLLBACK_LIMIT_MS } from './connections.js';
+import type { Grant } from '../../../sql/dialect.js';
+import type { LockDatabase } from './lock-database.js';
+import { LimitOver, type WaitLimit, within } from './wait-limit.js';
+
+const claimsInside = new WeakMap<Transaction, Map<string, Transaction>>();
+
+/** Where a lock was taken: the level that had the connection, and the level of its call. */
+export interface LockPlace {
+  readonly takenIn: Level;
+  readonly level: Level;
+}
+
+/**
+ * The server's side of a transaction that has locks or fences: it keeps the transaction alive, and notices its loss. That is
+ * when its connection ends, a query ends it, or the server is silent for a `ttl`.
+ */
+export class LockSession implements ConnectionGuard {
+  readonly tree: Transaction;
+  lossReason: string | undefined;
+  /** The reason of a loss that this process is about to cause. */
+  expectedLoss: string | undefined;
+  /** The names of the locks and fences that calls have taken in an application's transaction. */
+  readonly names = new Set<string>();
+  /**
+   * Cleared at the end, for the garbage collector. Calls that waited long have become old objects, and each small
+   * collection copies what they still refer to. With hundreds of calls that pauses the process.
+   */
+  private connection: PooledConnection | undefined;
+  /** One for each lock that is held in the transaction. */
+  private readonly lossListeners = new Map<(reason: string) => void, LockPlace | undefined>();
+  /** When the server's answer to the begin had arrived, by `performance.now()`. */
+  private readonly knownAt = performance.now();
+  /** A moment at which the server still held the transaction: just before the last successful query was sent. */
+  private heardAt: number;
+  /** When a row of the open stream was last read. Undefined without a stream. */
+  private readAt: number | undefined;
+  /** Milliseconds. An extension doesn't change it, because it only helps while this process can't renew. */
+  private readonly renewalInterval: number;
+  private renewal: NodeJS.Timeout | undefined;
+  /** Whether the rollback of a savepoint can undo the `ttl` in the server. */
+  private isLimitNested: boolean;
+
+  /** @param ttl - milliseconds after which the server drops a silent holder */
+  constructor(
+    private readonly transaction: RunnerTransaction,
+    readonly database: LockDatabase,
+    connection: PooledConnection,
+    readonly grant: Grant,
+    public ttl: number,
+  ) {
+    this.tree = transaction.tree;
+    this.connection = connection;
+    this.heardAt = grant.begunAt;
+    this.renewalInterval = ttl / 3;
+    this.isLimitNested = transaction.depth > 1;
+  }
+
+  /** The session of a transaction that a call joins. The first call in an application's transaction starts it. */
+  static async of(
+    transaction: RunnerTransaction,
+    database: LockDatabase,
+    ttl: number,
+    wait: WaitLimit,
+  ): Promise<LockSession> {
+    const adopt = async (): Promise<void> => {
+      if (transaction.guard !== undefined) return;
+      const connection = await database.adopt(transaction);
+      const sentAt = performance.now();
+      const results = await connection
+        .run(database.dialect.adopt(ttl), Math.max(ttl, wait.answerLimit))
+        .catch((error: unknown) => {
+          connection.giveBack();
+          throw error;
+        });
+      new LockSession(
+        transaction,
+        database,
+        connection,
+        database.dialect.grantOf(results, sentAt),
+        ttl,
+      ).start();
+    };
+    if (transaction.guard === undefined) await transaction.tree.statement('lock', adopt);
+    return transaction.guard as LockSession;
+  }
+
+  start(): void {
+    const connection = this.openConnection;
+    this.transaction.guard = this;
+    this.scheduleRenewal();
+    if (connection.endReason === undefined) connection.onEnd = (reason) => this.lose(reason);
+    else this.lose(connection.endReason);
+  }
+
+  /** @throws if the transaction has ended, with the reason. */
+  get openConnection(): PooledConnection {
+    if (this.connection === undefined) throw this.tree.refusal();
+    return this.connection;
+  }
+
+  get uses(): number {
+    return this.transaction.uses;
+  }
+
+  /** Milliseconds until the server ends the transaction, unless it is renewed. */
+  get remaining(): number {
+    return this.tree.isOpen ? this.leftOfTtl : 0;
+  }
+
+  /** Calls the listener once if its lock is lost. Returns a function that removes the listener. */
+  onLost(listener: (reason: string) => void, place?: LockPlace): () => void {
+    if (this.lossReason !== undefined) listener(this.lossReason);
+    else this.lossListeners.set(listener, place);
+    return () => this.lossListeners.delete(listener);
+  }
+
+  /** Ends the connection, and with it the locks, though their methods run. */
+  cut(reason: string): void {
+    this.connection?.destroy(reason);
+  }
+
+  /**
+   * Notes a lock or fence that a call wants here.
+   *
+   * @throws {LockConfigurationError} a transaction around this one has it, on another connection.
+   */
+  claim(name: string): void {
+    if (this.tree.link.isApplications !== true) return;
+    const { dataSource, strategy } = this.database;
+    const around: Transaction[] = [];
+    for (
+      let frame = levelAround(dataSource);
+      frame !== undefined;
+      frame = frame.outer && levelAround(dataSource, frame.outer)
+    ) {
+      const other = (frame.transaction.link as RunnerTransaction).guard as LockSession | undefined;
+      if (other === this || !frame.transaction.isOpen) continue;
+      around.push(frame.transaction);
+      if (other?.names.has(name) !== true) continue;
+      throw new LockConfigurationError(
+        `"${name}" can't be locked: a transaction around this one has it on another connection, so the call would wait for ` +
+          "its own caller. Nest transactions with the outer one's manager.transaction(), or take the lock first.",
+        { key: name, strategy },
+      );
+    }
+    this.names.add(name);
+    for (const outer of around)
+      claimsInside.set(
+        outer,
+        (claimsInside.get(outer) ?? new Map<string, Transaction>()).set(name, this.tree),
+      );
+  }
+
+  /** A transaction on another connection that was begun inside this one, has claimed one of the names, and is not over. */
+  claimantOf(names: readonly string[]): Transaction | undefined {
+    const claims = claimsInside.get(this.tree);
+    return names
+      .map((name) => claims?.get(name))
+      .find((inner) => inner?.isOpen === true || inner?.isEnding === true);
+  }
+
+  /**
+   * Runs the lock's own statements in a savepoint, between the method's queries. If they fail, they are undone before the
+   * next query of the method runs.
+   */
+  async exclusively(statements: () => Statements, wait: WaitLimit): Promise<readonly StatementResult[]> {
+    const connection = this.openConnection;
+    let isSent = false;
+    const results = this.tree.statement('lock', async () => {
+      wait.throwIfAborted();
+      isSent = true;
+      try {
+        return await this.send(() => connection.run(statements(), wait.answerLimit), true);
+      } catch (error) {
+        if (this.lossReason === undefined) {
+          await connection.run(this.database.dialect.undoJoin, ROLLBACK_LIMIT_MS).catch(() => undefined);
+        }
+        throw error;
+      }
+    });
+    try {
+      return await wait.until(results, Infinity);
+    } catch (error) {
+      // The connection must stay, because it has the transaction around this call. Before its turn, the session waits for the
+      // lock of a parallel call.
+      if (wait.reason !== undefined && isSent) await connection.cancel(results, this.grant.session);
+      throw error;
+    }
+  }
+
+  /** Makes the server keep a silent holder for at least this many milliseconds from now. */
+  async extend(duration: number): Promise<void> {
+    if (!this.tree.isOpen) throw this.tree.refusal();
+    const { isBusy } = this.tree.queue;
+    const renewed = this.tree.statement('renewal', () => this.renew(duration));
+    this.isLimitNested = true;
+    // After the running query, the server gets this statement before its idle time begins. It isn't awaited, because a
+    // stream may wait for this call.
+    if (isBusy) return void renewed.catch(() => undefined);
+    // The answer may wait behind work on the driver's own client, such as a cursor. Timers can be a little early.
+    await within(renewed, this.leftOfTtl + 10).catch((error: unknown) => {
+      this.endIfOver();
+      if (!(error instanceof LimitOver)) throw error;
+    });
+    if (this.lossReason !== undefined) throw this.loss();
+  }
+
+  /** @param isInOwnSavepoint - whether a failure of the query leaves the locks of its level alone */
+  async send<T>(query: () => Promise<T>, isInOwnSavepoint = false): Promise<T> {
+    const sentAt = performance.now();
+    try {
+      const answer = await query();
+      this.heard(sentAt);
+      if (this.connection?.hasNoTransaction === true || saysNoTransaction(answer)) {
+        this.tree.mayBeStored = true;
+        this.lose(
+          'a statement ended its transaction, such as a procedure with COMMIT or DDL. What was written before is stored',
+        );
+      }
+      return answer;
+    } catch (error) {
+      if (this.database.dialect.driver.isRefusal(error)) this.heard(sentAt);
+      this.judge(error, isInOwnSavepoint);
+      throw error;
+    }
+  }
+
+  watch(stream: Readable): void {
+    const read = stream.read.bind(stream);
+    this.readAt = 0;
+    // A listener would start the stream.
+    stream.read = (size) => {
+      if (!stream.destroyed) this.readAt = performance.now();
+      return read(size) as unknown;
+    };
+    stream.once('close', () => {
+      this.readAt = undefined;
+      this.judge(stream.errored);
+    });
+  }
+
+  /** A rollback frees the locks that were taken since the savepoint. A parallel call may still need one of them. */
+  undone(): void {
+    const places = [...this.lossListeners.values()];
+    if (places.some((place) => place?.takenIn.merged.isUndone === true && !place.level.isUndone)) {
+      return this.lose(
+        'a nested transaction was rolled back, and with it a lock that a parallel call had taken',
+      );
+    }
+    this.loseLocks((level) => level.isUndone, 'the nested transaction around it was rolled back');
+    if (this.isLimitNested) this.renewSoon();
+  }
+
+  async stop(): Promise<void> {
+    const { failure, queue } = this.tree;
+    if (failure !== undefined)
+      this.tellLoss(failure instanceof LockLostError ? failure.reason : failure.message);
+    if (!queue.isBusy) return;
+    // An un-awaited query may run for ever. After a loss, the next holder waits for it.
+    const limit = failure === undefined ? ROLLBACK_LIMIT_MS : LAST_QUERY_LIMIT_MS;
+    await within(this.tree.drain(), limit).catch((error: unknown) => this.cut(errorText(error)));
+  }
+
+  async leave(): Promise<void> {
+    const connection = this.detach();
+    if (connection === undefined) return;
+    const { restore } = this.database.dialect;
+    try {
+      if (connection.endReason !== undefined) await this.endWork();
+      else if (restore !== undefined) await connection.run(restore, ROLLBACK_LIMIT_MS);
+    } finally {
+      connection.giveBack();
+    }
+  }
+
+  /** Stops watching, and returns the connection the first time. */
+  detach(): PooledConnection | undefined {
+    const { connection } = this;
+    clearTimeout(this.renewal);
+    this.connection = undefined;
+    if (connection !== undefined) connection.onEnd = undefined;
+    return connection;
+  }
+
+  /** Ends the session in the server. After the end of its connection, PostgreSQL would first finish a running query. */
+  async endWork(): Promise<void> {
+    const end = this.database.dialect.oversight.endWork(this.grant.session, performance.now() - this.knownAt);
+    await this.database.ask(end, CANCEL_LIMIT_MS).catch(() => undefined);
+  }
+
+  lose(seen: string): void {
+    const reason = this.expectedLoss ?? (this.isBehindStream ? `${seen}. ${BEHIND_STREAM}` : seen);
+    if (this.tree.isOpen)
+      this.tree.fail(new LockLostError(reason, { key: this.tree.key, strategy: this.database.strategy }));
+    else if (!this.tree.isEnding) return;
+    this.tellLoss(reason);
+  }
+
+  loss(): LockLostError {
+    return new LockLostError(this.lossReason ?? 'its connection ended', {
+      key: this.tree.key,
+      strategy: this.database.strategy,
+    });
+  }
+
+  private tellLoss(reason: string): void {
+    if (this.lossReason !== undefined) return;
+    this.lossReason = reason;
+    for (const listener of this.lossListeners.keys()) listener(reason);
+  }
+
+  private loseLocks(isGone: (takenIn: Level) => boolean, reason: string): void {
+    for (const [listener, place] of this.lossListeners) {
+      if (place === undefined || !isGone(place.takenIn.merged)) continue;
+      this.lossListeners.delete(listener);
+      listener(reason);
+    }
+  }
+
+  private judge(error: unknown, isInOwnSavepoint = false): void {
+    const { dialect } = this.database;
+    const { top, root } = this.tree.queue;
+    const reason = `a query failed in its transaction (${errorText(error)}), which ended it`;
+    if (dialect.endsTransaction(error, this.transaction.depth + Number(isInOwnSavepoint), this.grant))
+      return this.lose(reason);
+    // Only the savepoint has ended, and the locks that were taken in it.
+    if (!isInOwnSavepoint && top !== root && dialect.endsTransaction(error, 1, this.grant))
+      this.loseLocks((level) => level === top, reason);
+  }
+
+  /**
+   * The server ends a transaction that is idle for `ttl`, so that a paused holder blocks others no longer. A holder
+   * that is only busy elsewhere, such as with an HTTP call, renews the transaction every third of its `ttl`.
+   */
+  private scheduleRenewal(): void {
+    const { renewalInterval, silence, ttl } = this;
+    // After a failed renewal it tries again sooner, and at the latest when the `ttl` ends.
+    const delay =
+      silence < renewalInterval ? renewalInterval - silence : Math.min(renewalInterval / 3, ttl - silence);
+    this.renewal = setTimeout(() => void this.keepAlive(), Math.max(1, delay)).unref();
+  }
+
+  /**
+   * Ends the transaction after a `ttl` without an answer: this process was paused or its event loop was blocked, or renewals
+   * failed. The server ends it about now, and the end of the connection makes sure of that.
+   */
+  endIfOver(): void {
+    if (!this.tree.isOpen || this.leftOfTtl > 0) return;
+    this.cut(
+      `for longer than the ttl of ${Math.round(this.ttl)} ms nothing showed that the database still held it`,
+    );
+  }
+
+  private async keepAlive(): Promise<void> {
+    this.endIfOver();
+    if (!this.tree.isOpen) return;
+    if (this.silence >= this.renewalInterval) await this.prove().catch(() => undefined);
+    if (this.tree.isOpen) this.scheduleRenewal();
+  }
+
+  /** Renews the transaction, or finds out that a query still runs in it. */
+  private async prove(): Promise<void> {
+    const { queue } = this.tree;
+    if (!queue.isBusy) return this.renewSoon();
+    // Inside the loop over a stream, a query waits for ever.
+    if (queue.hasWaitingWork && this.readAt !== undefined && this.readAt < this.heardAt) return;
+    // A renewal would wait for the running query. That query may never have arrived, so another connection asks for it.
+    const askedAt = performance.now();
+    const age = askedAt - this.knownAt;
+    if (await this.database.isAtWork(this.grant.session, age, this.leftOfTtl / 2)) this.heard(askedAt);
+    // The server has sent everything, but the method still reads it.
+    else if (this.readAt !== undefined) void this.renew().catch(() => undefined);
+  }
+
+  /** Not awaited, because it may wait in the driver behind work on its raw client, such as a COPY. The next look asks for that. */
+  private renewSoon(): void {
+    this.tree.statement('renewal', () => this.renew()).catch(() => undefined);
+  }
+
+  /**
+   * Restarts the server's idle time of `ttl`, which becomes `duration` if that is longer. Only {@link endIfOver} limits the wait
+   * for the answer.
+   */
+  private async renew(duration = 0): Promise<void> {
+    const connection = this.openConnection;
+    const ttl = Math.max(this.ttl, duration);
+    const { dialect } = this.database;
+    const renewal = duration > 0 || this.isLimitNested ? dialect.limitSilence(ttl) : dialect.renew(ttl);
+    await this.send(() => connection.run(renewal, Infinity));
+    this.ttl = ttl;
+  }
+
+  private heard(sentAt: number): void {
+    this.heardAt = Math.max(this.heardAt, sentAt);
+  }
+
+  private get isBehindStream(): boolean {
+    return this.readAt !== undefined && this.tree.queue.hasWaitingWork;
+  }
+
+  private get silence(): number {
+    return performance.now() - this.heardAt;
+  }
+
+  private get leftOfTtl(): number {
+    return Math.max(0, this.ttl - this.silence);
+  }
+}
+
+const BEHIND_STREAM =
+  'A query was waiting for a stream, which has the connection until it is read to its end. Read the rows first or in pages, ' +
+  'or open the stream in outsideLocks()';
+
+/** MariaDB and MySQL send their status with the answer to a statement or procedure. Its first bit: a transaction is open. */
+function saysNoTransaction(answer: unknown): boolean {
+  const { raw = answer } = (answer ?? {}) as { readonly raw?: unknown };
+  const last = (Array.isArray(raw) ? raw.at(-1) : raw) as { readonly serverStatus?: number } | undefined;
+  return last?.constructor?.name === 'ResultSetHeader' && ((last.serverStatus ?? 1) & 1) === 0;
+}

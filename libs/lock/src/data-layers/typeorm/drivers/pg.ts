@@ -1,0 +1,98 @@
+import { type EventEmitter, once } from 'node:events';
+import type { Socket } from 'node:net';
+import { listenToCommands } from './pg-commands.js';
+import { missingMembers } from '../../../contracts/private-members.js';
+import { LONGEST_TIMER } from '../../../contracts/lock-call-options.js';
+import { unwrapped } from '../../../sql/failures.js';
+import { type Driver, type DriverConnection, KEEP_ALIVE_DELAY } from './driver.js';
+
+export const PG: Driver = {
+  name: 'pg',
+
+  wrap(connection: unknown): DriverConnection {
+    const client = connection as PgClient;
+    client.connection?.stream?.setKeepAlive(true, KEEP_ALIVE_DELAY);
+    if (client.connection?.listeners('readyForQuery').includes(readStatus) === false) {
+      client.connection.on('readyForQuery', readStatus);
+    }
+    return {
+      session: client.processID ?? undefined,
+      get missingMembers() {
+        return missingMembers(client, PRIVATE_MEMBERS);
+      },
+      get hasNoTransaction() {
+        return client.connection !== undefined && statuses.get(client.connection) === 'I';
+      },
+      // A server that goes away is reported as `error`, a connection that ends in order only as `end`.
+      endEvents: [
+        [client, 'error'],
+        [client, 'end'],
+      ],
+      async run(statements, onResult) {
+        // After the user's `query_timeout`, a query goes on in the server. Its answer comes first.
+        while (onResult !== undefined && client.connection !== undefined && client.readyForQuery === false)
+          await once(client.connection, 'readyForQuery');
+        const stopListening =
+          onResult && listenToCommands(client, (command) => onResult({ command, rows: [] }));
+        try {
+          // The user's `query_timeout` must not end a wait for a lock, which has limits of its own.
+          const answer = await client.query({
+            text: tagOf(client.processID) + statements,
+            query_timeout: LONGEST_TIMER,
+          });
+          const results = Array.isArray(answer) ? answer : [answer];
+          return results.map(({ command, rows }) => ({ command: command ?? '', rows: rows ?? [] }));
+        } finally {
+          stopListening?.();
+        }
+      },
+      destroy() {
+        // `end` marks the client, so that its pool drops it without an error. It would wait for a paused server, so the
+        // socket is destroyed as well.
+        client.end().catch(() => undefined);
+        client.connection?.stream?.destroy();
+        return Promise.resolve();
+      },
+    };
+  },
+
+  isRefusal(error: unknown): boolean {
+    const { severity, code } = unwrapped(error) as { readonly severity?: string; readonly code?: string };
+    return severity !== undefined && !SESSION_ENDED.test([severity, code].join(' '));
+  },
+};
+
+/** The native client lacks some of them. */
+const PRIVATE_MEMBERS = ['connection', 'readyForQuery', 'processID'];
+
+/** Marks the lock's statements. Behind PgBouncer, the driver's number of a session is not the server's, so only this finds them. */
+export function tagOf(session: number | null | undefined): string {
+  return `/* session ${session} */`;
+}
+
+/** What the server said of each connection after its last query: `I` when no transaction is open. */
+const statuses = new WeakMap<EventEmitter, string>();
+
+function readStatus(this: EventEmitter, { status }: { readonly status: string }): void {
+  statuses.set(this, status);
+}
+
+/**
+ * Errors after which the server ends the session. Their codes count as well, because the server translates the severity:
+ * `ERROR` is `FEHLER` or `오류` with another `lc_messages`.
+ */
+const SESSION_ENDED = /^(FATAL|PANIC) | (57P|25P0[34])/;
+
+/** What is used of a client of `pg`, so that its types are not needed to install the library. */
+interface PgClient extends EventEmitter {
+  query(query: object): Promise<PgResult | PgResult[]>;
+  end(): Promise<void>;
+  readonly processID?: number | null;
+  readonly readyForQuery?: boolean;
+  readonly connection?: EventEmitter & { readonly stream?: Socket };
+}
+
+interface PgResult {
+  readonly command?: string;
+  readonly rows?: readonly Record<string, unknown>[];
+}

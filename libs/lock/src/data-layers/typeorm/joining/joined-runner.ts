@@ -1,0 +1,321 @@
+import type { Readable } from 'node:stream';
+import { type DataSource, type QueryRunner, TransactionNotStartedError } from 'typeorm';
+import type { RunnerTransaction } from './runner-link.js';
+import type { Manager, Runner } from '../private-members.js';
+import { isRead } from '../../../sql/statements.js';
+import { carriers, levelOf } from '../../../transactions/carriers.js';
+import { currentFrame, nodesOf, runInside, type TreeNode } from '../../../core/tree/frames.js';
+import type { Level } from '../../../transactions/level.js';
+import type { Transaction } from '../../../transactions/transaction.js';
+
+/** A query runner on the connection of a transaction with locks. */
+export interface JoinedRunner extends Runner {
+  /** Sends a query without waiting for a turn. */
+  sendNow(sql: string): Promise<unknown>;
+  /** Runs a `save()` or `remove()` that uses this runner. */
+  persist<T>(work: () => Promise<T>): Promise<T>;
+}
+
+/** @param main - the runner that subscribers see. Absent for that runner itself. */
+export type JoinedRunnerClass = new (transaction: RunnerTransaction, main?: Runner) => JoinedRunner;
+
+/**
+ * A joined runner can't end the transaction: `release` keeps the connection, and a commit or rollback ends only a savepoint
+ * that this runner has begun. Each `createQueryRunner()` makes one, so that their savepoints can be told apart, but subscribers
+ * see one runner and one `data`. Queries that come too late for the transaction get a connection of their own.
+ *
+ * A class, not an object for each lock, because V8 optimises it once for all queries.
+ */
+export function joinedRunnerClass(
+  dataSource: DataSource,
+  createUnjoined: () => QueryRunner,
+): JoinedRunnerClass {
+  const Original = dataSource.driver.createQueryRunner('master').constructor as RunnerClass;
+
+  class JoinedQueryRunner extends Original {
+    readonly joined: Transaction;
+    /** TypeORM's constructor sets these two, before any field of this class exists. */
+    declare private ownBroadcaster: Runner['broadcaster'];
+    declare private ownData: object;
+    private ownManager: Manager | undefined;
+    private readonly savepoints: Level[] = [];
+    /** Has the connection or transaction that was asked for after the end. */
+    private unjoined: QueryRunner | undefined;
+    private isSending = false;
+    /** Whether it has had a savepoint. After that, its user expects it to have no transaction. */
+    private isByHand = false;
+
+    constructor(
+      private readonly transaction: RunnerTransaction,
+      private readonly main?: Runner,
+    ) {
+      super(dataSource.driver, 'master');
+      this.joined = transaction.tree;
+      if (main === undefined) {
+        this.carry();
+      } else {
+        this.ownData = transaction.hiddenData ?? main.data;
+        transaction.runners += 1;
+      }
+    }
+
+    get isTransactionActive(): boolean {
+      if (this.unjoined !== undefined) return this.unjoined.isTransactionActive;
+      return this.savepoints.length > 0 || (!this.isByHand && this.isInside);
+    }
+
+    set isTransactionActive(_isActive: boolean) {}
+
+    get transactionDepth(): number {
+      return this.isInside ? this.transaction.depth : 0;
+    }
+
+    set transactionDepth(_depth: number) {}
+
+    get data(): object {
+      return this.ownData;
+    }
+
+    /** `save(entity, { data })` sets it, and puts the old one back. The main runner shows it unless other work runs beside. */
+    set data(data: object) {
+      const { main, transaction, ownData } = this;
+      this.ownData = data;
+      if (main === undefined || data === ownData || main.data !== ownData) return;
+      if (transaction.hiddenData === undefined && transaction.runners > 1) return;
+      transaction.hiddenData =
+        data === transaction.hiddenData ? undefined : (transaction.hiddenData ?? ownData);
+      main.data = data;
+    }
+
+    get broadcaster(): Runner['broadcaster'] {
+      const { main } = this;
+      const isLikeMain = main?.data === this.ownData && this.savepoints.length === 0 && this.joined.isOpen;
+      return isLikeMain ? main.broadcaster : this.ownBroadcaster;
+    }
+
+    set broadcaster(broadcaster: Runner['broadcaster']) {
+      this.ownBroadcaster = broadcaster;
+    }
+
+    // Created on demand, because it costs more than all the rest, and few operations need it. It registers itself.
+    get manager(): Manager {
+      return this.ownManager ?? this.transaction.source.createEntityManager(this.asRunner);
+    }
+
+    set manager(manager: Manager) {
+      this.ownManager = manager;
+    }
+
+    override async connect(): Promise<unknown> {
+      // The application gets the driver's connection, whose queries are not seen here.
+      if (!this.isSending) this.transaction.uses = NaN;
+      if (this.isSending || (this.isInside && !this.level.isUndone)) return this.transaction.connect();
+      await this.mayWriteOutside();
+      return (this.unjoined ??= createUnjoined()).connect();
+    }
+
+    override async release(): Promise<void> {
+      const { tree } = this.transaction;
+      if (this.savepoints.length > 0)
+        tree.fail(
+          tree.misuse('a query runner was released with its transaction open. End each that is started'),
+        );
+      if (this.main !== undefined && !this.isReleased) this.transaction.runners -= 1;
+      this.isReleased = this.main !== undefined;
+      if (this.isReleased) this.data = this.transaction.hiddenData ?? this.ownData;
+      await this.releaseUnjoined();
+    }
+
+    sendNow(sql: string, ...more: unknown[]): Promise<unknown> {
+      return this.sending(() => super.query(sql, ...more));
+    }
+
+    override query(sql: string, ...more: unknown[]): Promise<unknown> {
+      const outside = async (): Promise<unknown> => {
+        const runner = this.unjoined ?? createUnjoined();
+        const isBorrowed = runner === this.unjoined;
+        return runner.query(sql, ...(more as [])).finally(() => isBorrowed || runner.release());
+      };
+      if (this.hasLeft) return outside();
+      const inside = async (text: string): Promise<unknown> => {
+        const answer = await this.sendNow(text, ...more);
+        if (!isRead(sql)) this.noteWrite();
+        return answer;
+      };
+      return this.transaction.query(sql, inside, outside, this.level);
+    }
+
+    /** TypeORM begins no transaction for it, because it finds the lock's. It must not be stored in part all the same. */
+    async persist<T>(work: () => Promise<T>): Promise<T> {
+      const { joined } = this;
+      if (this.main === undefined || this.isByHand || !this.isInside) return work();
+      const stopWaiting = joined.waitFor('save()');
+      const save: RunningSave = { kind: 'save', isOver: false, runner: this, hasWritten: false };
+      try {
+        return await runInside(save, work);
+      } catch (error) {
+        if (save.hasWritten && !joined.level.isUndone) {
+          joined.level.living.flaw ??= joined.misuse(
+            'a save() failed after a part of its writes. Let the error through, or put it into dataSource.transaction(…)',
+          );
+        }
+        throw error;
+      } finally {
+        save.isOver = true;
+        stopWaiting();
+      }
+    }
+
+    /** Subscribers write through the main runner, which without the lock would be that of their `save()`. */
+    private noteWrite(): void {
+      for (const node of nodesOf(currentFrame())) {
+        const save = node.kind === 'save' ? (node as RunningSave) : undefined;
+        if (save !== undefined && (this.main === undefined || save.runner === this)) save.hasWritten = true;
+      }
+    }
+
+    override stream(sql: string, ...more: unknown[]): Promise<Readable> {
+      const outside = async (): Promise<Readable> => {
+        const runner = createUnjoined();
+        const stream = await runner.stream(sql, ...(more as [])).catch(async (error: unknown) => {
+          await runner.release();
+          throw error;
+        });
+        return stream.once('close', () => void runner.release());
+      };
+      if (this.hasLeft) return outside();
+      return this.transaction.stream(
+        sql,
+        () => this.sending(() => super.stream(sql, ...more)),
+        outside,
+        this.level,
+      );
+    }
+
+    override async startTransaction(
+      isolation?: Parameters<QueryRunner['startTransaction']>[0],
+    ): Promise<void> {
+      const level = this.hasLeft
+        ? undefined
+        : await this.transaction.beginNested(this.asRunner, isolation, true, this.level);
+      if (level === undefined) return (this.unjoined ??= createUnjoined()).startTransaction(isolation);
+      this.savepoints.push(level);
+      this.isByHand = this.main !== undefined;
+      this.carry();
+    }
+
+    override commitTransaction(): Promise<void> {
+      return this.endNested(
+        (level) => this.transaction.commitNested(this.asRunner, level),
+        (runner) => runner.commitTransaction(),
+      );
+    }
+
+    override rollbackTransaction(): Promise<void> {
+      return this.endNested(
+        (level) => this.transaction.rollBackNested(this.asRunner, level),
+        (runner) => runner.rollbackTransaction(),
+      );
+    }
+
+    // TypeORM would commit the whole transaction here.
+    override async [Symbol.asyncDispose](): Promise<void> {
+      try {
+        while (this.savepoints.length > 0 || this.unjoined?.isTransactionActive === true)
+          await this.commitTransaction();
+      } finally {
+        await this.release();
+      }
+    }
+
+    private get asRunner(): Runner {
+      return this as unknown as Runner;
+    }
+
+    private get level(): Level {
+      return levelOf({ transaction: this.transaction.tree, savepoint: this.savepoints.at(-1) });
+    }
+
+    private get isInside(): boolean {
+      return this.transaction.tree.isOpen && !this.hasLeft;
+    }
+
+    /** In the subscribers after the end, the manager of the transaction leads outside. */
+    private get hasLeft(): boolean {
+      const { joined } = this;
+      return this.main === undefined && !joined.isOpen && !joined.isEnding && joined.frame === undefined;
+    }
+
+    /** TypeORM asks `connect()` for the connection, before its first `await`. */
+    private sending<T>(send: () => T): T {
+      this.isSending = true;
+      try {
+        return send();
+      } finally {
+        this.isSending = false;
+      }
+    }
+
+    private async mayWriteOutside(): Promise<void> {
+      const { tree } = this.transaction;
+      if (this.hasLeft) return;
+      if (tree.isEnding) await tree.decided();
+      if (this.level.isUndone) throw tree.refusal();
+    }
+
+    private async endNested(
+      inside: (level: Level) => Promise<void>,
+      outside: (runner: QueryRunner) => Promise<void>,
+    ): Promise<void> {
+      const level = this.savepoints.at(-1);
+      if (level !== undefined) {
+        return inside(level).finally(() => {
+          if (level.state !== 'open' || level.isUndone) this.savepoints.pop();
+          this.carry();
+        });
+      }
+      if (this.unjoined === undefined) throw new TransactionNotStartedError();
+      await outside(this.unjoined).finally(() => {
+        // The main runner has no owner that would release it.
+        return this.main === undefined && this.unjoined?.isTransactionActive === false
+          ? this.releaseUnjoined()
+          : undefined;
+      });
+    }
+
+    private async releaseUnjoined(): Promise<void> {
+      const { unjoined } = this;
+      this.unjoined = undefined;
+      await unjoined?.release();
+    }
+
+    /** Lets `manager.transaction()`, and locked methods that get this runner, find its level. */
+    private carry(): void {
+      const carried = { transaction: this.transaction.tree, savepoint: this.savepoints.at(-1) };
+      carriers.set(this, carried);
+      if (this.main !== undefined) carriers.set(this.manager, carried);
+    }
+  }
+  return JoinedQueryRunner as unknown as JoinedRunnerClass;
+}
+
+interface RunningSave extends TreeNode {
+  isOver: boolean;
+  readonly runner: object;
+  hasWritten: boolean;
+}
+
+/** The used part of TypeORM's query runners, whose classes it doesn't export. */
+interface BaseRunner {
+  isReleased: boolean;
+  connect(): Promise<unknown>;
+  release(): Promise<void>;
+  query(sql: string, ...more: unknown[]): Promise<unknown>;
+  stream(sql: string, ...more: unknown[]): Promise<Readable>;
+  startTransaction(...isolation: Parameters<QueryRunner['startTransaction']>): Promise<void>;
+  commitTransaction(): Promise<void>;
+  rollbackTransaction(): Promise<void>;
+  [Symbol.asyncDispose](): Promise<void>;
+}
+
+type RunnerClass = new (driver: DataSource['driver'], mode: 'master') => BaseRunner;

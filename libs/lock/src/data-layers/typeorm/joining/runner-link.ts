@@ -1,0 +1,167 @@
+import type { Readable } from 'node:stream';
+import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import { endingStatementOf, type SqlFamily } from '../../../sql/statements.js';
+import type { Slot } from '../../../transactions/connection-queue.js';
+import type { Level } from '../../../transactions/level.js';
+import { Transaction, type TransactionLink } from '../../../transactions/transaction.js';
+import { endingRefused } from '../../../transactions/reports.js';
+import type { Snapshot } from '../../../transactions/snapshot.js';
+import { familyOf, type Runner, type Source } from '../private-members.js';
+
+/** Watches the connection of a transaction that has locks or fences in the database. */
+export interface ConnectionGuard {
+  /** Sends a query. Its answer shows whether the server still holds the transaction. */
+  send<T>(query: () => Promise<T>): Promise<T>;
+  watch(stream: Readable): void;
+  /** A savepoint was rolled back. */
+  undone(): void;
+  /** Waits for the last query before the rollback, or ends it. */
+  stop(): Promise<void>;
+  /** Gives an application's connection back as it came. */
+  leave(): Promise<void>;
+}
+
+/** A transaction of the tree on a TypeORM query runner: one of a lock, or one that the application began. */
+export abstract class RunnerTransaction implements TransactionLink {
+  readonly tree: Transaction;
+  guard: ConnectionGuard | undefined;
+  /** Absent in the transaction of a lock, which is READ COMMITTED. */
+  declare readonly snapshot?: Snapshot;
+  /** The query runner that subscribers see. */
+  abstract readonly runner: Runner;
+  /** Number of further query runners on its connection that are in use. */
+  runners = 0;
+  /** Rises with all that may change what a query reads in it. NaN, which equals no earlier count, once that is unknown. */
+  uses = 0;
+  /** The `data` of its runner, while that shows the data of one `save()`. */
+  hiddenData: object | undefined;
+  protected readonly family: SqlFamily;
+
+  constructor(
+    readonly source: Source,
+    key?: string,
+  ) {
+    this.tree = new Transaction(this, key);
+    this.family = familyOf(source) ?? 'postgres';
+  }
+
+  /** Sends a query on its connection, without waiting for a turn. */
+  protected abstract sendNow(sql: string): Promise<unknown>;
+
+  /** The driver's connection. */
+  abstract connect(): Promise<unknown>;
+
+  /** 1 in the transaction itself, and 1 more in each savepoint. */
+  get depth(): number {
+    return 1 + this.tree.queue.savepoints.length;
+  }
+
+  send(sql: string): Promise<unknown> {
+    return this.guarded(sql, (same) => this.sendNow(same));
+  }
+
+  undone(): void {
+    this.uses += 1;
+    this.guard?.undone();
+  }
+
+  /** Runs one query of the application: see {@link Transaction.query}. */
+  query<T>(
+    sql: string,
+    inside: (sql: string) => Promise<T>,
+    outside: () => Promise<T>,
+    level?: Level,
+  ): Promise<T> {
+    const { tree } = this;
+    const word = this.guard !== undefined && tree.isOpen ? endingStatementOf(sql, this.family) : undefined;
+    // Now for later reads, which would queue behind it, and in its turn for a lock that came between.
+    this.uses += 1;
+    const send = (): Promise<T> => {
+      this.uses += 1;
+      return this.guarded(sql, inside);
+    };
+    if (word === undefined) return tree.query(sql, send, outside, level);
+    const refusal = endingRefused(word, tree.key);
+    // The method may catch the error, and it wanted its writes undone.
+    if (word === 'ROLLBACK' || word === 'ABORT') tree.fail(refusal);
+    return Promise.reject(refusal);
+  }
+
+  /** Opens one stream of the application. It has the connection until it closes. */
+  stream(
+    sql: string,
+    inside: () => Promise<Readable>,
+    outside: () => Promise<Readable>,
+    level?: Level,
+  ): Promise<Readable> {
+    return new Promise((resolve, reject) => {
+      const untilClosed = async (slot: Slot): Promise<void> => {
+        this.uses += 1;
+        const stream = await inside();
+        this.guard?.watch(stream);
+        slot.stop = () => this.close(stream);
+        resolve(stream);
+        this.tree.wake();
+        await new Promise((closed) => stream.once('close', closed));
+      };
+      this.tree.query(sql, untilClosed, () => outside().then(resolve), level).catch(reject);
+    });
+  }
+
+  /** Begins a savepoint for a nested transaction of the application, and tells the subscribers as TypeORM does. */
+  async beginNested(
+    runner: Runner,
+    isolation: unknown,
+    isByHand: boolean,
+    around?: Level,
+  ): Promise<Level | undefined> {
+    if (this.tree.isOpen) {
+      this.checkIsolation(isolation);
+      await runner.broadcaster.broadcast('BeforeTransactionStart');
+    }
+    const level = await this.tree.begin(isByHand, around);
+    if (level === undefined) return undefined;
+    await this.tree
+      .enter(() => runner.broadcaster.broadcast('AfterTransactionStart'), false, level)
+      .catch(async (error: unknown) => {
+        await this.rollBackNested(runner, level);
+        throw error;
+      });
+    return level;
+  }
+
+  async commitNested({ broadcaster }: Runner, level: Level): Promise<void> {
+    await this.tree.enter(() => broadcaster.broadcast('BeforeTransactionCommit'), false, level);
+    await this.tree.release(level);
+    await broadcaster.broadcast('AfterTransactionCommit');
+  }
+
+  async rollBackNested({ broadcaster }: Runner, level: Level): Promise<void> {
+    if (level.state !== 'open') return;
+    await this.tree
+      .enter(() => broadcaster.broadcast('BeforeTransactionRollback'), false, level)
+      .finally(() => this.tree.undo(level));
+    await broadcaster.broadcast('AfterTransactionRollback');
+  }
+
+  protected checkIsolation(isolation: unknown): void {
+    if (isolation !== 'REPEATABLE READ' && isolation !== 'SERIALIZABLE') return;
+    throw new LockConfigurationError(
+      `A transaction can't be ${isolation} inside the lock's transaction, which is READ COMMITTED. Run it before or after the ` +
+        'locked method, or on another data source.',
+    );
+  }
+
+  protected guarded<T>(sql: string, send: (sql: string) => Promise<T>): Promise<T> {
+    return this.guard === undefined ? send(sql) : this.guard.send(() => send(sql));
+  }
+
+  private close(stream: Readable): void {
+    if (!stream.destroyed) stream.on('error', () => undefined);
+    stream.destroy();
+    if (this.tree.failure === undefined) return;
+    // The drivers don't tell the reader, and pg-query-stream waits for an answer of a connection that may have ended.
+    stream.once('error', () => undefined).emit('error', this.tree.failure);
+    stream.emit('close');
+  }
+}

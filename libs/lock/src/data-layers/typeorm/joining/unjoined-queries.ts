@@ -1,0 +1,155 @@
+/** Queries that code inside a transaction sends on another connection: through an injected repository, for example. */
+import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import { isRead, mayRead, tableWrittenBy } from '../../../sql/statements.js';
+import { currentFrame, holderAround } from '../../../core/tree/frames.js';
+import { levelAround, type LevelFrame, type Transaction } from '../../../transactions/transaction.js';
+import type { ApplicationTransaction } from './application-link.js';
+import { warnOnce } from '../../../transactions/reports.js';
+import { familyOf, sourceOf, type Runner, type Source } from '../private-members.js';
+
+export interface UnjoinedQuery {
+  readonly sql: string;
+  readonly runner: Runner;
+  /** The transaction of its own connection. */
+  readonly own: Transaction | undefined;
+  readonly send: () => Promise<unknown>;
+  readonly sendOn: (runner: Runner) => (sql: string) => Promise<unknown>;
+}
+
+/** What TypeORM sends to begin and end a transaction. */
+const CONTROL = /^(?:START|SET|COMMIT|ROLLBACK)\b/;
+
+export function sendUnjoined(query: UnjoinedQuery): Promise<unknown> {
+  const { sql, runner, own, send, sendOn } = query;
+  const others = otherLevels(own);
+  if (others.length === 0 || CONTROL.test(sql)) return send();
+  const source = sourceOf(runner);
+  const isTransactional = own?.frame?.captures === true;
+  const isInLocks = others.some(({ captures, transaction }) => captures && transaction.isOpen);
+  if (isInLocks && !isTransactional && !isRead(sql)) warnOfWrite(source);
+  const link = others.find(({ transaction }) => transaction.link.source === source)?.transaction.link;
+  if (link?.isApplications !== true) return send();
+  const around = link as ApplicationTransaction;
+  const missed = isTransactional ? missedKey(sql, own.link as ApplicationTransaction, around) : undefined;
+  if (missed !== undefined) return Promise.reject(missesWrites(missed));
+  if (isTransactional || !needs(source, sql, around.lockedTables)) {
+    around.noteOutside(sql);
+    return familyOf(source) === 'postgres' ? failIfBlocked(query, around) : send();
+  }
+  if (!isRead(sql)) noteJoinedWrite(around, own);
+  return around.query(sql, sendOn(around.runner), send);
+}
+
+/** The levels of other transactions with locks around the running code. */
+function otherLevels(own: Transaction | undefined): readonly LevelFrame[] {
+  const levels: LevelFrame[] = [];
+  for (
+    let frame = levelAround();
+    frame !== undefined;
+    frame = frame.outer && levelAround(undefined, frame.outer)
+  ) {
+    const { transaction } = frame;
+    // A host with TypeORM's adapter has its transaction inside that of the runner.
+    if (transaction === own) levels.length = 0;
+    else if (transaction.key !== undefined && transaction.link.source !== undefined) levels.push(frame);
+  }
+  return levels;
+}
+
+/** Whether a query would miss what was written to these tables, or wait for it: by their names, or by a foreign key. */
+function needs(source: Source, sql: string, tables: ReadonlyMap<string, unknown>): boolean {
+  if ([...tables.keys()].some((table) => mayRead(sql, table))) return true;
+  const written = tableWrittenBy(sql);
+  const entity = source.entityMetadatas.find(({ tableName }) => tableName.toLowerCase() === written);
+  return (
+    entity?.foreignKeys.some((key) => tables.has(key.referencedEntityMetadata.tableName.toLowerCase())) ===
+    true
+  );
+}
+
+/**
+ * A key under which the transaction around has written a table that a transactional call reads under the same key. That call
+ * can't join, because its writes belong to its own transaction, and it can't see those rows from there.
+ */
+function missedKey(
+  sql: string,
+  own: ApplicationTransaction,
+  around: ApplicationTransaction,
+): string | undefined {
+  if (!own.isApplications || !around.tree.isOpen || !/\bSELECT\b/i.test(sql)) return undefined;
+  const read = [...around.lockedTables].filter(([table]) => mayRead(sql, table));
+  return own.laterKeys.find((key) => read.some(([, keys]) => keys.has(key)));
+}
+
+function missesWrites(key: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `A read under "${key}" was refused: a transaction around this one has written that table under the same lock, on another ` +
+      "connection, so an update could be lost. Nest transactions with the outer one's manager.transaction(), or take the lock first.",
+    { key },
+  );
+}
+
+function noteJoinedWrite({ tree, source }: ApplicationTransaction, own: Transaction | undefined): void {
+  warnOnce(
+    source,
+    'A write has joined the transaction around it, because a locked call has changed its table there. It is rolled back ' +
+      "with that transaction. Send it through the transaction's manager, or keep it outside with outsideLocks().",
+  );
+  if (own?.isOpen !== true) return;
+  // Its own transaction, such as that of `save()`, can't undo it any more.
+  const [inner, outer] = [own.level, tree.level];
+  const stopWaiting = tree.waitFor('a transaction beside it', true);
+  own.onEnd(() => {
+    stopWaiting();
+    if (!inner.isUndone || outer.isUndone) return;
+    tree.fail(
+      tree.misuse("a write that had joined it was rolled back. Send it through the transaction's manager"),
+    );
+  });
+}
+
+/** A query that is blocked by an idle transaction for this long is awaited by it. */
+const MAX_BLOCKED_MS = 5_000;
+
+/** PostgreSQL would wait for ever for a row of the transaction around the query. MariaDB has `innodb_lock_wait_timeout`. */
+async function failIfBlocked(
+  { runner, send }: UnjoinedQuery,
+  around: ApplicationTransaction,
+): Promise<unknown> {
+  const { tree } = around;
+  let isAnswered = false;
+  let cancelling: Promise<unknown> | undefined;
+  const cancel = async (): Promise<unknown> => {
+    const session = Number(((await runner.connect()) as { readonly processID?: number }).processID ?? 0);
+    const sql = `SELECT pg_cancel_backend(${session}) WHERE pg_backend_pid() = ANY(pg_blocking_pids(${session}))`;
+    return tree.statement('renewal', async () => (isAnswered ? [] : around.send(sql)));
+  };
+  const timer = setInterval(() => {
+    const isIdle =
+      !tree.queue.isBusy && performance.now() - (tree.queue.root.activeAt ?? 0) >= MAX_BLOCKED_MS / 2;
+    if (isIdle && tree.isOpen) cancelling = cancel().catch(() => []);
+  }, MAX_BLOCKED_MS).unref();
+  try {
+    return await send();
+  } catch (cause) {
+    const cancelled = await cancelling;
+    if (!Array.isArray(cancelled) || cancelled.length === 0) throw cause;
+    throw new LockConfigurationError(
+      'A query would wait for its own caller: the transaction around it has locked its row on another connection. Send it ' +
+        "through that transaction's manager, or give the locked method transaction: true.",
+      { key: tree.key, cause },
+    );
+  } finally {
+    isAnswered = true;
+    clearInterval(timer);
+  }
+}
+
+function warnOfWrite(source: Source): void {
+  warnOnce(
+    source,
+    `${holderAround(currentFrame())?.label ?? 'A locked method'} writes through a data source or query runner outside its ` +
+      'transaction, so that write is neither fenced nor rolled back. Name that data source in the option transaction, or say ' +
+      'with outsideLocks() that this is meant.',
+  );
+}

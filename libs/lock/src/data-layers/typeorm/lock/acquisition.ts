@@ -1,0 +1,288 @@
+import type { RunnerTransaction } from '../joining/runner-link.js';
+import { LockBusyError, LockError, LockTargetNotFoundError } from '../../../contracts/lock-error.js';
+import type { LockRequest } from '../../../contracts/lock-strategy.js';
+import { errorText } from '../../../sql/failures.js';
+import type { LockIdentity } from '../../../sql/lock-table.js';
+import type { Statements } from '../../../sql/script.js';
+import type { Gate, PooledConnection } from '../connections/connections.js';
+import type { Grant, LockWish, RowQuery } from '../../../sql/dialect.js';
+import { HeldRow } from '../rows/held-row.js';
+import type { LockDatabase } from '../connections/lock-database.js';
+import { type LockPlace, LockSession } from '../connections/lock-session.js';
+import { LockTransaction } from '../connections/lock-link.js';
+import type { MappedRow } from '../rows/mapped-rows.js';
+import { LimitOver, pause, type WaitLimit } from '../connections/wait-limit.js';
+
+/** What a key locks, and where. */
+export interface LockTarget {
+  readonly database: LockDatabase;
+  readonly gate: Gate;
+  /** The same for one row, however the key was written. */
+  readonly lock: LockIdentity;
+  readonly row: MappedRow | undefined;
+}
+
+/** A lock that was taken: where, and with which fencing token. */
+export interface Taken {
+  readonly name: string;
+  readonly session: LockSession;
+  readonly token: number;
+  /** The transaction, if the call has begun it. */
+  readonly own?: LockTransaction;
+  readonly place?: LockPlace;
+  readonly row: HeldRow | undefined;
+  /** The statement that ends its `holdAtLeast`, if it has one. */
+  readonly unreserve: string | undefined;
+}
+
+/** One call that takes a lock from the database. */
+export class Acquisition {
+  /** A random number that tells this call's `holdAtLeast` from those of others; 0 without one. */
+  private readonly caller: number;
+  /** How often the database has refused it without a holder. */
+  private doubts = 0;
+  /** The query that reads the entity's row with its lock. */
+  private read: RowQuery | undefined;
+
+  constructor(
+    private readonly target: LockTarget,
+    private readonly request: LockRequest,
+    private readonly wait: WaitLimit,
+  ) {
+    this.caller = request.holdAtLeast > 0 ? 1 + Math.floor(Math.random() * Number.MAX_SAFE_INTEGER) : 0;
+  }
+
+  /** Takes the lock in a new transaction, after waiting for the call's turn in this process. */
+  async begin(): Promise<Taken> {
+    const { gate, lock, row } = this.target;
+    if (!(await gate.enter(lock.name, { waitTime: this.wait.left, signal: this.request.signal }))) {
+      await this.takeLateTurn();
+    }
+    this.read = row?.reader.nextQuery();
+    try {
+      return await this.untilTaken(async () => {
+        const connection = await this.connect();
+        try {
+          return await this.beginOn(connection);
+        } catch (error) {
+          await connection.undo();
+          throw error;
+        }
+      });
+    } catch (error) {
+      gate.leave(lock.name);
+      throw error;
+    }
+  }
+
+  /** Busy means that another call holds the lock. The call before this one may only wait for a connection, or for a silent server. */
+  private async takeLateTurn(): Promise<void> {
+    const { wait } = this;
+    const { database, gate, lock } = this.target;
+    try {
+      wait.throwIfAborted();
+      const stage = await gate.outwait(lock.name, wait);
+      if (stage === undefined) return;
+      if (stage === 'asking') await wait.until(database.hear(wait.connectTimeout), Infinity);
+    } catch (error) {
+      wait.throwIfAborted();
+      throw database.unavailable(`${errorText(error)}.`, this.request.key, error);
+    }
+    throw this.busy();
+  }
+
+  /**
+   * Takes the lock in an open transaction, on its connection. The call doesn't wait for a turn, because two processes that
+   * wait for each other's turns would wait for ever. The database finds such a deadlock.
+   */
+  join(transaction: RunnerTransaction): Promise<Taken> {
+    const { database, lock, row } = this.target;
+    const { tree } = transaction;
+    const { level } = tree;
+    tree.key ??= this.request.key;
+    // The application may have any isolation level, and may use its connection in ways that are not counted.
+    if (tree.link.isApplications !== true) this.read = row?.reader.nextQuery();
+    return this.untilTaken(async () => {
+      const session = await LockSession.of(transaction, database, this.request.ttl, this.wait);
+      session.claim(lock.name);
+      let [takenIn, uses] = [level, 0];
+      const results = await session.exclusively(() => {
+        [takenIn, uses] = [tree.queue.top, session.uses];
+        return database.dialect.join(this.wish(), tree.link.isApplications === true);
+      }, this.wait);
+      const grant = database.dialect.grantOf(results, 0);
+      const token = this.tokenOf(grant);
+      return {
+        name: lock.name,
+        session,
+        token,
+        place: { takenIn, level },
+        row: this.rowOf(session, grant, uses),
+        unreserve: this.unreserve,
+      };
+    }, true);
+  }
+
+  /** Retries where another attempt can succeed. */
+  private async untilTaken(tryOnce: () => Promise<Taken>, isJoined = false): Promise<Taken> {
+    const { wait } = this;
+    const { database } = this.target;
+    for (let retries = 0; ;) {
+      const { schemaVersion } = database.dialect;
+      try {
+        return await tryOnce();
+      } catch (error) {
+        wait.throwIfAborted();
+        if (error instanceof HeldOver) {
+          // The database has said when the earlier `holdAtLeast` ends. A forced release ends it sooner, and wakes no call.
+          await pause(Math.min(error.rest, wait.left, MAX_PAUSE_MS), wait);
+          if (wait.left === 0) throw this.busy(error);
+          continue;
+        }
+        if (error instanceof LockError) throw error;
+        const failure = database.dialect.failureOf(error);
+        // The user's `statement_timeout` may end the wait before its time.
+        if (failure === 'busy' && (wait.left > 0 || (await this.mayBeFree()))) continue;
+        if (
+          failure === 'schema' &&
+          (await database.table.wasMigratedFrom(schemaVersion, wait, this.request.key))
+        ) {
+          continue;
+        }
+        if (failure !== 'busy' && failure !== 'deadlock') {
+          if (this.read === undefined || !database.dialect.driver.isRefusal(error))
+            throw database.failure(error, this.request.key);
+          // Only an attempt without the query shows whether that was refused.
+          this.read = undefined;
+          const taken = await this.untilTaken(tryOnce, isJoined);
+          this.target.row?.reader.stopReadingAhead();
+          return taken;
+        }
+        retries += 1;
+        // The method around a joined transaction has begun, so only its caller can retry that.
+        if (failure === 'busy' || isJoined || retries > database.tuning.maxDeadlockRetries) {
+          throw this.busy(error);
+        }
+        await pause(Math.random() * MAX_JITTER_MS * retries, wait);
+      }
+    }
+  }
+
+  /**
+   * Whether to try again after the wait time. On MySQL and MariaDB, a purge, a commit or a slow server can refuse a call, too.
+   * A transaction that keeps a row locked for longer is a holder, though it shows no mark.
+   */
+  private async mayBeFree(): Promise<boolean> {
+    const { wait } = this;
+    const { database, lock, row } = this.target;
+    if (this.doubts === 0) wait.reachAnew();
+    else if (row === undefined ? wait.leftToReach === 0 : this.doubts === MAX_ROW_DOUBTS) return false;
+    if (await database.hasHolder(lock, wait.connectTimeout)) return false;
+    await pause(this.doubts * DOUBT_PAUSE_MS, wait);
+    this.doubts += 1;
+    wait.throwIfAborted();
+    return true;
+  }
+
+  private async connect(): Promise<PooledConnection> {
+    const { database, gate, lock } = this.target;
+    const { key } = this.request;
+    gate.advance(lock.name, 'connecting');
+    try {
+      // A call with `holdAtLeast` can't begin with the last commit: it writes a reservation first.
+      const connection = await gate.connect(this.wait, key, this.caller === 0 ? this.wish() : undefined);
+      gate.advance(lock.name, 'asking');
+      return connection;
+    } catch (error) {
+      throw error instanceof LimitOver ? database.unavailable(`${error.message}.`, key) : error;
+    }
+  }
+
+  private async beginOn(connection: PooledConnection): Promise<Taken> {
+    const { wait, request, caller } = this;
+    const { database, gate, lock } = this.target;
+    const { dialect } = database;
+    const run = async (statements: Statements, waitTime: number): Promise<Grant> => {
+      const sentAt = performance.now();
+      return dialect.grantOf(await connection.run(statements, waitTime + wait.connectTimeout, wait), sentAt);
+    };
+    // The call may have been aborted when it was given the connection.
+    wait.throwIfAborted();
+    const { begun } = connection;
+    connection.begun = undefined;
+    let grant = begun;
+    if (grant === undefined || grant.token <= 0) {
+      const wish = this.wish();
+      if (caller !== 0) this.tokenOf(await run(dialect.reserve(wish), wish.waitTime));
+      // Calls that get the lock now see the reservation and leave. That moment doesn't count as waiting.
+      const waitTime = caller === 0 ? wish.waitTime : wait.answerLimit;
+      grant = await run(dialect.begin({ ...wish, waitTime }, begun !== undefined), waitTime);
+    }
+    const token = this.tokenOf(grant);
+    gate.advance(lock.name, 'holding');
+    const leave = (): void => gate.leave(lock.name);
+    const own = new LockTransaction(database, connection, grant, request.key, request.ttl, leave);
+    return {
+      own,
+      name: lock.name,
+      session: own.session,
+      token,
+      row: this.rowOf(own.session, grant, 0),
+      unreserve: this.unreserve,
+    };
+  }
+
+  private rowOf(session: LockSession, { row: raw }: Grant, uses: number): HeldRow | undefined {
+    const { row } = this.target;
+    return row && new HeldRow(this.request.key, row, session, raw && { raw, uses });
+  }
+
+  private get unreserve(): string | undefined {
+    return this.caller === 0
+      ? undefined
+      : this.target.database.dialect.unreserve(this.target.lock, this.caller);
+  }
+
+  private tokenOf({ token }: Grant): number {
+    if (token > 0) return token;
+    if (token < 0) throw new HeldOver(-token);
+    throw new LockTargetNotFoundError(
+      `"${this.request.key}" can't be locked: there is no such row. Check that it exists first, or lock by a key ` +
+        'whose first segment is not in the resources of typeormLock(), which needs no row.',
+      this.naming,
+    );
+  }
+
+  /** What this call asks of the database. */
+  private wish(): LockWish {
+    const { lock, row } = this.target;
+    const { ttl, holdAtLeast } = this.request;
+    return { lock, row, read: this.read, waitTime: this.wait.left, ttl, holdAtLeast, caller: this.caller };
+  }
+
+  private busy(cause?: unknown): LockBusyError {
+    const { gate, lock } = this.target;
+    const queueLength = gate.waiting(lock.name);
+    return new LockBusyError({ ...this.naming, waited: this.wait.waited, queueLength, cause });
+  }
+
+  private get naming(): { readonly key: string; readonly strategy: string } {
+    return { key: this.request.key, strategy: this.target.database.strategy };
+  }
+}
+
+/** The lock is free, but an earlier holder's `holdAtLeast` isn't over. */
+class HeldOver extends Error {
+  constructor(readonly rest: number) {
+    super(`kept by the holdAtLeast of an earlier holder for another ${Math.ceil(rest)} ms`);
+  }
+}
+
+const MAX_JITTER_MS = 50;
+
+/** Few, because applications lock the rows of entities themselves all the time. */
+const MAX_ROW_DOUBTS = 3;
+const DOUBT_PAUSE_MS = 10;
+
+/** How long a call waits for the end of a `holdAtLeast` before it asks the database again. */
+const MAX_PAUSE_MS = 1_000;

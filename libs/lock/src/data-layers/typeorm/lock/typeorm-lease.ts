@@ -1,0 +1,92 @@
+import { LockLostError, LockNotOwnedError, LockUnavailableError } from '../../../contracts/lock-error.js';
+import type { LeaseTransaction, StrategyLease } from '../../../contracts/lock-strategy.js';
+import { errorText } from '../../../sql/failures.js';
+import type { Taken } from './acquisition.js';
+import type { HeldRow } from '../rows/held-row.js';
+import { WaitLimit } from '../connections/wait-limit.js';
+
+/** A held lock, in its own transaction or in the one around it. */
+export class TypeormLease implements StrategyLease {
+  readonly token: number;
+  readonly transaction: LeaseTransaction;
+  private readonly controller = new AbortController();
+  private loss: LockLostError | undefined;
+  private isReleased = false;
+  private readonly stopListening: () => void;
+
+  constructor(
+    readonly key: string,
+    private readonly strategy: string,
+    private readonly taken: Taken,
+    private readonly held: Map<number, Taken>,
+  ) {
+    const { own, session, token, place } = taken;
+    this.token = token;
+    held.set(token, taken);
+    this.transaction = own ?? {
+      isForeign: true,
+      run: (work) => session.tree.enter(work, true),
+      commit: () => Promise.resolve(),
+    };
+    this.stopListening = session.onLost((reason) => {
+      this.loss = new LockLostError(reason, { key, strategy });
+      this.controller.abort(this.loss);
+    }, place);
+  }
+
+  /** Undefined unless its key names the row of an entity. */
+  get row(): HeldRow | undefined {
+    return this.taken.row;
+  }
+
+  /** A getter, because Node creates the signal when it is first read, and most calls never read it. */
+  get signal(): AbortSignal {
+    this.taken.session.endIfOver();
+    return this.controller.signal;
+  }
+
+  get isLost(): boolean {
+    this.taken.session.endIfOver();
+    return this.loss !== undefined;
+  }
+
+  get remaining(): number {
+    return this.isReleased || this.isLost ? 0 : this.taken.session.remaining;
+  }
+
+  async extend(duration: number): Promise<void> {
+    const { key, strategy } = this;
+    if (this.isReleased && this.loss === undefined) {
+      throw new LockNotOwnedError(
+        `"${key}" can't be extended: this lease was released. Take the lock again.`,
+        { key, strategy },
+      );
+    }
+    await this.taken.session.extend(duration).catch((error: unknown) => {
+      throw this.loss ?? this.unavailable('it could not be extended', error);
+    });
+  }
+
+  async release(): Promise<void> {
+    if (this.isReleased) return;
+    this.isReleased = true;
+    this.stopListening();
+    const { own } = this.taken;
+    await own?.rollback();
+    this.held.delete(this.token);
+    if (own?.endFailure !== undefined) throw this.unavailable('the release is not confirmed', own.endFailure);
+  }
+
+  async releaseUnused(): Promise<void> {
+    const { own, session, unreserve } = this.taken;
+    await this.release();
+    if (unreserve === undefined) return;
+    if (own !== undefined) await session.database.run(unreserve, this.key);
+    else if (session.tree.isOpen) await session.exclusively(() => unreserve, new WaitLimit());
+  }
+
+  private unavailable(what: string, cause: unknown): LockUnavailableError {
+    const { key, strategy } = this;
+    return new LockUnavailableError(`${what} (${errorText(cause)})`, { key, strategy, cause });
+  }
+}

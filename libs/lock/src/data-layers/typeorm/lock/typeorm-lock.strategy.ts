@@ -1,0 +1,241 @@
+import type { DataSource } from 'typeorm';
+import type { RunnerTransaction } from '../joining/runner-link.js';
+import { shutdownError } from '../../../contracts/lock-error.js';
+import {
+  HELD_AT_LEAST,
+  type LockHolder,
+  type LockInspection,
+  type LockRequest,
+  LockStrategy,
+  type LockTraits,
+  type StrategyContext,
+  type StrategyLease,
+} from '../../../contracts/lock-strategy.js';
+import { lockIdentity } from '../../../sql/lock-table.js';
+import { type StatementResult, valueOf } from '../../../sql/script.js';
+import { levelAround } from '../../../transactions/transaction.js';
+import { Acquisition, type LockTarget, type Taken } from './acquisition.js';
+import { ConnectionGate } from '../connections/connection-gate.js';
+import type { Gate } from '../connections/connections.js';
+import type { DatabaseTuning } from '../connections/database-tuning.js';
+import { LockDatabase } from '../connections/lock-database.js';
+import { type RowMappings, MappedRows } from '../rows/mapped-rows.js';
+import { TypeormLease } from './typeorm-lease.js';
+import { pause, WaitLimit } from '../connections/wait-limit.js';
+
+/** The checked options of `typeormLock()`. */
+export interface ResolvedTypeormLockOptions {
+  readonly dataSource?: string;
+  readonly resources: RowMappings;
+  readonly maxConnections?: number;
+  readonly connectTimeout: number;
+  readonly connectionWaitTime: number;
+  readonly tuning?: DatabaseTuning;
+}
+
+/**
+ * A pessimistic lock in the database: a transaction that takes the lock, and holds it until its end.
+ *
+ *     turn ─────────► connection ────► BEGIN, take ───────► method ───────► COMMIT + BEGIN, take of the next call
+ *     one call per    at most          waits only for       its queries     the connection goes on with it;
+ *     key at once     maxConnections   other processes      join            no call waits: back to the pool
+ *
+ * What a call passes through, and the file that decides there:
+ *
+ * - **Turn** and **connection** are queues in this process, so waiting uses no connection (`connection-gate.ts`).
+ * - A **connection** belongs to the pool or to one call, or has ended. A call commits on it, and the next call's transaction
+ *   begins in the same message.
+ * - A **grant** is the database's answer: the fencing token, or why there is none. `acquisition.ts` decides whether to try
+ *   again. The SQL is in `dialects/`, and what is used of `pg` and `mysql2` in `drivers/`.
+ * - A **transaction** is begun by the call (`lock-transaction.ts`), or is open around it. `lock-session.ts` keeps it alive. The
+ *   method's queries find it through the data source (`joined-queries.ts`).
+ *
+ * What always holds:
+ *
+ * 1. The lock ends with its transaction, never before. So the next holder reads what this one committed.
+ * 2. The database decides which call holds a lock. Turns only save connections.
+ * 3. A call inside a transaction takes no turn and no second connection, so it can't wait for itself.
+ * 4. A connection in an unknown state is ended, never reused. The server then rolls back what was open on it.
+ * 5. Fencing tokens rise through crashes and a clock that is set back. They come from a sequence, which each new session of
+ *    the server first lifts above the clock.
+ * 6. Busy means that another call holds the lock. A call that gets no connection or no answer is unavailable.
+ */
+export class TypeormLockStrategy extends LockStrategy {
+  // Each process keeps the order of its calls, and processes take turns. Only one call per process waits for a lock in
+  // the database, because more of them would use up the pool.
+  override readonly traits: LockTraits = { scope: 'shared', order: 'process', fencing: true };
+  override readonly resources: readonly string[];
+  override readonly locksInTransaction = true;
+  override readonly storeName = 'The database';
+  private readonly waiting = new Map<WaitLimit, string>();
+  /** All held locks, by their fencing tokens. */
+  private readonly held = new Map<number, Taken>();
+  private opened: { readonly database: LockDatabase; readonly gate: Gate } | undefined;
+  private rows: MappedRows | undefined;
+  private isClosed = false;
+
+  constructor(
+    private readonly nest: StrategyContext,
+    private readonly options: ResolvedTypeormLockOptions,
+  ) {
+    super();
+    this.resources = Object.keys(options.resources);
+  }
+
+  override async connect(): Promise<void> {
+    const { database } = this.open();
+    if (database.dataSource.isInitialized) this.mappedRows(database);
+    await database.table.checkAtStart();
+  }
+
+  override async acquire(request: LockRequest): Promise<StrategyLease> {
+    const { key, waitTime, signal } = request;
+    if (this.isClosed) throw shutdownError(key, this.nest.strategy);
+    signal?.throwIfAborted();
+    const target = this.targetOf(key);
+    const { database } = target;
+    const wait = new WaitLimit(waitTime, this.options.connectTimeout, signal);
+    this.waiting.set(wait, key);
+    try {
+      if (!database.table.isFound) await database.table.check(wait, key);
+      const acquisition = new Acquisition(target, request, wait);
+      const ending = levelAround(database.dataSource)?.transaction;
+      if (ending?.isEnding === true) await ending.decided();
+      const around = levelAround(database.dataSource)?.transaction.link as RunnerTransaction | undefined;
+      const taken = await (around === undefined ? acquisition.begin() : acquisition.join(around));
+      // PostgreSQL writes a row only for `holdAtLeast`.
+      if (request.holdAtLeast > 0 || database.dialect.sql.family !== 'postgres') database.purge.wrote(key);
+      return new TypeormLease(key, this.nest.strategy, taken, this.held);
+    } finally {
+      this.waiting.delete(wait);
+      wait.end();
+    }
+  }
+
+  override async inspect(key: string): Promise<LockInspection> {
+    const { database, gate, lock } = this.targetOf(key);
+    const { oversight } = await database.identify((question) => database.run(question, key));
+    const results = await database.run(oversight.inspect(lock), key);
+    return inspectionOf(key, results, gate.waiting(lock.name));
+  }
+
+  override async forceRelease(key: string, token?: number): Promise<boolean> {
+    // Only the holder's own process knows the token. Its session may have the next holder's transaction any moment.
+    if (token !== undefined) return this.takeAway(this.held.get(token));
+    const { database, lock } = this.targetOf(key);
+    const dialect = await database.identify((question) => database.run(question, key));
+    // The end of its connection may reach a holder in this process before the answer does.
+    const own = [...this.held.values()].filter(({ name }) => name === lock.name);
+    for (const { session } of own) session.expectedLoss = TAKEN_AWAY;
+    const results = await database.run(dialect.oversight.forceRelease(lock), key).catch((error: unknown) => {
+      for (const { session } of own) session.expectedLoss = undefined;
+      throw error;
+    });
+    const session = Number(valueOf(results, 'session') ?? 0);
+    if (session > 0) {
+      // The server undoes the transaction before it frees the lock.
+      const wait = new WaitLimit();
+      const holder = async (): Promise<number> =>
+        Number(valueOf(await database.run(dialect.oversight.inspect(lock), key, wait), 'pid'));
+      while (wait.leftToReach > 0 && (await holder()) === session) await pause(POLL_INTERVAL_MS);
+      // A holder in this process would notice it a moment later, and block others until then.
+      for (const taken of this.held.values())
+        if (taken.session.grant.session === session) taken.session.cut(TAKEN_AWAY);
+    }
+    return results.some(({ rows }) => rows.length > 0);
+  }
+
+  override rejectWaiters(): void {
+    for (const [wait, key] of this.waiting) wait.abort(shutdownError(key, this.nest.strategy));
+    this.opened?.gate.dismissWaiters();
+  }
+
+  override async close(): Promise<void> {
+    this.isClosed = true;
+    this.rejectWaiters();
+    await Promise.all(
+      [...this.held.values()].map(async ({ own, session }) =>
+        own === undefined ? session.lose('the application ended while it was held') : own.rollback(),
+      ),
+    );
+    await this.opened?.database.close();
+  }
+
+  /** Ends a transaction, and with it its locks, though its method runs. Returns false if it was ending already. */
+  private async takeAway(taken: Taken | undefined): Promise<boolean> {
+    if (taken?.session.tree.isOpen !== true) return false;
+    taken.session.cut(TAKEN_AWAY);
+    await (taken.own?.rollback() ?? taken.session.endWork());
+    return true;
+  }
+
+  /** Opened at the first use, because the data source may still be loading when the strategy is built. */
+  private open(): NonNullable<typeof this.opened> {
+    if (this.opened !== undefined) return this.opened;
+    const database = new LockDatabase(this.nest, this.options.dataSource, this.options.tuning);
+    const { maxConnections = Math.max(1, Math.floor(poolSize(database.dataSource) / 2)) } = this.options;
+    const gate: Gate = new ConnectionGate(
+      maxConnections,
+      (...request) => database.connect(...request),
+      this.options.connectionWaitTime,
+    );
+    this.opened = { database, gate };
+    return this.opened;
+  }
+
+  protected targetOf(key: string): LockTarget {
+    const { database, gate } = this.open();
+    database.assertInitialised(key);
+    const mapped = this.mappedRows(database).targetOf(key);
+    return { database, gate, lock: lockIdentity(mapped?.name ?? key), row: mapped?.row };
+  }
+
+  /** Entities are known only once the data source is initialised. */
+  private mappedRows(database: LockDatabase): MappedRows {
+    this.rows ??= new MappedRows(this.nest.strategy, database.dataSource, this.options.resources);
+    return this.rows;
+  }
+}
+
+/** How many connections the data source's pool has at most, as `pg` and `mysql2` read the options; their default is 10. */
+function poolSize({ options }: DataSource): number {
+  const { poolSize: size = 10, extra } = options as {
+    readonly poolSize?: number;
+    readonly extra?: { readonly max?: number; readonly connectionLimit?: number };
+  };
+  return extra?.max ?? extra?.connectionLimit ?? size;
+}
+
+const POLL_INTERVAL_MS = 5;
+
+const TAKEN_AWAY = 'it was released by force';
+
+/** Puts together what the database and this process know about a lock. */
+function inspectionOf(key: string, results: readonly StatementResult[], waitingHere: number): LockInspection {
+  const [sessions = [], reservations = []] = results.map(({ rows }) => rows);
+  // MariaDB answers 1 for true.
+  const isHolder = ({ granted }: Row): boolean => Number(granted) === 1;
+  const holderOf = (row: Row): LockHolder => {
+    const [name, since] = [describe(row), Number(row['since'] ?? NaN)];
+    return Number.isNaN(since)
+      ? { name }
+      : { name, since: new Date(since), heldFor: Math.max(0, Number(row['clock']) - since) };
+  };
+  const holders = [
+    ...sessions.filter(isHolder).map(holderOf),
+    ...reservations.map(() => ({ name: HELD_AT_LEAST })),
+  ].slice(0, 1);
+  const waiters = [
+    ...sessions.filter((row) => !isHolder(row)).map(describe),
+    ...Array.from({ length: waitingHere }, (_, place) => `process ${process.pid}, waiter ${place + 1}`),
+  ];
+  return { key, held: holders.length > 0, holders, waiters };
+}
+
+type Row = StatementResult['rows'][number];
+
+function describe({ pid, application, address }: Row): string {
+  const named = typeof application === 'string' && application !== '' ? ` of ${application}` : '';
+  const at = typeof address === 'string' ? ` at ${address}` : '';
+  return `database session ${String(pid)}${named}${at}`;
+}

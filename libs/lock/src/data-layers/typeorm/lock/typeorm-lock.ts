@@ -1,0 +1,154 @@
+import { inspect } from 'node:util';
+import * as nestTypeorm from '@nestjs/typeorm';
+import * as typeorm from 'typeorm';
+import type { EntityTarget, ObjectLiteral } from 'typeorm';
+import { checkKnownOptions, type OptionNames } from '../../../contracts/known-options.js';
+import { checkDuration } from '../../../contracts/lock-call-options.js';
+import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import type { LockStrategyFactory } from '../../../contracts/lock-strategy.js';
+import { exportOf, unfitPackage } from '../../../contracts/optional-packages.js';
+import { fromText, type SettingKinds, type Settings } from '../../../contracts/settings.js';
+import { without } from '../../../deprecated/options.js';
+import { adaptBuiltIn } from '../../../deprecated/strategies.js';
+import { adaptTypeormLock, notingDataSources } from '../../../deprecated/typeorm/managers.js';
+import {
+  type DeprecatedTypeormOptions,
+  type MappedResource,
+  OLD_TYPEORM_KINDS,
+  OLD_TYPEORM_OPTIONS,
+  rowMappingOf,
+  tuningOf,
+} from '../../../deprecated/typeorm/options.js';
+import { TypeormLockStrategy } from './typeorm-lock.strategy.js';
+
+/**
+ * A pessimistic lock in the application's own database: a transaction that takes the lock, runs the method, commits. Every
+ * query of the method joins it, and the lock ends with the transaction, never before.
+ *
+ * Needs the migration {@link InstallDistributedLock1798156800000}, and PostgreSQL, MySQL or MariaDB. The isolation level is READ
+ * COMMITTED: under a stricter one the method would read data from before its wait.
+ *
+ * @throws {LockConfigurationError} an option has a value that can't work, or TypeORM is too old.
+ *
+ * @example
+ * ```ts
+ * LockModule.forRoot({ strategy: typeormLock({ resources: { stock: Stock } }) })
+ * ```
+ *
+ * @publicApi
+ */
+export function typeormLock(settings?: TypeormLockSettings): LockStrategyFactory;
+/** The same without text, for `Parameters<…>`, which reads the last signature. */
+export function typeormLock(options?: TypeormLockOptions): LockStrategyFactory;
+export function typeormLock(settings: TypeormLockSettings = {}): LockStrategyFactory {
+  checkTypeorm('typeormLock()');
+  const options = fromText(settings as Settings<TypeormLockOptions>, KINDS);
+  checkKnownOptions('typeormLock', without(options, ...OLD_TYPEORM_OPTIONS), OPTIONS);
+  const { resources = {}, maxConnections, connectTimeout = 1_000, currentManager } = options;
+  const { connectionWaitTime = 15_000 } = options;
+  if (maxConnections !== undefined && !(Number.isInteger(maxConnections) && maxConnections >= 1)) {
+    throw new LockConfigurationError(
+      `typeormLock: maxConnections must be a whole number from 1, got ${String(maxConnections)}.`,
+    );
+  }
+  checkDuration('typeormLock', 'connectTimeout', connectTimeout, { least: 10 });
+  checkDuration('typeormLock', 'connectionWaitTime', connectionWaitTime, { infinite: true });
+  checkResources(resources);
+  const mappings = Object.entries(resources).map(
+    ([name, mapped]) => [name, rowMappingOf(name, mapped)] as const,
+  );
+  const tuning = tuningOf('typeormLock', options);
+  const resolved = {
+    ...options,
+    resources: Object.fromEntries(mappings),
+    connectTimeout,
+    connectionWaitTime,
+    tuning,
+  };
+  return adaptBuiltIn('typeormLock', options, (nest) =>
+    adaptTypeormLock(new TypeormLockStrategy(notingDataSources(nest), resolved), currentManager),
+  );
+}
+
+/** Other strategies take a list of names here. An entity can't be told from such a name. */
+/** @throws {LockConfigurationError} a package is from before TypeORM 0.3, which brought data sources. */
+export function checkTypeorm(user: string): void {
+  const fault = 'the installed one has no data sources';
+  if (exportOf(typeorm, 'DataSource') === undefined) throw unfitPackage(user, 'typeorm', fault);
+  if (exportOf(nestTypeorm, 'getDataSourceToken') === undefined)
+    throw unfitPackage(user, '@nestjs/typeorm', fault);
+}
+
+function checkResources(resources: unknown): void {
+  if (
+    typeof resources === 'object' &&
+    resources !== null &&
+    !(Array.isArray(resources) && resources.length > 0)
+  )
+    return;
+  throw new LockConfigurationError(
+    `typeormLock: resources must map the first segment of keys to entities, such as { stock: Stock }, got ${inspect(resources)}. ` +
+      'To lock other keys with this strategy, make it the default one, or name it in the option strategy of their methods.',
+  );
+}
+
+/** What is locked by the first segment of a key: `stock:42` is the `Stock` with the primary key 42. */
+export type MappedResources = Readonly<Record<string, EntityTarget<ObjectLiteral>>>;
+
+/** How {@link typeormLock} locks. All durations are milliseconds. */
+export interface TypeormLockOptions extends DeprecatedTypeormOptions {
+  /**
+   * The name of the data source, as given to `TypeOrmModule.forRoot({ name })`.
+   *
+   * @defaultValue the default data source
+   */
+  readonly dataSource?: string;
+  /**
+   * Which keys lock the row of an entity: `{ stock: Stock }` lets `stock:42` lock the `Stock` with the primary key 42.
+   * Keys of all other resources are rows of the lock table.
+   *
+   * @defaultValue none
+   */
+  readonly resources?: MappedResources;
+  /**
+   * How many connections of the pool all locks of this process together use at most, for holders and for waits in the
+   * database. More lets more keys be locked at the same time; fewer leaves more connections to other queries.
+   *
+   * @defaultValue half the pool, at least 1
+   */
+  readonly maxConnections?: number;
+  /**
+   * How long a call may take to reach the database (a connection, an answer). It has this time even if its `waitTime` is
+   * shorter.
+   *
+   * @defaultValue 1000
+   */
+  readonly connectTimeout?: number;
+  /**
+   * How long a call with `waitTime: 0`, such as a job, waits for a connection while other locks use all `maxConnections`. Other
+   * calls wait for their `waitTime`. Then they fail with `LockUnavailableError`.
+   *
+   * @defaultValue 15000
+   */
+  readonly connectionWaitTime?: number;
+}
+
+/** {@link TypeormLockOptions} as they may be typed. */
+export interface TypeormLockSettings extends Settings<Omit<TypeormLockOptions, 'resources'>> {
+  readonly resources?: Readonly<Record<string, EntityTarget<ObjectLiteral> | MappedResource>>;
+}
+
+const OPTIONS: OptionNames<Omit<TypeormLockOptions, keyof DeprecatedTypeormOptions>> = {
+  dataSource: true,
+  resources: true,
+  maxConnections: true,
+  connectTimeout: true,
+  connectionWaitTime: true,
+};
+
+const KINDS: SettingKinds<TypeormLockOptions> = {
+  maxConnections: 'number',
+  connectTimeout: 'duration',
+  connectionWaitTime: 'duration',
+  ...OLD_TYPEORM_KINDS,
+};

@@ -1,0 +1,51 @@
+import type { EntityTarget, ObjectLiteral } from 'typeorm';
+import { LockTargetNotFoundError } from '../../../contracts/lock-error.js';
+import type { LockSession } from '../connections/lock-session.js';
+import type { MappedRow } from './mapped-rows.js';
+import type { RawRow } from './row-reader.js';
+
+/** What the statements of a lock have read of its row. */
+export interface ReadAhead {
+  readonly raw: RawRow;
+  /** The transaction's count of `uses` when they were sent. */
+  readonly uses: number;
+}
+
+/** The row of an entity while a lease holds it. */
+export class HeldRow {
+  constructor(
+    private readonly key: string,
+    private readonly row: MappedRow,
+    private readonly session: LockSession,
+    private ahead: ReadAhead | undefined,
+  ) {}
+
+  get value(): string {
+    return this.row.value;
+  }
+
+  /** @param id - as it would stand in a key. Without it, any row of the entity. */
+  is(entity: EntityTarget<ObjectLiteral>, id: string | number | bigint | undefined): boolean {
+    const { dataSource } = this.session.database;
+    const { reader, read, value } = this.row;
+    if (!dataSource.hasMetadata(entity) || dataSource.getMetadata(entity) !== reader.metadata) return false;
+    return id === undefined || read(String(id)) === value;
+  }
+
+  /** What was read ahead serves once, because its dates and JSON are objects, and only while no query may have changed the row. */
+  async read(): Promise<ObjectLiteral> {
+    const { ahead, row, key } = this;
+    const { tree, database, uses } = this.session;
+    this.ahead = undefined;
+    const mayReadOld = tree.link.isApplications === true && database.dialect.sql.readsTheOld;
+    const entity = await (ahead?.uses === uses
+      ? row.reader.hydrate(ahead.raw)
+      : row.reader.find(row, mayReadOld));
+    if (entity !== null) return entity;
+    throw new LockTargetNotFoundError(
+      `The ${row.reader.metadata.name} of "${key}" can't be read: it was deleted, or is of another child entity. ` +
+        'Read a softly deleted row with findOne and withDeleted.',
+      { key, strategy: database.strategy },
+    );
+  }
+}

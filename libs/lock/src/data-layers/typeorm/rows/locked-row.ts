@@ -1,0 +1,112 @@
+import { AsyncLocalStorage } from 'node:async_hooks';
+import type { EntityTarget, ObjectLiteral } from 'typeorm';
+import { callsAround, type HoldingCall } from '../../../core/calls/calls-around.js';
+import { LockConfigurationError, LockKeyError, LockNotOwnedError } from '../../../contracts/lock-error.js';
+import { sharedByCopies } from '../../../contracts/shared-by-copies.js';
+import type { Hold } from '../../../core/tree/hold.js';
+import type { HeldRow } from './held-row.js';
+import type { TypeormLease } from '../lock/typeorm-lease.js';
+
+/** The value that stands for a row in its key. */
+export type RowId = string | number | bigint;
+
+/**
+ * The entity whose row the running method has locked, as `findOne` would return it now. It costs no round trip if it comes
+ * before the method's first query, because the lock has read the row. Later, it reads the row again.
+ *
+ * @param id - which row, if the call has locked several of this entity
+ * @throws {LockNotOwnedError} no call around this one holds such a row with `typeormLock({ resources })`.
+ * @throws {LockTargetNotFoundError} the row was deleted, also softly.
+ *
+ * @example
+ * ```ts
+ * @DistributedLock('stock:<id>')
+ * async sell(id: number): Promise<void> {
+ *   const stock = await lockedRow(Stock);
+ * }
+ * ```
+ *
+ * @publicApi
+ */
+export async function lockedRow<Entity extends ObjectLiteral>(
+  entity: EntityTarget<Entity>,
+  id?: RowId,
+): Promise<Entity> {
+  const standIn = standIns.getStore();
+  if (standIn !== undefined) return (await standIn(entity, id)) as Entity;
+  if (id !== undefined && !['string', 'number', 'bigint'].includes(typeof id)) {
+    throw new LockKeyError(
+      `lockedRow(${nameOf(entity)}, id) needs the value that stands in the key, as a string or number.`,
+    );
+  }
+  const calls = callsAround();
+  for (const call of calls) {
+    const holds = call.holds.filter((hold) => rowOf(hold)?.is(entity, id) === true);
+    const [hold] = holds;
+    if (hold === undefined) continue;
+    // Several spellings of a key, and several resources, may lock one row.
+    if (holds.some((other) => rowOf(other)?.value !== rowOf(hold)?.value)) throw ambiguous(entity, holds);
+    if (hold.isLost) for (const signal of hold.signals) signal.throwIfAborted();
+    if (call.isHolding) return (await rowOf(hold)?.read()) as Entity;
+  }
+  throw notHeld(entity, id, calls);
+}
+
+type StandIn = (entity: EntityTarget<ObjectLiteral>, id: RowId | undefined) => unknown;
+
+const standIns = sharedByCopies('locked-rows', () => new AsyncLocalStorage<StandIn>());
+
+/**
+ * For tests without a database: runs work in which {@link lockedRow} resolves to what `rowOf` returns.
+ *
+ * @example
+ * ```ts
+ * await withLockedRows(() => stock, () => withoutLocks(service).sell(1));
+ * ```
+ *
+ * @publicApi
+ */
+export function withLockedRows<T>(
+  rowOf: (
+    entity: EntityTarget<ObjectLiteral>,
+    id: RowId | undefined,
+  ) => ObjectLiteral | Promise<ObjectLiteral>,
+  work: () => T,
+): T {
+  return standIns.run(rowOf, work);
+}
+
+function rowOf({ granted }: Hold): HeldRow | undefined {
+  return granted.strategy.locksInTransaction === true ? (granted.lease as TypeormLease).row : undefined;
+}
+
+function ambiguous(entity: EntityTarget<ObjectLiteral>, holds: readonly Hold[]): LockConfigurationError {
+  const keys = holds.map(({ granted }) => granted.key).join(', ');
+  return new LockConfigurationError(
+    `lockedRow(${nameOf(entity)}) is ambiguous, because the call holds ${keys}. Name the row: lockedRow(${nameOf(entity)}, id).`,
+  );
+}
+
+function notHeld(
+  entity: EntityTarget<ObjectLiteral>,
+  id: RowId | undefined,
+  calls: readonly HoldingCall[],
+): LockNotOwnedError {
+  const name = nameOf(entity);
+  const held = calls
+    .flatMap(({ holds, isHolding }) => (isHolding ? holds : []))
+    .map(({ granted }) => `"${granted.key}" of the strategy "${granted.strategyName}"`);
+  return new LockNotOwnedError(
+    `lockedRow(${name}${id === undefined ? '' : `, ${id}`}) found no such locked row: the running code holds ` +
+      `${held.slice(0, MAX_NAMED_KEYS).join(', ') || 'no lock'}. Await it in a method whose key names the row, with ` +
+      `typeormLock({ resources: { …: ${name} } }). With other strategies, use findOne. In a test without a database, ` +
+      "use withLockedRows() from 'nestjs-distributed-lock/typeorm'.",
+  );
+}
+
+const MAX_NAMED_KEYS = 5;
+
+function nameOf(entity: EntityTarget<ObjectLiteral> | undefined): string {
+  if (typeof entity === 'string' || entity === undefined || entity === null) return String(entity);
+  return 'options' in entity ? entity.options.name : entity.name;
+}

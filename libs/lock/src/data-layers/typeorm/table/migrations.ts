@@ -1,0 +1,71 @@
+import type { DataSource, MigrationInterface, QueryRunner } from 'typeorm';
+import { ASK_VERSION } from '../../../sql/databases.js';
+import { dialectOf, needsVersion } from '../connections/dialect-of.js';
+
+/**
+ * Creates the lock table, or upgrades one of an earlier release with all its rows. Add it to the `migrations` of the data source
+ * that `typeormLock()` or `typeormTransactions()` uses.
+ *
+ * @publicApi
+ */
+export class InstallDistributedLock1798156800000 implements MigrationInterface {
+  /** TypeORM reads the time at its end. A minifier may rename the class, but not this. */
+  readonly name = 'InstallDistributedLock1798156800000';
+
+  up(queryRunner: QueryRunner): Promise<void> {
+    return runSteps(queryRunner, 'install');
+  }
+
+  /** Keeps the table, because its fencing tokens may be older than this migration. */
+  down(_queryRunner?: QueryRunner): Promise<void> {
+    return Promise.resolve();
+  }
+}
+
+/**
+ * The last step for a lock table of an earlier release: removes the routine that executes a text, and on PostgreSQL gives the
+ * table advisory locks of its own. Add it once no process of an earlier release runs, because those need both.
+ *
+ * @publicApi
+ */
+export class FinishDistributedLockUpgrade1798156800001 implements MigrationInterface {
+  readonly name = 'FinishDistributedLockUpgrade1798156800001';
+
+  up(queryRunner: QueryRunner): Promise<void> {
+    return runSteps(queryRunner, 'install', 'finish');
+  }
+
+  down(queryRunner: QueryRunner): Promise<void> {
+    return runSteps(queryRunner, 'undoFinish');
+  }
+}
+
+/**
+ * Creates version 2 of the lock table. Keep it in `migrations` where it has run.
+ *
+ * @deprecated New applications use {@link InstallDistributedLock1798156800000} alone.
+ * @publicApi
+ */
+export class CreateDistributedLock1767225600000 implements MigrationInterface {
+  readonly name = 'CreateDistributedLock1767225600000';
+
+  up(queryRunner: QueryRunner): Promise<void> {
+    return runSteps(queryRunner, 'createVersion2');
+  }
+
+  down(queryRunner: QueryRunner): Promise<void> {
+    return runSteps(queryRunner, 'dropVersion2');
+  }
+}
+
+type Step = 'install' | 'finish' | 'undoFinish' | 'createVersion2' | 'dropVersion2';
+
+async function runSteps(runner: QueryRunner, ...steps: readonly Step[]): Promise<void> {
+  // The data source of a query runner is its `connection` in TypeORM 0.3, its `dataSource` since.
+  const dataSource = (runner as { readonly dataSource?: DataSource }).dataSource ?? runner.connection;
+  // A runner that only prints its statements has no server to ask, so the data source's type decides.
+  const canAsk = needsVersion(dataSource) && 'connect' in runner;
+  const [server] = canAsk ? ((await runner.query(ASK_VERSION)) as { readonly version: string }[]) : [];
+  const { schema, table } = dialectOf(dataSource, 'The migration of the lock table', server?.version);
+  for (const statement of steps.flatMap((step) => schema[step](table))) await runner.query(statement);
+}

@@ -1,0 +1,146 @@
+import { Logger } from '@nestjs/common';
+import { LockConfigurationError, LockUnavailableError } from '../../../contracts/lock-error.js';
+import { errorText } from '../../../sql/failures.js';
+import { LATEST_SCHEMA_VERSION, type SchemaState, schemaStateOf } from '../../../sql/lock-schema.js';
+import { LimitOver, WaitLimit } from '../connections/wait-limit.js';
+import type { TableDatabase } from './table-database.js';
+
+/** Finds out whether the lock table can be used, and which version its schema has. */
+export class TableCheck {
+  /** Whether {@link check} has found the lock table. */
+  isFound = false;
+  private hasProcedures = false;
+  private checking: Promise<void> | undefined;
+
+  constructor(private readonly database: TableDatabase) {}
+
+  /**
+   * Makes sure, once, that the lock table is there.
+   *
+   * @throws {LockConfigurationError} it is not, or is another one.
+   */
+  async check(wait: WaitLimit, key?: string): Promise<void> {
+    if (this.isFound) return;
+    const { dialect, strategy } = this.database;
+    // All calls share one check, and each of them has its own limit.
+    this.checking ??= this.look().finally(() => (this.checking = undefined));
+    await wait.until(this.checking, wait.leftToReach).catch((error: unknown) => {
+      if (!(error instanceof LimitOver)) throw error;
+      throw new LockUnavailableError(`${dialect.database} can't be reached (${error.message}).`, {
+        key,
+        strategy,
+      });
+    });
+  }
+
+  /**
+   * Makes sure, once, that a transaction without fences can end. It needs no right to the table, so this tries its procedure first.
+   *
+   * @throws {LockConfigurationError} the procedures are missing, and `synchronize` doesn't install them.
+   */
+  async checkProcedures(wait: WaitLimit, key: string): Promise<void> {
+    if (this.isFound || this.hasProcedures) return;
+    await this.database.ask(this.database.dialect.rollback, wait.leftToReach).catch((error: unknown) => {
+      if (!(error instanceof LockConfigurationError)) throw error;
+      return this.check(wait, key);
+    });
+    this.hasProcedures = true;
+  }
+
+  /**
+   * Looks for the lock table when the application starts. A database that can't be reached now is asked again by every call.
+   *
+   * @throws {LockConfigurationError} the table is missing, or is another one.
+   */
+  async checkAtStart(): Promise<void> {
+    if (!this.database.dataSource.isInitialized) return;
+    await this.check(new WaitLimit()).catch((error: unknown) => {
+      if (error instanceof LockConfigurationError) throw error;
+    });
+    if (!this.isFound || this.database.dialect.schemaVersion === LATEST_SCHEMA_VERSION) return;
+    new Logger('DistributedLock').warn(
+      'The table distributed_lock has version 2, whose routine distributed_lock_take executes a text. Once no process of an ' +
+        'earlier release runs, add the migration FinishDistributedLockUpgrade1798156800001: see docs/upgrading.md.',
+    );
+  }
+
+  /** Whether a statement for this version of the schema has failed because a migration ran, so that a new one can succeed. */
+  async wasMigratedFrom(version: number, wait: WaitLimit, key: string): Promise<boolean> {
+    const { dialect } = this.database;
+    if (dialect.schemaVersion === version) this.isFound = false;
+    await this.check(wait, key);
+    return dialect.schemaVersion !== version;
+  }
+
+  /** The error for a statement that missed a table, a routine or a right. The next call checks the table again. */
+  refusal(cause: unknown, key?: string): LockConfigurationError {
+    this.isFound = this.hasProcedures = this.database.dialect.isChecked = false;
+    const text = errorText(cause);
+    // MariaDB hides routines from a user without the right to call them, and with them the version of the table.
+    const upgraded =
+      this.database.dialect.sql.id === 'mariadb' && text.includes('distributed_lock_take')
+        ? ' If the upgrade is finished, grant this user EXECUTE on the procedures distributed_lock_wait and distributed_lock_grant.'
+        : '';
+    return new LockConfigurationError(
+      `A table is missing or inaccessible (${text}).${upgraded} If its name begins with distributed_lock: ${this.remedy}`,
+      { key, strategy: this.database.strategy, cause },
+    );
+  }
+
+  private get remedy(): string {
+    return (
+      "Add the migration InstallDistributedLock1798156800000, from 'nestjs-distributed-lock/typeorm', to the data source's " +
+      `migrations and run them. Or run the SQL of "npx nestjs-distributed-lock schema ${this.database.dialect.sql.id} --user NAME", ` +
+      'which also grants the rights and restores missing parts.'
+    );
+  }
+
+  private async look(): Promise<void> {
+    const { database } = this;
+    const { schema, table } = await database.identify();
+    const state = await this.describe();
+    // `synchronize` creates what is missing of the entities, and the lock table is none.
+    const mayInstall = database.dataSource.options.synchronize === true;
+    if (state.isRecorded || !mayInstall) {
+      try {
+        return await this.accept(state);
+      } catch (error) {
+        // A part may be missing, or a migration may have run since the description.
+        if (!(error instanceof LockConfigurationError) || Number(state.version) > LATEST_SCHEMA_VERSION)
+          throw error;
+      }
+    }
+    let failure: unknown;
+    // A user who may not change the table can still use it.
+    if (mayInstall)
+      await database
+        .run(schema.forDriver(schema.install(table)))
+        .catch((error: unknown) => (failure = error));
+    await this.accept(await this.describe()).catch((error: unknown) => {
+      throw failure ?? error;
+    });
+  }
+
+  private async describe(): Promise<SchemaState> {
+    const { schema, table } = this.database.dialect;
+    const [described] = await this.database.run(schema.describe(table));
+    return schemaStateOf(described?.rows[0]);
+  }
+
+  private async accept({ version }: SchemaState): Promise<void> {
+    const { dialect, strategy } = this.database;
+    if (version !== undefined && (version < 2 || version > LATEST_SCHEMA_VERSION)) {
+      const problem =
+        version < 2
+          ? `${version === 1 ? 'version 1' : 'only the columns of clsTransactions()'}, and needs an upgrade, which keeps its rows. ${this.remedy}`
+          : `version ${version}, and this release knows none after ${LATEST_SCHEMA_VERSION}. Update nestjs-distributed-lock.`;
+      throw new LockConfigurationError(`The table distributed_lock has ${problem}`, { strategy });
+    }
+    // Without a table the server's own error says most: it tells a missing table from a missing right, or a wrong server.
+    const expected = version ?? LATEST_SCHEMA_VERSION;
+    await this.database.run(dialect.schema.check(dialect.table, expected));
+    dialect.schemaVersion = expected;
+    dialect.isChecked = true;
+    this.isFound = true;
+  }
+}

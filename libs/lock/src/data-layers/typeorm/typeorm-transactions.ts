@@ -1,0 +1,219 @@
+import { Logger } from '@nestjs/common';
+import { confirmFences } from '../../transactions/old-fences.js';
+import type { RunnerTransaction } from './joining/runner-link.js';
+import type { FenceTable } from '../../transactions/snapshot.js';
+import {
+  keysOf,
+  LockTransactions,
+  type TransactionFence,
+  type TransactionRequest,
+} from '../../contracts/lock-transactions.js';
+import { LockError } from '../../contracts/lock-error.js';
+import type { StrategyContext } from '../../contracts/lock-strategy.js';
+import {
+  blockedFence,
+  checkFence,
+  type Fence,
+  fenceOf,
+  fenceWaitOf,
+  mayHaveLostRow,
+  MIN_FENCE_ANSWER_MS,
+} from '../../sql/fence.js';
+import type { StatementResult } from '../../sql/script.js';
+import { levelAround } from '../../transactions/transaction.js';
+import type { DatabaseTuning } from './connections/database-tuning.js';
+import { openTransactionOf } from './joining/joined-queries.js';
+import { LockDatabase } from './connections/lock-database.js';
+import { LockSession } from './connections/lock-session.js';
+import { LockTransaction } from './connections/lock-link.js';
+import { WaitLimit } from './connections/wait-limit.js';
+
+/** The checked options of `typeormTransactions()`. */
+export interface ResolvedTransactionsOptions {
+  readonly dataSource?: string;
+  readonly ttl: number;
+  readonly waitTime: number;
+  readonly tuning?: DatabaseTuning;
+}
+
+export class TypeormTransactions extends LockTransactions {
+  private readonly databases = new Map<string | undefined, LockDatabase>();
+  private hasWarned = false;
+
+  constructor(
+    private readonly nest: StrategyContext,
+    private readonly options: ResolvedTransactionsOptions,
+  ) {
+    super();
+    try {
+      this.databaseOf(undefined);
+    } catch {
+      // A call that wants a transaction there fails with the reason. The others don't need this data source.
+    }
+  }
+
+  override async connect(dataSource?: string): Promise<void> {
+    await this.databaseOf(dataSource).table.checkAtStart();
+  }
+
+  override async close(): Promise<void> {
+    await Promise.all([...this.databases.values()].map(({ purge }) => purge.stop()));
+  }
+
+  override isActive(name?: string): boolean {
+    const dataSource = this.databases.get(name ?? this.options.dataSource)?.dataSource;
+    if (dataSource === undefined) return false;
+    return openTransactionOf(dataSource) !== undefined;
+  }
+
+  override async run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
+    const database = this.databaseOf(request.dataSource);
+    const around = levelAround(database.dataSource)?.transaction;
+    if (around === undefined) return this.runInNew(request, database, work);
+    around.key ??= keysOf(request);
+    const fenced = async (): Promise<T> => {
+      await this.join(request, database, around.link as RunnerTransaction);
+      return work();
+    };
+    return around.runCall(fenced, () => this.run(request, work));
+  }
+
+  private async runInNew<T>(
+    request: TransactionRequest,
+    database: LockDatabase,
+    work: () => Promise<T>,
+  ): Promise<T> {
+    const transaction = await this.begin(request, database);
+    try {
+      const result = await transaction.run(work);
+      // After a loss of the lock, the next holder may have read already, so nothing may be committed.
+      request.signal.throwIfAborted();
+      await transaction.commit();
+      return result;
+    } catch (error) {
+      await transaction.rollback();
+      throw error;
+    }
+  }
+
+  /** Writes the fencing tokens in a new transaction. */
+  private begin(request: TransactionRequest, database: LockDatabase): Promise<LockTransaction> {
+    const { ttl } = this.options;
+    return this.fence(request, database, false, async (wait, key) => {
+      const connection = await database.connect(wait, key);
+      if (wait.waited > SLOW_POOL_MS) this.warnOfPool(wait.waited);
+      try {
+        const { dialect } = database;
+        const sentAt = performance.now();
+        const begin = dialect.beginFenced(
+          request.fences.map(fenceOf),
+          fenceWaitOf(wait.waitTime, wait.waited),
+          ttl,
+        );
+        const results = await connection.run(begin, wait.answerLimit, wait);
+        await checkFences(request.fences, results, database);
+        return new LockTransaction(database, connection, dialect.grantOf(results, sentAt), key, ttl);
+      } catch (error) {
+        await connection.undo();
+        throw error;
+      }
+    });
+  }
+
+  private warnOfPool(waited: number): void {
+    if (this.hasWarned) return;
+    this.hasWarned = true;
+    new Logger('DistributedLock').warn(
+      `A call held its lock for ${Math.round(waited)} ms while it waited for a connection, so the pool may be used up. Calls that ` +
+        'wait for a lock inside a transaction keep their connections. Take the lock before the transaction, or enlarge the pool.',
+    );
+  }
+
+  /** Writes the fencing tokens in an open transaction. */
+  private join(
+    request: TransactionRequest,
+    database: LockDatabase,
+    around: RunnerTransaction,
+  ): Promise<void> {
+    const { fences } = request;
+    return this.fence(request, database, true, async (wait) => {
+      const session = await LockSession.of(around, database, this.options.ttl, wait);
+      if (fences.length === 0) return;
+      const keys = fences.map(({ key }) => key);
+      // Such a transaction has the turn at the key, so it must not find the fence's row locked.
+      for (let inner = session.claimantOf(keys); inner !== undefined; inner = session.claimantOf(keys))
+        await wait.until(inner.decided(), wait.answerLimit);
+      for (const key of keys) session.claim(key);
+      const { dialect } = database;
+      const write = (some: readonly Fence[]): Promise<readonly StatementResult[]> =>
+        session.exclusively(() => dialect.fence(some, fenceWaitOf(wait.waitTime, wait.waited)), wait);
+      const table: FenceTable = {
+        table: dialect.table,
+        read: async (sql) => (await session.exclusively(() => sql, wait))[0]?.rows ?? [],
+        write: async (fence) => fenceRowsOf(await write([fence]))[0],
+      };
+      const stored = fences.map(fenceOf);
+      for (const fence of stored) await around.snapshot?.compareFence(fence, table);
+      await checkFences(fences, await write(stored), database);
+    });
+  }
+
+  /** Limits the wait of a write of fences, and explains its failure. */
+  private async fence<T>(
+    request: TransactionRequest,
+    database: LockDatabase,
+    isJoining: boolean,
+    write: (wait: WaitLimit, key: string) => Promise<T>,
+  ): Promise<T> {
+    const { strategy } = database;
+    const key = keysOf(request);
+    const wait = new WaitLimit(this.options.waitTime, MIN_FENCE_ANSWER_MS, request.signal);
+    try {
+      wait.throwIfAborted();
+      database.assertInitialised(key);
+      if (request.fences.length > 0) {
+        await database.table.check(wait, key);
+      } else {
+        const dialect = await database.identify((question) => database.ask(question, wait.leftToReach));
+        if (dialect.needsProcedures(isJoining)) await database.table.checkProcedures(wait, key);
+      }
+      return await write(wait, key);
+    } catch (error) {
+      request.signal.throwIfAborted();
+      if (error instanceof LockError) throw error;
+      const call = { key, strategy, waited: wait.waited, cause: error };
+      throw blockedFence(database.dialect.failureOf(error), call) ?? database.failure(error, key);
+    } finally {
+      wait.end();
+    }
+  }
+
+  protected databaseOf(name: string | undefined): LockDatabase {
+    const dataSourceName = name ?? this.options.dataSource;
+    let database = this.databases.get(dataSourceName);
+    if (database === undefined) {
+      database = new LockDatabase(this.nest, dataSourceName, this.options.tuning, 'typeormTransactions()');
+      this.databases.set(dataSourceName, database);
+    }
+    return database;
+  }
+}
+
+const SLOW_POOL_MS = 2_000;
+
+function fenceRowsOf(results: readonly StatementResult[]): StatementResult['rows'] {
+  return results.flatMap(({ rows: [row] }) => (row !== undefined && 'seen' in row ? [row] : []));
+}
+
+/** Reads the answers of the statements that wrote the fences. */
+async function checkFences(
+  fences: readonly TransactionFence[],
+  results: readonly StatementResult[],
+  { strategy, purge }: LockDatabase,
+): Promise<void> {
+  const rows = fenceRowsOf(results);
+  fences.forEach((fence, index) => checkFence(fence, rows[index], strategy));
+  for (const { key } of fences) purge.wrote(key);
+  const old = fences.filter((fence, index) => mayHaveLostRow(fence, rows[index]));
+  if (old.length > 0) await confirmFences(old);
+}

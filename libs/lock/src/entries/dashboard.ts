@@ -1,0 +1,4 @@
+export {
+  LockDashboardModule,
+  type LockDashboardOptions,
+} from '../observe/dashboard/lock-dashboard.module.js';

@@ -1,0 +1,1 @@
+export { openTelemetry } from '../observe/opentelemetry/open-telemetry.js';

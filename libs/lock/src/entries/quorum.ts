@@ -1,0 +1,8 @@
+export {
+  quorumLock,
+  type QuorumLockOptions,
+  type QuorumLockSettings,
+  type QuorumNodeOption,
+  type QuorumNodeSetting,
+} from '../stores/quorum/quorum-lock.js';
+export type { QuorumRedisClient } from '../deprecated/options.js';

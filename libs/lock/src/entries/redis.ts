@@ -1,0 +1,3 @@
+export { redisLock, type RedisLockOptions, type RedisLockSettings } from '../stores/redis/redis-lock.js';
+export type { RedisClient } from '../stores/redis/connection/connection-source.js';
+export type { RedisSettings } from '../stores/redis-server/redis-address.js';

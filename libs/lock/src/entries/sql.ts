@@ -1,0 +1,1 @@
+export { sqlLock, type SqlLockOptions } from '../stores/sql/sql-lock.js';

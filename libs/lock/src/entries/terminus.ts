@@ -1,0 +1,1 @@
+export { LockHealthIndicator, type LockHealthOptions } from '../observe/terminus/lock-health.indicator.js';

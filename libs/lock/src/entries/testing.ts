@@ -1,0 +1,25 @@
+// For authors of strategies
+export { Arena } from '../testing/strategy-contract/arena.js';
+export { runContractWorker } from '../testing/strategy-contract/contender-host.js';
+export { type ContractCase, ContractViolation } from '../testing/strategy-contract/contract-case.js';
+export {
+  CONTRACT_CASES,
+  describeLockStrategy,
+  type TestRunner,
+} from '../testing/strategy-contract/describe-lock-strategy.js';
+export type {
+  StrategyRecipe,
+  StrategySetup,
+  StrategyUnderTest,
+  WorkerFile,
+} from '../testing/strategy-contract/strategy-under-test.js';
+
+// For tests of applications
+export {
+  LockTestingModule,
+  replaceLocks,
+  withoutLocks,
+  type LockTestingOptions,
+  type ReplacesProviders,
+} from '../testing/test-doubles/lock-testing.module.js';
+export { TestLocks, type TestLockEntry } from '../testing/test-doubles/test-locks.js';

@@ -1,0 +1,117 @@
+import { Catch, Inject, Logger, Optional, type ArgumentsHost, type ExceptionFilter } from '@nestjs/common';
+import { HttpAdapterHost } from '@nestjs/core';
+import { throwError } from 'rxjs';
+import { LockError } from '../../contracts/lock-error.js';
+import { nodeResponse, type HttpResponse } from './http-response.js';
+import { answerTo, type LockHttpAnswer, type LockHttpOptions, type LogLevel } from './lock-http-answers.js';
+
+/** The injection token of the `http` options. */
+export const LOCK_HTTP_OPTIONS = Symbol.for('nestjs-distributed-lock:http-options');
+
+/**
+ * Answers errors of locks with a status, `Retry-After`, the error's `code` and a fixed sentence. The details go to the server's
+ * log.
+ *
+ * `LockModule` registers it for HTTP, GraphQL and microservices. Nest applies no global filter to gateways, so add
+ * `@UseFilters(DistributedLockExceptionFilter)` to yours.
+ *
+ * Filters of the application come first. To keep these answers beside a filter that catches all errors, register this
+ * one after it, because Nest asks the last one first.
+ *
+ * @example
+ * ```ts
+ * providers: [
+ *   { provide: APP_FILTER, useClass: AllExceptionsFilter },
+ *   { provide: APP_FILTER, useClass: DistributedLockExceptionFilter },
+ * ]
+ * ```
+ *
+ * @publicApi
+ */
+@Catch(LockError)
+export class DistributedLockExceptionFilter implements ExceptionFilter<LockError> {
+  private readonly logger = new Logger('DistributedLock');
+
+  constructor(
+    @Optional() @Inject(LOCK_HTTP_OPTIONS) private readonly options: LockHttpOptions = {},
+    @Optional() @Inject(HttpAdapterHost) private readonly server?: HttpAdapterHost,
+  ) {}
+
+  /** @returns the answer for GraphQL and microservices. HTTP and gateways get theirs here. */
+  catch(error: Error, host: ArgumentsHost): unknown {
+    if (!(error instanceof LockError)) throw error;
+    const answer = answerTo(error.code, this.options);
+    switch (host.getType<string>()) {
+      case 'http':
+        return this.reply(error, answer, host.switchToHttp().getResponse<HttpResponse>());
+      case 'graphql':
+        this.log(error, answer.level);
+        return graphqlError(error, answer);
+      case 'ws':
+        this.log(error, answer.level);
+        return sendToClient(messageOf(error, answer), host);
+      case 'rpc':
+        // The sender of an event gets no answer.
+        this.log(error, answer.level ?? 'warn');
+        return throwError(() => messageOf(error, answer));
+      default:
+        // Nest logs and rethrows it. The consumer of a queue must fail, or its message counts as done.
+        return undefined;
+    }
+  }
+
+  private reply(error: LockError, answer: LockHttpAnswer, response: HttpResponse): void {
+    const { status, message, retryAfter } = answer;
+    const raw = nodeResponse(response);
+    if (raw.headersSent) {
+      this.log(error, answer.level ?? 'warn');
+      // The status was sent already. Ending the connection tells the client that the answer is incomplete.
+      if (!raw.writableEnded) raw.destroy();
+      return;
+    }
+    this.log(error, answer.level);
+    if (retryAfter !== undefined) raw.setHeader('Retry-After', retryAfter);
+    const body = { statusCode: status, code: error.code, message };
+    // A filter that was made with `new` has no adapter.
+    if (this.server !== undefined) this.server.httpAdapter.reply(response, body, status);
+    else if (response.status !== undefined) response.status(status).send(body);
+    else raw.writeHead(status, { 'Content-Type': 'application/json' }).end(JSON.stringify(body));
+  }
+
+  private log(error: LockError, level: LogLevel | undefined): void {
+    if (level !== undefined) this.logger[level](error);
+  }
+}
+
+/** GraphQL adds the `extensions` of an error to its answer. */
+function graphqlError(error: LockError, { message, retryAfter }: LockHttpAnswer): Error {
+  return Object.assign(new Error(message, { cause: error }), {
+    extensions: { code: error.code, retryAfter },
+  });
+}
+
+/** The error of an `@Sse()` route whose status was sent already. Nest logs it, and sends the message because of `expose`. */
+export function eventError(error: LockError): Error {
+  const { message } = answerTo(error.code, {});
+  return Object.assign(new Error(message, { cause: error }), { expose: true, status: 500, statusCode: 500 });
+}
+
+function messageOf({ code }: LockError, { message, retryAfter }: LockHttpAnswer): object {
+  return { status: 'error', code, message, retryAfter };
+}
+
+/** Sends the error as Nest's own filters do. `cause` tells the client which of its messages failed. */
+function sendToClient(message: object, host: ArgumentsHost): void {
+  const ws = host.switchToWs();
+  const client = ws.getClient<WebSocketClient>();
+  const data = { ...message, cause: { pattern: ws.getPattern(), data: ws.getData<unknown>() } };
+  // The `emit` of a `ws` socket is a local event: it does not reach the client.
+  if (typeof client.readyState === 'number') client.send?.(JSON.stringify({ event: 'exception', data }));
+  else client.emit?.('exception', data);
+}
+
+interface WebSocketClient {
+  readonly readyState?: number;
+  send?(text: string): void;
+  emit?(event: string, data: unknown): void;
+}

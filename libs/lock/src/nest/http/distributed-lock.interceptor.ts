@@ -1,0 +1,292 @@
+import { AsyncResource } from 'node:async_hooks';
+import type { IncomingHttpHeaders } from 'node:http';
+import { types } from 'node:util';
+import {
+  HttpException,
+  Injectable,
+  StreamableFile,
+  mixin,
+  type CallHandler,
+  type ExecutionContext,
+  type NestInterceptor,
+  type Type,
+} from '@nestjs/common';
+import {
+  Observable,
+  Subscription,
+  catchError,
+  finalize,
+  tap,
+  type Subscriber,
+  type TeardownLogic,
+} from 'rxjs';
+import { withWaitSignal } from '../../core/calls/lock-context.js';
+import { readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
+import { LockConfigurationError, LockError } from '../../contracts/lock-error.js';
+import type { Settings } from '../../contracts/settings.js';
+import { httpExceptionOf } from '../../deprecated/http-exceptions.js';
+import { addLockedMethod, hostOf } from '../../core/method/lock-host.js';
+import { compileKey } from '../../core/method/method-key.js';
+import { eventError } from './distributed-lock-exception.filter.js';
+import {
+  closed,
+  exchangeOf,
+  nodeResponse,
+  onHangUp,
+  type HttpExchange,
+  type HttpResponse,
+} from './http-response.js';
+import type { LockHttpOptions } from './lock-http-answers.js';
+
+/** The properties of an Express or Fastify request that keys are usually made of. Name your own type where you need more. */
+export interface LockedRequest {
+  readonly params: Readonly<Record<string, string>>;
+  readonly query: Readonly<Record<string, string>>;
+  readonly headers: IncomingHttpHeaders;
+  readonly body: Readonly<Record<string, string | number>>;
+  /** Set by a guard. */
+  readonly user: Readonly<Record<string, string | number>>;
+}
+
+/** Templates whose placeholders are properties of a request, or a function of the request. */
+export type RequestKey<Request> =
+  string | readonly string[] | ((request: Request) => string | readonly string[]);
+
+/** {@link LockOptions} for a handler. A busy lock is always an error, which becomes an HTTP status. */
+export type RequestLockOptions = Omit<LockOptions, 'whenBusy'>;
+
+/**
+ * Ends the waiting for locks when the client of a request hangs up: the request leaves the queue, and its method never runs. A
+ * method that runs already goes on. Works with Express and Fastify, GraphQL over HTTP, and gateways. It does nothing for
+ * messages of microservices.
+ *
+ * @example
+ * ```ts
+ * @UseInterceptors(DistributedLockInterceptor)
+ * @Controller('stock')
+ * ```
+ *
+ * @publicApi
+ */
+export class DistributedLockInterceptor implements NestInterceptor {
+  constructor();
+  /** @deprecated Use `LockModule.forRoot({ http })`. With options, errors of locks become a `LockHttpException` here. */
+  constructor(options: LockHttpOptions | undefined);
+  constructor(private readonly httpOptions?: LockHttpOptions) {}
+
+  /**
+   * An interceptor that also locks the handler, or every handler of a controller or resolver, by a key of the request. The lock
+   * is held until the handler's promise or stream has ended, so a stream has to complete by itself. Gateways and messages have no
+   * request: lock their handlers with `@DistributedLock`.
+   *
+   * @example
+   * ```ts
+   * @UseInterceptors(DistributedLockInterceptor.of('cart:<user.id>'))
+   * @UseInterceptors(DistributedLockInterceptor.of((request) => `cart:${escapeSegment(request.user.id)}`))
+   * ```
+   *
+   * @param key - a template, or several, with properties of the request: `<params.id>` or `<headers.x-tenant>`. Or a function
+   * of the request, which has to put `escapeSegment(value)` around values that a client chooses. The key is made after the
+   * guards and before the pipes.
+   * @throws {LockConfigurationError} the key is malformed, or an option is out of its range.
+   */
+  static of<Request extends object = LockedRequest>(
+    key: RequestKey<Request>,
+    options: Settings<RequestLockOptions> = {},
+  ): Type<NestInterceptor> {
+    return lockingInterceptor(key, options);
+  }
+
+  intercept(context: ExecutionContext, next: CallHandler): Observable<unknown> {
+    const exchange = exchangeOf(context);
+    const gone = new AbortController();
+    const leave = (): void => gone.abort(new ClientHungUpException());
+    const stopListening = exchange.response && onHangUp(exchange.response, leave);
+    let hasEnded = false;
+    const waitSignal = (): AbortSignal | undefined => (hasEnded ? undefined : gone.signal);
+    return withWaitSignal(waitSignal, () => this.handle(context, next, exchange)).pipe(
+      catchError((error: unknown) => {
+        // Exception filters can't answer any more.
+        const isLate =
+          isEventStream(context) && exchange.response && nodeResponse(exchange.response).headersSent;
+        if (!(error instanceof LockError)) throw error;
+        if (isLate) throw eventError(error);
+        throw this.httpOptions === undefined ? error : httpExceptionOf(error, this.httpOptions, context);
+      }),
+      // The client of a gateway disconnected, or a `timeout()` outside is over: the answer is not wanted any more.
+      tap({ unsubscribe: leave }),
+      finalize(() => {
+        hasEnded = true;
+        stopListening?.();
+      }),
+    );
+  }
+
+  /** Runs the handler, in the async context of this call. */
+  protected handle(
+    _context: ExecutionContext,
+    next: CallHandler,
+    _exchange: HttpExchange,
+  ): Observable<unknown> {
+    return next.handle();
+  }
+}
+
+// Not as a decorator, whose metadata would make Nest look for a provider of the options.
+Injectable()(DistributedLockInterceptor);
+// Nest 12 warns of a constructor parameter without metadata.
+Reflect.defineMetadata('design:paramtypes', [], DistributedLockInterceptor);
+
+/** Ends the waiting of a request without a client. An `HttpException`, because Nest does not log those as failures. */
+export class ClientHungUpException extends HttpException {
+  constructor() {
+    // 499 is what nginx logs for this.
+    super('The client hung up while its request was waiting for a lock.', 499);
+  }
+}
+
+/** An interceptor with a lock around the handler. A class of its own, so that Nest injects the host of the application. */
+function lockingInterceptor<Request>(
+  key: RequestKey<Request>,
+  settings: Settings<RequestLockOptions>,
+): Type<NestInterceptor> {
+  const where = 'DistributedLockInterceptor.of';
+  const options = readLockOptions<RequestLockOptions>(settings, where);
+  const requestKey = compileKey(key, {
+    label: where,
+    parameters: 'properties',
+  });
+
+  @Injectable()
+  class LockingInterceptor extends DistributedLockInterceptor {
+    protected override handle(
+      context: ExecutionContext,
+      next: CallHandler,
+      { request, response }: HttpExchange,
+    ): Observable<unknown> {
+      const label = `${context.getClass().name}.${context.getHandler().name}`;
+      if (request === undefined) throw noRequest(label, where);
+      const handler: LockedHandler = {
+        next,
+        response,
+        isEventStream: isEventStream(context),
+      };
+      const lock: AroundHandler = (work, signal) => {
+        const keys = requestKey.resolve(this, [request]);
+        const normalKeys = options.normalize ? requestKey.resolveNormal?.(this, [request]) : undefined;
+        const call = { keys, normalKeys, label, template: requestKey.template, options, signal };
+        return hostOf(this, label).run(call, work);
+      };
+      // Nest subscribes later, outside the async contexts that the interceptors opened.
+      const start = AsyncResource.bind((subscriber: Subscriber<unknown>) =>
+        runLocked(handler, lock, subscriber),
+      );
+      return new Observable((subscriber) => start(subscriber));
+    }
+  }
+  addLockedMethod(LockingInterceptor.prototype, {
+    label: where,
+    propertyKey: 'handle',
+    resources: requestKey.resources,
+    options,
+  });
+  return mixin(LockingInterceptor);
+}
+
+/** Set by `@Sse()`. Nest does not export the name. */
+const SSE_METADATA = '__sse__';
+
+function isEventStream(context: ExecutionContext): boolean {
+  return Reflect.getMetadata(SSE_METADATA, context.getHandler()) === true;
+}
+
+interface LockedHandler {
+  readonly next: CallHandler;
+  readonly response: HttpResponse | undefined;
+  /** Whether the stream of the handler ends when the client hangs up. */
+  readonly isEventStream: boolean;
+}
+
+/** Runs work inside the lock of the handler. The signal ends the waiting. */
+type AroundHandler = (work: () => Promise<void>, signal: AbortSignal) => Promise<void>;
+
+function runLocked(
+  handler: LockedHandler,
+  lock: AroundHandler,
+  subscriber: Subscriber<unknown>,
+): TeardownLogic {
+  const left = new AbortController();
+  const results: unknown[] = [];
+  // A key function may throw. The handler fails then.
+  const ended = (async () => lock(() => forward(handler, subscriber, results, left.signal), left.signal))();
+  // Interceptors outside and the client get the results after the commit and the release: a cache must not keep what fails.
+  ended.then(
+    () => {
+      for (const result of results) subscriber.next(result);
+      subscriber.complete();
+    },
+    (error: unknown) => subscriber.error(error),
+  );
+  return () => left.abort();
+}
+
+/** Passes on events and streamed bodies, and collects all other results. Resolves when the handler has ended. */
+function forward(
+  { next, response, isEventStream }: LockedHandler,
+  subscriber: Subscriber<unknown>,
+  results: unknown[],
+  left: AbortSignal,
+): Promise<void> {
+  return new Promise((resolve, reject) => {
+    // The client may have left while the transaction began.
+    left.throwIfAborted();
+    let last: unknown;
+    let emitted = isEventStream;
+    const subscription = new Subscription();
+    const stop = (): void => {
+      subscription.unsubscribe();
+      resolve();
+    };
+    // A `timeout()` outside can't stop a promise, so the lock is held until the method has ended.
+    const leave = (): void => {
+      if (emitted) stop();
+    };
+    left.addEventListener('abort', leave, { once: true });
+    subscription.add(
+      next.handle().subscribe({
+        next(value) {
+          last = value;
+          emitted = true;
+          keepContext(value);
+          if (left.aborted) stop();
+          else if (isEventStream || isStreamed(value)) subscriber.next(value);
+          else results.push(value);
+        },
+        error: reject,
+        complete() {
+          if (!isStreamed(last) || response === undefined) return resolve();
+          // Nest sends the body after the handler has ended.
+          resolve(closed(response));
+          subscriber.complete();
+        },
+      }),
+    );
+  });
+}
+
+/** Whether Nest sends the value piece by piece: a file, or since Nest 12 an async iterable, a web stream or a web response. */
+function isStreamed(value: unknown): boolean {
+  const isWebResponse = Object.prototype.toString.call(value) === '[object Response]';
+  return value instanceof StreamableFile || isWebResponse || Symbol.asyncIterator in Object(value);
+}
+
+/** Lets the body of an async generator find its lock. Nest runs it later, and it would wait for itself. */
+function keepContext(value: unknown): void {
+  if (types.isGeneratorObject(value)) value.next = AsyncResource.bind(value.next.bind(value));
+}
+
+function noRequest(label: string, where: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} serves no HTTP request, so ${where} has none to make its key of. Use @DistributedLock on the method.`,
+  );
+}

@@ -1,0 +1,106 @@
+import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { LockConfigurationError, type LockErrorCode } from '../../contracts/lock-error.js';
+import { fromText, type Settings } from '../../contracts/settings.js';
+
+/**
+ * The HTTP answers to errors of locks: `LockModule.forRoot({ http })`.
+ *
+ * @publicApi
+ */
+export interface LockHttpOptions {
+  /**
+   * The status when other calls held the lock for the whole `waitTime`.
+   *
+   * @defaultValue 423
+   */
+  readonly busy?: number;
+  /**
+   * The status when the lock was lost while the handler ran: its work may be done.
+   *
+   * @defaultValue 409
+   */
+  readonly lost?: number;
+  /**
+   * The status when no lock can be taken, because the store can't be reached or the server is shutting down.
+   *
+   * @defaultValue 503
+   */
+  readonly unavailable?: number;
+  /**
+   * The header `Retry-After` of answers about busy and unavailable locks, in seconds.
+   *
+   * @defaultValue 1
+   */
+  readonly retryAfter?: number;
+}
+
+/** The answer to an error of a lock, and how the server logs the error. */
+export interface LockHttpAnswer {
+  readonly status: number;
+  readonly message: string;
+  /** In seconds. */
+  readonly retryAfter: number | undefined;
+  /** Undefined for errors that are not logged. */
+  readonly level: LogLevel | undefined;
+}
+
+export type LogLevel = 'warn' | 'error';
+
+type Answer = readonly [
+  status: 'busy' | 'lost' | 'unavailable' | number,
+  message: string,
+  level?: LogLevel | undefined,
+];
+const INTERNAL: Answer = [500, 'Internal server error', 'error'];
+
+/** Fixed sentences, because the messages of errors name keys, hosts and holders. */
+const ANSWERS: Readonly<Record<LockErrorCode, Answer>> = {
+  LOCK_BUSY: ['busy', 'Another request holds the lock. Try again later.'],
+  LOCK_LOST: ['lost', 'The lock was lost, and the work may be done. Check before you try again.', 'warn'],
+  LOCK_STALE: ['lost', 'A later request has written already. Nothing was written.'],
+  LOCK_TARGET_NOT_FOUND: [404, 'Not found.'],
+  LOCK_UNAVAILABLE: ['unavailable', 'No lock can be taken right now. Try again later.', 'error'],
+  LOCK_SHUTDOWN: ['unavailable', 'The server is shutting down. Try again later.', 'warn'],
+  LOCK_KEY: INTERNAL,
+  LOCK_CONFIGURATION: INTERNAL,
+  LOCK_NOT_OWNED: INTERNAL,
+};
+
+export function answerTo(code: LockErrorCode, options: LockHttpOptions): LockHttpAnswer {
+  const { busy = 423, lost = 409, unavailable = 503, retryAfter = 1 } = options;
+  const [status, message, level] = ANSWERS[code];
+  return {
+    status: typeof status === 'number' ? status : { busy, lost, unavailable }[status],
+    message,
+    retryAfter: status === 'busy' || status === 'unavailable' ? retryAfter : undefined,
+    level,
+  };
+}
+
+const OPTIONS: OptionNames<LockHttpOptions> = {
+  busy: true,
+  lost: true,
+  unavailable: true,
+  retryAfter: true,
+};
+
+/** @throws {LockConfigurationError} an option is unknown or out of its range. */
+export function readHttpOptions(settings: Settings<LockHttpOptions>, where: string): LockHttpOptions {
+  checkKnownOptions(where, settings, OPTIONS, '');
+  const options = fromText<LockHttpOptions>(settings, {
+    busy: 'number',
+    lost: 'number',
+    unavailable: 'number',
+    retryAfter: 'seconds',
+  });
+  for (const [name, value] of Object.entries(options) as [string, unknown][]) {
+    if (value === undefined) continue;
+    const status = name !== 'retryAfter';
+    const [least, most] = status ? [400, 599] : [0, Infinity];
+    if (Number.isInteger(value) && Number(value) >= least && Number(value) <= most) continue;
+    throw new LockConfigurationError(
+      `${where}: ${name} must be ${status ? 'an HTTP status from 400 to 599' : 'a whole number of seconds'}, got ${JSON.stringify(value)}.`,
+    );
+  }
+  return options;
+}

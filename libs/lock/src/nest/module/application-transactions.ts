@@ -1,0 +1,88 @@
+import type { ModulesContainer } from '@nestjs/core';
+import { watchDataSource } from '../../data-layers/typeorm/patches.js';
+import { EARLY_RELEASE, warnOfMissingMembers } from '../../contracts/private-members.js';
+import {
+  HOST_PACKAGE,
+  isTransactionHost,
+  missingOfHost,
+  watchHost,
+  type TransactionHost,
+} from '../../data-layers/cls/patches.js';
+import { addHost, warnOfUnknownLibrary } from '../../data-layers/typeorm/joining/manager-contexts.js';
+import {
+  isDataSource,
+  isManager,
+  looksLikeDataSource,
+  sourceOf,
+} from '../../data-layers/typeorm/private-members.js';
+import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
+import { withFenceNames } from '../../deprecated/transactions.js';
+
+/** The `transactions` of `LockModule.forRoot`, built at their first use, because earlier their providers may not exist. */
+export class LazyTransactions extends LockTransactions {
+  private built: LockTransactions | undefined;
+
+  constructor(private readonly factory: () => LockTransactions) {
+    super();
+  }
+
+  build(): LockTransactions {
+    this.built ??= this.factory();
+    return this.built;
+  }
+
+  override async connect(dataSource?: string): Promise<void> {
+    await this.build().connect?.(dataSource);
+  }
+
+  override async run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
+    return this.build().run(withFenceNames(request), work);
+  }
+
+  override async close(): Promise<void> {
+    await this.built?.close?.();
+  }
+
+  /** Before they are built, no transaction can have begun. */
+  override isActive(dataSource?: string): boolean {
+    return this.built?.isActive(dataSource) ?? false;
+  }
+}
+
+/**
+ * Finds the data sources of TypeORM and the hosts of `@nestjs-cls/transactional` among the providers, because neither package
+ * may be installed. From then on, a lock inside one of their transactions lasts until that ends.
+ */
+export function watchTransactions(modules: ModulesContainer): void {
+  for (const provider of [...modules.values()].flatMap(({ providers }) => [...providers.values()])) {
+    const instance: unknown = provider.instance;
+    if (isDataSource(instance)) {
+      watchDataSource(instance);
+      warnOfUnknownLibrary(instance);
+    } else if (looksLikeDataSource(instance)) {
+      warnOfMissingMembers(instance as object, 'TypeORM', ['@instanceof'], EARLY_RELEASE);
+    } else if (isTransactionHost(provider.metatype?.prototype) && provider.isDependencyTreeStatic()) {
+      watchProvidedHost(instance as TransactionHost);
+    }
+  }
+}
+
+function watchProvidedHost(host: TransactionHost): void {
+  const tx = txOf(host);
+  if (isManager(tx)) {
+    watchDataSource(sourceOf(tx));
+    return addHost(sourceOf(tx), host);
+  }
+  const missing = missingOfHost(host);
+  if (missing.length === 0) watchHost(host);
+  else warnOfMissingMembers(host, HOST_PACKAGE, missing, EARLY_RELEASE);
+}
+
+/** A host that a test has replaced may have nothing but the methods of its class. */
+function txOf(host: TransactionHost): unknown {
+  try {
+    return host.tx;
+  } catch {
+    return undefined;
+  }
+}

@@ -1,0 +1,90 @@
+import { LockService } from '../../core/calls/lock.service.js';
+import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { LockEvents } from '../../contracts/lock-events.js';
+import { DEFAULT_STRATEGY } from '../../core/lock-strategy.provider.js';
+import { LockStrategies } from '../../deprecated/strategy-provider.js';
+import { LockWatch } from '../../observe/watch/lock-watch.js';
+import { checkModuleOptions, strategyFactories, type LockModuleSettings } from './lock-module-options.js';
+import { executorOf, nameOf } from './lock.module.js';
+
+/**
+ * The options of {@link createLocks}: those of `LockModule.forRoot` that need no application.
+ *
+ * @publicApi
+ */
+export type CreateLocksOptions = Omit<LockModuleSettings, 'transactions' | 'http'>;
+
+/**
+ * A {@link LockService} with connections of its own. Close it, or let `await using` do so.
+ *
+ * @publicApi
+ */
+export interface Locks extends LockService, AsyncDisposable {
+  readonly events: LockEvents;
+  /** Rejects waiters, waits for holders up to `shutdownTimeout`, and ends the connections. Does nothing the second time. */
+  close(): Promise<void>;
+}
+
+const WHERE = 'createLocks';
+const OPTIONS: OptionNames<CreateLocksOptions> = {
+  strategy: true,
+  strategies: true,
+  defaults: true,
+  instrumentation: true,
+  shutdownTimeout: true,
+};
+
+/**
+ * Locks without a Nest application: for scripts, and for the time before the application starts.
+ *
+ * @example
+ * ```ts
+ * await using locks = await createLocks({ strategy: sqlLock({ url }) });
+ * await locks.run('migrations', () => dataSource.runMigrations(), { waitTime: '10m' });
+ * ```
+ *
+ * @throws {LockConfigurationError} the options can't work, or a strategy needs a provider of an application.
+ *
+ * @publicApi
+ */
+export async function createLocks(settings: CreateLocksOptions): Promise<Locks> {
+  checkKnownOptions(WHERE, settings, OPTIONS, 'waitTime, ttl and their like belong into defaults');
+  if ((settings.strategy ?? settings.strategies?.[DEFAULT_STRATEGY]) === undefined) {
+    throw new LockConfigurationError(
+      `${WHERE}: strategy is missing. Write { strategy: sqlLock({ url }) } or { strategy: redisLock({ url }) }.`,
+    );
+  }
+  const options = checkModuleOptions(settings, WHERE);
+  const { shutdownTimeout } = options;
+  let refusal: Error | undefined;
+  const resolve = (token: unknown): never => {
+    throw (refusal = noApplication(token));
+  };
+  const strategies = new LockStrategies({ factories: strategyFactories(options), resolve, shutdownTimeout });
+  const events = new LockEvents();
+  const executor = executorOf(strategies, events, options);
+  const watch = new LockWatch({ calls: executor.calls, strategies });
+  strategies.finishCalls = () => executor.shutDown.finishCalls();
+  try {
+    watch.join();
+    await strategies.connect();
+  } catch (error) {
+    await strategies.close().catch(() => undefined);
+    // The strategy's own advice would be to import a module.
+    throw refusal ?? error;
+  }
+
+  let closing: Promise<void> | undefined;
+  const close = (): Promise<void> =>
+    (closing ??= strategies.shutDown().finally(() => executor.shutDown.close()));
+  const service = new LockService({ executor, strategies, list: (listOptions) => watch.list(listOptions) });
+  return Object.assign(service, { events, close, [Symbol.asyncDispose]: close });
+}
+
+function noApplication(token: unknown): LockConfigurationError {
+  return new LockConfigurationError(
+    `${WHERE}: the strategy needs the provider ${nameOf(token)}, and there is no application. ` +
+      'Give the strategy its URL or its client. In place of typeormLock(), use sqlLock({ url }).',
+  );
+}

@@ -1,0 +1,227 @@
+import { ConfigurableModuleBuilder, Logger, type Provider } from '@nestjs/common';
+import { readHttpOptions, type LockHttpOptions } from '../http/lock-http-answers.js';
+import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { readDuration, readLockDefaults, type LockDefaults } from '../../contracts/lock-call-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { LockInstrumentation } from '../../contracts/lock-events.js';
+import { DEFAULT_STRATEGY } from '../../core/lock-strategy.provider.js';
+import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
+import { ADD_TRANSACTIONS, type LockTransactionsFactory } from '../../contracts/lock-transactions.js';
+import { valueOf, type Settings } from '../../contracts/settings.js';
+import { memoryLock } from '../../stores/memory/index.js';
+
+/**
+ * The options of `LockModule.forRoot`.
+ *
+ * @publicApi
+ */
+export interface LockModuleOptions {
+  /**
+   * The strategy of all keys without another one.
+   *
+   * @defaultValue `memoryLock()`, which only locks within this application and process
+   */
+  readonly strategy?: LockStrategyFactory;
+  /**
+   * More strategies by name. A method names one in its `strategy` option, or a strategy names first segments of keys in its
+   * `resources` option.
+   */
+  readonly strategies?: Readonly<Record<string, LockStrategyFactory>>;
+  /** Runs the methods with `transaction: true`: `typeormTransactions()` or `clsTransactions()`. */
+  readonly transactions?: LockTransactionsFactory;
+  /** Traces and measures every lock: `openTelemetry()`. */
+  readonly instrumentation?: LockInstrumentation;
+  /** Options of every lock, unless its method sets them. */
+  readonly defaults?: LockDefaults;
+  /** The HTTP answers to errors of locks. */
+  readonly http?: LockHttpOptions;
+  /**
+   * How long a shut-down waits for holders, in milliseconds.
+   *
+   * @defaultValue 10000
+   */
+  readonly shutdownTimeout?: number;
+}
+
+/**
+ * {@link LockModuleOptions} whose numbers and switches may also be text.
+ *
+ * @publicApi
+ */
+export interface LockModuleSettings extends Settings<Omit<LockModuleOptions, 'defaults' | 'http'>> {
+  /** Options of every lock, unless its method sets them. */
+  readonly defaults?: Settings<LockDefaults>;
+  /** The HTTP answers to errors of locks. */
+  readonly http?: Settings<LockHttpOptions>;
+}
+
+/**
+ * Makes the options for `LockModule.forRootAsync({ useClass })` or `useExisting`.
+ *
+ * @publicApi
+ */
+export interface LockModuleOptionsFactory {
+  createLockOptions(): LockModuleSettings | Promise<LockModuleSettings>;
+}
+
+/** A further option of `forRoot` and `forRootAsync`, about the module itself. */
+export interface LockModuleExtras {
+  /**
+   * Whether every module of the application can use locks without importing `LockModule`.
+   *
+   * @defaultValue true
+   */
+  isGlobal?: boolean;
+  /**
+   * Providers that become part of `LockModule`: for its async options, or in place of `LockStrategyProvider`.
+   *
+   * @deprecated Use `imports` of `forRootAsync`, and `resources` of the strategies.
+   */
+  extraProviders?: Provider[];
+}
+
+export const { ConfigurableModuleClass, MODULE_OPTIONS_TOKEN, OPTIONS_TYPE, ASYNC_OPTIONS_TYPE } =
+  new ConfigurableModuleBuilder<LockModuleSettings>({
+    // Nest prints this text when an application imports the bare module.
+    optionsInjectionToken: 'the options of LockModule (import LockModule.forRoot() instead of LockModule)',
+  })
+    .setClassMethodName('forRoot')
+    .setFactoryMethodName('createLockOptions')
+    .setExtras<Settings<Pick<LockModuleExtras, 'isGlobal'>> & Omit<LockModuleExtras, 'isGlobal'>>(
+      { isGlobal: true, extraProviders: [] },
+      (definition, { isGlobal, extraProviders = [] }) => ({
+        ...definition,
+        global: readIsGlobal(isGlobal),
+        providers: [...(definition.providers ?? []), ...extraProviders],
+      }),
+    )
+    .build();
+
+function readIsGlobal(given: unknown = true): boolean {
+  const isGlobal = valueOf(given, 'boolean');
+  if (typeof isGlobal !== 'string') return Boolean(isGlobal);
+  throw new LockConfigurationError(`LockModule: isGlobal must be true or false, got '${isGlobal}'.`);
+}
+
+const OPTIONS: OptionNames<LockModuleOptions> = {
+  strategy: true,
+  strategies: true,
+  transactions: true,
+  defaults: true,
+  instrumentation: true,
+  http: true,
+  shutdownTimeout: true,
+};
+
+/**
+ * Returns the options with their text read, if they can work.
+ *
+ * @throws {LockConfigurationError} an option is unknown or has a value that can't work.
+ */
+export function checkModuleOptions(
+  options: LockModuleSettings,
+  where = 'LockModule.forRoot',
+): LockModuleOptions {
+  if (typeof options !== 'object' || options === null) {
+    throw new LockConfigurationError(
+      `${where}: the options must be an object, got ${options === null ? 'null' : typeof options}. ` +
+        'Write { strategy: redisLock({ … }) }, or return that from the factory of forRootAsync.',
+    );
+  }
+  checkKnownOptions(where, options, OPTIONS, 'waitTime, ttl and their like belong into defaults');
+  checkFactory(options.strategy, `${where}: strategy`);
+  checkFactory(options.transactions, `${where}: transactions`);
+  const { strategies = {} } = options;
+  for (const [name, factory] of Object.entries(strategies)) {
+    checkFactory(factory, `${where}: strategies.${name}`);
+    if (factory === undefined) throw notAFactory(factory, `${where}: strategies.${name}`);
+  }
+  checkDefaultStrategy(options, where);
+  const shutdownTimeout = ifGiven(options.shutdownTimeout, (time) =>
+    readDuration(where, 'shutdownTimeout', time),
+  );
+  const http = ifGiven(options.http, (given) => readHttpOptions(given, `${where}({ http })`));
+  const defaults = ifGiven(options.defaults, (given) => readLockDefaults(given, `${where}({ defaults })`));
+  if (defaults?.transaction && options.transactions === undefined) {
+    throw new LockConfigurationError(
+      `${where}({ defaults }): transaction needs something that begins transactions. ${ADD_TRANSACTIONS}`,
+    );
+  }
+  // Not a spread, because the options may be an instance of a class with getters.
+  const { strategy, transactions, instrumentation } = options;
+  if (strategy === undefined && 'strategy' in options && !Object.hasOwn(strategies, DEFAULT_STRATEGY)) {
+    new Logger('DistributedLock').warn(
+      `${where}: strategy is undefined, so locks are in memory and exclude no other server. Check the setting that ` +
+        'chooses it. If one server is all you run, write strategy: memoryLock().',
+    );
+  }
+  return { strategy, strategies, transactions, instrumentation, defaults, http, shutdownTimeout };
+}
+
+function ifGiven<Given, Read>(given: Given | undefined, read: (given: Given) => Read): Read | undefined {
+  return given === undefined ? undefined : read(given);
+}
+
+const ASYNC_OPTIONS: OptionNames<typeof ASYNC_OPTIONS_TYPE> = {
+  imports: true,
+  inject: true,
+  useFactory: true,
+  useClass: true,
+  useExisting: true,
+  provideInjectionTokensFrom: true,
+  isGlobal: true,
+  extraProviders: true,
+};
+
+/** Nest drops what it doesn't know. An error would stop applications that run with such an option. */
+export function warnOfIgnoredOptions(options: typeof ASYNC_OPTIONS_TYPE): void {
+  const ignored = Object.keys(options).filter((name) => !Object.hasOwn(ASYNC_OPTIONS, name));
+  if (ignored.length === 0) return;
+  new Logger('DistributedLock').warn(
+    `LockModule.forRootAsync ignores ${ignored.join(', ')}. Return the options of locks from its factory.`,
+  );
+}
+
+/** All strategies by name, the default one included. The options must have been checked. */
+export function strategyFactories(options: LockModuleOptions): Readonly<Record<string, LockStrategyFactory>> {
+  const { strategy, strategies = {} } = options;
+  if (Object.hasOwn(strategies, DEFAULT_STRATEGY)) return strategies;
+  return { [DEFAULT_STRATEGY]: strategy ?? memoryLock(), ...strategies };
+}
+
+function checkDefaultStrategy({ strategy, strategies = {} }: LockModuleSettings, where: string): void {
+  const named = Object.hasOwn(strategies, DEFAULT_STRATEGY);
+  if (named && strategy !== undefined) {
+    throw new LockConfigurationError(
+      `${where}: strategy and strategies.${DEFAULT_STRATEGY} are the same place. Give one of them.`,
+    );
+  }
+  if (named || strategy !== undefined || Object.keys(strategies).length === 0) return;
+  // memoryLock() as the default would silently lock one server only, beside strategies for several.
+  throw new LockConfigurationError(
+    `${where}: strategies has ${Object.keys(strategies).join(', ')}, but no strategy is the default. ` +
+      'Set strategy, for example strategy: memoryLock(), to say what locks the keys that none of them claims.',
+  );
+}
+
+function checkFactory(factory: unknown, name: string): void {
+  if (factory !== undefined && (typeof factory !== 'function' || isClass(factory)))
+    throw notAFactory(factory, name);
+}
+
+function isClass(factory: object): boolean {
+  return Object.getOwnPropertyDescriptor(factory, 'prototype')?.writable === false;
+}
+
+function notAFactory(got: unknown, name: string): LockConfigurationError {
+  const what =
+    typeof got === 'function'
+      ? `the class ${got.name}`
+      : typeof got === 'object' && got !== null
+        ? 'an object'
+        : String(got);
+  return new LockConfigurationError(
+    `${name} must be what memoryLock(), redisLock({ … }) and their like return, a function, but got ${what}. ` +
+      'A strategy of your own is given as () => new MyStrategy().',
+  );
+}

@@ -1,0 +1,289 @@
+import {
+  Inject,
+  Logger,
+  Module,
+  type BeforeApplicationShutdown,
+  type DynamicModule,
+  type OnApplicationShutdown,
+  type OnModuleInit,
+  type Provider,
+} from '@nestjs/common';
+import { ApplicationConfig, ModuleRef, ModulesContainer } from '@nestjs/core';
+import { LockExecutor } from '../../core/calls/lock-executor.js';
+import { LockOrderCheck } from '../../core/calls/lock-order.js';
+import { LockService } from '../../core/calls/lock.service.js';
+import {
+  DistributedLockExceptionFilter,
+  LOCK_HTTP_OPTIONS,
+} from '../http/distributed-lock-exception.filter.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { LockEvents } from '../../contracts/lock-events.js';
+import { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
+import type { StrategyContext } from '../../contracts/lock-strategy.js';
+import { LockTransactions } from '../../contracts/lock-transactions.js';
+import {
+  completeProvider,
+  LockStrategies,
+  LockStrategyProvider as ReplaceableProvider,
+} from '../../deprecated/strategy-provider.js';
+import { LOCK_HOST, LockHost } from '../../core/method/lock-host.js';
+import { LockWatch } from '../../observe/watch/lock-watch.js';
+import { LazyTransactions, watchTransactions } from './application-transactions.js';
+import {
+  ConfigurableModuleClass,
+  MODULE_OPTIONS_TOKEN,
+  checkModuleOptions,
+  strategyFactories,
+  warnOfIgnoredOptions,
+  type ASYNC_OPTIONS_TYPE,
+  type LockModuleExtras,
+  type LockModuleOptions,
+  type OPTIONS_TYPE,
+} from './lock-module-options.js';
+import { prepareLockedMethods } from './locked-methods.js';
+import { checkJobs, claimTicks, OpenClaims, type JobApplication } from '../schedules/scheduled-jobs.js';
+
+/** The injection token of the options, checked. */
+export const CHECKED_OPTIONS = Symbol.for('nestjs-distributed-lock:options');
+
+/** `LockTransactions` where `forRoot` has them, else undefined. */
+const TRANSACTIONS = Symbol.for('nestjs-distributed-lock:transactions');
+
+type Get = StrategyContext['get'];
+
+/** Finds providers of the application, for strategies and transactions. */
+const INSTANCES = Symbol.for('nestjs-distributed-lock:instances');
+
+const PROVIDERS: Provider[] = [
+  { provide: CHECKED_OPTIONS, useFactory: checkModuleOptions, inject: [MODULE_OPTIONS_TOKEN] },
+  { provide: LOCK_HOST, useClass: LockHost },
+  { provide: LockEvents, useClass: LockEvents },
+  { provide: INSTANCES, useFactory: instancesOf, inject: [ModuleRef] },
+  {
+    provide: LockStrategies,
+    useFactory: (options: LockModuleOptions, resolve: Get) => {
+      const { shutdownTimeout } = options;
+      return new LockStrategies({ factories: strategyFactories(options), resolve, shutdownTimeout });
+    },
+    inject: [CHECKED_OPTIONS, INSTANCES],
+  },
+  ReplaceableProvider,
+  {
+    provide: LockStrategyProvider,
+    useFactory: completeProvider,
+    inject: [ReplaceableProvider, LockStrategies],
+  },
+  {
+    provide: LOCK_HTTP_OPTIONS,
+    useFactory: ({ http = {} }: LockModuleOptions) => http,
+    inject: [CHECKED_OPTIONS],
+  },
+  { provide: DistributedLockExceptionFilter, useClass: DistributedLockExceptionFilter },
+  {
+    provide: TRANSACTIONS,
+    useFactory: ({ transactions }: LockModuleOptions, get: Get) =>
+      transactions && new LazyTransactions(() => transactions({ strategy: 'transactions', get })),
+    inject: [CHECKED_OPTIONS, INSTANCES],
+  },
+  {
+    provide: LockExecutor,
+    useFactory: executorOf,
+    inject: [LockStrategyProvider, LockEvents, CHECKED_OPTIONS, TRANSACTIONS],
+  },
+  {
+    provide: LockWatch,
+    useFactory: ({ calls }: LockExecutor, strategies: LockStrategyProvider) =>
+      new LockWatch({ calls, strategies }),
+    inject: [LockExecutor, LockStrategyProvider],
+  },
+  {
+    provide: LockService,
+    useFactory: (executor: LockExecutor, strategies: LockStrategyProvider, watch: LockWatch) =>
+      new LockService({ executor, strategies, list: (options) => watch.list(options) }),
+    inject: [LockExecutor, LockStrategyProvider, LockWatch],
+  },
+];
+
+/**
+ * Locks for one application: `LockModule.forRoot({ strategy: redisLock({ … }) })` in the imports of the root module.
+ * It is global unless `isGlobal` is false.
+ *
+ * @publicApi
+ */
+@Module({
+  providers: PROVIDERS,
+  exports: [
+    LOCK_HOST,
+    LOCK_HTTP_OPTIONS,
+    LockEvents,
+    LockService,
+    LockStrategies,
+    LockStrategyProvider,
+    ReplaceableProvider,
+    LockWatch,
+  ],
+})
+export class LockModule
+  extends ConfigurableModuleClass
+  implements OnModuleInit, BeforeApplicationShutdown, OnApplicationShutdown
+{
+  private readonly logger = new Logger('DistributedLock');
+  private readonly jobs: JobApplication;
+
+  constructor(
+    @Inject(CHECKED_OPTIONS) private readonly options: LockModuleOptions,
+    @Inject(LOCK_HOST) private readonly host: LockHost,
+    @Inject(LockExecutor) private readonly executor: LockExecutor,
+    @Inject(LockStrategyProvider) private readonly strategies: LockStrategyProvider,
+    @Inject(LockWatch) private readonly watch: LockWatch,
+    @Inject(TRANSACTIONS) private readonly transactions: LazyTransactions | undefined,
+    @Inject(ModulesContainer) private readonly modules: ModulesContainer,
+    @Inject(ApplicationConfig) application: ApplicationConfig,
+    @Inject(DistributedLockExceptionFilter) filter: DistributedLockExceptionFilter,
+    @Inject(LockStrategies) private readonly built: LockStrategies,
+    @Inject(LockEvents) events: LockEvents,
+  ) {
+    super();
+    refuseSecondModule(modules);
+    host.bind(executor);
+    this.jobs = {
+      modules,
+      host,
+      strategies,
+      events,
+      executor,
+      defaults: options.defaults,
+      claims: new OpenClaims(),
+    };
+    claimTicks(this.jobs);
+    built.finishCalls = () => executor.shutDown.finishCalls();
+    // Nest asks the last filter first. Filters of the application are added later than this one, so they win.
+    application.addGlobalFilter(filter);
+  }
+
+  /**
+   * Configures the locks of the application.
+   *
+   * @throws {LockConfigurationError} when the application starts and the options can't work.
+   */
+  static override forRoot(options?: typeof OPTIONS_TYPE): DynamicModule;
+  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  static override forRoot(options?: LockModuleOptions & LockModuleExtras): DynamicModule;
+  static override forRoot(options: typeof OPTIONS_TYPE = {}): DynamicModule {
+    // Nest would copy a strategy that stands in place of the options to {}, which locks in memory.
+    if (typeof options !== 'object') checkModuleOptions(options);
+    return super.forRoot(options);
+  }
+
+  /** {@link LockModule.forRoot} with options from other providers: `useFactory`, `useClass` or `useExisting`. */
+  static override forRootAsync(options: typeof ASYNC_OPTIONS_TYPE): DynamicModule {
+    warnOfIgnoredOptions(options);
+    return super.forRootAsync(options);
+  }
+
+  async onModuleInit(): Promise<void> {
+    const { modules, host, strategies, options } = this;
+    try {
+      const { warnings, fencedDataSources } = prepareLockedMethods({
+        modules,
+        host,
+        strategies,
+        options,
+      });
+      const jobWarnings = checkJobs(this.jobs);
+      watchTransactions(modules);
+      this.transactions?.build();
+      this.watch.join();
+      await strategies.connect();
+      for (const dataSource of fencedDataSources) await this.transactions?.connect(dataSource);
+      this.logger.log(this.summary());
+      for (const warning of [...this.scopeWarnings(), ...warnings, ...jobWarnings]) this.logger.warn(warning);
+    } catch (error) {
+      // Nest calls no shutdown hook of an application that could not start.
+      await strategies.close().catch(() => undefined);
+      throw error;
+    }
+  }
+
+  /** Before the HTTP server closes. */
+  async beforeApplicationShutdown(): Promise<void> {
+    await this.jobs.claims.close();
+    return this.built.shutDown();
+  }
+
+  async onApplicationShutdown(): Promise<void> {
+    await this.executor.shutDown.close().finally(() => this.transactions?.close());
+  }
+
+  private summary(): string {
+    const strategies = this.strategies.names.map((name) => {
+      const strategy = this.strategies.get(name);
+      const { scope, order, fencing } = strategy.traits;
+      const facts = [
+        scope === 'shared' ? 'for all servers' : 'for one application in one process',
+        { strict: 'in strict order', process: 'in order within a process', none: 'in no order' }[order],
+        fencing ? 'with fencing tokens' : 'without fencing tokens',
+      ];
+      return `${name} = ${strategy.constructor.name} (${facts.join(', ')})`;
+    });
+    return `Locks: ${strategies.join('; ')}; transactions: ${this.transactions === undefined ? 'none' : 'configured'}`;
+  }
+
+  private scopeWarnings(): readonly string[] {
+    if (!isProduction()) return [];
+    return this.strategies.names
+      .filter((name) => this.strategies.get(name).traits.scope === 'process')
+      .map(
+        (name) =>
+          `The lock strategy "${name}" only locks within this application and process. In production, a second server would ` +
+          'run the method at the same time. Use redisLock, typeormLock or another shared strategy.',
+      );
+  }
+}
+
+export function executorOf(
+  strategies: LockStrategyProvider,
+  events: LockEvents,
+  { defaults, instrumentation }: LockModuleOptions,
+  transactions?: LockTransactions,
+): LockExecutor {
+  const order = isProduction() ? undefined : new LockOrderCheck();
+  return new LockExecutor({ strategies, events, defaults, transactions, instrumentation, order });
+}
+
+function instancesOf(moduleRef: ModuleRef): Get {
+  return <T>(token: unknown): T => {
+    let instance: T | undefined;
+    try {
+      instance = moduleRef.get<T>(token as string, { strict: false });
+    } catch (cause) {
+      throw new LockConfigurationError(
+        `A lock strategy needs ${nameOf(token)}, which no module of the application provides. Import the module that does.`,
+        { cause },
+      );
+    }
+    if (instance !== undefined && instance !== null) return instance;
+    // An async factory has not made it yet. The next call tries again.
+    throw new LockConfigurationError(
+      `A lock strategy needs ${nameOf(token)}, which is still being made. Call locked methods from onModuleInit at the earliest.`,
+    );
+  };
+}
+
+function isProduction(): boolean {
+  return process.env['NODE_ENV'] === 'production';
+}
+
+export function nameOf(token: unknown): string {
+  return typeof token === 'function' ? token.name : String(token);
+}
+
+function refuseSecondModule(modules: ModulesContainer): void {
+  // By a provider, because another copy of the package has a class of its own.
+  const count = [...modules.values()].filter(({ providers }) => providers.has(CHECKED_OPTIONS)).length;
+  if (count < 2) return;
+  throw new LockConfigurationError(
+    `LockModule is configured ${count} times in this application, and their locks do not exclude each other. ` +
+      'Call forRoot once, in the root module; give it several strategies as strategies: { … }.',
+  );
+}

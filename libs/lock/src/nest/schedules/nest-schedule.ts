@@ -1,0 +1,196 @@
+/**
+ * All that the library knows of `@nestjs/schedule` 3 to 12, which may not be installed: its metadata, its explorer and its
+ * registry. The package calls a method as any other caller does, so only its explorer can tell a tick from a manual call.
+ */
+import { randomUUID } from 'node:crypto';
+import type { ModulesContainer } from '@nestjs/core';
+import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+
+const CRON = 'SCHEDULE_CRON_OPTIONS';
+const INTERVAL = 'SCHEDULE_INTERVAL_OPTIONS';
+
+/** One moment of a schedule, which is the same on all servers. Both are milliseconds since 1970. */
+export interface Tick {
+  readonly at: number;
+  /** When the next tick is due. */
+  readonly until: number;
+}
+
+/** Resolves to the tick that the scheduler fires now. Undefined if the application has fired the job, by `fireOnTick()`. */
+export type TickNow = (modules: ModulesContainer) => Promise<Tick | undefined>;
+
+/** Resolves to whether this process runs the method, with which the scheduler is about to call it. */
+export type Gate = (tickNow: TickNow, args: readonly unknown[]) => Promise<boolean>;
+
+type Method = (...args: unknown[]) => unknown;
+type Methods = Readonly<Record<string | symbol, Method>>;
+
+interface Explorer {
+  lookupSchedulers: (this: Explorer, instance: object, propertyKey: string) => unknown;
+}
+
+interface Registry {
+  getCronJobs(): ReadonlyMap<string, CronJob>;
+}
+
+/** A job of the package `cron`. */
+interface CronJob {
+  readonly cronTime: {
+    /** True for a job that runs once, at the date in `source`. */
+    readonly realDate?: boolean;
+    readonly source: unknown;
+    getNextDateFrom(start: DateTime): DateTime;
+  };
+  /** When its timer fired last. */
+  lastDate(): Date | null | undefined;
+  nextDate(): DateTime;
+}
+
+/** Of the package `luxon`. It knows the job's time zone. */
+interface DateTime {
+  toMillis(): number;
+  plus(milliseconds: number): DateTime;
+}
+
+/** Whether a method has `@Cron` or `@Interval`. */
+export function isScheduled(instance: object, propertyKey: string | symbol): boolean {
+  const method: unknown = (instance as Methods)[propertyKey];
+  return typeof method === 'function' && [CRON, INTERVAL].some((name) => Reflect.hasMetadata(name, method));
+}
+
+/** Whether the application has a scheduler that looks for scheduled methods, as `ScheduleModule.forRoot()` adds one. */
+export function hasScheduler(modules: ModulesContainer): boolean {
+  return providersWith('lookupSchedulers', modules).length > 0;
+}
+
+/** Whether the application has a scheduler whose calls {@link gateSchedules} can't reach. */
+export function hasUnknownScheduler(modules: ModulesContainer): boolean {
+  const hasExplorer = providersOf(modules).some(({ name }) => name === 'ScheduleExplorer');
+  return (hasExplorer || providersWith('getCronJobs', modules).length > 0) && !hasScheduler(modules);
+}
+
+/** What this version of the package lacks to tell the ticks of a scheduled method. */
+export function missingForTicks(
+  modules: ModulesContainer,
+  instance: object,
+  propertyKey: string | symbol,
+): readonly string[] {
+  const method = (instance as Methods)[propertyKey];
+  if (isCron(method))
+    return providersWith('getCronJobs', modules).length > 0 ? [] : ['SchedulerRegistry.getCronJobs'];
+  return 'timeout' in Object(Reflect.getMetadata(INTERVAL, method)) ? [] : [`${INTERVAL}.timeout`];
+}
+
+const gated = sharedByCopies('gated-explorers', () => new WeakSet<Explorer>());
+
+/**
+ * Makes the scheduler ask a method's gate before each call. It changes the explorer's class, because its object may not be made
+ * yet. So `gateOf` must be the same for all applications.
+ */
+export function gateSchedules(
+  modules: ModulesContainer,
+  gateOf: (instance: object, propertyKey: string) => Gate | undefined,
+): void {
+  for (const { metatype } of providersWith('lookupSchedulers', modules)) {
+    const explorers = metatype?.prototype as Explorer;
+    if (gated.has(explorers)) continue;
+    gated.add(explorers);
+    const { lookupSchedulers } = explorers;
+    explorers.lookupSchedulers = function (instance, propertyKey) {
+      const gate = gateOf(instance, propertyKey);
+      if (gate === undefined || !isScheduled(instance, propertyKey))
+        return lookupSchedulers.call(this, instance, propertyKey);
+      const scheduled = behind(gate, instance, (instance as Methods)[propertyKey]);
+      return lookupSchedulers.call(this, { [propertyKey]: scheduled }, propertyKey);
+    };
+  }
+}
+
+/** What the scheduler gets in place of a method. */
+function behind(gate: Gate, instance: object, method: Method): Method {
+  const scheduled: Method = async (...args) => {
+    if (await gate(tickNow, args)) await method.apply(instance, args);
+  };
+  for (const name of Reflect.getMetadataKeys(method) as unknown[]) {
+    Reflect.defineMetadata(name, Reflect.getMetadata(name, method), scheduled);
+  }
+  const tickNow = isCron(method) ? cronTicks(scheduled) : intervalTicks(scheduled);
+  return scheduled;
+}
+
+/** Of two decorators on one method, the scheduler uses the upper one. */
+function isCron(method: Method): boolean {
+  if (!Reflect.hasMetadata(CRON, method)) return false;
+  return (
+    !Reflect.hasMetadata(INTERVAL, method) || Reflect.getMetadata('SCHEDULER_TYPE', method) === CRON_TYPE
+  );
+}
+
+/** `SchedulerType.CRON`. */
+const CRON_TYPE = 1;
+
+function intervalTicks(scheduled: Method): TickNow {
+  const { timeout } = (Reflect.getMetadata(INTERVAL, scheduled) ?? {}) as { readonly timeout?: unknown };
+  // As setInterval reads it.
+  const period = Math.trunc(Number(timeout)) >= 1 ? Math.trunc(Number(timeout)) : 1;
+  return () => {
+    const at = Math.floor(Date.now() / period) * period;
+    return Promise.resolve({ at, until: at + period });
+  };
+}
+
+/** Asks the running job, because the application can change its time. So a job without a name gets one. */
+function cronTicks(scheduled: Method): TickNow {
+  const options = Reflect.getMetadata(CRON, scheduled) as { readonly name?: string };
+  const name = options.name || randomUUID();
+  Reflect.defineMetadata(CRON, { ...options, name }, scheduled);
+  const seen = new WeakSet<Date>();
+  return async (modules) => {
+    // A job that is due at its start fires before it is registered.
+    await Promise.resolve();
+    // An application that imports the scheduler twice has two jobs of the name.
+    const [fired] = providersWith('getCronJobs', modules)
+      .flatMap(({ instance }) => (instance as Registry).getCronJobs().get(name) ?? [])
+      .map((job) => ({ job, firing: job.lastDate() }))
+      .flatMap(({ job, firing }) => (firing && !seen.has(firing) ? [{ job, firing }] : []))
+      .sort((one, other) => other.firing.getTime() - one.firing.getTime());
+    if (fired === undefined) return undefined;
+    // Later, because a job that has missed its next tick fires twice at once, with one date.
+    queueMicrotask(() => seen.add(fired.firing));
+    return lastTick(fired.job, fired.firing.getTime());
+  };
+}
+
+/** The last scheduled instant up to a time. A cron only tells the next one, so this looks back further and further. */
+function lastTick(job: CronJob, time: number): Tick {
+  const { cronTime } = job;
+  if (cronTime.realDate === true) return { at: Number(cronTime.source), until: Number(cronTime.source) };
+  const inZone = job.nextDate();
+  const after = (start: number): number =>
+    cronTime.getNextDateFrom(inZone.plus(start - inZone.toMillis())).toMillis();
+  let at = Infinity;
+  for (let back = 1_000; at > time; back *= 2) at = after(time - back);
+  let until = after(at);
+  while (until <= time && until > at) [at, until] = [until, after(until)];
+  return { at, until };
+}
+
+interface Provider {
+  readonly name: unknown;
+  readonly instance: unknown;
+  readonly metatype: { readonly prototype: unknown } | null;
+}
+
+function providersOf(modules: ModulesContainer): readonly Provider[] {
+  return [...modules.values()].flatMap(({ providers }) => [...providers.values()]);
+}
+
+/** By a method, because a bundler may rename classes. */
+function providersWith(
+  method: keyof Explorer | keyof Registry,
+  modules: ModulesContainer,
+): readonly Provider[] {
+  return providersOf(modules).filter(
+    ({ metatype }) => typeof metatype === 'function' && method in Object(metatype.prototype),
+  );
+}

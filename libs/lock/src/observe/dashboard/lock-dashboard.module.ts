@@ -1,0 +1,101 @@
+import { Module, type CanActivate, type DynamicModule, type ModuleMetadata, type Type } from '@nestjs/common';
+import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { fromText, type Settings } from '../../contracts/settings.js';
+import {
+  DASHBOARD_SETTINGS,
+  LockPageController,
+  LockReleaseController,
+  mount,
+  type DashboardSettings,
+} from './lock-dashboard.controller.js';
+
+/**
+ * What `LockDashboardModule.forRoot` is given.
+ *
+ * @publicApi
+ */
+export interface LockDashboardOptions {
+  /**
+   * Where the page is, below the application's global prefix.
+   *
+   * @defaultValue `'locks'`
+   */
+  readonly path?: string;
+  /**
+   * Guards of the application that protect every request: for the page, its data and its files. All of them have to agree.
+   * With `'none'`, every visitor of the server sees the keys of all locks.
+   */
+  readonly guards: readonly (Type<CanActivate> | CanActivate)[] | 'none';
+  /** Modules that provide what the guards need. */
+  readonly imports?: ModuleMetadata['imports'];
+  /**
+   * Whether visitors may take a lock away from its holder. Without it neither the button nor its route exists.
+   *
+   * @defaultValue false
+   */
+  readonly release?: boolean;
+}
+
+const OPTIONS: OptionNames<LockDashboardOptions> = { path: true, guards: true, imports: true, release: true };
+const WHERE = 'LockDashboardModule.forRoot';
+
+/**
+ * A live page of all locks, with their holders and waiters. Import it beside `LockModule`.
+ *
+ * @example
+ * ```ts
+ * LockDashboardModule.forRoot({ path: 'locks', guards: [AdminGuard] })
+ * ```
+ *
+ * @publicApi
+ */
+@Module({})
+export class LockDashboardModule {
+  /**
+   * Puts the page into the application, behind its guards.
+   *
+   * @throws {LockConfigurationError} an option is unknown or has a value that can't work.
+   */
+  static forRoot(
+    typed: Omit<LockDashboardOptions, 'release'> & Settings<Pick<LockDashboardOptions, 'release'>>,
+  ): DynamicModule;
+  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  static forRoot(options: LockDashboardOptions): DynamicModule;
+  static forRoot(
+    typed: Omit<LockDashboardOptions, 'release'> & Settings<Pick<LockDashboardOptions, 'release'>>,
+  ): DynamicModule {
+    const options = fromText<LockDashboardOptions>(typed, { release: 'boolean' });
+    checkOptions(options);
+    const { path = 'locks', guards, imports = [], release = false } = options;
+    const settings: DashboardSettings = { path, guards: guards === 'none' ? [] : guards, release };
+    const controllers = release ? [LockPageController, LockReleaseController] : [LockPageController];
+    return {
+      module: LockDashboardModule,
+      imports,
+      controllers: controllers.map((controller) => mount(controller, settings)),
+      providers: [{ provide: DASHBOARD_SETTINGS, useValue: settings }],
+    };
+  }
+}
+
+function checkOptions(options: LockDashboardOptions): void {
+  checkKnownOptions(WHERE, options, OPTIONS, 'options of locks belong into LockModule.forRoot');
+  const { guards, path, release } = options;
+  if (release !== undefined && typeof release !== 'boolean') {
+    throw new LockConfigurationError(
+      `${WHERE}: release must be true or false, but got ${JSON.stringify(release)}.`,
+    );
+  }
+  if (guards !== 'none' && (!Array.isArray(guards) || guards.length === 0)) {
+    throw new LockConfigurationError(
+      `${WHERE}: guards are missing. Give an array of them, such as [AdminGuard], or 'none' to show the keys of all locks ` +
+        'to every visitor of the server.',
+    );
+  }
+  if (path !== undefined && (typeof path !== 'string' || !/^\/?[\w-]+(\/[\w-]+)*\/?$/.test(path))) {
+    throw new LockConfigurationError(
+      `${WHERE}: path must be one or more words between slashes, such as 'admin/locks', but got ${JSON.stringify(path)}.`,
+    );
+  }
+}

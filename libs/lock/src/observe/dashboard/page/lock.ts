@@ -1,0 +1,282 @@
+import { html, nothing, svg, type TemplateResult } from 'lit-html';
+import type { ListedHolder, ListedWaiter } from '../../../contracts/lock-list.js';
+import type { LockLane, LockPicture } from '../../watch/picture.types.js';
+import { callerOf, clock, count, duration, onHost, limitText, stateOf } from '../../watch/words.js';
+import {
+  activity,
+  AXIS_LINES,
+  axisLabels,
+  bar,
+  handOffs,
+  heading,
+  marks,
+  more,
+  peopleOf,
+  place,
+  time,
+  waitOf,
+  waits,
+} from './drawing.js';
+import type { Actions, PageState } from './state.js';
+
+/*
+ * One lock, opened: is its holder slow, or dead? Do other keys of the template have the same problem?
+ */
+
+/** Height of a row. */
+const PITCH = 28;
+
+export function lockIntroduction(
+  picture: LockPicture,
+  headline: TemplateResult,
+  actions: Actions,
+  now: number,
+): TemplateResult {
+  const { lane, mayRelease, store } = picture;
+  const [holder] = lane.holders;
+  // While the store doesn't answer, the page can't know whether a call holds the lock.
+  if (holder === undefined && !store.isAvailable) return headline;
+  return html`
+    <div class="introduction">
+      <div>
+        ${headline}
+        <p>${holderSentence(lane)}</p>
+      </div>
+      <button @click=${() => actions.copy(lockText(picture, now))}>Copy as text</button>
+      ${mayRelease && holder !== undefined ? html`<button @click=${actions.askRelease}>Release…</button>` : nothing}
+    </div>
+    ${holder === undefined ? nothing : facts(holder, actions, now)}
+  `;
+}
+
+function holderSentence({ holders, holds, usualHold }: LockLane): TemplateResult {
+  const [holder] = holders;
+  const usually = usualHold === undefined ? '' : ` It usually takes ${duration(usualHold)}.`;
+  if (holder === undefined) return html`It has no holder.${usually}`;
+  const { held, process } = holder;
+  const { host } = process;
+  const others =
+    holders.length > 1
+      ? ` So ${holders.length === 2 ? 'does' : 'do'} ${count(holders.length - 1, 'other')}.`
+      : '';
+  /** Whether the card has a row for the holder, which says more about its process. Phones have no room for that. */
+  const hasRow = holds.length > 0;
+  const since = held === undefined ? ' holds it' : html` has held it for <b>${duration(held)}</b>`;
+  return html`<b>${callerOf(holder)}</b
+    >${host === '' ? nothing : html` on <b>${host}</b>`}${since}.${others}${usually}
+    <span class=${hasRow ? 'phone' : ''}>${healthOf(holder)}</span>`;
+}
+
+function healthOf({ process, remaining }: ListedHolder): string {
+  if (process.pid === 0) return '';
+  if (process.isAsked === false)
+    return remaining === undefined ? '' : `Its lease ends in ${duration(remaining)} unless it is renewed.`;
+  if (!process.answers) {
+    const end = remaining === undefined ? '' : ` Its lease ends in ${duration(remaining)}.`;
+    return `The process does not answer.${end}`;
+  }
+  return remaining === undefined ? 'The process is alive.' : 'The process is alive: it renews its lease.';
+}
+
+function facts(holder: ListedHolder, { copy }: Actions, now: number): TemplateResult {
+  const { trace, process, held, token } = holder;
+  const limit = limitText(holder);
+  const traceButton = (id: string) =>
+    html`<button class="trace" title="Copy" @click=${() => copy(id)}><code>${id}</code></button>`;
+  return html`<dl>
+    ${trace === undefined ? nothing : fact('Trace', traceButton(trace))}
+    ${process.pid === 0 ? nothing : fact('Process', `${process.pid}${onHost(process)}`)}
+    ${held === undefined ? nothing : fact('Held since', clock(now - held))}
+    ${token === undefined ? nothing : fact('Fencing token', token)}
+    ${limit === '' ? nothing : fact('Limit', limit)}
+  </dl>`;
+}
+
+function fact(name: string, value: unknown): TemplateResult {
+  return html`<div>
+    <dt>${name}</dt>
+    <dd>${value}</dd>
+  </div>`;
+}
+
+export function lockCard({ lane, queue, moreQueued, siblings }: LockPicture): TemplateResult {
+  const turnedAway = lane.waiters.filter(({ turnedAwayCount }) => turnedAwayCount > 0);
+  const hasWaiters = queue.length > 0 || turnedAway.length > 0;
+  return html`<section class="card single" aria-label="One lock">
+    ${AXIS_LINES}
+    <div class="row axis"><span class="name">Holders</span>${axisLabels()}<b class="who">Now</b></div>
+    ${lane.holds.length === 0 ? crowdedRow(lane) : holderRows(lane)}
+    ${hasWaiters ? heading('Waiters') : nothing} ${queue.map(queueRow)} ${more(moreQueued)}
+    ${turnedAway.map(
+      ({ label, turnedAway: ages, turnedAwayCount }) =>
+        html`<div class="row queued">
+          <span class="name second">Turned away</span>${time(marks(ages, { top: 9, height: 10 }), PITCH)}
+          <span class="who"
+            ><b class="figure">${turnedAwayCount.toLocaleString('en')}</b
+            ><span class="phone second">turned away</span
+            ><span class="label">${callerOf({ label })}</span></span
+          >
+        </div>`,
+    )}
+    ${siblings.length === 0 ? nothing : heading(`Other keys of ${lane.template ?? lane.key}`)}
+    ${siblings.map(
+      ({ key, holds, usualHold }) =>
+        html`<div class="row sibling">
+          <span class="name" title=${key}>${ownPart(key, lane.template)}</span>
+          ${time(
+            holds.map((hold) => bar(hold, { top: 8, height: 12, class: 'usual' })),
+            PITCH,
+          )}
+          <span class="who second">usually ${duration(usualHold)}</span>
+        </div>`,
+    )}
+  </section>`;
+}
+
+/** The part of a key that differs from others of its template. */
+function ownPart(key: string, template = ''): string {
+  const fixed = template.split('<')[0] ?? '';
+  return key.startsWith(fixed) && key.length > fixed.length ? key.slice(fixed.length) : key;
+}
+
+/** A row for each server, with its holds and its holders of now. */
+function holderRows({ holds, holders, trouble }: LockLane): TemplateResult {
+  const hosts = [
+    ...new Set([...holds, ...holders.map(({ process }) => process)].map(({ host }) => host)),
+  ].sort();
+  const drawings = hosts.map((host, row) => {
+    const top = row * PITCH + 4;
+    return holds
+      .filter((hold) => hold.host === host)
+      .map((hold) => {
+        const isStuck = hold.to === 0 && isLong(trouble);
+        const drawn = bar(hold, { top, height: 20, class: isStuck ? 'stuck' : 'hold' });
+        // Shorter holds have no room for a label.
+        const label =
+          hold.to === 0 && place(hold.from) < 67
+            ? svg`<text x="${place(hold.from)}%" dx="8" y=${top + 14}>${hold.label}</text>`
+            : nothing;
+        return [drawn, label];
+      });
+  });
+  return html`<div class="row hosts">
+    <span class="name">${hosts.map((host) => html`<span>${host}</span>`)}</span>
+    ${time([handOffs(holds, hosts, PITCH), drawings], hosts.length * PITCH)}
+    <span class="who">
+      ${hosts.map((host) => html`<span>${holders.filter(({ process }) => process.host === host).map((holder) => holderNow(holder, trouble))}</span>`)}
+    </span>
+  </div>`;
+}
+
+function isLong(trouble: LockLane['trouble']): boolean {
+  return trouble === 'stuck' || trouble === 'stuck behind';
+}
+
+/** A holder of now. Each renewal of its lease is an upstroke. */
+function holderNow({ held, process, remaining }: ListedHolder, trouble: LockLane['trouble']): TemplateResult {
+  const age = html`<b class=${isLong(trouble) ? 'stuck-text' : ''}
+    >${held === undefined ? 'held' : duration(held)}</b
+  >`;
+  if (process.pid === 0) return age;
+  if (process.isAsked === false)
+    return remaining === undefined ? age : html`${age} lease: ${duration(remaining)} left`;
+  if (!process.answers) {
+    const end = remaining === undefined ? '' : `, its lease ends in ${duration(remaining)}`;
+    return html`${age} <span class="stuck-text">does not answer${end}</span>`;
+  }
+  if (remaining === undefined) return html`${age} alive`;
+  return html`${age}
+    <svg width="78" height="11" aria-hidden="true">
+      <path class="renewals" d="M0 1${'l11 9v-9'.repeat(6)}l11 9"></path>
+    </svg>
+    alive, renews its lease`;
+}
+
+/** In place of {@link holderRows}, when there are too many holds to tell them apart. */
+function crowdedRow({ activity: steps, usualHold }: LockLane): TemplateResult {
+  return html`<div class="row sibling">
+    <span class="name">all servers</span>
+    ${time(activity(steps, { height: 52, line: 25.5, above: 20, below: 19, class: 'hold' }), 52)}
+    <span class="who second"
+      >${usualHold === undefined ? nothing : `usually held ${duration(usualHold)}`}</span
+    >
+  </div>`;
+}
+
+function queueRow(waiter: ListedWaiter, place: number): TemplateResult {
+  const { process, waited, holds } = waiter;
+  const limit = limitText(waiter);
+  const also = [
+    ...(limit === '' ? [] : [`limit: ${limit}`]),
+    ...holds.map(({ key, waiting }) => `holds ${key}${waiting === 0 ? '' : `, ${waiting} wait`}`),
+  ].join('; ');
+  return html`<div class="row queued">
+    <span class="name second">${process.host}</span>${time(waits([waited], PITCH), PITCH)}
+    <span class="who">
+      ${peopleOf(1)}<span class="second">${place + 1}</span>
+      <span class="label">${callerOf(waiter)} <span class="also">${also}</span></span>
+    </span>
+    <span class=${process.answers ? 'waited' : 'waited silent'}
+      >${process.answers ? waitOf(waited) : 'does not answer'}</span
+    >
+  </div>`;
+}
+
+/** Asks before a release, because the holder may still be running. */
+export function releaseDialog(
+  { lock, isReleasing }: PageState,
+  { keep, release }: Actions,
+): TemplateResult | typeof nothing {
+  if (!isReleasing || lock === undefined || lock === 'gone') return nothing;
+  const [holder] = lock.lane.holders;
+  const [next] = lock.queue;
+  if (holder === undefined) return nothing;
+  const method = callerOf(holder);
+  return html`<dialog aria-labelledby="question" @close=${keep}>
+    <h2 id="question">Take ${lock.lane.key} away from ${holder.process.host || method}?</h2>
+    <p>
+      ${
+        holder.process.answers
+          ? `${method} goes on running, because nothing can stop it from outside. Until it heeds its signal, two calls may run at the same time.`
+          : `${method} may still be running: its process does not answer. Then two calls run at the same time.`
+      }
+    </p>
+    <p class="second">
+      ${
+        next === undefined
+          ? 'No call waits for it.'
+          : `Next in line: ${callerOf(next)}${onHost(next.process)}. It may hang at the same place.`
+      }
+    </p>
+    <form method="dialog">
+      <button autofocus>Keep it</button
+      ><button class="danger" type="button" @click=${release}>Release</button>
+    </form>
+  </dialog>`;
+}
+
+/** The lock as a message to a colleague. */
+export function lockText(picture: LockPicture, now: number): string {
+  const { lane, queue, moreQueued } = picture;
+  const usually = lane.usualHold === undefined ? '' : `, usually ${duration(lane.usualHold)}`;
+  const holders = lane.holders.map(({ label, process, held, trace, token }) => {
+    const pid = process.pid === 0 ? '' : ` (process ${process.pid})`;
+    return [
+      `Holder: ${callerOf({ label, process })}${onHost(process)}${pid}`,
+      ...(held === undefined ? [] : [`held since ${clock(now - held)}, for ${duration(held)}${usually}`]),
+      ...(trace === undefined ? [] : [`trace ${trace}`]),
+      ...(token === undefined ? [] : [`token ${token}`]),
+      ...(process.answers ? [] : ['does not answer']),
+    ].join(', ');
+  });
+  const waiters = queue.map(
+    ({ label, process, waited }, place) =>
+      `${place + 1}. ${callerOf({ label, process })}${onHost(process)}, ${duration(waited)}`,
+  );
+  return [
+    `${stateOf(lane).answer}.`,
+    ...holders,
+    ...(waiters.length === 0 ? ['No call waits.'] : ['Waiting:', ...waiters]),
+    ...(moreQueued === 0 ? [] : [`and ${moreQueued} more`]),
+  ].join('\n');
+}

@@ -1,0 +1,224 @@
+import { html, nothing, svg, type TemplateResult } from 'lit-html';
+import { repeat } from 'lit-html/directives/repeat.js';
+import type { ListedHolder } from '../../../contracts/lock-list.js';
+import type { JobRow, LockLane, Overview, TemplateRow, WaiterGroup } from '../../watch/picture.types.js';
+import { callerOf, duration, onHost, lastTime, rate, stateOf } from '../../watch/words.js';
+import {
+  activity,
+  AXIS_LINES,
+  axisLabels,
+  bar,
+  heading,
+  marks,
+  more,
+  outlines,
+  peopleOf,
+  time,
+  waitOf,
+  waits,
+} from './drawing.js';
+import { lockAddress, searchAddress } from './state.js';
+
+/** The table of all locks: those in trouble, those as usual, and the jobs. */
+export function overviewCard(overview: Overview, lanes: readonly LockLane[], now: number): TemplateResult {
+  const { moreTroubled, templates, moreTemplates, jobs, found, moreFound = 0 } = overview;
+  const { held = [], moreHeld = 0 } = found === undefined ? overview : {};
+  const isSearch = found !== undefined;
+  const hasTrouble = lanes.length > 0;
+  const turnsAway = [...lanes, ...templates].some(({ turnedAway }) => turnedAway > 0);
+  return html`<section class="card" aria-label="Locks">
+    ${AXIS_LINES} ${axis(turnsAway)}
+    ${repeat(
+      lanes,
+      ({ strategy, key }) => `${strategy} ${key}`,
+      (lane, place) => (place === 0 && isOpened(lane) ? openedLane(lane) : laneRow(lane)),
+    )}
+    ${more(isSearch ? moreFound : moreTroubled)}
+    ${isSearch && !hasTrouble ? html`<p class="row head"><span class="name">No lock matches.</span></p>` : nothing}
+    ${held.length > 0 ? [heading('Held now'), held.map(laneRow), more(moreHeld)] : nothing}
+    ${(hasTrouble || held.length > 0) && templates.length > 0 ? heading('As usual') : nothing}
+    ${repeat(templates, nameOf, templateRow)} ${more(moreTemplates)}
+    ${jobs.length > 0 ? heading('Jobs', 'Last run') : nothing}
+    ${repeat(jobs, nameOf, (job) => jobRow(job, now))}
+  </section>`;
+}
+
+/** Holders of one lock that are shown in the overview. */
+const MAX_HOLDERS = 5;
+
+function isOpened({ trouble }: LockLane): boolean {
+  return trouble !== undefined && trouble !== 'crowded';
+}
+
+function axis(turnsAway: boolean): TemplateResult {
+  return html`<div class="row axis">
+    ${axisLabels()}<b class="who">Now</b><span class="waited">Wait</span><span class="held">Held</span>
+    ${turnsAway ? html`<span class="away">Turned away</span>` : nothing}
+  </div>`;
+}
+
+/** The worst lock, with a row for each holder and each method that waits. */
+function openedLane(lane: LockLane): TemplateResult {
+  const { key, strategy, holders, holds, waiters, trouble, usualHold } = lane;
+  const [{ trace } = {}] = holders;
+  const past = holds
+    .filter(({ to }) => to > 0)
+    .map((hold) => bar(hold, { top: 11, height: 20, class: 'hold' }));
+  const className = trouble === 'lost' ? 'hold' : 'stuck';
+  const holderRow = (holder: ListedHolder, place: number): TemplateResult => {
+    const now = bar({ from: holder.held ?? 0, to: 0 }, { top: 11, height: 20, class: className });
+    return html`<div class="row holder">
+      ${time([place === 0 ? past : nothing, now], 42)}
+      <span class="who">
+        ${peopleOf(1, className)}
+        <span class="label">
+          <b>${callerOf(holder)}</b><span>${onHost(holder.process)}</span>
+          ${holder.process.answers ? nothing : html`<span class="stuck-text">does not answer</span>`}
+        </span>
+      </span>
+      <span class="held">
+        <b class="${className}-text">${holder.held === undefined ? nothing : duration(holder.held)}</b>
+        ${usualHold === undefined ? nothing : html`<span class="second">usually ${duration(usualHold)}</span>`}
+      </span>
+    </div>`;
+  };
+  return html`<section class="open">
+    <div class="title">
+      <a href=${lockAddress(key, strategy)}>${key}</a>
+      <span class="second">
+        ${trouble === 'stuck' ? nothing : troubleLine(lane)}
+        ${trace === undefined || trouble !== 'stuck' ? nothing : html`trace <code>${trace.slice(0, 8)}</code>`}
+      </span>
+    </div>
+    ${holders.length === 0 ? html`<div class="row holder">${time(past, 42)}</div>` : nothing}
+    ${holders.slice(0, MAX_HOLDERS).map(holderRow)} ${more(holders.length - MAX_HOLDERS)}
+    ${waiters.map(groupRow)}
+  </section>`;
+}
+
+/** The second line of a lock: its holder, or what is wrong. */
+function troubleLine(lane: LockLane): string {
+  const { key, trouble, rate: perSecond, holders } = lane;
+  const [holder] = holders;
+  if (trouble === 'crowded') return ['crowded, but moving', rate(perSecond)].filter(Boolean).join(': ');
+  if (trouble === 'stuck behind' || trouble === 'lost') return stateOf(lane).answer.slice(key.length + 1);
+  return holder === undefined ? 'free' : `${holder.label ?? 'held'}${onHost(holder.process)}`;
+}
+
+function groupRow({
+  label,
+  count: waiting,
+  waits: ages,
+  turnedAway,
+  turnedAwayCount,
+}: WaiterGroup): TemplateResult {
+  return html`<div class="row group">
+    ${time([waits(ages, 24), marks(turnedAway, { top: 10.5, height: 3 })], 24)}
+    <span class="who">${peopleOf(waiting)}<span class="label">${callerOf({ label })}</span></span>
+    <span class="waited">${waitOf(ages[0])}</span>
+    <span class="away">${turnedAwayCount === 0 ? nothing : turnedAwayCount.toLocaleString('en')}</span>
+  </div>`;
+}
+
+/** Any other lock, in one row: holders above its line, waiters below. */
+function laneRow(lane: LockLane): TemplateResult {
+  const { key, strategy, trouble, holders, holds, waiting, waiters, turnedAway, usualHold } = lane;
+  const isCrowded = trouble === 'crowded' || holds.length === 0;
+  const held = trouble === 'crowded' ? usualHold : holders[0]?.held;
+  const longest = waiters[0]?.waits[0];
+  const className = trouble === 'stuck' ? 'stuck' : trouble === 'stuck behind' ? 'hatched' : 'hold';
+  const bars = holds.map((hold) =>
+    bar(hold, { top: 13.5, height: 12, class: hold.to === 0 ? className : 'hold' }),
+  );
+  const queue = isCrowded ? lane.activity : { taken: [], waited: lane.activity.waited };
+  return html`<div class="row lane">
+    <span class="name">
+      <a href=${lockAddress(key, strategy)}>${key}</a><span class="second">${troubleLine(lane)}</span>
+    </span>
+    ${time([activity(queue, { height: 52, line: 25.5, above: 14, below: 19, class: 'hold' }), isCrowded ? nothing : bars], 52)}
+    <span class="who">
+      ${peopleOf(waiting)}
+      ${waiting > 4 || waiters[0] === undefined ? nothing : html`<span class="label">${callerOf(waiters[0])}</span>`}
+    </span>
+    <span class="waited">${waitOf(longest)}</span>
+    <span class="held">${held === undefined ? nothing : duration(held)}</span>
+    <span class="away">${turnedAway === 0 ? nothing : turnedAway.toLocaleString('en')}</span>
+  </div>`;
+}
+
+/** All keys of one template together. */
+function templateRow(row: TemplateRow): TemplateResult {
+  const { waiting, wait, held, turnedAway, leader } = row;
+  const drawing =
+    leader === undefined
+      ? usualActivity(row)
+      : bar({ from: held ?? 0, to: 0 }, { top: 14, height: 4, class: 'usual' });
+  return html`<div class="row usual">
+    <span class="name">${templateName(row)}<span class="pace">${paceOf(row)}</span></span>
+    ${time(drawing)}
+    <span class="who">${peopleOf(waiting)}</span>
+    <span class="waited">${leader === undefined ? duration(wait) : nothing}</span>
+    <span class="held">${held === undefined ? nothing : duration(held)}</span>
+    <span class="away">${turnedAway === 0 ? nothing : turnedAway.toLocaleString('en')}</span>
+  </div>`;
+}
+
+function usualActivity({ activity: steps }: Pick<TemplateRow, 'activity'>): TemplateResult {
+  return activity(steps, { height: 32, line: 19.5, above: 7, below: 6, class: 'usual' });
+}
+
+type Named = Pick<TemplateRow, 'strategy' | 'template'>;
+
+/** Unique, because two strategies can have the same template. */
+function nameOf({ strategy, template }: Named): string {
+  return `${strategy} ${template}`;
+}
+
+/** A link to the locks of a template. Its fixed part stands out. */
+function templateName({ strategy, template }: Named): TemplateResult {
+  const start = template.indexOf('<');
+  if (start === -1) return html`<a href=${lockAddress(template, strategy)}>${template}</a>`;
+  const fixed = template.slice(0, start);
+  return html`<a href=${searchAddress(fixed)}
+    >${fixed}<span class="second">${template.slice(start)}</span></a
+  >`;
+}
+
+function paceOf({ limit = 1, holding, rate: perSecond, leader }: TemplateRow): unknown {
+  if (leader !== undefined) return `${leader} leads`;
+  if (limit === 1 || limit > 10) return limit === 1 ? rate(perSecond) : `${holding} of ${limit}`;
+  const squares = Array.from({ length: limit }, (_, place) => {
+    const isTaken = place < holding;
+    return svg`<rect class=${isTaken ? 'usual' : 'free'} x=${place * 8 + 0.5} y="0.5" width="5" height="9" rx="1"></rect>`;
+  });
+  return html`<svg width=${limit * 8 - 2} height="10" role="img" aria-label="${holding} of ${limit} hold it">
+    ${squares}
+  </svg>`;
+}
+
+function jobRow(job: JobRow, now: number): TemplateResult {
+  const { runs, last, elsewhere = [] } = job;
+  const skipped = elsewhere.at(-1);
+  const isElsewhere = skipped !== undefined && (last === undefined || skipped < last.to);
+  const drawing =
+    runs.length === 0
+      ? usualActivity(job)
+      : runs.map((run) => bar(run, { top: 10, height: 12, class: 'usual' }));
+  return html`<div class="row usual job">
+    <span class="name">${templateName(job)}</span>
+    ${time([drawing, outlines(elsewhere)])}
+    <span class="who">
+      ${
+        isElsewhere
+          ? html`<span><span class="host other">elsewhere, </span>${lastTime(skipped, now)}</span>`
+          : last === undefined
+            ? html`<span class="second">no run yet</span>`
+            : html`<span
+                ><span class="host">${last.host}, </span
+                >${last.to === 0 ? 'running' : lastTime(last.to, now)}</span
+              >`
+      }
+    </span>
+    <span class="held">${last === undefined || isElsewhere ? nothing : duration(last.from - last.to)}</span>
+  </div>`;
+}

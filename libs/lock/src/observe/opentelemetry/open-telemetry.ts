@@ -1,0 +1,113 @@
+import * as api from '@opentelemetry/api';
+import type { Attributes, Histogram } from '@opentelemetry/api';
+import { LockBusyError, LockError, LockLostError, LockUnavailableError } from '../../contracts/lock-error.js';
+import { LockInstrumentation, type LockEvent } from '../../contracts/lock-events.js';
+import { OTHER_KEYS, resourceOf } from '../../contracts/lock-key.js';
+import { exportOf, unfitPackage } from '../../contracts/optional-packages.js';
+
+const { SpanKind, SpanStatusCode, trace } = api;
+/** Undefined before version 1.3. */
+const metrics = exportOf(api, 'metrics') as typeof api.metrics;
+
+const SCOPE = 'nestjs-distributed-lock';
+
+/** From a free lock to a long job. The SDK's own bounds are meant for milliseconds: its first bucket ends at 5. */
+const BUCKET_BOUNDS_S = [
+  0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 4, 5, 7.5, 10, 30, 60, 300, 900,
+  3600,
+];
+
+/**
+ * Spans and metrics of every lock: `LockModule.forRoot({ instrumentation: openTelemetry() })`. Start the application's
+ * OpenTelemetry SDK first.
+ *
+ * Spans `lock.wait` and `lock.hold`; histograms `lock.wait.duration` and `lock.hold.duration` in seconds; counter
+ * `lock.requests`. Attributes: `lock.resource`, `lock.strategy`, `lock.caller`, and on metrics `lock.outcome`.
+ * `lock.resource` is the key as it stands on the method, else the part of the key before the colon, else `<other keys>`. It
+ * is never a raw key, for cardinality and privacy.
+ *
+ * @throws {LockConfigurationError} this version of `@opentelemetry/api` has no metrics.
+ *
+ * @publicApi
+ */
+export function openTelemetry(): LockInstrumentation {
+  if (metrics === undefined)
+    throw unfitPackage('openTelemetry()', '@opentelemetry/api', 'the installed one has no metrics');
+  return new OpenTelemetryInstrumentation();
+}
+
+class OpenTelemetryInstrumentation extends LockInstrumentation {
+  private readonly tracer = trace.getTracer(SCOPE);
+  private readonly meter = metrics.getMeter(SCOPE);
+  private readonly requests = this.meter.createCounter('lock.requests', {
+    description: 'Locks that calls wanted, by outcome.',
+  });
+  private readonly waitDuration = this.meter.createHistogram('lock.wait.duration', {
+    description: 'How long a call waited for a lock.',
+    unit: 's',
+    advice: { explicitBucketBoundaries: BUCKET_BOUNDS_S },
+  });
+  private readonly holdDuration = this.meter.createHistogram('lock.hold.duration', {
+    description: 'How long a lock was held.',
+    unit: 's',
+    advice: { explicitBucketBoundaries: BUCKET_BOUNDS_S },
+  });
+
+  override wait<T>(call: LockEvent, waiting: () => Promise<T>): Promise<T> {
+    return this.measure('lock.wait', call, waiting, this.waitDuration, (attributes) =>
+      this.requests.add(1, attributes),
+    );
+  }
+
+  override hold<T>(call: LockEvent, work: () => Promise<T>): Promise<T> {
+    return this.measure('lock.hold', call, work, this.holdDuration, () => undefined);
+  }
+
+  override traceId(): string | undefined {
+    return trace.getActiveSpan()?.spanContext().traceId;
+  }
+
+  private measure<T>(
+    name: string,
+    call: LockEvent,
+    work: () => Promise<T>,
+    duration: Histogram,
+    count: (attributes: Attributes) => void,
+  ): Promise<T> {
+    const attributes = attributesOf(call);
+    const startedAt = performance.now();
+    return this.tracer.startActiveSpan(name, { kind: SpanKind.INTERNAL, attributes }, async (span) => {
+      let outcome = SUCCESS;
+      try {
+        return await work();
+      } catch (error) {
+        outcome = outcomeOf(error);
+        // A busy lock is a normal outcome, no fault.
+        if (!(error instanceof LockBusyError))
+          span.setStatus({ code: SpanStatusCode.ERROR, message: outcome });
+        throw error;
+      } finally {
+        const measured = { ...attributes, 'lock.outcome': outcome };
+        span.setAttribute('lock.outcome', outcome).end();
+        duration.record((performance.now() - startedAt) / 1_000, measured);
+        count(measured);
+      }
+    });
+  }
+}
+
+const SUCCESS = 'ok';
+
+function attributesOf({ key, template, strategy, label }: LockEvent): Attributes {
+  const resource = template ?? (key.includes(':') ? resourceOf(key) : OTHER_KEYS);
+  return { 'lock.resource': resource, 'lock.strategy': strategy, 'lock.caller': label };
+}
+
+function outcomeOf(error: unknown): string {
+  if (error instanceof LockBusyError) return 'busy';
+  if (error instanceof LockUnavailableError) return 'unavailable';
+  // A method that obeys its signal often fails with an AbortError, whose cause is the loss.
+  if (error instanceof LockLostError || (error as Error | undefined)?.cause instanceof LockLostError)
+    return 'lost';
+  return error instanceof LockError ? error.code : 'failed';
+}

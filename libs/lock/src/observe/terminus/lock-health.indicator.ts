@@ -1,0 +1,115 @@
+import { randomUUID } from 'node:crypto';
+import { Inject, Injectable, type Type } from '@nestjs/common';
+import { ModuleRef } from '@nestjs/core';
+import * as terminus from '@nestjs/terminus';
+import { readDuration } from '../../contracts/lock-call-options.js';
+import { LockBusyError } from '../../contracts/lock-error.js';
+import { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
+import { exportOf, unfitPackage } from '../../contracts/optional-packages.js';
+import { type Settings } from '../../contracts/settings.js';
+
+/** Makes the results since Terminus 11. */
+const IndicatorService = exportOf(terminus, 'HealthIndicatorService') as Type | undefined;
+
+/** How an indicator says "down" in Terminus 10, which counts every returned result as healthy. */
+const HealthCheckError = exportOf(terminus, 'HealthCheckError') as
+  (new (message: string, causes: object) => Error) | undefined;
+
+/** The options of {@link LockHealthIndicator.isHealthy}. */
+export interface LockHealthOptions {
+  /**
+   * The name of the strategy to check.
+   *
+   * @defaultValue all of them
+   */
+  readonly strategy?: string;
+  /**
+   * Milliseconds within which the lock must answer.
+   *
+   * @defaultValue 1000
+   */
+  readonly timeout?: number;
+}
+
+/**
+ * Checks that locks can be taken, by taking one with a key of its own: `health.check([() => lockHealth.isHealthy('locks')])`.
+ * Provide it beside `TerminusModule`.
+ *
+ * @publicApi
+ */
+@Injectable()
+export class LockHealthIndicator {
+  private readonly id = randomUUID();
+  /**
+   * By strategy and timeout. Checks that run at the same time share one try, or the later ones would only wait behind the first.
+   */
+  private readonly tries = new Map<string, Promise<string>>();
+
+  /**
+   * @param health - the `HealthIndicatorService`. Terminus 10 has none, and ignores this parameter.
+   * @throws {LockConfigurationError} this version of Terminus can't work.
+   */
+  constructor(
+    @Inject(IndicatorService ?? ModuleRef) private readonly health: object,
+    @Inject(LockStrategyProvider) private readonly strategies: LockStrategyProvider,
+  ) {
+    if (IndicatorService === undefined && HealthCheckError === undefined) {
+      throw unfitPackage(
+        'LockHealthIndicator',
+        '@nestjs/terminus',
+        'the installed one has no HealthIndicatorService',
+      );
+    }
+  }
+
+  /**
+   * Up with the time of each strategy, or down with the message of the one that failed.
+   *
+   * @throws with Terminus 10, its `HealthCheckError` in place of the result "down".
+   */
+  async isHealthy<const Key extends string>(
+    key: Key,
+    { strategy, timeout: typed = 1_000 }: Settings<LockHealthOptions> = {},
+  ): Promise<Record<Key, terminus.HealthIndicatorResult[string]>> {
+    const timeout = typeof typed === 'string' ? readDuration('LockHealthIndicator', 'timeout', typed) : typed;
+    const names = strategy === undefined ? this.strategies.names : [strategy];
+    const tried = await Promise.all(names.map((name) => this.tryLock(name, timeout)));
+    const details = Object.fromEntries(names.map((name, place) => [name, tried[place] ?? '']));
+    const status = tried.some((result) => result.startsWith(DOWN)) ? 'down' : 'up';
+    if (IndicatorService !== undefined) {
+      const indicator = (this.health as terminus.HealthIndicatorService).check(key);
+      return status === 'up' ? indicator.up(details) : indicator.down(details);
+    }
+    const result = { [key]: { ...details, status } } as terminus.HealthIndicatorResult<Key>;
+    if (status === 'down' && HealthCheckError !== undefined)
+      throw new HealthCheckError(`${key} is down`, result);
+    return result;
+  }
+
+  private tryLock(name: string, timeout: number): Promise<string> {
+    const id = `${name} ${timeout}`;
+    const running = this.tries.get(id);
+    if (running !== undefined) return running;
+    const trying = this.tryNow(name, timeout).finally(() => this.tries.delete(id));
+    this.tries.set(id, trying);
+    return trying;
+  }
+
+  private async tryNow(name: string, timeout: number): Promise<string> {
+    const startedAt = performance.now();
+    try {
+      // Not a new key each time, because a key can leave a row in a database.
+      const key = `health-check:${this.id}:${timeout}`;
+      const request = { key, waitTime: timeout, ttl: 10_000, holdAtLeast: 0 };
+      const lease = await this.strategies.get(name).acquire(request);
+      await lease.release();
+    } catch (error) {
+      // An earlier check has the lock, because its release got lost. So the store answers.
+      if (!(error instanceof LockBusyError))
+        return `${DOWN}: ${error instanceof Error ? error.message : String(error)}`;
+    }
+    return `answered in ${Math.round(performance.now() - startedAt)} ms`;
+  }
+}
+
+const DOWN = 'down';

@@ -1,0 +1,255 @@
+import { STEP, STEPS, increase } from '../../core/calls/call-history.js';
+import type { ListedHolder, ListedProcess, ListedWaiter } from '../../contracts/lock-list.js';
+import { HELD_AT_LEAST, type LockInspection } from '../../contracts/lock-strategy.js';
+import type { Hold, LockLane, Sibling, WaiterGroup } from './picture.types.js';
+import type { KeyReport, AgedCall, Steps } from './question.js';
+import type { Template } from './survey.js';
+
+/** One lock, as all processes and the store report it. */
+export interface Lane extends LockLane {
+  /** In the order of the queue. */
+  readonly queue: readonly ListedWaiter[];
+  /** The lock that its holder waits for. */
+  readonly waitsFor?: string;
+  /** Whether it was lost lately, or its holder goes on without it. */
+  readonly isLost: boolean;
+  readonly siblings: readonly Sibling[];
+}
+
+interface LaneParts {
+  readonly key: string;
+  readonly strategy: string;
+  /** The processes that answered, by their names in the store. */
+  readonly processes: ReadonlyMap<string, ListedProcess>;
+  /** Their reports about this key. */
+  readonly reports: ReadonlyMap<string, KeyReport>;
+  /** What the store reports. Undefined when it does not answer. */
+  readonly seen?: LockInspection;
+  /** Whether all processes were asked, not only this one. */
+  readonly hasPeers: boolean;
+  /** Whether the store knows each holder by its token. */
+  readonly lists?: boolean;
+  readonly templates: ReadonlyMap<string, Template>;
+}
+
+const MAX_WAITS = 32;
+/** A picture can not show more holds than these apart. */
+export const MAX_HOLDS = 200;
+/** Stands for every process if the store has no names for them. */
+const UNNAMED: ListedProcess = { host: '', pid: 0, answers: true };
+
+/** Merges the reports of processes with that of the store, which knows the order of the queue and holders that are dead. */
+export function laneOf(parts: LaneParts): Lane {
+  const { key, strategy, processes, templates } = parts;
+  const reports = [...parts.reports.values()];
+  const named = reports.find((report) => report.template !== undefined)?.template;
+  const template = named === undefined ? undefined : templates.get(named);
+  const holders = holdersOf(parts);
+  const queue = queueOf(parts);
+  const waiting = Math.max(queue.length, sum(reports.map((report) => report.waiting)));
+  const past = [...parts.reports].flatMap(([name, report]) =>
+    withHost(report.past, processes.get(name)?.host),
+  );
+  const now = holders.map(({ label = '', process: { host }, held = 0 }) => ({
+    label,
+    host,
+    from: held,
+    to: 0,
+  }));
+  const isComplete = reports.every((report) => report.isComplete) && past.length <= MAX_HOLDS;
+  const steps = sumOfSteps(reports.map((report) => report.steps ?? stepsOf(report.past)));
+  const forced = reports.filter(isLost).map(({ isForced }) => isForced === true);
+  return {
+    key,
+    template: named,
+    strategy,
+    holders,
+    waiting,
+    waiters: groupsOf(queue, waiting, reports, sum(steps.turnedAway)),
+    holds: isComplete ? [...past, ...now].sort((one, other) => other.from - one.from) : [],
+    activity: activityOf(steps),
+    rate: rateOf(steps),
+    usualHold: template?.usualHold,
+    turnedAway: sum(steps.turnedAway),
+    queue,
+    waitsFor: reports.flatMap((report) => report.holders).find(({ waitsFor }) => waitsFor !== undefined)
+      ?.waitsFor,
+    isLost: forced.length > 0,
+    isReleased: (forced.length > 0 && !forced.includes(false)) || undefined,
+    siblings: siblingsOf(parts),
+  };
+}
+
+function isLost({ lost, holders }: KeyReport): boolean {
+  return lost !== undefined || holders.some((holder) => holder.isLost);
+}
+
+/** The holders that the store reports, with details from their processes. */
+function holdersOf({
+  processes,
+  reports,
+  seen,
+  hasPeers,
+  lists = false,
+}: LaneParts): readonly ListedHolder[] {
+  const told = [...reports].flatMap(([name, report]) =>
+    report.holders
+      .filter(({ isLost }) => !isLost)
+      .map(({ isLost: _, waitsFor: _1, ...holder }) => ({
+        name,
+        holder: { ...holder, process: processes.get(name) ?? UNNAMED },
+      })),
+  );
+  if (seen === undefined || (!hasPeers && !lists && told.length > 0)) return told.map(({ holder }) => holder);
+  return seen.holders.map(({ name, since, heldFor, ...facts }) => {
+    const place = told.findIndex((each) =>
+      hasPeers ? each.name === name : each.holder.token === facts.token,
+    );
+    const [known] = place < 0 ? [] : told.splice(place, 1);
+    if (known !== undefined) return { ...known.holder, remaining: facts.remaining };
+    if (reports.get(name)?.isClosed)
+      return { label: HELD_AT_LEAST, process: UNNAMED, remaining: facts.remaining };
+    const held = heldFor ?? (since && Math.max(0, Date.now() - since.getTime()));
+    const process = processes.get(name) ?? processOf(name, hasPeers);
+    // Without a process the lock is only closed: by `holdAtLeast`, or for a grace period.
+    const label = process === undefined ? name : undefined;
+    return { ...facts, label, process: process ?? UNNAMED, held };
+  });
+}
+
+function queueOf({ processes, reports, seen, hasPeers }: LaneParts): readonly ListedWaiter[] {
+  const calls = new Map(
+    [...reports].map(([name, { waiters }]): [string, ListedWaiter[]] => {
+      const process = processes.get(name) ?? UNNAMED;
+      const waiting = waiters.map((waiter) => ({
+        ...waiter,
+        process,
+        holds: waiter.holds.map((key) => ({ key, waiting: 0 })),
+      }));
+      return [name, waiting];
+    }),
+  );
+  const entries = seen?.waiters ?? [];
+  if (!hasPeers) {
+    const here = [...calls.values()].flat();
+    // This process counts all of its calls, but names a hundred at most. The store names them last.
+    const own = sum([...reports.values()].map(({ waiting }) => waiting));
+    const others = entries.slice(0, Math.max(0, entries.length - own)).map((name) => {
+      const process = processOf(name, false);
+      return {
+        label: process === undefined ? name : undefined,
+        process: process ?? UNNAMED,
+        waited: 0,
+        holds: [],
+      };
+    });
+    return [...here, ...others];
+  }
+  // `a call of process …`; with `bypass` one entry, `calls of process …`, stands for all calls of its process.
+  const queue = entries.map((entry) => ({
+    name: entry.slice(entry.indexOf('process ')),
+    isOne: !entry.startsWith('calls'),
+  }));
+  const entriesOf = new Map<string, number>();
+  for (const { name, isOne } of queue)
+    entriesOf.set(name, (entriesOf.get(name) ?? 0) + (isOne ? 1 : Infinity));
+  // Calls without an entry are served by the grant that their process has already.
+  const granted = [...calls].flatMap(([name, waiting]) => {
+    return waiting.splice(0, Math.max(0, (reports.get(name)?.waiting ?? 0) - (entriesOf.get(name) ?? 0)));
+  });
+  const queued = queue.flatMap(({ name, isOne }) => {
+    const waiting = calls.get(name)?.splice(0, isOne ? 1 : Infinity) ?? [];
+    if (waiting.length > 0 || reports.has(name)) return waiting;
+    return [{ process: processes.get(name) ?? processOf(name, true) ?? UNNAMED, waited: 0, holds: [] }];
+  });
+  return [...granted, ...queued];
+}
+
+/** A process that the store names, and that didn't answer or was not asked. */
+function processOf(name: string, isAsked: boolean): ListedProcess | undefined {
+  const [, pid, host] = /process (\d+) on (\S+)/.exec(name) ?? [];
+  if (host === undefined) return undefined;
+  return isAsked
+    ? { host, pid: Number(pid), answers: false }
+    : { host, pid: Number(pid), answers: true, isAsked };
+}
+
+function groupsOf(
+  queue: readonly ListedWaiter[],
+  waiting: number,
+  reports: readonly KeyReport[],
+  turnedAwayCount: number,
+): readonly WaiterGroup[] {
+  const turnedAway = reports.flatMap((report) => report.turnedAway);
+  const labels = new Set([...queue, ...turnedAway].map(({ label }) => label));
+  // Each process names at most a hundred of its calls, so each of these may stand for several.
+  const share = queue.length === 0 ? 0 : waiting / queue.length;
+  const turnedAwayShare = turnedAway.length === 0 ? 0 : turnedAwayCount / turnedAway.length;
+  return [...labels]
+    .map((label) => {
+      const waits = queue.filter((call) => call.label === label).map(({ waited }) => waited);
+      const refused = turnedAway.filter((call) => call.label === label).map(({ to }) => to);
+      return {
+        label,
+        count: Math.round(waits.length * share),
+        waits: waits.sort(descending).slice(0, MAX_WAITS),
+        turnedAway: refused.sort(descending).slice(-MAX_WAITS),
+        turnedAwayCount: Math.round(refused.length * turnedAwayShare),
+      };
+    })
+    .sort((one, other) => (other.waits[0] ?? -1) - (one.waits[0] ?? -1));
+}
+
+function siblingsOf({ processes, reports }: LaneParts): readonly Sibling[] {
+  const siblings = new Map<string, Hold[]>();
+  for (const [name, report] of reports) {
+    for (const [key, past] of report.siblings) {
+      siblings.set(key, [...(siblings.get(key) ?? []), ...withHost(past, processes.get(name)?.host)]);
+    }
+  }
+  return [...siblings].map(([key, holds]) => ({
+    key,
+    holds: holds.sort((one, other) => other.from - one.from),
+    usualHold: Math.max(...holds.map(({ from, to }) => from - to)),
+  }));
+}
+
+export function withHost(calls: readonly AgedCall[], host = ''): Hold[] {
+  return calls.map((call) => ({ ...call, host }));
+}
+
+function stepsOf(past: readonly AgedCall[]): Steps {
+  const taken = new Array<number>(STEPS).fill(0);
+  for (const { from } of past) {
+    const step = STEPS - 1 - Math.floor(from / STEP);
+    if (step >= 0) increase(taken, step, 1);
+  }
+  return { taken, waited: [], turnedAway: [] };
+}
+
+export function sumOfSteps(all: readonly Steps[]): Steps {
+  const total = (which: keyof Steps): number[] => {
+    const totals = new Array<number>(STEPS).fill(0);
+    // In loops, because a list per step was a quarter of the work for an open page.
+    for (const steps of all) steps[which].forEach((value, step) => increase(totals, step, value));
+    return totals;
+  };
+  return { taken: total('taken'), waited: total('waited'), turnedAway: total('turnedAway') };
+}
+
+export function activityOf({ taken, waited }: Steps): LockLane['activity'] {
+  return { taken, waited: waited.map(Math.ceil) };
+}
+
+/** Locks per second in the last three and a half steps. On average, half of the newest step has passed. */
+export function rateOf({ taken }: Steps): number {
+  return sum(taken.slice(-4)) / ((3.5 * STEP) / 1_000);
+}
+
+export function sum(values: readonly number[]): number {
+  return values.reduce((total, value) => total + value, 0);
+}
+
+function descending(one: number, other: number): number {
+  return other - one;
+}

@@ -1,0 +1,322 @@
+import { FIFTEEN_MINUTES } from '../../core/calls/call-history.js';
+import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
+import {
+  MAX_LISTED,
+  type ListedHolder,
+  type ListedLock,
+  type LockList,
+  type LockListOptions,
+} from '../../contracts/lock-list.js';
+import { fromText } from '../../contracts/settings.js';
+import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
+import { HELD_AT_LEAST } from '../../contracts/lock-strategy.js';
+import type { RunningCalls } from '../../core/calls/running-calls.js';
+import { activityOf, MAX_HOLDS, rateOf, sum, type Lane } from './lane.js';
+import type {
+  JobRow,
+  LockLane,
+  LockPicture,
+  Overview,
+  ReleaseOutcome,
+  StoreState,
+  TemplateRow,
+} from './picture.types.js';
+import { answerTo } from './process-report.js';
+import type { Question } from './question.js';
+import { troubled } from './trouble.js';
+import { surveyOf, type Template, type Survey, type SurveyRequest } from './survey.js';
+
+const MAX_TROUBLED = 20;
+const MAX_FOUND = 20;
+const MAX_HELD = 20;
+const MAX_TEMPLATES = 100;
+const MAX_QUEUED = 100;
+/** Maximum number of keys that are checked for trouble. */
+const MAX_CANDIDATES = 40;
+
+/** How long all viewers get the same overview (milliseconds). */
+const SHARED_FOR = 1_000;
+const LIST_OPTIONS: OptionNames<LockListOptions> = { search: true, limit: true, strategy: true };
+
+interface LockWatchParts {
+  readonly strategies: Pick<LockStrategyProvider, 'names' | 'get' | 'nameFor'>;
+  /** The calls of this process. Undefined for the command, which has no locks of its own. */
+  readonly calls?: RunningCalls;
+}
+
+/**
+ * Shows the locks of all processes. Each process knows its own calls. The store knows their order, and the holders whose
+ * process is dead.
+ *
+ *     RunningCalls        what this process waits for, holds, and did in 15 minutes        calls/
+ *       ProcessReport     answers questions about them                                     process-report.ts
+ *         LockPeers       carries questions and answers between processes                  strategies/redis/
+ *           Survey        asks all: which keys matter? Then: what of these?                survey.ts
+ *             Lane        one key, merged with the report of the store                     lane.ts
+ *               trouble   stuck, behind, lost or crowded                                   trouble.ts
+ *                 words   the same on the page and in the terminal                         words.ts
+ *
+ * Nothing is written to the store, and no key is looked for in it. Times are ages, so no two clocks are compared.
+ */
+export class LockWatch {
+  private shared: { readonly at: number; readonly overview: Promise<Overview> } | undefined;
+
+  constructor(private readonly parts: LockWatchParts) {}
+
+  /** Lets other processes ask this one. */
+  join(): void {
+    const { strategies, calls } = this.parts;
+    if (calls === undefined) return;
+    for (const name of strategies.names) {
+      strategies.get(name).peers?.join((question) => {
+        return JSON.stringify(answerTo(JSON.parse(question) as Question, calls, name));
+      });
+    }
+  }
+
+  /** One lock. Undefined when the store says that it is free, and it was not used lately. */
+  async lock(key: string, strategy?: string): Promise<LockPicture | undefined> {
+    const survey = await this.survey(this.parts.strategies.nameFor(key, strategy), {
+      which: 'troubled',
+      limit: 0,
+      key,
+    });
+    const lane = lanesOf([survey]).find((each) => each.key === key);
+    if (lane === undefined || (survey.store.isAvailable && !isUsed(lane))) return undefined;
+    const { queue, siblings } = lane;
+    return {
+      name: nameOfApplication(),
+      age: survey.age,
+      store: survey.store,
+      limitation: survey.limitation,
+      lane: pictureOf(lane),
+      queue: queue.slice(0, MAX_QUEUED),
+      moreQueued: Math.max(0, lane.waiting - MAX_QUEUED),
+      siblings,
+      // Without a token the holder and the next one look the same.
+      mayRelease:
+        lane.holders[0]?.token !== undefined &&
+        this.parts.strategies.get(survey.strategy).forceRelease !== undefined,
+    };
+  }
+
+  /** Takes a lock from the holder with this token. */
+  async release(key: string, token: number, strategy?: string): Promise<ReleaseOutcome> {
+    const name = this.parts.strategies.nameFor(key, strategy);
+    const look = async (): Promise<readonly ListedHolder[]> => {
+      const { lanes, failure } = await this.survey(name, { which: 'troubled', limit: 0, key });
+      const { holders = [] } = lanes.get(key) ?? {};
+      if (holders.length === 0 && failure !== undefined) throw failure;
+      return holders;
+    };
+    try {
+      let holders = await look();
+      if (holders.some((holder) => holder.token === token)) {
+        if (await this.parts.strategies.get(name).forceRelease?.(key, token)) return 'released';
+        holders = await look();
+      }
+      return holders.length === 0 ? 'free' : 'changed';
+    } catch (error) {
+      if (error instanceof LockUnavailableError) return 'unavailable';
+      throw error;
+    }
+  }
+
+  /** See `LockService.list`. */
+  async list(options: LockListOptions = {}): Promise<LockList> {
+    checkKnownOptions('LockService.list', options, LIST_OPTIONS, '');
+    const { search = '', limit = 100, strategy } = fromText<LockListOptions>(options, { limit: 'number' });
+    if (!Number.isInteger(limit) || limit < 1 || limit > MAX_LISTED) {
+      throw new LockConfigurationError(
+        `LockService.list: limit must be a whole number from 1 to ${MAX_LISTED}, got ${String(limit)}.`,
+      );
+    }
+    const names = strategy === undefined ? this.parts.strategies.names : [strategy];
+    const surveys = await this.surveys(names, { which: 'in use', search, limit });
+    const { failure } = surveys.find((survey) => survey.failure !== undefined) ?? {};
+    if (failure !== undefined) throw failure;
+    const locks = lanesOf(surveys).filter((lane) => lane.trouble !== undefined || isInUse(lane));
+    return {
+      locks: locks.slice(0, limit).map(listed),
+      more: Math.max(0, locks.length - limit) + sum(surveys.map(({ more }) => more)),
+      processes: processesOf(surveys),
+      limitation: limitationOf(surveys),
+    };
+  }
+
+  /** The overview. With a text, also the locks that have it in their key, method, server or trace id. */
+  overview(search = ''): Promise<Overview> {
+    if (search !== '') return this.draw(search);
+    const now = performance.now();
+    if (this.shared === undefined || now - this.shared.at > SHARED_FOR) {
+      this.shared = { at: now, overview: this.draw('') };
+    }
+    return this.shared.overview;
+  }
+
+  private async draw(search: string): Promise<Overview> {
+    const { names } = this.parts.strategies;
+    const [surveys, found] = await Promise.all([
+      this.surveys(names, { which: 'troubled', limit: MAX_CANDIDATES }),
+      search === '' ? undefined : this.surveys(names, { which: 'used', search, limit: MAX_FOUND }),
+    ]);
+    const worst = troubled(...surveys.map(({ lanes }) => lanes));
+    const held = heldIn(surveys, worst);
+    const templates = surveys.flatMap((survey) => [...survey.templates.values()]);
+    const rows = templates
+      .filter(({ isJob }) => !isJob)
+      .map((template) => rowOf(template, [...worst, ...held.slice(0, MAX_HELD)]))
+      .sort((one, other) => useOf(other) - useOf(one));
+    return {
+      name: nameOfApplication(),
+      age: Math.max(...surveys.map(({ age }) => age)),
+      store: storeOf(surveys),
+      processes: processesOf(surveys),
+      limitation: limitationOf(surveys),
+      longestWait: Math.max(0, ...templates.map(({ longestWait }) => longestWait)),
+      troubled: worst.slice(0, MAX_TROUBLED).map(pictureOf),
+      moreTroubled: Math.max(0, worst.length - MAX_TROUBLED),
+      held: held.slice(0, MAX_HELD).map(pictureOf),
+      moreHeld:
+        Math.max(0, held.length - MAX_HELD) + sum(surveys.map(({ isAlone, more }) => (isAlone ? more : 0))),
+      templates: rows.slice(0, MAX_TEMPLATES).sort(byTemplate),
+      moreTemplates: Math.max(0, rows.length - MAX_TEMPLATES),
+      jobs: templates
+        .filter(({ isJob }) => isJob)
+        .map(jobOf)
+        .sort(byTemplate),
+      ...(found === undefined ? {} : foundIn(found)),
+    };
+  }
+
+  /** Strategies with the same store and prefix answer each other, so the survey of the first has the locks of all. */
+  private async surveys(names: readonly string[], request: SurveyRequest): Promise<readonly Survey[]> {
+    const surveys = await Promise.all(names.map((name) => this.survey(name, request)));
+    return surveys.filter(({ strategy }, place) => {
+      const { peers } = this.parts.strategies.get(strategy);
+      return peers === undefined || !surveys.slice(0, place).some(({ answered }) => answered.has(peers.name));
+    });
+  }
+
+  private survey(name: string, request: SurveyRequest): Promise<Survey> {
+    return surveyOf(name, this.parts.strategies.get(name), this.parts.calls, request);
+  }
+}
+
+/** Those in trouble first, then those with the most waiters. */
+function lanesOf(surveys: readonly Survey[]): readonly Lane[] {
+  const worst = troubled(...surveys.map(({ lanes }) => lanes));
+  const nameOf = ({ strategy, key }: Lane): string => `${strategy} ${key}`;
+  const known = new Set(worst.map(nameOf));
+  const others = surveys
+    .flatMap(({ lanes }) => [...lanes.values()])
+    .filter((lane) => !known.has(nameOf(lane)));
+  return [...worst, ...others.sort((one, other) => other.waiting - one.waiting)];
+}
+
+/** Held locks without trouble, where the templates have only the calls of this process. */
+function heldIn(surveys: readonly Survey[], worst: readonly Lane[]): readonly Lane[] {
+  const isHeld = ({ key, strategy, holders }: Lane): boolean =>
+    holders.some(({ label }) => label !== HELD_AT_LEAST) &&
+    !worst.some((lane) => lane.key === key && lane.strategy === strategy);
+  return surveys.flatMap(({ isAlone, lanes }) => (isAlone ? [...lanes.values()].filter(isHeld) : []));
+}
+
+function pictureOf({ queue: _, waitsFor: _1, isLost: _2, siblings: _3, ...picture }: Lane): LockLane {
+  return picture;
+}
+
+function listed(lane: Lane): ListedLock {
+  const { key, template, strategy, trouble, isReleased, behind, holders, waiting, rate, usualHold } = lane;
+  const waiters = lane.queue.slice(0, MAX_QUEUED);
+  return { key, template, strategy, trouble, isReleased, behind, holders, waiting, waiters, rate, usualHold };
+}
+
+function isInUse({ holders, waiting }: Lane): boolean {
+  return holders.length > 0 || waiting > 0;
+}
+
+function isUsed(lane: Lane): boolean {
+  return isInUse(lane) || lane.holds.length > 0 || lane.turnedAway > 0 || sum(lane.activity.taken) > 0;
+}
+
+function foundIn(surveys: readonly Survey[]): Pick<Overview, 'found' | 'moreFound'> {
+  // A waiter may hold locks of another strategy, which this one calls free.
+  const lanes = lanesOf(surveys).filter(isUsed);
+  return {
+    found: lanes.slice(0, MAX_FOUND).map(pictureOf),
+    moreFound: Math.max(0, lanes.length - MAX_FOUND) + sum(surveys.map(({ more }) => more)),
+  };
+}
+
+/** A template without those of its lanes that have rows of their own. */
+function rowOf(all: Template, shown: readonly Lane[]): TemplateRow {
+  const { strategy, template, limit, holding, steps, leader } = all;
+  const lanes = shown.filter((lane) => lane.strategy === strategy && lane.template === template);
+  const besides = (count: number, ofLanes: readonly number[]): number => Math.max(0, count - sum(ofLanes));
+  return {
+    strategy,
+    template,
+    limit,
+    holding,
+    waiting: besides(
+      all.waiting,
+      lanes.map((lane) => lane.waiting),
+    ),
+    rate: rateOf(steps),
+    activity: activityOf(steps),
+    wait: all.usualWait ?? 0,
+    held: all.leads ?? all.usualHold,
+    turnedAway: besides(
+      sum(steps.turnedAway),
+      lanes.map((lane) => lane.turnedAway),
+    ),
+    leader,
+  };
+}
+
+/** Leaders come first, then the most used, so that thousands of single keys don't hide a template. */
+function useOf({ leader, activity }: TemplateRow): number {
+  return leader === undefined ? sum(activity.taken) : Number.MAX_VALUE;
+}
+
+function jobOf({ strategy, template, runs, elsewhere, steps }: Template): JobRow {
+  const recent = runs.filter(({ to }) => to < FIFTEEN_MINUTES);
+  const last = runs.reduce<JobRow['last']>(
+    (best, run) => (best === undefined || run.to < best.to ? run : best),
+    undefined,
+  );
+  return {
+    strategy,
+    template,
+    // Processes with more runs than that sent only the last one.
+    runs: sum(steps.taken) > MAX_HOLDS ? [] : recent,
+    elsewhere,
+    activity: activityOf(steps),
+    last,
+  };
+}
+
+function limitationOf(surveys: readonly Survey[]): string | undefined {
+  return surveys.flatMap(({ limitation = [] }) => limitation).join(' ') || undefined;
+}
+
+function processesOf(surveys: readonly Survey[]): number {
+  return Math.max(...surveys.map(({ processes }) => processes));
+}
+
+/** Returns a store that answers if there is one, because the page keeps its last picture when none does. */
+function storeOf(surveys: readonly Survey[]): StoreState {
+  const stores = surveys.map(({ store }) => store);
+  const [first = { name: 'none', isAvailable: true, failures: 0 }] = stores;
+  return stores.find(({ isAvailable }) => isAvailable) ?? first;
+}
+
+function byTemplate(one: { readonly template: string }, other: { readonly template: string }): number {
+  return one.template.localeCompare(other.template);
+}
+
+function nameOfApplication(): string {
+  return process.env.npm_package_name ?? '';
+}

@@ -1,0 +1,147 @@
+/*
+ * What the server sends to the live page. Times are ages: milliseconds before the answer, so that no two clocks are
+ * compared. 0 is now. 900_000 is fifteen minutes ago, where the history ends.
+ */
+
+import type { ListedLock, ListedWaiter } from '../../contracts/lock-list.js';
+
+/** A stretch of time, from its older to its newer end. A hold that goes on ends at 0. */
+export interface Span {
+  readonly from: number;
+  readonly to: number;
+}
+
+/** The overview. */
+export interface Overview {
+  /** The name of the application, or of all that share the store. */
+  readonly name: string;
+  /** How far the history goes back. */
+  readonly age?: number;
+  readonly store: StoreState;
+  /** Processes that answered. */
+  readonly processes: number;
+  /** Which locks are missing, and why: a sentence for the page's foot. */
+  readonly limitation?: string;
+  /** The longest wait of all waiters. */
+  readonly longestWait: number;
+  /** The worst first, at most 20. */
+  readonly troubled: readonly LockLane[];
+  /** How many more are in trouble. Only the locks with the longest waits are checked. */
+  readonly moreTroubled: number;
+  /** Other locks that are held now, at most 20, where processes can't ask each other. */
+  readonly held?: readonly LockLane[];
+  readonly moreHeld?: number;
+  /** A row for each key template, in alphabetical order. */
+  readonly templates: readonly TemplateRow[];
+  readonly moreTemplates: number;
+  readonly jobs: readonly JobRow[];
+  /** Locks that match the search, at most 20; absent without one. */
+  readonly found?: readonly LockLane[];
+  readonly moreFound?: number;
+}
+
+export interface StoreState {
+  /** "Redis", "PostgreSQL", "memory". */
+  readonly name: string;
+  readonly isAvailable: boolean;
+  /** Milliseconds that it took to answer. */
+  readonly latency?: number;
+  /** Calls that failed since it stopped answering. */
+  readonly failures: number;
+}
+
+/** One lock, with what it did in the last 15 minutes. */
+export interface LockLane extends Omit<ListedLock, 'waiters'> {
+  /** Waiters by method, the longest wait first. */
+  readonly waiters: readonly WaiterGroup[];
+  /** Earlier holds, the oldest first, and those of now. Empty when there are too many for a picture: see `activity`. */
+  readonly holds: readonly Hold[];
+  readonly activity: Activity;
+  /** Calls that were busy, or skipped. */
+  readonly turnedAway: number;
+}
+
+export interface WaiterGroup {
+  readonly label?: string;
+  readonly count: number;
+  /** For how long each of them has waited, the longest first, at most 32. */
+  readonly waits: readonly number[];
+  /** When calls of this method were turned away, at most 32. */
+  readonly turnedAway: readonly number[];
+  readonly turnedAwayCount: number;
+}
+
+export interface Hold extends Span {
+  readonly host: string;
+  readonly label: string;
+}
+
+/** Fifteen minutes in 90 steps of ten seconds, the oldest first. */
+export interface Activity {
+  /** Locks taken. */
+  readonly taken: readonly number[];
+  /** Calls that waited at one time: on average, rounded up. */
+  readonly waited: readonly number[];
+}
+
+/** All locks of one template that are as usual. */
+export interface TemplateRow {
+  readonly strategy: string;
+  readonly template: string;
+  readonly limit?: number;
+  /** With a limit: how many hold it, where the template has one key. */
+  readonly holding: number;
+  readonly waiting: number;
+  readonly rate: number;
+  readonly activity: Activity;
+  /** The 99th percentiles. */
+  readonly wait: number;
+  /** Undefined until a hold has ended. */
+  readonly held?: number;
+  readonly turnedAway: number;
+  /** The host of a leader (`LockService.lead`). */
+  readonly leader?: string;
+}
+
+/** A job: `@ExclusiveJob`, or a method that skips when it is busy. */
+export interface JobRow {
+  readonly strategy: string;
+  readonly template: string;
+  /** Empty when there are too many for a picture: see `activity`. */
+  readonly runs: readonly Hold[];
+  /** Where processes can't ask each other: when this one skipped it because another one had it, the oldest first. */
+  readonly elsewhere?: readonly number[];
+  readonly activity: Activity;
+  /** The last run since the processes started; absent when there was none. */
+  readonly last?: Hold;
+}
+
+/** One lock, opened. */
+export interface LockPicture {
+  readonly name: string;
+  readonly age?: number;
+  readonly store: StoreState;
+  readonly limitation?: string;
+  readonly lane: LockLane;
+  /** In the order of the queue, at most 100. */
+  readonly queue: readonly ListedWaiter[];
+  readonly moreQueued: number;
+  /** Other keys of the template. */
+  readonly siblings: readonly Sibling[];
+  /** Whether this page may release it. */
+  readonly mayRelease: boolean;
+}
+
+export interface Sibling {
+  readonly key: string;
+  readonly holds: readonly Hold[];
+  /** The longest of them. */
+  readonly usualHold: number;
+}
+
+/**
+ * How a release from the page ended.
+ * - `changed`: another call holds the lock by now, and keeps it.
+ * - `unavailable`: the store did not answer, so the lock may have been released or not.
+ */
+export type ReleaseOutcome = 'released' | 'changed' | 'free' | 'unavailable';

@@ -1,0 +1,325 @@
+import { hostname } from 'node:os';
+import {
+  FIFTEEN_MINUTES,
+  STEP,
+  STEPS,
+  increase,
+  templateOf,
+  type CallHistory,
+  type PastCall,
+  type Ring,
+  type TemplateHistory,
+} from '../../core/calls/call-history.js';
+import type { LockCall } from '../../core/calls/lock-call.js';
+import type { LockEvent } from '../../contracts/lock-events.js';
+import type { CallList, RunningCall, RunningCalls } from '../../core/calls/running-calls.js';
+import { MAX_HOLDS, sum } from './lane.js';
+import type {
+  AgedCall,
+  Answer,
+  KeyReport,
+  KeysAnswer,
+  KeysQuestion,
+  Question,
+  Steps,
+  Summary,
+  SummaryQuestion,
+  TemplateSummary,
+  WaiterReport,
+} from './question.js';
+import { MIN_CROWDED, RECENT } from './trouble.js';
+
+const MAX_CALLS = 100;
+const MAX_SIBLINGS = 8;
+/** The rank of a lost lock, which matters more than any wait. */
+const LOST = 1e9;
+const NO_STEPS: Steps = { taken: [], waited: [], turnedAway: [] };
+
+/** The answer of this process about its locks of one strategy: usually below 50 KB, and 1.5 MB with 100 busy jobs. */
+export function answerTo(question: Question, calls: RunningCalls, strategy: string): Summary | KeysAnswer {
+  const report = new ProcessReport(calls, strategy);
+  return question.about === 'summary' ? report.summary(question) : report.keys(question);
+}
+
+/** The calls of one key, the oldest first. */
+interface Group {
+  readonly holding: RunningCall[];
+  readonly waiting: RunningCall[];
+  /** The template of its last calls. */
+  template?: string;
+  isClosed?: boolean;
+}
+
+/** Goes through all calls once per question, because there may be 10,000 of them. */
+class ProcessReport {
+  private readonly now = performance.now();
+  private readonly process: Answer;
+  private readonly history: CallHistory;
+
+  constructor(
+    private readonly calls: RunningCalls,
+    strategy: string,
+  ) {
+    this.history = calls.historyOf(strategy);
+    this.process = { host: hostname(), pid: process.pid, application: calls.application };
+  }
+
+  summary({ which, search, limit, withHeld = false }: SummaryQuestion): Summary {
+    const { now, calls, history } = this;
+    const weights = new Map<string, number>();
+    const weigh = (key: string, weight: number): void =>
+      void weights.set(key, (weights.get(key) ?? 0) + weight);
+    const matches = this.matcher(search);
+    const waiting = new Map<TemplateHistory, RunningCall[]>();
+    const running = new Map<TemplateHistory, RunningCall[]>();
+    this.each(calls.waiting, (call) => {
+      const { facts, template, startedAt } = call;
+      addTo(waiting, template, call);
+      const waited = now - startedAt;
+      if (which === 'troubled' ? waited > MIN_CROWDED : matches(facts.event, facts.trace)) {
+        weigh(facts.event.key, waited);
+      }
+    });
+    this.each(calls.holding, (call) => {
+      const { template } = call;
+      if (template.isJob || template.isLed) addTo(running, template, call);
+      if (call.isLost) weigh(call.facts.event.key, LOST);
+      else if (which !== 'troubled' && matches(call.facts.event, call.facts.trace)) {
+        weigh(call.facts.event.key, 0);
+      } else if (which === 'troubled' && withHeld && !template.isLed && now - call.takenAt > MIN_CROWDED) {
+        weigh(call.facts.event.key, weightOfHold(now - call.takenAt));
+      }
+    });
+    const templates = [...history.templates];
+    if (which === 'used') {
+      const past = templates.flatMap(([, template]) => this.recent(template.past));
+      for (const call of past) if (matches(call)) weigh(call.key, 0);
+    }
+    if (which === 'troubled') {
+      for (const { key } of this.recent(history.losses)) weigh(key, LOST);
+      for (const [key, contended] of history.contended.all()) {
+        for (const { from, to } of this.recent(contended.turnedAway, RECENT)) weigh(key, to - from);
+      }
+    }
+    const keys = [...weights].sort(([, one], [, other]) => other - one);
+    return {
+      ...this.process,
+      age: this.ageOf(calls.startedAt),
+      failures: history.failures,
+      keys: keys.slice(0, limit),
+      moreKeys: Math.max(0, keys.length - limit),
+      templates: templates.map(([name, template]) => {
+        const summary = this.template(name, template, waiting.get(template), running.get(template));
+        // Only the overview draws them, and they are most of the answer.
+        if (which !== 'troubled') return { ...summary, steps: NO_STEPS, runs: [] };
+        return withHeld
+          ? { ...summary, elsewhere: this.elsewhere(template, running.get(template)) }
+          : summary;
+      }),
+    };
+  }
+
+  keys({ keys, siblings }: KeysQuestion): KeysAnswer {
+    const groups = new Map(keys.map((key): [string, Group] => [key, { holding: [], waiting: [] }]));
+    for (const [name, { past }] of this.history.templates) {
+      for (const { key, closedUntil = 0 } of past.all()) {
+        const group = groups.get(key);
+        if (group === undefined) continue;
+        group.template = name;
+        group.isClosed ||= closedUntil > this.now;
+      }
+    }
+    /** What calls for several keys hold while they wait for the next one. */
+    const together = new Map<LockCall, string[]>();
+    this.each(this.calls.holding, (call) => {
+      const { event, call: whole } = call.facts;
+      groups.get(event.key)?.holding.push(call);
+      if (whole.keys.length > 1) addTo(together, whole, event.key);
+    });
+    const heldBy = ({ held, facts }: RunningCall): readonly string[] => [
+      ...held,
+      ...(together.get(facts.call) ?? []),
+    ];
+    const waitsFor = new Map<string, string>();
+    this.each(this.calls.waiting, (call) => {
+      const { key } = call.facts.event;
+      groups.get(key)?.waiting.push(call);
+      for (const held of heldBy(call)) waitsFor.set(held, key);
+    });
+    const reports = [...groups].map(([key, group]): KeyReport => ({
+      ...this.key(key, group, siblings),
+      holders: group.holding.slice(0, MAX_CALLS).map((call) => ({
+        ...factsOf(call),
+        held: this.ageOf(call.takenAt),
+        isLost: call.isLost,
+        token: call.lease?.token,
+        waitsFor: waitsFor.get(key),
+      })),
+      waiters: group.waiting.slice(0, MAX_CALLS).map((call) => ({
+        ...factsOf(call),
+        waited: this.ageOf(call.startedAt),
+        holds: heldBy(call),
+      })),
+    }));
+    return { ...this.process, keys: reports };
+  }
+
+  private template(
+    name: string,
+    template: TemplateHistory,
+    waiting: readonly RunningCall[] = [],
+    running: readonly RunningCall[] = [],
+  ): TemplateSummary {
+    const { isJob, isLed, limit, holding, waits, holds, past } = template;
+    const [longest] = waiting;
+    const steps = this.withWaits(template.steps(this.now), waiting);
+    return {
+      template: name,
+      isJob,
+      limit,
+      holding,
+      waiting: waiting.length,
+      // The followers of a leader wait on purpose.
+      longestWait: longest === undefined || isLed ? 0 : this.ageOf(longest.startedAt),
+      leads: isLed && running[0] !== undefined ? this.ageOf(running[0].takenAt) : undefined,
+      steps,
+      waits: waits.pairs(),
+      holds: holds.pairs(),
+      runs: isJob ? this.runs(past, running, sum(steps.taken) > MAX_HOLDS) : [],
+    };
+  }
+
+  private runs(
+    past: Ring<PastCall>,
+    running: readonly RunningCall[],
+    onlyLast: boolean,
+  ): readonly AgedCall[] {
+    const recent = this.recent(past);
+    const ended = recent.length > 0 ? recent : past.all().slice(-1);
+    const runs = [
+      ...this.aged(ended),
+      ...running.map(({ facts, takenAt }) => ({
+        label: facts.event.label,
+        from: this.ageOf(takenAt),
+        to: 0,
+      })),
+    ];
+    return onlyLast ? runs.slice(-1) : runs;
+  }
+
+  /** The skips of a job that no run of this process explains. */
+  private elsewhere(
+    { skips, past }: TemplateHistory,
+    running: readonly RunningCall[] = [],
+  ): readonly number[] {
+    const own = [
+      ...past
+        .all()
+        .map(({ key, from, to, closedUntil = 0 }) => ({ key, from, to: Math.max(to, closedUntil) })),
+      ...running.map(({ facts, takenAt }) => ({ key: facts.event.key, from: takenAt, to: Infinity })),
+    ];
+    const isOwn = ({ key, to: at }: PastCall): boolean =>
+      own.some((run) => run.key === key && run.from <= at && at <= run.to);
+    return skips.all().flatMap((skip) => (isOwn(skip) ? [] : [this.ageOf(skip.to)]));
+  }
+
+  private key(
+    key: string,
+    { holding, waiting, template: pastTemplate, isClosed }: Group,
+    withSiblings: boolean,
+  ): Omit<KeyReport, 'holders' | 'waiters'> {
+    const { contended, templates, losses } = this.history;
+    const own = contended.get(key);
+    const call = holding[0] ?? waiting[0];
+    const template = call === undefined ? (own?.template ?? pastTemplate) : templateOf(call.facts.event);
+    // A template without a row of its own has its past calls in the row that it shares.
+    const history = templates.get(template ?? '') ?? templates.get(pastTemplate ?? '');
+    const holds = history === undefined ? [] : this.recent(history.past);
+    // A key without parameters is the only one of its template, which also counts calls that didn't wait.
+    const activity = template === key ? (templates.get(key) ?? own) : own;
+    const siblings = new Map<string, PastCall[]>();
+    for (const hold of withSiblings && templates.has(template ?? '') ? holds : []) {
+      if (hold.key !== key) addTo(siblings, hold.key, hold);
+    }
+    const lost = this.recent(losses).filter((loss) => loss.key === key);
+    const allLost = [...lost, ...holding.filter(({ isLost }) => isLost)];
+    return {
+      key,
+      template,
+      isClosed,
+      waiting: waiting.length,
+      past: this.aged(holds.filter((hold) => hold.key === key)),
+      isComplete: holds.length < (history?.past.size ?? Infinity),
+      steps: activity && this.withWaits(activity.steps(this.now), waiting),
+      turnedAway: own === undefined ? [] : this.aged(this.recent(own.turnedAway)),
+      lost: this.aged(lost).at(-1),
+      isForced: allLost.length === 0 ? undefined : allLost.every(({ isForced }) => isForced === true),
+      siblings: [...siblings].slice(-MAX_SIBLINGS).map(([sibling, calls]) => [sibling, this.aged(calls)]),
+    };
+  }
+
+  private each(calls: CallList, run: (call: RunningCall) => void): void {
+    const { history } = this;
+    calls.forEach((call) => {
+      if (call.history === history) run(call);
+    });
+  }
+
+  private recent(ring: Ring<PastCall>, since = FIFTEEN_MINUTES): readonly PastCall[] {
+    return ring.all().filter(({ to }) => this.now - to < since);
+  }
+
+  private aged(calls: readonly PastCall[] = []): AgedCall[] {
+    return calls.map(({ label, from, to }) => ({ label, from: this.ageOf(from), to: this.ageOf(to) }));
+  }
+
+  private ageOf(time: number): number {
+    return Math.round(this.now - time);
+  }
+
+  /** Adds the time of calls that still wait. Steps contain only waits that have ended. */
+  private withWaits(steps: Steps, waiting: readonly RunningCall[]): Steps {
+    if (waiting.length === 0) return steps;
+    const waited = Array.from({ length: STEPS }, (_, step) => steps.waited[step] ?? 0);
+    for (const call of waiting) {
+      for (
+        let step = STEPS - 1, age = this.now - call.startedAt;
+        step >= 0 && age > 0;
+        step -= 1, age -= STEP
+      ) {
+        increase(waited, step, Math.min(1, age / STEP));
+      }
+    }
+    return { ...steps, waited };
+  }
+
+  /** Whether a call has the text in its key, method or trace id, or runs on a server of that name. */
+  private matcher(search = ''): (call: PastCall | LockEvent, trace?: string) => boolean {
+    const text = search.toLowerCase();
+    const has = (value = ''): boolean => value.toLowerCase().includes(text);
+    const isHere = has(this.process.host);
+    return ({ key, label }, trace) => isHere || has(key) || has(label) || has(trace);
+  }
+}
+
+/** The rank of a hold: the longest first, and all of them behind any wait. */
+export function weightOfHold(held: number): number {
+  return held / 1e9;
+}
+
+function factsOf({ facts }: RunningCall): Omit<WaiterReport, 'waited' | 'holds'> {
+  const { limit = 1 } = facts.request;
+  return {
+    label: facts.event.label,
+    trace: facts.trace,
+    limit: limit > 1 && limit < Infinity ? limit : undefined,
+    shared: limit === Infinity || undefined,
+  };
+}
+
+/** Adds to the list of a key, and makes the list when it is the first. */
+export function addTo<Key, Item>(lists: Map<Key, Item[]>, key: Key, item: Item): void {
+  const list = lists.get(key);
+  if (list === undefined) lists.set(key, [item]);
+  else list.push(item);
+}

@@ -1,0 +1,166 @@
+import type { LockHolder } from '../../contracts/lock-strategy.js';
+
+/*
+ * Questions and answers between processes, as JSON. The first question is which keys matter, the second is about those. All
+ * times are ages: milliseconds before the answer, by the clock of the process that gives it.
+ */
+
+export type Question = SummaryQuestion | KeysQuestion;
+
+export interface SummaryQuestion {
+  readonly about: 'summary';
+  /** Which keys matter: those in trouble, all that calls hold or wait for, or also those that were held lately. */
+  readonly which: 'troubled' | 'in use' | 'used';
+  /** Part of a key, method, server or trace id. Not for `troubled`. */
+  readonly search?: string;
+  readonly limit: number;
+  /** `troubled`: whether long holds matter, too, because only the store knows whether other processes wait for them. */
+  readonly withHeld?: boolean;
+}
+
+export interface KeysQuestion {
+  readonly about: 'keys';
+  readonly keys: readonly string[];
+  /** Whether to report other keys of their templates, too. */
+  readonly siblings: boolean;
+}
+
+/** What every answer has. */
+export interface Answer {
+  readonly host: string;
+  readonly pid: number;
+  /** The same for all strategies of an application, which answer one by one. */
+  readonly application: string;
+}
+
+export interface Summary extends Answer {
+  /** How far its history goes back. */
+  readonly age?: number;
+  /** Calls that failed since the store stopped answering. */
+  readonly failures: number;
+  /** Keys and how much they matter, the worst first. */
+  readonly keys: readonly (readonly [key: string, weight: number])[];
+  readonly moreKeys: number;
+  readonly templates: readonly TemplateSummary[];
+}
+
+export interface TemplateSummary {
+  readonly template: string;
+  /** Whether its calls skip their work when the lock is busy. */
+  readonly isJob: boolean;
+  readonly limit: number;
+  readonly holding: number;
+  readonly waiting: number;
+  readonly longestWait: number;
+  /** For how long this process has led (`LockService.lead`). */
+  readonly leads?: number;
+  /** Empty unless the question is about `troubled` keys. So are `runs`. */
+  readonly steps: Steps;
+  /** Durations as `Durations.pairs` has them. */
+  readonly waits: readonly number[];
+  readonly holds: readonly number[];
+  /** The runs of a job in the last 15 minutes, the oldest first. Only the last run if there was none, or more than 200. */
+  readonly runs: readonly AgedCall[];
+  /** When a job was skipped because another process had it. Only with `withHeld`. */
+  readonly elsewhere?: readonly number[];
+}
+
+/** Fifteen minutes in steps of ten seconds, the oldest first. Lists of zeros are empty, because most are. */
+export interface Steps {
+  readonly taken: readonly number[];
+  /** Calls that waited at one time, on average. */
+  readonly waited: readonly number[];
+  readonly turnedAway: readonly number[];
+}
+
+/** A hold, or a wait of a call that was turned away. */
+export interface AgedCall {
+  readonly label: string;
+  readonly from: number;
+  readonly to: number;
+}
+
+export interface KeysAnswer extends Answer {
+  readonly keys: readonly KeyReport[];
+}
+
+/** What a process knows of one key. */
+export interface KeyReport {
+  readonly key: string;
+  readonly template?: string;
+  readonly holders: readonly HolderReport[];
+  /** Whether `holdAtLeast` of a call that has ended still keeps others out. */
+  readonly isClosed?: boolean;
+  readonly waiting: number;
+  /** The longest wait first. */
+  readonly waiters: readonly WaiterReport[];
+  readonly past: readonly AgedCall[];
+  /** Whether `past` goes back 15 minutes. */
+  readonly isComplete: boolean;
+  /** Present when calls waited for it, or when it has no parameters. */
+  readonly steps?: Steps;
+  readonly turnedAway: readonly AgedCall[];
+  readonly lost?: AgedCall;
+  /** Whether all its losses were forced releases. */
+  readonly isForced?: boolean;
+  readonly siblings: readonly (readonly [key: string, past: readonly AgedCall[]])[];
+}
+
+export interface HolderReport extends Pick<LockHolder, 'limit' | 'shared'> {
+  readonly label: string;
+  readonly held: number;
+  /** Whether it goes on without its lock. */
+  readonly isLost: boolean;
+  readonly trace?: string;
+  readonly token?: number;
+  /** A lock that it waits for at the same time. */
+  readonly waitsFor?: string;
+}
+
+export interface WaiterReport extends Pick<LockHolder, 'limit' | 'shared'> {
+  readonly label: string;
+  readonly waited: number;
+  readonly trace?: string;
+  /** Locks that it holds at the same time. */
+  readonly holds: readonly string[];
+}
+
+const CALL: AgedCall = { label: '', from: 0, to: 0 };
+const STEPS: Steps = { taken: [0], waited: [0], turnedAway: [0] };
+
+/** Examples of answers, with every field that an answer must have. */
+export const ANSWER: Answer = { host: '', pid: 0, application: '' };
+export const SUMMARY: Summary = {
+  ...ANSWER,
+  failures: 0,
+  keys: [['', 0]],
+  moreKeys: 0,
+  templates: [
+    {
+      ...{ template: '', isJob: false, limit: 0, holding: 0, waiting: 0, longestWait: 0 },
+      ...{ steps: STEPS, waits: [0], holds: [0], runs: [CALL] },
+    },
+  ],
+};
+export const KEYS_ANSWER: KeysAnswer = {
+  ...ANSWER,
+  keys: [
+    {
+      ...{ key: '', waiting: 0, isComplete: false },
+      holders: [{ label: '', held: 0, isLost: false }],
+      waiters: [{ label: '', waited: 0, holds: [''] }],
+      ...{ past: [CALL], turnedAway: [CALL], siblings: [['', [CALL]]] },
+    },
+  ],
+};
+
+/** Whether an answer has the fields of its example. A process with another version of the library may send others. */
+export function isLike<Example>(answer: unknown, example: Example): answer is Example {
+  if (typeof answer !== typeof example || Array.isArray(answer) !== Array.isArray(example)) return false;
+  if (typeof example !== 'object' || example === null) return true;
+  if (Array.isArray(answer) && answer.length === 0) return true;
+  // The first item stands for all of a list, because the same code wrote them.
+  return Object.entries(example).every(([name, part]) =>
+    isLike((answer as Readonly<Record<string, unknown>> | null)?.[name], part),
+  );
+}

@@ -1,0 +1,301 @@
+import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
+import { FIFTEEN_MINUTES, usualDuration } from '../../core/calls/call-history.js';
+import { LockUnavailableError } from '../../contracts/lock-error.js';
+import { MAX_LISTED, type ListedProcess, type ListedWaiter } from '../../contracts/lock-list.js';
+import {
+  HELD_AT_LEAST,
+  type LockInspection,
+  type LockState,
+  type LockStrategy,
+} from '../../contracts/lock-strategy.js';
+import type { RunningCalls } from '../../core/calls/running-calls.js';
+import { laneOf, sum, sumOfSteps, withHost, type Lane } from './lane.js';
+import type { Hold, StoreState } from './picture.types.js';
+import { addTo, answerTo, weightOfHold } from './process-report.js';
+import {
+  ANSWER,
+  isLike,
+  KEYS_ANSWER,
+  SUMMARY,
+  type KeyReport,
+  type Question,
+  type Summary,
+  type SummaryQuestion,
+  type TemplateSummary,
+} from './question.js';
+
+/** What all processes report about the locks of one strategy. */
+export interface Survey {
+  readonly strategy: string;
+  readonly store: StoreState;
+  /** Why the store, and so the other processes, could not be asked. */
+  readonly failure?: Error;
+  readonly processes: number;
+  /** How far the history of the oldest process goes back. */
+  readonly age: number;
+  /** Whether other processes share the locks, and can't be asked. */
+  readonly isAlone: boolean;
+  /** The names of those that answered, one per strategy. */
+  readonly answered: ReadonlySet<string>;
+  /** Which locks are missing, and why. */
+  readonly limitation?: string;
+  readonly templates: ReadonlyMap<string, Template>;
+  /** The lanes of the requested keys, and of the keys that their holders and waiters hold or want. */
+  readonly lanes: ReadonlyMap<string, Lane>;
+  /** How many keys were left out, though they matter. */
+  readonly more: number;
+}
+
+/** One key template, with the calls of all processes. */
+export interface Template extends Omit<TemplateSummary, 'waits' | 'holds'> {
+  readonly strategy: string;
+  readonly runs: readonly Hold[];
+  /** The host of the leader. */
+  readonly leader?: string;
+  /** The 99th percentiles. */
+  readonly usualWait?: number;
+  readonly usualHold?: number;
+}
+
+export interface SurveyRequest extends Omit<SummaryQuestion, 'about'> {
+  /** A key that is reported even if it doesn't matter, with other keys of its template. */
+  readonly key?: string;
+}
+
+/** Keys that the store is asked about at one time. */
+const MAX_INSPECTED = 100;
+/** A store that is silent for longer is left out (milliseconds). */
+const STORE_TIMEOUT = 500;
+/** The same for its list of all locks, without which the answer is wrong. */
+const LIST_TIMEOUT = 5_000;
+/** Names this process if the store has no names for processes. */
+const HERE = 'this process';
+
+/**
+ * Asks all processes of a strategy twice: which keys matter, and then all about those.
+ *
+ * @param calls - the calls of this process; undefined if it only watches, and has no locks
+ */
+export async function surveyOf(
+  name: string,
+  strategy: LockStrategy,
+  calls: RunningCalls | undefined,
+  { key, ...request }: SurveyRequest,
+): Promise<Survey> {
+  const { peers } = strategy;
+  const isAlone = peers === undefined && strategy.traits.scope === 'shared';
+  const startedAt = performance.now();
+  const processes = new Map<string, ListedProcess>();
+  const applications = new Set<string>();
+  /** Hosts whose answers this version can't read. */
+  const others = new Set<string>();
+  let failure: Error | undefined;
+  const ask = async <Answer>(
+    question: Question,
+    sample: Answer,
+    names?: readonly string[],
+  ): Promise<Map<string, Answer>> => {
+    const asked = peers?.ask(JSON.stringify(question), names).catch((error: Error) => void (failure = error));
+    const answers = new Map<string, Answer>();
+    const add = (process: string, answer: unknown): void => {
+      if (!isLike(answer, ANSWER)) return;
+      processes.set(process, { host: answer.host, pid: answer.pid, answers: true });
+      applications.add(answer.application);
+      if (isLike(answer, sample)) answers.set(process, answer);
+      else others.add(answer.host);
+    };
+    if (calls !== undefined) add(peers?.name ?? HERE, answerTo(question, calls, name));
+    for (const [process, text] of (await asked) ?? []) add(process, parse(text));
+    return answers;
+  };
+
+  const [summaries, listed] = await Promise.all([
+    ask({ about: 'summary', ...request, withHeld: isAlone || undefined }, SUMMARY),
+    listOf(strategy, key === undefined ? (request.search ?? '') : undefined).catch((error: Error) => {
+      failure = error;
+      return new Map<string, LockState>();
+    }),
+  ]);
+  const latency = performance.now() - startedAt;
+  const templates = templatesOf(name, summaries);
+  const lanes = new Map<string, Lane>();
+  const look = async (keys: readonly string[]): Promise<void> => {
+    if (keys.length === 0) return;
+    const names = [...summaries.keys()].filter((process) => process !== peers?.name);
+    const unlisted = keys.filter((each) => !listed.has(each)).slice(0, MAX_INSPECTED);
+    const [answers, inspected] = await Promise.all([
+      ask({ about: 'keys', keys, siblings: key !== undefined }, KEYS_ANSWER, names),
+      inspect(strategy, unlisted),
+    ]);
+    const reports = new Map(keys.map((each) => [each, new Map<string, KeyReport>()]));
+    for (const [process, answer] of answers) {
+      for (const report of answer.keys) reports.get(report.key)?.set(process, report);
+    }
+    [...reports].forEach(([each, told]) => {
+      const seen = listed.get(each) ?? inspected[unlisted.indexOf(each)];
+      const parts = {
+        processes,
+        templates,
+        hasPeers: peers !== undefined,
+        lists: strategy.list !== undefined,
+        seen,
+      };
+      const lane = laneOf({ ...parts, key: each, strategy: name, reports: told });
+      lanes.set(each, lane);
+      // Only the store can say that a lock is free.
+      if (each === key && lane.holders.length === 0 && seen === undefined && strategy.inspect !== undefined) {
+        failure ??= new LockUnavailableError('it does not answer', { key, strategy: name });
+      }
+    });
+  };
+  const weights = new Map<string, number>();
+  for (const { keys } of summaries.values()) {
+    for (const [each, weight] of keys) weights.set(each, (weights.get(each) ?? 0) + weight);
+  }
+  for (const [each, { holders }] of listed)
+    weights.set(each, Math.max(weights.get(each) ?? 0, weightOfHold(holders[0]?.heldFor ?? 0)));
+  const ranked = [...weights].sort(([, one], [, other]) => other - one).map(([each]) => each);
+  await look(key === undefined ? ranked.slice(0, request.limit) : [key]);
+  const related = [...lanes.values()].flatMap(({ waitsFor, queue }) => [
+    ...(waitsFor === undefined ? [] : [waitsFor]),
+    ...queue.flatMap(({ holds }) => holds.map((held) => held.key)),
+  ]);
+  await look([...new Set(related)].filter((each) => !lanes.has(each)).slice(0, MAX_INSPECTED));
+  return {
+    strategy: name,
+    failure,
+    store: {
+      name: strategy.storeName ?? name,
+      isAvailable: failure === undefined,
+      latency: peers === undefined || failure !== undefined ? undefined : latency,
+      failures: sum([...summaries.values()].map(({ failures }) => failures)),
+    },
+    processes: applications.size,
+    age: Math.max(0, ...[...summaries.values()].map(({ age = FIFTEEN_MINUTES }) => age)),
+    isAlone,
+    answered: new Set(processes.keys()),
+    limitation:
+      failure === undefined
+        ? limitationOf(name, strategy, others)
+        : `${strategy.storeName ?? name} does not answer: locks of the strategy "${name}" may be missing here.`,
+    templates,
+    lanes: withCounts(lanes),
+    more:
+      Math.max(0, ranked.length - request.limit) +
+      sum([...summaries.values()].map(({ moreKeys }) => moreKeys)),
+  };
+}
+
+/** Says how many calls wait for the locks that waiters hold. */
+function withCounts(lanes: ReadonlyMap<string, Lane>): ReadonlyMap<string, Lane> {
+  const counted = (call: ListedWaiter): ListedWaiter => ({
+    ...call,
+    holds: call.holds.map(({ key }) => ({ key, waiting: lanes.get(key)?.waiting ?? 0 })),
+  });
+  return new Map([...lanes].map(([key, lane]) => [key, { ...lane, queue: lane.queue.map(counted) }]));
+}
+
+/** Undefined unless it is JSON: any client of the store can send an answer. */
+function parse(text: string): unknown {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return undefined;
+  }
+}
+
+/**
+ * The locks that processes hold, where only the store knows them all. Those that only `holdAtLeast` closes are left out, because
+ * each tick of a job leaves one.
+ *
+ * @param search - part of a key, or of a holder's name. Undefined if no list is needed.
+ */
+async function listOf(
+  strategy: LockStrategy,
+  search: string | undefined,
+): Promise<ReadonlyMap<string, LockState>> {
+  if (strategy.list === undefined || strategy.peers !== undefined || search === undefined) return new Map();
+  const limit = MAX_LISTED;
+  const late = sleep(LIST_TIMEOUT, undefined, { ref: false });
+  const lists = await Promise.race([
+    Promise.all([strategy.list({ limit }), search === '' ? [] : strategy.list({ search, limit })]),
+    late,
+  ]);
+  if (lists === undefined) throw new LockUnavailableError('it does not answer');
+  const [all, found] = lists;
+  const text = search.toLowerCase();
+  const locks = [
+    ...found,
+    ...all.filter(({ holders }) => holders.some(({ name }) => name.toLowerCase().includes(text))),
+  ];
+  const isHeld = ({ key, holders }: LockState): boolean =>
+    !key.startsWith('@tick:') && holders.some(({ name }) => name !== HELD_AT_LEAST);
+  return new Map(locks.filter(isHeld).map((lock) => [lock.key, lock]));
+}
+
+/** What the store reports about each key. Undefined for those that it doesn't report in time. */
+async function inspect(
+  strategy: LockStrategy,
+  keys: readonly string[],
+): Promise<readonly (LockInspection | undefined)[]> {
+  const endsAt = performance.now() + STORE_TIMEOUT;
+  // This process may have been paused, so it first reads what has arrived.
+  const end = sleep(STORE_TIMEOUT, undefined, { ref: false }).then(() => turn(undefined));
+  const look = (key: string): Promise<LockInspection | undefined> =>
+    Promise.race([strategy.inspect?.(key).catch(() => undefined), end]);
+  if (strategy.peers !== undefined) return Promise.all(keys.map(look));
+  // Each inspection may take a connection that the application needs.
+  const seen: (LockInspection | undefined)[] = [];
+  for (const key of keys) if (performance.now() < endsAt) seen.push(await look(key));
+  return seen;
+}
+
+function limitationOf(name: string, strategy: LockStrategy, others: ReadonlySet<string>): string | undefined {
+  const { peers, traits } = strategy;
+  if (others.size > 0) {
+    return `Another version of nestjs-distributed-lock runs on ${[...others].join(', ')}: its locks are missing here.`;
+  }
+  if (peers !== undefined) return undefined;
+  if (strategy.list !== undefined) {
+    return `The strategy "${name}" lists the locks of all processes. Methods, waits and history are those of the one that answered.`;
+  }
+  return traits.scope === 'process'
+    ? `Locks of the strategy "${name}" are in the memory of one process: these are of the one that answered.`
+    : `Processes of the strategy "${name}" can't ask each other: this one knows its own calls, and what the store reports.`;
+}
+
+function templatesOf(
+  strategy: string,
+  summaries: ReadonlyMap<string, Summary>,
+): ReadonlyMap<string, Template> {
+  const told = new Map<string, Told[]>();
+  for (const { host, templates } of summaries.values()) {
+    for (const summary of templates) addTo(told, summary.template, { ...summary, host });
+  }
+  return new Map([...told].map(([template, all]) => [template, merged(strategy, template, all)]));
+}
+
+interface Told extends TemplateSummary {
+  readonly host: string;
+}
+
+/** Adds all processes at once, because a hundred of them one by one take seconds. */
+function merged(strategy: string, template: string, all: readonly Told[]): Template {
+  const leader = all.find(({ leads }) => leads !== undefined);
+  return {
+    strategy,
+    template,
+    isJob: all.some(({ isJob }) => isJob),
+    limit: Math.max(...all.map(({ limit }) => limit)),
+    holding: sum(all.map(({ holding }) => holding)),
+    waiting: sum(all.map(({ waiting }) => waiting)),
+    longestWait: Math.max(...all.map(({ longestWait }) => longestWait)),
+    elsewhere: all.find(({ elsewhere }) => elsewhere !== undefined)?.elsewhere,
+    leads: leader?.leads,
+    leader: leader?.host,
+    steps: sumOfSteps(all.map(({ steps }) => steps)),
+    usualWait: usualDuration(all.flatMap(({ waits }) => waits)),
+    usualHold: usualDuration(all.flatMap(({ holds }) => holds)),
+    runs: all.flatMap(({ host, runs }) => withHost(runs, host)).sort((a, b) => b.from - a.from),
+  };
+}

@@ -1,0 +1,169 @@
+import {
+  waitingBehind,
+  type ListedLock,
+  type ListedProcess,
+  type LockTrouble,
+} from '../../contracts/lock-list.js';
+import type { LockHolder } from '../../contracts/lock-strategy.js';
+import type { Overview } from './picture.types.js';
+
+/*
+ * What people read about locks, on the live page and in the terminal.
+ */
+
+const SECOND = 1_000;
+const MINUTE = 60 * SECOND;
+const HOUR = 60 * MINUTE;
+const DAY = 24 * HOUR;
+
+/** A length of time with at most two units: "240 ms", "4.2 s", "6 min 12 s", "3 d 4 h". */
+export function duration(milliseconds: number): string {
+  if (milliseconds < 999.5) return `${Math.round(milliseconds)} ms`;
+  if (milliseconds < 9.95 * SECOND) return `${Number((milliseconds / SECOND).toFixed(1))} s`;
+  const seconds = Math.round(milliseconds / SECOND) * SECOND;
+  if (seconds < MINUTE) return `${seconds / SECOND} s`;
+  if (seconds < HOUR) return twoUnits(seconds, [MINUTE, 'min'], [SECOND, 's']);
+  if (seconds < DAY) return twoUnits(seconds, [HOUR, 'h'], [MINUTE, 'min']);
+  return twoUnits(seconds, [DAY, 'd'], [HOUR, 'h']);
+}
+
+type Unit = readonly [length: number, name: string];
+
+function twoUnits(time: number, [large, largeName]: Unit, [small, smallName]: Unit): string {
+  const rest = Math.floor((time % large) / small);
+  return `${Math.floor(time / large)} ${largeName}${rest === 0 ? '' : ` ${rest} ${smallName}`}`;
+}
+
+/** How long ago something was, by its largest unit: "7 s ago", "4 min ago". */
+export function ago(milliseconds: number): string {
+  if (milliseconds < MINUTE) return `${Math.floor(milliseconds / SECOND)} s ago`;
+  if (milliseconds < HOUR) return `${Math.floor(milliseconds / MINUTE)} min ago`;
+  return `${duration(Math.floor(milliseconds / MINUTE) * MINUTE)} ago`;
+}
+
+/** The local time of day: "03:14:07". */
+export function clock(time: number): string {
+  const date = new Date(time);
+  return [date.getHours(), date.getMinutes(), date.getSeconds()].map(twoDigits).join(':');
+}
+
+/** When a job last ended: "4 min ago" within the hour, then "at 02:00", and from yesterday on with its day. */
+export function lastTime(age: number, now: number): string {
+  if (age < HOUR) return ago(age);
+  const date = new Date(now - age);
+  const time = `at ${twoDigits(date.getHours())}:${twoDigits(date.getMinutes())}`;
+  if (age < DAY) return time;
+  return `${date.toLocaleDateString('en', { day: 'numeric', month: 'short' })} ${time}`;
+}
+
+function twoDigits(value: number): string {
+  return String(value).padStart(2, '0');
+}
+
+/** How often a lock is taken: "64/s", "12/min", or nothing when that is rarer than once a minute. */
+export function rate(perSecond: number): string {
+  if (perSecond >= 1) return `${Math.round(perSecond)}/s`;
+  const perMinute = Math.round(perSecond * 60);
+  return perMinute === 0 ? '' : `${perMinute}/min`;
+}
+
+export function count(amount: number, one: string, several = `${one}s`): string {
+  return `${amount.toLocaleString('en')} ${amount === 1 ? one : several}`;
+}
+
+/** The first line: the answer, and what follows from it. */
+export interface Headline {
+  readonly mood: 'stuck' | 'waiting' | 'calm';
+  readonly answer: string;
+  readonly rest: string;
+}
+
+type Lock = Pick<
+  ListedLock,
+  'key' | 'strategy' | 'trouble' | 'isReleased' | 'behind' | 'holders' | 'waiting'
+>;
+
+const STATES: Readonly<Record<LockTrouble, string>> = {
+  stuck: 'is stuck',
+  'stuck behind': 'is stuck behind',
+  crowded: 'is crowded',
+  lost: 'was lost',
+};
+
+/** One lock: "catalog is stuck behind import:northwind". */
+export function stateOf({ key, trouble, isReleased, behind = '', holders }: Lock): Headline {
+  if (trouble === 'lost' && isReleased === true)
+    return { mood: 'waiting', answer: `${key} was released`, rest: '' };
+  const calm = holders.length === 0 ? 'is free' : 'is held';
+  return {
+    mood: trouble === undefined ? 'calm' : trouble === 'crowded' ? 'waiting' : 'stuck',
+    answer: `${key} ${trouble === undefined ? calm : STATES[trouble]} ${behind}`.trimEnd(),
+    rest: '',
+  };
+}
+
+/** The first of the locks and what it costs. Undefined when nothing is wrong with it. */
+export function troubleOf(locks: readonly Lock[]): Headline | undefined {
+  const [worst] = locks;
+  if (worst?.trouble === undefined) return undefined;
+  const { mood, answer } = stateOf(worst);
+  const waiting = waitingText(waitingBehind(worst, locks));
+  const rest = {
+    stuck: `${waiting} behind it.`,
+    'stuck behind': `${waiting} behind it.`,
+    crowded: `${waiting}, but it moves.`,
+    lost:
+      worst.isReleased === true
+        ? 'Its holder may still be running.'
+        : 'Its holder may have worked beside the next one.',
+  };
+  return { mood, answer: `${answer}.`, rest: rest[worst.trouble] };
+}
+
+function waitingText(calls: number): string {
+  return calls === 0 ? 'No call waits' : count(calls, 'call waits', 'calls wait');
+}
+
+type Locks = Pick<Overview, 'troubled' | 'held' | 'templates' | 'jobs' | 'found' | 'longestWait'>;
+
+/** The worst lock, or that nothing is wrong. */
+export function headlineOf(overview: Locks): Headline {
+  const { troubled, held = [], longestWait } = overview;
+  // The store counts the waiters of other servers, but doesn't say how long they have waited.
+  const calls = held.reduce((sum, { waiting }) => sum + waiting, 0);
+  const rest = isUnused(overview)
+    ? 'No lock was used in the last 15 minutes.'
+    : longestWait < 50
+      ? `${waitingText(calls)}.`
+      : `The longest wait is ${duration(longestWait)}.`;
+  return troubleOf(troubled) ?? { mood: 'calm', answer: 'Nothing is stuck.', rest };
+}
+
+/** Whether there is nothing to show. */
+export function isUnused({ troubled, held = [], templates, jobs, found }: Locks): boolean {
+  return found === undefined && troubled.length + held.length + templates.length + jobs.length === 0;
+}
+
+/** The method of a holder or waiter. Only its process knows it. */
+export function callerOf({ label, process }: Caller): string {
+  if (label !== undefined) return label;
+  return process === undefined || (process.answers && process.isAsked !== false)
+    ? 'unknown method'
+    : `process ${process.pid}`;
+}
+
+interface Caller {
+  readonly label?: string;
+  readonly process?: ListedProcess;
+}
+
+/** How many calls may hold a lock together with this one. Empty for an ordinary call. */
+export function limitText({ limit, shared = false }: Pick<LockHolder, 'limit' | 'shared'>): string {
+  if (shared) return 'any number of shared calls';
+  return limit === undefined ? '' : `${limit} calls`;
+}
+
+/** " on worker-2", or nothing where there is only this server. */
+export function onHost({ host }: ListedProcess): string {
+  return host === '' ? '' : ` on ${host}`;
+}

@@ -1,0 +1,155 @@
+import { type DatabaseFailure, failureOf } from './failures.js';
+import type { Fence } from './fence.js';
+import type { LockIdentity, LockTable } from './lock-table.js';
+import { LATEST_SCHEMA_VERSION, type LockSchema } from './lock-schema.js';
+import { type StatementResult, type Statements, valueOf } from './script.js';
+import type { SqlDatabase } from './sql-database.js';
+import type { Driver } from '../data-layers/typeorm/drivers/driver.js';
+import type { Oversight } from './oversight.js';
+
+/**
+ * The statements of a holder's own connection, from its begin to its commit, and the other parts that differ between databases.
+ *
+ * Each method returns all of its statements in one text where it can, because a round trip costs more than they do.
+ */
+export abstract class Dialect {
+  abstract readonly sql: SqlDatabase;
+  abstract readonly schema: LockSchema;
+  abstract readonly driver: Driver;
+  abstract readonly oversight: Oversight;
+  /** Which servers can lock, and why similar ones can't, for messages. */
+  abstract readonly servers: string;
+  abstract readonly commit: string;
+  abstract readonly rollback: string;
+  /** Restores the transaction after {@link join} or {@link fence} has failed. */
+  abstract readonly undoJoin: Statements;
+  /** The version of the schema whose routines the statements call. The check of the lock table sets it. */
+  schemaVersion = LATEST_SCHEMA_VERSION;
+  /** Whether that check has found the routines. Transactions without fences don't wait for it. */
+  isChecked = false;
+
+  constructor(readonly table: LockTable) {}
+
+  /** For messages. */
+  get database(): string {
+    return this.sql.name;
+  }
+
+  /** Begins a transaction and takes the lock in it. `isOpen`: {@link commitAndTry} has begun the transaction already. */
+  abstract begin(wish: LockWish, isOpen: boolean): Statements;
+  /** Commits, begins the next call's transaction, and takes its lock if that is free. */
+  abstract commitAndTry(wish: LockWish): Statements;
+  /** Takes the lock in an open transaction. `isApplications`: the application began it, with any isolation level. */
+  abstract join(wish: LockWish, isApplications: boolean): Statements;
+  /** Makes the server end an application's open transaction if it is silent for `ttl`. Answers a {@link Grant}. */
+  abstract adopt(ttl: number): Statements;
+  /** Undoes what {@link adopt} and {@link join} did to the session, unless the end of the transaction does. */
+  abstract readonly restore: Statements | undefined;
+  /** Writes `holdAtLeast` in a separate transaction, so that it outlasts a crash or rollback of the holder. */
+  abstract reserve(wish: LockWish): Statements;
+  /** Begins a transaction without a lock, and writes fencing tokens in it. Answers the highest `token` that was `seen` of each, and its `source`. */
+  abstract beginFenced(fences: readonly Fence[], waitTime: number, ttl: number): Statements;
+  /** Writes fencing tokens in an open transaction. */
+  abstract fence(fences: readonly Fence[], waitTime: number): Statements;
+  /** Makes the server keep a silent holder for this many milliseconds. */
+  abstract limitSilence(duration: number): string;
+  /** Whether a result is that of {@link commit}. Its position doesn't tell, because other code may add statements. */
+  abstract answersCommit(result: StatementResult): boolean;
+  /** Why the answer to a commit means that nothing was committed; undefined if everything was. */
+  abstract commitProblem(answer: StatementResult): string | undefined;
+  /** Whether the transaction, and with it the lock, is gone after this error. `depth`: 1 outside of nested transactions. */
+  abstract endsTransaction(error: unknown, depth: number, grant: Grant): boolean;
+
+  /** Whether a transaction without fences calls procedures of the lock table. `isAdopted`: the application has begun it. */
+  abstract needsProcedures(isAdopted: boolean): boolean;
+
+  /** Restarts the server's idle time of `ttl`, which it has already. */
+  renew(ttl: number): string {
+    return this.limitSilence(ttl);
+  }
+
+  /** Reads the answer to all that takes a lock or begins a transaction: the numbers of a {@link Grant}, in one text. */
+  grantOf(results: readonly StatementResult[], sentAt: number): Grant {
+    const taken = valueOf(results, 'taken') ?? '';
+    const [token = 0, session = 0, elapsed = 0, rollsBack = 0] = (taken as string).split(' ').map(Number);
+    const row = results.find(({ rows: [first] }) => first !== undefined && ROW_MARK in first)?.rows[0];
+    return {
+      token,
+      session,
+      begunAt: sentAt + Math.max(0, elapsed),
+      rollsBackOnTimeout: rollsBack === 1,
+      row,
+    };
+  }
+
+  /** Ends the `holdAtLeast` that this caller wrote, if any. Works in an open transaction, and alone. */
+  unreserve({ id }: LockIdentity, caller: number): string {
+    return `UPDATE ${this.table.path} SET held_until = 0 WHERE id = '${id}' AND caller = ${caller}`;
+  }
+
+  failureOf(error: unknown): DatabaseFailure {
+    return failureOf(error, this.sql.failures);
+  }
+}
+
+/** What the database answered to a call that wants a lock. */
+export interface Grant {
+  /**
+   * The fencing token. 0: there is no row to lock, or the call didn't wait and another one holds the lock. Below 0: an
+   * earlier `holdAtLeast` lasts that many milliseconds.
+   */
+  readonly token: number;
+  /** The server's number of the session that has the transaction. */
+  readonly session: number;
+  /**
+   * When the wait was over, by `performance.now()`, or slightly before. The server's idle time begins later. Computed as the
+   * time of sending, plus the time that the statements took by the server's clock.
+   */
+  readonly begunAt: number;
+  /** Whether a lock wait timeout rolls back the whole transaction: with `innodb_rollback_on_timeout`. */
+  readonly rollsBackOnTimeout: boolean;
+  /** The answer to {@link LockWish.read}, if it could be asked without a further round trip. */
+  readonly row?: StatementResult['rows'][number];
+}
+
+const SAVEPOINT = 'distributed_lock';
+export const UNDO_SAVEPOINT = [`ROLLBACK TO SAVEPOINT ${SAVEPOINT}`, `RELEASE SAVEPOINT ${SAVEPOINT}`];
+
+export function inSavepoint(statements: readonly string[]): readonly string[] {
+  return [`SAVEPOINT ${SAVEPOINT}`, ...statements, `RELEASE SAVEPOINT ${SAVEPOINT}`];
+}
+
+/** The row of a mapped entity: quoted names, a checked value. */
+export interface LockedRow {
+  readonly tablePath: string;
+  readonly column: string;
+  readonly value: string;
+  readonly isNumber: boolean;
+  /** Whether inserts of rows that refer to it wait, too. On MariaDB and MySQL they always do. */
+  readonly blocksReferences?: boolean;
+}
+
+/** A SELECT of an entity's columns, around its condition. */
+export interface RowQuery {
+  readonly before: string;
+  readonly after: string;
+}
+
+/** A column that tells the answer to a {@link RowQuery} from others. */
+export const ROW_MARK = 'distributed_lock_row';
+
+/** What a call wants. All durations are milliseconds. */
+export interface LockWish {
+  readonly lock: LockIdentity;
+  /** The entity's row that is locked as well. */
+  readonly row?: LockedRow;
+  /** Reads that row once it is locked. Needs READ COMMITTED. */
+  readonly read?: RowQuery;
+  /** How long the database may wait for the lock. */
+  readonly waitTime: number;
+  /** After how long the server drops a silent holder. */
+  readonly ttl: number;
+  readonly holdAtLeast: number;
+  /** A number that only this call has: its own `holdAtLeast` doesn't keep it out. */
+  readonly caller: number;
+}

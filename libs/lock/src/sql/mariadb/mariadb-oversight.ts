@@ -1,0 +1,50 @@
+import type { LockIdentity, LockTable } from '../lock-table.js';
+import { compound } from './mariadb.js';
+import { markOf } from './mariadb-routines.js';
+import { selectKept, selectSessions } from '../mysql-family/mysql-family-dialect.js';
+import type { Oversight } from '../oversight.js';
+
+export class MariadbOversight implements Oversight {
+  constructor(private readonly table: LockTable) {}
+
+  inspect({ id }: LockIdentity): string {
+    return compound([
+      `DECLARE holder BIGINT DEFAULT IS_USED_LOCK(${markOf(`'${id}'`)})`,
+      selectSessions('holder', `%${id}%FOR UPDATE%`),
+      'SET TRANSACTION ISOLATION LEVEL READ COMMITTED',
+      selectKept(this.table, id),
+    ]);
+  }
+
+  lookForHolder({ id }: LockIdentity): string {
+    return `SELECT 1 AS held FROM DUAL WHERE IS_USED_LOCK(${markOf(`'${id}'`)}) IS NOT NULL`;
+  }
+
+  forceRelease({ id }: LockIdentity): string {
+    const { path } = this.table;
+    return compound([
+      `DECLARE holder BIGINT DEFAULT IS_USED_LOCK(${markOf(`'${id}'`)})`,
+      `IF holder IS NOT NULL THEN KILL CONNECTION holder; SELECT TRUE AS ended, holder AS session; END IF`,
+      // The holder's own lock on the row ends only with its transaction.
+      `FOR kept IN (${selectKept(this.table, id)}) DO
+        UPDATE ${path} SET held_until = 0 WHERE id = kept.id; SELECT TRUE AS ended; END FOR`,
+    ]);
+  }
+
+  cancelWait(session: number): string {
+    const waits = `SELECT 1 FROM information_schema.PROCESSLIST
+      WHERE ID = ${session} AND INFO LIKE '%distributed_lock%FOR UPDATE%'`;
+    return compound([`IF EXISTS (${waits}) THEN KILL QUERY ${session}; END IF`]);
+  }
+
+  // A server that was restarted since gives the same numbers to others. It counts its uptime in whole seconds.
+  lookAtWork(session: number, age: number): string {
+    return `SELECT 1 AS works FROM information_schema.PROCESSLIST p, information_schema.GLOBAL_STATUS u
+      WHERE p.ID = ${session} AND p.COMMAND NOT IN ('Sleep', 'Killed')
+        AND u.VARIABLE_NAME = 'UPTIME' AND u.VARIABLE_VALUE >= ${Math.floor(age / 1_000)}`;
+  }
+
+  endWork(session: number, age: number): string {
+    return compound([`IF EXISTS (${this.lookAtWork(session, age)}) THEN KILL CONNECTION ${session}; END IF`]);
+  }
+}

@@ -1,0 +1,59 @@
+import type { Fence } from '../fence.js';
+import type { LockTable } from '../lock-table.js';
+import {
+  DEADLOCK,
+  deleteUnlocked,
+  ENDED_EARLY,
+  LOCK_WAIT_TIMEOUT,
+  MAX_WAIT_SECONDS,
+  MIN_WAIT_MS,
+  NOW,
+  OLD_SNAPSHOT,
+  QUERY_KILLED,
+  quote,
+  upsertFence,
+} from '../mysql-family/mysql-family.js';
+import type { SqlDatabase } from '../sql-database.js';
+
+export const MARIADB: SqlDatabase = {
+  name: 'MariaDB',
+  id: 'mariadb',
+  // https://mariadb.com/kb/en/mariadb-error-code-reference/
+  failures: {
+    // `max_statement_time` is over, or the query was killed: when a call gives up, the next one may already wait in its session.
+    busy: [LOCK_WAIT_TIMEOUT, 1969, QUERY_KILLED],
+    deadlock: [DEADLOCK, OLD_SNAPSHOT],
+    unsupported: [1064], // a syntax error: the server is too old
+    schema: [1146, 1054, 4091, 4089, 1305, 1370, 1142, 1143], // no table, column, sequence, procedure or right
+    value: [1292, 1366], // the text is no such value
+  },
+  family: 'mysql',
+  now: NOW,
+  deleteUnlocked,
+  cancelQuery: (session) => `KILL QUERY ${session}`,
+  readsTheOld: true,
+  beforeCommit: `IF @@in_transaction = 0 THEN SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = '${ENDED_EARLY}'; END IF`,
+  quote,
+  fence: (table, fence, waitTime) =>
+    `${limitWaiting(Math.max(waitTime, MIN_WAIT_MS))} FOR ${writeFence(table, fence)}, CONNECTION_ID() AS session`,
+};
+
+/** The statements around it limit its wait. */
+export function writeFence(table: LockTable, fence: Fence): string {
+  return `${upsertFence(table, fence)} RETURNING token AS seen, fenced_by AS source, taken_at AS clock`;
+}
+
+export function compound(statements: readonly string[], waitTime?: number): string {
+  const block = `BEGIN NOT ATOMIC ${statements.map((statement) => `${statement};`).join(' ')} END`;
+  return waitTime === undefined ? block : `${limitWaiting(waitTime)} FOR ${block}`;
+}
+
+/**
+ * Limits the waits of one statement. `max_statement_time` is precise, and counts all waits together. The other limit has whole
+ * seconds, so it is a second longer, except for a non-waiting call.
+ */
+export function limitWaiting(waitTime: number): string {
+  if (waitTime <= 0) return 'SET STATEMENT innodb_lock_wait_timeout = 0, max_statement_time = 0';
+  const limit = Math.min(Math.max(waitTime, MIN_WAIT_MS) / 1_000, MAX_WAIT_SECONDS);
+  return `SET STATEMENT innodb_lock_wait_timeout = ${Math.ceil(limit) + 1}, max_statement_time = ${limit.toFixed(3)}`;
+}

@@ -1,0 +1,55 @@
+import { unwrapped } from '../failures.js';
+import type { LockTable } from '../lock-table.js';
+import { DEADLOCK, literal, LOCK_TABLE_FULL, LOCK_WAIT_TIMEOUT, NOW, OLD_SNAPSHOT } from './mysql-family.js';
+import type { StatementResult } from '../script.js';
+import { MYSQL2 } from '../../data-layers/typeorm/drivers/mysql2.js';
+import { Dialect, type Grant, type LockedRow, type RowQuery } from '../dialect.js';
+
+/** What MariaDB and MySQL have in common. The lock's row in the lock table is the lock. The row of an entity is locked after it. */
+export abstract class MysqlFamilyDialect extends Dialect {
+  readonly driver = MYSQL2;
+  readonly rollback = `CALL ${this.table.end}(FALSE)`;
+
+  answersCommit({ rows: [row] }: StatementResult): boolean {
+    return row !== undefined && 'was_open' in row;
+  }
+
+  commitProblem({ rows: [row] }: StatementResult): string | undefined {
+    if (Number(row?.['was_open']) === 1) return undefined;
+    return (
+      'a statement in it had ended the transaction (DDL such as CREATE, ALTER and TRUNCATE does), and with it the lock. ' +
+      'Everything before and after that statement is committed. Run such statements outside locked methods'
+    );
+  }
+
+  endsTransaction(error: unknown, _depth: number, { rollsBackOnTimeout }: Grant): boolean {
+    const { errno } = unwrapped(error);
+    if (errno === LOCK_WAIT_TIMEOUT) return rollsBackOnTimeout;
+    return errno === DEADLOCK || errno === OLD_SNAPSHOT || errno === LOCK_TABLE_FULL;
+  }
+}
+
+/** The end of a SELECT that locks the row of an entity. */
+export function fromLockedRow(row: LockedRow): string {
+  return `FROM ${row.tablePath} WHERE ${conditionOf(row)} FOR UPDATE`;
+}
+
+export function selectRow(row: LockedRow, { before, after }: RowQuery): string {
+  return `${before}${conditionOf(row)}${after}`;
+}
+
+function conditionOf({ column, value, isNumber }: LockedRow): string {
+  return `${column} = ${isNumber ? value : literal(value)}`;
+}
+
+/** The sessions of a lock, the holder first. `waiting`: a pattern for the statement of a waiter. */
+export function selectSessions(holder: string, waiting: string): string {
+  return `SELECT ID = ${holder} AS granted, ID AS pid, HOST AS address, NULL AS since
+    FROM information_schema.PROCESSLIST
+    WHERE ID = ${holder} OR ID <> CONNECTION_ID() AND INFO LIKE '${waiting}' ORDER BY granted DESC`;
+}
+
+/** Answers a row while a `holdAtLeast` lasts. */
+export function selectKept({ path }: LockTable, id: string): string {
+  return `SELECT id, taken_at FROM ${path} WHERE id = '${id}' AND held_until > ${NOW}`;
+}

@@ -1,0 +1,53 @@
+/** What the schemas of MariaDB and MySQL have in common. */
+import { LOCK_COLUMNS, type LockTable } from '../lock-table.js';
+import { literal, quote } from './mysql-family.js';
+
+export const LATER_VERSION =
+  'The table distributed_lock has a later version. Use a newer nestjs-distributed-lock.';
+
+export function createLockTable({ path }: LockTable): string {
+  return `CREATE TABLE IF NOT EXISTS ${path} (${LOCK_COLUMNS}) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4`;
+}
+
+export function describe(table: LockTable): string {
+  return `SELECT GROUP_CONCAT(COLUMN_NAME) AS names, ${recordedVersion(table)} AS recorded ${fromColumns(table)}`;
+}
+
+export function hasColumn(table: LockTable, condition: string): string {
+  return `EXISTS (SELECT 1 ${fromColumns(table)} AND ${condition})`;
+}
+
+/** A table that an ORM has made has the character set of its database. */
+export function widenNames(table: LockTable): readonly [condition: string, statement: string] {
+  return [
+    hasColumn(table, "COLUMN_NAME = 'name' AND CHARACTER_SET_NAME <> 'utf8mb4'"),
+    `ALTER TABLE ${table.path} MODIFY name varchar(1024) CHARACTER SET utf8mb4 NOT NULL`,
+  ];
+}
+
+/** The host comes after the last `@`. Without one, the name may also be a role. */
+export function accountOf(user: string): string {
+  return user
+    .split(/@(?=[^@]*$)/)
+    .map(quote)
+    .join('@');
+}
+
+/** A literal for people to review, unless the server's mode decides what its backslashes mean. */
+export function readable(text: string): string {
+  return text.includes('\\') ? literal(text) : `'${text.replaceAll("'", "''")}'`;
+}
+
+export function recordedVersion(table: LockTable): string {
+  return `(SELECT ROUTINE_COMMENT FROM information_schema.ROUTINES
+    WHERE ROUTINE_SCHEMA = ${schemaOf(table)} AND ROUTINE_NAME = 'distributed_lock_grant')`;
+}
+
+function fromColumns(table: LockTable): string {
+  return `FROM information_schema.COLUMNS
+    WHERE TABLE_SCHEMA = ${schemaOf(table)} AND TABLE_NAME = 'distributed_lock'`;
+}
+
+export function schemaOf({ schema }: LockTable): string {
+  return schema === undefined ? 'DATABASE()' : readable(schema);
+}

@@ -1,0 +1,47 @@
+import { NOW, quote } from './mysql-family.js';
+import { accountOf } from './mysql-family-schema.js';
+import { LeaseTable, listOf, type RowTake } from '../lease-table.js';
+
+/** Answers the `home` of the table: the connection's database. */
+export const FIND_MYSQL_SCHEMA = 'SELECT DATABASE() AS home';
+
+/** For MySQL and MariaDB. */
+export class MysqlLeaseTable extends LeaseTable {
+  protected readonly now = NOW;
+  protected readonly unlessPresent: string = 'ON DUPLICATE KEY UPDATE id = id';
+
+  constructor(schema?: string) {
+    super(schema, quote);
+  }
+
+  /** `lower()` works with this collation, unlike with binary columns. */
+  create(): string {
+    return `CREATE TABLE IF NOT EXISTS ${this.path} ${this.definition('COLLATE ascii_bin')} ENGINE = InnoDB`;
+  }
+
+  grant(user: string): readonly string[] {
+    return [`GRANT SELECT, INSERT, UPDATE, DELETE ON ${this.path} TO ${accountOf(user)}`];
+  }
+
+  /**
+   * Answers no rows. For a single take, the statement's insert id is the token, or 0 if it was refused. Each assignment sees
+   * those before it. `VALUES()` is deprecated in MySQL, but MariaDB has nothing else.
+   */
+  take(takes: readonly RowTake[]): string {
+    const isOwn = 'owner = VALUES(owner)';
+    const isFree =
+      'expires_at <= VALUES(taken_at) AND (next_until <= VALUES(taken_at) OR next_owner = VALUES(owner))';
+    return `INSERT INTO ${this.path} ${this.newRows(takes, 'taken_at', 'LAST_INSERT_ID(taken_at * 1000)')} ON DUPLICATE KEY UPDATE
+      token = GREATEST(token, LAST_INSERT_ID(IF(${isOwn}, token, IF(${isFree}, GREATEST(token + 1, VALUES(token)), 0)))),
+      owner = IF(${isFree}, VALUES(owner), owner),
+      taken_at = IF(${isOwn}, VALUES(taken_at), taken_at),
+      expires_at = IF(${isOwn}, GREATEST(expires_at, VALUES(expires_at)), expires_at),
+      next_until = IF(${isOwn}, 0, next_until)`;
+  }
+
+  protected change(ids: readonly string[], condition: string, assignments?: string): string {
+    const action =
+      assignments === undefined ? `DELETE FROM ${this.path}` : `UPDATE ${this.path} SET ${assignments}`;
+    return `${action} WHERE id IN (${listOf(ids)}) AND ${condition}`;
+  }
+}

@@ -1,0 +1,224 @@
+import { OLDEST_MYSQL } from '../databases.js';
+import type { Fence } from '../fence.js';
+import { partOf } from '../lock-table.js';
+import { countdown, LOCK_NOWAIT, MIN_INSERT_MS, MYSQL, waitingSelect, WAITS, whileWaiting } from './mysql.js';
+import { literal, NOW, seconds, upsertLock } from '../mysql-family/mysql-family.js';
+import { creatorOf, limitSilence, markOf, RESTORE_SILENCE, type Way } from './mysql-routines.js';
+import { MYSQL_SCHEMA } from './mysql-schema.js';
+import {
+  hasRows,
+  inOrder,
+  play,
+  type Script,
+  type ScriptSession,
+  type StatementResult,
+  type Statements,
+  valueOf,
+} from '../script.js';
+import { MYSQL2 } from '../../data-layers/typeorm/drivers/mysql2.js';
+import { pause } from '../../data-layers/typeorm/connections/wait-limit.js';
+import type { LockedRow, LockWish, RowQuery } from '../dialect.js';
+import { fromLockedRow, MysqlFamilyDialect, selectRow } from '../mysql-family/mysql-family-dialect.js';
+import { MysqlOversight } from './mysql-oversight.js';
+
+/**
+ * MySQL 8.0.29 and later. One CALL takes a free lock, and one commits. All else takes further round trips, because MySQL has no
+ * compound statements, and limits a wait precisely only in a SELECT of its own:
+ *
+ *     CALL grant ── token ──► lock the entity's row, if any ──► write holdAtLeast, if any
+ *      ▲     │ another session has the lock
+ *      │     ▼
+ *     SELECT … FOR UPDATE waits for the lock's row
+ *
+ * An application's transaction may have REPEATABLE READ, where a missing or undone row leaves a lock on its gap. So it waits in an
+ * INSERT, which another connection cancels in time, and gets its token over another connection.
+ */
+export class MysqlDialect extends MysqlFamilyDialect {
+  readonly sql = MYSQL;
+  readonly schema = MYSQL_SCHEMA;
+  readonly oversight = new MysqlOversight(this.table);
+  readonly servers = `MySQL ${OLDEST_MYSQL} or later.`;
+  readonly commit = `CALL ${this.table.end}(TRUE)`;
+  readonly restore = inOrder(['DO RELEASE_ALL_LOCKS()', RESTORE_SILENCE]);
+  // A failed statement undoes itself, and a savepoint would free no row.
+  readonly undoJoin = inOrder([]);
+
+  begin(wish: LockWish, isOpen: boolean): Script {
+    return timed(this.take({ ...wish, holdAtLeast: 0 }, isOpen ? 'again' : 'begin'), wish.ttl);
+  }
+
+  commitAndTry(wish: LockWish): Statements {
+    const { row, read } = wish;
+    const call = this.callGrant(wish, 'commit and try');
+    if (row === undefined) return call;
+    return async (session) => {
+      const results = await session.run(call);
+      if (this.tokenOf(results) <= 0) return results;
+      const found = await tryRow(session, row, read);
+      return hasRows(found) ? [...results, ...found] : amended(results, TOKEN, 0);
+    };
+  }
+
+  join(wish: LockWish, isApplications: boolean): Script {
+    return this.take(wish, isApplications ? 'adopted' : 'join');
+  }
+
+  adopt(ttl: number): string {
+    return `CALL ${partOf(this.table, 'begin')}(${seconds(ttl)}, TRUE)`;
+  }
+
+  reserve(wish: LockWish): Script {
+    return timed(inOrder([this.take({ ...wish, read: undefined }, 'begin'), this.commit]), wish.ttl);
+  }
+
+  beginFenced(fences: readonly Fence[], waitTime: number, ttl: number): Script {
+    const begin = `CALL ${partOf(this.table, 'begin')}(${seconds(ttl)}, FALSE)`;
+    return timed(inOrder([begin, this.fence(fences, waitTime, true)]));
+  }
+
+  needsProcedures(): boolean {
+    return true;
+  }
+
+  fence(fences: readonly Fence[], waitTime: number, isReadCommitted = false): Script {
+    const left = countdown(waitTime);
+    return inOrder(
+      fences.map(
+        (fence) => (session) => play(MYSQL.fence(this.table, fence, left(), isReadCommitted), session),
+      ),
+    );
+  }
+
+  limitSilence(duration: number): string {
+    return limitSilence(seconds(duration));
+  }
+
+  private take(wish: LockWish, way: Way): Script {
+    const { lock, row, read, holdAtLeast, caller } = wish;
+    return async (session) => {
+      const left = countdown(wish.waitTime);
+      const results = await (way === 'adopted'
+        ? this.lockAdopted(session, wish)
+        : this.lock(session, wish, way, left));
+      if (this.tokenOf(results) < 0) return results;
+      const found = row === undefined ? [] : await tryRow(session, row, read);
+      if (
+        row !== undefined &&
+        !hasRows(found) &&
+        !(await waitFor(session, `1 ${fromLockedRow(row)}`, left()))
+      ) {
+        return amended(results, TOKEN, 0);
+      }
+      if (holdAtLeast > 0) {
+        await session.run(`UPDATE ${this.table.path}
+          SET taken_at = ${NOW}, held_until = ${NOW} + ${Math.ceil(holdAtLeast)}, caller = ${caller} WHERE id = '${lock.id}'`);
+      }
+      return [...results, ...found];
+    };
+  }
+
+  private async lock(
+    session: ScriptSession,
+    wish: LockWish,
+    first: Way,
+    left: () => number,
+  ): Promise<readonly StatementResult[]> {
+    const id = `'${wish.lock.id}'`;
+    for (let way = first; ; way = first === 'join' ? first : 'again') {
+      // It waits only if it inserts the row into a gap that another transaction has locked.
+      const results = await session
+        .run(this.callGrant(wish, way), Math.max(left(), MIN_INSERT_MS))
+        .catch(async (error: unknown) => {
+          if (this.driver.isRefusal(error)) await session.run(`DO RELEASE_LOCK(${creatorOf(id)})`);
+          throw error;
+        });
+      if (this.tokenOf(results) !== 0) return results;
+      if (left() === 0) throw new Busy('another session has the lock');
+      // With the mark, because the process may be paused when its turn comes.
+      const query = `held_until > ${NOW} OR GET_LOCK(${markOf(id)}, 0) AS marked FROM ${this.table.path} WHERE id = ${id} FOR UPDATE`;
+      if (!(await waitFor(session, query, left()))) await pause(CREATION_PAUSE_MS);
+    }
+  }
+
+  private async lockAdopted(session: ScriptSession, wish: LockWish): Promise<readonly StatementResult[]> {
+    const { lock, waitTime } = wish;
+    const upsert = upsertLock(this.table, `'${lock.id}'`, literal(lock.name), WAITS);
+    await whileWaiting(session, waitTime, () => session.run(upsert, Math.max(waitTime, MIN_INSERT_MS)));
+    const token = this.tokenOf(await session.runAside(`CALL ${partOf(this.table, 'draw')}()`));
+    // Its answer proves that the session still had the lock when the token was drawn.
+    const results = await session.run(this.callGrant(wish, 'adopted'));
+    return this.tokenOf(results) > 0 ? amended(results, TOKEN, token) : results;
+  }
+
+  private callGrant({ lock, ttl, caller }: LockWish, way: Way): string {
+    return `CALL ${partOf(this.table, 'grant')}('${lock.id}', ${literal(lock.name)}, '${way}', ${seconds(ttl)}, ${caller})`;
+  }
+
+  private tokenOf(results: readonly StatementResult[]): number {
+    return this.grantOf(results, 0).token;
+  }
+}
+
+/** How long a waiter pauses while another session creates the lock's row. */
+const CREATION_PAUSE_MS = 5;
+
+/** Stands for the server's refusal of NOWAIT. The call tries again if it has time left. */
+class Busy extends Error {
+  readonly errno = LOCK_NOWAIT;
+  readonly sqlState = 'HY000';
+}
+
+/** Answers the row if it is free. */
+function tryRow(
+  session: ScriptSession,
+  row: LockedRow,
+  read: RowQuery | undefined,
+): Promise<readonly StatementResult[]> {
+  const select = read === undefined ? `SELECT 1 ${fromLockedRow(row)}` : `${selectRow(row, read)} FOR UPDATE`;
+  return session.run(`${select} SKIP LOCKED`);
+}
+
+/** Resolves to whether the row exists. */
+async function waitFor(session: ScriptSession, query: string, waitTime: number): Promise<boolean> {
+  return hasRows(await whileWaiting(session, waitTime, () => session.run(waitingSelect(query, waitTime))));
+}
+
+/** Positions in the answer that {@link MysqlDialect.grantOf} reads. */
+const TOKEN = 0;
+const ELAPSED = 2;
+
+function amended(
+  results: readonly StatementResult[],
+  position: number,
+  value: number,
+): readonly StatementResult[] {
+  const numbers = (valueOf(results, 'taken') as string).split(' ');
+  numbers[position] = String(value);
+  return [...results, { command: '', rows: [{ taken: numbers.join(' ') }] }];
+}
+
+/**
+ * Makes the answer tell the time of the whole script, because the server's idle time begins after its last statement.
+ *
+ * @param ttl - the server ends the session of a process that pauses this long between two statements. The call has missed its
+ *   turn then, and the database is still available.
+ */
+function timed(script: Script, ttl: number = Infinity): Script {
+  return async (session) => {
+    const startedAt = performance.now();
+    let elapsed = 0;
+    const run: ScriptSession['run'] = async (...statement) => {
+      const sentAfter = performance.now() - startedAt;
+      const results = await session.run(...statement).catch((cause: unknown) => {
+        const wasPaused = sentAfter - elapsed >= ttl && !MYSQL2.isRefusal(cause);
+        throw wasPaused ? new Busy('this process was paused in its turn', { cause }) : cause;
+      });
+      elapsed =
+        sentAfter +
+        Math.max(0, Number((valueOf(results, 'taken') as string | undefined)?.split(' ')[ELAPSED] ?? 0));
+      return results;
+    };
+    const results = await script({ ...session, run });
+    return amended(results, ELAPSED, elapsed);
+  };
+}

@@ -1,0 +1,76 @@
+import { hasCode } from '../failures.js';
+import type { LockIdentity, LockTable } from '../lock-table.js';
+import { WAITS } from './mysql.js';
+import { markOf } from './mysql-routines.js';
+import { hasRows, inOrder, type Script, valueOf } from '../script.js';
+import { selectKept, selectSessions } from '../mysql-family/mysql-family-dialect.js';
+import type { Oversight } from '../oversight.js';
+
+export class MysqlOversight implements Oversight {
+  constructor(private readonly table: LockTable) {}
+
+  inspect({ id }: LockIdentity): Script {
+    return inOrder([selectSessions(holderOf(id), `%${id}${WAITING}`), selectKept(this.table, id)]);
+  }
+
+  lookForHolder({ id }: LockIdentity): string {
+    return `SELECT 1 AS held FROM DUAL WHERE ${holderOf(id)} IS NOT NULL`;
+  }
+
+  forceRelease({ id }: LockIdentity): Script {
+    const endHolder: Script = async (session) => {
+      const found = await session.run(`SELECT ${holderOf(id)} AS session`);
+      const holder = Number(valueOf(found, 'session') ?? 0);
+      // By now the session may have released the lock, and do other work.
+      const kill = `KILL CONNECTION IF(${holderOf(id)} = ${holder}, ${holder}, 0)`;
+      return holder === 0 ? [] : session.run(kill).then(() => found, ignoreEnded);
+    };
+    const unreserve = `UPDATE ${this.table.path} SET held_until = 0 WHERE id = '${id}'`;
+    return inOrder([endHolder, ifFound(selectKept(this.table, id), unreserve)]);
+  }
+
+  cancelWait(session: number): Script {
+    return ifFound(selectSession(session, `INFO LIKE '${WAITING}'`), `KILL QUERY ${session}`);
+  }
+
+  // A server that was restarted since gives the same numbers to others. It counts its uptime in whole seconds.
+  lookAtWork(session: number, age: number): string {
+    const uptime =
+      "SELECT VARIABLE_VALUE FROM performance_schema.global_status WHERE VARIABLE_NAME = 'Uptime'";
+    return selectSession(
+      session,
+      `COMMAND NOT IN ('Sleep', 'Killed') AND (${uptime}) >= ${Math.floor(age / 1_000)}`,
+    );
+  }
+
+  endWork(session: number, age: number): Script {
+    return ifFound(this.lookAtWork(session, age), `KILL CONNECTION ${session}`);
+  }
+}
+
+/** The pattern of a waiting statement. With a wildcard inside, it doesn't match the statements that look for it. */
+const WAITING = `%${WAITS.replace(' ', '_')}%`;
+
+function holderOf(id: string): string {
+  return `IS_USED_LOCK(${markOf(`'${id}'`)})`;
+}
+
+function selectSession(session: number, condition: string): string {
+  return `SELECT 1 AS found FROM information_schema.PROCESSLIST WHERE ID = ${session} AND ID <> CONNECTION_ID() AND ${condition}`;
+}
+
+/** Runs the statement if the query has rows, and answers those. */
+function ifFound(query: string, statement: string): Script {
+  return async (session) => {
+    const found = await session.run(query);
+    if (hasRows(found)) await session.run(statement).catch(ignoreEnded);
+    return found;
+  };
+}
+
+const NO_SUCH_SESSION = 1094;
+
+function ignoreEnded(error: unknown): [] {
+  if (!hasCode(error, NO_SUCH_SESSION)) throw error;
+  return [];
+}

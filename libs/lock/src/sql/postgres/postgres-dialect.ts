@@ -1,0 +1,176 @@
+import type { Fence } from '../fence.js';
+import { isAscii, partOf } from '../lock-table.js';
+import {
+  freeText,
+  limitWaiting,
+  literal,
+  milliseconds,
+  POSTGRES,
+  RESTORE_WAITING,
+  storedName,
+  writeFence,
+} from './postgres.js';
+import {
+  advisoryKey,
+  answerOf,
+  IS_LATE,
+  NO_WAIT,
+  noteGrant,
+  silenceLimits,
+  STATE,
+} from './postgres-routines.js';
+import { POSTGRES_SCHEMA } from './postgres-schema.js';
+import type { StatementResult } from '../script.js';
+import { PG } from '../../data-layers/typeorm/drivers/pg.js';
+import { Dialect, inSavepoint, type LockedRow, type LockWish, UNDO_SAVEPOINT } from '../dialect.js';
+import { PostgresOversight } from './postgres-oversight.js';
+
+/** PostgreSQL 12 and later. It uses advisory locks, because row locks don't keep the order of their waiters. */
+export class PostgresDialect extends Dialect {
+  readonly sql = POSTGRES;
+  readonly schema = POSTGRES_SCHEMA;
+  readonly driver = PG;
+  readonly oversight = new PostgresOversight(this.table);
+  readonly servers =
+    'PostgreSQL 12 or later. Databases that only speak its protocol may lack its advisory locks.';
+  readonly commit = 'COMMIT';
+  readonly rollback = 'ROLLBACK';
+  readonly restore = undefined;
+  readonly undoJoin = UNDO_SAVEPOINT.join(';');
+
+  begin(wish: LockWish, isOpen: boolean): string {
+    const take = this.take({ ...wish, holdAtLeast: 0 });
+    return isOpen ? take : `${BEGIN};${take}`;
+  }
+
+  commitAndTry(wish: LockWish): string {
+    return `COMMIT;${BEGIN};${this.take(wish, NO_WAIT)}`;
+  }
+
+  join(wish: LockWish): string {
+    return inSavepoint([this.take({ ...wish, ttl: 0 })]).join(';');
+  }
+
+  reserve(wish: LockWish): string {
+    return `${BEGIN};${this.lock(wish)};COMMIT`;
+  }
+
+  private take(wish: LockWish, wait?: number): string {
+    const { row, read } = wish;
+    const lock = this.lock(wish, wait);
+    // The database may lack a character of the value: see `freeText`.
+    if (row === undefined || read === undefined || !isAscii(row.value)) return lock;
+    return `${lock};${read.before}${row.column} = ${literal(row.value)}${read.after}`;
+  }
+
+  /** With a `ttl` of 0 the server keeps a silent holder for as long as before. */
+  private lock(
+    { lock, row, waitTime, ttl, holdAtLeast, caller }: LockWish,
+    wait = milliseconds(waitTime),
+  ): string {
+    const hold = Math.ceil(holdAtLeast);
+    const { table } = this;
+    const id = literal(lock.id);
+    const name = storedName(hold > 0 ? lock.name : '');
+    const silence = ttl === 0 ? 0 : milliseconds(ttl);
+    if (this.schemaVersion === 2) {
+      const rowQuery = row === undefined ? '' : lockRow(row, wait);
+      const parameters = [advisoryKey(lock.id), id, name, wait, silence, hold, caller, freeText(rowQuery)];
+      const take = `SELECT ${table.take}(${parameters.join()}) AS taken`;
+      return wait === NO_WAIT ? take : `${take};SELECT ${noteGrant(id)} WHERE ${IS_LATE}`;
+    }
+    const locked = `${partOf(table, 'wait')}(${[advisoryKey(lock.id), id, wait, ttl === 0, caller, row !== undefined].join()})`;
+    const grant = (state: string): string =>
+      `SELECT ${partOf(table, 'grant')}(${[state, id, name, silence, hold, caller, row !== undefined].join()}) AS taken`;
+    return row === undefined ? grant(locked) : `SELECT ${locked};${grantWithRow(row, wait, grant)}`;
+  }
+
+  beginFenced(fences: readonly Fence[], waitTime: number, ttl: number): string {
+    return [BEGIN, ...this.writeFences(fences, waitTime), this.adopt(ttl)].join(';');
+  }
+
+  adopt(ttl: number): string {
+    if (this.hasSetters)
+      return `SELECT ${partOf(this.table, 'grant')}(0, '', '', ${milliseconds(ttl)}, 0, 0, false) AS taken`;
+    return `${this.limitSilence(ttl)};SELECT ${answerOf('0')} AS taken`;
+  }
+
+  needsProcedures(): boolean {
+    return false;
+  }
+
+  fence(fences: readonly Fence[], waitTime: number): string {
+    return inSavepoint(this.writeFences(fences, waitTime)).join(';');
+  }
+
+  /** The rows stay locked until the end of the transaction. */
+  private writeFences(fences: readonly Fence[], waitTime: number): readonly string[] {
+    if (fences.length === 0) return [];
+    const { table } = this;
+    const limit = milliseconds(waitTime);
+    const [limited, restored] = this.hasSetters
+      ? [
+          `${partOf(table, 'wait')}(NULL, '', ${limit}, false, 0, true)`,
+          `${partOf(table, 'grant')}(0, '', '', 0, 0, 0, true)`,
+        ]
+      : [limitWaiting(`'${limit}'`), RESTORE_WAITING];
+    return [`SELECT ${limited}`, ...fences.map((fence) => writeFence(table, fence)), `SELECT ${restored}`];
+  }
+
+  /** Whether functions can change the settings. RDS Proxy pins a connection that sends `set_config` itself. */
+  private get hasSetters(): boolean {
+    return this.isChecked && this.schemaVersion > 2;
+  }
+
+  override renew(): string {
+    return 'SELECT 1';
+  }
+
+  limitSilence(duration: number): string {
+    return `SELECT ${silenceLimits(`'${milliseconds(duration)}'`).join()}`;
+  }
+
+  answersCommit({ command }: StatementResult): boolean {
+    return command === 'COMMIT' || command === 'ROLLBACK';
+  }
+
+  // PostgreSQL answers ROLLBACK, and no error, to the COMMIT of a transaction in which a statement has failed.
+  commitProblem({ command }: StatementResult): string | undefined {
+    if (command !== 'ROLLBACK') return undefined;
+    return (
+      'a query in it had failed. Let the error through, or put the query into dataSource.transaction(…), which undoes ' +
+      'only itself'
+    );
+  }
+
+  // PostgreSQL frees the locks of a transaction when a statement fails in it, not when it is rolled back. In a savepoint,
+  // only those that were taken since.
+  endsTransaction(error: unknown, depth: number): boolean {
+    return depth === 1 && this.driver.isRefusal(error);
+  }
+}
+
+// A stricter level would take its snapshot before the wait, and the method would read old data.
+const BEGIN = 'BEGIN ISOLATION LEVEL READ COMMITTED';
+
+/** Keeps others from changing the row. */
+function lockRow(
+  { tablePath, column, value, blocksReferences }: LockedRow,
+  wait: number,
+  condition = '',
+): string {
+  const strength = blocksReferences === true ? 'UPDATE' : 'NO KEY UPDATE';
+  return `SELECT 1 FROM ${tablePath} WHERE ${column} = ${literal(value)}${condition} FOR ${strength}${wait === NO_WAIT ? ' SKIP LOCKED' : ''}`;
+}
+
+/**
+ * Locks an entity's row between the wait for a lock and its grant. That takes a statement of its own, whose snapshot has a row
+ * that the last holder inserted.
+ */
+function grantWithRow(row: LockedRow, wait: number, grant: (found: string) => string): string {
+  const found = `(${lockRow(row, wait, ` AND current_setting(${STATE}) = '1'`)} LIMIT 1)`;
+  if (isAscii(found)) return grant(found);
+  // The database may lack a character of the value: see `freeText`.
+  const keep = `SELECT set_config('distributed_lock.found', coalesce(${found}, 0)::text, true)`;
+  return `DO $$BEGIN EXECUTE ${freeText(keep)}; END$$;${grant("current_setting('distributed_lock.found')::int")}`;
+}

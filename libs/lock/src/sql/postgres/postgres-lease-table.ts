@@ -1,0 +1,52 @@
+import { NOW, POSTGRES } from './postgres.js';
+import { hideFromWeb } from './postgres-schema.js';
+import { LEASE_TABLE, LeaseTable, listOf, type RowTake } from '../lease-table.js';
+
+/** Answers the `home` of the table: the schema in which the search path finds it, or else would create it. */
+export const FIND_POSTGRES_SCHEMA = `SELECT coalesce((SELECT nspname FROM pg_namespace n JOIN pg_class c ON c.relnamespace = n.oid
+  WHERE c.oid = to_regclass('${LEASE_TABLE}')), current_schema()) AS home`;
+
+export class PostgresLeaseTable extends LeaseTable {
+  protected readonly now = NOW;
+  protected readonly unlessPresent: string = 'ON CONFLICT (id) DO NOTHING';
+
+  constructor(schema?: string) {
+    super(schema, (name) => POSTGRES.quote(name));
+  }
+
+  create(): string {
+    const { path } = this;
+    return `DO $lease$ DECLARE role_name text; BEGIN
+CREATE TABLE IF NOT EXISTS ${path} ${this.definition('COLLATE "C"')} WITH (fillfactor = 70);
+${hideFromWeb(`TABLE ${path}`)};
+END $lease$`;
+  }
+
+  grant(user: string): readonly string[] {
+    const { schema } = this;
+    const role = POSTGRES.quote(user);
+    return [
+      ...(schema === undefined ? [] : [`GRANT USAGE ON SCHEMA ${POSTGRES.quote(schema)} TO ${role}`]),
+      `GRANT SELECT, INSERT, UPDATE, DELETE ON ${this.path} TO ${role}`,
+    ];
+  }
+
+  take(takes: readonly RowTake[]): string {
+    return `INSERT INTO ${this.path} AS l ${this.newRows(takes, NOW)} ON CONFLICT (id) DO UPDATE
+      SET token = CASE l.owner WHEN excluded.owner THEN l.token ELSE greatest(l.token + 1, excluded.token) END,
+        owner = excluded.owner, taken_at = excluded.taken_at, expires_at = greatest(l.expires_at, excluded.expires_at), next_until = 0
+      WHERE l.owner = excluded.owner
+        OR l.expires_at <= excluded.taken_at AND (l.next_until <= excluded.taken_at OR l.next_owner = excluded.owner)
+      RETURNING id, token`;
+  }
+
+  protected change(ids: readonly string[], condition: string, assignments?: string): string {
+    const { path } = this;
+    const rows = `id IN (${listOf(ids)}) AND ${condition}`;
+    // Otherwise the plan decides in which order rows are locked.
+    const inOrder =
+      ids.length > 1 ? ` AND id IN (SELECT id FROM ${path} WHERE ${rows} ORDER BY id FOR UPDATE)` : '';
+    const action = assignments === undefined ? `DELETE FROM ${path}` : `UPDATE ${path} SET ${assignments}`;
+    return `${action} WHERE ${rows}${inOrder}`;
+  }
+}

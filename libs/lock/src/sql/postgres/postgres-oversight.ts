@@ -1,0 +1,59 @@
+import type { LockIdentity, LockTable } from '../lock-table.js';
+import { literal, NOW } from './postgres.js';
+import { grantKey } from './postgres-routines.js';
+import { currentAdvisoryKey } from './postgres-schema.js';
+import { tagOf } from '../../data-layers/typeorm/drivers/pg.js';
+import type { Oversight } from '../oversight.js';
+
+export class PostgresOversight implements Oversight {
+  constructor(private readonly table: LockTable) {}
+
+  inspect({ id }: LockIdentity): string {
+    const late = `SELECT max(g.objid::bigint) FROM locks g WHERE g.pid = l.pid AND g.objsubid = 2 AND g.classid::bigint = ${grantKey(literal(id))}`;
+    return (
+      `WITH locks AS (SELECT * FROM pg_locks WHERE locktype = 'advisory')
+      SELECT l.granted AS granted, l.pid AS pid, a.application_name AS application, a.client_addr AS address,
+        extract(epoch FROM a.xact_start) * 1000 + coalesce((${late}), 0) AS since, ${NOW} AS clock
+      FROM locks l LEFT JOIN pg_stat_activity a ON a.pid = l.pid
+      WHERE ${ofAdvisoryLock(currentAdvisoryKey(this.table, id))}
+      ORDER BY l.granted DESC, a.query_start;` +
+      `SELECT taken_at AS taken_at FROM ${this.table.path} WHERE id = ${literal(id)} AND held_until > ${NOW}`
+    );
+  }
+
+  forceRelease({ id }: LockIdentity): string {
+    const { path } = this.table;
+    return (
+      `UPDATE ${path} SET held_until = 0 WHERE id IN
+        (SELECT id FROM ${path} WHERE id = ${literal(id)} AND held_until > ${NOW} FOR UPDATE SKIP LOCKED)
+      RETURNING id AS ended;` +
+      `SELECT pg_terminate_backend(l.pid) AS ended, l.pid AS session
+      FROM pg_locks l WHERE ${ofAdvisoryLock(currentAdvisoryKey(this.table, id))} AND l.granted`
+    );
+  }
+
+  // The tag may stand anywhere, because a tracer can put its own comment first.
+  cancelWait(session: number): string {
+    return `SELECT pg_cancel_backend(pid) FROM pg_stat_activity
+      WHERE (pid = ${session} OR strpos(query, '${tagOf(session)}') > 0) AND wait_event_type = 'Lock' AND query ~ 'distributed_lock_(take|wait)'`;
+  }
+
+  // With the age, because behind PgBouncer the session may be in a later transaction of another call. There is room for
+  // clocks that differ.
+  lookAtWork(session: number, age: number): string {
+    return `SELECT 1 AS works FROM pg_stat_activity WHERE pid = ${session} AND state = 'active'
+      AND xact_start <= clock_timestamp() - interval '${Math.floor(age * 0.99)} ms'`;
+  }
+
+  endWork(session: number, age: number): string {
+    return `SELECT pg_terminate_backend(${session}) WHERE EXISTS (${this.lookAtWork(session, age)})`;
+  }
+}
+
+/** PostgreSQL shows the key of an advisory lock as two halves. */
+function ofAdvisoryLock(key: string): string {
+  return (
+    `l.locktype = 'advisory' AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()) ` +
+    `AND (l.classid::bigint << 32 | l.objid::bigint) = ${key} AND l.objsubid = 1`
+  );
+}

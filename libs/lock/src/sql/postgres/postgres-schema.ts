@@ -1,0 +1,208 @@
+import { LOCK_COLUMNS, type LockTable, partOf } from '../lock-table.js';
+import { literal, POSTGRES } from './postgres.js';
+import type { LockSchema } from '../lock-schema.js';
+import { advisoryKey, grantFunction, keyOfTable, LIFTING, waitFunction } from './postgres-routines.js';
+import { takeFunction } from './postgres-version-2.js';
+
+/**
+ * Each step is one block, so it is done whole or not at all.
+ *
+ * Versions 2 and 3 have different advisory keys, so no holder of one may meet a holder of the other. A change of version locks
+ * the table, which every holder has read. It also renames the sequence, so that calls that were waiting get no token. In
+ * version 3 a view occupies the old name, because `synchronize` of the second release would create the sequence again.
+ */
+export const POSTGRES_SCHEMA: LockSchema = {
+  createVersion2: (table) => [
+    createTable(table),
+    `CREATE SEQUENCE IF NOT EXISTS ${table.sequence} AS bigint`,
+    takeFunction(table),
+  ],
+
+  dropVersion2: ({ path, sequence, take, end }) => [
+    ...[take, end].map((name) => `DROP FUNCTION IF EXISTS ${name}`),
+    `DROP TABLE IF EXISTS ${path}`,
+    `DROP SEQUENCE IF EXISTS ${sequence}`,
+  ],
+
+  install: (table) =>
+    step(
+      table,
+      `IF to_regclass(${literal(table.path)}) IS NULL THEN
+    ${createTable(table)};
+    ${hideFromWeb(`TABLE ${table.path}`)};
+    version := 3;
+  END IF;
+  IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(${literal(table.path)}) AND attname = 'caller') THEN
+    -- No call has the number -1, so a holdAtLeast of version 1 keeps all calls out.
+    ALTER TABLE ${table.path} ADD IF NOT EXISTS held_until bigint NOT NULL DEFAULT 0, ADD caller bigint NOT NULL DEFAULT -1;
+    ALTER TABLE ${table.path} ALTER caller SET DEFAULT 0;
+  END IF;
+  IF version < 3 AND ${isSequence(table.sequence)} THEN
+    ${becomeVersion2(table)};
+  ELSE
+    ${becomeVersion3(table)};
+  END IF`,
+    ),
+
+  finish: (table) => step(table, becomeVersion3(table)),
+
+  undoFinish: (table) =>
+    step(
+      table,
+      `IF version = 3 THEN
+    ${waitForHolders(table)};
+    DROP VIEW IF EXISTS ${table.sequence};
+    ALTER SEQUENCE ${partOf(table, 'sequence')} RENAME TO distributed_lock_token;
+    DROP FUNCTION ${functionsOf(table)};
+    ${becomeVersion2(table)};
+  END IF`,
+    ),
+
+  grant(table, user) {
+    const role = POSTGRES.quote(user);
+    return step(
+      table,
+      `IF NOT has_schema_privilege(${literal(user)}, current_schema(), 'USAGE') THEN
+    EXECUTE format('GRANT USAGE ON SCHEMA %I TO %I', current_schema(), ${literal(user)});
+  END IF;
+  GRANT SELECT, INSERT, UPDATE, DELETE ON ${table.path} TO ${role};
+  IF version = 3 THEN
+    GRANT SELECT, UPDATE ON SEQUENCE ${partOf(table, 'sequence')} TO ${role};
+    GRANT EXECUTE ON FUNCTION ${functionsOf(table)} TO ${role};
+  ELSE
+    GRANT SELECT, UPDATE ON SEQUENCE ${table.sequence} TO ${role};
+    GRANT EXECUTE ON FUNCTION ${table.take} TO ${role};
+  END IF`,
+    );
+  },
+
+  forDriver: (statements) => statements.join(';'),
+
+  describe: (table) => `SELECT string_agg(attname, ',') AS names, ${recordedVersion(table)} AS recorded
+    FROM pg_attribute WHERE attrelid = to_regclass(${literal(table.path)})`,
+
+  check(table, version) {
+    const [sequence, routine] =
+      version === 2
+        ? [table.sequence, `${literal(table.take)}::regproc`]
+        : [
+            partOf(table, 'sequence'),
+            `${literal(partOf(table, 'wait'))}::regproc, ${partOf(table, 'grant')}(0, '', '', 0, 0, 0, false)`,
+          ];
+    return `SELECT id, name, token, fenced_by, taken_at, held_until, caller FROM ${table.path} WHERE false;
+      SELECT last_value FROM ${sequence} WHERE false;SELECT ${routine}`;
+  },
+};
+
+/** The advisory key of a lock in the version that the database has when the statement runs. */
+export function currentAdvisoryKey(table: LockTable, id: string): string {
+  const key = advisoryKey(id);
+  return `CASE WHEN ${recordedVersion(table)} > 2 THEN ${keyOfTable(table, key)} ELSE ${key} END`;
+}
+
+/** Runs one step at a time. It sees only the table's schema, because the search path may have another application's too. */
+function step(table: LockTable, body: string): readonly string[] {
+  const schema = table.schema === undefined ? 'current_schema()' : literal(table.schema);
+  return [
+    `DO $step$
+DECLARE
+  own_path text := current_setting('search_path');
+  own_timeout text := current_setting('lock_timeout');
+  version int;
+  role_name text;
+BEGIN
+  PERFORM pg_advisory_xact_lock(${LIFTING}, 1);
+  PERFORM set_config('search_path', coalesce(quote_ident(${schema}), ''), true);
+  version := coalesce(${recordedVersion(table)}, 0);
+  IF version > 3 THEN
+    RAISE 'The table distributed_lock has version %. Use a newer nestjs-distributed-lock.', version;
+  END IF;
+  ${body};
+  PERFORM set_config('search_path', own_path, true), set_config('lock_timeout', own_timeout, true);
+END $step$`,
+  ];
+}
+
+function createTable({ path }: LockTable): string {
+  return `CREATE TABLE IF NOT EXISTS ${path} (${LOCK_COLUMNS}) WITH (fillfactor = 50)`;
+}
+
+function becomeVersion2(table: LockTable): string {
+  return `IF to_regproc(${literal(table.take)}) IS NULL THEN
+      ${takeFunction(table)};
+      ${allowWriters(table, table.take, table.sequence)};
+    END IF;
+    ${record(table, 2)}`;
+}
+
+function becomeVersion3(table: LockTable): string {
+  const sequence = partOf(table, 'sequence');
+  return `IF ${isSequence(table.sequence)} THEN
+      ${waitForHolders(table)};
+      IF ${isSequence(sequence)} THEN
+        PERFORM setval(${literal(table.sequence)}, greatest(a.last_value, b.last_value)) FROM ${table.sequence} a, ${sequence} b;
+        DROP SEQUENCE ${sequence};
+      END IF;
+      ALTER SEQUENCE ${table.sequence} RENAME TO distributed_lock_sequence;
+    END IF;
+    CREATE SEQUENCE IF NOT EXISTS ${sequence} AS bigint;
+    CREATE OR REPLACE VIEW ${table.sequence} AS SELECT 'Keeps out releases that need version 2.'::text AS purpose;
+    DROP FUNCTION IF EXISTS ${table.take};
+    ${waitFunction(table)};
+    ${grantFunction(table)};
+    ${allowWriters(table, functionsOf(table), sequence)};
+    ${record(table, 3)}`;
+}
+
+/** New calls queue behind this wait, so it is short. */
+function waitForHolders({ path }: LockTable): string {
+  return `BEGIN
+        SET LOCAL lock_timeout = '5s';
+        LOCK TABLE ${path};
+      EXCEPTION WHEN lock_not_available THEN
+        RAISE 'A lock of distributed_lock was held for more than 5 seconds. Run this step again when its holder is done.';
+      END`;
+}
+
+/** Only roles that may write the table may call the functions. So a running application keeps its rights through a step. */
+function allowWriters({ path }: LockTable, functions: string, sequence: string): string {
+  return `REVOKE ALL ON FUNCTION ${functions} FROM PUBLIC;
+    FOR role_name IN SELECT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+        FROM pg_class c, aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
+        WHERE c.oid = to_regclass(${literal(path)}) AND a.privilege_type = 'UPDATE' LOOP
+      EXECUTE ${literal(`GRANT EXECUTE ON FUNCTION ${functions} TO `)} || role_name;
+      EXECUTE ${literal(`GRANT SELECT, UPDATE ON SEQUENCE ${sequence} TO `)} || role_name;
+    END LOOP;
+    ${hideFromWeb(`FUNCTION ${functions}`, `SEQUENCE ${sequence}`)}`;
+}
+
+/** Supabase gives the roles of its HTTP API all rights on whatever is created. */
+export function hideFromWeb(...objects: readonly string[]): string {
+  const revokes = objects.map(
+    (object) => `EXECUTE ${literal(`REVOKE ALL ON ${object} FROM `)} || role_name;`,
+  );
+  return `FOR role_name IN SELECT rolname FROM pg_roles WHERE rolname IN ('anon', 'authenticated') LOOP
+      ${revokes.join('\n      ')}
+    END LOOP`;
+}
+
+function functionsOf(table: LockTable): string {
+  return `${partOf(table, 'wait')}, ${partOf(table, 'grant')}`;
+}
+
+function isSequence(name: string): string {
+  return `EXISTS (SELECT FROM pg_class WHERE oid = to_regclass(${literal(name)}) AND relkind = 'S')`;
+}
+
+function record(table: LockTable, version: number): string {
+  const name = partOf(table, 'version');
+  return `CREATE OR REPLACE FUNCTION ${name}() RETURNS int LANGUAGE sql AS 'SELECT ${version}';
+    REVOKE ALL ON FUNCTION ${name} FROM PUBLIC;
+    ${hideFromWeb(`FUNCTION ${name}`)}`;
+}
+
+/** Read from the catalog, because a call would fail where the function is missing. */
+function recordedVersion({ path }: LockTable): string {
+  return `(SELECT substring(p.prosrc FROM '[0-9]+')::int FROM pg_proc p JOIN pg_class c ON c.relnamespace = p.pronamespace
+    WHERE p.proname = 'distributed_lock_version' AND c.oid = to_regclass(${literal(path)}))`;
+}

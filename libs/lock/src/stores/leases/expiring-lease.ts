@@ -1,0 +1,151 @@
+import { LockLostError, LockNotOwnedError } from '../../contracts/lock-error.js';
+import type { LockRequest, StrategyLease } from '../../contracts/lock-strategy.js';
+
+/**
+ * The lease of a store that frees locks by itself after a time, such as a Redis key with a time to live. It renews the
+ * lock every third of its `ttl`, aborts its signal before the store can give the lock to another call, and releases it
+ * once. A subclass sends the commands. Each must settle, so give them a time limit.
+ *
+ * Its time counts from when a command was sent, because the store may count from then.
+ *
+ * @publicApi
+ */
+export abstract class ExpiringLease implements StrategyLease {
+  readonly key: string;
+  readonly token: number | undefined = undefined;
+  private readonly loss = new AbortController();
+  private closedUntil: number;
+  private end = 0;
+  private endByWallClock = 0;
+  private expiry: NodeJS.Timeout | undefined;
+  private renewal: NodeJS.Timeout | undefined;
+  private lastExtension: Promise<unknown> = Promise.resolve();
+  /** Why the last renewal failed. */
+  private failure: unknown;
+  /** Undefined while the lock is held. */
+  private releasing: Promise<void> | undefined;
+
+  /**
+   * @param strategy - the name of the strategy, for errors
+   * @param remaining - milliseconds for which the store keeps the lock from now on
+   */
+  constructor(
+    private readonly request: LockRequest,
+    private readonly strategy: string,
+    remaining: number,
+  ) {
+    this.key = request.key;
+    this.closedUntil = performance.now() + request.holdAtLeast;
+    this.lasts(remaining, performance.now(), Date.now());
+  }
+
+  /**
+   * Makes the store keep the lock a little longer than this from now, because clocks differ and timers are late. Never
+   * shortens it, because a command can arrive late. Resolves to whether the store still had the lock for this lease.
+   */
+  protected abstract extendInStore(duration: number): Promise<boolean>;
+
+  /** Makes the store free the lock after a delay: at once if it is 0. Called once, also when the lock was lost. */
+  protected abstract releaseInStore(delay: number): Promise<void>;
+
+  get signal(): AbortSignal {
+    // The timer is late if the process was paused.
+    if (this.remaining === 0) this.expire();
+    return this.loss.signal;
+  }
+
+  /** Reads two clocks: one stops while the machine is suspended, the other can be set back. */
+  get remaining(): number {
+    if (this.releasing !== undefined) return 0;
+    return Math.max(0, Math.min(this.end - performance.now(), this.endByWallClock - Date.now()));
+  }
+
+  async extend(duration: number): Promise<void> {
+    this.checkHeld();
+    if (duration > this.remaining) await this.prolong(duration);
+  }
+
+  release(): Promise<void> {
+    this.releasing ??= this.leave();
+    return this.releasing;
+  }
+
+  /** Releases the lock and ends its `holdAtLeast`. */
+  releaseUnused(): Promise<void> {
+    this.closedUntil = 0;
+    return this.release();
+  }
+
+  /** Aborts the signal, because another call may have the lock from now on. */
+  lose(reason: string): void {
+    if (this.releasing !== undefined) return;
+    // The store may still have it, which would block the next holder.
+    this.releasing = this.leave().catch(() => undefined);
+    const context = { key: this.key, strategy: this.strategy, cause: this.failure };
+    this.loss.abort(new LockLostError(reason, context));
+  }
+
+  /** One extension at a time, because a short one must not overtake a long one. */
+  private prolong(duration: number): Promise<void> {
+    const prolonged = this.lastExtension.then(async () => {
+      this.checkHeld();
+      const [now, wallClock] = [performance.now(), Date.now()];
+      const lasting = Math.max(duration, this.remaining);
+      const isKnown = await this.extendInStore(lasting);
+      if (!isKnown) this.lose('the store no longer has it: it expired there, or was taken away');
+      this.checkHeld();
+      this.lasts(lasting, now, wallClock);
+    });
+    this.lastExtension = prolonged.catch(() => undefined);
+    return prolonged;
+  }
+
+  private checkHeld(): void {
+    this.signal.throwIfAborted();
+    if (this.releasing === undefined) return;
+    const message = `"${this.key}" can't be extended, because it was released. Take the lock again.`;
+    throw new LockNotOwnedError(message, { key: this.key, strategy: this.strategy });
+  }
+
+  private lasts(duration: number, now: number, wallClock: number): void {
+    const { ttl } = this.request;
+    this.end = now + duration;
+    this.endByWallClock = wallClock + duration;
+    this.failure = undefined;
+    this.waitForExpiry();
+    // However long the lease is, because the store may have lost the lock.
+    this.renewIn(Math.min(ttl / 3, this.remaining - (ttl * 2) / 3));
+  }
+
+  private waitForExpiry(): void {
+    clearTimeout(this.expiry);
+    this.expiry = setTimeout(
+      () => (this.remaining > 0 ? this.waitForExpiry() : this.expire()),
+      this.remaining,
+    );
+  }
+
+  private expire(): void {
+    this.lose('it expired before it was renewed');
+  }
+
+  private renewIn(delay: number): void {
+    const { ttl } = this.request;
+    clearTimeout(this.renewal);
+    if (this.releasing !== undefined) return;
+    const renew = (): void =>
+      void this.prolong(ttl).catch((error: unknown) => {
+        this.failure = error;
+        this.renewIn(ttl / 10);
+      });
+    this.renewal = setTimeout(renew, delay);
+  }
+
+  private async leave(): Promise<void> {
+    clearTimeout(this.expiry);
+    clearTimeout(this.renewal);
+    // Otherwise it could bring the lock back.
+    await this.lastExtension;
+    await this.releaseInStore(Math.max(0, Math.ceil(this.closedUntil - performance.now())));
+  }
+}

@@ -1,0 +1,91 @@
+import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { checkDuration } from '../../contracts/lock-call-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-strategy.js';
+import { fromText, type Settings } from '../../contracts/settings.js';
+import type { LeaseStore } from './lease-store.js';
+import { type LeaseSettings, LeaseStrategy } from './lease-strategy.js';
+
+/** How the calls of a strategy with leases wait. All durations are milliseconds. */
+export interface LeaseLockOptions {
+  /**
+   * How long a waiter pauses between two tries, on average. Shorter: it gets the lock sooner after its release. Longer: less
+   * load on the store. Of all waiters of a process for one key, one tries.
+   *
+   * @defaultValue 50
+   */
+  readonly retryDelay?: number;
+  /**
+   * How long the store may take to answer. While it is silent, a call can exceed its `waitTime` by this time.
+   *
+   * @defaultValue 5000
+   */
+  readonly timeout?: number;
+  /**
+   * First segments of the keys that this strategy locks, if the application has several strategies.
+   *
+   * @defaultValue none
+   */
+  readonly resources?: readonly string[];
+}
+
+export const LEASE_OPTIONS: OptionNames<LeaseLockOptions> = {
+  retryDelay: true,
+  timeout: true,
+  resources: true,
+};
+
+/**
+ * A lock in your own store. The strategy waits, renews, keeps `holdAtLeast`, and undoes takes whose reply was lost.
+ *
+ * @param createStore - called once per application
+ *
+ * @example
+ * ```ts
+ * LockModule.forRoot({ strategy: leaseLock((nest) => new DynamoStore(nest.get(DynamoDBClient))) });
+ * ```
+ *
+ * @throws {LockConfigurationError} an option is unknown or has a wrong value.
+ * @publicApi
+ */
+export function leaseLock(
+  createStore: (nest: StrategyContext) => LeaseStore,
+  options: Settings<LeaseLockOptions> = {},
+): LockStrategyFactory {
+  checkKnownOptions('leaseLock', options, LEASE_OPTIONS);
+  const settings = leaseSettingsOf('leaseLock', options);
+  if (typeof createStore !== 'function') throw noStore();
+  return (nest) => {
+    const store: Partial<LeaseStore> | undefined = createStore(nest);
+    const missing = (['take', 'renew', 'release'] as const).find(
+      (name) => typeof store?.[name] !== 'function',
+    );
+    if (missing !== undefined) throw noStore(`, but its store has no ${missing}()`);
+    return new LeaseStrategy(nest.strategy, store as LeaseStore, settings);
+  };
+}
+
+/** @throws {LockConfigurationError} an option has a wrong value. */
+export function leaseSettingsOf(where: string, given: Settings<LeaseLockOptions>): Required<LeaseSettings> {
+  const options = fromText<LeaseLockOptions>(given, {
+    retryDelay: 'duration',
+    timeout: 'duration',
+    resources: 'list',
+  });
+  const { retryDelay = 50, timeout = 5_000, resources = [] } = options;
+  checkDuration(where, 'retryDelay', retryDelay, { least: 1, most: 60_000 });
+  checkDuration(where, 'timeout', timeout, { least: 100, most: 600_000 });
+  const list: unknown = resources;
+  if (!Array.isArray(list) || list.some((resource) => typeof resource !== 'string')) {
+    throw new LockConfigurationError(
+      `${where}: resources must be a list of first segments of keys, like ['job'].`,
+    );
+  }
+  return { resources, timeout, minPause: 0.5 * retryDelay, maxPause: 1.5 * retryDelay };
+}
+
+function noStore(detail = ''): LockConfigurationError {
+  return new LockConfigurationError(
+    `leaseLock needs a function that returns a LeaseStore, like leaseLock(() => new MyStore())${detail}.`,
+  );
+}

@@ -1,0 +1,159 @@
+/**
+ * Waiting and renewal for every store that frees locks by itself after a time.
+ *
+ *     acquire ──► turn in this process ──► take ──refused──► pause ──┐
+ *                                           │  ▲─────────────────────┘
+ *                                           ▼
+ *                                         lease: renew every third of the ttl ──► release ──► next turn
+ *
+ * - A process has one call per key at the store. That call has the *turn* from its first try until its release is answered.
+ * - An *owner* names one call in the store, which changes a lock only for its owner. So a late command harms no other call.
+ * - A take without a usable answer is undone, because the store may have carried it out.
+ * - "Busy" needs an answer that another call holds the lock. Without an answer the store is unavailable.
+ */
+import { setTimeout as sleep } from 'node:timers/promises';
+import { RELEASED_BY_FORCE, shutdownError } from '../../contracts/lock-error.js';
+import {
+  LockStrategy,
+  type LockRequest,
+  type LockState,
+  type LockTraits,
+  type StrategyLease,
+} from '../../contracts/lock-strategy.js';
+import type { LeaseStore } from './lease-store.js';
+import { LocalCalls } from './local-calls.js';
+import { Owners } from './owners.js';
+import { StoreAccess } from './store-access.js';
+import { StoreLease } from './store-lease.js';
+import { type Polling, Waiter } from './waiter.js';
+
+/** Milliseconds between two checks for remaining holders and waiters during the shut-down. */
+const SHUTDOWN_POLL_MS = 10;
+
+/** How long a shut-down waits for the last answers of a silent store. Its locks then expire by themselves. */
+const MAX_SHUTDOWN_MS = 3_000;
+
+/** The checked options of a {@link LeaseStrategy}. */
+export interface LeaseSettings extends Pick<Polling, 'minPause' | 'maxPause'> {
+  readonly resources: readonly string[];
+  /** Milliseconds that the store has for an answer. Absent if it has its own limit. */
+  readonly timeout?: number;
+}
+
+export class LeaseStrategy extends LockStrategy {
+  override readonly traits: LockTraits;
+  override readonly storeName: string | undefined;
+  override readonly resources: readonly string[];
+  private readonly polling: Polling;
+  private readonly calls = new Map<string, LocalCalls>();
+  private closing: Promise<void> | undefined;
+
+  constructor(
+    private readonly name: string,
+    private readonly store: LeaseStore,
+    { resources, timeout, minPause, maxPause }: LeaseSettings,
+  ) {
+    super();
+    this.traits = { scope: 'shared', order: 'process', fencing: store.fencing ?? false };
+    this.storeName = store.name;
+    this.resources = resources;
+    const access = new StoreAccess(store, name, timeout);
+    this.polling = { store: access, owners: new Owners(), minPause, maxPause, queues: store.queues ?? false };
+
+    // The library offers these to users only if the strategy has them.
+    const [inspect, list] = [store.inspect?.bind(store), store.list?.bind(store)];
+    const forceRelease = store.forceRelease?.bind(store);
+    if (inspect) this.inspect = async (key) => this.withWaiters(await access.ask(key, () => inspect(key)));
+    if (list) {
+      this.list = async (options) =>
+        (await access.ask(undefined, () => list(options))).map((lock) => this.withWaiters(lock));
+    }
+    if (forceRelease) {
+      this.forceRelease = async (key, token) => {
+        const lease = this.calls.get(key)?.lease;
+        const wasHeld = await access.ask(key, () => forceRelease(key, token));
+        // A holder in another process learns it at its next renewal.
+        if (wasHeld && (token === undefined || token === lease?.token)) lease?.lose(RELEASED_BY_FORCE);
+        return wasHeld;
+      };
+    }
+  }
+
+  override async connect(): Promise<void> {
+    await this.store.connect?.();
+  }
+
+  override acquire(request: LockRequest): Promise<StrategyLease> {
+    const { key, signal } = request;
+    if (signal?.aborted) return Promise.reject(signal.reason as Error);
+    if (this.closing !== undefined) return Promise.reject(shutdownError(key, this.name));
+    const calls = this.calls.get(key) ?? new LocalCalls();
+    this.calls.set(key, calls);
+    const waiter = new Waiter(this.polling, request, calls);
+    const leave = (): void => {
+      if (waiter.hasTurn) calls.leaveTurn();
+      // Keeps the map from growing with every key that was ever locked.
+      const isIdle = calls.waiters.size === 0 && !calls.mutex.isTaken;
+      if (isIdle && this.calls.get(key) === calls) this.calls.delete(key);
+    };
+
+    return new Promise((resolve, reject) => {
+      let isEnded = false;
+      // The caller doesn't wait for a try that is on its way.
+      const end = (reason: Error): void => {
+        isEnded = true;
+        waiter.end(reason);
+        reject(reason);
+      };
+      const onAbort = (): void => end(signal?.reason as Error);
+      const stopWaiting = (): void => {
+        calls.waiters.delete(end);
+        signal?.removeEventListener('abort', onAbort);
+      };
+      calls.waiters.add(end);
+      signal?.addEventListener('abort', onAbort);
+      waiter.wait().then(
+        (grant) => {
+          stopWaiting();
+          const lease = new StoreLease(this.polling.store, request, grant, leave);
+          if (isEnded) return void lease.releaseUnused().catch(() => undefined);
+          calls.lease = lease;
+          calls.streakSince ??= performance.now();
+          calls.tell({ heldAt: Infinity, holder: this.polling.owners.process });
+          resolve(lease);
+        },
+        (error: Error) => {
+          stopWaiting();
+          leave();
+          reject(error);
+        },
+      );
+    });
+  }
+
+  override rejectWaiters(): void {
+    for (const [key, { mutex, waiters }] of this.calls) {
+      const reason = shutdownError(key, this.name);
+      for (const end of waiters) end(reason);
+      mutex.rejectWaiters(reason);
+    }
+  }
+
+  override close(): Promise<void> {
+    return (this.closing ??= this.end());
+  }
+
+  private async end(): Promise<void> {
+    this.rejectWaiters();
+    for (const { lease } of this.calls.values()) lease?.lose('the application ended while it was held');
+    const endsAt = performance.now() + MAX_SHUTDOWN_MS;
+    while (this.calls.size > 0 && performance.now() < endsAt) await sleep(SHUTDOWN_POLL_MS);
+    await this.polling.store.close(Math.max(0, endsAt - performance.now()));
+  }
+
+  private withWaiters(lock: LockState): LockState {
+    const { process } = this.polling.owners;
+    const own = Array.from({ length: this.calls.get(lock.key)?.waiters.size ?? 0 }, () => process);
+    return { ...lock, waiters: [...lock.waiters.filter((waiter) => waiter !== process), ...own] };
+  }
+}

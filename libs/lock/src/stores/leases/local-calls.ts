@@ -1,0 +1,54 @@
+import { FifoMutex } from '../../contracts/fifo-mutex.js';
+import type { StoreLease } from './store-lease.js';
+
+/** What the call with the turn has learned. Without any member, it has left. */
+export interface News {
+  /** When it sent the try that found the lock held. `Infinity` if it got the lock itself. */
+  readonly heldAt?: number;
+  readonly holder?: string;
+  /** Why the store gave no answer. */
+  readonly failure?: Error;
+}
+
+/** The calls of this process for one key. */
+export class LocalCalls {
+  /** Only the call that has it asks the store, so the load doesn't grow with the number of waiters. It keeps it while it holds. */
+  readonly mutex = new FifoMutex();
+  lease: StoreLease | undefined;
+  /** The waiters, by the functions that end their waits. */
+  readonly waiters = new Set<(reason: Error) => void>();
+  /** When the first of them got the lock, if no other process had it since. */
+  streakSince: number | undefined;
+  /** Ends the pause of the call with the turn. */
+  wake: (() => void) | undefined;
+  private readonly listeners: ((news: News) => void)[] = [];
+
+  /** Lets the call with the turn ask the store now, and resolves to what it learns. */
+  nextNews(): Promise<News> {
+    this.wake?.();
+    return new Promise((resolve) => this.listeners.push(resolve));
+  }
+
+  tell(news: News): void {
+    for (const listener of this.listeners.splice(0)) listener(news);
+  }
+
+  /** Resolves after this many milliseconds, or at {@link wake}. */
+  pause(duration: number): Promise<void> {
+    return new Promise((resolve) => {
+      const wake = (): void => {
+        clearTimeout(timer);
+        this.wake = undefined;
+        resolve();
+      };
+      const timer = setTimeout(wake, duration);
+      this.wake = wake;
+    });
+  }
+
+  leaveTurn(): void {
+    this.lease = undefined;
+    this.mutex.leave();
+    this.tell({});
+  }
+}

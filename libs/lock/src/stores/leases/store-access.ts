@@ -1,0 +1,133 @@
+import { LockError, LockLostError, LockUnavailableError } from '../../contracts/lock-error.js';
+import type { LeaseAnswer, LeaseClaim, LeaseStore, StoredLease } from './lease-store.js';
+
+/** The pauses between the repeats of a release. They double. */
+const MIN_REPEAT_MS = 100;
+const MAX_REPEAT_MS = 2_000;
+
+/** A store as the strategy uses it: with margins for clocks, the library's errors, and repeats of failed releases. */
+export class StoreAccess {
+  /** The releases that will be repeated, by their timers. */
+  private readonly repeats = new Map<NodeJS.Timeout, () => void>();
+  private readonly releasing = new Set<Promise<void>>();
+  private isClosing = false;
+
+  /** @param timeout - milliseconds after which an operation counts as failed. Absent if the store has its own limit. */
+  constructor(
+    private readonly store: LeaseStore,
+    readonly strategy: string,
+    private readonly timeout?: number,
+  ) {}
+
+  take(claim: LeaseClaim): Promise<LeaseAnswer> {
+    return this.ask(claim.key, () => this.store.take({ ...claim, duration: withMargin(claim.duration) }));
+  }
+
+  /** @param onLoss - gets the reason of a refusal, if the store knows it */
+  async renew(lease: StoredLease, duration: number, onLoss?: (reason: string) => void): Promise<boolean> {
+    try {
+      return await this.ask(lease.key, () => this.store.renew(lease, withMargin(duration)));
+    } catch (error) {
+      if (!(error instanceof LockLostError)) throw error;
+      onLoss?.(error.reason);
+      return false;
+    }
+  }
+
+  release(lease: StoredLease, delay: number): Promise<void> {
+    return this.ask(lease.key, () => this.store.release(lease, delay));
+  }
+
+  /**
+   * Releases a lock that has no holder any more, and repeats that in the background if it fails. Otherwise the lock would be
+   * busy until it expires.
+   *
+   * @param lasts - milliseconds for which the store may still keep the lock
+   */
+  abandon(lease: StoredLease, delay: number, lasts: number, pause = MIN_REPEAT_MS): Promise<void> {
+    const began = performance.now();
+    const released = this.release(lease, delay);
+    const repeat = (): void => {
+      const elapsed = performance.now() - began;
+      const rest = Math.max(0, Math.ceil(delay - elapsed));
+      void this.abandon(lease, rest, lasts - elapsed, Math.min(2 * pause, MAX_REPEAT_MS));
+    };
+    this.releasing.add(released);
+    released.then(
+      () => this.releasing.delete(released),
+      () => {
+        this.releasing.delete(released);
+        if (lasts > delay) this.later(repeat, pause);
+      },
+    );
+    return released;
+  }
+
+  /** Tries each open release a last time, waits at most `patience` milliseconds for them, and closes the store. */
+  async close(patience: number): Promise<void> {
+    this.isClosing = true;
+    for (const [timer, repeat] of this.repeats) {
+      clearTimeout(timer);
+      repeat();
+    }
+    this.repeats.clear();
+    await within(patience, Promise.allSettled(this.releasing)).catch(() => undefined);
+    await this.store.close?.();
+  }
+
+  /** Runs an operation of the store, and rejects only with errors of the library. */
+  async ask<T>(key: string | undefined, operation: () => Promise<T>): Promise<T> {
+    try {
+      return await (this.timeout === undefined
+        ? operation()
+        : within(this.timeout, Promise.resolve(operation())));
+    } catch (cause) {
+      if (cause instanceof LockError) throw cause;
+      throw this.unavailable(key, (cause instanceof Error && cause.message) || String(cause), cause);
+    }
+  }
+
+  unavailable(key: string | undefined, reason: string, cause?: unknown): LockUnavailableError {
+    const message = `${reason.replace(/\.$/, '')}. Calls work again when ${this.store.name ?? 'the store'} does.`;
+    return new LockUnavailableError(message, { key, strategy: this.strategy, cause });
+  }
+
+  private later(repeat: () => void, pause: number): void {
+    if (this.isClosing) return;
+    const timer = setTimeout(() => {
+      this.repeats.delete(timer);
+      repeat();
+    }, pause).unref();
+    this.repeats.set(timer, repeat);
+  }
+}
+
+/**
+ * Rejects if the answer doesn't come within `timeout` milliseconds.
+ *
+ * @param onWait - gets a function that ends the wait sooner
+ */
+export function within<T>(
+  timeout: number,
+  answer: Promise<T>,
+  onWait?: (interrupt: (error: Error) => void) => void,
+): Promise<T> {
+  return new Promise((resolve, reject) => {
+    const fail = (error: Error): void => {
+      clearTimeout(timer);
+      reject(error);
+    };
+    // After a pause of the process, timers run before the answers that have arrived are read.
+    const timer = setTimeout(() => setImmediate(fail, new Error(`no answer within ${timeout} ms`)), timeout);
+    onWait?.(fail);
+    answer.then((value) => {
+      clearTimeout(timer);
+      resolve(value);
+    }, fail);
+  });
+}
+
+/** The store keeps a lock a little longer than its holder counts, because clocks differ in speed and timers are late. */
+function withMargin(duration: number): number {
+  return Math.ceil(duration + Math.min(duration / 100, 1_000)) + 2;
+}

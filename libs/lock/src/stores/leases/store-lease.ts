@@ -1,0 +1,42 @@
+import { ExpiringLease } from './expiring-lease.js';
+import type { LockRequest } from '../../contracts/lock-strategy.js';
+import type { StoredLease } from './lease-store.js';
+import type { StoreAccess } from './store-access.js';
+
+/** A lock that a store has given to a call. */
+export interface Grant {
+  readonly stored: StoredLease;
+  readonly token: number | undefined;
+  /** Milliseconds for which the store keeps it from now on. */
+  readonly remaining: number;
+}
+
+/** One lock that is held in a `LeaseStore`. */
+export class StoreLease extends ExpiringLease {
+  override readonly token: number | undefined;
+  private readonly stored: StoredLease;
+  /** The longest duration that the store was asked for. */
+  private longest: number;
+
+  /** @param onEnd - called when the store has answered the release, or has failed to */
+  constructor(
+    private readonly store: StoreAccess,
+    request: LockRequest,
+    { stored, token, remaining }: Grant,
+    private readonly onEnd: () => void,
+  ) {
+    super(request, store.strategy, remaining);
+    this.stored = stored;
+    this.token = token;
+    this.longest = remaining;
+  }
+
+  protected extendInStore(duration: number): Promise<boolean> {
+    this.longest = Math.max(this.longest, duration);
+    return this.store.renew(this.stored, duration, (reason) => this.lose(reason));
+  }
+
+  protected releaseInStore(delay: number): Promise<void> {
+    return this.store.abandon(this.stored, delay, this.longest).finally(this.onEnd);
+  }
+}

@@ -1,0 +1,239 @@
+import { randomInt } from 'node:crypto';
+import { FifoMutex } from '../../contracts/fifo-mutex.js';
+import {
+  LockBusyError,
+  LockLostError,
+  LockNotOwnedError,
+  shutdownError,
+} from '../../contracts/lock-error.js';
+import {
+  HELD_AT_LEAST,
+  LockStrategy,
+  type LockInspection,
+  type LockRequest,
+  type LockTraits,
+  type StrategyLease,
+} from '../../contracts/lock-strategy.js';
+
+/**
+ * A lock within one application of one process. Calls get it in order of arrival. A holder can't die without the lock, so a lease
+ * never expires, and `ttl` means nothing here.
+ */
+export class MemoryLockStrategy extends LockStrategy {
+  override readonly traits: LockTraits = { scope: 'process', order: 'strict', fencing: true, limits: true };
+  override readonly storeName = 'memory';
+  private readonly locks = new Map<string, MemoryLock>();
+  private isClosed = false;
+
+  constructor(
+    private readonly name: string,
+    override readonly resources: readonly string[],
+    /** Random, so that a page that shows another process releases nothing here. */
+    private lastToken = randomInt(2 ** 30),
+  ) {
+    super();
+  }
+
+  override acquire(request: LockRequest): Promise<StrategyLease> {
+    const { key, signal } = request;
+    if (this.isClosed) return Promise.reject(shutdownError(key, this.name));
+    if (signal?.aborted) return Promise.reject(signal.reason as Error);
+    const lock = this.lockOf(key);
+    // Most locks are free.
+    if (lock.mutex.tryEnter(request.limit)) return Promise.resolve(this.grant(lock, request));
+    return this.wait(request, lock);
+  }
+
+  private async wait(request: LockRequest, lock: MemoryLock): Promise<StrategyLease> {
+    const { key } = request;
+    const askedAt = performance.now();
+    let isGranted = false;
+    try {
+      isGranted = await lock.mutex.enter(request);
+    } finally {
+      if (!isGranted) this.forgetIfIdle(lock);
+    }
+    if (isGranted && this.isClosed) {
+      lock.mutex.leave(request.limit);
+      this.forgetIfIdle(lock);
+      throw shutdownError(key, this.name);
+    }
+    if (isGranted) return this.grant(lock, request);
+    throw new LockBusyError({
+      key,
+      strategy: this.name,
+      waited: performance.now() - askedAt,
+      queueLength: lock.mutex.queueLength,
+    });
+  }
+
+  /** Whether a call holds the lock, and not only its `holdAtLeast`. */
+  isHeld(key: string): boolean {
+    return this.locks.get(key)?.holders.some(({ reopening }) => reopening === undefined) === true;
+  }
+
+  override inspect(key: string): Promise<LockInspection> {
+    const lock = this.locks.get(key);
+    const waiters = Array.from({ length: lock?.mutex.queueLength ?? 0 }, (_, place) => `waiter ${place + 1}`);
+    const holders = lock?.holders.map(({ reopening, since, token }) =>
+      reopening === undefined ? { name: `process ${process.pid}`, since, token } : { name: HELD_AT_LEAST },
+    );
+    return Promise.resolve({ key, held: lock?.mutex.isTaken === true, holders: holders ?? [], waiters });
+  }
+
+  override forceRelease(key: string, token?: number): Promise<boolean> {
+    const lock = this.locks.get(key);
+    // A waiter that is granted the lock in this turn of the event loop is no holder yet, and keeps it.
+    const holders = [...(lock?.holders ?? [])].filter((each) => token === undefined || each.token === token);
+    for (const holder of holders) {
+      holder.lose('it was released by force');
+      // A listener of another holder's signal may have released it.
+      if (holder.lock.holders.includes(holder)) this.handOff(holder);
+    }
+    return Promise.resolve(holders.length > 0);
+  }
+
+  override rejectWaiters(): void {
+    for (const [key, lock] of this.locks) lock.mutex.rejectWaiters(shutdownError(key, this.name));
+  }
+
+  override close(): Promise<void> {
+    this.isClosed = true;
+    this.rejectWaiters();
+    for (const { holders } of this.locks.values()) {
+      for (const holder of holders) {
+        clearTimeout(holder.reopening);
+        holder.lose('the application ended while it was held');
+      }
+    }
+    this.locks.clear();
+    return Promise.resolve();
+  }
+
+  released(lease: MemoryLease): void {
+    const remaining = lease.closedUntil === 0 ? 0 : lease.closedUntil - performance.now();
+    if (remaining <= 0) return this.handOff(lease);
+    // A lock that only `holdAtLeast` keeps closed does not keep the process alive.
+    lease.reopening = setTimeout(() => this.handOff(lease), remaining).unref();
+  }
+
+  private grant(lock: MemoryLock, { holdAtLeast, limit }: LockRequest): StrategyLease {
+    this.lastToken += 1;
+    const closedUntil = holdAtLeast === 0 ? 0 : performance.now() + holdAtLeast;
+    const lease = new MemoryLease(lock, this.lastToken, limit, closedUntil, this);
+    if (lock.holders === NO_HOLDERS) lock.holders = [lease];
+    else lock.holders.push(lease);
+    return lease;
+  }
+
+  private handOff(lease: MemoryLease): void {
+    const { lock, reopening, limit } = lease;
+    if (reopening !== undefined) clearTimeout(reopening);
+    if (lock.holders.length === 1) lock.holders = NO_HOLDERS;
+    else lock.holders.splice(lock.holders.indexOf(lease), 1);
+    lock.mutex.leave(limit);
+    this.forgetIfIdle(lock);
+  }
+
+  private lockOf(key: string): MemoryLock {
+    let lock = this.locks.get(key);
+    if (lock === undefined) {
+      lock = { key, mutex: new FifoMutex(), holders: NO_HOLDERS };
+      this.locks.set(key, lock);
+    }
+    return lock;
+  }
+
+  /** Keeps the map from growing with every key that was ever locked. */
+  private forgetIfIdle(lock: MemoryLock): void {
+    if (this.locks.size <= MAX_IDLE || lock.mutex.isTaken) return;
+    // A waiter that gave up may come late, when the key has another lock.
+    if (this.locks.get(lock.key) === lock) this.locks.delete(lock.key);
+  }
+}
+
+/** Maximum number of idle locks in memory. Deleting a lock and making it again takes a third of a call's time. */
+const MAX_IDLE = 1_000;
+
+/** One empty list for all locks, because a list for each would cost a free lock a tenth more. */
+const NO_HOLDERS: MemoryLease[] = [];
+
+interface MemoryLock {
+  readonly key: string;
+  readonly mutex: FifoMutex;
+  /** The oldest first. */
+  holders: MemoryLease[];
+}
+
+class MemoryLease implements StrategyLease {
+  /** Runs while `holdAtLeast` keeps the released lock closed. */
+  reopening: NodeJS.Timeout | undefined;
+  private readonly takenAt = Date.now();
+  private loss: AbortController | undefined;
+  private isEnded = false;
+
+  constructor(
+    readonly lock: MemoryLock,
+    readonly token: number,
+    readonly limit: number | undefined,
+    /** Milliseconds of the monotonic clock (`holdAtLeast`), or 0. */
+    public closedUntil: number,
+    private readonly strategy: MemoryLockStrategy,
+  ) {}
+
+  get key(): string {
+    return this.lock.key;
+  }
+
+  get since(): Date {
+    return new Date(this.takenAt);
+  }
+
+  /** Made on first use, which is rare: it costs more than the rest of the lock. */
+  get signal(): AbortSignal {
+    this.loss ??= new AbortController();
+    return this.loss.signal;
+  }
+
+  get isLost(): boolean {
+    return this.loss?.signal.aborted === true;
+  }
+
+  get remaining(): number {
+    return this.isEnded ? 0 : Infinity;
+  }
+
+  extend(): Promise<void> {
+    if (this.isLost) return Promise.reject(this.signal.reason as Error);
+    if (!this.isEnded) return Promise.resolve();
+    return Promise.reject(
+      new LockNotOwnedError(
+        `"${this.key}" can't be extended: this lease was released. Take the lock again.`,
+        {
+          key: this.key,
+        },
+      ),
+    );
+  }
+
+  release(): Promise<void> {
+    if (!this.isEnded) {
+      this.isEnded = true;
+      this.strategy.released(this);
+    }
+    return Promise.resolve();
+  }
+
+  releaseUnused(): Promise<void> {
+    this.closedUntil = 0;
+    return this.release();
+  }
+
+  /** Does nothing after a release, though `holdAtLeast` may keep the lock closed. */
+  lose(reason: string): void {
+    if (this.isEnded) return;
+    this.isEnded = true;
+    this.loss ??= new AbortController();
+    this.loss.abort(new LockLostError(reason, { key: this.key }));
+  }
+}

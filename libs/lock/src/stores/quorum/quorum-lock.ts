@@ -1,0 +1,203 @@
+import type { Abstract, Type } from '@nestjs/common';
+import type { RedisOptions } from 'ioredis';
+import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { checkDuration } from '../../contracts/lock-call-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
+import { fromText, type SettingKinds, type Settings } from '../../contracts/settings.js';
+import { readStoreUrl, splitUrls } from '../store-url.js';
+import {
+  clientOfToken,
+  type DeprecatedQuorumOptions,
+  isNodeToken,
+  type QuorumRedisClient,
+  quorumTuningOf,
+  without,
+} from '../../deprecated/options.js';
+import { adaptBuiltIn } from '../../deprecated/strategies.js';
+import { optionsOf, readRedisOptions, type RedisSettings } from '../redis-server/redis-address.js';
+import type { QuorumNode } from './quorum.js';
+import { QuorumLockStrategy } from './quorum-lock.strategy.js';
+
+/** One master: its URL, options of ioredis, or a client. */
+export type QuorumNodeOption = string | RedisOptions | { readonly options: RedisOptions };
+
+/**
+ * One master: its URL (`redis://…`, `rediss://…`), options of ioredis, both of them, a client, or its injection token. Each
+ * new connection reads user and password again, so they can be renewed.
+ */
+export type QuorumNodeSetting =
+  | QuorumNodeOption
+  | RedisSettings
+  | { readonly url?: string; readonly options: RedisOptions | RedisSettings }
+  | QuorumRedisClient
+  | symbol
+  | Type<unknown>
+  | Abstract<unknown>;
+
+/** How {@link quorumLock} locks. All durations are milliseconds. */
+export interface QuorumLockOptions extends DeprecatedQuorumOptions {
+  /**
+   * The masters: an odd number of them, at least 3. They must be independent: no replicas, and not the nodes of a
+   * Cluster. Three masters survive the loss of one, five the loss of two.
+   */
+  readonly nodes: readonly QuorumNodeOption[];
+  /**
+   * Options of ioredis for the nodes that are given as a URL alone, such as `tls.ca`.
+   *
+   * @defaultValue none
+   */
+  readonly options?: RedisOptions;
+  /**
+   * What a node whose `maxmemory-policy` evicts keys causes: a warning, or none with `'accept'`. Both log a warning when
+   * it evicts keys.
+   *
+   * @defaultValue 'warn'
+   */
+  readonly eviction?: 'warn' | 'accept';
+  /**
+   * How long a waiter pauses between two tries, on average. Shorter: it gets the lock sooner after its release. Longer:
+   * less load, because each try is two commands on every node. Of all waiters of a process for one key, one tries.
+   *
+   * @defaultValue 100
+   */
+  readonly retryDelay?: number;
+  /**
+   * How long a node may take to answer. When nodes are unavailable, a call can exceed its `waitTime` by twice this
+   * time.
+   *
+   * @defaultValue 1000
+   */
+  readonly nodeTimeout?: number;
+  /**
+   * The prefix of each key on the nodes.
+   *
+   * @defaultValue 'quorum-lock:'
+   */
+  readonly prefix?: string;
+  /**
+   * First segments of the keys that this strategy locks, if the application has several strategies.
+   *
+   * @defaultValue none
+   */
+  readonly resources?: readonly string[];
+}
+
+/** {@link QuorumLockOptions} as they may be typed. A variable that is not set is refused at the start. */
+export interface QuorumLockSettings extends Settings<
+  Omit<QuorumLockOptions, 'nodes' | 'options' | 'eviction'>
+> {
+  readonly nodes: readonly (QuorumNodeSetting | undefined)[] | string | undefined;
+  readonly options?: RedisOptions | RedisSettings;
+  readonly eviction?: QuorumLockOptions['eviction'] | (string & {});
+}
+
+/**
+ * A lock on most of several independent Redis masters: the Redlock algorithm, by the package `redlock`. It works while a
+ * majority answers.
+ *
+ * Waiters poll, in no order. There is no fencing token, because masters that don't talk to each other can't agree on one.
+ * Two calls can hold the lock when masters forget it: give them persistence, or keep a crashed one down for one `ttl`.
+ * For most applications `redisLock()` is the better choice.
+ *
+ * @example
+ * ```ts
+ * LockModule.forRoot({
+ *   strategy: quorumLock({ nodes: ['redis://one:6379', 'redis://two:6379', 'redis://three:6379'] }),
+ * });
+ * ```
+ *
+ * @throws {LockConfigurationError} an option is unknown or has a wrong value.
+ * @publicApi
+ */
+export function quorumLock(settings: QuorumLockSettings): LockStrategyFactory;
+/** The same without text, for `Parameters<…>`, which reads the last signature. */
+export function quorumLock(options: QuorumLockOptions): LockStrategyFactory;
+export function quorumLock(settings: QuorumLockSettings): LockStrategyFactory {
+  const options = fromText(settings as Settings<QuorumLockOptions>, KINDS);
+  checkKnownOptions('quorumLock', without(options, 'shutdownTimeout', 'retryJitter', 'driftFactor'), OPTIONS);
+  const { retryDelay = 100, nodeTimeout = 1_000, eviction = 'warn', resources = [] } = options;
+  const nodes = listOf(options.nodes);
+  if (nodes.length < 3 || nodes.length % 2 === 0) {
+    throw wrong('nodes', `an odd number of independent Redis masters, at least 3, got ${nodes.length}`);
+  }
+  for (const [index, node] of nodes.entries()) if (!isNodeToken(node)) readNode(node, index, options);
+  if (!['warn', 'accept'].includes(eviction)) throw wrong('eviction', "'warn' or 'accept'");
+  checkDuration('quorumLock', 'retryDelay', retryDelay, { least: 1, most: 60_000 });
+  checkDuration('quorumLock', 'nodeTimeout', nodeTimeout, { least: 5, most: 60_000 });
+  const tuning = {
+    minPause: 0.5 * retryDelay,
+    maxPause: 1.5 * retryDelay,
+    drift: 0.01,
+    ...quorumTuningOf(options, retryDelay),
+  };
+  return adaptBuiltIn('quorumLock', options, (nest) => {
+    const masters = nodes.map((node, index) =>
+      readNode(isNodeToken(node) ? (clientOfToken(node, nest) ?? null) : node, index, options),
+    );
+    return new QuorumLockStrategy(nest.strategy, {
+      nodes: masters,
+      nodeTimeout,
+      eviction,
+      resources,
+      ...tuning,
+    });
+  });
+}
+
+const OPTIONS: OptionNames<Omit<QuorumLockOptions, keyof DeprecatedQuorumOptions>> = {
+  nodes: true,
+  options: true,
+  eviction: true,
+  retryDelay: true,
+  nodeTimeout: true,
+  prefix: true,
+  resources: true,
+};
+
+const KINDS: SettingKinds<QuorumLockOptions> = {
+  retryDelay: 'duration',
+  nodeTimeout: 'duration',
+  resources: 'list',
+  shutdownTimeout: 'duration',
+  retryJitter: 'duration',
+};
+
+function listOf(nodes: unknown): readonly unknown[] {
+  if (typeof nodes === 'string' && !nodes.includes('://') && nodes.trim() !== '') {
+    throw wrong('nodes', 'a list of URLs, like redis://one:6379, redis://two:6379, redis://three:6379');
+  }
+  const list: readonly unknown[] =
+    typeof nodes === 'string' ? splitUrls(nodes) : Array.isArray(nodes) ? nodes : [];
+  return list.flatMap((node) =>
+    typeof node === 'string' && node.includes('://') ? splitUrls(node) : [node],
+  );
+}
+
+function readNode(node: unknown, index: number, shared: QuorumLockOptions): QuorumNode {
+  const name = `nodes[${index}]`;
+  const { prefix = 'quorum-lock:' } = shared;
+  if (typeof node === 'string' || node === undefined || node instanceof URL) {
+    const url = readStoreUrl(`quorumLock: ${name}`, node, ['redis']);
+    // Processes of earlier releases use the query's prefix, too.
+    return {
+      options: readRedisOptions('quorumLock: options', shared.options, url),
+      prefix: optionsOf(url).keyPrefix ?? prefix,
+    };
+  }
+  if (typeof node !== 'object' || node === null) {
+    throw wrong(
+      name,
+      'a URL like redis://host:6379, or options or a client of ioredis, or the token of a provided client',
+    );
+  }
+  if ('isCluster' in node && node.isCluster)
+    throw wrong(name, 'a single master. With a Cluster use redisLock()');
+  if (!('options' in node)) return { options: readRedisOptions(`quorumLock: ${name}`, node), prefix };
+  const url = 'url' in node ? readStoreUrl(`quorumLock: ${name}.url`, node.url, ['redis']) : undefined;
+  return { options: readRedisOptions(`quorumLock: ${name}.options`, node.options, url), prefix };
+}
+
+function wrong(option: string, expected: string): LockConfigurationError {
+  return new LockConfigurationError(`quorumLock: ${option} must be ${expected}.`);
+}

@@ -1,0 +1,322 @@
+import { randomUUID } from 'node:crypto';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { Logger } from '@nestjs/common';
+import type { Redis, RedisOptions } from 'ioredis';
+// @ts-expect-error: the package has types, but its `exports` hide them. What is used of it is declared below.
+import * as redlock from 'redlock';
+import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
+import { exportOf, unfitPackage } from '../../contracts/optional-packages.js';
+import { withoutSecrets } from '../../contracts/secrets.js';
+import { EvictionWatch, fieldsOf } from '../redis-server/evictions.js';
+import { checkCommandTimeout, newRedis } from '../redis-server/ioredis.js';
+import { addressOf, followLogin, type CurrentOptions } from '../redis-server/redis-address.js';
+import { MissingRights, refusedIn, tryCommands } from '../redis-server/refusals.js';
+
+/** One master. */
+export interface QuorumNode {
+  readonly options: CurrentOptions;
+  readonly prefix: string;
+}
+
+/** The checked options of `quorumLock()`. All durations are milliseconds. */
+export interface QuorumSettings {
+  readonly nodes: readonly QuorumNode[];
+  readonly nodeTimeout: number;
+  readonly eviction: 'warn' | 'accept';
+  readonly resources: readonly string[];
+  /** The range of a waiter's pause between two tries. */
+  readonly minPause: number;
+  readonly maxPause: number;
+  /** How far clocks may drift apart, as a share of the lease. */
+  readonly drift: number;
+}
+
+/** A lock as the package `redlock` sees it. Its `expiration` is a time of the wall clock. */
+export interface RedlockLock {
+  readonly resources: readonly string[];
+  readonly value: string;
+  readonly expiration: number;
+  readonly attempts: readonly Promise<RedlockVotes>[];
+  release(): Promise<unknown>;
+}
+
+interface RedlockClient {
+  acquire(keys: readonly string[], duration: number): Promise<RedlockLock>;
+  extend(lock: RedlockLock, duration: number): Promise<RedlockLock>;
+}
+
+const RedlockPackage = exportOf(redlock as object, 'default') as new (
+  clients: readonly Redis[],
+  settings: { readonly retryCount: number; readonly driftFactor: number },
+  scripts?: { readonly extendScript: () => string },
+) => RedlockClient;
+
+/** @throws {LockConfigurationError} the package doesn't tell a node that refuses from one that is down, as before version 5. */
+function checkRedlock(): void {
+  if (RedlockPackage === undefined || exportOf(redlock as object, 'ResourceLockedError') === undefined) {
+    throw unfitPackage('quorumLock()', 'redlock', "the installed one doesn't report how each node voted");
+  }
+}
+
+/**
+ * Replaces the package's script, with which a renewal that arrives late would shorten a lease that was extended meanwhile.
+ * KEYS: the lock. ARGV: its value, milliseconds. Returns 1 if the lock has that value. An ACL may forbid PTTL.
+ */
+const RENEW_SCRIPT = `
+  if redis.call('get', KEYS[1]) ~= ARGV[1] then return 0 end
+  local remaining = redis.pcall('pttl', KEYS[1])
+  if type(remaining) ~= 'number' or remaining < tonumber(ARGV[2]) then
+    redis.call('set', KEYS[1], ARGV[1], 'PX', ARGV[2])
+  end
+  return 1
+`;
+
+interface RedlockVotes {
+  readonly votesFor: ReadonlySet<Redis>;
+  readonly votesAgainst: ReadonlyMap<Redis, Error>;
+}
+
+/** How the nodes voted when there was no majority. */
+export interface Votes {
+  readonly mostAnswered: boolean;
+  readonly mostRefused: boolean;
+  /** Whether some nodes agreed. The votes may then be split between calls that came together. */
+  readonly someAgreed: boolean;
+  /** Why too few answered, for {@link Quorum.unavailable}. */
+  readonly reason: string;
+}
+
+/**
+ * What every connection needs, whatever the user's options are. No command is sent late or twice, because it could take
+ * a lock for a call that gave up long ago.
+ */
+const CONNECTION: RedisOptions = {
+  lazyConnect: true,
+  enableOfflineQueue: false,
+  autoResendUnfulfilledCommands: false,
+  maxRetriesPerRequest: 0,
+  retryStrategy: (times) => Math.min(50 * times, 1_000),
+  stringNumbers: false, // `redlock` counts only numbers as votes
+  connectionName: 'nestjs-distributed-lock',
+  // Ends a silent connection. TCP alone would notice it after a quarter of an hour.
+  socketTimeout: 5_000,
+  // Firewalls forget connections that are silent for a few minutes.
+  keepAlive: 10_000,
+};
+
+/** How long the start of an application waits for its nodes. */
+const CONNECT_TIMEOUT_MS = 1_000;
+
+/** The masters, and the package `redlock` on them. It tries once each time: waiting and renewing are the strategy's. */
+export class Quorum {
+  private readonly clients: readonly Redis[];
+  private readonly redlock: RedlockClient;
+  /** The package with {@link RENEW_SCRIPT}. */
+  private readonly renewals: RedlockClient;
+  /** The last error of each node that is down. */
+  private readonly troubles = new Map<Redis, string>();
+  /** The nodes that may be asked for `INFO`. */
+  private readonly informative = new Set<Redis>();
+  private readonly logger = new Logger('DistributedLock');
+  private readonly evictions: EvictionWatch;
+  private readonly majority: number;
+  private readonly drift: number;
+
+  constructor(
+    readonly strategy: string,
+    { nodes, nodeTimeout, eviction, drift }: QuorumSettings,
+  ) {
+    checkRedlock();
+    checkCommandTimeout('quorumLock()');
+    this.drift = drift;
+    this.clients = nodes.map((node) => this.watched(clientOf(node, nodeTimeout)));
+    this.evictions = new EvictionWatch('quorumLock', eviction === 'accept', this.logger, () => {
+      for (const client of this.informative) void this.askInfo(client);
+    });
+    this.majority = Math.floor(nodes.length / 2) + 1;
+    const settings = { retryCount: 0, driftFactor: drift };
+    this.redlock = new RedlockPackage(this.clients, settings);
+    this.renewals = new RedlockPackage(this.clients, settings, { extendScript: () => RENEW_SCRIPT });
+  }
+
+  /**
+   * @throws {LockConfigurationError} two nodes are the same server, or most refuse a command that the lock needs. An
+   * unavailable node is no error.
+   */
+  async connect(): Promise<void> {
+    const connected = Promise.allSettled(this.clients.map((client) => client.connect()));
+    await Promise.race([connected, sleep(CONNECT_TIMEOUT_MS, undefined, { ref: false })]);
+    const [ids, missing] = await Promise.all([
+      Promise.all(this.clients.map(async (client, index) => (await this.askInfo(client)) ?? index)),
+      Promise.all(this.clients.map((client) => this.tryNode(client))),
+    ]);
+    const refusals = missing.filter((refusal) => refusal !== undefined);
+    const problem =
+      new Set(ids).size < ids.length
+        ? 'two of the nodes are the same server. Give each server once.'
+        : refusals[this.clients.length - this.majority];
+    if (problem === undefined) return refusals.forEach((refusal) => this.logger.warn(refusal));
+    await this.close();
+    throw new LockConfigurationError(`quorumLock: ${problem}`, { strategy: this.strategy });
+  }
+
+  /** Tries once to take the key, so that it can be relied on for `duration` milliseconds from now. */
+  acquire(key: string, duration: number): Promise<RedlockLock> {
+    this.evictions.isInUse = true;
+    return this.redlock.acquire([key], withDrift(duration, this.drift));
+  }
+
+  /** Lets the lock last for `duration` from now. Never shortens it. */
+  extend(lock: RedlockLock, duration: number): Promise<RedlockLock> {
+    return this.renewals.extend(lock, withDrift(duration, this.drift));
+  }
+
+  /** Releases the lock after a delay, however long it would last: at once if that is 0. */
+  release(lock: RedlockLock, delay: number): Promise<unknown> {
+    return delay > 0 ? this.redlock.extend(lock, delay) : lock.release();
+  }
+
+  /** Returns how the nodes voted when the package rejected a command. */
+  async votesOf(failure: unknown): Promise<Votes> {
+    const { attempts, message } = failure as Error & { readonly attempts?: RedlockLock['attempts'] };
+    const votes = await attempts?.at(-1);
+    if (votes === undefined) {
+      return { mostAnswered: false, mostRefused: false, someAgreed: false, reason: message };
+    }
+    const missing = [...votes.votesAgainst].filter(([, error]) => !isRefusal(error));
+    return {
+      mostAnswered: this.clients.length - missing.length >= this.majority,
+      mostRefused: votes.votesAgainst.size - missing.length >= this.majority,
+      someAgreed: votes.votesFor.size > 0,
+      reason: this.describe(missing),
+    };
+  }
+
+  /**
+   * Gives the lock to nodes that forgot it, when a majority still has it. Without this a lock that is held for long would be
+   * lost when the nodes are restarted one after the other.
+   */
+  async repair(
+    { resources, value, attempts }: RedlockLock,
+    duration: number,
+    isHeld: () => boolean,
+  ): Promise<void> {
+    const votes = await attempts.at(-1);
+    for (const [client, error] of votes?.votesAgainst ?? []) {
+      if (!isRefusal(error) || !isHeld()) continue;
+      client
+        .set(String(resources[0]), value, 'PX', withDrift(duration, this.drift), 'NX')
+        .catch(() => undefined);
+    }
+  }
+
+  /** The value that a majority has under the key, or may have when some nodes are unavailable. */
+  async read(key: string): Promise<string | undefined> {
+    const values = await this.ask(key, (client) => client.get(key));
+    const away = this.clients.length - values.length;
+    const count = (value: string): number => values.filter((other) => other === value).length;
+    return values.find((value): value is string => value !== null && count(value) + away >= this.majority);
+  }
+
+  async delete(key: string): Promise<void> {
+    await this.ask(key, (client) => client.del(key));
+  }
+
+  unavailable(
+    key: string,
+    reason: string,
+    next = 'Calls work again when a majority answers',
+  ): LockUnavailableError {
+    const { length } = this.clients;
+    const message = `${this.majority} of its ${length} nodes have to answer in time, but ${reason}. ${next}.`;
+    return new LockUnavailableError(message, { key, strategy: this.strategy });
+  }
+
+  /** Ends the connections when the running commands have ended. */
+  async close(): Promise<void> {
+    this.evictions.close();
+    await Promise.all(this.clients.map((client) => client.quit().catch(() => client.disconnect())));
+  }
+
+  private async ask<T>(key: string, command: (client: Redis) => Promise<T>): Promise<readonly T[]> {
+    const answers: T[] = [];
+    const missing: [Redis, Error][] = [];
+    const ask = (client: Redis): Promise<unknown> =>
+      command(client).then(
+        (answer) => answers.push(answer),
+        (error: Error) => missing.push([client, error]),
+      );
+    await Promise.all(this.clients.map(ask));
+    if (answers.length < this.majority) throw this.unavailable(key, this.describe(missing));
+    return answers;
+  }
+
+  /** Tells the watch of evictions what a node says. Returns the id of its process, if it answers. */
+  private async askInfo(client: Redis): Promise<string | undefined> {
+    try {
+      const info = fieldsOf(await client.info());
+      this.informative.add(client);
+      this.evictions.see(addressOf(client.options), info);
+      return info.get('run_id');
+    } catch (error) {
+      if ((error as Error).name === 'ReplyError') this.informative.delete(client);
+      return undefined;
+    }
+  }
+
+  /** Says what a node refuses. A refused key is only logged, because an ACL may name the keys of each resource. */
+  private async tryNode(client: Redis): Promise<string | undefined> {
+    const address = addressOf(client.options);
+    const answers = await tryCommands(client, ['EXISTS', 'GET', 'SET', 'DEL'], randomUUID()).catch(
+      () => undefined,
+    );
+    if (answers === undefined) return undefined;
+    if (refusedIn(answers, 'key').length > 0) {
+      this.logger.warn(new MissingRights(address, [`the keys ${client.options.keyPrefix}*`]).message);
+    }
+    const missing = refusedIn(answers, 'command');
+    return missing.length === 0 ? undefined : new MissingRights(address, missing).message;
+  }
+
+  /** Logs when a node is down, because the lock goes on working without a minority. */
+  private watched(client: Redis): Redis {
+    const { logger } = this;
+    const address = addressOf(client.options);
+    client.on('error', (error: Error) => {
+      const { message } = withoutSecrets(error);
+      const isNew = !this.troubles.has(client);
+      if (isNew) logger.warn(`A node of quorumLock is unavailable: ${address} (${message}).`);
+      this.troubles.set(client, message);
+    });
+    client.on('ready', () => {
+      if (this.troubles.delete(client)) logger.log(`A node of quorumLock is back: ${address}.`);
+      // It may have come back with another policy.
+      void this.askInfo(client);
+    });
+    return client;
+  }
+
+  private describe(missing: readonly (readonly [Redis, Error])[]): string {
+    const nodes = missing.map(([client, { message }]) => {
+      const reason = this.troubles.get(client) ?? (client.status === 'ready' ? message : 'not connected');
+      return `${addressOf(client.options)} (${reason})`;
+    });
+    return `these did not: ${nodes.join(', ')}`;
+  }
+}
+
+function clientOf({ options, prefix }: QuorumNode, commandTimeout: number): Redis {
+  const client = newRedis({ ...options(), ...CONNECTION, commandTimeout, keyPrefix: prefix });
+  followLogin(client.options, options);
+  return client;
+}
+
+/** The package ends a lease earlier: by the drift, and 2 ms for the precision of Redis. */
+function withDrift(duration: number, drift: number): number {
+  return Math.ceil((duration + 3) / (1 - drift));
+}
+
+/** Whether the node refused, because it has the key of another call, or none to extend. Other errors are no answer. */
+function isRefusal(error: Error): boolean {
+  return error.name === 'ResourceLockedError';
+}

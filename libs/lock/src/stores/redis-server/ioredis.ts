@@ -1,0 +1,38 @@
+import * as ioredis from 'ioredis';
+import type { Redis, RedisOptions } from 'ioredis';
+import { exportOf, unfitPackage } from '../../contracts/optional-packages.js';
+
+/** Undefined before version 5.2.5, where the class is only the default export. */
+const NamedRedis = exportOf(ioredis, 'Redis') as typeof Redis | undefined;
+const Client = NamedRedis ?? (exportOf(ioredis, 'default') as typeof Redis);
+
+/** What tells the versions apart. */
+const Command = exportOf(ioredis, 'Command') as
+  { readonly prototype: object; checkFlag?(flag: string, command: string): boolean } | undefined;
+
+export function newRedis(options: RedisOptions): Redis {
+  return new Client(options);
+}
+
+/** @throws {LockConfigurationError} the package would ignore the option `commandTimeout`, and wait for a silent server. */
+export function checkCommandTimeout(user: string): void {
+  if (NamedRedis !== undefined || 'setTimeout' in Object(Command?.prototype)) return;
+  // The first versions with the option keep its timer in the client.
+  if (String(Reflect.get(Client.prototype, 'sendCommand')).includes('commandTimeout')) return;
+  throw unfitPackage(user, 'ioredis', 'the installed one has no time limit for commands');
+}
+
+/**
+ * A client of another copy of the package passes, because nothing on it leads to that copy.
+ *
+ * @throws {LockConfigurationError} the client would take the message of a sharded channel for the reply to a command.
+ */
+export function checkShardedChannels(client: Redis): void {
+  if (Command?.checkFlag?.('ENTER_SUBSCRIBER_MODE', 'ssubscribe') === false && client instanceof Client) {
+    throw unfitPackage(
+      'redisLock()',
+      'ioredis',
+      "the installed one can't read the sharded channels of Redis 7",
+    );
+  }
+}

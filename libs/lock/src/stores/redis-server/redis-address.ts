@@ -1,0 +1,101 @@
+import { Logger } from '@nestjs/common';
+import type { RedisOptions } from 'ioredis';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { tlsOf, valueOf } from '../../contracts/settings.js';
+import { readStoreUrl, storeKindOf, type StoreUrl } from '../store-url.js';
+
+/** Gives the options of ioredis for the next connection. It reads the user's object each time, whose password may be renewed. */
+export type CurrentOptions = () => RedisOptions;
+
+/** Options of ioredis whose address and TLS switches may also be text. */
+export type RedisSettings = Omit<RedisOptions, 'port' | 'db' | 'tls'> & {
+  readonly url?: string;
+  readonly port?: number | string;
+  readonly db?: number | string;
+  readonly tls?:
+    | (Omit<NonNullable<RedisOptions['tls']>, 'rejectUnauthorized'> & {
+        readonly rejectUnauthorized?: boolean | string;
+      })
+    | boolean
+    | string;
+};
+
+export type Login = Pick<RedisOptions, 'username' | 'password'>;
+
+/** How other clients and modules name the server. ioredis ignores these, and dials localhost. */
+const FOREIGN_ADDRESS =
+  /^(socket|hostname|address|endpoint|uri|connection(String)?|config|redis|(root)?nodes)$/i;
+
+/**
+ * Joins a URL and options of ioredis. The URL wins. Without one, `options.url` is read, as other clients do.
+ *
+ * @param option - what the options were given as, for the message: `redisLock: options`.
+ * @throws {LockConfigurationError} ioredis would dial another server than the one that was meant.
+ */
+export function readRedisOptions(option: string, given: unknown = {}, url?: StoreUrl): CurrentOptions {
+  const wrong = (problem: string): LockConfigurationError =>
+    new LockConfigurationError(`${option}${problem}.`);
+  if (typeof given === 'string')
+    throw wrong(' must be options of ioredis, but is a string. Give a URL as url');
+  if (typeof given !== 'object' || given === null || Array.isArray(given) || 'then' in given) {
+    throw wrong(' must be options of ioredis, such as { host, port }');
+  }
+  if ('duplicate' in given) throw wrong(' must be options of ioredis, but is a client. Give it as client');
+  const options: RedisOptions & { readonly url?: unknown } = given;
+  const hasAddress = url !== undefined || Boolean(options.host || options.path || options.sentinels);
+  if (!hasAddress && 'url' in options) {
+    return readRedisOptions(option, options, readStoreUrl(`${option}.url`, options.url, ['redis']));
+  }
+  const [foreign] = Object.entries(options).find(isForeignAddress) ?? [];
+  if (!hasAddress && foreign !== undefined) {
+    throw wrong(`.${foreign} is no option of ioredis, which would dial localhost. Use url, or host and port`);
+  }
+  if (url === undefined && /:\/\/|@|^[^:]+:\d+$/.test(options.host ?? '')) {
+    throw wrong('.host must be a name or an IP address alone. Give a URL as url, and a port as port');
+  }
+  // No error, because applications have started with it.
+  if (!hasAddress && 'host' in options) {
+    new Logger('DistributedLock').warn(
+      `${option}.host is not set, so the locks are in the Redis on localhost. Check the setting that it comes from.`,
+    );
+  }
+  const fromUrl = url === undefined ? {} : optionsOf(url);
+  const current = (): RedisOptions => {
+    const joined = { ...options, ...fromUrl };
+    const tls = tlsOf(joined.tls) || (url?.href.startsWith('rediss:') ? {} : undefined);
+    // ioredis 5 ends the process on a database that is NaN.
+    return { ...joined, db: Number.parseInt(String(joined.db), 10) || 0, tls };
+  };
+  const { db }: { readonly db?: unknown } = { ...options, ...fromUrl };
+  if (typeof db === 'string' && /^\s*[^\d\s]/.test(db)) {
+    throw wrong(': db must be the number of a database. To keep the locks of applications apart, use prefix');
+  }
+  return current;
+}
+
+/** The parts of a URL that it has, and its query, as ioredis reads them. */
+export function optionsOf({ href, host, port, username, password, database }: StoreUrl): RedisOptions {
+  const query = Object.fromEntries(new URL(href).searchParams);
+  const family = valueOf(query.family, 'number');
+  const parts = Object.entries({ host: host || undefined, port, username, password, db: database, family });
+  return { ...query, ...Object.fromEntries(parts.filter(([, part]) => part !== undefined)) };
+}
+
+/** Lets a client that reconnects by itself log in with the current user and password. */
+export function followLogin(options: RedisOptions, current: () => Login | undefined): void {
+  const first: Login = { username: options.username, password: options.password };
+  for (const name of ['username', 'password'] as const) {
+    Object.defineProperty(options, name, { get: () => (current() ?? first)[name], enumerable: true });
+  }
+}
+
+/** Where options lead to, for messages. */
+export function addressOf(options: RedisOptions): string {
+  if (options.sentinels) return `Sentinel ${options.name ?? ''}`.trim();
+  return options.path ?? `${options.host ?? 'localhost'}:${options.port ?? 6379}`;
+}
+
+function isForeignAddress([name, value]: [string, unknown]): boolean {
+  if (name === 'password' || !value) return false;
+  return FOREIGN_ADDRESS.test(name) || (typeof value === 'string' && storeKindOf(value) !== undefined);
+}

@@ -1,0 +1,195 @@
+import { Command, type Cluster, type Redis } from 'ioredis';
+import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import { withoutSecrets } from '../../../contracts/secrets.js';
+import { nodeConnection, type ClusterSource } from './connection-source.js';
+import { Connector } from './connector.js';
+import type { Router, RouterSettings, RouterUser } from './router.js';
+
+/**
+ * Pause before the Cluster's slots are read again (milliseconds), because nodes need time to agree on a slot's owner.
+ */
+const REFRESH_PAUSE = 50;
+
+/** An application's start waits no longer than this for the first attempt (milliseconds). */
+const START_TIMEOUT = 5_000;
+
+/**
+ * A Cluster: one connection to each master. ioredis' Cluster knows NAT, DNS and TLS, so it keeps the topology. It never
+ * sends the lock's commands, because it would repeat them without telling the lock.
+ */
+export class ClusterRouter implements Router {
+  readonly isCluster = true;
+  /** The last error of the topology. */
+  private topologyError: Error | undefined;
+  private readonly servers = new Map<string, Connector>();
+  /** Servers that ended subscriptions since the slots were last read. */
+  private readonly unsubscribed = new Set<Connector>();
+  private readonly topology: Cluster;
+  /** Resolves when the first attempt to read the slots has succeeded or failed. */
+  private readonly slotsRead: Promise<unknown>;
+  private started: Promise<void> | undefined;
+  private refreshing: NodeJS.Timeout | undefined;
+  private isClosed = false;
+  private endAttempt: () => void = () => undefined;
+
+  constructor(
+    source: ClusterSource,
+    private readonly settings: RouterSettings,
+    private readonly user: RouterUser,
+  ) {
+    this.topology = source.topology();
+    this.slotsRead = new Promise((resolve) => this.topology.once('refresh', resolve).once('close', resolve));
+    this.topology.on('error', (error: Error) => {
+      this.topologyError = reasonOf(error);
+    });
+    this.topology.on('ready', () => {
+      this.topologyError = undefined;
+      this.update();
+    });
+    this.topology.on('+node', () => this.update());
+    // After a planned fail-over the nodes are the same, with other roles.
+    this.topology.on('refresh', () => this.update());
+  }
+
+  /** A server that can't keep locks is a problem for all locks until it is fixed, so its error comes first. */
+  get lastError(): Error | undefined {
+    for (const { lastError } of this.servers.values()) {
+      if (lastError instanceof LockConfigurationError) return lastError;
+    }
+    return this.topologyError;
+  }
+
+  get connectors(): readonly Connector[] {
+    return [...this.servers.values()];
+  }
+
+  get isDown(): boolean {
+    const servers = [...this.servers.values()];
+    return servers.length === 0 ? this.topologyError !== undefined : servers.every(({ isDown }) => isDown);
+  }
+
+  start(): Promise<void> {
+    this.started ??= this.attempt().then(async () => {
+      await Promise.all([...this.servers.values()].map((server) => server.start()));
+    });
+    return this.started;
+  }
+
+  serverOf(state: string): Connector | undefined {
+    const master = this.masterOf(state);
+    return master === undefined ? undefined : this.servers.get(master);
+  }
+
+  serverAt(address: string): Connector | undefined {
+    const { natMap } = this.topology.options;
+    const mapped = typeof natMap === 'function' ? natMap(address) : natMap?.[address];
+    return this.servers.get(mapped ? `${mapped.host}:${mapped.port}` : address);
+  }
+
+  refresh(): void {
+    if (this.isClosed) return;
+    this.refreshing ??= setTimeout(() => {
+      this.topology.refreshSlotsCache((error) => {
+        this.refreshing = undefined;
+        this.topologyError = error ? reasonOf(error) : undefined;
+        if (!this.isClosed) this.update();
+      });
+    }, REFRESH_PAUSE);
+  }
+
+  close(): void {
+    this.isClosed = true;
+    clearTimeout(this.refreshing);
+    this.endAttempt();
+    for (const server of this.servers.values()) server.close();
+    this.topology.disconnect();
+  }
+
+  /**
+   * Waits for `ready` too, because the promise of `connect` never settles when a node says that the Cluster is down.
+   */
+  private attempt(): Promise<void> {
+    return new Promise((resolve) => {
+      const end = (): void => {
+        clearTimeout(limit);
+        resolve();
+      };
+      const fail = (error: Error): void => {
+        if (this.servers.size === 0) this.topologyError ??= error;
+        end();
+      };
+      const limit = setTimeout(
+        () => fail(new Error('it is not ready: a master may not serve its slots')),
+        START_TIMEOUT,
+      );
+      this.endAttempt = end;
+      this.topology.once('ready', end);
+      this.topology.connect().catch(fail);
+    });
+  }
+
+  private masterOf(key: string): string | undefined {
+    return this.topology.slots[new Command('get', [key]).getSlot()]?.[0];
+  }
+
+  private update(): void {
+    for (const node of this.topology.nodes('master')) {
+      const address = `${node.options.host}:${node.options.port}`;
+      if (!this.servers.has(address)) this.add(address, node);
+    }
+    this.user.rerouted();
+    for (const server of this.unsubscribed) this.user.unsubscribed(server);
+    this.unsubscribed.clear();
+  }
+
+  private add(address: string, node: Redis): void {
+    const { user } = this;
+    const server = new Connector(
+      {
+        ...this.settings,
+        address,
+        connect: () => nodeConnection(node),
+        inbox: undefined,
+        isCluster: true,
+        chooseKeys: async (keys) => {
+          await this.slotsRead;
+          return keys.filter((key) => this.masterOf(key) === address).slice(0, 1);
+        },
+      },
+      {
+        connected: () => user.connected(server),
+        disconnected: (_server, reason) => {
+          user.disconnected(server, reason);
+          this.refresh();
+        },
+        failed: (_server, error) => {
+          // Locks that were redirected to this node may be waiting for an answer.
+          user.disconnected(server, error);
+          this.failed(address, server);
+        },
+        unsubscribed: () => {
+          // Reads the slots first, because the old server would reject the subscription again.
+          this.unsubscribed.add(server);
+          this.refresh();
+        },
+        received: (channel, message) => user.received(channel, message),
+      },
+    );
+    this.servers.set(address, server);
+    void server.start();
+  }
+
+  /** A node that is no master any more is forgotten. A master is tried again. */
+  private failed(address: string, server: Connector): void {
+    if (!this.topology.slots.some(([master]) => master === address)) {
+      this.servers.delete(address);
+      server.close();
+    }
+    this.refresh();
+  }
+}
+
+/** ioredis says only that it failed, and puts the reason into a property. */
+function reasonOf(error: Error & { readonly lastNodeError?: Error }): Error {
+  return withoutSecrets(error.lastNodeError ?? error);
+}

@@ -1,0 +1,330 @@
+import { Logger } from '@nestjs/common';
+import type { Redis } from 'ioredis';
+import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import { withoutSecrets } from '../../../contracts/secrets.js';
+import { fieldsOf, type EvictionWatch } from '../../redis-server/evictions.js';
+import { checkShardedChannels } from '../../redis-server/ioredis.js';
+import { answerTo, MissingRights } from '../../redis-server/refusals.js';
+import { sixteenDigits } from '../core/wire.js';
+import type { LocalClock } from '../local-clock.js';
+import type { Server } from '../lock-route.types.js';
+import { Connection, disconnect } from './connection.js';
+import { askServer, type ServerFacts } from './server-facts.js';
+import { tryServer, type Sockets, type Verdict } from './trial.js';
+
+/** Callbacks of a {@link Connector}. */
+export interface ConnectorUser {
+  connected(connector: Connector): void;
+  disconnected(connector: Connector, reason: Error): void;
+  /** An attempt to connect failed. The next one follows. */
+  failed(connector: Connector, error: Error): void;
+  /** The server ended subscriptions by itself, because a slot has moved. */
+  unsubscribed(connector: Connector): void;
+  /** A message of a channel. */
+  received(channel: string, message: string): void;
+}
+
+/**
+ * When a server that has just started counts as one that forgot its locks.
+ * - `seen`: when this process saw it restart.
+ * - `always`: whenever it is younger than a grace period.
+ */
+export type AfterRestart = 'seen' | 'always';
+
+/** What all connectors of a strategy share. */
+export interface SharedSettings {
+  readonly afterRestart: AfterRestart;
+  readonly localClock: LocalClock;
+  /** Of keys and channels. */
+  readonly prefix: string;
+  readonly replicas: number;
+  readonly evictions: EvictionWatch;
+}
+
+export interface ConnectorSettings extends SharedSettings {
+  /** For log lines and errors. */
+  readonly address: string;
+  connect(): Redis;
+  /** The inbox of this process, where one serves all locks. */
+  readonly inbox: string | undefined;
+  readonly isCluster: boolean;
+  /** Chooses the keys on which the server is tried. */
+  chooseKeys(candidates: readonly string[]): Promise<readonly string[]>;
+}
+
+/** Pause between two attempts to connect (milliseconds). */
+const MIN_PAUSE = 20;
+const MAX_PAUSE = 1_000;
+/** A paused server accepts connections (its kernel does) and never answers. */
+const HANDSHAKE_TIMEOUT = 5_000;
+
+/** Number of keys to look through for a trial. A node with an eighth of a percent of the slots likely has one of them. */
+const TRIAL_KEYS = 1_000;
+
+/** Keeps a connection to one server open: connects, and connects again until it works. */
+export class Connector implements Server {
+  connection: Connection | undefined;
+  /** Why there is no connection. Undefined while there is one, and until the first attempt has ended. */
+  lastError: Error | undefined;
+  /** What the server refused when it was last tried. */
+  missingRights: MissingRights | undefined;
+  private readonly logger = new Logger('RedisLock');
+  private readonly firstAttempt: Promise<void>;
+  private firstAttemptEnded!: () => void;
+  private isClosed = false;
+  private failures = 0;
+  private pause: NodeJS.Timeout | undefined;
+  private opening: Redis[] = [];
+  private previous: ServerFacts['client'][] = [];
+  /** Of the trial that the server passed. Later connections skip it, because a lease may be waiting to be renewed. */
+  private verdict: Verdict | undefined;
+  private hadShards = false;
+  private isAskingInfo = false;
+  private hasWarnedOfUptime = false;
+  private runId: string | undefined;
+  /** Milliseconds of Redis' clock at which the server started, if it may have forgotten locks. */
+  private restartedAt: number | undefined;
+
+  constructor(
+    private readonly settings: ConnectorSettings,
+    private readonly user: ConnectorUser,
+  ) {
+    this.firstAttempt = new Promise((resolve) => (this.firstAttemptEnded = resolve));
+  }
+
+  /** Whether the last attempt to connect failed. */
+  get isDown(): boolean {
+    return this.failures > 0;
+  }
+
+  /** See `Conversation.server`. */
+  recentStart(gracePeriod: number, now: number): string | undefined {
+    const { restartedAt } = this;
+    if (restartedAt === undefined) return undefined;
+    const redisNow = this.connection?.clock.latest(now);
+    if (redisNow !== undefined && redisNow - restartedAt > gracePeriod) return undefined;
+    return sixteenDigits(restartedAt * 1_000);
+  }
+
+  /** Begins to connect. Resolves when the first attempt has succeeded or failed. */
+  start(): Promise<void> {
+    if (this.opening.length === 0 && this.connection === undefined && this.pause === undefined)
+      this.attempt();
+    return this.firstAttempt;
+  }
+
+  /** Tells the watch of evictions what the server says now. */
+  checkEvictions(): void {
+    const { connection, settings } = this;
+    if (connection === undefined || connection.facts.info.size === 0 || this.isAskingInfo) return;
+    this.isAskingInfo = true;
+    void connection
+      .info()
+      .then((info) => settings.evictions.see(settings.address, fieldsOf(info)))
+      .catch(() => undefined)
+      .finally(() => (this.isAskingInfo = false));
+  }
+
+  close(): void {
+    this.isClosed = true;
+    clearTimeout(this.pause);
+    this.firstAttemptEnded();
+    this.opening.forEach(disconnect);
+    this.connection?.end(new Error('the lock was closed'));
+  }
+
+  private attempt(): void {
+    this.pause = undefined;
+    if (this.isClosed) return;
+    this.open()
+      .then(
+        (connection) => this.opened(connection),
+        (error: Error) => this.failed(error),
+      )
+      .finally(this.firstAttemptEnded);
+  }
+
+  private async open(): Promise<Connection> {
+    const errors: Error[] = [];
+    const opening: Redis[] = [];
+    this.opening = opening;
+    const connect = async (): Promise<Redis> => {
+      const socket = this.settings.connect();
+      opening.push(socket);
+      // The event has the reason (ECONNREFUSED, WRONGPASS). The rejection only says that the connection is closed.
+      socket.on('error', (error: Error) => errors.push(error));
+      await socket.connect();
+      return socket;
+    };
+    const limit = setTimeout(() => {
+      errors.push(new Error(`no answer for ${HANDSHAKE_TIMEOUT} ms`));
+      opening.forEach(disconnect);
+    }, HANDSHAKE_TIMEOUT);
+    try {
+      const connection = await this.shakeHands(connect);
+      const refusal = errors.find(isRefusedDatabase);
+      if (refusal !== undefined) throw refusal;
+      return connection;
+    } catch (error) {
+      opening.forEach(disconnect);
+      const isExplained = error instanceof LockConfigurationError || error instanceof MissingRights;
+      throw isExplained ? error : withoutSecrets(firstOf(errors[0] ?? error));
+    } finally {
+      clearTimeout(limit);
+      this.opening = [];
+    }
+  }
+
+  private async shakeHands(connect: () => Promise<Redis>): Promise<Connection> {
+    const { address, localClock, inbox: ownInbox, isCluster } = this.settings;
+    const commands = await connect();
+    const askedAt = localClock.now();
+    const told = await askServer(commands);
+    const answeredAt = localClock.now();
+    if (told.isCluster !== isCluster) throw wrongKind(isCluster);
+    if (isCluster && !told.sharded) throw tooOldForCluster();
+    if (told.sharded) checkShardedChannels(commands);
+    let inbox = commands;
+    const clients = [told.client];
+    if (!told.resp3) {
+      inbox = await connect();
+      const inboxFacts = await askServer(inbox);
+      clients.push(inboxFacts.client);
+      if (inboxFacts.runId !== told.runId) throw new Error('the two connections reached different servers');
+    }
+    const { sharded } = this.verdictFor(told) ?? (await this.try({ commands, inbox }, told));
+    if (Number.isNaN(told.now)) throw this.missingRights ?? new MissingRights(address, ['TIME']);
+    const facts = { ...told, sharded };
+    const connection = new Connection(facts, commands, inbox, localClock, (reason) => this.lost(reason));
+    connection.clock.observe(facts.now, askedAt, answeredAt);
+    inbox.on(facts.sharded ? 'smessage' : 'message', (channel: string, message: string) => {
+      // ioredis emits messages at once, and replies by promises: a message must not overtake the reply before it.
+      queueMicrotask(() => {
+        // An empty one is a late message of the trial.
+        if (connection.isOpen && message !== '') this.user.received(channel, message);
+      });
+    });
+    inbox.on('moved', () => {
+      if (connection.isOpen) this.user.unsubscribed(this);
+    });
+    // At once: a lease may be waiting to be renewed.
+    await Promise.all([
+      ...this.previous.map((client) => kill(client, commands)),
+      ownInbox !== undefined && (facts.sharded ? inbox.ssubscribe(ownInbox) : inbox.subscribe(ownInbox)),
+    ]).catch((error: unknown) => {
+      throw this.missingRights ?? error;
+    });
+    // One that closed before it had a listener emits nothing more.
+    const isReady = connection.isOpen && [commands, inbox].every(({ status }) => status === 'ready');
+    if (!isReady) throw new Error('the connection was closed during the handshake');
+    this.previous = clients;
+    return connection;
+  }
+
+  /** A server with other channels than the one that was tried is tried again. */
+  private verdictFor({ sharded }: ServerFacts): Verdict | undefined {
+    return sharded === this.hadShards ? this.verdict : undefined;
+  }
+
+  private async try(sockets: Sockets, { sharded }: ServerFacts): Promise<Verdict> {
+    const { address, prefix, inbox, replicas } = this.settings;
+    const candidates = Array.from({ length: TRIAL_KEYS }, (_, number) => `${prefix}{${number}}:trial`);
+    const keys = await this.settings.chooseKeys(candidates);
+    const verdict = await tryServer(sockets, sharded, { keys, inbox, replicas });
+    const { missing, doubts } = verdict;
+    const isNew = this.missingRights === undefined;
+    this.missingRights = missing.length === 0 ? undefined : new MissingRights(address, missing);
+    if (this.missingRights === undefined) [this.verdict, this.hadShards] = [verdict, sharded];
+    else if (isNew) this.logger.warn(this.missingRights.message);
+    if (isNew && doubts.length > 0) this.logger.warn(new MissingRights(address, doubts).message);
+    return verdict;
+  }
+
+  private opened(connection: Connection): void {
+    if (this.isClosed) return connection.end(new Error('the lock was closed'));
+    const { afterRestart, address } = this.settings;
+    const { runId, startedAt } = connection.facts;
+    if (this.isDown) this.logger.log(`Redis (${address}) is back.`);
+    this.failures = 0;
+    this.lastError = undefined;
+    this.connection = connection;
+    const hasRestarted = this.runId !== undefined && runId !== this.runId;
+    if (hasRestarted || afterRestart === 'always') this.restartedAt = startedAt;
+    if (afterRestart === 'always' && startedAt === undefined) this.warnOfUnknownUptime();
+    this.runId = runId;
+    this.settings.evictions.see(address, connection.facts.info);
+    this.user.connected(this);
+  }
+
+  private warnOfUnknownUptime(): void {
+    if (this.hasWarnedOfUptime) return;
+    this.hasWarnedOfUptime = true;
+    this.logger.warn(
+      `afterRestart: 'always' has no effect, because Redis (${this.settings.address}) doesn't tell its uptime by INFO. ` +
+        "After a restart without data, a lock can have two holders. Allow INFO: add +info to the user's ACL.",
+    );
+  }
+
+  private lost(reason: Error): void {
+    if (this.connection === undefined) return;
+    this.connection = undefined;
+    if (this.isClosed) return;
+    this.lastError = reason;
+    this.user.disconnected(this, reason);
+    this.pause = setTimeout(() => this.attempt(), Math.random() * MIN_PAUSE);
+  }
+
+  private failed(error: Error): void {
+    if (this.isClosed) return;
+    this.lastError = error;
+    this.failures += 1;
+    // The start of the application fails with the reason.
+    if (this.failures === 1 && !(error instanceof LockConfigurationError) && error !== this.missingRights) {
+      const { address } = this.settings;
+      const reason =
+        error instanceof MissingRights
+          ? error.message
+          : `Redis (${address}) can't be reached: ${error.message}`;
+      this.logger.warn(
+        `${reason.replace(/\.$/, '')}. Calls wait for it up to their waitTime, and the lock keeps trying to connect.`,
+      );
+    }
+    const pause = Math.min(MIN_PAUSE * 2 ** Math.min(this.failures - 1, 10), MAX_PAUSE);
+    this.pause = setTimeout(() => this.attempt(), pause * (0.5 + Math.random() / 2));
+    this.user.failed(this, error);
+  }
+}
+
+/**
+ * Ends a socket of the previous connection. Its last commands may still be in the server's buffers, and would take
+ * locks that no call wants. CLIENT KILL names both id and address, because a restarted server reuses ids. An ACL may
+ * forbid it.
+ */
+async function kill(client: ServerFacts['client'], commands: Redis): Promise<void> {
+  if (client === undefined) return;
+  await answerTo(commands.call('CLIENT', 'KILL', 'ID', client.id, 'ADDR', client.address));
+}
+
+/** Node tries each address of a name, and joins the errors in one without a message. */
+function firstOf(error: unknown): unknown {
+  return (error as Partial<AggregateError>).errors?.[0] ?? error;
+}
+
+function tooOldForCluster(): LockConfigurationError {
+  return new LockConfigurationError(
+    'redisLock: on a Cluster the lock needs sharded channels, which Redis has since version 7. Use a newer Redis.',
+  );
+}
+
+/** After a refused SELECT, ioredis goes on in database 0, where the locks of other processes aren't seen. */
+function isRefusedDatabase(error: Error & { readonly command?: { readonly name: string } }): boolean {
+  return error.command?.name === 'select';
+}
+
+function wrongKind(wantsCluster: boolean): LockConfigurationError {
+  return new LockConfigurationError(
+    wantsCluster
+      ? 'redisLock: the client is a Cluster, but the server is not a node of one. Pass a Redis client instead.'
+      : 'redisLock: the server is a node of a Cluster. Pass `client: new Cluster([…])` of ioredis instead.',
+  );
+}

@@ -1,0 +1,85 @@
+import type { Redis } from 'ioredis';
+import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import { fieldsOf, type ServerInfo } from '../../redis-server/evictions.js';
+import { refusedBy } from '../../redis-server/refusals.js';
+
+/** What a server says about itself at the handshake. */
+export interface ServerFacts {
+  /** Empty where INFO is forbidden. */
+  readonly info: ServerInfo;
+  /** Changes with every start of the server. Undefined where INFO is forbidden. */
+  readonly runId: string | undefined;
+  /** Milliseconds of Redis' clock at which the server started, at the latest. */
+  readonly startedAt: number | undefined;
+  /** Whether it has sharded channels (Redis 7, unless they were disabled). */
+  readonly sharded: boolean;
+  /** Whether this connection speaks RESP3: messages and replies on one connection. */
+  readonly resp3: boolean;
+  /** The connection's id and address. By these the server can end it when it broke on our side only. */
+  readonly client: { readonly id: string; readonly address: string } | undefined;
+  readonly isCluster: boolean;
+  /** Milliseconds of Redis' clock at the handshake. NaN where TIME is forbidden. */
+  readonly now: number;
+}
+
+/**
+ * Asks a connection that has just been made.
+ *
+ * @throws {LockConfigurationError} the server can't keep a lock: it is too old.
+ */
+export async function askServer(connection: Redis): Promise<ServerFacts> {
+  // ioredis 5 has no such field. HELLO names the version in use, because without one Dragonfly switches to RESP2.
+  const { protocol } =
+    (connection as { readonly condition?: { readonly protocol?: number } }).condition ?? {};
+  const [info, hello, client, spublish, time] = await Promise.all([
+    connection.info().catch(orElse('')),
+    (connection.call('HELLO', protocol === 3 ? 3 : 2) as Promise<unknown[]>).catch(orElse([] as unknown[])),
+    (connection.call('CLIENT', 'INFO') as Promise<string>).catch(orElse('')),
+    (connection.call('COMMAND', 'INFO', 'SPUBLISH') as Promise<unknown[]>).catch(orElse(undefined)),
+    connection.time().catch((error: Error) => {
+      if (refusedBy(error) === undefined) throw error;
+      return [];
+    }),
+  ]);
+  const fields = fieldsOf(info);
+  const clientFields = fieldsOf(client, ' ', '=');
+  refuseUnfit(fields);
+  const now = Number(time[0]) * 1_000 + Math.floor(Number(time[1]) / 1_000);
+  const uptime = fields.get('uptime_in_seconds');
+  const [id, address] = [clientFields.get('id'), clientFields.get('addr')];
+  const version = Number.parseInt(fields.get('redis_version') ?? '7', 10);
+  const valueOf = (field: string): unknown => hello[hello.indexOf(field) + 1];
+  return {
+    info: fields,
+    runId: fields.get('run_id'),
+    startedAt: uptime === undefined ? undefined : now - Number(uptime) * 1_000,
+    // A server answers null for a command that it has not, whatever version it says to be.
+    sharded: spublish === undefined ? version >= 7 : Array.isArray(spublish[0]),
+    resp3: Number(valueOf('proto')) === 3,
+    client: id !== undefined && address !== undefined ? { id, address } : undefined,
+    // An ACL may forbid INFO, but not HELLO.
+    isCluster: fields.get('cluster_enabled') === '1' || valueOf('mode') === 'cluster',
+    now,
+  };
+}
+
+/** Error replies only say that we may not ask; a broken connection has to fail the handshake. */
+function orElse<T>(instead: T): (error: Error) => T {
+  return (error) => {
+    if (error.name !== 'ReplyError' || /^(LOADING|NOAUTH|MASTERDOWN)/.test(error.message)) throw error;
+    return instead;
+  };
+}
+
+function refuseUnfit(fields: ServerInfo): void {
+  const version = fields.get('redis_version');
+  if (version !== undefined && Number.parseInt(version, 10) < 6) {
+    throw new LockConfigurationError(
+      `The lock needs Redis 6 or later, but the server is ${version}. Use a newer server.`,
+    );
+  }
+  const role = fields.get('role');
+  if (role !== undefined && role !== 'master') {
+    throw new Error(`the server is a ${role} and can't be written to`);
+  }
+}

@@ -1,0 +1,124 @@
+import type { Redis } from 'ioredis';
+import {
+  answerTo,
+  refusedBy,
+  refusedIn,
+  tryCommands,
+  type ScriptCommand,
+} from '../../redis-server/refusals.js';
+
+/*
+ * The first connection to a server tries all that locks will send. Otherwise a missing right shows when calls first contend,
+ * in another process, and looks like a busy lock.
+ */
+
+/** What the scripts send, besides their messages. */
+const COMMANDS: readonly ScriptCommand[] = [
+  'TIME',
+  'GET',
+  'SET',
+  'PEXPIRE',
+  'ZADD',
+  'ZPOPMIN',
+  'ZRANGE',
+  'ZREM',
+  'ZSCORE',
+];
+
+/** Only a command that is sent again needs it, so locks work without it until a connection breaks. */
+const RARELY_NEEDED = 'ZSCORE';
+
+export interface TrialSettings {
+  /** Keys that no lock uses: on a Cluster one of this node, else keys from all over the range of slots. */
+  readonly keys: readonly string[];
+  /** The inbox of this process, where one serves all locks. */
+  readonly inbox: string | undefined;
+  readonly replicas: number;
+}
+
+export interface Verdict {
+  /** Whether hand-offs use sharded channels. */
+  readonly sharded: boolean;
+  /** What no lock works without. */
+  readonly missing: readonly string[];
+  /** What may be missing. An ACL that names each resource refuses the keys of the trial, but those of no lock. */
+  readonly doubts: readonly string[];
+}
+
+/** The two sockets of a connection, which are one under RESP3. */
+export interface Sockets {
+  readonly commands: Redis;
+  readonly inbox: Redis;
+}
+
+/** Leaves no subscription behind. */
+export async function tryServer(
+  sockets: Sockets,
+  sharded: boolean,
+  settings: TrialSettings,
+): Promise<Verdict> {
+  const { commands } = sockets;
+  const [key] = settings.keys;
+  const [answers, waited] = await Promise.all([
+    tryCommands(commands, key === undefined ? ['TIME'] : COMMANDS, key),
+    settings.replicas > 0 && answerTo(commands.wait(0, 1)),
+  ]);
+  const refused = refusedIn(answers, 'command');
+  const missing = refused.filter((command) => command !== RARELY_NEEDED);
+  const doubts: string[] = refused.filter((command) => command === RARELY_NEEDED);
+  if (refusedBy(waited) !== undefined) missing.push('WAIT (for the option replicas)');
+  const isKeyRefused = refusedIn(answers, 'key').length > 0;
+  if (isKeyRefused) doubts.push(`the keys ${key?.replace(/\{[^{]*$/, '*')}`);
+  // A node that redirects the key would redirect its channel, too.
+  const keys = answers.get('EVAL') === 0 ? settings.keys : [];
+  const channel = settings.inbox ?? (keys.length > 0 ? `${key}:inbox:trial` : undefined);
+  if (channel === undefined) return { sharded, missing, doubts };
+
+  const handOff = await tryHandOff(sockets, sharded, keys, channel);
+  missing.push(...handOff.refused);
+  if (handOff.isChannelRefused) {
+    (settings.inbox === undefined ? doubts : missing).push(
+      `the channels ${channel.replace(/(\{[^{]*|[^:]*)$/, '*')}`,
+    );
+  }
+  // Behind one endpoint with several shards, a script reaches the sharded channels of its own shard only.
+  if (!handOff.isLost || settings.inbox === undefined) return { sharded, missing, doubts };
+  const plain = sharded ? await tryHandOff(sockets, false, keys, channel) : handOff;
+  const isBetter = !plain.isLost && !plain.isChannelRefused && plain.refused.length === 0;
+  if (!isBetter) doubts.push('to deliver the messages of scripts (PUBLISH)');
+  return { sharded: sharded && !isBetter, missing, doubts };
+}
+
+interface HandOff {
+  readonly refused: readonly string[];
+  readonly isChannelRefused: boolean;
+  /** Whether a message that was allowed found no listener. */
+  readonly isLost: boolean;
+}
+
+async function tryHandOff(
+  { commands, inbox }: Sockets,
+  sharded: boolean,
+  keys: readonly string[],
+  channel: string,
+): Promise<HandOff> {
+  const [subscribe, publish] = sharded
+    ? (['SSUBSCRIBE', 'SPUBLISH'] as const)
+    : (['SUBSCRIBE', 'PUBLISH'] as const);
+  const subscribed = await answerTo(sharded ? inbox.ssubscribe(channel) : inbox.subscribe(channel));
+  const sent = await Promise.all(
+    (keys.length > 0 ? keys : [undefined]).map((key) => tryCommands(commands, [publish], key, channel)),
+  );
+  const isListening = typeof subscribed !== 'string';
+  if (isListening) await answerTo(sharded ? inbox.sunsubscribe(channel) : inbox.unsubscribe(channel));
+  const published = sent.map((answers) => answers.get(publish));
+  const answers = new Map([
+    [subscribe, isListening ? 0 : subscribed],
+    [publish, published[0] ?? 0],
+  ]);
+  return {
+    refused: refusedIn(answers, 'command'),
+    isChannelRefused: refusedIn(answers, 'channel').length > 0,
+    isLost: isListening && published.some((answer) => answer === 0 || /slot|non local/i.test(String(answer))),
+  };
+}

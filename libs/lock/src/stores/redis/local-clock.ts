@@ -1,0 +1,89 @@
+import { LONGEST_TIMER } from '../../contracts/lock-call-options.js';
+import type { Alarm, Clock, Sleeper } from './lock-route.types.js';
+
+/**
+ * A larger difference (milliseconds) is no small adjustment: the monotonic clock stopped while the wall clock went on.
+ */
+const MAX_ADJUSTMENT = 100;
+
+/**
+ * Milliseconds that never go back and never stop. Monotonic clocks stop while a machine is suspended (clock_gettime(2):
+ * CLOCK_MONOTONIC), and a lease that expired meanwhile would seem to be in force. So when the wall clock jumps ahead of
+ * the monotonic one, the difference counts as time that passed. A wall clock that is set forward ends leases early,
+ * which is the safe side.
+ */
+export class LocalClock implements Clock {
+  private passed = 0;
+  private difference: number;
+  /** Locks by the time at which they wake. Thousands of them can share an alarm. */
+  private readonly sleepers = new Map<number, { readonly locks: Set<Sleeper>; readonly alarm: Alarm }>();
+  /** What runs when the current turn of the event loop ends. */
+  private ending: (() => void)[] = [];
+
+  constructor(
+    private readonly monotonic: () => number = () => performance.now(),
+    private readonly wall: () => number = () => Date.now(),
+  ) {
+    this.difference = wall() - monotonic();
+  }
+
+  now(): number {
+    const monotonic = this.monotonic();
+    const difference = this.wall() - monotonic;
+    const jump = difference - this.difference;
+    this.difference = difference;
+    if (jump > MAX_ADJUSTMENT) this.passed += jump;
+    return monotonic + this.passed;
+  }
+
+  at(time: number, run: () => void): Alarm {
+    let timer: NodeJS.Timeout;
+    const wait = (): void => {
+      const left = Math.ceil(time - this.now());
+      timer = setTimeout(() => (this.now() < time ? wait() : run()), Math.min(left, LONGEST_TIMER));
+    };
+    wait();
+    return { stop: () => clearTimeout(timer) };
+  }
+
+  wake(lock: Sleeper, time: number): void {
+    let group = this.sleepers.get(time);
+    if (group === undefined) {
+      const locks = new Set<Sleeper>();
+      const alarm = this.at(time, () => {
+        this.sleepers.delete(time);
+        for (const each of locks) each.wake();
+      });
+      group = { locks, alarm };
+      this.sleepers.set(time, group);
+    }
+    group.locks.add(lock);
+  }
+
+  letSleep(lock: Sleeper, time: number): void {
+    const group = this.sleepers.get(time);
+    if (group?.locks.delete(lock) !== true || group.locks.size > 0) return;
+    group.alarm.stop();
+    this.sleepers.delete(time);
+  }
+
+  /** Runs these in order. They may add more: a lock makes its command, and after it the connection sends the packet. */
+  afterTurn(run: () => void): void {
+    this.ending.push(run);
+    if (this.ending.length === 1) process.nextTick(() => this.endTurn());
+  }
+
+  private endTurn(): void {
+    let done = 0;
+    try {
+      for (const run of this.ending) {
+        done += 1;
+        run();
+      }
+    } finally {
+      // If one fails, the others still run.
+      this.ending = this.ending.slice(done);
+      if (this.ending.length > 0) process.nextTick(() => this.endTurn());
+    }
+  }
+}

@@ -1,0 +1,286 @@
+import { setTimeout as sleep } from 'node:timers/promises';
+import { Logger } from '@nestjs/common';
+import { LockConfigurationError, LockUnavailableError, shutdownError } from '../../contracts/lock-error.js';
+import {
+  LockStrategy,
+  type LockInspection,
+  type LockRequest,
+  type LockTraits,
+  type StrategyLease,
+} from '../../contracts/lock-strategy.js';
+import { EvictionWatch } from '../redis-server/evictions.js';
+import { MissingRights, refusedBy } from '../redis-server/refusals.js';
+import { ClusterRouter } from './connection/cluster-router.js';
+import type { ClusterSource, ConnectionSource } from './connection/connection-source.js';
+import type { AfterRestart, Connector } from './connection/connector.js';
+import { SingleRouter, type Router, type RouterUser } from './connection/router.js';
+import { Code, sixteenDigits } from './core/wire.js';
+import { explainFailure } from './explain-failure.js';
+import { newInstanceId } from './instance-id.js';
+import { LocalClock } from './local-clock.js';
+import { inspectionOf } from './lock-inspection.js';
+import { LockRoute, stateKey, unreachable, type RouteSettings } from './lock-route.js';
+import { RedisCall } from './redis-call.js';
+import { RedisPeers } from './redis-peers.js';
+
+export type RedisSource =
+  | { readonly isCluster: false; readonly source: ConnectionSource }
+  | { readonly isCluster: true; readonly source: ClusterSource };
+
+/** The options of `redisLock`, checked. */
+export type RedisLockSettings = RedisSource & {
+  readonly strategy: string;
+  readonly prefix: string;
+  readonly resources: readonly string[] | undefined;
+  readonly bypass: number;
+  readonly replicas: number;
+  readonly afterRestart: AfterRestart;
+  readonly eviction: 'refuse' | 'accept';
+};
+
+/** Maximum number of idle locks in memory, about 1 KB each. Making one takes longer than taking a free lock. */
+const MAX_IDLE = 1_000;
+
+/** How long the shut-down waits for Redis to confirm releases (milliseconds). */
+const CLOSE_TIMEOUT = 1_000;
+
+/** Milliseconds between two log lines about errors of Redis. */
+const FAILURE_LOG_PAUSE = 60_000;
+
+/** Milliseconds between two looks at these releases. */
+const CLOSE_PAUSE = 5;
+
+/** A first-in-first-out queue in Redis: docs/redis-lock.md explains it, core/ decides everything. */
+export class RedisLockStrategy extends LockStrategy implements RouterUser {
+  override readonly traits: LockTraits;
+  override readonly resources: readonly string[] | undefined;
+  override readonly storeName = 'Redis';
+  override readonly peers: RedisPeers;
+  private readonly process = newInstanceId();
+  private readonly clock = new LocalClock();
+  private readonly router: Router;
+  private readonly prefix: string;
+  private readonly routeSettings: RouteSettings;
+  /** By the key of the lock's state in Redis. */
+  private readonly routes = new Map<string, LockRoute>();
+  /** Routes that became idle, oldest first. Some may be in use again. */
+  private readonly idle = new Set<LockRoute>();
+  /** Calls that wait or hold a lock. */
+  private readonly calls = new Set<RedisCall>();
+  private readonly logger = new Logger('RedisLock');
+  private readonly evictions: EvictionWatch;
+  /** Why the application could not start. */
+  private refusal: LockConfigurationError | undefined;
+  private hasStarted = false;
+  /** Local time until which a grace period was logged. */
+  private warnedUntil = 0;
+  /** Local time at which an error of Redis was logged. */
+  private loggedFailureAt = -Infinity;
+  private isClosed = false;
+
+  constructor(private readonly settings: RedisLockSettings) {
+    super();
+    const { source, bypass, replicas, afterRestart, resources } = settings;
+    const { clock, process } = this;
+    this.resources = resources;
+    this.traits = {
+      scope: 'shared',
+      order: bypass === 0 ? 'strict' : 'process',
+      fencing: true,
+      limits: true,
+    };
+    this.prefix = source.keyPrefix + settings.prefix;
+    const inboxes = `${this.prefix}inbox:`;
+    this.evictions = new EvictionWatch('redisLock', settings.eviction === 'accept', this.logger, () => {
+      for (const server of this.router.connectors) server.checkEvictions();
+    });
+    const { prefix, evictions } = this;
+    const routerSettings = {
+      afterRestart,
+      localClock: clock,
+      inbox: inboxes + process,
+      prefix,
+      replicas,
+      evictions,
+    };
+    this.router = settings.isCluster
+      ? new ClusterRouter(settings.source, routerSettings, this)
+      : new SingleRouter(settings.source, routerSettings, this);
+    this.peers = new RedisPeers(this.prefix, process, this.router, clock);
+    let lastId = 0;
+    this.routeSettings = {
+      process,
+      bypass,
+      replicas,
+      clock,
+      servers: this.router,
+      inboxes,
+      nextId: () => (lastId += 1),
+      random: Math.random,
+      gracePeriodBegan: (duration) => this.warnOfGracePeriod(duration),
+      commandFailed: (error) => this.warnOfFailure(error),
+      becameIdle: (route) => this.becameIdle(route),
+    };
+  }
+
+  /** @throws {LockConfigurationError} a server can't keep locks. What changes after the start is only logged. */
+  override async connect(): Promise<void> {
+    const { router, evictions } = this;
+    await (this.hasStarted ? router.start() : evictions.holdWarnings(router.start()));
+    if (router.lastError instanceof LockConfigurationError) throw router.lastError;
+    if (this.hasStarted) return;
+    const problem = this.missingRights?.message ?? evictions.problem;
+    this.refusal = problem === undefined ? undefined : new LockConfigurationError(problem);
+    if (this.refusal !== undefined) throw this.refusal;
+    this.hasStarted = true;
+  }
+
+  override acquire(request: LockRequest): Promise<StrategyLease> {
+    const { key, signal, waitTime } = request;
+    const { router, settings } = this;
+    const { strategy } = settings;
+    if (this.isClosed) return Promise.reject(shutdownError(key, strategy));
+    if (signal?.aborted) return Promise.reject(signal.reason as Error);
+    if (router.lastError instanceof LockConfigurationError) return Promise.reject(router.lastError);
+    if (this.refusal !== undefined) return Promise.reject(this.refusal);
+    if (waitTime === 0 && router.isDown) return Promise.reject(explainFailure(this.unavailable(key)));
+    this.evictions.isInUse = true;
+    void router.start();
+    const route = this.routeOf(stateKey(this.prefix, key));
+    return new Promise((resolve, reject) => {
+      const refuse = (error: unknown): void => reject(explainFailure(error));
+      route.acquire(new RedisCall(request, strategy, this.calls, route, resolve, refuse));
+    });
+  }
+
+  override async inspect(key: string): Promise<LockInspection> {
+    return inspectionOf(key, await this.run('inspect', key), this.settings.bypass > 0);
+  }
+
+  override async forceRelease(key: string, token?: number): Promise<boolean> {
+    const reply = await this.run('forceRelease', key, token === undefined ? [] : [sixteenDigits(token)]);
+    if (reply === Code.FREE) return false;
+    this.routeOf(stateKey(this.prefix, key)).received(reply);
+    return true;
+  }
+
+  override rejectWaiters(): void {
+    const { strategy } = this.settings;
+    for (const call of [...this.calls]) if (call.isWaiting) call.giveUp(shutdownError(call.key, strategy));
+  }
+
+  override async close(): Promise<void> {
+    this.isClosed = true;
+    this.rejectWaiters();
+    const routes = [...this.routes.values()];
+    for (const route of routes) route.shutDown();
+    const end = this.clock.now() + CLOSE_TIMEOUT;
+    const isWaiting = (): boolean => routes.some(({ isIdle, isConnected }) => !isIdle && isConnected);
+    while (isWaiting() && this.clock.now() < end) await sleep(CLOSE_PAUSE);
+    for (const route of routes) {
+      route.disconnected(new Error('the lock was closed'));
+      route.close();
+    }
+    this.routes.clear();
+    this.idle.clear();
+    this.evictions.close();
+    this.peers.close();
+    this.router.close();
+  }
+
+  // What happens to connections.
+
+  connected(server: Connector): void {
+    for (const route of this.routes.values()) if (route.server === server) route.connected();
+    this.peers.listen();
+  }
+
+  disconnected(server: Connector, reason: Error): void {
+    for (const route of this.routes.values()) if (route.server === server) route.disconnected(reason);
+  }
+
+  unsubscribed(server: Connector): void {
+    for (const route of this.routes.values()) if (route.server === server) route.unsubscribed();
+    this.peers.listenAgain();
+  }
+
+  rerouted(): void {
+    for (const route of this.routes.values()) route.rerouted();
+    this.peers.listen();
+  }
+
+  /** A message for a lock without a route is a late grant: its new core releases it. */
+  received(channel: string, message: string): void {
+    if (this.peers.received(channel, message)) return;
+    // The key comes last, because it can contain spaces.
+    const space = message.indexOf(' ');
+    this.routeOf(message.slice(space + 1)).received(message.slice(0, space));
+  }
+
+  private get missingRights(): MissingRights | undefined {
+    const { connectors, lastError } = this.router;
+    const refused = connectors.map(({ missingRights }) => missingRights).find(Boolean);
+    const isTopology = this.router.isCluster && refusedBy(lastError) === 'command';
+    return isTopology ? new MissingRights('Cluster', ['CLUSTER SLOTS']) : refused;
+  }
+
+  private routeOf(state: string): LockRoute {
+    let route = this.routes.get(state);
+    if (route === undefined) {
+      route = new LockRoute(state, this.routeSettings);
+      this.routes.set(state, route);
+    }
+    return route;
+  }
+
+  private becameIdle(route: LockRoute): void {
+    this.idle.add(route);
+    if (this.idle.size <= MAX_IDLE) return;
+    const [oldest] = this.idle;
+    if (oldest === undefined) return;
+    this.idle.delete(oldest);
+    // It may be in use again. Or it was dropped before, became idle once more, and its key has another route by now.
+    if (!oldest.isIdle || this.routes.get(oldest.state) !== oldest) return;
+    this.routes.delete(oldest.state);
+    oldest.close();
+  }
+
+  private async run(
+    script: 'inspect' | 'forceRelease',
+    key: string,
+    more?: readonly string[],
+  ): Promise<string> {
+    await this.router.start();
+    const reply = await this.routeOf(stateKey(this.prefix, key)).run(script, more);
+    if (typeof reply === 'string') return reply;
+    throw explainFailure(this.unavailable(key, reply));
+  }
+
+  /** One line for all locks, or a restart of Redis would fill the log. */
+  private warnOfGracePeriod(duration: number): void {
+    const now = this.clock.now();
+    if (now < this.warnedUntil) return;
+    this.warnedUntil = now + duration;
+    this.logger.warn(
+      'Redis restarted or lost data. Any lock can stay closed for a grace period, even an unused one, ' +
+        `so that running holders can reclaim theirs. The first grace period ends within ${(duration / 1_000).toFixed(1)} s.`,
+    );
+  }
+
+  /** Calls may wait for a long time until Redis accepts writes again. */
+  private warnOfFailure({ message }: Error): void {
+    const now = this.clock.now();
+    if (now < this.loggedFailureAt + FAILURE_LOG_PAUSE) return;
+    this.loggedFailureAt = now;
+    this.logger.warn(`Redis rejects commands of locks: ${message}`);
+  }
+
+  private unavailable(key: string, cause = this.router.lastError): LockUnavailableError {
+    const { message } = unreachable(cause);
+    return new LockUnavailableError(`${message}. Check address, password and TLS, and that Redis runs.`, {
+      key,
+      strategy: this.settings.strategy,
+      cause,
+    });
+  }
+}

@@ -1,0 +1,264 @@
+import type { RedisOptions } from 'ioredis';
+import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-strategy.js';
+import { fromText, type SettingKinds, type Settings } from '../../contracts/settings.js';
+import { readStoreUrl } from '../store-url.js';
+import { currentRedisOptions, type DeprecatedRedisOptions } from '../../deprecated/options.js';
+import { adaptBuiltIn } from '../../deprecated/strategies.js';
+import { readRedisOptions, type CurrentOptions, type RedisSettings } from '../redis-server/redis-address.js';
+import {
+  isRedisClient,
+  sourceFromClient,
+  sourceFromCluster,
+  sourceFromOptions,
+  type RedisClient,
+} from './connection/connection-source.js';
+import { RedisLockStrategy, type RedisSource } from './redis-lock.strategy.js';
+
+/** Where Redis is: `url`, `options`, both of them, `client` or `clientToken`. */
+export interface RedisLockOptions extends DeprecatedRedisOptions {
+  /** For example `redis://localhost:6379`, `rediss://user:password@host:6380/2`. `valkey://` and `valkeys://` work, too. */
+  readonly url?: string;
+  /**
+   * The options of an ioredis client, Sentinel's included. Beside `url` they add what it doesn't say, such as `tls.ca`.
+   * Each new connection reads them again, so a password can be renewed.
+   */
+  readonly options?: RedisOptions;
+  /**
+   * A client of ioredis 5 or 6: `Redis` or `Cluster`. It is duplicated; the client itself is never used, subscribed,
+   * changed or closed.
+   */
+  readonly client?: RedisClient;
+  /** The injection token of such a client. */
+  readonly clientToken?: unknown;
+  /**
+   * The prefix of the lock's keys and channels, after the client's own `keyPrefix`. All processes that share a lock
+   * need the same one.
+   *
+   * @defaultValue 'lock:'
+   */
+  readonly prefix?: string;
+  /**
+   * How many more calls of one process may get the lock before it is handed off to another process. With 0, all calls
+   * get it in order of arrival. More gives up that order for throughput: tenfold and more under contention. Every
+   * process is still served in its turn. At most 64.
+   *
+   * @defaultValue 0
+   */
+  readonly bypass?: number;
+  /**
+   * How many replicas must have a grant before its holder starts (`WAIT`). That makes it less likely that two calls hold a
+   * lock after a fail-over, but does not rule it out. Each grant takes one or two round trips more, and the time of the
+   * replicas. Calls fail with `LockUnavailableError` when fewer replicas answer within 500 ms.
+   *
+   * @defaultValue 0
+   */
+  readonly replicas?: number;
+  /**
+   * When a lock stays closed for one `ttl` (the grace period), because Redis may have started empty while a call held it.
+   * - `'seen'`: when this process saw Redis restart. A process that starts later can't know. It may get a lock that is still
+   *   in use, until the holder's next renewal.
+   * - `'always'`: whenever Redis has run for less than the `ttl`. That closes the gap. The first calls after every start of
+   *   Redis have to wait, in tests and on a new server too.
+   *
+   * Both need the command `INFO`. Where it is forbidden, `'always'` logs a warning.
+   *
+   * It is the `ttl` of the call that asks, because Redis has forgotten the holder's. So lock a key with the same `ttl`
+   * everywhere.
+   *
+   * @defaultValue 'seen'
+   */
+  readonly afterRestart?: 'seen' | 'always';
+  /**
+   * What a `maxmemory-policy` that evicts keys means at the start. An evicted lock can have two holders.
+   * - `'refuse'`: the application doesn't start.
+   * - `'accept'`: it starts. Use it for a Redis whose memory never fills up, if you can't change its policy.
+   *
+   * Both log a warning when Redis evicts keys.
+   *
+   * @defaultValue 'refuse'
+   */
+  readonly eviction?: 'refuse' | 'accept';
+  /** First segments of the keys that this strategy locks, if the application has several strategies. */
+  readonly resources?: readonly string[];
+}
+
+/** {@link RedisLockOptions} as they may be typed. */
+export interface RedisLockSettings extends Settings<
+  Omit<RedisLockOptions, 'options' | 'afterRestart' | 'eviction'>
+> {
+  readonly options?: RedisOptions | RedisSettings;
+  readonly afterRestart?: RedisLockOptions['afterRestart'] | (string & {});
+  readonly eviction?: RedisLockOptions['eviction'] | (string & {});
+}
+
+const SOURCES = ['url', 'options', 'client', 'clientToken'] as const;
+
+const OPTIONS: OptionNames<Omit<RedisLockOptions, keyof DeprecatedRedisOptions>> = {
+  url: true,
+  options: true,
+  client: true,
+  clientToken: true,
+  prefix: true,
+  bypass: true,
+  replicas: true,
+  afterRestart: true,
+  eviction: true,
+  resources: true,
+};
+
+const KINDS: SettingKinds<RedisLockOptions> = {
+  bypass: 'number',
+  replicas: 'number',
+  resources: 'list',
+  shutdownTimeout: 'duration',
+};
+
+/**
+ * Each grant uses up a fencing token per call that it may serve, and tokens must not run ahead of the microseconds of Redis' clock.
+ * So this allows 15,000 grants of one lock a second.
+ */
+const MAX_BYPASS = 64;
+const MAX_REPLICAS = 100;
+
+/**
+ * A lock for any number of servers. Calls get it in order of arrival, and each release wakes the next one by a message.
+ * Needs Redis 6 or later and the package `ioredis`.
+ *
+ * @throws {LockConfigurationError} an option has a wrong value.
+ * @publicApi
+ */
+export function redisLock(settings: RedisLockSettings): LockStrategyFactory;
+/** The same without text, for `Parameters<…>`, which reads the last signature. */
+export function redisLock(options: RedisLockOptions): LockStrategyFactory;
+export function redisLock(settings: RedisLockSettings): LockStrategyFactory {
+  const options = fromText(settings as Settings<RedisLockOptions>, KINDS);
+  return adaptBuiltIn('redisLock', options, factoryOf(currentRedisOptions(options, MAX_BYPASS)));
+}
+
+function factoryOf(options: RedisLockOptions): LockStrategyFactory {
+  check(options);
+  const {
+    prefix = 'lock:',
+    bypass = 0,
+    replicas = 0,
+    afterRestart = 'seen',
+    eviction = 'refuse',
+    resources,
+  } = options;
+  const address = addressIn(options);
+  return (nest) => {
+    const redis: RedisSource =
+      address === undefined
+        ? clientIn(options, nest)
+        : { isCluster: false, source: sourceFromOptions(address) };
+    const { source } = redis;
+    if ((source.keyPrefix + prefix).includes('{}')) {
+      throw wrong(
+        'prefix',
+        source.keyPrefix + prefix,
+        'must not contain "{}", which breaks hash tags. Remove it',
+      );
+    }
+    const { strategy } = nest;
+    return new RedisLockStrategy({
+      ...redis,
+      strategy,
+      prefix,
+      resources,
+      bypass,
+      replicas,
+      afterRestart,
+      eviction,
+    });
+  };
+}
+
+function check(options: Omit<RedisLockOptions, keyof DeprecatedRedisOptions>): void {
+  checkKnownOptions('redisLock', options, OPTIONS);
+  const given = SOURCES.filter((source) => options[source] !== undefined);
+  const isUnset = given.length === 0 && 'url' in options;
+  if (given.length !== 1 && given.join() !== 'url,options' && !isUnset) {
+    throw new LockConfigurationError(
+      `redisLock: exactly one of url, options, client and clientToken says where Redis is, but got ${given.join(' and ') || 'none'}. ` +
+        "For example redisLock({ url: 'redis://localhost:6379' }). Only url and options go together.",
+    );
+  }
+  const { prefix, bypass, replicas, afterRestart, eviction, client } = options;
+  if (client !== undefined && !isRedisClient(client)) throw notAClient('client', client);
+  if (prefix !== undefined && (typeof prefix !== 'string' || /[{}\s]/.test(prefix))) {
+    throw wrong('prefix', prefix, 'must be a string without braces and spaces. Remove them');
+  }
+  if (bypass !== undefined && !isWhole(bypass, MAX_BYPASS)) {
+    throw wrong(
+      'bypass',
+      bypass,
+      `must be a whole number from 0 to ${MAX_BYPASS}. Leave it out for strict order`,
+    );
+  }
+  if (replicas !== undefined && !isWhole(replicas, MAX_REPLICAS)) {
+    throw wrong(
+      'replicas',
+      replicas,
+      `must be a whole number from 0 to ${MAX_REPLICAS}. Leave it out for none`,
+    );
+  }
+  if (afterRestart !== undefined && !['seen', 'always'].includes(afterRestart)) {
+    throw wrong('afterRestart', afterRestart, "must be 'seen' or 'always'. Leave it out for 'seen'");
+  }
+  if (eviction !== undefined && !['refuse', 'accept'].includes(eviction)) {
+    throw wrong('eviction', eviction, "must be 'refuse' or 'accept'. Leave it out for 'refuse'");
+  }
+}
+
+/** Undefined where a client says where Redis is. */
+function addressIn(given: RedisLockOptions): CurrentOptions | undefined {
+  const { url, options, client, clientToken } = given;
+  if (client !== undefined || clientToken !== undefined) return undefined;
+  const hasUrl = url !== undefined || options === undefined || ('url' in given && !namesServer(options));
+  return readRedisOptions(
+    'redisLock: options',
+    options,
+    hasUrl ? readStoreUrl('redisLock: url', url, ['redis']) : undefined,
+  );
+}
+
+function namesServer(options: RedisSettings | null): boolean {
+  return Boolean(options?.host || options?.port || options?.path || options?.sentinels || options?.url);
+}
+
+function clientIn({ client, clientToken }: RedisLockOptions, nest: StrategyContext): RedisSource {
+  const provided = client ?? providerOf(clientToken, nest);
+  if (!isRedisClient(provided)) throw notAClient('clientToken', provided);
+  return provided.isCluster === true
+    ? { isCluster: true, source: sourceFromCluster(provided) }
+    : { isCluster: false, source: sourceFromClient(provided) };
+}
+
+/** Nest's own error would repeat the token, which may be a URL with its password. */
+function providerOf(token: unknown, nest: StrategyContext): unknown {
+  try {
+    return nest.get(token);
+  } catch (error) {
+    if (typeof token !== 'string' || !token.includes(':')) throw error;
+    throw wrong('clientToken', token, 'names no provider. Give an address as url');
+  }
+}
+
+function isWhole(value: number, most: number): boolean {
+  return Number.isInteger(value) && value >= 0 && value <= most;
+}
+
+function notAClient(option: string, value: unknown): LockConfigurationError {
+  const got = typeof value === 'object' && value !== null ? value.constructor?.name : typeof value;
+  return wrong(
+    option,
+    got,
+    "must be a client of ioredis 5 or 6 (not of node-redis). Pass such a client, or use 'url'",
+  );
+}
+
+function wrong(option: string, value: unknown, limit: string): LockConfigurationError {
+  return new LockConfigurationError(`redisLock: ${option} ${limit}. Got ${JSON.stringify(value)}.`);
+}

@@ -1,0 +1,172 @@
+import { Logger } from '@nestjs/common';
+import { LockUnavailableError } from '../../contracts/lock-error.js';
+import type { LockPeers } from '../../contracts/lock-strategy.js';
+import type { Connection } from './connection/connection.js';
+import type { Router } from './connection/router.js';
+import { describeInstance } from './instance-id.js';
+import type { LocalClock } from './local-clock.js';
+import { isRedirection, unreachable } from './lock-route.js';
+import type { Alarm } from './lock-route.types.js';
+
+/** How long processes have to answer (milliseconds). */
+const ANSWER_TIMEOUT = 500;
+
+interface Inquiry {
+  readonly answers: Map<string, string>;
+  /** How many processes can answer. Infinity until Redis reports how many listen. */
+  expected: number;
+  readonly isComplete: () => boolean;
+  readonly end: (failure?: Error) => void;
+}
+
+/**
+ * Lets processes ask each other. All processes with the same database and prefix subscribe to one channel for questions,
+ * which has the database in its name, because channels belong to all databases. The process that asks gets the answers on
+ * a channel of its own. On a Cluster, both are in one slot.
+ *
+ * - question: `asker number text`
+ * - answer: `process number text`
+ */
+export class RedisPeers implements LockPeers {
+  readonly name: string;
+  private readonly questions: string;
+  private readonly answers: string;
+  private answer: ((question: string) => string) | undefined;
+  private hasAsked = false;
+  private readonly inquiries = new Map<string, Inquiry>();
+  private readonly logger = new Logger('RedisLock');
+  private lastNumber = 0;
+  /** The connection on which this process listens. Undefined if it has to subscribe again. */
+  private connection: Connection | undefined;
+
+  constructor(
+    prefix: string,
+    private readonly process: string,
+    private readonly router: Router,
+    private readonly clock: LocalClock,
+  ) {
+    this.name = describeInstance(process);
+    this.questions = `${prefix}{processes}:questions:`;
+    this.answers = `${prefix}{processes}:answers:`;
+  }
+
+  join(answer: (question: string) => string): void {
+    this.answer = answer;
+    this.listenAgain();
+  }
+
+  async ask(question: string, names?: readonly string[]): Promise<ReadonlyMap<string, string>> {
+    await this.router.start();
+    const connection = this.current;
+    if (connection === undefined) throw this.unavailable(this.router.lastError);
+    if (!this.hasAsked) {
+      this.hasAsked = true;
+      await new Promise<void>((resolve) => this.subscribe(connection, this.answers + this.process, resolve));
+    }
+    const number = String((this.lastNumber += 1));
+    const answers = new Map<string, string>();
+    await new Promise<void>((resolve, reject) => {
+      let timeout: Alarm | undefined;
+      const end = (failure?: Error): void => {
+        timeout?.stop();
+        this.inquiries.delete(number);
+        if (failure === undefined) resolve();
+        else reject(this.unavailable(failure));
+      };
+      const inquiry: Inquiry = {
+        answers,
+        expected: Infinity,
+        isComplete: () => names?.every((name) => answers.has(name)) ?? answers.size >= inquiry.expected,
+        end,
+      };
+      this.inquiries.set(number, inquiry);
+      connection.publish(
+        this.questions + connection.database,
+        `${this.process} ${number} ${question}`,
+        (listeners) => {
+          if (listeners instanceof Error) return end(listeners);
+          inquiry.expected = listeners - (this.answer === undefined ? 0 : 1);
+          if (inquiry.isComplete()) return end();
+          if (!this.inquiries.has(number)) return;
+          // This process may have been paused, so it first reads what has arrived.
+          timeout = this.clock.at(this.clock.now() + ANSWER_TIMEOUT, () => setImmediate(end));
+        },
+      );
+    });
+    return answers;
+  }
+
+  /**
+   * Subscribes on the server that has the channels now. Called when a connection opens, and when slots may have moved.
+   */
+  listen(): void {
+    const connection = this.current;
+    if (connection === this.connection) return;
+    this.connection = connection;
+    if (connection === undefined) return;
+    if (this.answer !== undefined) this.subscribe(connection, this.questions + connection.database);
+    if (this.hasAsked) this.subscribe(connection, this.answers + this.process);
+  }
+
+  /** The server may have ended the subscriptions. */
+  listenAgain(): void {
+    this.connection = undefined;
+    this.listen();
+  }
+
+  /** Whether it was a message for these channels. */
+  received(channel: string, message: string): boolean {
+    const isQuestion = channel.startsWith(this.questions);
+    if (!isQuestion && !channel.startsWith(this.answers)) return false;
+    const [, sender = '', number = '', text = ''] = /^(\S+) (\d+) (.*)$/s.exec(message) ?? [];
+    if (isQuestion) this.reply(sender, number, text);
+    else this.answered(sender, number, text);
+    return true;
+  }
+
+  close(): void {
+    for (const { end } of this.inquiries.values()) end(new Error('the lock was closed'));
+  }
+
+  private get current(): Connection | undefined {
+    return this.router.serverOf(this.questions)?.connection;
+  }
+
+  private reply(asker: string, number: string, question: string): void {
+    if (asker === this.process || this.answer === undefined) return;
+    try {
+      const message = `${this.process} ${number} ${this.answer(question)}`;
+      this.current?.publish(this.answers + asker, message, () => undefined);
+    } catch (error) {
+      // Another version may ask what this one can't answer. That must not end the process.
+      this.logger.debug(`A question of ${describeInstance(asker)} can't be answered: ${String(error)}`);
+    }
+  }
+
+  private answered(process: string, number: string, answer: string): void {
+    const inquiry = this.inquiries.get(number);
+    if (inquiry === undefined) return;
+    inquiry.answers.set(describeInstance(process), answer);
+    if (inquiry.isComplete()) inquiry.end();
+  }
+
+  private subscribe(connection: Connection, channel: string, done?: () => void): void {
+    connection.subscribe(channel, false, (reply) => {
+      // An ACL may forbid the channel. Locks work all the same.
+      if (reply instanceof Error && isRedirection(reply)) {
+        // The router searches for the channels' server, and calls `listen`.
+        if (connection === this.connection) this.connection = undefined;
+        this.router.refresh();
+      }
+      done?.();
+    });
+  }
+
+  private unavailable(cause: Error | undefined): LockUnavailableError {
+    const { message } = unreachable(cause);
+    return new LockUnavailableError(
+      `The other processes can't be asked, because ${message}. Check that it runs.`,
+      { cause },
+    );
+  }
+}

@@ -1,0 +1,45 @@
+import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import { tlsOf } from '../../../contracts/settings.js';
+import type { StoreUrl } from '../../store-url.js';
+
+type Options = Readonly<Record<string, unknown>>;
+type Kind = StoreUrl['kind'];
+
+/** How each driver names a URL. It ignores the other names, and dials localhost. */
+const OWN_URL: Partial<Record<Kind, string>> = { postgres: 'connectionString', mysql: 'uri' };
+const URLS = ['url', 'connectionString', 'uri'];
+const ADDRESSES = ['host', 'socketPath', 'stream', ...URLS];
+
+/** Whether options of a driver say where the database is. */
+export function namesServer(options: object): boolean {
+  return ADDRESSES.some((name) => Boolean((options as Options)[name]));
+}
+
+/** @throws {LockConfigurationError} the only address in the options has no value, so the driver would dial localhost. */
+export function refuseUnsetAddress(options: object): void {
+  const unset = ADDRESSES.find((name) => name in options);
+  if (unset === undefined || namesServer(options)) return;
+  throw new LockConfigurationError(
+    `sqlLock: options.${unset} is not set. Check the setting that it comes from.`,
+  );
+}
+
+/** A URL among the options that the driver would ignore, and the other options. */
+export function urlAmong(
+  options: object,
+  kind: Kind | undefined,
+): { readonly name: string; readonly url: unknown; readonly others: object } | undefined {
+  const name = URLS.find((each) => each !== (kind && OWN_URL[kind]) && (options as Options)[each]);
+  if (name === undefined) return undefined;
+  const { [name]: url, ...others } = options as Options;
+  return { name, url, others };
+}
+
+/** The options with the text of `ssl` read. The same object if there is none, because its password may be renewed. */
+export function withTls(options: object, kind: Kind): object {
+  const { ssl: given } = options as Options;
+  const read = tlsOf(given);
+  // mysql2 takes no `true`.
+  const ssl = read === true && kind === 'mysql' ? {} : read;
+  return ssl === given ? options : { ...options, ssl };
+}

@@ -1,0 +1,97 @@
+import type { Client, ClientConfig, CustomTypesConfig, QueryResult } from 'pg';
+import { unfitPackage } from '../../../contracts/optional-packages.js';
+import { FIND_POSTGRES_SCHEMA, PostgresLeaseTable } from '../../../sql/postgres/postgres-lease-table.js';
+import { APPLICATION_NAME, type DriverSource, KEEP_ALIVE_MS, loaded, type SqlDriver } from './driver.js';
+import { loadPg, versionOfPg } from './packages.cjs';
+
+/** What is read of a pool. `Client` is no documented member: without it, that of the package is used. */
+interface PgPool {
+  readonly options: ClientConfig & { readonly onConnect?: (client: Client) => unknown };
+  readonly Client?: typeof Client;
+  emit(event: 'connect', client: Client): unknown;
+}
+
+const NOT_SERIALIZABLE = '40001';
+
+const AS_TEXT = { getTypeParser: () => String } as CustomTypesConfig;
+
+export function isPgPool(pool: object): boolean {
+  return 'connect' in pool && 'totalCount' in pool && 'options' in pool;
+}
+
+/** @throws {LockConfigurationError} the package is not installed, or too old. */
+export function pgDriver(source: DriverSource): SqlDriver {
+  const pool = source.pool as PgPool | undefined;
+  const PgClient = pool?.Client ?? installedClient();
+  // Whether statements bring their own settings, which cost a free lock a tenth more. They do so once one has conflicted under
+  // a stricter isolation level, or was given up: it may still wait for a row, and keep its session.
+  let isGuarded = false;
+  return {
+    name: 'PostgreSQL',
+    id: 'postgres',
+    findSchema: FIND_POSTGRES_SCHEMA,
+    // https://www.postgresql.org/docs/current/errcodes-appendix.html
+    failures: {
+      conflict: ['40P01', NOT_SERIALIZABLE],
+      'no table': ['42P01'],
+      schema: ['42703', '42809', '42501', '3F000'], // no column, table, right or schema
+      'read-only': ['25006'],
+    },
+    tableIn: (schema) => new PostgresLeaseTable(schema),
+    open(timeout, onBreak) {
+      const given: PgPool['options'] = pool?.options ?? source.options ?? {};
+      const client = new PgClient({
+        fallback_application_name: APPLICATION_NAME,
+        keepAlive: true,
+        keepAliveInitialDelayMillis: KEEP_ALIVE_MS,
+        ...given,
+        // A pool hides it from enumeration.
+        password: given.password,
+        ...(source.url !== undefined && { connectionString: source.url }),
+      });
+      client.on('error', onBreak).on('end', onBreak);
+      // One message is one transaction, so these reach no other client of a pooler.
+      const settings = `SET TRANSACTION ISOLATION LEVEL READ COMMITTED;SET LOCAL lock_timeout = ${Math.ceil(timeout)};`;
+      const open = async (): Promise<void> => {
+        await client.connect();
+        // The application may choose its role or search path there.
+        await given.onConnect?.(client);
+        pool?.emit('connect', client);
+      };
+      let isRunning = false;
+      return {
+        opened: open(),
+        run: (statement) =>
+          new Promise((resolve, reject) => {
+            isRunning = true;
+            const query = { text: isGuarded ? settings + statement : statement, types: AS_TEXT };
+            client.query(query, (error: (Error & { code?: string }) | null, results: unknown) => {
+              isRunning = false;
+              isGuarded ||= error?.code === NOT_SERIALIZABLE;
+              if (error) return reject(error);
+              const last = (Array.isArray(results) ? results.at(-1) : results) as QueryResult<
+                Record<string, unknown>
+              >;
+              resolve({ rows: last.rows, count: last.rowCount ?? 0 });
+            });
+          }),
+        end() {
+          isGuarded ||= isRunning;
+          client.end().catch(() => undefined);
+          // The native client has no socket.
+          setImmediate(() => (client as Partial<Client>).connection?.stream.destroy());
+        },
+      };
+    },
+  };
+}
+
+/** Before version 8.0.3, `connect()` never settles on Node 14 and later. No feature shows that, so the version has to. */
+function installedClient(): typeof Client {
+  const pg = loaded<{ Client: typeof Client }>('pg', loadPg);
+  const version = versionOfPg() ?? '';
+  if (/^([0-7]\.|8\.0\.[0-2]$)/.test(version)) {
+    throw unfitPackage('sqlLock()', 'pg', `the installed ${version} can't connect on this version of Node`);
+  }
+  return pg.Client;
+}

@@ -1,0 +1,137 @@
+import { within } from '../leases/store-access.js';
+import { failureIn, type SqlConnection, type SqlDriver, type SqlResult } from './drivers/driver.js';
+
+/** Sends one statement. */
+export type Run = (statement: string) => Promise<SqlResult>;
+
+/** How often a statement runs that the database undoes because of other ones. */
+const MAX_TRIES = 5;
+
+/** The most items of a batch. It keeps a statement below a megabyte. */
+const MAX_BATCH = 200;
+
+interface Job {
+  readonly work: (run: Run) => Promise<void>;
+  readonly reject: (error: unknown) => void;
+}
+
+/** One connection, and the jobs that wait for it. They run in order. A broken connection is replaced at the next job. */
+export class Lane {
+  private connection: SqlConnection | undefined;
+  private readonly jobs: Job[] = [];
+  private isWorking = false;
+  private isClosed = false;
+  /** Ends the statement on its way. */
+  private interrupt: ((error: Error) => void) | undefined;
+
+  /** @param timeout - milliseconds that the database has for a login, and for a statement */
+  constructor(
+    private readonly driver: SqlDriver,
+    private readonly timeout: number,
+  ) {}
+
+  /** Runs work in its turn. Each of its statements may run twice. */
+  do<T>(work: (run: Run) => Promise<T>): Promise<T> {
+    return new Promise((resolve, reject) => {
+      this.jobs.push({ work: (run) => work(run).then(resolve), reject });
+      if (!this.isWorking) void this.work();
+    });
+  }
+
+  /**
+   * Returns a function whose calls share one job while that waits for its turn. So the number of statements doesn't grow with
+   * the number of locks, and a single call waits for nothing.
+   *
+   * @param work - resolves to a function that finds the result of an item
+   */
+  batched<Item, Result>(
+    work: (items: readonly Item[], run: Run) => Promise<(item: Item) => Result>,
+  ): (item: Item) => Promise<Result> {
+    let open: { readonly items: Item[]; readonly done: Promise<(item: Item) => Result> } | undefined;
+    return async (item) => {
+      if (open !== undefined && open.items.length < MAX_BATCH) {
+        open.items.push(item);
+        return (await open.done)(item);
+      }
+      const items = [item];
+      if (!this.isWorking) return (await this.do((run) => work(items, run)))(item);
+      const seal = (): void => {
+        if (open?.items === items) open = undefined;
+      };
+      const done = this.do((run) => {
+        seal();
+        return work(items, run);
+      });
+      open = { items, done };
+      return (await done.finally(seal))(item);
+    };
+  }
+
+  close(): void {
+    this.isClosed = true;
+    this.drop();
+    this.interrupt?.(closedError());
+  }
+
+  private async work(): Promise<void> {
+    this.isWorking = true;
+    for (let job = this.jobs.shift(); job !== undefined; job = this.jobs.shift()) {
+      try {
+        await job.work(this.run);
+      } catch (error) {
+        job.reject(error);
+        // Otherwise each of the others would wait as long again.
+        if (this.connection === undefined) for (const other of this.jobs.splice(0)) other.reject(error);
+      }
+    }
+    this.isWorking = false;
+  }
+
+  private readonly run: Run = async (statement) => {
+    for (let tries = 1; ; tries += 1) {
+      const isNew = this.connection === undefined;
+      const sentAt = performance.now();
+      try {
+        return await this.limited((this.connection ?? (await this.open())).run(statement));
+      } catch (error) {
+        const failure = failureIn(this.driver, error);
+        if (failure === 'conflict' && tries < MAX_TRIES) continue;
+        if (failure !== undefined && failure !== 'read-only') throw error;
+        this.drop();
+        // An old connection may have died unnoticed, or may lead to the former primary. A silent server gets no second try.
+        if (isNew || performance.now() - sentAt > this.timeout / 2) throw error;
+      }
+    }
+  };
+
+  private async open(): Promise<SqlConnection> {
+    if (this.isClosed) throw closedError();
+    const connection = this.driver.open(this.timeout, () => {
+      if (this.connection !== connection) return;
+      const { interrupt } = this;
+      this.drop();
+      // A driver may forget the statement of a connection that we have ended. Its own error comes first, and tells more.
+      setImmediate(() => interrupt?.(new Error('the connection was closed')));
+    });
+    this.connection = connection;
+    await this.limited(connection.opened).catch((error: unknown) => {
+      this.drop();
+      throw error;
+    });
+    return connection;
+  }
+
+  private limited<T>(answer: Promise<T>): Promise<T> {
+    return within(this.timeout, answer, (interrupt) => (this.interrupt = interrupt));
+  }
+
+  private drop(): void {
+    const { connection } = this;
+    this.connection = undefined;
+    connection?.end();
+  }
+}
+
+function closedError(): Error {
+  return new Error('the strategy is closed');
+}

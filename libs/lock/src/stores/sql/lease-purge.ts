@@ -1,0 +1,67 @@
+import { randomBytes } from 'node:crypto';
+import type { LeaseTable } from '../../sql/lease-table.js';
+import type { Lane } from './lane.js';
+
+const PURGE_INTERVAL_MS = 60_000;
+
+/** The rows that one step looks at. Locks wait for their connection meanwhile. */
+const ROWS_PER_STEP = 500;
+
+/** The rows that a purge looks at for each lock that this process took. With 4, at most about a quarter of all rows is overdue. */
+const ROWS_PER_TAKE = 4;
+
+/**
+ * Deletes unused rows at the pace at which rows come. It walks round the table in the order of the ids, so the table needs no
+ * second index, which every renewal would have to update. Every process does this, each from a random place.
+ */
+export class LeasePurge {
+  private after = randomBytes(4).toString('hex');
+  private takes = 0;
+  private timer: NodeJS.Timeout | undefined;
+  private isStopped = false;
+
+  constructor(private readonly lane: Lane) {}
+
+  noteTake(): void {
+    this.takes += 1;
+  }
+
+  /** Purges once a minute. Resolves after a first, short purge, which is all that a script has time for. */
+  async start(table: LeaseTable): Promise<void> {
+    if (this.timer !== undefined || this.isStopped) return;
+    this.timer = setInterval(() => void this.run(table, Infinity), PURGE_INTERVAL_MS).unref();
+    await this.run(table, 2);
+  }
+
+  stop(): void {
+    this.isStopped = true;
+    clearInterval(this.timer);
+  }
+
+  /** Goes on while it finds unused rows. After a failure, the next purge finds the same ones. */
+  private async run(table: LeaseTable, maxSteps: number): Promise<void> {
+    // Two, because the first may begin at the end of the table.
+    const minSteps = 2 + (this.takes * ROWS_PER_TAKE) / ROWS_PER_STEP;
+    this.takes = 0;
+    let ends = 0;
+    for (let steps = 1; steps <= maxSteps && ends < 2; steps += 1) {
+      const deleted = await this.step(table).catch(() => undefined);
+      if (deleted === undefined || (deleted === 0 && steps >= minSteps)) return;
+      if (this.after === '') ends += 1;
+    }
+  }
+
+  /** Resolves to the number of rows that it deleted. */
+  private step(table: LeaseTable): Promise<number> {
+    return this.lane.do(async (run) => {
+      const { rows } = await run(table.scan(this.after, ROWS_PER_STEP));
+      // Only digests get into a statement, whatever the table has.
+      const ids = (some: typeof rows): string[] =>
+        some.map((row) => String(row['id'])).filter((id) => /^\w+$/.test(id));
+      const unused = ids(rows.filter((row) => row['unused'] === '1'));
+      if (unused.length > 0) await run(table.purge(unused));
+      this.after = rows.length < ROWS_PER_STEP ? '' : (ids(rows).at(-1) ?? '');
+      return unused.length;
+    });
+  }
+}

@@ -1,0 +1,140 @@
+import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
+import { fromText, type Settings, unquoted } from '../../contracts/settings.js';
+import { readStoreUrl } from '../store-url.js';
+import { adaptBuiltIn } from '../../deprecated/strategies.js';
+import { LEASE_OPTIONS, type LeaseLockOptions, leaseSettingsOf } from '../leases/lease-lock.js';
+import { LeaseStrategy } from '../leases/lease-strategy.js';
+import type { SqlDriver } from './drivers/driver.js';
+import { namesServer, refuseUnsetAddress, urlAmong, withTls } from './drivers/driver-options.js';
+import { isMysqlPool, mysqlDriver } from './drivers/mysql2.js';
+import { isPgPool, pgDriver } from './drivers/pg.js';
+import { sourceOfUrl } from './drivers/url-source.js';
+import { SqlStore } from './sql-store.js';
+
+/** Where and how {@link sqlLock} locks. Give `url`, or `type` and `options`, or `pool`. All durations are milliseconds. */
+export interface SqlLockOptions extends LeaseLockOptions {
+  /** `postgres://…`, `mysql://…` or `mariadb://…`. It must lead to the primary. */
+  readonly url?: string;
+  /** Options of a connection of `pg` or `mysql2`, such as `host` and `ssl`. They can also add to `url`. */
+  readonly options?: object;
+  /** The database that `options` are for, if there is no `url`. */
+  readonly type?: 'postgres' | 'mysql' | 'mariadb';
+  /**
+   * A pool of `pg` or `mysql2`. The strategy opens two connections of its own, with the pool's options and its listeners for new
+   * connections. So a pool that is used up can't delay a renewal. The pool is never ended.
+   */
+  readonly pool?: object;
+  /**
+   * The schema of the table `distributed_lock_lease`; on MySQL and MariaDB its database. Processes exclude each other only if they
+   * use the same table.
+   *
+   * @defaultValue the connection's own
+   */
+  readonly schema?: string;
+  /**
+   * Whether to create the table if it is missing. `npx nestjs-distributed-lock schema postgres --leases` prints its SQL.
+   *
+   * @defaultValue true
+   */
+  readonly createTable?: boolean;
+}
+
+const OPTIONS: OptionNames<SqlLockOptions> = {
+  url: true,
+  options: true,
+  type: true,
+  pool: true,
+  schema: true,
+  createTable: true,
+  ...LEASE_OPTIONS,
+};
+
+/**
+ * A lock that is a renewed row in PostgreSQL, MySQL or MariaDB. It needs no ORM and keeps no transaction open, so a job's writes
+ * are stored as it goes. The database's clock decides when a lease expires.
+ *
+ * Waiters poll, and the one that has waited longest comes next. Install `pg` or `mysql2` beside it.
+ *
+ * @example
+ * ```ts
+ * LockModule.forRoot({ strategy: sqlLock({ url: process.env.DATABASE_URL }) });
+ * ```
+ *
+ * @throws {LockConfigurationError} an option is unknown or has a wrong value, or the driver is not installed.
+ * @publicApi
+ */
+export function sqlLock(given: Settings<SqlLockOptions>): LockStrategyFactory {
+  checkKnownOptions('sqlLock', given, OPTIONS);
+  const { timeout, ...polling } = leaseSettingsOf('sqlLock', given);
+  const options = fromText<SqlLockOptions>(given, { createTable: 'boolean' });
+  const { createTable = true } = options;
+  if (typeof createTable !== 'boolean') throw wrong('createTable must be true or false');
+  const { driver, schemaOfUrl } = driverOf(options);
+  const { schema = schemaOfUrl } = options;
+  if (schema !== undefined && (typeof schema !== 'string' || !/^[^\0$]+$/.test(schema))) {
+    throw wrong("schema must be a name without $, like 'public'");
+  }
+  return adaptBuiltIn('sqlLock', {}, ({ strategy }) => {
+    const store = new SqlStore(driver, {
+      strategy,
+      schema,
+      createTable,
+      timeout,
+      maxPause: polling.maxPause,
+    });
+    return new LeaseStrategy(strategy, store, polling);
+  });
+}
+
+const KINDS = new Map<string, 'postgres' | 'mysql'>([
+  ['postgres', 'postgres'],
+  ['postgresql', 'postgres'],
+  ['mysql', 'mysql'],
+  ['mariadb', 'mysql'],
+]);
+
+function driverOf(given: SqlLockOptions): { readonly driver: SqlDriver; readonly schemaOfUrl?: string } {
+  const { url, options, type, pool } = given;
+  if (pool !== undefined) {
+    if (url !== undefined || options !== undefined) throw wrong('give either pool, or url and options');
+    if (isObject(pool) && isPgPool(pool)) return { driver: pgDriver({ pool }) };
+    if (isObject(pool) && isMysqlPool(pool)) return { driver: mysqlDriver({ pool }) };
+    throw wrong(
+      'pool must be a Pool of pg or mysql2. For a single connection or an ORM, give the url of its database',
+    );
+  }
+  if (options !== undefined && !isObject(options))
+    throw wrong('options must be an object with options of pg or mysql2');
+  const kind = typeof type === 'string' ? KINDS.get(unquoted(type).toLowerCase()) : undefined;
+  if (type !== undefined && kind === undefined) throw wrong("type must be 'postgres', 'mysql' or 'mariadb'");
+  const among = url === undefined && options !== undefined ? urlAmong(options, kind) : undefined;
+  if (
+    url === undefined &&
+    among === undefined &&
+    options !== undefined &&
+    (namesServer(options) || !('url' in given))
+  ) {
+    refuseUnsetAddress(options);
+    if (kind === undefined)
+      throw wrong("options need a url beside them, or type: 'postgres', 'mysql' or 'mariadb'");
+    return { driver: (kind === 'postgres' ? pgDriver : mysqlDriver)({ options: withTls(options, kind) }) };
+  }
+  if (!('url' in given) && among === undefined) throw wrong('give url, or type and options, or pool');
+  const name = among === undefined ? 'url' : `options.${among.name}`;
+  const read = readStoreUrl(`sqlLock: ${name}`, among?.url ?? url, ['postgres', 'mysql']);
+  if (kind !== undefined && kind !== read.kind)
+    throw wrong(`type is '${type}', but ${name} begins with ${read.kind}://`);
+  const source = sourceOfUrl(read, withTls(among?.others ?? options ?? {}, read.kind));
+  if (read.kind === 'mysql') return { driver: mysqlDriver(source) };
+  return { driver: pgDriver(source), schemaOfUrl: source.schema };
+}
+
+function isObject(value: unknown): boolean {
+  return typeof value === 'object' && value !== null;
+}
+
+function wrong(problem: string): LockConfigurationError {
+  return new LockConfigurationError(`sqlLock: ${problem}.`);
+}

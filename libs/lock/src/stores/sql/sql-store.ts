@@ -1,0 +1,242 @@
+/**
+ * Leases as rows of a table, which `sql/leases/lease-table.ts` describes. No transaction stays open, and no session has state.
+ *
+ * **Two connections.** Renewals have their own, so that waiters can't delay them. All else shares the other.
+ *
+ * **A free lock** is one statement to take it, and one to release it.
+ *
+ * **No process starves.** A waiter that is refused *reserves* the row, unless one that has waited longer did. A reserved lock
+ * goes to that waiter only, so a process can't release it and take it again. Waiters read the row until they can take it.
+ * The reservation of one that stops asking lapses.
+ */
+import { Logger } from '@nestjs/common';
+import {
+  LockConfigurationError,
+  LockError,
+  LockLostError,
+  RELEASED_BY_FORCE,
+} from '../../contracts/lock-error.js';
+import { HELD_AT_LEAST, type LockHolder, type LockState } from '../../contracts/lock-strategy.js';
+import { maskSecrets } from '../../contracts/secrets.js';
+import type { LeaseAnswer, LeaseClaim, LeaseStore, StoredLease } from '../leases/lease-store.js';
+import { processOf } from '../leases/owners.js';
+import { errorText } from '../../sql/failures.js';
+import { leaseRowOf, type LeaseRow, type LeaseTable } from '../../sql/lease-table.js';
+import { lockIdentity } from '../../sql/lock-table.js';
+import { failureIn, type SqlDriver } from './drivers/driver.js';
+import { Lane } from './lane.js';
+import { LeasePurge } from './lease-purge.js';
+import { LeaseRows } from './lease-rows.js';
+import { setUpTable, type TableSettings } from './table-setup.js';
+
+/** What a reservation lasts beyond two pauses of its waiter. A waiter that dies blocks a free lock for that long. */
+const RESERVATION_SLACK_MS = 350;
+
+/** How long a renewal waits for its own connection before it also uses the other. */
+const MAX_RENEWAL_WAIT_MS = 500;
+
+const LIST_PAGE = 1_000;
+
+/** The checked options of `sqlLock()`. All durations are milliseconds. */
+export interface SqlSettings extends TableSettings {
+  readonly timeout: number;
+  /** The longest pause of a waiter. */
+  readonly maxPause: number;
+}
+
+/** The table, once it is known to exist. */
+interface Ready {
+  readonly table: LeaseTable;
+  readonly rows: LeaseRows;
+  readonly renewals: LeaseRows;
+}
+
+export class SqlStore implements LeaseStore {
+  readonly name: string;
+  readonly fencing = true;
+  readonly queues = true;
+  private readonly lane: Lane;
+  private readonly renewalLane: Lane;
+  private readonly purge: LeasePurge;
+  private ready: Promise<Ready> | undefined;
+
+  constructor(
+    private readonly driver: SqlDriver,
+    private readonly settings: SqlSettings,
+  ) {
+    this.name = driver.name;
+    this.lane = new Lane(driver, settings.timeout);
+    this.renewalLane = new Lane(driver, settings.timeout);
+    this.purge = new LeasePurge(this.lane);
+  }
+
+  /** @throws {LockConfigurationError} the table is missing, is another one, or may not be used. */
+  async connect(): Promise<void> {
+    // Now, because the server may have no connection left at the first renewal.
+    const spare = this.renewalLane.do((run) => run('SELECT 1')).catch(() => undefined);
+    try {
+      await this.withTable(() => spare);
+    } catch (error) {
+      if (error instanceof LockConfigurationError) {
+        await this.close();
+        throw error;
+      }
+      new Logger('DistributedLock').warn(
+        maskSecrets(`sqlLock can't use ${this.name}: ${errorText(error)}. Locked calls fail until it can.`),
+      );
+    }
+  }
+
+  take(claim: LeaseClaim): Promise<LeaseAnswer> {
+    const { key, owner, duration } = claim;
+    const { id } = lockIdentity(key);
+    return this.withTable(async ({ rows }) => {
+      // A refused take locks the row and writes to the log, so waiters look first.
+      let row = claim.wasRefused ? await rows.read(id) : undefined;
+      if (isOpenFor(owner, row)) {
+        const token = await rows.take({ id, key, owner, duration });
+        this.purge.noteTake();
+        if (token !== undefined) return { isTaken: true, token };
+        row = await rows.read(id);
+      }
+      if (row === undefined) return { isTaken: false, isNext: true, undecidedFor: 0 };
+      const isNext = await this.reserve(rows, row, claim);
+      if (row.remaining > 0) return { isTaken: false, isNext, holder: holderOf(row).name };
+      return { isTaken: false, isNext, undecidedFor: row.next?.remaining ?? 0 };
+    });
+  }
+
+  /** Uses the other connection too if its own is slow or broken. A firewall may have dropped that one without a word. */
+  async renew({ key, owner }: StoredLease, duration: number): Promise<boolean> {
+    const change = { id: lockIdentity(key).id, owner, duration };
+    const renewal = await this.withTable(({ rows, renewals }) =>
+      withFallback(renewals.renew(change), Math.min(duration / 6, MAX_RENEWAL_WAIT_MS), () =>
+        rows.renew(change),
+      ),
+    );
+    if (renewal === 'forced') throw new LockLostError(RELEASED_BY_FORCE, { key });
+    return renewal === 'renewed';
+  }
+
+  release({ key, owner }: StoredLease, delay: number): Promise<void> {
+    return this.withTable(({ rows }) => rows.release({ id: lockIdentity(key).id, owner, duration: delay }));
+  }
+
+  async inspect(key: string): Promise<LockState> {
+    const row = await this.withTable(({ rows }) => rows.read(lockIdentity(key).id));
+    return row === undefined ? { key, held: false, holders: [], waiters: [] } : stateOf(row);
+  }
+
+  list({ search = '', limit }: { search?: string; limit: number }): Promise<readonly LockState[]> {
+    const text = search.toLowerCase();
+    const size = text === '' && limit < LIST_PAGE ? Math.max(0, Math.ceil(limit)) : LIST_PAGE;
+    return this.withTable(async ({ table }) => {
+      // By key, because rows can move to the next page meanwhile.
+      const found = new Map<string, LockState>();
+      for (let offset = 0; found.size < limit; offset += size) {
+        const { rows } = await this.lane.do((run) => run(table.list(search, size, offset)));
+        for (const row of rows.map(leaseRowOf)) {
+          if (row.remaining > 0 && row.key.toLowerCase().includes(text)) found.set(row.key, stateOf(row));
+        }
+        if (rows.length < size) break;
+      }
+      return [...found.values()].slice(0, limit);
+    });
+  }
+
+  /** Frees only the holder that it has read, so a statement that runs twice leaves the next one alone. */
+  forceRelease(key: string, token?: number): Promise<boolean> {
+    const { id } = lockIdentity(key);
+    return this.withTable(async ({ table, rows }) => {
+      const row = await rows.read(id);
+      if (row === undefined || row.remaining <= 0 || (token ?? row.token) !== row.token) return false;
+      // The notice comes first, because the holder may renew between the two.
+      if (row.owner !== '') await this.lane.do((run) => run(table.addNotice(row)));
+      await this.lane.do((run) => run(table.free(id, row.token)));
+      return true;
+    });
+  }
+
+  close(): Promise<void> {
+    this.purge.stop();
+    this.lane.close();
+    this.renewalLane.close();
+    return Promise.resolve();
+  }
+
+  /** Reserves the row for a call that waits, if none has waited longer. Resolves to whether it expects to be next. */
+  private async reserve(rows: LeaseRows, { id, next }: LeaseRow, claim: LeaseClaim): Promise<boolean> {
+    const { owner, patience } = claim;
+    const waited = Math.floor(claim.waited);
+    const isOwn = next?.owner === owner;
+    if (patience === 0 || (next !== undefined && !isOwn && next.waited >= waited)) return isOwn;
+    // It ends with the wait, so a call that gives up leaves nothing.
+    const duration = Math.ceil(Math.min(2 * this.settings.maxPause + RESERVATION_SLACK_MS, patience));
+    if (!isOwn || next.remaining < 0.7 * duration) await rows.reserve({ id, owner, waited, duration });
+    return true;
+  }
+
+  /** Sets the table up at the first use, and again after it has gone. */
+  private async withTable<T>(work: (ready: Ready) => Promise<T>, mayRepeat = true): Promise<T> {
+    const ready = (this.ready ??= this.setUp());
+    try {
+      return await work(await ready);
+    } catch (error) {
+      if (error instanceof LockError) throw error;
+      const failure = failureIn(this.driver, error);
+      if (mayRepeat && (failure === 'no table' || failure === 'schema')) {
+        if (this.ready === ready) this.ready = undefined;
+        return this.withTable(work, false);
+      }
+      if (failure !== 'read-only') throw error;
+      throw new Error(`the database is read-only, but locks need the primary (${errorText(error)})`, {
+        cause: error,
+      });
+    }
+  }
+
+  private async setUp(): Promise<Ready> {
+    try {
+      const table = await this.lane.do((run) => setUpTable(this.driver, this.settings, run));
+      await this.purge.start(table);
+      return {
+        table,
+        rows: new LeaseRows(this.lane, table),
+        renewals: new LeaseRows(this.renewalLane, table),
+      };
+    } catch (error) {
+      this.ready = undefined;
+      throw error;
+    }
+  }
+}
+
+function isOpenFor(owner: string, row: LeaseRow | undefined): boolean {
+  return (
+    row === undefined || row.owner === owner || (row.remaining <= 0 && (row.next?.owner ?? owner) === owner)
+  );
+}
+
+function stateOf(row: LeaseRow): LockState {
+  const held = row.remaining > 0;
+  const waiters = row.next === undefined ? [] : [processOf(row.next.owner)];
+  return { key: row.key, held, holders: held ? [holderOf(row)] : [], waiters };
+}
+
+function holderOf({ owner, token, takenAt, heldFor, remaining }: LeaseRow): LockHolder {
+  if (owner === '') return { name: HELD_AT_LEAST, remaining };
+  return { name: processOf(owner), since: new Date(takenAt), heldFor, remaining, token };
+}
+
+/** Starts the fallback when the first has failed, or is not answered after `delay` milliseconds. The first answer counts. */
+function withFallback<T>(first: Promise<T>, delay: number, fallback: () => Promise<T>): Promise<T> {
+  return new Promise((resolve, reject) => {
+    let second: Promise<T> | undefined;
+    const fallBack = (): Promise<T> => (second ??= fallback());
+    const timer = setTimeout(() => void fallBack().then(resolve, () => undefined), delay);
+    void first
+      .finally(() => clearTimeout(timer))
+      .catch(fallBack)
+      .then(resolve, reject);
+  });
+}

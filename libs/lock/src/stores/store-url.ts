@@ -1,0 +1,131 @@
+import { LockConfigurationError } from '../contracts/lock-error.js';
+import { unquoted } from '../contracts/settings.js';
+
+/** The protocol of a store. MariaDB speaks that of MySQL. */
+export type StoreKind = 'redis' | 'postgres' | 'mysql';
+
+/** The URL of a store, read. */
+export interface StoreUrl {
+  readonly kind: StoreKind;
+  /** For the driver, with the password. It begins with `redis://`, `rediss://`, `postgres://` or `mysql://`. */
+  readonly href: string;
+  /** Host and port, for messages. */
+  readonly address: string;
+  /** Empty where the query or the driver names it. */
+  readonly host: string;
+  readonly port: number | undefined;
+  readonly username: string | undefined;
+  readonly password: string | undefined;
+  /** Of Redis: digits. */
+  readonly database: string | undefined;
+}
+
+/** What people type, and what the driver understands. */
+const SCHEMES = new Map<string, readonly [kind: StoreKind, scheme: string]>([
+  ['redis', ['redis', 'redis']],
+  ['rediss', ['redis', 'rediss']],
+  ['valkey', ['redis', 'redis']],
+  ['valkeys', ['redis', 'rediss']],
+  ['postgres', ['postgres', 'postgres']],
+  ['postgresql', ['postgres', 'postgres']],
+  ['mysql', ['mysql', 'mysql']],
+  ['mariadb', ['mysql', 'mysql']],
+]);
+
+const EXAMPLES: Readonly<Record<StoreKind, string>> = {
+  redis: "'redis://localhost:6379', or rediss:// for TLS",
+  postgres: "'postgres://localhost:5432/shop'",
+  mysql: "'mysql://localhost:3306/shop'",
+};
+
+const ESCAPES =
+  'In a password, write # as %23, / as %2F, ? as %3F and % as %25, as encodeURIComponent does. ' +
+  'In a .env file, # begins a comment unless the value has quotes';
+
+/** Stands in for a missing host, without which `URL` refuses `postgres://user@/shop?host=/run/postgresql`. */
+const NO_HOST = 'no-host.invalid';
+
+/** The kind of store whose URL a text begins like. */
+export function storeKindOf(text: string): StoreKind | undefined {
+  return SCHEMES.get(schemeOf(unquoted(text)) ?? '')?.[0];
+}
+
+/** The URLs of a list. Commas, semicolons or spaces divide it only before a scheme, because a password can have them too. */
+export function splitUrls(list: string): string[] {
+  const text = unquoted(list).replace(/^\[(.*)\]$/s, '$1');
+  return text
+    .split(/[\s,;]+(?=["']?[a-z]+:\/\/)/i)
+    .map((url) => unquoted(url.replace(/[\s,;]+$/, '')))
+    .filter(Boolean);
+}
+
+/**
+ * Reads a URL as people type it: with quotes, spaces around it, capitals, or another name of its scheme.
+ *
+ * @param option - what the URL was given as, for the message: `redisLock: url`.
+ * @throws {LockConfigurationError} it can't be read. The message says why, and repeats no part that may be a password.
+ */
+export function readStoreUrl(option: string, given: unknown, kinds: readonly StoreKind[]): StoreUrl {
+  const wrong = (problem: string): LockConfigurationError =>
+    new LockConfigurationError(`${option} ${problem}.`);
+  const like = `must be like ${kinds.map((kind) => EXAMPLES[kind]).join(', or ')}`;
+  const text = given instanceof URL ? given.href : typeof given === 'string' ? unquoted(given) : given;
+  const absence = absenceOf(text);
+  if (absence !== undefined)
+    throw wrong(`${absence}. Check that its variable is set before the options are read`);
+  if (typeof text !== 'string') throw wrong(`${like}, but is of type ${typeof text}`);
+
+  const typed = schemeOf(text);
+  const [kind, scheme] = SCHEMES.get(typed ?? '') ?? [];
+  if (typed === undefined) throw wrong(`${like}, but doesn't begin with a scheme`);
+  if (kind === undefined || !kinds.includes(kind)) throw wrong(`${like}, but begins with ${typed}://`);
+  if (splitUrls(text).length > 1) throw wrong('must be one URL, but is a list of them');
+
+  const href = `${scheme}${text.slice(typed.length)}`;
+  const url = parse(href);
+  if (url === undefined) throw wrong(`${like}, but its host or port can't be read. ${ESCAPES}`);
+  if ([url.pathname, url.hash, ...url.searchParams.keys()].some((part) => part.includes('@'))) {
+    throw wrong(`has a #, / or ? before its @. ${ESCAPES}`);
+  }
+  const [username, password, path] = [url.username, url.password, url.pathname.slice(1)].map((part) => {
+    try {
+      return decodeURIComponent(part) || undefined;
+    } catch {
+      throw wrong(`has a % that begins no escape. ${ESCAPES}`);
+    }
+  });
+  const host = url.hostname === NO_HOST ? '' : url.hostname.replace(/^\[|\]$/g, '');
+  const elsewhere = ['host', 'path', 'socketPath'].map((name) => url.searchParams.get(name)).find(Boolean);
+  // Only PostgreSQL has a convention for that. Other drivers would dial localhost, where each server has locks of its own.
+  if (host === 'undefined' || (host === '' && !elsewhere && kind !== 'postgres')) {
+    throw wrong('has no host. Check that its variable is set before the options are read');
+  }
+  const database = kind === 'redis' ? /^\d+/.exec(path ?? '')?.[0] : path;
+  if (path !== undefined && database === undefined) {
+    throw wrong(
+      'has a name behind its host, where Redis takes the number of a database, as in redis://localhost:6379/2. ' +
+        'To keep the locks of applications apart, use prefix',
+    );
+  }
+  const port = url.port === '' ? undefined : Number(url.port);
+  const address = host === '' ? (elsewhere ?? 'localhost') : url.host;
+  return { kind, href, address, host, port, username, password, database };
+}
+
+function schemeOf(text: string): string | undefined {
+  return /^([a-z][a-z\d+]*):\/\//i.exec(text)?.[1]?.toLowerCase();
+}
+
+/** What a variable that is not set turns into. */
+function absenceOf(text: unknown): string | undefined {
+  if (text === '') return 'is empty';
+  if (text === undefined || text === 'undefined') return 'is undefined';
+  if (text === null || text === 'null') return 'is null';
+  const isName = typeof text === 'string' && /^\$[{(]?\w+[)}]?$/.test(text);
+  return isName ? 'is the name of a variable instead of its value' : undefined;
+}
+
+function parse(href: string): URL | undefined {
+  const readable = [href, href.replace('@/', `@${NO_HOST}/`)].find((text) => URL.canParse(text));
+  return readable === undefined ? undefined : new URL(readable);
+}

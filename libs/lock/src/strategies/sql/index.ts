@@ -1,1 +1,0 @@
-export { sqlLock, type SqlLockOptions } from './sql-lock.js';

@@ -1,1 +1,0 @@
-export { LockHealthIndicator, type LockHealthOptions } from './lock-health.indicator.js';

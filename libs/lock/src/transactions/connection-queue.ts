@@ -1,0 +1,249 @@
+import { isSavepointStatement } from '../sql/statements.js';
+import { holderAround, nodesOf, type Frame, type TreeNode, type Wait } from '../core/tree/frames.js';
+import { Level } from './level.js';
+import { isInCycle, MAX_STANDSTILL_MS, noteProgress, noteWait } from '../core/tree/waits.js';
+
+/** What code wants the connection for. */
+export interface Request {
+  /**
+   * `lock` takes a lock or writes a fence. `undo` and `renewal` come before all others, whichever level has the connection. A
+   * renewal doesn't count as work.
+   */
+  readonly purpose: 'read' | 'write' | 'lock' | 'begin' | 'begin by hand' | 'release' | 'undo' | 'renewal';
+  readonly level: Level;
+  readonly frame: Frame | undefined;
+  readonly sql: string;
+}
+
+/** A request while it has the connection. Queries inside it, such as those of a subscriber, don't wait for it. */
+export class Slot implements TreeNode {
+  readonly kind = 'query';
+  isOver = false;
+  /** Ends a stream, which keeps the connection until it is read. */
+  stop: (() => void) | undefined;
+
+  constructor(
+    readonly request: Request,
+    readonly around: readonly TreeNode[],
+  ) {}
+}
+
+interface Waiter extends Wait {
+  readonly request: Request;
+  readonly admit: (slot: Slot | undefined) => void;
+}
+
+/**
+ * Decides which request uses the connection of a transaction: one at a time, and those of the newest savepoint only, because its
+ * rollback undoes all that ran since its begin.
+ *
+ * But that savepoint may be waiting for another request, such as the query of a DataLoader. So when it stays idle, another
+ * request enters it as a **guest**. The more a rollback would harm the guest, the longer the guest waits first.
+ */
+export class ConnectionQueue {
+  readonly root = new Level();
+  /** The level that has the connection. */
+  top = this.root;
+  readonly running = new Set<Slot>();
+  private waiters = new Map<Level | 'first', Set<Waiter>>();
+  /**
+   * Reads beside a savepoint that their call has begun by hand. They may belong to it, or to a method whose listener has begun it.
+   * So its rollback fails the transaction only if a write to its tables follows.
+   */
+  private doubtfulReads: readonly (readonly [reader: Level, savepoint: Level])[] = [];
+  private idleSince = 0;
+  private timer: NodeJS.Timeout | undefined;
+
+  /**
+   * @param onChange - called when a request has ended
+   * @param onStuck - called when savepoints wait for each other's end
+   */
+  constructor(
+    private readonly onChange: () => void,
+    private readonly onStuck: () => void,
+  ) {}
+
+  get isBusy(): boolean {
+    return this.running.size > 0;
+  }
+
+  get hasWaitingWork(): boolean {
+    for (const waiters of this.waiters.values()) {
+      for (const { request } of waiters) if (request.purpose !== 'renewal') return true;
+    }
+    return false;
+  }
+
+  /** The open savepoints, the newest first. */
+  get savepoints(): readonly Level[] {
+    const levels: Level[] = [];
+    for (let level = this.top; level.host !== undefined; level = level.host) levels.push(level);
+    return levels;
+  }
+
+  /** The slot must end with {@link leave}. Resolves to undefined after {@link dismiss}. */
+  enter(request: Request): Slot | Promise<Slot | undefined> {
+    const isFree = this.isBusy
+      ? request.purpose !== 'renewal' && nodesOf(request.frame).some((node) => this.running.has(node as Slot))
+      : this.hasRight(request);
+    if (isFree) return this.occupy(request);
+    return new Promise((resolve) => {
+      const waiter: Waiter = {
+        request,
+        blockers: () => (this.hasRight(request) ? [] : [this.top]),
+        admit(slot) {
+          forget();
+          resolve(slot);
+        },
+      };
+      const forget = noteWait(request.frame, waiter);
+      this.add(waiter);
+      this.admitNext();
+    });
+  }
+
+  leave(slot: Slot): void {
+    slot.isOver = true;
+    this.running.delete(slot);
+    noteProgress(slot.around, -1);
+    // Guests don't count, or a loop of reads would keep a write out for ever.
+    const { purpose } = slot.request;
+    if (purpose !== 'renewal' && (!isQuery(purpose) || this.hasRight(slot.request)))
+      this.idleSince = performance.now();
+    this.admitNext();
+    this.onChange();
+  }
+
+  /** A savepoint has ended: its waiters go on in the level around it. */
+  regroup(): void {
+    for (const [place, waiters] of this.waiters) {
+      if (place === 'first' || place.living === place) continue;
+      this.waiters.delete(place);
+      for (const waiter of waiters) this.add(waiter);
+    }
+  }
+
+  /** The transaction takes no more requests. */
+  dismiss(): void {
+    clearTimeout(this.timer);
+    for (const waiters of this.waiters.values()) for (const waiter of waiters) waiter.admit(undefined);
+    this.waiters.clear();
+  }
+
+  /** Notes which savepoints can't be rolled back any more without harm to the code that sends this query. */
+  noteQuery(request: Request): void {
+    if (this.top === this.root) return;
+    if (request.purpose === 'write') this.top.noteWrite(request.level, request.sql);
+    else this.noteRead(request);
+  }
+
+  /** Whether a write goes to a table in which code that goes on has read what a query runner has rolled back since. */
+  hasReadUndone(sql: string): boolean {
+    return this.doubtfulReads.some(
+      ([reader, { merged }]) => merged.isUndone && !reader.isUndone && merged.showsWritesTo(sql),
+    );
+  }
+
+  wasReadBeside(savepoint: Level): boolean {
+    return this.doubtfulReads.some(([reader, level]) => level === savepoint && !reader.isUndone);
+  }
+
+  private noteRead(request: Request): void {
+    const { level: reader, sql } = request;
+    const seen = this.seenBy(request);
+    for (const level of this.savepoints) {
+      if (seen.includes(level)) level.noteDependent(reader);
+      else if (!reader.isInside(level) && level.showsWritesTo(sql)) this.noteDoubt(reader, level);
+    }
+  }
+
+  private noteDoubt(reader: Level, level: Level): void {
+    const open = this.doubtfulReads.filter(([, each]) => each.merged !== this.root);
+    const isKnown = open.some(([one, other]) => one === reader && other === level);
+    this.doubtfulReads = isKnown ? open : [...open, [reader, level]];
+  }
+
+  /** The savepoints of other code whose writes a read can see. */
+  private seenBy({ level: reader, sql, frame }: Request): readonly Level[] {
+    const isOwn = (level: Level): boolean =>
+      reader.isInside(level) || (level.isByHand && level.call === holderAround(frame));
+    return this.savepoints.filter((level) => !isOwn(level) && level.showsWritesTo(sql));
+  }
+
+  private hasRight(request: Request): boolean {
+    const place = placeOf(request);
+    return place === 'first' || place === this.top;
+  }
+
+  private add(waiter: Waiter): void {
+    const place = placeOf(waiter.request);
+    this.waiters.set(place, (this.waiters.get(place) ?? new Set<Waiter>()).add(waiter));
+  }
+
+  private occupy(request: Request): Slot {
+    const slot = new Slot(request, nodesOf(request.frame));
+    this.running.add(slot);
+    noteProgress(slot.around, 1);
+    return slot;
+  }
+
+  private admit(waiter: Waiter): void {
+    for (const [place, waiters] of this.waiters) {
+      if (waiters.delete(waiter) && waiters.size === 0) this.waiters.delete(place);
+    }
+    waiter.admit(this.occupy(waiter.request));
+  }
+
+  private admitNext(): void {
+    if (this.isBusy || this.waiters.size === 0) return;
+    const [next] = this.waiters.get('first') ?? this.waiters.get(this.top) ?? [];
+    if (next !== undefined) return this.admit(next);
+    const delay = this.top.hasGuests ? 1 : LOOK_INTERVAL_MS;
+    this.timer ??= setTimeout(() => this.lookForGuest(), delay);
+  }
+
+  private lookForGuest(): void {
+    this.timer = undefined;
+    if (this.isBusy || this.waiters.size === 0) return;
+    const idle = performance.now() - this.idleSince;
+    for (const waiters of this.waiters.values()) {
+      for (const waiter of waiters) {
+        const patience = this.patienceOf(waiter.request);
+        const isDue = idle >= patience;
+        if (!isDue && (patience === Infinity || !isInCycle(waiter))) continue;
+        this.top.hasGuests ||= isDue && patience > 0;
+        return this.admit(waiter);
+      }
+    }
+    if (idle > MAX_STANDSTILL_MS) this.onStuck();
+    else this.admitNext();
+  }
+
+  /** Milliseconds for which the newest savepoint must be idle before a request enters it. */
+  private patienceOf(request: Request): number {
+    const { purpose, sql } = request;
+    const { isByHand, hasGuests } = this.top;
+    if (purpose === 'release' || isSavepointStatement(sql)) return Infinity;
+    if (purpose === 'read' && this.seenBy(request).length === 0) return 0;
+    if (purpose === 'begin by hand' || !(isByHand || isQuery(purpose))) return SAVEPOINT_PATIENCE_MS;
+    if (hasGuests) return 0;
+    return isByHand ? BY_HAND_PATIENCE_MS : QUERY_PATIENCE_MS;
+  }
+}
+
+function placeOf({ purpose, level }: Request): Level | 'first' {
+  return purpose === 'undo' || purpose === 'renewal' ? 'first' : level.living;
+}
+
+function isQuery(purpose: Request['purpose']): boolean {
+  return purpose === 'read' || purpose === 'write';
+}
+
+const LOOK_INTERVAL_MS = 5;
+
+/** Short, because the code around a savepoint that was begun by hand usually belongs to it. */
+const BY_HAND_PATIENCE_MS = 20;
+
+const QUERY_PATIENCE_MS = 1_000;
+
+const SAVEPOINT_PATIENCE_MS = 10_000;

@@ -1,0 +1,105 @@
+import { mayRead, tableWrittenBy } from '../sql/statements.js';
+import type { CallNode, TreeNode, Wait } from '../core/tree/frames.js';
+import { Latch } from '../core/tree/waits.js';
+
+/**
+ * A transaction, or a savepoint in it. Its `parent` is the level whose code began it, and its `host` the level that had the
+ * connection then. They differ for a guest: see `ConnectionQueue`.
+ */
+export class Level implements TreeNode {
+  readonly kind = 'level';
+  waits: Set<Wait> | undefined;
+  activeAt: number | undefined;
+  queries: number | undefined;
+  /** The innermost call around its begin. */
+  call: CallNode | undefined;
+  /** Resolves to whether it was released or committed. */
+  readonly ended = new Latch<boolean>();
+  state: 'open' | 'kept' | 'undone' = 'open';
+  /** The end of an application's transaction without locks is no concern of later calls, even after a rollback. */
+  isForgotten = false;
+  /** Why it must not be released or committed, even if its code catches the error. */
+  flaw: Error | undefined;
+  /** Whether a query has entered it as a guest. Later ones needn't wait. */
+  hasGuests = false;
+  private readonly root: Level;
+  /** The levels whose work its rollback would undo or make wrong. */
+  private dependents: Set<Level> | undefined;
+  /** The tables that were written while it had the connection. Undefined stands for unknown ones. */
+  private tables: Set<string | undefined> | undefined;
+
+  /** @param isByHand - whether it was begun by `startTransaction()`, so that its code has no frame of its own */
+  constructor(
+    readonly name = '',
+    readonly parent?: Level,
+    readonly host?: Level,
+    readonly isByHand = false,
+  ) {
+    this.root = parent?.root ?? this;
+  }
+
+  get isOver(): boolean {
+    return this.root.isForgotten || (this.root.state === 'kept' && !this.isUndone);
+  }
+
+  get hasFailed(): boolean {
+    return this.isUndone;
+  }
+
+  get isUndone(): boolean {
+    return this.state === 'undone' || this.parent?.isUndone === true;
+  }
+
+  /** The level in which the queries of its code run now. */
+  get living(): Level {
+    return this.parent === undefined || (this.state === 'open' && !this.isUndone) ? this : this.parent.living;
+  }
+
+  /** The level whose rollback would undo what was done in this one. */
+  get merged(): Level {
+    return this.state === 'kept' && this.host !== undefined ? this.host.merged : this;
+  }
+
+  get hasWrites(): boolean {
+    return this.tables !== undefined;
+  }
+
+  /** Whether its rollback harms work that goes on as if it had succeeded. */
+  get harmsOthers(): boolean {
+    return [...(this.dependents ?? [])].some((level) => !level.isUndone);
+  }
+
+  isInside(other: Level): boolean {
+    return this === other || this.parent?.isInside(other) === true;
+  }
+
+  noteWrite(by: Level, sql: string): void {
+    (this.tables ??= new Set()).add(tableWrittenBy(sql));
+    this.noteDependent(by);
+  }
+
+  noteDependent(level: Level): void {
+    (this.dependents ??= new Set()).add(level);
+  }
+
+  /** Whether a read can see what was written here. */
+  showsWritesTo(sql: string): boolean {
+    return [...(this.tables ?? [])].some((table) => table === undefined || mayRead(sql, table));
+  }
+
+  /** The savepoint was released, so its work is part of its host. */
+  keep(): void {
+    this.state = 'kept';
+    this.passOn();
+  }
+
+  /** What was done in it so far becomes part of its host. */
+  passOn(): void {
+    const { host, tables = [], dependents = [] } = this;
+    this.tables = this.dependents = undefined;
+    this.hasGuests = false;
+    if (host?.parent === undefined) return;
+    for (const table of tables) (host.tables ??= new Set()).add(table);
+    for (const level of dependents) if (!level.isUndone) host.noteDependent(level.living);
+  }
+}

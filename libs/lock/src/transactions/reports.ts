@@ -1,0 +1,45 @@
+import { Logger } from '@nestjs/common';
+import { LockConfigurationError } from '../contracts/lock-error.js';
+import type { SqlFamily } from '../sql/statements.js';
+
+/** The warnings that were logged, per data source or transaction host. They name methods, never keys, so there are few. */
+const logged = new WeakMap<object, Set<string>>();
+
+export function warnOnce(source: object, warning: string): void {
+  const warnings = logged.get(source) ?? new Set<string>();
+  if (warnings.has(warning)) return;
+  logged.set(source, warnings.add(warning));
+  new Logger('DistributedLock').warn(warning);
+}
+
+/** Asks for the isolation level of transactions that name none. */
+export const ASK_ISOLATION: Readonly<Record<SqlFamily, string>> = {
+  postgres: "SELECT current_setting('default_transaction_isolation') AS isolation",
+  mysql: "SHOW VARIABLES WHERE Variable_name IN ('tx_isolation', 'transaction_isolation')",
+};
+
+/** @param isolation - the name of a level in any client's spelling, or the answer to {@link ASK_ISOLATION} */
+export function keepsSnapshot(isolation: unknown, family: SqlFamily): boolean {
+  // With SERIALIZABLE, MariaDB and MySQL lock the rows that they read.
+  return (family === 'postgres' ? /repeatable|serializable/i : /repeatable/i).test(
+    JSON.stringify(isolation) ?? '',
+  );
+}
+
+export function warnOfSnapshot(source: object, label: string): void {
+  warnOnce(
+    source,
+    `${label} takes its lock inside a transaction that has read before, under REPEATABLE READ or stricter. That snapshot ` +
+      'is older than the lock, and lacks what the last holder wrote. Take the lock first, or begin the transaction with READ COMMITTED.',
+  );
+}
+
+/** @param word - the first word of the statement. The rest may hold a secret. */
+export function endingRefused(word: string, key: string | undefined): LockConfigurationError {
+  return new LockConfigurationError(
+    `${word} was not sent, because it would end the transaction of the lock on "${key}" and let the next holder in. ` +
+      'Use DELETE instead of clear() or TRUNCATE, and throw to roll back. Run other such statements with afterCommit(), or ' +
+      'under a lock without a transaction.',
+    { key },
+  );
+}

@@ -1,0 +1,156 @@
+import { LockConfigurationError } from '../contracts/lock-error.js';
+import { mayRead, withCurrentRows } from '../sql/statements.js';
+import { MIN_PURGE_AGE_MS, type Fence } from '../sql/fence.js';
+import type { LockTable } from '../sql/lock-table.js';
+import { quote } from '../sql/mysql-family/mysql-family.js';
+import type { StatementResult } from '../sql/script.js';
+import { currentFrame, nodesOf } from '../core/tree/frames.js';
+import type { Transaction } from './transaction.js';
+import { callsAround, type HoldingCall } from '../core/calls/calls-around.js';
+import { rowsOf } from '../data-layers/clients/clients.js';
+
+type Rows = StatementResult['rows'];
+
+/** The lock table, on the connection of a transaction. */
+export interface FenceTable {
+  readonly table: LockTable;
+  /** Sends a query as it is. */
+  read(sql: string): Promise<Rows>;
+  /** Answers the row of `SqlDatabase.fence`. */
+  write(fence: Fence): Promise<Rows[number] | undefined>;
+}
+
+/**
+ * The snapshot of an application's transaction on MariaDB and MySQL. Under REPEATABLE READ, the first read takes it, and it lacks
+ * what the holders of a later lock have written since. PostgreSQL refuses to change such rows, but these servers overwrite them.
+ *
+ *     none ── a read ──► taken ── a lock ──► old
+ *
+ * Once it is old, each read of a locked call gets `LOCK IN SHARE MODE`, because a locking read passes the snapshot. That can't be
+ * done for Prisma, which shows no SQL, and has no effect on some views. Those reads are refused if the key's fence shows a holder
+ * since the snapshot. Without a fence nothing shows one, and a refusal would fail calls that are right. They have only the warning.
+ */
+export class Snapshot {
+  isTaken = false;
+  private isOld = false;
+  /** The keys whose last holder may have written after it was taken. */
+  private readonly lateKeys = new Set<string>();
+  /** Those of them whose fence says so. */
+  private readonly overtakenKeys = new Set<string>();
+  private closedViews: readonly string[] = [];
+  /** The calls and transactions around the begin. */
+  private readonly around = nodesOf(currentFrame());
+
+  /** @param showsSql - whether the client sends the text that {@link admit} returns */
+  constructor(
+    private readonly tree: Transaction,
+    private readonly showsSql: boolean,
+  ) {}
+
+  /** The running calls that took their locks after the begin, the innermost first. */
+  get laterHolders(): readonly HoldingCall[] {
+    return [...callsAround(), ...(this.tree.callsByHand as Set<HoldingCall>)].filter(
+      (call) => call.isHolding && !this.around.includes(call),
+    );
+  }
+
+  /** The transaction has got a lock after its snapshot. */
+  async noteLateLock(key: string): Promise<void> {
+    this.closedViews = await closedViewsOf(this.tree);
+    this.isOld = true;
+    this.lateKeys.add(key);
+  }
+
+  /** Finds out whether a holder has written the key's fence since the snapshot. Call it before the fence is written. */
+  async compareFence(fence: Fence, fences: FenceTable): Promise<void> {
+    const mayRefuse = this.lateKeys.has(fence.name) && (!this.showsSql || this.closedViews.length > 0);
+    if (!mayRefuse) return;
+    if (await this.hasNewestFence(fence, fences)) this.lateKeys.delete(fence.name);
+    else this.overtakenKeys.add(fence.name);
+  }
+
+  private async hasNewestFence(fence: Fence, fences: FenceTable): Promise<boolean> {
+    const select = `SELECT token, taken_at FROM ${fences.table.path} WHERE id = '${fence.id}'`;
+    const [old] = await fences.read(select);
+    if (old === undefined) {
+      // In an older transaction, the row of another holder may have come and gone.
+      const mayBePurged = performance.now() - this.tree.begunAt >= MIN_PURGE_AGE_MS;
+      // A locking read of a missing row would lock its gap, and the inserts of two new keys would deadlock.
+      return !mayBePurged && Number((await fences.write({ ...fence, token: 0 }))?.['seen']) === 0;
+    }
+    // An earlier call of this transaction has written the row, which hides what the snapshot had.
+    if (Number(old['token']) >= fence.token) return false;
+    const [newest] = await fences.read(`${select} FOR UPDATE SKIP LOCKED`);
+    // One holder may write the same token in several transactions.
+    return ['token', 'taken_at'].every((column) => Number(newest?.[column]) === Number(old[column]));
+  }
+
+  /** Its code writes on another connection. The snapshot may lack what a locked call writes there. */
+  noteWriteOutside(): void {
+    this.isOld ||= this.laterHolders.length > 0;
+  }
+
+  /**
+   * Takes each statement of the transaction just before it is sent, and returns the text to send.
+   *
+   * @throws {LockConfigurationError} it could read rows that the last holder has changed since.
+   */
+  admit(sql: string): string {
+    this.isTaken ||= /\b(?:SELECT|CALL)\b/i.test(sql);
+    const holders = this.isOld ? this.laterHolders : [];
+    if (holders.length === 0) return sql;
+    const current = withCurrentRows(sql);
+    const view = /\bSELECT\b/i.test(sql) ? this.closedViews.find((name) => mayRead(sql, name)) : undefined;
+    if (view !== undefined) this.refuseIfOvertaken(holders, `the view ${view}`);
+    if (current !== sql && !this.showsSql) this.refuseIfOvertaken(holders, 'through Prisma');
+    return current;
+  }
+
+  private refuseIfOvertaken(holders: readonly HoldingCall[], what: string): void {
+    for (const { label, holds } of holders) {
+      const key = holds.find(({ granted }) => this.overtakenKeys.has(granted.key))?.granted.key;
+      if (key === undefined) continue;
+      throw new LockConfigurationError(
+        `${label} can't read ${what}: its transaction has read before, under REPEATABLE READ. That snapshot is older than the ` +
+          `lock on "${key}", so an update could be lost. Take the lock before the first read, or begin the transaction with READ COMMITTED.`,
+        { key },
+      );
+    }
+  }
+}
+
+/** Per data source or transaction host. */
+const knownViews = new WeakMap<object, readonly string[]>();
+
+/** Only MariaDB runs the comment. */
+const ASK_VIEWS = `SELECT table_name AS name, view_definition AS query, is_updatable AS updatable, 0 /*M! + 1 */ AS mariadb
+  FROM information_schema.views WHERE table_schema = DATABASE()`;
+
+/**
+ * The views that answer a locking read from the snapshot: those with a subquery or union, those that are copied into a temporary
+ * table, and those over such a view. A view counts, too, if the user may not see its query. Asks the database once.
+ */
+async function closedViewsOf(tree: Transaction): Promise<readonly string[]> {
+  const { source = tree } = tree.link;
+  const known = knownViews.get(source);
+  if (known !== undefined) return known;
+  const ask = async (sql: string): Promise<Rows> =>
+    rowsOf(await tree.statement('renewal', async () => tree.link.send?.(sql)));
+  const queries = new Map<string, string>();
+  const closed = new Set<string>();
+  for (const row of await ask(ASK_VIEWS)) {
+    const [name, query] = [String(row['name']), String(row['query'])];
+    // MySQL locks the rows of a sum or a group, unless the view demands a copy.
+    const isCopied = async (): Promise<boolean> =>
+      Number(row['mariadb']) === 1 ||
+      JSON.stringify(await ask(`SHOW CREATE VIEW ${quote(name)}`)).includes('ALGORITHM=TEMPTABLE');
+    queries.set(name, query);
+    if (query.match(/\bselect /gi)?.length !== 1 || (row['updatable'] === 'NO' && (await isCopied())))
+      closed.add(name);
+  }
+  // The loop also visits the names that it adds.
+  for (const inner of closed)
+    for (const [name, query] of queries) if (mayRead(query, inner)) closed.add(name);
+  knownViews.set(source, [...closed]);
+  return [...closed];
+}

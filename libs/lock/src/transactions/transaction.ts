@@ -1,0 +1,547 @@
+import { setMaxListeners } from 'node:events';
+import { setImmediate } from 'node:timers/promises';
+import { Logger } from '@nestjs/common';
+import { LockConfigurationError, LockLostError, LockNotOwnedError } from '../contracts/lock-error.js';
+import { isRead } from '../sql/statements.js';
+import { ConnectionQueue, Slot, type Request } from './connection-queue.js';
+import {
+  currentFrame,
+  holderAround,
+  isCall,
+  livingFrame,
+  nodesOf,
+  runAt,
+  type CallNode,
+  type Frame,
+} from '../core/tree/frames.js';
+import { Level } from './level.js';
+import { Latch } from '../core/tree/waits.js';
+
+/** Bound now, so that the fake timers of a test don't stop every commit. */
+const nextTurn = setImmediate;
+
+/** What a transaction needs of the code that has its connection. */
+export interface TransactionLink {
+  /** The data source or transaction host. Queries find their transaction by it. */
+  readonly source?: object;
+  /** Whether the application began it, and not a locked call. */
+  readonly isApplications?: boolean;
+  /** Sends a statement at once. */
+  send?(sql: string): Promise<unknown>;
+  /** Rolls back now, though the work still runs. */
+  abort?(cause: Error): void;
+  /** A savepoint begins. Returns its name, if that matters. */
+  nextSavepoint?(): string | undefined;
+  savepointEnded?(): void;
+  /** Whether the library that began it has left it for the running code, as `NOT_SUPPORTED` does. Known a moment after the begin. */
+  isSuspended?: (() => boolean) | undefined;
+  /** A savepoint was rolled back. */
+  undone?(): void;
+  /** A call inside it has got a lock that the transaction didn't have. */
+  locked?(label: string, key: string): Promise<void>;
+}
+
+/** The place of code in a transaction. */
+export interface LevelFrame extends Frame {
+  readonly node: Level;
+  readonly transaction: Transaction;
+  /** Whether the code around this frame is outside the transaction. */
+  readonly isEntry: boolean;
+  /** Whether all queries of the source join. In the application's own transaction they don't, except in a locked call. */
+  readonly captures: boolean;
+}
+
+/** The innermost level around the running code that still matters: of one source, or of any. */
+export function levelAround(source?: object, innermost = currentFrame()): LevelFrame | undefined {
+  for (let frame = innermost; frame !== undefined; frame = frame.outer) {
+    if (!isLevelFrame(frame) || frame.node.isOver) continue;
+    if (source === undefined || frame.transaction.link.source === source) return frame;
+  }
+  return undefined;
+}
+
+export function isLevelFrame(frame: Frame): frame is LevelFrame {
+  return frame.node.kind === 'level';
+}
+
+/**
+ * A database transaction with locks, whichever library has its connection.
+ *
+ *     open ── settle, seal ──► ending ──► committed: later work begins afresh
+ *       └─────── fail ───────────┴──────► undone: later reads run outside, later writes are refused
+ */
+export class Transaction {
+  readonly queue: ConnectionQueue;
+  readonly begunAt = performance.now();
+  /** For messages. Undefined in an application's transaction until a call wants a lock in it. */
+  key: string | undefined;
+  /** Why it can't be committed, if that wasn't the decision of its own work. */
+  failure: Error | undefined;
+  /** Whether the database may have its writes though it has failed: a statement has committed, or its COMMIT got no answer. */
+  mayBeStored = false;
+  /** The calls of `acquire()` that have a lock in it. Their code runs outside their frames. */
+  readonly callsByHand = new Set<CallNode>();
+  private state: 'open' | 'ending' | 'committed' | 'undone' = 'open';
+  private readonly decision = new Latch<void>();
+  /** The nested calls that the commit waits for, and whether they have written. */
+  private readonly members = new Map<Pick<CallNode, 'label' | 'isDone'>, boolean>();
+  private readonly checks = new Set<() => void>();
+  private readonly cleanUps: (() => Promise<void> | void)[] = [];
+  private changed: Latch<void> | undefined;
+  private isSettled = false;
+  private settlingSince: number | undefined;
+  private savepointCount = 0;
+  /** Whether a savepoint was undone by a rollback further out. Its work goes on, and must learn of that. */
+  private hasOrphans = false;
+  private ending: Promise<void> | undefined;
+
+  constructor(
+    readonly link: TransactionLink,
+    key?: string,
+  ) {
+    this.key = key;
+    this.queue = new ConnectionQueue(
+      () => this.wake(),
+      () => this.fail(this.misuse('its nested transactions waited for each other. End the newest one first')),
+    );
+  }
+
+  get isOpen(): boolean {
+    return this.state === 'open';
+  }
+
+  get isEnding(): boolean {
+    return this.state === 'ending';
+  }
+
+  /** Resolves when it is known whether it was committed. */
+  decided(): Promise<void> {
+    return this.decision.promise;
+  }
+
+  /** The place of the running code in this transaction, if it is inside. */
+  get frame(): LevelFrame | undefined {
+    for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
+      if (isLevelFrame(frame) && frame.transaction === this) return frame;
+    }
+    return undefined;
+  }
+
+  get level(): Level {
+    return this.frame?.node ?? this.queue.root;
+  }
+
+  /** Runs work in a level: by default in that of the running code. */
+  enter<T>(work: () => T, captures = false, level = this.level): T {
+    const around = this.frame;
+    const outer = livingFrame();
+    if (around === undefined && this.link.isApplications !== true) this.queue.root.call = holderAround(outer);
+    const isEntry = around === undefined;
+    captures ||= around?.captures === true;
+    const frame: LevelFrame = { outer, node: level, transaction: this, isEntry, captures };
+    return runAt(frame, work);
+  }
+
+  /** Runs one query of the application in its turn. If it comes too late but may run, it runs `outside`. */
+  query<T>(
+    sql: string,
+    inside: (slot: Slot) => Promise<T>,
+    outside: () => Promise<T>,
+    level = this.level,
+  ): Promise<T> {
+    const purpose = isRead(sql) ? 'read' : 'write';
+    const request: Request = { purpose, level, sql, frame: currentFrame() };
+    const noted = (slot: Slot): Promise<T> => {
+      if (purpose === 'write' && this.queue.hasReadUndone(sql)) {
+        this.fail(
+          this.misuse(
+            'it read a table whose changes a query runner then rolled back, and wrote there. Use dataSource.transaction(…) in place of ' +
+              "startTransaction(), or read through the runner's manager",
+          ),
+        );
+        throw this.refusal();
+      }
+      if (purpose === 'write' || this.key !== undefined) this.queue.noteQuery(request);
+      return inside(slot);
+    };
+    return this.serve(request, noted, outside);
+  }
+
+  /** Runs statements of the lock in their turn. */
+  statement<T>(purpose: 'lock' | 'renewal', send: () => Promise<T>): Promise<T> {
+    const [level, frame] = purpose === 'lock' ? [this.level, currentFrame()] : [this.queue.root, undefined];
+    return this.serve({ purpose, level, frame, sql: '' }, send, () => Promise.reject(this.refusal()));
+  }
+
+  private async serve<T>(
+    request: Request,
+    inside: (slot: Slot) => Promise<T>,
+    late: () => Promise<T>,
+  ): Promise<T> {
+    const { purpose, level, frame } = request;
+    const isRefused = (): boolean => level.isUndone && purpose !== 'read' && purpose !== 'undo';
+    if (this.isOpen && !isRefused()) {
+      if (purpose !== 'renewal') this.enlist(purpose === 'write');
+      const entering = this.queue.enter(request);
+      const slot = entering instanceof Slot ? entering : await entering;
+      try {
+        if (slot !== undefined && this.isOpen && !isRefused()) {
+          return await runAt({ outer: frame, node: slot }, () => inside(slot));
+        }
+      } finally {
+        if (slot !== undefined) this.queue.leave(slot);
+      }
+    }
+    if (this.isEnding) await this.decided();
+    if (isRefused()) throw this.refusal();
+    return late();
+  }
+
+  /** Makes the commit wait for the nested calls around the running code. */
+  enlist(hasWritten = false): void {
+    this.isSettled = false;
+    const calls: CallNode[] = [];
+    let frame = currentFrame();
+    for (; frame !== undefined; frame = frame.outer) {
+      if (isLevelFrame(frame) && frame.transaction === this && frame.isEntry) break;
+      if (isCall(frame.node)) calls.push(frame.node);
+    }
+    if (frame === undefined) return;
+    for (const call of calls) {
+      if (call.isDone || call.isByHand || call === this.queue.root.call) continue;
+      if (!this.members.has(call)) void call.done().then(() => this.members.delete(call) && this.wake());
+      this.members.set(call, hasWritten || this.members.get(call) === true);
+    }
+  }
+
+  /** Makes the commit wait for work between its queries, until the returned function is called. */
+  waitFor(label: string, hasWritten = false): () => void {
+    const member = { label, isDone: false };
+    this.isSettled = false;
+    this.members.set(member, hasWritten);
+    return () => {
+      if (this.members.delete(member)) this.wake();
+    };
+  }
+
+  /** Begins a savepoint. Resolves to undefined if the transaction was committed first. */
+  begin(isByHand = false, level = this.level): Promise<Level | undefined> {
+    const frame = currentFrame();
+    const begin = async (): Promise<Level> => {
+      const name = this.link.nextSavepoint?.() ?? `lock_level_${(this.savepointCount += 1)}`;
+      const savepoint = new Level(name, level.living, this.queue.top, isByHand);
+      savepoint.call = holderAround(frame);
+      this.queue.top = savepoint;
+      try {
+        await this.link.send?.(`SAVEPOINT ${name}`);
+      } catch (error) {
+        this.pop(savepoint);
+        throw error;
+      }
+      return savepoint;
+    };
+    const purpose = isByHand ? 'begin by hand' : 'begin';
+    return this.serve<Level | undefined>({ purpose, level, frame, sql: '' }, begin, () =>
+      Promise.resolve(undefined),
+    );
+  }
+
+  /** Releases a savepoint, after the queries and savepoints that have begun in it. */
+  async release(level: Level): Promise<void> {
+    await nextTurn();
+    this.stopStreams(level);
+    const release = async (): Promise<void> => {
+      if (level.flaw !== undefined) throw level.flaw;
+      await this.link.send?.(`RELEASE SAVEPOINT ${level.name}`);
+      level.keep();
+      this.pop(level);
+    };
+    const request: Request = { purpose: 'release', level, frame: currentFrame(), sql: '' };
+    await this.serve(request, release, () => Promise.reject(this.refusal()));
+  }
+
+  /**
+   * Begins a savepoint anew, before its own work. While its call waited for a turn, the sibling that had the turn wrote in it as a
+   * guest, and its rollback must not undo that.
+   */
+  async restart(level: Level): Promise<void> {
+    if (level.host === undefined || !level.hasWrites) return;
+    const restart = async (): Promise<void> => {
+      await this.link.send?.(`RELEASE SAVEPOINT ${level.name}`);
+      await this.link.send?.(`SAVEPOINT ${level.name}`);
+      level.passOn();
+    };
+    const request: Request = { purpose: 'release', level, frame: currentFrame(), sql: '' };
+    await this.serve(request, restart, () => Promise.reject(this.refusal()));
+  }
+
+  /** Rolls back a savepoint. Never rejects: if it can't be undone alone, the whole transaction fails. */
+  async undo(level: Level): Promise<void> {
+    if (level.state !== 'open' || level.isUndone) return;
+    level.state = 'undone';
+    this.stopStreams(level);
+    const undo = async (): Promise<void> => {
+      const { savepoints } = this.queue;
+      const undone = savepoints.slice(0, savepoints.indexOf(level) + 1);
+      if (undone.length === 0) return;
+      if (undone.some((each) => !each.isUndone || each.harmsOthers)) {
+        throw this.misuse(
+          'a nested transaction was rolled back, and with it the work of code that ran beside it. Await the nested ' +
+            'transaction first, or send that work through its manager',
+        );
+      }
+      await this.link.send?.(`ROLLBACK TO SAVEPOINT ${level.name}`);
+      await this.link.send?.(`RELEASE SAVEPOINT ${level.name}`);
+      for (const each of undone) this.pop(each);
+      this.hasOrphans ||= undone.length > 1;
+      if (this.queue.wasReadBeside(level)) warnOfRead(this.name);
+      this.link.undone?.();
+    };
+    const request: Request = { purpose: 'undo', level, frame: currentFrame(), sql: '' };
+    const undoOrFail = (): Promise<void> => undo().catch((error: unknown) => this.fail(error as Error));
+    await this.serve(request, undoOrFail, () => Promise.resolve());
+  }
+
+  private pop(level: Level): void {
+    this.queue.top = level.host ?? level;
+    this.link.savepointEnded?.();
+    this.queue.regroup();
+    level.ended.set(level.state === 'kept');
+  }
+
+  /** Runs work in a savepoint, or `afresh` if the transaction was committed first. */
+  async inSavepoint<T>(
+    work: () => Promise<T>,
+    afresh: () => Promise<T>,
+    { captures = false, isByHand = false }: { readonly captures?: boolean; readonly isByHand?: boolean } = {},
+  ): Promise<T> {
+    const level = await this.begin(isByHand);
+    if (level === undefined) return afresh();
+    try {
+      // A query that the work returns may begin only when it is awaited, and that must happen inside the savepoint.
+      const result = await this.enter(() => Promise.resolve(work()), captures, level);
+      await this.release(level);
+      return result;
+    } catch (error) {
+      await this.undo(level);
+      throw error;
+    }
+  }
+
+  /** Runs the method of a transactional call in a level of its own, so that it is undone if it throws. */
+  runCall<T>(
+    work: () => Promise<T>,
+    afresh: () => Promise<T> = () => Promise.reject(this.refusal()),
+  ): Promise<T> {
+    const { frame } = this;
+    const hasLevel = frame?.captures === true && frame.node.call === holderAround(currentFrame());
+    return hasLevel && this.isOpen ? work() : this.inSavepoint(work, afresh, { captures: true });
+  }
+
+  /** Fails the transaction when one of the signals aborts, until the returned function is called. */
+  dependOn(signals: () => readonly AbortSignal[]): () => void {
+    const check = (): void => {
+      const lost = signals().find(({ aborted }) => aborted);
+      if (lost !== undefined) this.fail(lost.reason as Error);
+    };
+    const heard = signals();
+    for (const signal of heard) {
+      // Any number of nested calls may borrow one lock, and Node warns of more than ten listeners.
+      if (this.checks.size > 0) setMaxListeners(0, signal);
+      signal.addEventListener('abort', check);
+    }
+    this.checks.add(check);
+    check();
+    return () => {
+      this.checks.delete(check);
+      for (const signal of heard) signal.removeEventListener('abort', check);
+    };
+  }
+
+  /** Runs after the commit or rollback, the last one first. */
+  onEnd(cleanUp: () => Promise<void> | void): void {
+    this.cleanUps.push(cleanUp);
+  }
+
+  /** Waits for the work that has begun in it, until a turn of the event loop brings no more, or the time is over. */
+  async settle(ttl = 0): Promise<void> {
+    const { queue, members } = this;
+    this.settlingSince ??= performance.now();
+    // A locked method may commit the transaction that it was given.
+    if (members.size > 0) for (const node of nodesOf(currentFrame())) members.delete(node as CallNode);
+    while (this.isOpen && !this.isSettled) {
+      this.isSettled = true;
+      await nextTurn();
+      const hasParts = members.size > 0 || queue.top !== queue.root;
+      if (!hasParts) this.stopStreams(queue.root);
+      const limit = hasParts || queue.hasWaitingWork ? Math.max(ttl, MAX_SETTLE_MS) : MAX_QUERY_LOOP_MS;
+      const left = this.settlingSince + limit - performance.now();
+      this.isSettled = left <= 0 || !(hasParts || queue.isBusy);
+      if (!this.isSettled) await this.nextChange(left);
+    }
+  }
+
+  /**
+   * Takes no more work, because the commit follows. A query may still run: see {@link drain}.
+   *
+   * @throws the transaction must be rolled back instead.
+   */
+  seal(): void {
+    for (const check of this.checks) check();
+    const { savepoints, root } = this.queue;
+    if (root.flaw !== undefined) this.fail(root.flaw);
+    const [call] = [...this.members].find(([member, hasWritten]) => hasWritten && !member.isDone) ?? [];
+    if (call !== undefined || savepoints.some((level) => level.hasWrites)) {
+      const what = call?.label ?? 'a nested transaction';
+      this.fail(
+        this.misuse(
+          `${what} had written in it, and did not end in time. Await it, or start it with afterCommit()`,
+        ),
+      );
+    }
+    if (!this.isOpen) throw this.failure ?? this.refusal();
+    for (const level of savepoints) level.state = 'undone';
+    this.state = 'ending';
+    this.queue.dismiss();
+  }
+
+  /** Resolves when no query runs any more. */
+  async drain(): Promise<void> {
+    while (this.queue.isBusy) {
+      this.stopStreams(this.queue.root);
+      await this.nextChange();
+    }
+  }
+
+  /** For libraries that commit when a callback resolves: runs the work as that callback. Rejects at once after {@link fail}. */
+  async complete<T>(work: () => Promise<T>): Promise<T> {
+    try {
+      const running = this.enter(work, this.link.isApplications !== true);
+      await Promise.race([running, this.decided()]);
+      await this.settle();
+      this.seal();
+      return await running;
+    } catch (error) {
+      this.abandon();
+      throw error;
+    }
+  }
+
+  /** Runs work in a transaction that a library begins and ends around a callback. The work's own error wins. */
+  async within<T, Args extends unknown[]>(
+    begin: (callback: (...args: Args) => Promise<T>) => Promise<T>,
+    work: (...args: Args) => Promise<T>,
+  ): Promise<T> {
+    let running: Promise<T> | undefined;
+    try {
+      const result = await begin((...args) =>
+        this.complete(() => (running = Promise.resolve(work(...args)))),
+      );
+      await this.end(true);
+      return result;
+    } catch (error) {
+      await this.end(false);
+      if (this.failure !== undefined) await running;
+      throw error;
+    }
+  }
+
+  /** Its work has failed, and the rollback follows. */
+  abandon(): void {
+    if (this.isOpen || this.isEnding) this.decide('undone');
+  }
+
+  /** Ends it at once, unless its commit is under way. */
+  fail(cause: Error): void {
+    if (!this.isOpen) return;
+    this.failure = cause;
+    this.decide('undone');
+    this.link.abort?.(cause);
+  }
+
+  /** The database has committed or rolled back. Resolves when the locks that were taken inside are released. */
+  end(isCommitted: boolean): Promise<void> {
+    if (this.isOpen || this.isEnding) this.decide(isCommitted ? 'committed' : 'undone');
+    return (this.ending ??= this.cleanUp());
+  }
+
+  private async cleanUp(): Promise<void> {
+    if (this.cleanUps.length > 0)
+      await Promise.all(
+        this.cleanUps
+          .splice(0)
+          .reverse()
+          .map(async (each) => each()),
+      );
+    for (const level of this.queue.savepoints) level.ended.set(false);
+    this.queue.root.ended.set(this.state === 'committed');
+  }
+
+  private decide(state: 'committed' | 'undone'): void {
+    this.state = state;
+    this.queue.root.state = state === 'committed' ? 'kept' : 'undone';
+    this.hasOrphans ||= this.queue.top !== this.queue.root;
+    this.queue.root.isForgotten = this.key === undefined && !this.hasOrphans;
+    this.queue.dismiss();
+    this.decision.set();
+    this.wake();
+  }
+
+  /** The error of work that comes too late. */
+  refusal(): Error {
+    const { failure, key } = this;
+    const advice = 'Await it, or start work that must outlive the call, such as a retry, with outsideLocks()';
+    if (failure instanceof LockLostError) {
+      const context = { key: failure.key, strategy: failure.strategy, cause: failure };
+      return new LockLostError(
+        `${failure.reason}. A later write was refused: only work in outsideLocks() outlives a lock`,
+        context,
+      );
+    }
+    const end = this.state === 'committed' ? 'has ended' : 'was rolled back';
+    const message = `This work came too late: its ${this.name} ${end}. ${advice}.`;
+    return failure ?? new LockNotOwnedError(message, { key });
+  }
+
+  misuse(reason: string): LockConfigurationError {
+    const { key } = this;
+    return new LockConfigurationError(`The ${this.name} could not be committed: ${reason}.`, { key });
+  }
+
+  private get name(): string {
+    return this.key === undefined ? 'transaction' : `transaction of the lock on "${this.key}"`;
+  }
+
+  /** An unread stream would never end. */
+  private stopStreams(level: Level): void {
+    for (const { request, stop } of this.queue.running) if (request.level.isInside(level)) stop?.();
+  }
+
+  private async nextChange(limit?: number): Promise<void> {
+    const timer = limit === undefined ? undefined : setTimeout(() => this.wake(), limit);
+    await (this.changed ??= new Latch()).promise;
+    clearTimeout(timer);
+  }
+
+  /** Makes the waits of the commit look again. */
+  wake(): void {
+    this.changed?.set();
+    this.changed = undefined;
+  }
+}
+
+function warnOfRead(transaction: string): void {
+  new Logger('DistributedLock').warn(
+    `In the ${transaction}, a query runner has rolled back changes that a read beside it may have seen. Use ` +
+      "dataSource.transaction(…) in place of startTransaction(), or read through the runner's manager.",
+  );
+}
+
+/** How long a commit waits for nested calls and savepoints, unless the `ttl` is longer. */
+const MAX_SETTLE_MS = 10_000;
+
+/** How long a commit waits for one un-awaited query after another. The rest of them runs outside. */
+const MAX_QUERY_LOOP_MS = 2_000;
+
+/** How long a running query may delay the rollback of a failed transaction, before it is ended by force. */
+export const LAST_QUERY_LIMIT_MS = 100;
