@@ -1,5 +1,5 @@
 import type { EventEmitter } from 'node:events';
-import { getDataSourceToken } from '@nestjs/typeorm';
+import * as nestTypeorm from '@nestjs/typeorm';
 import type { DataSource, QueryRunner } from 'typeorm';
 import { warnOfMissingMembers } from '../../../contracts/private-members.js';
 import type { RunnerTransaction } from '../joining/runner-link.js';
@@ -277,7 +277,7 @@ const SHORT_POOL_LIMIT_MS = 20;
 
 function findDataSource(nest: StrategyContext, name: string | undefined): DataSource {
   try {
-    return nest.get<DataSource>(getDataSourceToken(name));
+    return nest.get<DataSource>(nestTypeorm.getDataSourceToken(name));
   } catch (error) {
     const [what, how] = name === undefined ? ['', ''] : [` named "${name}"`, ` with name: '${name}'`];
     throw new LockConfigurationError(
