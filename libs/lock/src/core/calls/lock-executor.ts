@@ -14,6 +14,7 @@ import {
 } from '../../contracts/lock-error.js';
 import { eventOf } from '../../contracts/lock-events.js';
 import { ADD_TRANSACTIONS } from '../../contracts/lock-transactions.js';
+import { warnOfOtherVersion } from '../../contracts/shared-by-copies.js';
 import { currentFrame, livingFrame, nodesOf, runAt } from '../tree/frames.js';
 import { isLevelFrame } from '../../transactions/transaction.js';
 import { Batches } from './batches/batches.js';
@@ -48,6 +49,7 @@ export class LockExecutor {
   private readonly batches: Batches;
 
   constructor(private readonly app: LockExecutorParts) {
+    warnOfOtherVersion();
     this.acquirer = new LockAcquirer(app);
     this.batches = new Batches({
       acquirer: this.acquirer,

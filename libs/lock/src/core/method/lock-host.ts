@@ -4,7 +4,7 @@ import type { LockCall } from '../calls/lock-call.js';
 import type { LockExecutor } from '../calls/lock-executor.js';
 import { LOCK_DEFAULTS, type LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
 
 /** The longest time that a call waits for the module while the application starts, in milliseconds. */
 const MAX_START_WAIT = 30_000;
@@ -58,7 +58,7 @@ export class LockHost {
 }
 
 /** The injection token of {@link LockHost}. A class, because the mocker in Nest's documentation mocks nothing else. */
-export const LOCK_HOST = sharedByCopies<new () => object>('host-token', () => class LockHostToken {});
+export const LOCK_HOST = sharedByAllVersions<new () => object>('host-token', () => class LockHostToken {});
 
 /**
  * The property of an object that has its host. A symbol can't collide with a member. Nest prints its text when it finds no host to

@@ -4,7 +4,7 @@
  */
 import { randomUUID } from 'node:crypto';
 import type { ModulesContainer } from '@nestjs/core';
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
 
 const CRON = 'SCHEDULE_CRON_OPTIONS';
 const INTERVAL = 'SCHEDULE_INTERVAL_OPTIONS';
@@ -81,7 +81,7 @@ export function missingForTicks(
   return 'timeout' in Object(Reflect.getMetadata(INTERVAL, method)) ? [] : [`${INTERVAL}.timeout`];
 }
 
-const gated = sharedByCopies('gated-explorers', () => new WeakSet<Explorer>());
+const gated = sharedByAllVersions('gated-explorers', () => new WeakSet<Explorer>());
 
 /**
  * Makes the scheduler ask a method's gate before each call. It changes the explorer's class, because its object may not be made

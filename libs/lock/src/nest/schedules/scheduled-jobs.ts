@@ -15,7 +15,7 @@ import { LockBusyError, LockConfigurationError, LockUnavailableError } from '../
 import { eventOf, type LockEvents } from '../../contracts/lock-events.js';
 import { checkKey, MAX_KEY_BYTES, withLowerCaseUuids } from '../../contracts/lock-key.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
 import { isOverridden, tickKeyOf } from '../../core/method/exclusive-job.decorator.js';
 import { hostOf, type Host, type LockedMethod } from '../../core/method/lock-host.js';
 import { classOf, methodsOf, providedBy } from '../module/locked-methods.js';
@@ -64,7 +64,7 @@ export class OpenClaims {
   }
 }
 
-const applications = sharedByCopies('job-applications', () => new WeakMap<Host, JobApplication>());
+const applications = sharedByAllVersions('job-applications', () => new WeakMap<Host, JobApplication>());
 
 /** Must be called before the hooks `onModuleInit`, in which the scheduler finds its methods. */
 export function claimTicks(application: JobApplication): void {
