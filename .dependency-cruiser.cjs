@@ -51,7 +51,6 @@ const FOLDERS = {
 const UPWARDS = {
   contracts: ['transactions'],
   core: ['transactions'],
-  sql: ['data-layers/typeorm'],
   transactions: ['data-layers/clients'],
   'data-layers/clients': ['core'],
   'data-layers/typeorm': ['data-layers/cls'],

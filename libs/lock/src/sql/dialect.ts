@@ -4,7 +4,6 @@ import type { LockIdentity, LockTable } from './lock-table.js';
 import { LATEST_SCHEMA_VERSION, type LockSchema } from './lock-schema.js';
 import { type StatementResult, type Statements, valueOf } from './script.js';
 import type { SqlDatabase } from './sql-database.js';
-import type { Driver } from '../data-layers/typeorm/drivers/driver.js';
 import type { Oversight } from './oversight.js';
 
 /**
@@ -15,7 +14,6 @@ import type { Oversight } from './oversight.js';
 export abstract class Dialect {
   abstract readonly sql: SqlDatabase;
   abstract readonly schema: LockSchema;
-  abstract readonly driver: Driver;
   abstract readonly oversight: Oversight;
   /** Which servers can lock, and why similar ones can't, for messages. */
   abstract readonly servers: string;
@@ -60,6 +58,8 @@ export abstract class Dialect {
   /** Whether the transaction, and with it the lock, is gone after this error. `depth`: 1 outside of nested transactions. */
   abstract endsTransaction(error: unknown, depth: number, grant: Grant): boolean;
 
+  /** Whether the server rejected a statement and goes on, so that it certainly wasn't done. */
+  abstract isRefusal(error: unknown): boolean;
   /** Whether a transaction without fences calls procedures of the lock table. `isAdopted`: the application has begun it. */
   abstract needsProcedures(isAdopted: boolean): boolean;
 

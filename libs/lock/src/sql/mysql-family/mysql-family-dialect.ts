@@ -2,12 +2,10 @@ import { unwrapped } from '../failures.js';
 import type { LockTable } from '../lock-table.js';
 import { DEADLOCK, literal, LOCK_TABLE_FULL, LOCK_WAIT_TIMEOUT, NOW, OLD_SNAPSHOT } from './mysql-family.js';
 import type { StatementResult } from '../script.js';
-import { MYSQL2 } from '../../data-layers/typeorm/drivers/mysql2.js';
 import { Dialect, type Grant, type LockedRow, type RowQuery } from '../dialect.js';
 
 /** What MariaDB and MySQL have in common. The lock's row in the lock table is the lock. The row of an entity is locked after it. */
 export abstract class MysqlFamilyDialect extends Dialect {
-  readonly driver = MYSQL2;
   readonly rollback = `CALL ${this.table.end}(FALSE)`;
 
   answersCommit({ rows: [row] }: StatementResult): boolean {
@@ -27,7 +25,20 @@ export abstract class MysqlFamilyDialect extends Dialect {
     if (errno === LOCK_WAIT_TIMEOUT) return rollsBackOnTimeout;
     return errno === DEADLOCK || errno === OLD_SNAPSHOT || errno === LOCK_TABLE_FULL;
   }
+
+  isRefusal(error: unknown): boolean {
+    return isRefusal(error);
+  }
 }
+
+/** See {@link Dialect.isRefusal}. */
+export function isRefusal(error: unknown): boolean {
+  const { fatal, sqlState, errno } = unwrapped(error);
+  return fatal !== true && typeof sqlState === 'string' && errno !== IDLE_TOO_LONG;
+}
+
+/** MySQL sends it before it closes the connection, so it can look like the answer to a statement. */
+const IDLE_TOO_LONG = 4031;
 
 /** The end of a SELECT that locks the row of an entity. */
 export function fromLockedRow(row: LockedRow): string {

@@ -1,3 +1,4 @@
+import { setTimeout as pause } from 'node:timers/promises';
 import { OLDEST_MYSQL } from '../databases.js';
 import type { Fence } from '../fence.js';
 import { partOf } from '../lock-table.js';
@@ -15,10 +16,13 @@ import {
   type Statements,
   valueOf,
 } from '../script.js';
-import { MYSQL2 } from '../../data-layers/typeorm/drivers/mysql2.js';
-import { pause } from '../../data-layers/typeorm/connections/wait-limit.js';
 import type { LockedRow, LockWish, RowQuery } from '../dialect.js';
-import { fromLockedRow, MysqlFamilyDialect, selectRow } from '../mysql-family/mysql-family-dialect.js';
+import {
+  fromLockedRow,
+  isRefusal,
+  MysqlFamilyDialect,
+  selectRow,
+} from '../mysql-family/mysql-family-dialect.js';
 import { MysqlOversight } from './mysql-oversight.js';
 
 /**
@@ -129,7 +133,7 @@ export class MysqlDialect extends MysqlFamilyDialect {
       const results = await session
         .run(this.callGrant(wish, way), Math.max(left(), MIN_INSERT_MS))
         .catch(async (error: unknown) => {
-          if (this.driver.isRefusal(error)) await session.run(`DO RELEASE_LOCK(${creatorOf(id)})`);
+          if (isRefusal(error)) await session.run(`DO RELEASE_LOCK(${creatorOf(id)})`);
           throw error;
         });
       if (this.tokenOf(results) !== 0) return results;
@@ -210,7 +214,7 @@ function timed(script: Script, ttl: number = Infinity): Script {
     const run: ScriptSession['run'] = async (...statement) => {
       const sentAfter = performance.now() - startedAt;
       const results = await session.run(...statement).catch((cause: unknown) => {
-        const wasPaused = sentAfter - elapsed >= ttl && !MYSQL2.isRefusal(cause);
+        const wasPaused = sentAfter - elapsed >= ttl && !isRefusal(cause);
         throw wasPaused ? new Busy('this process was paused in its turn', { cause }) : cause;
       });
       elapsed =

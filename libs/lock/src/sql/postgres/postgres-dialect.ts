@@ -1,3 +1,4 @@
+import { unwrapped } from '../failures.js';
 import type { Fence } from '../fence.js';
 import { isAscii, partOf } from '../lock-table.js';
 import {
@@ -21,7 +22,6 @@ import {
 } from './postgres-routines.js';
 import { POSTGRES_SCHEMA } from './postgres-schema.js';
 import type { StatementResult } from '../script.js';
-import { PG } from '../../data-layers/typeorm/drivers/pg.js';
 import { Dialect, inSavepoint, type LockedRow, type LockWish, UNDO_SAVEPOINT } from '../dialect.js';
 import { PostgresOversight } from './postgres-oversight.js';
 
@@ -29,7 +29,6 @@ import { PostgresOversight } from './postgres-oversight.js';
 export class PostgresDialect extends Dialect {
   readonly sql = POSTGRES;
   readonly schema = POSTGRES_SCHEMA;
-  readonly driver = PG;
   readonly oversight = new PostgresOversight(this.table);
   readonly servers =
     'PostgreSQL 12 or later. Databases that only speak its protocol may lack its advisory locks.';
@@ -146,9 +145,20 @@ export class PostgresDialect extends Dialect {
   // PostgreSQL frees the locks of a transaction when a statement fails in it, not when it is rolled back. In a savepoint,
   // only those that were taken since.
   endsTransaction(error: unknown, depth: number): boolean {
-    return depth === 1 && this.driver.isRefusal(error);
+    return depth === 1 && this.isRefusal(error);
+  }
+
+  isRefusal(error: unknown): boolean {
+    const { severity, code } = unwrapped(error) as { readonly severity?: string; readonly code?: string };
+    return severity !== undefined && !SESSION_ENDED.test([severity, code].join(' '));
   }
 }
+
+/**
+ * Errors after which the server ends the session. Their codes count as well, because the server translates the severity:
+ * `ERROR` is `FEHLER` or `오류` with another `lc_messages`.
+ */
+const SESSION_ENDED = /^(FATAL|PANIC) | (57P|25P0[34])/;
 
 // A stricter level would take its snapshot before the wait, and the method would read old data.
 const BEGIN = 'BEGIN ISOLATION LEVEL READ COMMITTED';

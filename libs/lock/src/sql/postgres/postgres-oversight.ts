@@ -1,8 +1,7 @@
 import type { LockIdentity, LockTable } from '../lock-table.js';
-import { literal, NOW } from './postgres.js';
+import { literal, NOW, tagOf } from './postgres.js';
 import { grantKey } from './postgres-routines.js';
 import { currentAdvisoryKey } from './postgres-schema.js';
-import { tagOf } from '../../data-layers/typeorm/drivers/pg.js';
 import type { Oversight } from '../oversight.js';
 
 export class PostgresOversight implements Oversight {

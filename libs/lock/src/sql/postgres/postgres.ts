@@ -36,6 +36,11 @@ export const POSTGRES: SqlDatabase = {
   },
 };
 
+/** Marks the lock's statements. Behind PgBouncer, the driver's number of a session is not the server's, so only this finds them. */
+export function tagOf(session: number | null | undefined): string {
+  return `/* session ${session} */`;
+}
+
 /** The statements around it limit its wait. */
 export function writeFence({ path }: LockTable, { id, name, token }: Fence, now: string = NOW): string {
   return `INSERT INTO ${path} AS l (id, name, token, fenced_by, taken_at)

@@ -4,7 +4,7 @@ import { errorText } from '../../../sql/failures.js';
 import type { Script, StatementResult, Statements } from '../../../sql/script.js';
 import type { Borrower, ConnectionGate } from './connection-gate.js';
 import type { Dialect, Grant } from '../../../sql/dialect.js';
-import type { DriverConnection, ResultListener } from '../drivers/driver.js';
+import type { Driver, DriverConnection, ResultListener } from '../drivers/driver.js';
 import { LimitOver, WaitLimit, within } from './wait-limit.js';
 
 export type Gate = ConnectionGate<PooledConnection>;
@@ -13,6 +13,7 @@ export type Gate = ConnectionGate<PooledConnection>;
 interface ConnectionDatabase {
   readonly dataSource: DataSource;
   readonly dialect: Dialect;
+  readonly driver: Driver;
   ask(statements: Statements, limit: number, poolLimit?: number): Promise<readonly StatementResult[]>;
 }
 
@@ -42,7 +43,7 @@ export class PooledConnection {
     private readonly onFree: (usable: Promise<void>) => void,
     private readonly gate?: Gate,
   ) {
-    this.driver = database.dialect.driver.wrap(driverConnection);
+    this.driver = database.driver.wrap(driverConnection);
     if (gate !== undefined) gate.connected += 1;
     for (const [emitter, event] of this.driver.endEvents) emitter.on(event, this.listener);
   }
@@ -75,7 +76,7 @@ export class PooledConnection {
         : this.untilPlayed(answer, limit, wait));
     } catch (error) {
       const isCancelled = wait.reason !== undefined && (await this.cancel(answer));
-      if (!isCancelled && !this.database.dialect.driver.isRefusal(error)) this.destroy(errorText(error));
+      if (!isCancelled && !this.database.dialect.isRefusal(error)) this.destroy(errorText(error));
       throw error;
     }
   }

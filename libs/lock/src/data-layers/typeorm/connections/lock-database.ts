@@ -16,14 +16,18 @@ import { dialectOf, needsVersion } from './dialect-of.js';
 import type { Dialect } from '../../../sql/dialect.js';
 import { joinQueries, type Runners } from '../joining/joined-queries.js';
 import { checkDriverInternals, SpareConnection } from './spare-connection.js';
+import type { Driver } from '../drivers/driver.js';
+import { MYSQL2 } from '../drivers/mysql2.js';
+import { PG } from '../drivers/pg.js';
 import { TableCheck } from '../table/table-check.js';
 import { pause, WaitLimit } from './wait-limit.js';
 
 /** The database of one data source, as the lock uses it. */
 export class LockDatabase {
   readonly dataSource: DataSource;
-  /** Only its driver is certain before {@link identify}. */
+  /** On MySQL and MariaDB, a guess until {@link identify}. */
   dialect: Dialect;
+  readonly driver: Driver;
   readonly strategy: string;
   readonly table: TableCheck;
   readonly purge: TablePurge;
@@ -50,6 +54,7 @@ export class LockDatabase {
     const dataSource = findDataSource(nest, name);
     this.dataSource = dataSource;
     this.dialect = dialectOf(dataSource, user);
+    this.driver = this.dialect.sql.family === 'postgres' ? PG : MYSQL2;
     this.isIdentified = !needsVersion(dataSource);
     const { isolationLevel = 'READ COMMITTED' } = dataSource.options as { readonly isolationLevel?: string };
     if (isolationLevel !== 'READ COMMITTED' && !tuning.overridesIsolation) {
@@ -61,7 +66,7 @@ export class LockDatabase {
       );
     }
     this.runners = joinQueries(dataSource);
-    this.spare = new SpareConnection(dataSource, this.dialect.driver);
+    this.spare = new SpareConnection(dataSource, this.driver);
     this.table = new TableCheck(this);
     if (user === 'typeormLock()') purgeAges.set(dataSource, tuning.purgeAge);
     const query = async (statement: string): Promise<StatementResult['rows']> =>
@@ -201,7 +206,7 @@ export class LockDatabase {
     checkDriverInternals(this.dataSource);
     const loss =
       'A contended lock takes one more round trip, and a statement that ends the transaction of a lock may go unnoticed.';
-    warnOfMissingMembers(this.dataSource, this.dialect.driver.name, missingMembers, loss);
+    warnOfMissingMembers(this.dataSource, this.driver.name, missingMembers, loss);
   }
 
   /** Whether the server runs a query in a transaction that began at least `age` milliseconds ago. */

@@ -227,7 +227,7 @@ export class LockSession implements ConnectionGuard {
       }
       return answer;
     } catch (error) {
-      if (this.database.dialect.driver.isRefusal(error)) this.heard(sentAt);
+      if (this.database.dialect.isRefusal(error)) this.heard(sentAt);
       this.judge(error, isInOwnSavepoint);
       throw error;
     }

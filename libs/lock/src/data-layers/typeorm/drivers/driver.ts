@@ -6,8 +6,6 @@ export interface Driver {
   readonly name: string;
   /** The driver's side of a connection that a query runner has. */
   wrap(connection: unknown): DriverConnection;
-  /** Whether the server rejected a statement and goes on, so that it certainly wasn't done. */
-  isRefusal(error: unknown): boolean;
 }
 
 export type ResultListener = (result: StatementResult) => void;

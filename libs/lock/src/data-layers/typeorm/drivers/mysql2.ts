@@ -1,6 +1,5 @@
 import type { EventEmitter } from 'node:events';
 import type { Socket } from 'node:net';
-import { unwrapped } from '../../../sql/failures.js';
 import type { StatementResult } from '../../../sql/script.js';
 import { type Driver, type DriverConnection, KEEP_ALIVE_DELAY } from './driver.js';
 
@@ -57,11 +56,6 @@ export const MYSQL2: Driver = {
       },
     };
   },
-
-  isRefusal(error: unknown): boolean {
-    const { fatal, sqlState, errno } = unwrapped(error);
-    return fatal !== true && typeof sqlState === 'string' && errno !== IDLE_TOO_LONG;
-  },
 };
 
 type Callback = (error: Error | null, rows?: unknown, fields?: readonly unknown[]) => void;
@@ -75,9 +69,6 @@ function hasSeveralResults(fields: readonly unknown[] | undefined): boolean {
 function resultOf(rows: unknown): StatementResult {
   return { command: '', rows: Array.isArray(rows) ? (rows as StatementResult['rows']) : [] };
 }
-
-/** MySQL sends it before it closes the connection, so it can look like the answer to a statement. */
-const IDLE_TOO_LONG = 4031;
 
 /** What is used of a connection of `mysql2`, so that its types are not needed to install the library. */
 interface Mysql2Connection extends EventEmitter {

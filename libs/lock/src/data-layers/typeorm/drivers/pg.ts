@@ -3,7 +3,7 @@ import type { Socket } from 'node:net';
 import { listenToCommands } from './pg-commands.js';
 import { missingMembers } from '../../../contracts/private-members.js';
 import { LONGEST_TIMER } from '../../../contracts/lock-call-options.js';
-import { unwrapped } from '../../../sql/failures.js';
+import { tagOf } from '../../../sql/postgres/postgres.js';
 import { type Driver, type DriverConnection, KEEP_ALIVE_DELAY } from './driver.js';
 
 export const PG: Driver = {
@@ -55,20 +55,10 @@ export const PG: Driver = {
       },
     };
   },
-
-  isRefusal(error: unknown): boolean {
-    const { severity, code } = unwrapped(error) as { readonly severity?: string; readonly code?: string };
-    return severity !== undefined && !SESSION_ENDED.test([severity, code].join(' '));
-  },
 };
 
 /** The native client lacks some of them. */
 const PRIVATE_MEMBERS = ['connection', 'readyForQuery', 'processID'];
-
-/** Marks the lock's statements. Behind PgBouncer, the driver's number of a session is not the server's, so only this finds them. */
-export function tagOf(session: number | null | undefined): string {
-  return `/* session ${session} */`;
-}
 
 /** What the server said of each connection after its last query: `I` when no transaction is open. */
 const statuses = new WeakMap<EventEmitter, string>();
@@ -76,12 +66,6 @@ const statuses = new WeakMap<EventEmitter, string>();
 function readStatus(this: EventEmitter, { status }: { readonly status: string }): void {
   statuses.set(this, status);
 }
-
-/**
- * Errors after which the server ends the session. Their codes count as well, because the server translates the severity:
- * `ERROR` is `FEHLER` or `오류` with another `lc_messages`.
- */
-const SESSION_ENDED = /^(FATAL|PANIC) | (57P|25P0[34])/;
 
 /** What is used of a client of `pg`, so that its types are not needed to install the library. */
 interface PgClient extends EventEmitter {

@@ -150,7 +150,7 @@ export class Acquisition {
           continue;
         }
         if (failure !== 'busy' && failure !== 'deadlock') {
-          if (this.read === undefined || !database.dialect.driver.isRefusal(error))
+          if (this.read === undefined || !database.dialect.isRefusal(error))
             throw database.failure(error, this.request.key);
           // Only an attempt without the query shows whether that was refused.
           this.read = undefined;
