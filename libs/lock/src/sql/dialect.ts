@@ -37,8 +37,8 @@ export abstract class Dialect {
   abstract begin(wish: LockWish, isOpen: boolean): Statements;
   /** Commits, begins the next call's transaction, and takes its lock if that is free. */
   abstract commitAndTry(wish: LockWish): Statements;
-  /** Takes the lock in an open transaction. `isApplications`: the application began it, with any isolation level. */
-  abstract join(wish: LockWish, isApplications: boolean): Statements;
+  /** Takes the lock in an open transaction. `isAdopted`: the application began it, with any isolation level. */
+  abstract join(wish: LockWish, isAdopted: boolean): Statements;
   /** Makes the server end an application's open transaction if it is silent for `ttl`. Answers a {@link Grant}. */
   abstract adopt(ttl: number): Statements;
   /** Undoes what {@link adopt} and {@link join} did to the session, unless the end of the transaction does. */

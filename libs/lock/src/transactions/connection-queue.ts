@@ -4,12 +4,12 @@ import { Level } from './level.js';
 import { isInCycle, MAX_STANDSTILL_MS, noteProgress, noteWait } from '../core/tree/waits.js';
 
 /** What code wants the connection for. */
-export interface Request {
+export interface ConnectionRequest {
   /**
-   * `lock` takes a lock or writes a fence. `undo` and `renewal` come before all others, whichever level has the connection. A
-   * renewal doesn't count as work.
+   * `lock` takes a lock or writes a fence. `undo` and `first` come before all others, whichever level has the connection. `first`
+   * doesn't count as work of the application.
    */
-  readonly purpose: 'read' | 'write' | 'lock' | 'begin' | 'begin by hand' | 'release' | 'undo' | 'renewal';
+  readonly purpose: 'read' | 'write' | 'lock' | 'begin' | 'manual begin' | 'release' | 'undo' | 'first';
   readonly level: Level;
   readonly frame: Frame | undefined;
   readonly sql: string;
@@ -23,13 +23,13 @@ export class Slot implements TreeNode {
   stop: (() => void) | undefined;
 
   constructor(
-    readonly request: Request,
+    readonly request: ConnectionRequest,
     readonly around: readonly TreeNode[],
   ) {}
 }
 
-interface Waiter extends Wait {
-  readonly request: Request;
+interface QueuedRequest extends Wait {
+  readonly request: ConnectionRequest;
   readonly admit: (slot: Slot | undefined) => void;
 }
 
@@ -45,7 +45,7 @@ export class ConnectionQueue {
   /** The level that has the connection. */
   top = this.root;
   readonly running = new Set<Slot>();
-  private waiters = new Map<Level | 'first', Set<Waiter>>();
+  private waiters = new Map<Level | 'first', Set<QueuedRequest>>();
   /**
    * Reads beside a savepoint that their call has begun by hand. They may belong to it, or to a method whose listener has begun it.
    * So its rollback fails the transaction only if a write to its tables follows.
@@ -69,7 +69,7 @@ export class ConnectionQueue {
 
   get hasWaitingWork(): boolean {
     for (const waiters of this.waiters.values()) {
-      for (const { request } of waiters) if (request.purpose !== 'renewal') return true;
+      for (const { request } of waiters) if (request.purpose !== 'first') return true;
     }
     return false;
   }
@@ -82,13 +82,13 @@ export class ConnectionQueue {
   }
 
   /** The slot must end with {@link leave}. Resolves to undefined after {@link dismiss}. */
-  enter(request: Request): Slot | Promise<Slot | undefined> {
+  enter(request: ConnectionRequest): Slot | Promise<Slot | undefined> {
     const isFree = this.isBusy
-      ? request.purpose !== 'renewal' && nodesOf(request.frame).some((node) => this.running.has(node as Slot))
+      ? request.purpose !== 'first' && nodesOf(request.frame).some((node) => this.running.has(node as Slot))
       : this.hasRight(request);
     if (isFree) return this.occupy(request);
     return new Promise((resolve) => {
-      const waiter: Waiter = {
+      const waiter: QueuedRequest = {
         request,
         blockers: () => (this.hasRight(request) ? [] : [this.top]),
         admit(slot) {
@@ -108,7 +108,7 @@ export class ConnectionQueue {
     noteProgress(slot.around, -1);
     // Guests don't count, or a loop of reads would keep a write out for ever.
     const { purpose } = slot.request;
-    if (purpose !== 'renewal' && (!isQuery(purpose) || this.hasRight(slot.request)))
+    if (purpose !== 'first' && (!isQuery(purpose) || this.hasRight(slot.request)))
       this.idleSince = performance.now();
     this.admitNext();
     this.onChange();
@@ -131,7 +131,7 @@ export class ConnectionQueue {
   }
 
   /** Notes which savepoints can't be rolled back any more without harm to the code that sends this query. */
-  noteQuery(request: Request): void {
+  noteQuery(request: ConnectionRequest): void {
     if (this.top === this.root) return;
     if (request.purpose === 'write') this.top.noteWrite(request.level, request.sql);
     else this.noteRead(request);
@@ -148,7 +148,7 @@ export class ConnectionQueue {
     return this.doubtfulReads.some(([reader, level]) => level === savepoint && !reader.isUndone);
   }
 
-  private noteRead(request: Request): void {
+  private noteRead(request: ConnectionRequest): void {
     const { level: reader, sql } = request;
     const seen = this.seenBy(request);
     for (const level of this.savepoints) {
@@ -164,30 +164,30 @@ export class ConnectionQueue {
   }
 
   /** The savepoints of other code whose writes a read can see. */
-  private seenBy({ level: reader, sql, frame }: Request): readonly Level[] {
+  private seenBy({ level: reader, sql, frame }: ConnectionRequest): readonly Level[] {
     const isOwn = (level: Level): boolean =>
-      reader.isInside(level) || (level.isByHand && level.call === holderAround(frame));
+      reader.isInside(level) || (level.isManual && level.call === holderAround(frame));
     return this.savepoints.filter((level) => !isOwn(level) && level.showsWritesTo(sql));
   }
 
-  private hasRight(request: Request): boolean {
+  private hasRight(request: ConnectionRequest): boolean {
     const place = placeOf(request);
     return place === 'first' || place === this.top;
   }
 
-  private add(waiter: Waiter): void {
+  private add(waiter: QueuedRequest): void {
     const place = placeOf(waiter.request);
-    this.waiters.set(place, (this.waiters.get(place) ?? new Set<Waiter>()).add(waiter));
+    this.waiters.set(place, (this.waiters.get(place) ?? new Set<QueuedRequest>()).add(waiter));
   }
 
-  private occupy(request: Request): Slot {
+  private occupy(request: ConnectionRequest): Slot {
     const slot = new Slot(request, nodesOf(request.frame));
     this.running.add(slot);
     noteProgress(slot.around, 1);
     return slot;
   }
 
-  private admit(waiter: Waiter): void {
+  private admit(waiter: QueuedRequest): void {
     for (const [place, waiters] of this.waiters) {
       if (waiters.delete(waiter) && waiters.size === 0) this.waiters.delete(place);
     }
@@ -220,22 +220,22 @@ export class ConnectionQueue {
   }
 
   /** Milliseconds for which the newest savepoint must be idle before a request enters it. */
-  private patienceOf(request: Request): number {
+  private patienceOf(request: ConnectionRequest): number {
     const { purpose, sql } = request;
-    const { isByHand, hasGuests } = this.top;
+    const { isManual, hasGuests } = this.top;
     if (purpose === 'release' || isSavepointStatement(sql)) return Infinity;
     if (purpose === 'read' && this.seenBy(request).length === 0) return 0;
-    if (purpose === 'begin by hand' || !(isByHand || isQuery(purpose))) return SAVEPOINT_PATIENCE_MS;
+    if (purpose === 'manual begin' || !(isManual || isQuery(purpose))) return SAVEPOINT_PATIENCE_MS;
     if (hasGuests) return 0;
-    return isByHand ? BY_HAND_PATIENCE_MS : QUERY_PATIENCE_MS;
+    return isManual ? BY_HAND_PATIENCE_MS : QUERY_PATIENCE_MS;
   }
 }
 
-function placeOf({ purpose, level }: Request): Level | 'first' {
-  return purpose === 'undo' || purpose === 'renewal' ? 'first' : level.living;
+function placeOf({ purpose, level }: ConnectionRequest): Level | 'first' {
+  return purpose === 'undo' || purpose === 'first' ? 'first' : level.living;
 }
 
-function isQuery(purpose: Request['purpose']): boolean {
+function isQuery(purpose: ConnectionRequest['purpose']): boolean {
   return purpose === 'read' || purpose === 'write';
 }
 

@@ -28,12 +28,12 @@ export class Level implements TreeNode {
   /** The tables that were written while it had the connection. Undefined stands for unknown ones. */
   private tables: Set<string | undefined> | undefined;
 
-  /** @param isByHand - whether it was begun by `startTransaction()`, so that its code has no frame of its own */
+  /** @param isManual - whether it was begun by `startTransaction()`, so that its code has no frame of its own */
   constructor(
     readonly name = '',
     readonly parent?: Level,
     readonly host?: Level,
-    readonly isByHand = false,
+    readonly isManual = false,
   ) {
     this.root = parent?.root ?? this;
   }

@@ -43,20 +43,20 @@ export class Snapshot {
 
   /** @param showsSql - whether the client sends the text that {@link admit} returns */
   constructor(
-    private readonly tree: Transaction,
+    private readonly transaction: Transaction,
     private readonly showsSql: boolean,
   ) {}
 
   /** The running calls that took their locks after the begin, the innermost first. */
   get laterHolders(): readonly HoldingCall[] {
-    return [...callsAround(), ...(this.tree.callsByHand as Set<HoldingCall>)].filter(
+    return [...callsAround(), ...(this.transaction.acquiredCalls as Set<HoldingCall>)].filter(
       (call) => call.isHolding && !this.around.includes(call),
     );
   }
 
   /** The transaction has got a lock after its snapshot. */
   async noteLateLock(key: string): Promise<void> {
-    this.closedViews = await closedViewsOf(this.tree);
+    this.closedViews = await closedViewsOf(this.transaction);
     this.isOld = true;
     this.lateKeys.add(key);
   }
@@ -74,7 +74,7 @@ export class Snapshot {
     const [old] = await fences.read(select);
     if (old === undefined) {
       // In an older transaction, the row of another holder may have come and gone.
-      const mayBePurged = performance.now() - this.tree.begunAt >= MIN_PURGE_AGE_MS;
+      const mayBePurged = performance.now() - this.transaction.begunAt >= MIN_PURGE_AGE_MS;
       // A locking read of a missing row would lock its gap, and the inserts of two new keys would deadlock.
       return !mayBePurged && Number((await fences.write({ ...fence, token: 0 }))?.['seen']) === 0;
     }
@@ -130,12 +130,12 @@ const ASK_VIEWS = `SELECT table_name AS name, view_definition AS query, is_updat
  * The views that answer a locking read from the snapshot: those with a subquery or union, those that are copied into a temporary
  * table, and those over such a view. A view counts, too, if the user may not see its query. Asks the database once.
  */
-async function closedViewsOf(tree: Transaction): Promise<readonly string[]> {
-  const { source = tree } = tree.link;
+async function closedViewsOf(transaction: Transaction): Promise<readonly string[]> {
+  const { source = transaction } = transaction.link;
   const known = knownViews.get(source);
   if (known !== undefined) return known;
   const ask = async (sql: string): Promise<Rows> =>
-    rowsOf(await tree.statement('renewal', async () => tree.link.send?.(sql)));
+    rowsOf(await transaction.sendFirst(async () => transaction.link.send?.(sql)));
   const queries = new Map<string, string>();
   const closed = new Set<string>();
   for (const row of await ask(ASK_VIEWS)) {

@@ -3,7 +3,7 @@ import { setImmediate } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
 import { LockConfigurationError, LockLostError, LockNotOwnedError } from '../contracts/lock-error.js';
 import { isRead } from '../sql/statements.js';
-import { ConnectionQueue, Slot, type Request } from './connection-queue.js';
+import { ConnectionQueue, Slot, type ConnectionRequest } from './connection-queue.js';
 import {
   currentFrame,
   holderAround,
@@ -21,11 +21,10 @@ import { Latch } from '../core/tree/waits.js';
 const nextTurn = setImmediate;
 
 /** What a transaction needs of the code that has its connection. */
-export interface TransactionLink {
+export interface Link {
   /** The data source or transaction host. Queries find their transaction by it. */
   readonly source?: object;
-  /** Whether the application began it, and not a locked call. */
-  readonly isApplications?: boolean;
+  readonly begunBy: 'lock' | 'application';
   /** Sends a statement at once. */
   send?(sql: string): Promise<unknown>;
   /** Rolls back now, though the work still runs. */
@@ -48,7 +47,7 @@ export interface LevelFrame extends Frame {
   /** Whether the code around this frame is outside the transaction. */
   readonly isEntry: boolean;
   /** Whether all queries of the source join. In the application's own transaction they don't, except in a locked call. */
-  readonly captures: boolean;
+  readonly joinsAllQueries: boolean;
 }
 
 /** The innermost level around the running code that still matters: of one source, or of any. */
@@ -73,14 +72,14 @@ export function isLevelFrame(frame: Frame): frame is LevelFrame {
 export class Transaction {
   readonly queue: ConnectionQueue;
   readonly begunAt = performance.now();
-  /** For messages. Undefined in an application's transaction until a call wants a lock in it. */
-  key: string | undefined;
+  /** The key of its first lock, for messages. */
+  firstKey: string | undefined;
   /** Why it can't be committed, if that wasn't the decision of its own work. */
   failure: Error | undefined;
   /** Whether the database may have its writes though it has failed: a statement has committed, or its COMMIT got no answer. */
   mayBeStored = false;
   /** The calls of `acquire()` that have a lock in it. Their code runs outside their frames. */
-  readonly callsByHand = new Set<CallNode>();
+  readonly acquiredCalls = new Set<CallNode>();
   private state: 'open' | 'ending' | 'committed' | 'undone' = 'open';
   private readonly decision = new Latch<void>();
   /** The nested calls that the commit waits for, and whether they have written. */
@@ -96,14 +95,24 @@ export class Transaction {
   private ending: Promise<void> | undefined;
 
   constructor(
-    readonly link: TransactionLink,
+    readonly link: Link,
     key?: string,
   ) {
-    this.key = key;
+    this.firstKey = key;
     this.queue = new ConnectionQueue(
       () => this.wake(),
       () => this.fail(this.misuse('its nested transactions waited for each other. End the newest one first')),
     );
+  }
+
+  /** False in an application's transaction until a call wants a lock in it. */
+  get hasLocks(): boolean {
+    return this.firstKey !== undefined;
+  }
+
+  /** A call wants a lock in it. */
+  noteKey(key: string): void {
+    this.firstKey ??= key;
   }
 
   get isOpen(): boolean {
@@ -132,13 +141,14 @@ export class Transaction {
   }
 
   /** Runs work in a level: by default in that of the running code. */
-  enter<T>(work: () => T, captures = false, level = this.level): T {
+  enter<T>(work: () => T, joinsAllQueries = false, level = this.level): T {
     const around = this.frame;
     const outer = livingFrame();
-    if (around === undefined && this.link.isApplications !== true) this.queue.root.call = holderAround(outer);
+    if (around === undefined && this.link.begunBy !== 'application')
+      this.queue.root.call = holderAround(outer);
     const isEntry = around === undefined;
-    captures ||= around?.captures === true;
-    const frame: LevelFrame = { outer, node: level, transaction: this, isEntry, captures };
+    joinsAllQueries ||= around?.joinsAllQueries === true;
+    const frame: LevelFrame = { outer, node: level, transaction: this, isEntry, joinsAllQueries };
     return runAt(frame, work);
   }
 
@@ -150,7 +160,7 @@ export class Transaction {
     level = this.level,
   ): Promise<T> {
     const purpose = isRead(sql) ? 'read' : 'write';
-    const request: Request = { purpose, level, sql, frame: currentFrame() };
+    const request: ConnectionRequest = { purpose, level, sql, frame: currentFrame() };
     const noted = (slot: Slot): Promise<T> => {
       if (purpose === 'write' && this.queue.hasReadUndone(sql)) {
         this.fail(
@@ -161,27 +171,38 @@ export class Transaction {
         );
         throw this.refusal();
       }
-      if (purpose === 'write' || this.key !== undefined) this.queue.noteQuery(request);
+      if (purpose === 'write' || this.hasLocks) this.queue.noteQuery(request);
       return inside(slot);
     };
     return this.serve(request, noted, outside);
   }
 
-  /** Runs statements of the lock in their turn. */
-  statement<T>(purpose: 'lock' | 'renewal', send: () => Promise<T>): Promise<T> {
-    const [level, frame] = purpose === 'lock' ? [this.level, currentFrame()] : [this.queue.root, undefined];
-    return this.serve({ purpose, level, frame, sql: '' }, send, () => Promise.reject(this.refusal()));
+  /** Sends statements of the library, such as those that take a lock, like a query of the running code. */
+  sendInTurn<T>(send: () => Promise<T>): Promise<T> {
+    const request: ConnectionRequest = { purpose: 'lock', level: this.level, frame: currentFrame(), sql: '' };
+    return this.serve(request, send, () => Promise.reject(this.refusal()));
+  }
+
+  /** Sends statements that change no data, such as a renewal, as soon as the connection is free. The commit doesn't wait for them. */
+  sendFirst<T>(send: () => Promise<T>): Promise<T> {
+    const request: ConnectionRequest = {
+      purpose: 'first',
+      level: this.queue.root,
+      frame: undefined,
+      sql: '',
+    };
+    return this.serve(request, send, () => Promise.reject(this.refusal()));
   }
 
   private async serve<T>(
-    request: Request,
+    request: ConnectionRequest,
     inside: (slot: Slot) => Promise<T>,
     late: () => Promise<T>,
   ): Promise<T> {
     const { purpose, level, frame } = request;
     const isRefused = (): boolean => level.isUndone && purpose !== 'read' && purpose !== 'undo';
     if (this.isOpen && !isRefused()) {
-      if (purpose !== 'renewal') this.enlist(purpose === 'write');
+      if (purpose !== 'first') this.enlist(purpose === 'write');
       const entering = this.queue.enter(request);
       const slot = entering instanceof Slot ? entering : await entering;
       try {
@@ -208,7 +229,7 @@ export class Transaction {
     }
     if (frame === undefined) return;
     for (const call of calls) {
-      if (call.isDone || call.isByHand || call === this.queue.root.call) continue;
+      if (call.isDone || call.isReleasedByCaller || call === this.queue.root.call) continue;
       if (!this.members.has(call)) void call.done().then(() => this.members.delete(call) && this.wake());
       this.members.set(call, hasWritten || this.members.get(call) === true);
     }
@@ -225,11 +246,11 @@ export class Transaction {
   }
 
   /** Begins a savepoint. Resolves to undefined if the transaction was committed first. */
-  begin(isByHand = false, level = this.level): Promise<Level | undefined> {
+  begin(isManual = false, level = this.level): Promise<Level | undefined> {
     const frame = currentFrame();
     const begin = async (): Promise<Level> => {
       const name = this.link.nextSavepoint?.() ?? `lock_level_${(this.savepointCount += 1)}`;
-      const savepoint = new Level(name, level.living, this.queue.top, isByHand);
+      const savepoint = new Level(name, level.living, this.queue.top, isManual);
       savepoint.call = holderAround(frame);
       this.queue.top = savepoint;
       try {
@@ -240,7 +261,7 @@ export class Transaction {
       }
       return savepoint;
     };
-    const purpose = isByHand ? 'begin by hand' : 'begin';
+    const purpose = isManual ? 'manual begin' : 'begin';
     return this.serve<Level | undefined>({ purpose, level, frame, sql: '' }, begin, () =>
       Promise.resolve(undefined),
     );
@@ -256,7 +277,7 @@ export class Transaction {
       level.keep();
       this.pop(level);
     };
-    const request: Request = { purpose: 'release', level, frame: currentFrame(), sql: '' };
+    const request: ConnectionRequest = { purpose: 'release', level, frame: currentFrame(), sql: '' };
     await this.serve(request, release, () => Promise.reject(this.refusal()));
   }
 
@@ -271,7 +292,7 @@ export class Transaction {
       await this.link.send?.(`SAVEPOINT ${level.name}`);
       level.passOn();
     };
-    const request: Request = { purpose: 'release', level, frame: currentFrame(), sql: '' };
+    const request: ConnectionRequest = { purpose: 'release', level, frame: currentFrame(), sql: '' };
     await this.serve(request, restart, () => Promise.reject(this.refusal()));
   }
 
@@ -297,7 +318,7 @@ export class Transaction {
       if (this.queue.wasReadBeside(level)) warnOfRead(this.name);
       this.link.undone?.();
     };
-    const request: Request = { purpose: 'undo', level, frame: currentFrame(), sql: '' };
+    const request: ConnectionRequest = { purpose: 'undo', level, frame: currentFrame(), sql: '' };
     const undoOrFail = (): Promise<void> => undo().catch((error: unknown) => this.fail(error as Error));
     await this.serve(request, undoOrFail, () => Promise.resolve());
   }
@@ -313,13 +334,16 @@ export class Transaction {
   async inSavepoint<T>(
     work: () => Promise<T>,
     afresh: () => Promise<T>,
-    { captures = false, isByHand = false }: { readonly captures?: boolean; readonly isByHand?: boolean } = {},
+    {
+      joinsAllQueries = false,
+      isManual = false,
+    }: { readonly joinsAllQueries?: boolean; readonly isManual?: boolean } = {},
   ): Promise<T> {
-    const level = await this.begin(isByHand);
+    const level = await this.begin(isManual);
     if (level === undefined) return afresh();
     try {
       // A query that the work returns may begin only when it is awaited, and that must happen inside the savepoint.
-      const result = await this.enter(() => Promise.resolve(work()), captures, level);
+      const result = await this.enter(() => Promise.resolve(work()), joinsAllQueries, level);
       await this.release(level);
       return result;
     } catch (error) {
@@ -334,8 +358,8 @@ export class Transaction {
     afresh: () => Promise<T> = () => Promise.reject(this.refusal()),
   ): Promise<T> {
     const { frame } = this;
-    const hasLevel = frame?.captures === true && frame.node.call === holderAround(currentFrame());
-    return hasLevel && this.isOpen ? work() : this.inSavepoint(work, afresh, { captures: true });
+    const hasLevel = frame?.joinsAllQueries === true && frame.node.call === holderAround(currentFrame());
+    return hasLevel && this.isOpen ? work() : this.inSavepoint(work, afresh, { joinsAllQueries: true });
   }
 
   /** Fails the transaction when one of the signals aborts, until the returned function is called. */
@@ -416,7 +440,7 @@ export class Transaction {
   /** For libraries that commit when a callback resolves: runs the work as that callback. Rejects at once after {@link fail}. */
   async complete<T>(work: () => Promise<T>): Promise<T> {
     try {
-      const running = this.enter(work, this.link.isApplications !== true);
+      const running = this.enter(work, this.link.begunBy !== 'application');
       await Promise.race([running, this.decided()]);
       await this.settle();
       this.seal();
@@ -481,7 +505,7 @@ export class Transaction {
     this.state = state;
     this.queue.root.state = state === 'committed' ? 'kept' : 'undone';
     this.hasOrphans ||= this.queue.top !== this.queue.root;
-    this.queue.root.isForgotten = this.key === undefined && !this.hasOrphans;
+    this.queue.root.isForgotten = !this.hasLocks && !this.hasOrphans;
     this.queue.dismiss();
     this.decision.set();
     this.wake();
@@ -489,7 +513,7 @@ export class Transaction {
 
   /** The error of work that comes too late. */
   refusal(): Error {
-    const { failure, key } = this;
+    const { failure, firstKey: key } = this;
     const advice = 'Await it, or start work that must outlive the call, such as a retry, with outsideLocks()';
     if (failure instanceof LockLostError) {
       const context = { key: failure.key, strategy: failure.strategy, cause: failure };
@@ -504,12 +528,12 @@ export class Transaction {
   }
 
   misuse(reason: string): LockConfigurationError {
-    const { key } = this;
+    const { firstKey: key } = this;
     return new LockConfigurationError(`The ${this.name} could not be committed: ${reason}.`, { key });
   }
 
   private get name(): string {
-    return this.key === undefined ? 'transaction' : `transaction of the lock on "${this.key}"`;
+    return this.hasLocks ? `transaction of the lock on "${this.firstKey}"` : 'transaction';
   }
 
   /** An unread stream would never end. */

@@ -135,7 +135,7 @@ describe('a transaction', () => {
   });
 
   it('of the application keeps exclusive locks, and none with a limit', async () => {
-    const transaction = new Transaction({ isApplications: true });
+    const transaction = new Transaction({ begunBy: 'application' });
     await transaction.enter(() =>
       Promise.all([locks.run('a', () => 1), locks.run('b', () => 1, { limit: 2 })]),
     );
@@ -159,7 +159,7 @@ describe('a transaction', () => {
           async () => void start(),
         ),
       );
-    beforeEach(() => void (transaction = new Transaction({}, 'order')));
+    beforeEach(() => void (transaction = new Transaction({ begunBy: 'lock' }, 'order')));
 
     it('fails when a nested call has written', async () => {
       const never = gate();

@@ -46,8 +46,8 @@ export class LockAcquirer {
   }
 
   /** Takes all of the locks, or none. */
-  take(call: LockCall, options: ResolvedLockOptions, isByHand: boolean): Promise<LockedCall> {
-    const locked = this.lockedCallOf(call, options, isByHand);
+  take(call: LockCall, options: ResolvedLockOptions, isReleasedByCaller: boolean): Promise<LockedCall> {
+    const locked = this.lockedCallOf(call, options, isReleasedByCaller);
     const signal = waitSignalOf(call.signal);
     if (locked.outer === undefined) return this.takeAll(call, locked, signal, true);
     return runInside(locked, () => this.takeAll(call, locked, signal, true));
@@ -78,9 +78,19 @@ export class LockAcquirer {
     return noLocks;
   }
 
-  private lockedCallOf(call: LockCall, options: ResolvedLockOptions, isByHand: boolean): LockedCall {
+  private lockedCallOf(
+    call: LockCall,
+    options: ResolvedLockOptions,
+    isReleasedByCaller: boolean,
+  ): LockedCall {
     const typed = typedKeys(call);
-    return new LockedCall(call.label, typed, keysToTake(call, typed, this.namesRow), options, isByHand);
+    return new LockedCall(
+      call.label,
+      typed,
+      keysToTake(call, typed, this.namesRow),
+      options,
+      isReleasedByCaller,
+    );
   }
 
   private readonly namesRow = ({ options }: LockCall, key: string): boolean => {
@@ -116,7 +126,7 @@ export class LockAcquirer {
         } else if (hasPutOffTurn) {
           // The transaction has ended meanwhile, so a sibling may have that turn and wait for this key.
           await Promise.all([locked.finish(false), locked.release()]);
-          return await runAt(outer, () => this.take(call, options, locked.isByHand));
+          return await runAt(outer, () => this.take(call, options, locked.isReleasedByCaller));
         } else if (hold.needsTurn) {
           await hold.takeTurn();
         }
@@ -152,8 +162,8 @@ export class LockAcquirer {
     }
   }
 
-  private beginsSavepoint({ holds, options, isByHand }: LockedCall): boolean {
-    if (isByHand) return false;
+  private beginsSavepoint({ holds, options, isReleasedByCaller }: LockedCall): boolean {
+    if (isReleasedByCaller) return false;
     if (holds.some((hold) => hold.granted.lease.transaction !== undefined))
       return !holds.some(ownsTransaction);
     return options.transaction !== false && this.app.transactions?.isActive(dataSourceOf(options)) === true;

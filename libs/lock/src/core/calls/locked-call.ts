@@ -59,7 +59,7 @@ export class LockedCall implements Lender {
     readonly keys: readonly string[],
     readonly keysToTake: readonly CallKey[],
     readonly options: ResolvedLockOptions,
-    readonly isByHand: boolean,
+    readonly isReleasedByCaller: boolean,
   ) {
     this.holdsByKey = keysToTake.length > 1 ? new Map() : undefined;
   }
@@ -173,7 +173,7 @@ export class LockedCall implements Lender {
   run<T>(work: () => Promise<T>): Promise<T> {
     const refusal = this.refusal();
     if (refusal !== undefined) return Promise.reject(refusal);
-    return this.endsTransaction || this.isByHand ? this.runNoted(work) : this.runJoined(work);
+    return this.endsTransaction || this.isReleasedByCaller ? this.runNoted(work) : this.runJoined(work);
   }
 
   /** Notes how the work ended, because that decides between commit and rollback. */
@@ -181,7 +181,7 @@ export class LockedCall implements Lender {
     this.running += 1;
     try {
       const result = await this.runJoined(work);
-      if (!this.isByHand) await this.transaction?.settle(this.options.ttl);
+      if (!this.isReleasedByCaller) await this.transaction?.settle(this.options.ttl);
       // The lease may have ended meanwhile, or other work may have failed.
       const refusal = this.endsTransaction ? this.refusal() : undefined;
       if (refusal !== undefined) throw refusal;
@@ -209,10 +209,10 @@ export class LockedCall implements Lender {
   private runInLock<T>(hold: Hold, work: () => Promise<T>): Promise<T> {
     const entered = transactionEntered();
     if (!ownsTransaction(hold))
-      return entered === undefined || this.isByHand
+      return entered === undefined || this.isReleasedByCaller
         ? work()
         : entered.runCall(() => this.runIn(entered, work));
-    const transaction = entered ?? (this.standIn ??= new Transaction({}, this.key));
+    const transaction = entered ?? (this.standIn ??= new Transaction({ begunBy: 'lock' }, this.key));
     if (this.transaction === undefined && (this.holds.length > 1 || this.timeLimit !== undefined)) {
       transaction.onEnd(transaction.dependOn(() => [this.signal]));
     }
@@ -262,7 +262,7 @@ export class LockedCall implements Lender {
       const result = await transactions.run(request, () => {
         const known = transactionEntered() ?? standInAround();
         if (known !== undefined) return runIn(known);
-        const begun = (standIn = new Transaction({}, this.key));
+        const begun = (standIn = new Transaction({ begunBy: 'lock' }, this.key));
         return begun.complete(() => runIn(begun));
       });
       await standIn?.end(true);
@@ -307,7 +307,7 @@ export class LockedCall implements Lender {
   /** Rejects only if the lock is a transaction that could not be committed although its work succeeded. */
   release(): Promise<void> {
     this.state = 'done';
-    if (this.isByHand) this.becomeFinished();
+    if (this.isReleasedByCaller) this.becomeFinished();
     return (this.releasing ??= this.endsTransaction
       ? this.commitAndRelease().catch((error: unknown) => Promise.reject(this.explain(error)))
       : this.leaveAfterWrites());
@@ -410,7 +410,7 @@ export function ownsTransaction({ lender, granted: { lease } }: Hold): boolean {
 /** The transaction that a strategy or `LockTransactions` has just entered, if it knows the tree. */
 function transactionEntered(): Transaction | undefined {
   const frame = currentFrame();
-  return frame !== undefined && isLevelFrame(frame) && frame.captures ? frame.transaction : undefined;
+  return frame !== undefined && isLevelFrame(frame) && frame.joinsAllQueries ? frame.transaction : undefined;
 }
 
 function standInAround(): Transaction | undefined {

@@ -45,7 +45,7 @@ export interface CallNode extends TreeNode {
   readonly label: string;
   readonly keys: readonly string[];
   /** Whether the application releases it, at a time that the library doesn't know. */
-  readonly isByHand: boolean;
+  readonly isReleasedByCaller: boolean;
   readonly isHolding: boolean;
   readonly isDone: boolean;
   /** Resolves when its work has ended. */

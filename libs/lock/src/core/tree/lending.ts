@@ -58,25 +58,25 @@ export async function obtain(
 }
 
 function lend(lender: Hold, owner: TreeNode, { call, limit, turn }: KeyWish): Hold {
-  return lender.lendTo(owner, limit, call.isByHand && turn.isLent ? undefined : turn);
+  return lender.lendTo(owner, limit, call.isReleasedByCaller && turn.isLent ? undefined : turn);
 }
 
 function keeps(transaction: Transaction, wish: KeyWish): boolean {
   if (!transaction.isOpen) return false;
   if (keptLocks.get(transaction)?.get(wish.strategy)?.get(wish.turn.key)?.hold !== undefined) return true;
   // These take no exclusive turn, so they leave nothing to keep.
-  if (wish.turn.isLent && (wish.call.isByHand || wish.limit !== undefined)) return false;
-  return wish.limit === undefined || transaction.link.isApplications !== true;
+  if (wish.turn.isLent && (wish.call.isReleasedByCaller || wish.limit !== undefined)) return false;
+  return wish.limit === undefined || transaction.link.begunBy !== 'application';
 }
 
 async function keep(frame: LevelFrame, wish: KeyWish, owner: TreeNode): Promise<Hold> {
   const { transaction } = frame;
   const { call, turn, strategy } = wish;
   const kept = keptLockOf(transaction, wish);
-  transaction.key ??= turn.key;
-  if (call.isByHand) {
-    transaction.callsByHand.add(call);
-    void call.done().then(() => transaction.callsByHand.delete(call));
+  transaction.noteKey(turn.key);
+  if (call.isReleasedByCaller) {
+    transaction.acquiredCalls.add(call);
+    void call.done().then(() => transaction.acquiredCalls.delete(call));
   }
   if (!turn.isLent && turn.waitTime === 0 && kept.turns.wanted > 0) throw busyInTransaction(turn, 0);
   if (kept.hold !== undefined) return lend(kept.hold, owner, wish);
@@ -120,7 +120,7 @@ async function takeFor(
   hold.transaction = transaction;
   hold.listener = wish.lateRelease;
   transaction.onEnd(() => hold.leave());
-  if (!wish.ignoresLoss || transaction.link.isApplications !== true) {
+  if (!wish.ignoresLoss || transaction.link.begunBy !== 'application') {
     transaction.onEnd(transaction.dependOn(() => hold.signals));
   }
   return lend(hold, owner, wish);

@@ -32,16 +32,16 @@ function transactionsAround(): readonly Transaction[] {
 }
 
 /** Another library's async context, in which it keeps its transaction. */
-export interface TransactionContext {
+export interface ForeignContext {
   /** Runs work outside it. */
   leave<T>(work: () => T): T;
 }
 
 /** Not found by the frames, because a library may still show a transaction that the tree has forgotten. */
-const contexts = sharedByCopies('contexts', () => new Set<WeakRef<TransactionContext>>());
+const contexts = sharedByCopies('contexts', () => new Set<WeakRef<ForeignContext>>());
 
 /** Makes both ways out leave a context, for as long as the caller keeps it. */
-export function addContext<Context extends TransactionContext>(context: Context): Context {
+export function addContext<Context extends ForeignContext>(context: Context): Context {
   contexts.add(new WeakRef(context));
   return context;
 }
@@ -79,7 +79,7 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
   // A savepoint that was begun by hand has no frame. The code of the same call counts as inside it.
   const outcomes = transactionsAround()
     .flatMap(({ queue }) => queue.savepoints)
-    .filter(({ isByHand, call }) => isByHand && call === holder)
+    .filter(({ isManual, call }) => isManual && call === holder)
     .map(({ ended }) => ended.promise);
   const byHand = outcomes.length;
   /** A commit stands, even if a call around it fails later. */
@@ -89,7 +89,7 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
     if (isLevelFrame(frame))
       deciding = outcomes.push(frame.node.ended.promise, frame.transaction.queue.root.ended.promise);
     // A leader may hold its lease for days, so the calls inside it don't wait for that.
-    else if (isCall(node) && !(node.isByHand && outcomes.length > 0)) outcomes.push(node.outcome());
+    else if (isCall(node) && !(node.isReleasedByCaller && outcomes.length > 0)) outcomes.push(node.outcome());
     else if (node.isOver && node.hasFailed === true && outcomes.length === 0) return;
   }
   const results = outcomes.length === 0 ? [] : (await Promise.all(outcomes)).slice(0, deciding);

@@ -16,7 +16,7 @@ export interface Router {
   readonly nest?: (
     inside: () => Promise<unknown>,
     outside: () => Promise<unknown>,
-    isByHand?: boolean,
+    isManual?: boolean,
   ) => Promise<unknown>;
 }
 
@@ -232,11 +232,11 @@ function routeKnex(tx: Knex, knex: Knex, router: Router): Knex {
   const inSavepoint = async (
     work: (inner: Knex) => unknown,
     more: unknown[],
-    isByHand = false,
+    isManual = false,
   ): Promise<unknown> => {
     let result: unknown;
     const inside = async (): Promise<unknown> => {
-      const innerRouter = isByHand ? atCurrentFrame(router) : router;
+      const innerRouter = isManual ? atCurrentFrame(router) : router;
       const savepoint = { isRolledBack: false };
       result = await nest(
         (inner) => {
@@ -253,7 +253,7 @@ function routeKnex(tx: Knex, knex: Knex, router: Router): Knex {
       return result;
     };
     try {
-      return await (router.nest?.(inside, () => knex.context.transaction(work, ...more), isByHand) ??
+      return await (router.nest?.(inside, () => knex.context.transaction(work, ...more), isManual) ??
         inside());
     } catch (error) {
       if (error !== ROLLED_BACK) throw error;

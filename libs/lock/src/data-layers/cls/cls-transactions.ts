@@ -55,12 +55,12 @@ export function clsTransactions(settings: Settings<ClsTransactionsOptions> = {})
     );
   }
   if (!isHostClass(exportOf(transactional, 'TransactionHost'))) throw unfit('has another TransactionHost');
-  return (nest) => new FencedTransactions(nest, Math.ceil(waitTime), query);
+  return (nest) => new ClsTransactions(nest, Math.ceil(waitTime), query);
 }
 
 const OPTIONS: OptionNames<ClsTransactionsOptions> = { waitTime: true, query: true };
 
-class FencedTransactions extends LockTransactions {
+class ClsTransactions extends LockTransactions {
   private readonly hosts = new Map<string | undefined, FencedHost>();
 
   constructor(

@@ -5,13 +5,7 @@ import { confirmFences } from '../../transactions/old-fences.js';
 import { endingRefused } from '../../transactions/reports.js';
 import { ROUTES, type Router } from '../clients/routed-clients.js';
 import type { FenceTable } from '../../transactions/snapshot.js';
-import {
-  HostTransaction,
-  OWN_STATEMENT,
-  type TransactionHost,
-  type WatchedHost,
-  watchHost,
-} from './patches.js';
+import { HostLink, OWN_STATEMENT, type TransactionHost, type PatchedHost, patchHost } from './patches.js';
 import { endingStatementOf } from '../../sql/statements.js';
 import { keysOf, type TransactionFence, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import {
@@ -45,7 +39,7 @@ export class FencedHost {
   private readonly client: Client;
   /** Undefined until the version of the database is known. */
   private database: SqlDatabase | undefined;
-  private readonly watched: WatchedHost;
+  private readonly watched: PatchedHost;
   private hasWarned = false;
   /** Made with the first fence, when the database is known. */
   private purge: TablePurge | undefined;
@@ -56,15 +50,15 @@ export class FencedHost {
     query: Query | undefined,
   ) {
     this.client = clientOf(host.tx, query);
-    this.watched = watchHost(host);
+    this.watched = patchHost(host);
     const name = this.watched.canRoute ? this.client.name : undefined;
     this.watched.client = this.client;
-    this.watched.route = (transaction) =>
-      name && ROUTES[name](transaction.plainTx as never, this.watched.fallback, this.routerOf(transaction));
+    this.watched.route = (link) =>
+      name && ROUTES[name](link.plainTx as never, this.watched.fallback, this.routerOf(link));
   }
 
   get isActive(): boolean {
-    return this.watched.current?.tree.isOpen === true;
+    return this.watched.current?.transaction.isOpen === true;
   }
 
   /** @throws {LockConfigurationError} the database can't fence. An unreachable one is no reason, because it may come back. */
@@ -86,12 +80,12 @@ export class FencedHost {
   async run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
     const around = this.watched.current;
     if (around === undefined) return this.runInNew(request, work);
-    around.tree.key ??= keysOf(request);
+    around.transaction.noteKey(keysOf(request));
     const fenced = async (): Promise<T> => {
       await this.writeFences(around, request);
       return work();
     };
-    return around.tree.runCall(fenced, () => this.run(request, work));
+    return around.transaction.runCall(fenced, () => this.run(request, work));
   }
 
   /** The client has no time limit of its own for a query of the purge. */
@@ -107,53 +101,54 @@ export class FencedHost {
     return new TablePurge(() => ({ sql, table: lockTableIn(sql), query }));
   }
 
-  private routerOf(transaction: HostTransaction): Router {
-    const { tree } = transaction;
+  private routerOf(link: HostLink): Router {
+    const { transaction } = link;
     return {
       query: (sql, inside, outside) => {
         // The clients send their own COMMIT and ROLLBACK this way, too, but never from inside a locked method.
-        const isEnd = /^(?:commit|rollback);?$/i.test(sql) && tree.frame?.captures !== true;
+        const isEnd = /^(?:commit|rollback);?$/i.test(sql) && transaction.frame?.joinsAllQueries !== true;
         if (currentFrame() === OWN_STATEMENT || isEnd) return inside(sql);
-        transaction.isUsed = true;
-        const refusal = this.refusalOf(transaction, sql);
+        link.isUsed = true;
+        const refusal = this.refusalOf(link, sql);
         if (refusal !== undefined) return Promise.reject(refusal);
-        return tree.query(
+        return transaction.query(
           sql,
-          () =>
-            inside(transaction.snapshot.admit(sql)).catch((error: unknown) => this.judge(transaction, error)),
+          () => inside(link.snapshot.admit(sql)).catch((error: unknown) => this.judge(link, error)),
           outside,
         );
       },
       admit: (sql) => {
-        const refusal = this.refusalOf(transaction, sql);
+        const refusal = this.refusalOf(link, sql);
         if (refusal !== undefined) throw refusal;
-        return transaction.snapshot.admit(sql);
+        return link.snapshot.admit(sql);
       },
       // Without a lock, a savepoint by hand is the client's own: it takes in all that the transaction sends meanwhile.
-      nest: (inside, outside, isByHand) =>
-        isByHand === true && tree.key === undefined
+      nest: (inside, outside, isManual) =>
+        isManual === true && !transaction.hasLocks
           ? inside()
-          : tree.inSavepoint(inside, outside, { isByHand }),
+          : transaction.inSavepoint(inside, outside, { isManual }),
     };
   }
 
   /** The error for a statement that would end a fenced transaction. */
-  private refusalOf({ tree, beforeCommit }: HostTransaction, sql: string): Error | undefined {
-    if (!tree.isOpen || beforeCommit === undefined || this.database === undefined) return undefined;
+  private refusalOf({ transaction, beforeCommit }: HostLink, sql: string): Error | undefined {
+    if (!transaction.isOpen || beforeCommit === undefined || this.database === undefined) return undefined;
     const word = endingStatementOf(sql, this.database.family);
     if (word === undefined) return undefined;
-    const refusal = endingRefused(word, tree.key);
+    const refusal = endingRefused(word, transaction.firstKey);
     // The method wants its writes undone, even if it ignores the refusal.
-    if (word === 'ROLLBACK') tree.fail(refusal);
+    if (word === 'ROLLBACK') transaction.fail(refusal);
     return refusal;
   }
 
   /** After a deadlock, MariaDB and MySQL have rolled back, and would store each later write by itself. */
-  private judge(transaction: HostTransaction, cause: unknown): never {
-    const { tree } = transaction;
-    transaction.hasFailedQuery = true;
+  private judge(link: HostLink, cause: unknown): never {
+    const { transaction } = link;
+    link.hasFailedQuery = true;
     if (this.database?.family === 'mysql' && failureOf(cause, this.database.failures) === 'deadlock') {
-      tree.fail(new LockLostError('a deadlock ended its transaction', { key: tree.key, cause }));
+      transaction.fail(
+        new LockLostError('a deadlock ended its transaction', { key: transaction.firstKey, cause }),
+      );
     }
     throw cause;
   }
@@ -176,7 +171,7 @@ export class FencedHost {
     const transaction = async (): Promise<T> => {
       const { readsTheOld } = await this.readDatabase();
       const options = readsTheOld ? this.client.readCommitted : {};
-      const begun = new HostTransaction(this.watched, keysOf(request));
+      const begun = new HostLink(this.watched, keysOf(request));
       return this.watched.begin(begun, options, async () => {
         call.isFencing = true;
         await this.writeFences(begun, request, startedAt);
@@ -205,25 +200,24 @@ export class FencedHost {
 
   /** @param startedAt - when the call began to wait, by `performance.now()` */
   private async writeFences(
-    transaction: HostTransaction,
+    link: HostLink,
     { fences, signal }: TransactionRequest,
     startedAt = performance.now(),
   ): Promise<void> {
-    const send = (sql: string): Promise<unknown> =>
-      transaction.tree.statement('lock', () => transaction.send(sql));
+    const send = (sql: string): Promise<unknown> => link.transaction.sendInTurn(() => link.send(sql));
     const database = await this.readDatabase(send);
     const session: ScriptSession = {
-      run: (sql) => transaction.send(sql).then(resultsOf),
+      run: (sql) => link.send(sql).then(resultsOf),
       runAside: (sql) => this.client.query(this.watched.fallback, sql).then(resultsOf),
     };
-    const isReadCommitted = !transaction.isApplications && this.client.name !== undefined;
-    transaction.beforeCommit = () => play(database.beforeCommit, session);
+    const isReadCommitted = link.begunBy === 'lock' && this.client.name !== undefined;
+    link.beforeCommit = () => play(database.beforeCommit, session);
     const waited = (): number => performance.now() - startedAt;
     const table = lockTableIn(database);
     const write: FenceTable['write'] = async (fence) => {
       const statements = database.fence(table, fence, fenceWaitOf(this.waitTime, waited()), isReadCommitted);
-      const results = await transaction.tree
-        .statement('lock', () => play(statements, session))
+      const results = await link.transaction
+        .sendInTurn(() => play(statements, session))
         .catch((cause: unknown) => {
           const call = { key: fence.name, waited: waited(), cause };
           throw blockedFence(failureOf(cause, database.failures), call) ?? cause;
@@ -233,7 +227,7 @@ export class FencedHost {
     const old: TransactionFence[] = [];
     for (const fence of fences) {
       const stored = fenceOf(fence);
-      await transaction.snapshot.compareFence(stored, {
+      await link.snapshot.compareFence(stored, {
         table,
         write,
         read: (sql) => send(sql).then(rowsOf),
@@ -242,15 +236,15 @@ export class FencedHost {
       checkFence(fence, row);
       (this.purge ??= this.purgeOf(database)).wrote(fence.key);
       if (mayHaveLostRow(fence, row)) old.push(fence);
-      transaction.abort = () => this.cancelQuery(transaction, database.cancelQuery(Number(row?.['session'])));
+      link.abort = () => this.cancelQuery(link, database.cancelQuery(Number(row?.['session'])));
     }
     if (old.length > 0) await confirmFences(old);
     signal.throwIfAborted();
   }
 
   /** The rollback would wait for a running query, and the next holder for the fence. */
-  private cancelQuery(transaction: HostTransaction, cancel: string): void {
-    const { queue } = transaction.tree;
+  private cancelQuery(link: HostLink, cancel: string): void {
+    const { queue } = link.transaction;
     const cancelIfBusy = async (): Promise<unknown> =>
       queue.isBusy && this.client.query(this.watched.fallback, cancel);
     // The connection stays ours meanwhile, so that no query of its next user is cancelled.
@@ -258,7 +252,7 @@ export class FencedHost {
       .then(cancelIfBusy)
       .catch(() => undefined);
     if (queue.isBusy)
-      transaction.cancelling = Promise.race([cancelled, pause(this.waitTime, undefined, { ref: false })]);
+      link.cancelling = Promise.race([cancelled, pause(this.waitTime, undefined, { ref: false })]);
   }
 
   private async readDatabase(

@@ -6,7 +6,7 @@ import { ASK_VERSION } from '../../sql/databases.js';
 import { hasCode } from '../../sql/failures.js';
 import { IN_FAILED_TRANSACTION } from '../../sql/postgres/postgres.js';
 import { currentFrame, runAt, type Frame } from '../../core/tree/frames.js';
-import { levelAround, Transaction, type TransactionLink } from '../../transactions/transaction.js';
+import { levelAround, Transaction, type Link } from '../../transactions/transaction.js';
 import { addContext } from '../../core/tree/ways-out.js';
 import { checkClient, knownClientOf, rowsOf, type Client } from '../clients/clients.js';
 import { missingMembers, missingMembersText } from '../../contracts/private-members.js';
@@ -44,7 +44,7 @@ export function isTransactionHost(prototype: unknown): boolean {
   return typeof host?.withoutTransaction === 'function' && typeof host.isTransactionActive === 'function';
 }
 
-const hosts = sharedByCopies('hosts', () => new WeakMap<TransactionHost, WatchedHost>());
+const hosts = sharedByCopies('hosts', () => new WeakMap<TransactionHost, PatchedHost>());
 
 export const HOST_PACKAGE = '@nestjs-cls/transactional';
 
@@ -54,26 +54,26 @@ export function missingOfHost(host: TransactionHost): readonly string[] {
 }
 
 /** @throws {LockConfigurationError} the host lacks a private member. */
-export function watchHost(host: TransactionHost): WatchedHost {
+export function patchHost(host: TransactionHost): PatchedHost {
   const missing = missingOfHost(host);
   if (missing.length > 0)
     throw new LockConfigurationError(
       missingMembersText(HOST_PACKAGE, missing, "transaction: true can't work."),
     );
-  const watched = hosts.get(host) ?? new WatchedHost(host);
+  const watched = hosts.get(host) ?? new PatchedHost(host);
   hosts.set(host, watched);
   return watched;
 }
 
 /** Makes each transaction of a host one of the tree, so that locks inside it last until its end. */
-export class WatchedHost {
+export class PatchedHost {
   client: Client | undefined;
   /** Whether its client is known, and has all that the routing of its queries uses. */
   readonly canRoute: boolean;
   /** Set by `clsTransactions()`: returns the `tx` whose queries go through the tree, if it knows the client. */
-  route: ((transaction: HostTransaction) => unknown) | undefined;
+  route: ((link: HostLink) => unknown) | undefined;
   /** The transaction that a locked call is beginning. */
-  private wanted: HostTransaction | undefined;
+  private wanted: HostLink | undefined;
   private database: { readonly family: SqlFamily; readonly isolation: unknown } | undefined;
 
   constructor(readonly host: TransactionHost) {
@@ -83,17 +83,15 @@ export class WatchedHost {
     const begin = adapter.wrapWithTransaction.bind(adapter);
     adapter.wrapWithTransaction = (options, work, setTx) => {
       if (this.route === undefined) return this.hear(begin, options, work, setTx);
-      const transaction = this.wanted ?? new HostTransaction(this, undefined, options?.isolationLevel);
+      const link = this.wanted ?? new HostLink(this, undefined, options?.isolationLevel);
       this.wanted = undefined;
-      const setRoutedTx = (tx: unknown): void => setTx(transaction.receive(tx));
+      const setRoutedTx = (tx: unknown): void => setTx(link.receive(tx));
       const inside = async (body: () => Promise<unknown>): Promise<unknown> => {
-        const result = await body().finally(() =>
-          Promise.all([transaction.tree.drain(), transaction.cancelling]),
-        );
-        await (transaction.beforeCommit?.() ?? transaction.noteAbort());
+        const result = await body().finally(() => Promise.all([link.transaction.drain(), link.cancelling]));
+        await (link.beforeCommit?.() ?? link.noteAbort());
         return result;
       };
-      return transaction.tree.within(
+      return link.transaction.within(
         (body: () => Promise<unknown>) => begin(options, () => inside(body), setRoutedTx),
         work,
       );
@@ -113,18 +111,18 @@ export class WatchedHost {
   }
 
   /** The transaction whose `tx` the running code gets. */
-  get current(): HostTransaction | undefined {
+  get current(): HostLink | undefined {
     const frame = levelAround(this.host);
     if (frame === undefined) return undefined;
     // The host forgets a transaction at its end, and later writes would be stored without the ones before.
     return frame.node.isUndone || this.host.isTransactionActive()
-      ? (frame.transaction.link as HostTransaction)
+      ? (frame.transaction.link as HostLink)
       : undefined;
   }
 
   /** Begins the transaction of a locked call. */
-  begin<T>(transaction: HostTransaction, options: object, work: () => Promise<T>): Promise<T> {
-    this.wanted = transaction;
+  begin<T>(link: HostLink, options: object, work: () => Promise<T>): Promise<T> {
+    this.wanted = link;
     try {
       return this.host.withTransaction('REQUIRES_NEW', options, work);
     } finally {
@@ -133,12 +131,9 @@ export class WatchedHost {
   }
 
   /** The kind of database, if a transaction reads from a snapshot there. Asks the database until it has answered once. */
-  async familyWithSnapshot(
-    transaction: HostTransaction,
-    isolation: string | undefined,
-  ): Promise<SqlFamily | undefined> {
+  async familyWithSnapshot(link: HostLink, isolation: string | undefined): Promise<SqlFamily | undefined> {
     const ask = async (sql: string): Promise<unknown> =>
-      rowsOf(await transaction.tree.statement('renewal', () => transaction.send(sql)));
+      rowsOf(await link.transaction.sendFirst(() => link.send(sql)));
     try {
       if (this.database === undefined) {
         const family = /PostgreSQL|CockroachDB/.test(JSON.stringify(await ask(ASK_VERSION)))
@@ -156,7 +151,7 @@ export class WatchedHost {
   /** For adapters of any store. Some run the work again after a conflict, and some need it to be synchronous. */
   private hear(begin: Begin, ...[options, work, setTx]: Parameters<Begin>): Promise<unknown> {
     let tx: unknown;
-    let attempt: HostTransaction | undefined;
+    let attempt: HostLink | undefined;
     let guardedTx: unknown;
     const receive = (begun: unknown): void => {
       tx = begun;
@@ -164,16 +159,16 @@ export class WatchedHost {
       setTx(guardedTx ?? begun);
     };
     const run = (): Promise<unknown> => {
-      void attempt?.tree.end(false);
-      attempt = new HostTransaction(this, undefined, options?.isolationLevel);
+      void attempt?.transaction.end(false);
+      attempt = new HostLink(this, undefined, options?.isolationLevel);
       attempt.receive(tx);
       attempt.showsReads = guardedTx !== undefined;
-      const running = attempt.tree.enter(work);
-      return isPromise(running) ? attempt.tree.complete(() => running) : running;
+      const running = attempt.transaction.enter(work);
+      return isPromise(running) ? attempt.transaction.complete(() => running) : running;
     };
     const end = async (outcome: Promise<unknown>): Promise<unknown> => {
       const [{ status }] = await Promise.allSettled([outcome]);
-      await attempt?.tree.end(status === 'fulfilled');
+      await attempt?.transaction.end(status === 'fulfilled');
       return outcome;
     };
     try {
@@ -184,13 +179,13 @@ export class WatchedHost {
       ended.catch(() => undefined);
       return outcome;
     } catch (error) {
-      void attempt?.tree.end(false);
+      void attempt?.transaction.end(false);
       throw error;
     }
   }
 
   /** On MariaDB and MySQL, returns the `tx` whose queries pass the {@link Snapshot}, though they don't go through the tree. */
-  private guardReads(tx: unknown, attempt: () => HostTransaction | undefined): unknown {
+  private guardReads(tx: unknown, attempt: () => HostLink | undefined): unknown {
     const { client } = this;
     if (
       tx === undefined ||
@@ -217,7 +212,7 @@ export class WatchedHost {
     const get = (): unknown => {
       const { current } = this;
       if (current !== undefined) current.noteUse();
-      if (current?.tree.level.isUndone === true && current.isRouted) return current.tx;
+      if (current?.transaction.level.isUndone === true && current.isRouted) return current.tx;
       return livingTx();
     };
     Object.defineProperty(host, 'tx', { configurable: true, get });
@@ -227,16 +222,17 @@ export class WatchedHost {
     const { host } = this;
     const native = host.withTransaction.bind<TransactionHost['withTransaction']>(host);
     host.withTransaction = <T>(...request: [...unknown[], () => Promise<T>]): Promise<T> => {
-      const tree = this.current?.tree;
+      const transaction = this.current?.transaction;
       const afresh = (): Promise<T> => native(...request);
       const propagation = typeof request[0] === 'string' ? request[0] : 'REQUIRED';
-      if (tree === undefined || (propagation !== 'REQUIRED' && propagation !== 'NESTED')) return afresh();
-      if (tree.isEnding) return tree.decided().then(() => host.withTransaction<T>(...request));
-      if (tree.level.isUndone) return Promise.reject(tree.refusal());
+      if (transaction === undefined || (propagation !== 'REQUIRED' && propagation !== 'NESTED'))
+        return afresh();
+      if (transaction.isEnding) return transaction.decided().then(() => host.withTransaction<T>(...request));
+      if (transaction.level.isUndone) return Promise.reject(transaction.refusal());
       // In a locked call, REQUIRED is a savepoint too: without the lock, it would be a transaction of its own.
-      const isJoining = propagation === 'REQUIRED' && tree.frame?.captures !== true;
+      const isJoining = propagation === 'REQUIRED' && transaction.frame?.joinsAllQueries !== true;
       if (isJoining || this.route === undefined) return afresh();
-      return tree.inSavepoint(
+      return transaction.inSavepoint(
         request.findLast((each) => typeof each === 'function') as () => Promise<T>,
         afresh,
       );
@@ -248,11 +244,11 @@ export class WatchedHost {
 const committed = new WeakSet<object>();
 
 /** One transaction of a host. */
-export class HostTransaction implements TransactionLink {
-  readonly tree: Transaction;
+export class HostLink implements Link {
+  readonly transaction: Transaction;
   readonly snapshot: Snapshot;
   readonly source: TransactionHost;
-  readonly isApplications: boolean;
+  readonly begunBy: Link['begunBy'];
   /** What the application gets. */
   tx: unknown;
   /** What the adapter has begun. */
@@ -272,14 +268,14 @@ export class HostTransaction implements TransactionLink {
 
   /** @param key - of the locked call that begins it. Undefined if the application does. */
   constructor(
-    readonly watched: WatchedHost,
+    readonly watched: PatchedHost,
     key: string | undefined,
     private readonly isolation?: string,
   ) {
     this.source = watched.host;
-    this.isApplications = key === undefined;
-    this.tree = new Transaction(this, key);
-    this.snapshot = new Snapshot(this.tree, watched.client?.name !== 'Prisma');
+    this.begunBy = key === undefined ? 'application' : 'lock';
+    this.transaction = new Transaction(this, key);
+    this.snapshot = new Snapshot(this.transaction, watched.client?.name !== 'Prisma');
   }
 
   receive(tx: unknown): unknown {
@@ -288,20 +284,20 @@ export class HostTransaction implements TransactionLink {
     this.isRouted = routed !== undefined;
     this.showsReads = this.isRouted;
     this.tx = routed ?? tx;
-    this.tree.onEnd(() => {
-      if (this.isRouted && this.tree.queue.root.state === 'kept') committed.add(this.tx as object);
+    this.transaction.onEnd(() => {
+      if (this.isRouted && this.transaction.queue.root.state === 'kept') committed.add(this.tx as object);
     });
     return this.tx;
   }
 
   /** The queries of an unknown client can't be seen, so each use of its `tx` counts as a write. */
   noteUse(): void {
-    const { tree } = this;
+    const { transaction } = this;
     this.isUsed = true;
-    if (this.isRouted || tree.key === undefined) return;
-    if (tree.level.isUndone) throw tree.refusal();
-    tree.enlist(true);
-    tree.queue.noteQuery({ purpose: 'write', level: tree.level, frame: undefined, sql: '' });
+    if (this.isRouted || !transaction.hasLocks) return;
+    if (transaction.level.isUndone) throw transaction.refusal();
+    transaction.enlist(true);
+    transaction.queue.noteQuery({ purpose: 'write', level: transaction.level, frame: undefined, sql: '' });
   }
 
   /**
@@ -309,9 +305,9 @@ export class HostTransaction implements TransactionLink {
    * that answer, so this asks the database.
    */
   async noteAbort(): Promise<void> {
-    if (!this.hasFailedQuery || !this.tree.queue.root.ended.isAwaited) return;
+    if (!this.hasFailedQuery || !this.transaction.queue.root.ended.isAwaited) return;
     await this.send('SELECT 1').catch((error: unknown) => {
-      if (hasCode(error, IN_FAILED_TRANSACTION)) this.tree.abandon();
+      if (hasCode(error, IN_FAILED_TRANSACTION)) this.transaction.abandon();
     });
   }
 
@@ -322,7 +318,7 @@ export class HostTransaction implements TransactionLink {
   async locked(label: string, key: string): Promise<void> {
     const { snapshot, showsReads } = this;
     const { isTaken } = snapshot;
-    if (!this.isApplications || !(this.isUsed || isTaken) || this.watched.client === undefined) return;
+    if (this.begunBy === 'lock' || !(this.isUsed || isTaken) || this.watched.client === undefined) return;
     const family = await this.watched.familyWithSnapshot(this, this.isolation);
     const isGuarded = family === 'mysql' && showsReads;
     if (family === undefined || (isGuarded && !isTaken)) return;

@@ -9,9 +9,9 @@ import { carriers, levelOf, type Carried } from '../../transactions/carriers.js'
 import { currentFrame, holderAround, nodesOf } from '../../core/tree/frames.js';
 import { levelAround, Transaction } from '../../transactions/transaction.js';
 import { noteProgress } from '../../core/tree/waits.js';
-import { ApplicationTransaction } from './joining/application-link.js';
+import { ApplicationLink } from './joining/application-link.js';
 import { missingMembers, warnOfMissingMembers } from '../../contracts/private-members.js';
-import type { RunnerTransaction } from './joining/runner-link.js';
+import type { RunnerLink } from './joining/runner-link.js';
 import {
   familyOf,
   sourceOf,
@@ -31,7 +31,7 @@ function isNew(part: object): boolean {
 }
 
 /** Lets locks last until the transactions of a data source end, and keeps caches and replicas out of locked calls. */
-export function watchDataSource(source: Source): void {
+export function patchDataSource(source: Source): void {
   if (source.options.type === 'mongodb' || !isNew(source)) return;
   const createQueryRunner = source.createQueryRunner.bind(source);
   // A replica may lack what the last holder wrote.
@@ -52,7 +52,7 @@ export function watchDataSource(source: Source): void {
 function isInsideLock(): boolean {
   if (holderAround(currentFrame()) !== undefined) return true;
   const transaction = levelAround()?.transaction;
-  return transaction?.isOpen === true && transaction.key !== undefined;
+  return transaction?.isOpen === true && transaction.hasLocks;
 }
 
 /** A locked call must read what the last holder wrote, and other requests must not get rows that it may roll back. */
@@ -78,7 +78,7 @@ function watchManagers(managers: Manager): void {
       );
     };
     if (familyOf(source) === undefined)
-      return new Transaction({ source, isApplications: true }).within(begin, work);
+      return new Transaction({ source, begunBy: 'application' }).within(begin, work);
     const afresh = (): Promise<unknown> =>
       begin((manager) => transactionOf(manager.queryRunner)?.run(() => work(manager)) ?? work(manager));
     const around = transactionAround(this);
@@ -87,9 +87,9 @@ function watchManagers(managers: Manager): void {
   watchWritesOfManagers(managers);
 }
 
-function transactionOf(runner: Runner | undefined): ApplicationTransaction | undefined {
+function transactionOf(runner: Runner | undefined): ApplicationLink | undefined {
   if (runner === undefined || runner.joined !== undefined) return undefined;
-  return carriers.get(runner)?.transaction.link as ApplicationTransaction | undefined;
+  return carriers.get(runner)?.transaction.link as ApplicationLink | undefined;
 }
 
 /** Whether the manager has a connection of its own. */
@@ -103,7 +103,7 @@ function transactionAround(manager: Manager): Carried | undefined {
   if (carried?.transaction.isOpen === true) return carried;
   if (isBound(manager)) return undefined;
   const frame = levelAround(sourceOf(manager));
-  return frame?.captures === true ? { transaction: frame.transaction } : undefined;
+  return frame?.joinsAllQueries === true ? { transaction: frame.transaction } : undefined;
 }
 
 async function runNested(
@@ -112,12 +112,12 @@ async function runNested(
   work: Work,
   afresh: () => Promise<unknown>,
 ): Promise<unknown> {
-  const link = around.transaction.link as RunnerTransaction;
-  const { runner, tree } = link;
+  const link = around.transaction.link as RunnerLink;
+  const { runner, transaction } = link;
   const level = await link.beginNested(runner, isolation, false, levelOf(around));
   if (level === undefined) return afresh();
   try {
-    const result = await tree.enter(() => work(runner.manager), false, level);
+    const result = await transaction.enter(() => work(runner.manager), false, level);
     await link.commitNested(runner, level);
     return result;
   } catch (error) {
@@ -132,35 +132,33 @@ function watchRunners(runners: Runner): void {
     const source = sourceOf(this);
     if (!this.isTransactionActive && watched.has(source)) {
       const carried = {
-        transaction: new ApplicationTransaction(this, isolation ?? source.options.isolationLevel, query).tree,
+        transaction: new ApplicationLink(this, isolation ?? source.options.isolationLevel, query).transaction,
       };
       carriers.set(this, carried).set(this.manager ?? this, carried);
     }
     return startTransaction.call(this, isolation);
   };
   runners.query = function (sql, ...more) {
-    if (this.joined !== undefined && this.joined.link.isApplications !== true)
+    if (this.joined !== undefined && this.joined.link.begunBy !== 'application')
       return query.call(this, sql, ...more);
     const own = transactionOf(this);
     const sendOn = (runner: Runner) => (text: string) => query.call(runner, text, ...more);
     const send = (): Promise<unknown> => own?.receive(sql, sendOn(this)) ?? sendOn(this)(sql);
     if (currentFrame() === undefined) return send();
     noteProgress(nodesOf(currentFrame()));
-    return sendUnjoined({ sql, runner: this, own: this.joined ?? own?.tree, send, sendOn });
+    return sendUnjoined({ sql, runner: this, own: this.joined ?? own?.transaction, send, sendOn });
   };
   runners.stream = function (sql, ...more) {
-    const transaction = transactionOf(this);
-    const snapshot = ((this.joined?.link as RunnerTransaction | undefined) ?? transaction)?.snapshot;
+    const link = transactionOf(this);
+    const snapshot = ((this.joined?.link as RunnerLink | undefined) ?? link)?.snapshot;
     const open = async (): ReturnType<Runner['stream']> =>
       stream.call(this, snapshot?.admit(sql) ?? sql, ...more);
     // Only a guard ends the wait of a query inside the loop over a stream. The drivers can run it if the stream is short.
-    return transaction?.guard !== undefined && transaction.isInCharge
-      ? transaction.stream(sql, open, open)
-      : open();
+    return link?.guard !== undefined && link.isInCharge ? link.stream(sql, open, open) : open();
   };
   runners.release = async function () {
-    const transaction = transactionOf(this);
-    if (transaction !== undefined) await transaction.released();
+    const link = transactionOf(this);
+    if (link !== undefined) await link.released();
     return release.call(this);
   };
 }

@@ -45,11 +45,11 @@ export interface Manager extends OfSource, Persisting {
   transaction: (this: Manager, ...request: unknown[]) => Promise<unknown>;
 }
 
-export type TransactionEvent = `${'Before' | 'After'}Transaction${'Start' | 'Commit' | 'Rollback'}`;
+export type SubscriberEvent = `${'Before' | 'After'}Transaction${'Start' | 'Commit' | 'Rollback'}`;
 
 export interface Runner extends OfSource {
   readonly manager: Manager;
-  readonly broadcaster: { broadcast(event: TransactionEvent): Promise<void> };
+  readonly broadcaster: { broadcast(event: SubscriberEvent): Promise<void> };
   readonly isTransactionActive: boolean;
   /** Protected in TypeORM: 1 in a transaction, and 1 more in each of its own savepoints. */
   transactionDepth: number;

@@ -1,6 +1,6 @@
 import { Logger } from '@nestjs/common';
 import { confirmFences } from '../../transactions/old-fences.js';
-import type { RunnerTransaction } from './joining/runner-link.js';
+import type { RunnerLink } from './joining/runner-link.js';
 import type { FenceTable } from '../../transactions/snapshot.js';
 import {
   keysOf,
@@ -25,7 +25,7 @@ import type { DatabaseTuning } from './connections/database-tuning.js';
 import { openTransactionOf } from './joining/joined-queries.js';
 import { LockDatabase } from './connections/lock-database.js';
 import { LockSession } from './connections/lock-session.js';
-import { LockTransaction } from './connections/lock-link.js';
+import { LockLink } from './connections/lock-link.js';
 import { WaitLimit } from './connections/wait-limit.js';
 
 /** The checked options of `typeormTransactions()`. */
@@ -70,9 +70,9 @@ export class TypeormTransactions extends LockTransactions {
     const database = this.databaseOf(request.dataSource);
     const around = levelAround(database.dataSource)?.transaction;
     if (around === undefined) return this.runInNew(request, database, work);
-    around.key ??= keysOf(request);
+    around.noteKey(keysOf(request));
     const fenced = async (): Promise<T> => {
-      await this.join(request, database, around.link as RunnerTransaction);
+      await this.join(request, database, around.link as RunnerLink);
       return work();
     };
     return around.runCall(fenced, () => this.run(request, work));
@@ -83,21 +83,21 @@ export class TypeormTransactions extends LockTransactions {
     database: LockDatabase,
     work: () => Promise<T>,
   ): Promise<T> {
-    const transaction = await this.begin(request, database);
+    const link = await this.begin(request, database);
     try {
-      const result = await transaction.run(work);
+      const result = await link.run(work);
       // After a loss of the lock, the next holder may have read already, so nothing may be committed.
       request.signal.throwIfAborted();
-      await transaction.commit();
+      await link.commit();
       return result;
     } catch (error) {
-      await transaction.rollback();
+      await link.rollback();
       throw error;
     }
   }
 
   /** Writes the fencing tokens in a new transaction. */
-  private begin(request: TransactionRequest, database: LockDatabase): Promise<LockTransaction> {
+  private begin(request: TransactionRequest, database: LockDatabase): Promise<LockLink> {
     const { ttl } = this.options;
     return this.fence(request, database, false, async (wait, key) => {
       const connection = await database.connect(wait, key);
@@ -112,7 +112,7 @@ export class TypeormTransactions extends LockTransactions {
         );
         const results = await connection.run(begin, wait.answerLimit, wait);
         await checkFences(request.fences, results, database);
-        return new LockTransaction(database, connection, dialect.grantOf(results, sentAt), key, ttl);
+        return new LockLink(database, connection, dialect.grantOf(results, sentAt), key, ttl);
       } catch (error) {
         await connection.undo();
         throw error;
@@ -130,11 +130,7 @@ export class TypeormTransactions extends LockTransactions {
   }
 
   /** Writes the fencing tokens in an open transaction. */
-  private join(
-    request: TransactionRequest,
-    database: LockDatabase,
-    around: RunnerTransaction,
-  ): Promise<void> {
+  private join(request: TransactionRequest, database: LockDatabase, around: RunnerLink): Promise<void> {
     const { fences } = request;
     return this.fence(request, database, true, async (wait) => {
       const session = await LockSession.of(around, database, this.options.ttl, wait);

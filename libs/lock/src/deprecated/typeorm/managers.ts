@@ -34,7 +34,7 @@ export function currentEntityManager(dataSource?: string): EntityManager {
     frame = frame.outer && levelAround(undefined, frame.outer)
   ) {
     const { source } = frame.transaction.link;
-    if (source === undefined || !tokens.has(source) || !frame.captures) continue;
+    if (source === undefined || !tokens.has(source) || !frame.joinsAllQueries) continue;
     if (dataSource !== undefined && tokens.get(source) !== nestTypeorm.getDataSourceToken(dataSource))
       continue;
     if (frame.transaction.isOpen) return (source as DataSource).createQueryRunner().manager;

@@ -1,11 +1,11 @@
 import type { ModulesContainer } from '@nestjs/core';
-import { watchDataSource } from '../../data-layers/typeorm/patches.js';
+import { patchDataSource } from '../../data-layers/typeorm/patches.js';
 import { EARLY_RELEASE, warnOfMissingMembers } from '../../contracts/private-members.js';
 import {
   HOST_PACKAGE,
   isTransactionHost,
   missingOfHost,
-  watchHost,
+  patchHost,
   type TransactionHost,
 } from '../../data-layers/cls/patches.js';
 import { addHost, warnOfUnknownLibrary } from '../../data-layers/typeorm/joining/manager-contexts.js';
@@ -57,7 +57,7 @@ export function watchTransactions(modules: ModulesContainer): void {
   for (const provider of [...modules.values()].flatMap(({ providers }) => [...providers.values()])) {
     const instance: unknown = provider.instance;
     if (isDataSource(instance)) {
-      watchDataSource(instance);
+      patchDataSource(instance);
       warnOfUnknownLibrary(instance);
     } else if (looksLikeDataSource(instance)) {
       warnOfMissingMembers(instance as object, 'TypeORM', ['@instanceof'], EARLY_RELEASE);
@@ -70,11 +70,11 @@ export function watchTransactions(modules: ModulesContainer): void {
 function watchProvidedHost(host: TransactionHost): void {
   const tx = txOf(host);
   if (isManager(tx)) {
-    watchDataSource(sourceOf(tx));
+    patchDataSource(sourceOf(tx));
     return addHost(sourceOf(tx), host);
   }
   const missing = missingOfHost(host);
-  if (missing.length === 0) watchHost(host);
+  if (missing.length === 0) patchHost(host);
   else warnOfMissingMembers(host, HOST_PACKAGE, missing, EARLY_RELEASE);
 }
 

@@ -195,7 +195,7 @@ describe('the watch over all locks', () => {
     const closed = { label: 'holdAtLeast of an earlier holder', process: { pid: 0 } };
     expect(await watch(1).lock('settle')).toMatchObject({ lane: { holders: [closed] }, mayRelease: false });
     const kept = { process: { pid: process.pid }, token: expect.any(Number) as unknown };
-    const transaction = new Transaction({});
+    const transaction = new Transaction({ begunBy: 'lock' });
     await transaction.enter(() => run('stock:1'));
     expect(await watch(1).lock('stock:1')).toMatchObject({ lane: { holders: [kept] }, mayRelease: true });
     await transaction.end(true);

@@ -33,12 +33,12 @@ export class MariadbDialect extends MysqlFamilyDialect {
     return compound([`DECLARE EXIT HANDLER FOR 1305, 1370 CALL ${this.table.end}(TRUE)`, take], 0);
   }
 
-  join(wish: LockWish, isApplications: boolean): string {
+  join(wish: LockWish, isAdopted: boolean): string {
     const { id, name } = wish.lock;
     // Under REPEATABLE READ, the procedure would take the snapshot before its wait, and lock the gap of a missing row. The
     // comment lets inspect and cancelWait find the waiter.
     const lockFirst = upsertLock(this.table, `'${id}'`, literal(name), '/* FOR UPDATE */');
-    return nested([...(isApplications ? [lockFirst] : []), this.take(wish, 'join')], wish.waitTime);
+    return nested([...(isAdopted ? [lockFirst] : []), this.take(wish, 'join')], wish.waitTime);
   }
 
   adopt(ttl: number): string {

@@ -63,8 +63,8 @@ export class MysqlDialect extends MysqlFamilyDialect {
     };
   }
 
-  join(wish: LockWish, isApplications: boolean): Script {
-    return this.take(wish, isApplications ? 'adopted' : 'join');
+  join(wish: LockWish, isAdopted: boolean): Script {
+    return this.take(wish, isAdopted ? 'adopted' : 'join');
   }
 
   adopt(ttl: number): string {

@@ -7,7 +7,7 @@ import { LimitOver, type WaitLimit } from './wait-limit.js';
 export type TurnStage = 'connecting' | 'asking' | 'holding';
 
 /** The calls of this process for one lock. */
-class Turns extends FifoMutex {
+class LockQueue extends FifoMutex {
   stage: TurnStage = 'connecting';
   changed: Latch<void> | undefined;
 }
@@ -28,7 +28,7 @@ export interface Borrower<Connection> {
  * queries always find one. While calls wait, a connection goes from one to the next instead of back to the pool.
  */
 export class ConnectionGate<Connection> {
-  private readonly turns = new Map<string, Turns>();
+  private readonly turns = new Map<string, LockQueue>();
   private borrowers = new Set<Borrower<Connection>>();
   private used = 0;
   /** How many connections the pool has given. */
@@ -163,9 +163,9 @@ export class ConnectionGate<Connection> {
     );
   }
 
-  private turnsOf(name: string): Turns {
+  private turnsOf(name: string): LockQueue {
     let turns = this.turns.get(name);
-    if (turns === undefined) this.turns.set(name, (turns = new Turns()));
+    if (turns === undefined) this.turns.set(name, (turns = new LockQueue()));
     return turns;
   }
 

@@ -3,7 +3,7 @@ import { contextOf } from 'test/support/typeorm/lock-data-source';
 import { lockIdentity } from '../../../sql/lock-table.js';
 import { inOrder } from '../../../sql/script.js';
 import { ConnectionGate } from './connection-gate.js';
-import type { Gate } from './connections.js';
+import type { PoolGate } from './connections.js';
 import { LockDatabase } from './lock-database.js';
 import { WaitLimit } from './wait-limit.js';
 import { notRun } from 'test/support/not-run';
@@ -14,14 +14,14 @@ const noConnection = (): never => {
 };
 const patient = { waitTime: 10_000, signal: never };
 
-async function entered(gate: Gate, name: string): Promise<() => void> {
+async function entered(gate: PoolGate, name: string): Promise<() => void> {
   if (!(await gate.enter(name, patient))) throw new Error(`"${name}" was not entered`);
   return () => gate.leave(name);
 }
 
 describe('the gate before the connections', () => {
   it('lets one call per key through, in order of arrival', async () => {
-    const gate: Gate = new ConnectionGate(5, noConnection);
+    const gate: PoolGate = new ConnectionGate(5, noConnection);
     const leave = await entered(gate, 'a');
     const served: number[] = [];
     const waiters = [1, 2, 3].map(async (place) => {
@@ -39,7 +39,7 @@ describe('the gate before the connections', () => {
   });
 
   it('rejects a waiter after its wait time, and a non-waiting call at once', async () => {
-    const gate: Gate = new ConnectionGate(5, noConnection);
+    const gate: PoolGate = new ConnectionGate(5, noConnection);
     const leave = await entered(gate, 'a');
     expect(await gate.enter('a', { waitTime: 0, signal: never })).toBe(false);
     expect(await gate.enter('a', { waitTime: 10, signal: never })).toBe(false);
@@ -53,7 +53,7 @@ describe('the gate before the connections', () => {
   });
 
   it('dismisses all calls that wait for their turn', async () => {
-    const gate: Gate = new ConnectionGate(5, noConnection);
+    const gate: PoolGate = new ConnectionGate(5, noConnection);
     const leave = await entered(gate, 'a');
     const waiters = [1, 2].map(() => gate.enter('a', patient));
     gate.dismissWaiters();
@@ -67,7 +67,7 @@ describe('the gate before the connections', () => {
 describeOnDatabases('a connection that locks share', (bench, isPostgres) => {
   it('is replaced for the next call when it ends at the last commit', async () => {
     const database = new LockDatabase(contextOf(bench.dataSource));
-    const gate: Gate = new ConnectionGate(1, (...request) => database.connect(...request));
+    const gate: PoolGate = new ConnectionGate(1, (...request) => database.connect(...request));
     const ending = await gate.connect(new WaitLimit(0, 5_000), 'stock:1');
     const waiting = gate.connect(new WaitLimit(0, 5_000), 'stock:1');
     const committed = outcome(ending.commit(5_000));
@@ -92,7 +92,7 @@ describeOnDatabases('a connection that locks share', (bench, isPostgres) => {
   it('knows on MariaDB that it has committed while the next call’s statement hangs', async () => {
     if (isPostgres) notRun('Applies to MariaDB only.'); // It sends the answer only with the next one.
     const database = new LockDatabase(contextOf(bench.dataSource));
-    const gate: Gate = new ConnectionGate(1, (...request) => database.connect(...request));
+    const gate: PoolGate = new ConnectionGate(1, (...request) => database.connect(...request));
     const wait = new WaitLimit(0, 10_000);
     const connection = await gate.connect(wait, 'done');
     const lock = lockIdentity('next');

@@ -7,7 +7,7 @@ import type { Dialect, Grant } from '../../../sql/dialect.js';
 import type { Driver, DriverConnection, ResultListener } from '../drivers/driver.js';
 import { LimitOver, WaitLimit, within } from './wait-limit.js';
 
-export type Gate = ConnectionGate<PooledConnection>;
+export type PoolGate = ConnectionGate<PooledConnection>;
 
 /** What a connection needs of its database. */
 interface ConnectionDatabase {
@@ -41,7 +41,7 @@ export class PooledConnection {
     readonly driverConnection: unknown,
     /** Gives it back to its owner, as soon as that can use it. */
     private readonly onFree: (usable: Promise<void>) => void,
-    private readonly gate?: Gate,
+    private readonly gate?: PoolGate,
   ) {
     this.driver = database.driver.wrap(driverConnection);
     if (gate !== undefined) gate.connected += 1;

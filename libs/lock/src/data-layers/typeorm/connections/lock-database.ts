@@ -2,7 +2,7 @@ import type { EventEmitter } from 'node:events';
 import * as nestTypeorm from '@nestjs/typeorm';
 import type { DataSource, QueryRunner } from 'typeorm';
 import { warnOfMissingMembers } from '../../../contracts/private-members.js';
-import type { RunnerTransaction } from '../joining/runner-link.js';
+import type { RunnerLink } from '../joining/runner-link.js';
 import { LockConfigurationError, LockKeyError, LockUnavailableError } from '../../../contracts/lock-error.js';
 import type { StrategyContext } from '../../../contracts/lock-strategy.js';
 import { ALTERNATIVES, ASK_VERSION, type DatabaseUser } from '../../../sql/databases.js';
@@ -10,7 +10,7 @@ import { errorText } from '../../../sql/failures.js';
 import type { LockIdentity } from '../../../sql/lock-table.js';
 import { hasRows, type StatementResult, type Statements, valueOf } from '../../../sql/script.js';
 import { TablePurge } from '../../../sql/table-purge.js';
-import { type Gate, POLL_INTERVAL_MS, PooledConnection } from './connections.js';
+import { type PoolGate, POLL_INTERVAL_MS, PooledConnection } from './connections.js';
 import { type DatabaseTuning, DEFAULT_TUNING } from './database-tuning.js';
 import { dialectOf, needsVersion } from './dialect-of.js';
 import type { Dialect } from '../../../sql/dialect.js';
@@ -111,7 +111,7 @@ export class LockDatabase {
    *
    * @throws {LockUnavailableError} none came in time. One that comes later goes back to the pool.
    */
-  async connect(wait: WaitLimit, key?: string, gate?: Gate): Promise<PooledConnection> {
+  async connect(wait: WaitLimit, key?: string, gate?: PoolGate): Promise<PooledConnection> {
     guardCheckouts(this.dataSource);
     const runner = this.runners.createUnjoined('master');
     this.used += 1;
@@ -134,17 +134,17 @@ export class LockDatabase {
   }
 
   /** The connection of an application's transaction, which the application gives back itself. */
-  async adopt(transaction: RunnerTransaction): Promise<PooledConnection> {
+  async adopt(link: RunnerLink): Promise<PooledConnection> {
     return new PooledConnection(
       this,
-      transaction.runner as unknown as QueryRunner,
-      await transaction.connect(),
+      link.runner as unknown as QueryRunner,
+      await link.connect(),
       () => undefined,
     );
   }
 
   /** Gives a connection back to the pool, as soon as the pool can take it. */
-  private release(runner: QueryRunner, usable: Promise<unknown>, gate?: Gate): void {
+  private release(runner: QueryRunner, usable: Promise<unknown>, gate?: PoolGate): void {
     const released = usable.then(() => runner.release()).catch(() => undefined);
     void released.finally(() => {
       this.used -= 1;

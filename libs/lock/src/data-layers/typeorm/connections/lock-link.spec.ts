@@ -1,7 +1,7 @@
 import { describeOnDatabases, outcome } from 'test/support/typeorm/lock-bench';
 import { contextOf } from 'test/support/typeorm/lock-data-source';
 import { LockDatabase } from './lock-database.js';
-import { LockTransaction } from './lock-link.js';
+import { LockLink } from './lock-link.js';
 import { WaitLimit } from './wait-limit.js';
 
 describeOnDatabases('a transaction of a lock', (bench) => {
@@ -14,14 +14,14 @@ describeOnDatabases('a transaction of a lock', (bench) => {
     const begin = dialect.beginFenced([], 0, 60_000);
     const grant = dialect.grantOf(await connection.run(begin, 5_000), sentAt);
     connection.destroy('it was cut');
-    const transaction = new LockTransaction(database, connection, grant, 'cut', 60_000);
+    const link = new LockLink(database, connection, grant, 'cut', 60_000);
     const reasons: string[] = [];
-    transaction.session.onLost((reason) => reasons.push(reason));
+    link.session.onLost((reason) => reasons.push(reason));
     expect(reasons).toEqual(['it was cut']);
-    expect(transaction.tree.isOpen).toBe(false);
-    expect(transaction.session.remaining).toBe(0);
-    expect(await outcome(transaction.commit())).toBe('LOCK_LOST');
-    await transaction.rollback();
+    expect(link.transaction.isOpen).toBe(false);
+    expect(link.session.remaining).toBe(0);
+    expect(await outcome(link.commit())).toBe('LOCK_LOST');
+    await link.rollback();
     await database.close();
   });
 });

@@ -1,5 +1,5 @@
-import { RunnerTransaction } from '../joining/runner-link.js';
-import type { Source, TransactionEvent } from '../private-members.js';
+import { RunnerLink } from '../joining/runner-link.js';
+import type { Source, SubscriberEvent } from '../private-members.js';
 import type { LeaseTransaction } from '../../../contracts/lock-strategy.js';
 import { errorText } from '../../../sql/failures.js';
 import { livingFrame, runAt, type Frame } from '../../../core/tree/frames.js';
@@ -14,7 +14,8 @@ import { within } from './wait-limit.js';
  * A transaction that a locked call has begun: its commit, its rollback, and what TypeORM's subscribers hear of them. The tree
  * decides which work belongs to it, and its {@link LockSession} watches the server.
  */
-export class LockTransaction extends RunnerTransaction implements LeaseTransaction {
+export class LockLink extends RunnerLink implements LeaseTransaction {
+  readonly begunBy = 'lock';
   /** Set when the server didn't answer the COMMIT or ROLLBACK. */
   endFailure: Error | undefined;
   readonly session: LockSession;
@@ -53,8 +54,9 @@ export class LockTransaction extends RunnerTransaction implements LeaseTransacti
 
   /** Runs work whose queries join. */
   run<T>(work: () => Promise<T>): Promise<T> {
-    if (!this.hasSubscribers || this.tree.frame !== undefined) return this.tree.enter(work, true);
-    return this.tree.enter(async () => {
+    if (!this.hasSubscribers || this.transaction.frame !== undefined)
+      return this.transaction.enter(work, true);
+    return this.transaction.enter(async () => {
       await (this.starting ??= this.tell('BeforeTransactionStart').then(() =>
         this.tell('AfterTransactionStart'),
       ));
@@ -64,13 +66,13 @@ export class LockTransaction extends RunnerTransaction implements LeaseTransacti
 
   /** Commits. If it rejects, nothing was committed, unless the error says otherwise. */
   async commit(): Promise<void> {
-    const { tree, session } = this;
-    await tree.settle(session.ttl);
-    if (this.hasSubscribers && tree.isOpen) {
+    const { transaction, session } = this;
+    await transaction.settle(session.ttl);
+    if (this.hasSubscribers && transaction.isOpen) {
       await this.run(() => this.tell('BeforeTransactionCommit'));
-      await tree.settle(session.ttl);
+      await transaction.settle(session.ttl);
     }
-    tree.seal();
+    transaction.seal();
     try {
       await this.sendCommit(Math.max(session.ttl, MIN_COMMIT_LIMIT_MS));
     } catch (error) {
@@ -78,7 +80,7 @@ export class LockTransaction extends RunnerTransaction implements LeaseTransacti
       throw error;
     }
     this.outer = undefined;
-    await tree.end(true);
+    await transaction.end(true);
     if (this.hasSubscribers) await this.tell('AfterTransactionCommit').catch(throwAfterCommit);
   }
 
@@ -97,10 +99,10 @@ export class LockTransaction extends RunnerTransaction implements LeaseTransacti
   }
 
   private async sendCommit(limit: number): Promise<void> {
-    const { tree, session } = this;
+    const { transaction, session } = this;
     const { dialect } = this.database;
-    if (tree.queue.isBusy) {
-      await within(tree.drain(), limit).catch(() =>
+    if (transaction.queue.isBusy) {
+      await within(transaction.drain(), limit).catch(() =>
         session.cut('a query that was not awaited was still running at the commit'),
       );
     }
@@ -114,9 +116,9 @@ export class LockTransaction extends RunnerTransaction implements LeaseTransacti
       const problem = dialect.commitProblem(
         await connection.commit(limit).catch((error: unknown) => this.failCommit(error)),
       );
-      if (problem !== undefined) throw tree.misuse(problem);
+      if (problem !== undefined) throw transaction.misuse(problem);
     } catch (error) {
-      await tree.end(false);
+      await transaction.end(false);
       throw error;
     } finally {
       decide();
@@ -127,27 +129,31 @@ export class LockTransaction extends RunnerTransaction implements LeaseTransacti
     const { session } = this;
     // A deferred constraint, for example.
     if (this.database.dialect.endsTransaction(error, 1, session.grant)) {
-      await this.tree.end(false);
+      await this.transaction.end(false);
       await this.tellOutside('BeforeTransactionRollback');
       await this.tellOutside('AfterTransactionRollback');
       throw error;
     }
     // Subscribers get neither event, because the outcome is unknown.
     this.endFailure = error as Error;
-    this.tree.mayBeStored = true;
+    this.transaction.mayBeStored = true;
     session.lose(`the COMMIT was not confirmed (${errorText(error)}), so it is unknown whether it was done`);
     throw session.loss();
   }
 
   private async undo(): Promise<void> {
-    const { tree, session, hasSubscribers } = this;
-    const wasOpen = tree.isOpen;
+    const { transaction, session, hasSubscribers } = this;
+    const wasOpen = transaction.isOpen;
     if (hasSubscribers && wasOpen) {
-      const told = tree.enter(() => this.tell('BeforeTransactionRollback'), true, tree.queue.root);
+      const told = transaction.enter(
+        () => this.tell('BeforeTransactionRollback'),
+        true,
+        transaction.queue.root,
+      );
       await within(told, ROLLBACK_LIMIT_MS).catch(() => undefined);
     }
     // Nothing of it can be committed any more, so the locks that were taken inside needn't wait for the answer.
-    const released = tree.end(false);
+    const released = transaction.end(false);
     await session.stop();
     const connection = session.detach();
     if (connection === undefined) return;
@@ -166,11 +172,11 @@ export class LockTransaction extends RunnerTransaction implements LeaseTransacti
   }
 
   /** After the end, the queries of subscribers use another connection, because the next call may have this one. */
-  private tell(event: TransactionEvent): Promise<void> {
+  private tell(event: SubscriberEvent): Promise<void> {
     return this.runner.broadcaster.broadcast(event);
   }
 
-  private tellOutside(event: TransactionEvent): Promise<void> {
+  private tellOutside(event: SubscriberEvent): Promise<void> {
     return runAt(this.outer, () => this.tell(event)).catch(() => undefined);
   }
 }

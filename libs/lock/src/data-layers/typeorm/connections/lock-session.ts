@@ -1,5 +1,5 @@
 import type { Readable } from 'node:stream';
-import type { ConnectionGuard, RunnerTransaction } from '../joining/runner-link.js';
+import type { ConnectionGuard, RunnerLink } from '../joining/runner-link.js';
 import { LockConfigurationError, LockLostError } from '../../../contracts/lock-error.js';
 import { errorText } from '../../../sql/failures.js';
 import type { StatementResult, Statements } from '../../../sql/script.js';
@@ -23,7 +23,7 @@ export interface LockPlace {
  * when its connection ends, a query ends it, or the server is silent for a `ttl`.
  */
 export class LockSession implements ConnectionGuard {
-  readonly tree: Transaction;
+  readonly transaction: Transaction;
   lossReason: string | undefined;
   /** The reason of a loss that this process is about to cause. */
   expectedLoss: string | undefined;
@@ -50,29 +50,29 @@ export class LockSession implements ConnectionGuard {
 
   /** @param ttl - milliseconds after which the server drops a silent holder */
   constructor(
-    private readonly transaction: RunnerTransaction,
+    private readonly link: RunnerLink,
     readonly database: LockDatabase,
     connection: PooledConnection,
     readonly grant: Grant,
     public ttl: number,
   ) {
-    this.tree = transaction.tree;
+    this.transaction = link.transaction;
     this.connection = connection;
     this.heardAt = grant.begunAt;
     this.renewalInterval = ttl / 3;
-    this.isLimitNested = transaction.depth > 1;
+    this.isLimitNested = link.depth > 1;
   }
 
   /** The session of a transaction that a call joins. The first call in an application's transaction starts it. */
   static async of(
-    transaction: RunnerTransaction,
+    link: RunnerLink,
     database: LockDatabase,
     ttl: number,
     wait: WaitLimit,
   ): Promise<LockSession> {
     const adopt = async (): Promise<void> => {
-      if (transaction.guard !== undefined) return;
-      const connection = await database.adopt(transaction);
+      if (link.guard !== undefined) return;
+      const connection = await database.adopt(link);
       const sentAt = performance.now();
       const results = await connection
         .run(database.dialect.adopt(ttl), Math.max(ttl, wait.answerLimit))
@@ -80,21 +80,15 @@ export class LockSession implements ConnectionGuard {
           connection.giveBack();
           throw error;
         });
-      new LockSession(
-        transaction,
-        database,
-        connection,
-        database.dialect.grantOf(results, sentAt),
-        ttl,
-      ).start();
+      new LockSession(link, database, connection, database.dialect.grantOf(results, sentAt), ttl).start();
     };
-    if (transaction.guard === undefined) await transaction.tree.statement('lock', adopt);
-    return transaction.guard as LockSession;
+    if (link.guard === undefined) await link.transaction.sendInTurn(adopt);
+    return link.guard as LockSession;
   }
 
   start(): void {
     const connection = this.openConnection;
-    this.transaction.guard = this;
+    this.link.guard = this;
     this.scheduleRenewal();
     if (connection.endReason === undefined) connection.onEnd = (reason) => this.lose(reason);
     else this.lose(connection.endReason);
@@ -102,17 +96,17 @@ export class LockSession implements ConnectionGuard {
 
   /** @throws if the transaction has ended, with the reason. */
   get openConnection(): PooledConnection {
-    if (this.connection === undefined) throw this.tree.refusal();
+    if (this.connection === undefined) throw this.transaction.refusal();
     return this.connection;
   }
 
   get uses(): number {
-    return this.transaction.uses;
+    return this.link.uses;
   }
 
   /** Milliseconds until the server ends the transaction, unless it is renewed. */
   get remaining(): number {
-    return this.tree.isOpen ? this.leftOfTtl : 0;
+    return this.transaction.isOpen ? this.leftOfTtl : 0;
   }
 
   /** Calls the listener once if its lock is lost. Returns a function that removes the listener. */
@@ -133,7 +127,7 @@ export class LockSession implements ConnectionGuard {
    * @throws {LockConfigurationError} a transaction around this one has it, on another connection.
    */
   claim(name: string): void {
-    if (this.tree.link.isApplications !== true) return;
+    if (this.transaction.link.begunBy !== 'application') return;
     const { dataSource, strategy } = this.database;
     const around: Transaction[] = [];
     for (
@@ -141,7 +135,7 @@ export class LockSession implements ConnectionGuard {
       frame !== undefined;
       frame = frame.outer && levelAround(dataSource, frame.outer)
     ) {
-      const other = (frame.transaction.link as RunnerTransaction).guard as LockSession | undefined;
+      const other = (frame.transaction.link as RunnerLink).guard as LockSession | undefined;
       if (other === this || !frame.transaction.isOpen) continue;
       around.push(frame.transaction);
       if (other?.names.has(name) !== true) continue;
@@ -155,13 +149,13 @@ export class LockSession implements ConnectionGuard {
     for (const outer of around)
       claimsInside.set(
         outer,
-        (claimsInside.get(outer) ?? new Map<string, Transaction>()).set(name, this.tree),
+        (claimsInside.get(outer) ?? new Map<string, Transaction>()).set(name, this.transaction),
       );
   }
 
   /** A transaction on another connection that was begun inside this one, has claimed one of the names, and is not over. */
   claimantOf(names: readonly string[]): Transaction | undefined {
-    const claims = claimsInside.get(this.tree);
+    const claims = claimsInside.get(this.transaction);
     return names
       .map((name) => claims?.get(name))
       .find((inner) => inner?.isOpen === true || inner?.isEnding === true);
@@ -174,7 +168,7 @@ export class LockSession implements ConnectionGuard {
   async exclusively(statements: () => Statements, wait: WaitLimit): Promise<readonly StatementResult[]> {
     const connection = this.openConnection;
     let isSent = false;
-    const results = this.tree.statement('lock', async () => {
+    const results = this.transaction.sendInTurn(async () => {
       wait.throwIfAborted();
       isSent = true;
       try {
@@ -198,9 +192,9 @@ export class LockSession implements ConnectionGuard {
 
   /** Makes the server keep a silent holder for at least this many milliseconds from now. */
   async extend(duration: number): Promise<void> {
-    if (!this.tree.isOpen) throw this.tree.refusal();
-    const { isBusy } = this.tree.queue;
-    const renewed = this.tree.statement('renewal', () => this.renew(duration));
+    if (!this.transaction.isOpen) throw this.transaction.refusal();
+    const { isBusy } = this.transaction.queue;
+    const renewed = this.transaction.sendFirst(() => this.renew(duration));
     this.isLimitNested = true;
     // After the running query, the server gets this statement before its idle time begins. It isn't awaited, because a
     // stream may wait for this call.
@@ -220,7 +214,7 @@ export class LockSession implements ConnectionGuard {
       const answer = await query();
       this.heard(sentAt);
       if (this.connection?.hasNoTransaction === true || saysNoTransaction(answer)) {
-        this.tree.mayBeStored = true;
+        this.transaction.mayBeStored = true;
         this.lose(
           'a statement ended its transaction, such as a procedure with COMMIT or DDL. What was written before is stored',
         );
@@ -260,13 +254,13 @@ export class LockSession implements ConnectionGuard {
   }
 
   async stop(): Promise<void> {
-    const { failure, queue } = this.tree;
+    const { failure, queue } = this.transaction;
     if (failure !== undefined)
       this.tellLoss(failure instanceof LockLostError ? failure.reason : failure.message);
     if (!queue.isBusy) return;
     // An un-awaited query may run for ever. After a loss, the next holder waits for it.
     const limit = failure === undefined ? ROLLBACK_LIMIT_MS : LAST_QUERY_LIMIT_MS;
-    await within(this.tree.drain(), limit).catch((error: unknown) => this.cut(errorText(error)));
+    await within(this.transaction.drain(), limit).catch((error: unknown) => this.cut(errorText(error)));
   }
 
   async leave(): Promise<void> {
@@ -298,15 +292,17 @@ export class LockSession implements ConnectionGuard {
 
   lose(seen: string): void {
     const reason = this.expectedLoss ?? (this.isBehindStream ? `${seen}. ${BEHIND_STREAM}` : seen);
-    if (this.tree.isOpen)
-      this.tree.fail(new LockLostError(reason, { key: this.tree.key, strategy: this.database.strategy }));
-    else if (!this.tree.isEnding) return;
+    if (this.transaction.isOpen)
+      this.transaction.fail(
+        new LockLostError(reason, { key: this.transaction.firstKey, strategy: this.database.strategy }),
+      );
+    else if (!this.transaction.isEnding) return;
     this.tellLoss(reason);
   }
 
   loss(): LockLostError {
     return new LockLostError(this.lossReason ?? 'its connection ended', {
-      key: this.tree.key,
+      key: this.transaction.firstKey,
       strategy: this.database.strategy,
     });
   }
@@ -327,9 +323,9 @@ export class LockSession implements ConnectionGuard {
 
   private judge(error: unknown, isInOwnSavepoint = false): void {
     const { dialect } = this.database;
-    const { top, root } = this.tree.queue;
+    const { top, root } = this.transaction.queue;
     const reason = `a query failed in its transaction (${errorText(error)}), which ended it`;
-    if (dialect.endsTransaction(error, this.transaction.depth + Number(isInOwnSavepoint), this.grant))
+    if (dialect.endsTransaction(error, this.link.depth + Number(isInOwnSavepoint), this.grant))
       return this.lose(reason);
     // Only the savepoint has ended, and the locks that were taken in it.
     if (!isInOwnSavepoint && top !== root && dialect.endsTransaction(error, 1, this.grant))
@@ -353,7 +349,7 @@ export class LockSession implements ConnectionGuard {
    * failed. The server ends it about now, and the end of the connection makes sure of that.
    */
   endIfOver(): void {
-    if (!this.tree.isOpen || this.leftOfTtl > 0) return;
+    if (!this.transaction.isOpen || this.leftOfTtl > 0) return;
     this.cut(
       `for longer than the ttl of ${Math.round(this.ttl)} ms nothing showed that the database still held it`,
     );
@@ -361,14 +357,14 @@ export class LockSession implements ConnectionGuard {
 
   private async keepAlive(): Promise<void> {
     this.endIfOver();
-    if (!this.tree.isOpen) return;
+    if (!this.transaction.isOpen) return;
     if (this.silence >= this.renewalInterval) await this.prove().catch(() => undefined);
-    if (this.tree.isOpen) this.scheduleRenewal();
+    if (this.transaction.isOpen) this.scheduleRenewal();
   }
 
   /** Renews the transaction, or finds out that a query still runs in it. */
   private async prove(): Promise<void> {
-    const { queue } = this.tree;
+    const { queue } = this.transaction;
     if (!queue.isBusy) return this.renewSoon();
     // Inside the loop over a stream, a query waits for ever.
     if (queue.hasWaitingWork && this.readAt !== undefined && this.readAt < this.heardAt) return;
@@ -382,7 +378,7 @@ export class LockSession implements ConnectionGuard {
 
   /** Not awaited, because it may wait in the driver behind work on its raw client, such as a COPY. The next look asks for that. */
   private renewSoon(): void {
-    this.tree.statement('renewal', () => this.renew()).catch(() => undefined);
+    this.transaction.sendFirst(() => this.renew()).catch(() => undefined);
   }
 
   /**
@@ -403,7 +399,7 @@ export class LockSession implements ConnectionGuard {
   }
 
   private get isBehindStream(): boolean {
-    return this.readAt !== undefined && this.tree.queue.hasWaitingWork;
+    return this.readAt !== undefined && this.transaction.queue.hasWaitingWork;
   }
 
   private get silence(): number {

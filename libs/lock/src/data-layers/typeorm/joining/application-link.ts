@@ -2,7 +2,7 @@ import { isRead, plainEndOf, tableWrittenBy } from '../../../sql/statements.js';
 import type { CallNode } from '../../../core/tree/frames.js';
 import { listenToCommands, type PgProtocol } from '../drivers/pg-commands.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot, warnOnce } from '../../../transactions/reports.js';
-import { RunnerTransaction } from './runner-link.js';
+import { RunnerLink } from './runner-link.js';
 import { Snapshot } from '../../../transactions/snapshot.js';
 import { librariesOf } from './manager-contexts.js';
 import { sourceOf, type Runner, type Source } from '../private-members.js';
@@ -14,9 +14,9 @@ const defaultIsolations = new WeakMap<Source, unknown>();
  * A TypeORM transaction that the application began. It keeps the locks that are taken inside it until its end, and
  * transactional calls run in savepoints on its connection.
  */
-export class ApplicationTransaction extends RunnerTransaction {
-  readonly isApplications = true;
-  override readonly snapshot: Snapshot = new Snapshot(this.tree, true);
+export class ApplicationLink extends RunnerLink {
+  readonly begunBy = 'application';
+  override readonly snapshot: Snapshot = new Snapshot(this.transaction, true);
   /** The tables that locked calls have written in it, and under which keys. */
   readonly lockedTables = new Map<string, Set<string>>();
   isSuspended: (() => boolean) | undefined;
@@ -40,8 +40,8 @@ export class ApplicationTransaction extends RunnerTransaction {
 
   /** Whether the tree decides on the query that the running code sends through the runner. */
   get isInCharge(): boolean {
-    const isShared = this.tree.key !== undefined || this.hasSavepoints;
-    return isShared && (!this.isEndedByApplication || this.tree.frame !== undefined);
+    const isShared = this.transaction.hasLocks || this.hasSavepoints;
+    return isShared && (!this.isEndedByApplication || this.transaction.frame !== undefined);
   }
 
   override get depth(): number {
@@ -55,9 +55,9 @@ export class ApplicationTransaction extends RunnerTransaction {
   /** Takes each query of the runner. */
   receive(sql: string, send: (sql: string) => Promise<unknown>): Promise<unknown> {
     const end = plainEndOf(sql, this.family);
-    if (end !== undefined && this.tree.frame?.captures !== true)
+    if (end !== undefined && this.transaction.frame?.joinsAllQueries !== true)
       return end === 'COMMIT' ? this.commit() : this.rollBack();
-    if (this.tree.isOpen && this.tree.frame === undefined) this.warnOfUnseenCall();
+    if (this.transaction.isOpen && this.transaction.frame === undefined) this.warnOfUnseenCall();
     if (!this.isInCharge) return this.isEndedByApplication ? send(sql) : this.guarded(sql, send);
     return this.query(sql, send, async () => {
       await this.rollingBack;
@@ -80,11 +80,11 @@ export class ApplicationTransaction extends RunnerTransaction {
     const libraries = librariesOf(this.source);
     const isShown = (): boolean => libraries.some((library) => library.manager() === this.runner.manager);
     const before = libraries.map((library) => library.manager());
-    let isLibrarys = false;
-    if (libraries.length > 0) this.isSuspended = () => isLibrarys && !isShown();
+    let hasContext = false;
+    if (libraries.length > 0) this.isSuspended = () => hasContext && !isShown();
     try {
-      const running = this.tree.enter(work);
-      isLibrarys = libraries.some((library, index) => library.manager() !== before[index]);
+      const running = this.transaction.enter(work);
+      hasContext = libraries.some((library, index) => library.manager() !== before[index]);
       return await running;
     } finally {
       this.isSuspended = undefined;
@@ -97,14 +97,14 @@ export class ApplicationTransaction extends RunnerTransaction {
   /** Until it has a lock, its savepoints have TypeORM's names and depths, which subscribers and query runners rely on. */
   nextSavepoint(): string | undefined {
     this.hasSavepoints = true;
-    if (this.tree.key !== undefined || !this.isCounting) return undefined;
-    this.counted.push(this.tree.queue.savepoints.length);
+    if (this.transaction.hasLocks || !this.isCounting) return undefined;
+    this.counted.push(this.transaction.queue.savepoints.length);
     this.runner.transactionDepth += 1;
     return `typeorm_${this.runner.transactionDepth - 1}`;
   }
 
   savepointEnded(): void {
-    if (this.counted.at(-1) !== this.tree.queue.savepoints.length) return;
+    if (this.counted.at(-1) !== this.transaction.queue.savepoints.length) return;
     this.counted.pop();
     this.runner.transactionDepth = Math.max(1, this.runner.transactionDepth - 1);
   }
@@ -116,10 +116,8 @@ export class ApplicationTransaction extends RunnerTransaction {
     snapshot.isTaken ||= this.guard !== undefined;
     if (!(family === 'mysql' ? isTaken : snapshot.isTaken)) return;
     if (this.isolation === undefined && !defaultIsolations.has(source)) {
-      await this.tree
-        .statement('renewal', async () =>
-          defaultIsolations.set(source, await this.send(ASK_ISOLATION[family])),
-        )
+      await this.transaction
+        .sendFirst(async () => defaultIsolations.set(source, await this.send(ASK_ISOLATION[family])))
         .catch(() => undefined);
     }
     if (!keepsSnapshot(this.isolation ?? defaultIsolations.get(source), family)) return;
@@ -135,7 +133,7 @@ export class ApplicationTransaction extends RunnerTransaction {
   /** The runner goes back to the pool. */
   async released(): Promise<void> {
     if (this.isEndedByApplication) return;
-    if (this.tree.key === undefined) return this.tree.end(false);
+    if (!this.transaction.hasLocks) return this.transaction.end(false);
     await this.rollBack().catch(() => undefined);
   }
 
@@ -146,7 +144,7 @@ export class ApplicationTransaction extends RunnerTransaction {
   protected override async guarded<T>(sql: string, send: (sql: string) => Promise<T>): Promise<T> {
     const admitted = this.snapshot.admit(sql);
     this.snapshot.isTaken ||= this.family === 'postgres' && /\b(?:INSERT|UPDATE|DELETE)\b/i.test(sql);
-    const isLocked = this.tree.key !== undefined && this.laterHolder !== undefined;
+    const isLocked = this.transaction.hasLocks && this.laterHolder !== undefined;
     const table = isLocked ? tableWrittenBy(sql) : undefined;
     if (table !== undefined) this.noteLockedWrite(table);
     try {
@@ -168,18 +166,19 @@ export class ApplicationTransaction extends RunnerTransaction {
 
   /** TypeORM ignores the level of a nested transaction. A locked method that asks for a stricter one must learn of that. */
   protected override checkIsolation(isolation: unknown): void {
-    if (this.tree.frame?.captures === true && isolation !== this.isolation) super.checkIsolation(isolation);
+    if (this.transaction.frame?.joinsAllQueries === true && isolation !== this.isolation)
+      super.checkIsolation(isolation);
   }
 
   private async commit(): Promise<unknown> {
-    const { tree } = this;
+    const { transaction } = this;
     if (this.isEndedByApplication) return this.sendNow('COMMIT');
-    if (this.isInCharge) await tree.settle();
-    tree.seal();
+    if (this.isInCharge) await transaction.settle();
+    transaction.seal();
     let isCommitted = false;
     let stopListening: (() => void) | undefined;
     try {
-      await tree.drain();
+      await transaction.drain();
       await this.guard?.leave();
       if (this.family === 'postgres') stopListening = await this.listenToCommit();
       this.isEndedByApplication = true;
@@ -188,7 +187,7 @@ export class ApplicationTransaction extends RunnerTransaction {
       return answer;
     } finally {
       stopListening?.();
-      await tree.end(isCommitted);
+      await transaction.end(isCommitted);
     }
   }
 
@@ -204,15 +203,15 @@ export class ApplicationTransaction extends RunnerTransaction {
   private rollBack(): Promise<unknown> {
     if (this.isEndedByApplication) return this.sendNow('ROLLBACK');
     this.isEndedByApplication = true;
-    this.tree.abandon();
+    this.transaction.abandon();
     return this.rollingBack ?? this.undo();
   }
 
   private async undo(): Promise<unknown> {
     // Nothing of it can be committed any more, so its locks needn't wait for the answer.
-    const released = this.tree.end(false);
+    const released = this.transaction.end(false);
     try {
-      await (this.guard?.stop() ?? this.tree.drain());
+      await (this.guard?.stop() ?? this.transaction.drain());
       await this.guard?.leave().catch(() => undefined);
       return await this.sendNow('ROLLBACK');
     } finally {

@@ -1,14 +1,14 @@
 import type { DataSource, QueryRunner } from 'typeorm';
-import { watchDataSource } from '../patches.js';
-import type { RunnerTransaction } from './runner-link.js';
+import { patchDataSource } from '../patches.js';
+import type { RunnerLink } from './runner-link.js';
 import { PERSISTING, sourceOf, type Manager, type Source } from '../private-members.js';
 import { levelAround } from '../../../transactions/transaction.js';
 import { joinedRunnerClass, type JoinedRunner, type JoinedRunnerClass } from './joined-runner.js';
 
 /** The transaction around this call, if it is open: of a lock, or of the application. */
-export function openTransactionOf(dataSource: DataSource): RunnerTransaction | undefined {
+export function openTransactionOf(dataSource: DataSource): RunnerLink | undefined {
   const transaction = levelAround(dataSource)?.transaction;
-  return transaction?.isOpen === true ? (transaction.link as RunnerTransaction) : undefined;
+  return transaction?.isOpen === true ? (transaction.link as RunnerLink) : undefined;
 }
 
 /** The two kinds of query runners of a data source. */
@@ -29,15 +29,15 @@ const known = new WeakMap<DataSource, Runners>();
 export function joinQueries(dataSource: DataSource): Runners {
   const runners = known.get(dataSource);
   if (runners !== undefined) return runners;
-  watchDataSource(dataSource as unknown as Source);
+  patchDataSource(dataSource as unknown as Source);
   const createUnjoined = dataSource.createQueryRunner.bind(dataSource);
   const Joined = joinedRunnerClass(dataSource, createUnjoined);
   known.set(dataSource, { createUnjoined, Joined });
   dataSource.createQueryRunner = (mode) => {
     const frame = levelAround(dataSource);
-    if (frame?.captures !== true) return createUnjoined(mode);
-    const transaction = frame.transaction.link as RunnerTransaction;
-    return new Joined(transaction, transaction.runner) as unknown as QueryRunner;
+    if (frame?.joinsAllQueries !== true) return createUnjoined(mode);
+    const link = frame.transaction.link as RunnerLink;
+    return new Joined(link, link.runner) as unknown as QueryRunner;
   };
   watchSaves(Object.getPrototypeOf(dataSource.createEntityManager()) as Manager);
   return { createUnjoined, Joined };
@@ -56,7 +56,7 @@ function watchSaves(managers: Manager): void {
       const source = sourceOf(this);
       const given = this.queryRunner as JoinedRunner | undefined;
       if (given?.joined !== undefined) return given.persist(() => native.apply(this, request));
-      const isJoining = given === undefined && levelAround(source)?.captures === true;
+      const isJoining = given === undefined && levelAround(source)?.joinsAllQueries === true;
       if (!isJoining || !known.has(source as unknown as DataSource)) return native.apply(this, request);
       const runner = source.createQueryRunner() as JoinedRunner;
       const manager = Object.create(this, { queryRunner: { value: runner } }) as Manager;

@@ -1,6 +1,6 @@
 import type { Readable } from 'node:stream';
 import { type DataSource, type QueryRunner, TransactionNotStartedError } from 'typeorm';
-import type { RunnerTransaction } from './runner-link.js';
+import type { RunnerLink } from './runner-link.js';
 import type { Manager, Runner } from '../private-members.js';
 import { isRead } from '../../../sql/statements.js';
 import { carriers, levelOf } from '../../../transactions/carriers.js';
@@ -17,7 +17,7 @@ export interface JoinedRunner extends Runner {
 }
 
 /** @param main - the runner that subscribers see. Absent for that runner itself. */
-export type JoinedRunnerClass = new (transaction: RunnerTransaction, main?: Runner) => JoinedRunner;
+export type JoinedRunnerClass = new (link: RunnerLink, main?: Runner) => JoinedRunner;
 
 /**
  * A joined runner can't end the transaction: `release` keeps the connection, and a commit or rollback ends only a savepoint
@@ -42,32 +42,32 @@ export function joinedRunnerClass(
     /** Has the connection or transaction that was asked for after the end. */
     private unjoined: QueryRunner | undefined;
     private isSending = false;
-    /** Whether it has had a savepoint. After that, its user expects it to have no transaction. */
-    private isByHand = false;
+    /** After a savepoint of its own, its user expects it to have no transaction. */
+    private hasHadSavepoint = false;
 
     constructor(
-      private readonly transaction: RunnerTransaction,
+      private readonly link: RunnerLink,
       private readonly main?: Runner,
     ) {
       super(dataSource.driver, 'master');
-      this.joined = transaction.tree;
+      this.joined = link.transaction;
       if (main === undefined) {
         this.carry();
       } else {
-        this.ownData = transaction.hiddenData ?? main.data;
-        transaction.runners += 1;
+        this.ownData = link.hiddenData ?? main.data;
+        link.runners += 1;
       }
     }
 
     get isTransactionActive(): boolean {
       if (this.unjoined !== undefined) return this.unjoined.isTransactionActive;
-      return this.savepoints.length > 0 || (!this.isByHand && this.isInside);
+      return this.savepoints.length > 0 || (!this.hasHadSavepoint && this.isInside);
     }
 
     set isTransactionActive(_isActive: boolean) {}
 
     get transactionDepth(): number {
-      return this.isInside ? this.transaction.depth : 0;
+      return this.isInside ? this.link.depth : 0;
     }
 
     set transactionDepth(_depth: number) {}
@@ -78,12 +78,11 @@ export function joinedRunnerClass(
 
     /** `save(entity, { data })` sets it, and puts the old one back. The main runner shows it unless other work runs beside. */
     set data(data: object) {
-      const { main, transaction, ownData } = this;
+      const { main, link, ownData } = this;
       this.ownData = data;
       if (main === undefined || data === ownData || main.data !== ownData) return;
-      if (transaction.hiddenData === undefined && transaction.runners > 1) return;
-      transaction.hiddenData =
-        data === transaction.hiddenData ? undefined : (transaction.hiddenData ?? ownData);
+      if (link.hiddenData === undefined && link.runners > 1) return;
+      link.hiddenData = data === link.hiddenData ? undefined : (link.hiddenData ?? ownData);
       main.data = data;
     }
 
@@ -99,7 +98,7 @@ export function joinedRunnerClass(
 
     // Created on demand, because it costs more than all the rest, and few operations need it. It registers itself.
     get manager(): Manager {
-      return this.ownManager ?? this.transaction.source.createEntityManager(this.asRunner);
+      return this.ownManager ?? this.link.source.createEntityManager(this.asRunner);
     }
 
     set manager(manager: Manager) {
@@ -108,21 +107,23 @@ export function joinedRunnerClass(
 
     override async connect(): Promise<unknown> {
       // The application gets the driver's connection, whose queries are not seen here.
-      if (!this.isSending) this.transaction.uses = NaN;
-      if (this.isSending || (this.isInside && !this.level.isUndone)) return this.transaction.connect();
+      if (!this.isSending) this.link.uses = NaN;
+      if (this.isSending || (this.isInside && !this.level.isUndone)) return this.link.connect();
       await this.mayWriteOutside();
       return (this.unjoined ??= createUnjoined()).connect();
     }
 
     override async release(): Promise<void> {
-      const { tree } = this.transaction;
+      const { transaction } = this.link;
       if (this.savepoints.length > 0)
-        tree.fail(
-          tree.misuse('a query runner was released with its transaction open. End each that is started'),
+        transaction.fail(
+          transaction.misuse(
+            'a query runner was released with its transaction open. End each that is started',
+          ),
         );
-      if (this.main !== undefined && !this.isReleased) this.transaction.runners -= 1;
+      if (this.main !== undefined && !this.isReleased) this.link.runners -= 1;
       this.isReleased = this.main !== undefined;
-      if (this.isReleased) this.data = this.transaction.hiddenData ?? this.ownData;
+      if (this.isReleased) this.data = this.link.hiddenData ?? this.ownData;
       await this.releaseUnjoined();
     }
 
@@ -142,13 +143,13 @@ export function joinedRunnerClass(
         if (!isRead(sql)) this.noteWrite();
         return answer;
       };
-      return this.transaction.query(sql, inside, outside, this.level);
+      return this.link.query(sql, inside, outside, this.level);
     }
 
     /** TypeORM begins no transaction for it, because it finds the lock's. It must not be stored in part all the same. */
     async persist<T>(work: () => Promise<T>): Promise<T> {
       const { joined } = this;
-      if (this.main === undefined || this.isByHand || !this.isInside) return work();
+      if (this.main === undefined || this.hasHadSavepoint || !this.isInside) return work();
       const stopWaiting = joined.waitFor('save()');
       const save: RunningSave = { kind: 'save', isOver: false, runner: this, hasWritten: false };
       try {
@@ -184,12 +185,7 @@ export function joinedRunnerClass(
         return stream.once('close', () => void runner.release());
       };
       if (this.hasLeft) return outside();
-      return this.transaction.stream(
-        sql,
-        () => this.sending(() => super.stream(sql, ...more)),
-        outside,
-        this.level,
-      );
+      return this.link.stream(sql, () => this.sending(() => super.stream(sql, ...more)), outside, this.level);
     }
 
     override async startTransaction(
@@ -197,23 +193,23 @@ export function joinedRunnerClass(
     ): Promise<void> {
       const level = this.hasLeft
         ? undefined
-        : await this.transaction.beginNested(this.asRunner, isolation, true, this.level);
+        : await this.link.beginNested(this.asRunner, isolation, true, this.level);
       if (level === undefined) return (this.unjoined ??= createUnjoined()).startTransaction(isolation);
       this.savepoints.push(level);
-      this.isByHand = this.main !== undefined;
+      this.hasHadSavepoint = this.main !== undefined;
       this.carry();
     }
 
     override commitTransaction(): Promise<void> {
       return this.endNested(
-        (level) => this.transaction.commitNested(this.asRunner, level),
+        (level) => this.link.commitNested(this.asRunner, level),
         (runner) => runner.commitTransaction(),
       );
     }
 
     override rollbackTransaction(): Promise<void> {
       return this.endNested(
-        (level) => this.transaction.rollBackNested(this.asRunner, level),
+        (level) => this.link.rollBackNested(this.asRunner, level),
         (runner) => runner.rollbackTransaction(),
       );
     }
@@ -233,11 +229,11 @@ export function joinedRunnerClass(
     }
 
     private get level(): Level {
-      return levelOf({ transaction: this.transaction.tree, savepoint: this.savepoints.at(-1) });
+      return levelOf({ transaction: this.link.transaction, savepoint: this.savepoints.at(-1) });
     }
 
     private get isInside(): boolean {
-      return this.transaction.tree.isOpen && !this.hasLeft;
+      return this.link.transaction.isOpen && !this.hasLeft;
     }
 
     /** In the subscribers after the end, the manager of the transaction leads outside. */
@@ -257,10 +253,10 @@ export function joinedRunnerClass(
     }
 
     private async mayWriteOutside(): Promise<void> {
-      const { tree } = this.transaction;
+      const { transaction } = this.link;
       if (this.hasLeft) return;
-      if (tree.isEnding) await tree.decided();
-      if (this.level.isUndone) throw tree.refusal();
+      if (transaction.isEnding) await transaction.decided();
+      if (this.level.isUndone) throw transaction.refusal();
     }
 
     private async endNested(
@@ -291,7 +287,7 @@ export function joinedRunnerClass(
 
     /** Lets `manager.transaction()`, and locked methods that get this runner, find its level. */
     private carry(): void {
-      const carried = { transaction: this.transaction.tree, savepoint: this.savepoints.at(-1) };
+      const carried = { transaction: this.link.transaction, savepoint: this.savepoints.at(-1) };
       carriers.set(this, carried);
       if (this.main !== undefined) carriers.set(this.manager, carried);
     }

@@ -1,20 +1,20 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { carriers } from '../../../transactions/carriers.js';
-import { addContext, type TransactionContext } from '../../../core/tree/ways-out.js';
+import { addContext, type ForeignContext } from '../../../core/tree/ways-out.js';
 import { warnOnce } from '../../../transactions/reports.js';
 import { forgetCommitted, withoutTransactionOf, type TransactionHost } from '../../cls/patches.js';
 import type { Manager, Source } from '../private-members.js';
 
 /** A library that keeps the manager of a TypeORM transaction in an async context of its own. */
-export interface TransactionLibrary extends TransactionContext {
+export interface ManagerContext extends ForeignContext {
   /** The manager in its context, or what stands for none. */
   manager(): unknown;
 }
 
-const hosts = new WeakMap<Source, TransactionLibrary>();
-const marked = new WeakMap<Source, TransactionLibrary>();
+const hosts = new WeakMap<Source, ManagerContext>();
+const marked = new WeakMap<Source, ManagerContext>();
 
-export function librariesOf(source: Source): readonly TransactionLibrary[] {
+export function librariesOf(source: Source): readonly ManagerContext[] {
   if (MARK in source && !marked.has(source))
     marked.set(source, addContext(typeormTransactional(source, String(source[MARK]))));
   return [hosts.get(source), marked.get(source)].filter((library) => library !== undefined);
@@ -22,7 +22,7 @@ export function librariesOf(source: Source): readonly TransactionLibrary[] {
 
 /** `@nestjs-cls/transactional` with its adapter for TypeORM. Each transaction of the host is one of the data source. */
 export function addHost(source: Source, host: TransactionHost): void {
-  const library: TransactionLibrary = {
+  const library: ManagerContext = {
     manager: () => host.tx,
     leave: (work) => withoutTransactionOf(host, work),
   };
@@ -54,7 +54,7 @@ interface Namespace {
   runAndReturn<T>(work: () => T): T;
 }
 
-function typeormTransactional(source: Source, name: string): TransactionLibrary {
+function typeormTransactional(source: Source, name: string): ManagerContext {
   const storage = storageReadBy(() => source.manager);
   const key = `${MARK}/${name}`;
   const namespaceOf = (): Namespace | undefined =>

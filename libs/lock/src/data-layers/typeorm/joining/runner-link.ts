@@ -3,7 +3,7 @@ import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { endingStatementOf, type SqlFamily } from '../../../sql/statements.js';
 import type { Slot } from '../../../transactions/connection-queue.js';
 import type { Level } from '../../../transactions/level.js';
-import { Transaction, type TransactionLink } from '../../../transactions/transaction.js';
+import { Transaction, type Link } from '../../../transactions/transaction.js';
 import { endingRefused } from '../../../transactions/reports.js';
 import type { Snapshot } from '../../../transactions/snapshot.js';
 import { familyOf, type Runner, type Source } from '../private-members.js';
@@ -22,8 +22,9 @@ export interface ConnectionGuard {
 }
 
 /** A transaction of the tree on a TypeORM query runner: one of a lock, or one that the application began. */
-export abstract class RunnerTransaction implements TransactionLink {
-  readonly tree: Transaction;
+export abstract class RunnerLink implements Link {
+  readonly transaction: Transaction;
+  abstract readonly begunBy: Link['begunBy'];
   guard: ConnectionGuard | undefined;
   /** Absent in the transaction of a lock, which is READ COMMITTED. */
   declare readonly snapshot?: Snapshot;
@@ -41,7 +42,7 @@ export abstract class RunnerTransaction implements TransactionLink {
     readonly source: Source,
     key?: string,
   ) {
-    this.tree = new Transaction(this, key);
+    this.transaction = new Transaction(this, key);
     this.family = familyOf(source) ?? 'postgres';
   }
 
@@ -53,7 +54,7 @@ export abstract class RunnerTransaction implements TransactionLink {
 
   /** 1 in the transaction itself, and 1 more in each savepoint. */
   get depth(): number {
-    return 1 + this.tree.queue.savepoints.length;
+    return 1 + this.transaction.queue.savepoints.length;
   }
 
   send(sql: string): Promise<unknown> {
@@ -72,18 +73,19 @@ export abstract class RunnerTransaction implements TransactionLink {
     outside: () => Promise<T>,
     level?: Level,
   ): Promise<T> {
-    const { tree } = this;
-    const word = this.guard !== undefined && tree.isOpen ? endingStatementOf(sql, this.family) : undefined;
+    const { transaction } = this;
+    const word =
+      this.guard !== undefined && transaction.isOpen ? endingStatementOf(sql, this.family) : undefined;
     // Now for later reads, which would queue behind it, and in its turn for a lock that came between.
     this.uses += 1;
     const send = (): Promise<T> => {
       this.uses += 1;
       return this.guarded(sql, inside);
     };
-    if (word === undefined) return tree.query(sql, send, outside, level);
-    const refusal = endingRefused(word, tree.key);
+    if (word === undefined) return transaction.query(sql, send, outside, level);
+    const refusal = endingRefused(word, transaction.firstKey);
     // The method may catch the error, and it wanted its writes undone.
-    if (word === 'ROLLBACK' || word === 'ABORT') tree.fail(refusal);
+    if (word === 'ROLLBACK' || word === 'ABORT') transaction.fail(refusal);
     return Promise.reject(refusal);
   }
 
@@ -101,10 +103,10 @@ export abstract class RunnerTransaction implements TransactionLink {
         this.guard?.watch(stream);
         slot.stop = () => this.close(stream);
         resolve(stream);
-        this.tree.wake();
+        this.transaction.wake();
         await new Promise((closed) => stream.once('close', closed));
       };
-      this.tree.query(sql, untilClosed, () => outside().then(resolve), level).catch(reject);
+      this.transaction.query(sql, untilClosed, () => outside().then(resolve), level).catch(reject);
     });
   }
 
@@ -112,16 +114,16 @@ export abstract class RunnerTransaction implements TransactionLink {
   async beginNested(
     runner: Runner,
     isolation: unknown,
-    isByHand: boolean,
+    isManual: boolean,
     around?: Level,
   ): Promise<Level | undefined> {
-    if (this.tree.isOpen) {
+    if (this.transaction.isOpen) {
       this.checkIsolation(isolation);
       await runner.broadcaster.broadcast('BeforeTransactionStart');
     }
-    const level = await this.tree.begin(isByHand, around);
+    const level = await this.transaction.begin(isManual, around);
     if (level === undefined) return undefined;
-    await this.tree
+    await this.transaction
       .enter(() => runner.broadcaster.broadcast('AfterTransactionStart'), false, level)
       .catch(async (error: unknown) => {
         await this.rollBackNested(runner, level);
@@ -131,16 +133,16 @@ export abstract class RunnerTransaction implements TransactionLink {
   }
 
   async commitNested({ broadcaster }: Runner, level: Level): Promise<void> {
-    await this.tree.enter(() => broadcaster.broadcast('BeforeTransactionCommit'), false, level);
-    await this.tree.release(level);
+    await this.transaction.enter(() => broadcaster.broadcast('BeforeTransactionCommit'), false, level);
+    await this.transaction.release(level);
     await broadcaster.broadcast('AfterTransactionCommit');
   }
 
   async rollBackNested({ broadcaster }: Runner, level: Level): Promise<void> {
     if (level.state !== 'open') return;
-    await this.tree
+    await this.transaction
       .enter(() => broadcaster.broadcast('BeforeTransactionRollback'), false, level)
-      .finally(() => this.tree.undo(level));
+      .finally(() => this.transaction.undo(level));
     await broadcaster.broadcast('AfterTransactionRollback');
   }
 
@@ -159,9 +161,9 @@ export abstract class RunnerTransaction implements TransactionLink {
   private close(stream: Readable): void {
     if (!stream.destroyed) stream.on('error', () => undefined);
     stream.destroy();
-    if (this.tree.failure === undefined) return;
+    if (this.transaction.failure === undefined) return;
     // The drivers don't tell the reader, and pg-query-stream waits for an answer of a connection that may have ended.
-    stream.once('error', () => undefined).emit('error', this.tree.failure);
+    stream.once('error', () => undefined).emit('error', this.transaction.failure);
     stream.emit('close');
   }
 }

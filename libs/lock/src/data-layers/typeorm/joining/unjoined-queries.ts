@@ -3,7 +3,7 @@ import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { isRead, mayRead, tableWrittenBy } from '../../../sql/statements.js';
 import { currentFrame, holderAround } from '../../../core/tree/frames.js';
 import { levelAround, type LevelFrame, type Transaction } from '../../../transactions/transaction.js';
-import type { ApplicationTransaction } from './application-link.js';
+import type { ApplicationLink } from './application-link.js';
 import { warnOnce } from '../../../transactions/reports.js';
 import { familyOf, sourceOf, type Runner, type Source } from '../private-members.js';
 
@@ -24,13 +24,13 @@ export function sendUnjoined(query: UnjoinedQuery): Promise<unknown> {
   const others = otherLevels(own);
   if (others.length === 0 || CONTROL.test(sql)) return send();
   const source = sourceOf(runner);
-  const isTransactional = own?.frame?.captures === true;
-  const isInLocks = others.some(({ captures, transaction }) => captures && transaction.isOpen);
+  const isTransactional = own?.frame?.joinsAllQueries === true;
+  const isInLocks = others.some(({ joinsAllQueries, transaction }) => joinsAllQueries && transaction.isOpen);
   if (isInLocks && !isTransactional && !isRead(sql)) warnOfWrite(source);
   const link = others.find(({ transaction }) => transaction.link.source === source)?.transaction.link;
-  if (link?.isApplications !== true) return send();
-  const around = link as ApplicationTransaction;
-  const missed = isTransactional ? missedKey(sql, own.link as ApplicationTransaction, around) : undefined;
+  if (link?.begunBy !== 'application') return send();
+  const around = link as ApplicationLink;
+  const missed = isTransactional ? missedKey(sql, own.link as ApplicationLink, around) : undefined;
   if (missed !== undefined) return Promise.reject(missesWrites(missed));
   if (isTransactional || !needs(source, sql, around.lockedTables)) {
     around.noteOutside(sql);
@@ -51,7 +51,7 @@ function otherLevels(own: Transaction | undefined): readonly LevelFrame[] {
     const { transaction } = frame;
     // A host with TypeORM's adapter has its transaction inside that of the runner.
     if (transaction === own) levels.length = 0;
-    else if (transaction.key !== undefined && transaction.link.source !== undefined) levels.push(frame);
+    else if (transaction.hasLocks && transaction.link.source !== undefined) levels.push(frame);
   }
   return levels;
 }
@@ -71,12 +71,9 @@ function needs(source: Source, sql: string, tables: ReadonlyMap<string, unknown>
  * A key under which the transaction around has written a table that a transactional call reads under the same key. That call
  * can't join, because its writes belong to its own transaction, and it can't see those rows from there.
  */
-function missedKey(
-  sql: string,
-  own: ApplicationTransaction,
-  around: ApplicationTransaction,
-): string | undefined {
-  if (!own.isApplications || !around.tree.isOpen || !/\bSELECT\b/i.test(sql)) return undefined;
+function missedKey(sql: string, own: ApplicationLink, around: ApplicationLink): string | undefined {
+  if (own.begunBy !== 'application' || !around.transaction.isOpen || !/\bSELECT\b/i.test(sql))
+    return undefined;
   const read = [...around.lockedTables].filter(([table]) => mayRead(sql, table));
   return own.laterKeys.find((key) => read.some(([, keys]) => keys.has(key)));
 }
@@ -89,7 +86,7 @@ function missesWrites(key: string): LockConfigurationError {
   );
 }
 
-function noteJoinedWrite({ tree, source }: ApplicationTransaction, own: Transaction | undefined): void {
+function noteJoinedWrite({ transaction, source }: ApplicationLink, own: Transaction | undefined): void {
   warnOnce(
     source,
     'A write has joined the transaction around it, because a locked call has changed its table there. It is rolled back ' +
@@ -97,13 +94,15 @@ function noteJoinedWrite({ tree, source }: ApplicationTransaction, own: Transact
   );
   if (own?.isOpen !== true) return;
   // Its own transaction, such as that of `save()`, can't undo it any more.
-  const [inner, outer] = [own.level, tree.level];
-  const stopWaiting = tree.waitFor('a transaction beside it', true);
+  const [inner, outer] = [own.level, transaction.level];
+  const stopWaiting = transaction.waitFor('a transaction beside it', true);
   own.onEnd(() => {
     stopWaiting();
     if (!inner.isUndone || outer.isUndone) return;
-    tree.fail(
-      tree.misuse("a write that had joined it was rolled back. Send it through the transaction's manager"),
+    transaction.fail(
+      transaction.misuse(
+        "a write that had joined it was rolled back. Send it through the transaction's manager",
+      ),
     );
   });
 }
@@ -112,22 +111,20 @@ function noteJoinedWrite({ tree, source }: ApplicationTransaction, own: Transact
 const MAX_BLOCKED_MS = 5_000;
 
 /** PostgreSQL would wait for ever for a row of the transaction around the query. MariaDB has `innodb_lock_wait_timeout`. */
-async function failIfBlocked(
-  { runner, send }: UnjoinedQuery,
-  around: ApplicationTransaction,
-): Promise<unknown> {
-  const { tree } = around;
+async function failIfBlocked({ runner, send }: UnjoinedQuery, around: ApplicationLink): Promise<unknown> {
+  const { transaction } = around;
   let isAnswered = false;
   let cancelling: Promise<unknown> | undefined;
   const cancel = async (): Promise<unknown> => {
     const session = Number(((await runner.connect()) as { readonly processID?: number }).processID ?? 0);
     const sql = `SELECT pg_cancel_backend(${session}) WHERE pg_backend_pid() = ANY(pg_blocking_pids(${session}))`;
-    return tree.statement('renewal', async () => (isAnswered ? [] : around.send(sql)));
+    return transaction.sendFirst(async () => (isAnswered ? [] : around.send(sql)));
   };
   const timer = setInterval(() => {
     const isIdle =
-      !tree.queue.isBusy && performance.now() - (tree.queue.root.activeAt ?? 0) >= MAX_BLOCKED_MS / 2;
-    if (isIdle && tree.isOpen) cancelling = cancel().catch(() => []);
+      !transaction.queue.isBusy &&
+      performance.now() - (transaction.queue.root.activeAt ?? 0) >= MAX_BLOCKED_MS / 2;
+    if (isIdle && transaction.isOpen) cancelling = cancel().catch(() => []);
   }, MAX_BLOCKED_MS).unref();
   try {
     return await send();
@@ -137,7 +134,7 @@ async function failIfBlocked(
     throw new LockConfigurationError(
       'A query would wait for its own caller: the transaction around it has locked its row on another connection. Send it ' +
         "through that transaction's manager, or give the locked method transaction: true.",
-      { key: tree.key, cause },
+      { key: transaction.firstKey, cause },
     );
   } finally {
     isAnswered = true;

@@ -1,22 +1,22 @@
-import type { RunnerTransaction } from '../joining/runner-link.js';
+import type { RunnerLink } from '../joining/runner-link.js';
 import { LockBusyError, LockError, LockTargetNotFoundError } from '../../../contracts/lock-error.js';
 import type { LockRequest } from '../../../contracts/lock-strategy.js';
 import { errorText } from '../../../sql/failures.js';
 import type { LockIdentity } from '../../../sql/lock-table.js';
 import type { Statements } from '../../../sql/script.js';
-import type { Gate, PooledConnection } from '../connections/connections.js';
+import type { PoolGate, PooledConnection } from '../connections/connections.js';
 import type { Grant, LockWish, RowQuery } from '../../../sql/dialect.js';
 import { HeldRow } from '../rows/held-row.js';
 import type { LockDatabase } from '../connections/lock-database.js';
 import { type LockPlace, LockSession } from '../connections/lock-session.js';
-import { LockTransaction } from '../connections/lock-link.js';
+import { LockLink } from '../connections/lock-link.js';
 import type { MappedRow } from '../rows/mapped-rows.js';
 import { LimitOver, pause, type WaitLimit } from '../connections/wait-limit.js';
 
 /** What a key locks, and where. */
 export interface LockTarget {
   readonly database: LockDatabase;
-  readonly gate: Gate;
+  readonly gate: PoolGate;
   /** The same for one row, however the key was written. */
   readonly lock: LockIdentity;
   readonly row: MappedRow | undefined;
@@ -28,7 +28,7 @@ export interface Taken {
   readonly session: LockSession;
   readonly token: number;
   /** The transaction, if the call has begun it. */
-  readonly own?: LockTransaction;
+  readonly own?: LockLink;
   readonly place?: LockPlace;
   readonly row: HeldRow | undefined;
   /** The statement that ends its `holdAtLeast`, if it has one. */
@@ -95,20 +95,20 @@ export class Acquisition {
    * Takes the lock in an open transaction, on its connection. The call doesn't wait for a turn, because two processes that
    * wait for each other's turns would wait for ever. The database finds such a deadlock.
    */
-  join(transaction: RunnerTransaction): Promise<Taken> {
+  join(link: RunnerLink): Promise<Taken> {
     const { database, lock, row } = this.target;
-    const { tree } = transaction;
-    const { level } = tree;
-    tree.key ??= this.request.key;
+    const { transaction } = link;
+    const { level } = transaction;
+    transaction.noteKey(this.request.key);
     // The application may have any isolation level, and may use its connection in ways that are not counted.
-    if (tree.link.isApplications !== true) this.read = row?.reader.nextQuery();
+    if (transaction.link.begunBy !== 'application') this.read = row?.reader.nextQuery();
     return this.untilTaken(async () => {
-      const session = await LockSession.of(transaction, database, this.request.ttl, this.wait);
+      const session = await LockSession.of(link, database, this.request.ttl, this.wait);
       session.claim(lock.name);
       let [takenIn, uses] = [level, 0];
       const results = await session.exclusively(() => {
-        [takenIn, uses] = [tree.queue.top, session.uses];
-        return database.dialect.join(this.wish(), tree.link.isApplications === true);
+        [takenIn, uses] = [transaction.queue.top, session.uses];
+        return database.dialect.join(this.wish(), transaction.link.begunBy === 'application');
       }, this.wait);
       const grant = database.dialect.grantOf(results, 0);
       const token = this.tokenOf(grant);
@@ -221,7 +221,7 @@ export class Acquisition {
     const token = this.tokenOf(grant);
     gate.advance(lock.name, 'holding');
     const leave = (): void => gate.leave(lock.name);
-    const own = new LockTransaction(database, connection, grant, request.key, request.ttl, leave);
+    const own = new LockLink(database, connection, grant, request.key, request.ttl, leave);
     return {
       own,
       name: lock.name,

@@ -25,7 +25,7 @@ export class TypeormLease implements StrategyLease {
     held.set(token, taken);
     this.transaction = own ?? {
       isForeign: true,
-      run: (work) => session.tree.enter(work, true),
+      run: (work) => session.transaction.enter(work, true),
       commit: () => Promise.resolve(),
     };
     this.stopListening = session.onLost((reason) => {
@@ -82,7 +82,7 @@ export class TypeormLease implements StrategyLease {
     await this.release();
     if (unreserve === undefined) return;
     if (own !== undefined) await session.database.run(unreserve, this.key);
-    else if (session.tree.isOpen) await session.exclusively(() => unreserve, new WaitLimit());
+    else if (session.transaction.isOpen) await session.exclusively(() => unreserve, new WaitLimit());
   }
 
   private unavailable(what: string, cause: unknown): LockUnavailableError {

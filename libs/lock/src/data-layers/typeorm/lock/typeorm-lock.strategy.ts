@@ -1,5 +1,5 @@
 import type { DataSource } from 'typeorm';
-import type { RunnerTransaction } from '../joining/runner-link.js';
+import type { RunnerLink } from '../joining/runner-link.js';
 import { shutdownError } from '../../../contracts/lock-error.js';
 import {
   HELD_AT_LEAST,
@@ -16,7 +16,7 @@ import { type StatementResult, valueOf } from '../../../sql/script.js';
 import { levelAround } from '../../../transactions/transaction.js';
 import { Acquisition, type LockTarget, type Taken } from './acquisition.js';
 import { ConnectionGate } from '../connections/connection-gate.js';
-import type { Gate } from '../connections/connections.js';
+import type { PoolGate } from '../connections/connections.js';
 import type { DatabaseTuning } from '../connections/database-tuning.js';
 import { LockDatabase } from '../connections/lock-database.js';
 import { type RowMappings, MappedRows } from '../rows/mapped-rows.js';
@@ -70,7 +70,7 @@ export class TypeormLockStrategy extends LockStrategy {
   private readonly waiting = new Map<WaitLimit, string>();
   /** All held locks, by their fencing tokens. */
   private readonly held = new Map<number, Taken>();
-  private opened: { readonly database: LockDatabase; readonly gate: Gate } | undefined;
+  private opened: { readonly database: LockDatabase; readonly gate: PoolGate } | undefined;
   private rows: MappedRows | undefined;
   private isClosed = false;
 
@@ -101,7 +101,7 @@ export class TypeormLockStrategy extends LockStrategy {
       const acquisition = new Acquisition(target, request, wait);
       const ending = levelAround(database.dataSource)?.transaction;
       if (ending?.isEnding === true) await ending.decided();
-      const around = levelAround(database.dataSource)?.transaction.link as RunnerTransaction | undefined;
+      const around = levelAround(database.dataSource)?.transaction.link as RunnerLink | undefined;
       const taken = await (around === undefined ? acquisition.begin() : acquisition.join(around));
       // PostgreSQL writes a row only for `holdAtLeast`.
       if (request.holdAtLeast > 0 || database.dialect.sql.family !== 'postgres') database.purge.wrote(key);
@@ -163,7 +163,7 @@ export class TypeormLockStrategy extends LockStrategy {
 
   /** Ends a transaction, and with it its locks, though its method runs. Returns false if it was ending already. */
   private async takeAway(taken: Taken | undefined): Promise<boolean> {
-    if (taken?.session.tree.isOpen !== true) return false;
+    if (taken?.session.transaction.isOpen !== true) return false;
     taken.session.cut(TAKEN_AWAY);
     await (taken.own?.rollback() ?? taken.session.endWork());
     return true;
@@ -174,7 +174,7 @@ export class TypeormLockStrategy extends LockStrategy {
     if (this.opened !== undefined) return this.opened;
     const database = new LockDatabase(this.nest, this.options.dataSource, this.options.tuning);
     const { maxConnections = Math.max(1, Math.floor(poolSize(database.dataSource) / 2)) } = this.options;
-    const gate: Gate = new ConnectionGate(
+    const gate: PoolGate = new ConnectionGate(
       maxConnections,
       (...request) => database.connect(...request),
       this.options.connectionWaitTime,

@@ -35,9 +35,9 @@ export class HeldRow {
   /** What was read ahead serves once, because its dates and JSON are objects, and only while no query may have changed the row. */
   async read(): Promise<ObjectLiteral> {
     const { ahead, row, key } = this;
-    const { tree, database, uses } = this.session;
+    const { transaction, database, uses } = this.session;
     this.ahead = undefined;
-    const mayReadOld = tree.link.isApplications === true && database.dialect.sql.readsTheOld;
+    const mayReadOld = transaction.link.begunBy === 'application' && database.dialect.sql.readsTheOld;
     const entity = await (ahead?.uses === uses
       ? row.reader.hydrate(ahead.raw)
       : row.reader.find(row, mayReadOld));
