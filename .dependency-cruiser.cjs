@@ -50,7 +50,6 @@ const FOLDERS = {
 /** Arrows that still point upwards, by the folder that they start in. */
 const UPWARDS = {
   contracts: ['transactions'],
-  core: ['transactions'],
   transactions: ['data-layers/clients'],
   'data-layers/clients': ['core'],
   'data-layers/typeorm': ['data-layers/cls'],

@@ -17,7 +17,7 @@ export interface ConnectionRequest {
 
 /** A request while it has the connection. Queries inside it, such as those of a subscriber, don't wait for it. */
 export class Slot implements TreeNode {
-  readonly kind = 'query';
+  readonly kind = 'step';
   isOver = false;
   /** Ends a stream, which keeps the connection until it is read. */
   stop: (() => void) | undefined;

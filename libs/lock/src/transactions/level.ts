@@ -7,10 +7,10 @@ import { Latch } from '../core/tree/waits.js';
  * connection then. They differ for a guest: see `ConnectionQueue`.
  */
 export class Level implements TreeNode {
-  readonly kind = 'level';
+  readonly kind = 'transaction';
   waits: Set<Wait> | undefined;
   activeAt: number | undefined;
-  queries: number | undefined;
+  runningSteps: number | undefined;
   /** The innermost call around its begin. */
   call: CallNode | undefined;
   /** Resolves to whether it was released or committed. */

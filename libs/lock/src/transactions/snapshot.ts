@@ -49,7 +49,7 @@ export class Snapshot {
 
   /** The running calls that took their locks after the begin, the innermost first. */
   get laterHolders(): readonly HoldingCall[] {
-    return [...callsAround(), ...(this.transaction.acquiredCalls as Set<HoldingCall>)].filter(
+    return [...callsAround(), ...this.transaction.acquiredCalls].filter(
       (call) => call.isHolding && !this.around.includes(call),
     );
   }

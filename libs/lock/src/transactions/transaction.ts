@@ -13,7 +13,11 @@ import {
   runAt,
   type CallNode,
   type Frame,
+  type TreeNode,
 } from '../core/tree/frames.js';
+import { isHoldingCall, type HoldingCall } from '../core/calls/calls-around.js';
+import type { Hold } from '../core/tree/hold.js';
+import type { Outcome, ScopeFrame, TransactionScope } from '../core/tree/transaction-scope.js';
 import { Level } from './level.js';
 import { Latch } from '../core/tree/waits.js';
 
@@ -37,15 +41,13 @@ export interface Link {
   /** A savepoint was rolled back. */
   undone?(): void;
   /** A call inside it has got a lock that the transaction didn't have. */
-  locked?(label: string, key: string): Promise<void>;
+  noteNewLock?(label: string, key: string): Promise<void>;
 }
 
 /** The place of code in a transaction. */
-export interface LevelFrame extends Frame {
+export interface LevelFrame extends ScopeFrame {
   readonly node: Level;
   readonly transaction: Transaction;
-  /** Whether the code around this frame is outside the transaction. */
-  readonly isEntry: boolean;
   /** Whether all queries of the source join. In the application's own transaction they don't, except in a locked call. */
   readonly joinsAllQueries: boolean;
 }
@@ -60,7 +62,7 @@ export function levelAround(source?: object, innermost = currentFrame()): LevelF
 }
 
 export function isLevelFrame(frame: Frame): frame is LevelFrame {
-  return frame.node.kind === 'level';
+  return frame.node.kind === 'transaction';
 }
 
 /**
@@ -69,8 +71,10 @@ export function isLevelFrame(frame: Frame): frame is LevelFrame {
  *     open ── settle, seal ──► ending ──► committed: later work begins afresh
  *       └─────── fail ───────────┴──────► undone: later reads run outside, later writes are refused
  */
-export class Transaction {
+export class Transaction implements TransactionScope {
   readonly queue: ConnectionQueue;
+  /** The transaction itself, as the level around all its savepoints. */
+  readonly root: Level;
   readonly begunAt = performance.now();
   /** The key of its first lock, for messages. */
   firstKey: string | undefined;
@@ -79,7 +83,7 @@ export class Transaction {
   /** Whether the database may have its writes though it has failed: a statement has committed, or its COMMIT got no answer. */
   mayBeStored = false;
   /** The calls of `acquire()` that have a lock in it. Their code runs outside their frames. */
-  readonly acquiredCalls = new Set<CallNode>();
+  readonly acquiredCalls = new Set<HoldingCall>();
   private state: 'open' | 'ending' | 'committed' | 'undone' = 'open';
   private readonly decision = new Latch<void>();
   /** The nested calls that the commit waits for, and whether they have written. */
@@ -103,6 +107,11 @@ export class Transaction {
       () => this.wake(),
       () => this.fail(this.misuse('its nested transactions waited for each other. End the newest one first')),
     );
+    this.root = this.queue.root;
+  }
+
+  get begunBy(): Link['begunBy'] {
+    return this.link.begunBy;
   }
 
   /** False in an application's transaction until a call wants a lock in it. */
@@ -137,15 +146,14 @@ export class Transaction {
   }
 
   get level(): Level {
-    return this.frame?.node ?? this.queue.root;
+    return this.frame?.node ?? this.root;
   }
 
   /** Runs work in a level: by default in that of the running code. */
   enter<T>(work: () => T, joinsAllQueries = false, level = this.level): T {
     const around = this.frame;
     const outer = livingFrame();
-    if (around === undefined && this.link.begunBy !== 'application')
-      this.queue.root.call = holderAround(outer);
+    if (around === undefined && this.link.begunBy !== 'application') this.root.call = holderAround(outer);
     const isEntry = around === undefined;
     joinsAllQueries ||= around?.joinsAllQueries === true;
     const frame: LevelFrame = { outer, node: level, transaction: this, isEntry, joinsAllQueries };
@@ -187,7 +195,7 @@ export class Transaction {
   sendFirst<T>(send: () => Promise<T>): Promise<T> {
     const request: ConnectionRequest = {
       purpose: 'first',
-      level: this.queue.root,
+      level: this.root,
       frame: undefined,
       sql: '',
     };
@@ -202,7 +210,7 @@ export class Transaction {
     const { purpose, level, frame } = request;
     const isRefused = (): boolean => level.isUndone && purpose !== 'read' && purpose !== 'undo';
     if (this.isOpen && !isRefused()) {
-      if (purpose !== 'first') this.enlist(purpose === 'write');
+      if (purpose !== 'first') this.waitForRunningCalls(purpose === 'write');
       const entering = this.queue.enter(request);
       const slot = entering instanceof Slot ? entering : await entering;
       try {
@@ -219,7 +227,7 @@ export class Transaction {
   }
 
   /** Makes the commit wait for the nested calls around the running code. */
-  enlist(hasWritten = false): void {
+  waitForRunningCalls(hasWritten = false): void {
     this.isSettled = false;
     const calls: CallNode[] = [];
     let frame = currentFrame();
@@ -229,7 +237,7 @@ export class Transaction {
     }
     if (frame === undefined) return;
     for (const call of calls) {
-      if (call.isDone || call.isReleasedByCaller || call === this.queue.root.call) continue;
+      if (call.isDone || call.isReleasedByCaller || call === this.root.call) continue;
       if (!this.members.has(call)) void call.done().then(() => this.members.delete(call) && this.wake());
       this.members.set(call, hasWritten || this.members.get(call) === true);
     }
@@ -362,6 +370,35 @@ export class Transaction {
     return hasLevel && this.isOpen ? work() : this.inSavepoint(work, afresh, { joinsAllQueries: true });
   }
 
+  expectLock(call: CallNode, key: string): void {
+    this.noteKey(key);
+    if (!call.isReleasedByCaller || !isHoldingCall(call)) return;
+    this.acquiredCalls.add(call);
+    void call.done().then(() => this.acquiredCalls.delete(call));
+  }
+
+  noteNewLock(label: string, key: string): Promise<void> | undefined {
+    return this.link.noteNewLock?.(label, key);
+  }
+
+  keepUntilEnd(hold: Hold, failsWithIt: boolean): void {
+    hold.owner = this.root;
+    hold.transaction = this;
+    this.onEnd(() => hold.leave());
+    if (failsWithIt) this.onEnd(this.dependOn(() => hold.signals));
+  }
+
+  async outcomeOf(node: TreeNode, call: CallNode | undefined): Promise<Outcome> {
+    // A manual savepoint has no frame. The code of the call that began it may be inside it, or only run beside it.
+    const manual = this.queue.savepoints.filter((level) => level.isManual && level.call === call);
+    const levels = [isLevel(node) ? node : this.root, this.root, ...manual];
+    const [isKept, isCommitted, ...areManualKept] = await Promise.all(
+      levels.map(({ ended }) => ended.promise),
+    );
+    if (!isKept || !isCommitted) return 'undone';
+    return areManualKept.includes(false) ? { doubt: RUNNER_ROLLED_BACK } : 'stored';
+  }
+
   /** Fails the transaction when one of the signals aborts, until the returned function is called. */
   dependOn(signals: () => readonly AbortSignal[]): () => void {
     const check = (): void => {
@@ -432,7 +469,7 @@ export class Transaction {
   /** Resolves when no query runs any more. */
   async drain(): Promise<void> {
     while (this.queue.isBusy) {
-      this.stopStreams(this.queue.root);
+      this.stopStreams(this.root);
       await this.nextChange();
     }
   }
@@ -498,14 +535,14 @@ export class Transaction {
           .map(async (each) => each()),
       );
     for (const level of this.queue.savepoints) level.ended.set(false);
-    this.queue.root.ended.set(this.state === 'committed');
+    this.root.ended.set(this.state === 'committed');
   }
 
   private decide(state: 'committed' | 'undone'): void {
     this.state = state;
-    this.queue.root.state = state === 'committed' ? 'kept' : 'undone';
-    this.hasOrphans ||= this.queue.top !== this.queue.root;
-    this.queue.root.isForgotten = !this.hasLocks && !this.hasOrphans;
+    this.root.state = state === 'committed' ? 'kept' : 'undone';
+    this.hasOrphans ||= this.queue.top !== this.root;
+    this.root.isForgotten = !this.hasLocks && !this.hasOrphans;
     this.queue.dismiss();
     this.decision.set();
     this.wake();
@@ -553,6 +590,14 @@ export class Transaction {
     this.changed = undefined;
   }
 }
+
+function isLevel(node: TreeNode): node is Level {
+  return node.kind === 'transaction';
+}
+
+const RUNNER_ROLLED_BACK =
+  'a query runner was open meanwhile and then rolled back. Use dataSource.transaction(…) in place of startTransaction(), which ' +
+  'tells its work from that beside it.';
 
 function warnOfRead(transaction: string): void {
   new Logger('DistributedLock').warn(

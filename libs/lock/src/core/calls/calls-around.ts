@@ -1,14 +1,26 @@
-import { currentFrame, isCall, nodesOf, type CallNode } from '../tree/frames.js';
+import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
+import { currentFrame, nodesOf, type CallNode, type TreeNode } from '../tree/frames.js';
 import type { Hold } from '../tree/hold.js';
 
-/** A locked call with its locks. */
+/** A locked call with its locks, as transactions and data layers see it. */
 export interface HoldingCall extends CallNode {
+  /** In the order in which they were taken. Empty if the work runs without a lock. */
   readonly holds: readonly Hold[];
-  /** Keeps its locks until the returned function is called, even if the call ends first. */
+  readonly options: ResolvedLockOptions;
+  /** Aborts when one of its locks is lost. */
+  readonly signal: AbortSignal;
+  readonly isLost: boolean;
+  /** @throws a lock was lost or released. */
+  assertHeld(): void;
+  /** Keeps its locks until the returned function is called, and for one `ttl` after the call at most. */
   beginWrite(): () => void;
 }
 
 /** The locked calls around the running code, the innermost first. They may have ended. */
 export function callsAround(): readonly HoldingCall[] {
-  return nodesOf(currentFrame()).filter(isCall) as HoldingCall[];
+  return nodesOf(currentFrame()).filter(isHoldingCall);
+}
+
+export function isHoldingCall(node: TreeNode): node is HoldingCall {
+  return node.kind === 'call';
 }

@@ -1,7 +1,21 @@
 import { readDuration } from '../../contracts/lock-call-options.js';
-import { currentFrame, isCall } from '../tree/frames.js';
+import { currentFrame, type TreeNode } from '../tree/frames.js';
+import type { Hold } from '../tree/hold.js';
 import type { TimeLimit } from '../tree/time-limit.js';
-import type { LockedCall } from './locked-call.js';
+import type { HoldingCall } from './calls-around.js';
+
+/**
+ * The call behind a {@link Lease}.
+ *
+ * @internal
+ */
+export interface LeasedCall extends HoldingCall {
+  readonly key: string;
+  readonly lease: Lease;
+  holdOf(key: string): Hold | undefined;
+  run<T>(work: () => Promise<T>): Promise<T>;
+  release(): Promise<void>;
+}
 
 /**
  * A lock that is held, or several. Release it, or let `await using` do so.
@@ -15,7 +29,7 @@ export class Lease implements AsyncDisposable {
   readonly keys: readonly string[];
 
   /** @internal */
-  constructor(private readonly call: LockedCall) {
+  constructor(private readonly call: LeasedCall) {
     this.keys = call.keys;
   }
 
@@ -122,10 +136,6 @@ export class Lease implements AsyncDisposable {
   }
 }
 
-export function leaseOf(call: LockedCall): Lease {
-  return (call.view ??= new Lease(call)) as Lease;
-}
-
 /**
  * The lease that the running method is inside: the innermost one, or the one that holds `key`. It may be lost, so check it with
  * `assertHeld()`. Undefined outside every lock, and in an un-awaited call that outlived its lock.
@@ -134,10 +144,13 @@ export function leaseOf(call: LockedCall): Lease {
  */
 export function currentLease(key?: string): Lease | undefined {
   for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
-    if (!isCall(frame.node)) continue;
-    const call = frame.node as LockedCall;
-    if ((call.isHolding || call.isLost) && (key === undefined || call.keys.includes(key)))
-      return leaseOf(call);
+    const call = frame.node;
+    if (!isLeasedCall(call)) continue;
+    if ((call.isHolding || call.isLost) && (key === undefined || call.keys.includes(key))) return call.lease;
   }
   return undefined;
+}
+
+function isLeasedCall(node: TreeNode): node is LeasedCall {
+  return node.kind === 'call';
 }

@@ -5,17 +5,17 @@ import { eventOf, type LockEvents, type LockInstrumentation } from '../../contra
 import { resourceOf } from '../../contracts/lock-key.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
-import type { LockTransactions } from '../../contracts/lock-transactions.js';
 import { heldKeys, runAt, runInside, type Frame } from '../tree/frames.js';
 import { Hold, type Granted } from '../tree/hold.js';
 import { lenderOf, obtain } from '../tree/lending.js';
-import { levelAround } from '../../transactions/transaction.js';
+import { scopeAround } from '../tree/transaction-scope.js';
 import { keysToTake, typedKeys, type CallKey } from './call-keys.js';
+import { dataSourceOf, type Coordinator } from './coordinator.js';
 import type { CallFacts, LockCall } from './lock-call.js';
 import { waitSignalOf } from './lock-context.js';
 import type { LockOrderCheck } from './lock-order.js';
 import { LockReport } from './lock-report.js';
-import { dataSourceOf, LockedCall, ownsTransaction } from './locked-call.js';
+import { LockedCall } from './locked-call.js';
 import { RunningCalls } from './running-calls.js';
 import { ShutDown } from './shut-down.js';
 import { SlowWaits } from './slow-waits.js';
@@ -24,7 +24,7 @@ import { SlowWaits } from './slow-waits.js';
 export interface LockAcquirerParts {
   readonly strategies: LockStrategyProvider;
   readonly events: LockEvents;
-  readonly transactions?: LockTransactions;
+  readonly coordinator: Coordinator;
   readonly instrumentation?: LockInstrumentation;
   /** Warns of locks taken in opposite orders. Absent in production. */
   readonly order?: LockOrderCheck;
@@ -53,7 +53,10 @@ export class LockAcquirer {
     return runInside(locked, () => this.takeAll(call, locked, signal, true));
   }
 
-  /** Takes the locks of a run that calls share, outside any other. They {@link report} it, and it holds once it has calls. */
+  /**
+   * Takes the locks for the waiting calls of a `batch`, outside any other call. It emits no events, because each of those calls has
+   * its own {@link report}. The caller calls `hold()` once it has chosen them.
+   */
   takeUnreported(call: LockCall, options: ResolvedLockOptions, signal: AbortSignal): Promise<LockedCall> {
     return this.takeAll(call, this.lockedCallOf(call, options, false), signal, false);
   }
@@ -73,7 +76,7 @@ export class LockAcquirer {
   /** `whenUnavailable: 'run'`: a call that holds nothing. */
   withoutLocks({ label, keys }: LockCall, options: ResolvedLockOptions, error: Error): LockedCall {
     this.logger.warn(`${label} runs WITHOUT its lock, as whenUnavailable: 'run' asks for. ${error.message}`);
-    const noLocks = new LockedCall(label, keys, [], options, false);
+    const noLocks = new LockedCall(label, keys, [], options, false, this.app.coordinator);
     noLocks.hold();
     return noLocks;
   }
@@ -84,15 +87,11 @@ export class LockAcquirer {
     isReleasedByCaller: boolean,
   ): LockedCall {
     const typed = typedKeys(call);
-    return new LockedCall(
-      call.label,
-      typed,
-      keysToTake(call, typed, this.namesRow),
-      options,
-      isReleasedByCaller,
-    );
+    const keys = keysToTake(call, typed, this.namesRow);
+    return new LockedCall(call.label, typed, keys, options, isReleasedByCaller, this.app.coordinator);
   }
 
+  /** Whether the strategy locks a row for the key, and so finds the same one for all its spellings. */
   private readonly namesRow = ({ options }: LockCall, key: string): boolean => {
     const { strategies } = this.app;
     const { locksInTransaction, resources = [] } = strategies.get(strategies.nameFor(key, options.strategy));
@@ -106,8 +105,9 @@ export class LockAcquirer {
     isReported: boolean,
   ): Promise<LockedCall> {
     const { options, holds, keysToTake: keys, outer } = locked;
+    // Inside an open transaction, the call takes all its keys before it waits for any turn.
     let hasPutOffTurn = false;
-    const around = locked.outer === undefined ? undefined : levelAround()?.transaction;
+    const around = locked.outer === undefined ? undefined : scopeAround()?.transaction;
     try {
       if (around?.isEnding === true) await around.decided();
       if (locked.outer !== undefined || keys.length > 1) for (const key of keys) this.check(locked, key);
@@ -115,7 +115,7 @@ export class LockAcquirer {
       for (const key of keys) {
         const askedAt = keys.length === 1 ? 0 : performance.now();
         const facts = this.factsOf(call, options, key, waitTime, signal);
-        const hold = await inTransactionsOf(locked.entries, () =>
+        const hold = await inTransactionsOf(locked.transactionHolds, () =>
           isReported ? this.takeOne(locked, key, facts) : this.takeOneUnreported(locked, key, facts),
         );
         locked.add(hold);
@@ -124,14 +124,14 @@ export class LockAcquirer {
         if (around?.isOpen === true) {
           hasPutOffTurn ||= hold.needsTurn;
         } else if (hasPutOffTurn) {
-          // The transaction has ended meanwhile, so a sibling may have that turn and wait for this key.
+          // The transaction has ended meanwhile. A parallel call may now have that turn and wait for this key, so start again.
           await Promise.all([locked.finish(false), locked.release()]);
           return await runAt(outer, () => this.take(call, options, locked.isReleasedByCaller));
         } else if (hold.needsTurn) {
           await hold.takeTurn();
         }
       }
-      if (locked.needsTurns && !this.beginsSavepoint(locked)) await locked.takeTurns();
+      if (locked.needsTurns && !this.joinsTransaction(locked)) await locked.takeTurns();
     } catch (error) {
       await Promise.all([locked.finish(false), locked.release()]);
       throw error;
@@ -142,7 +142,7 @@ export class LockAcquirer {
     return locked;
   }
 
-  /** A call that can never get its last lock must fail before it waits for the others. */
+  /** Checks one key before the call waits for any, so that a call that can never get its last lock fails at once. */
   private check(locked: LockedCall, { key, typed }: CallKey): void {
     const strategy = this.strategyOf(
       locked.label,
@@ -152,21 +152,18 @@ export class LockAcquirer {
     const lender = lenderOf(locked.outer, strategy, key);
     if (lender === undefined) return;
     lender.checkReentry(locked.options.limit);
-    // The commits around wait for a call that borrows a key.
-    for (
-      let level = levelAround();
-      level !== undefined;
-      level = level.outer && levelAround(undefined, level.outer)
-    ) {
-      if (level.isEntry) level.transaction.enlist();
+    // The transactions around must not commit while a call waits for its turn at their key.
+    for (let scope = scopeAround(); scope !== undefined; scope = scope.outer && scopeAround(scope.outer)) {
+      if (scope.isEntry) scope.transaction.waitForRunningCalls();
     }
   }
 
-  private beginsSavepoint({ holds, options, isReleasedByCaller }: LockedCall): boolean {
+  /** Whether the call will join a transaction around it. It waits for its turns after that: see {@link LockedCall}. */
+  private joinsTransaction({ holds, options, isReleasedByCaller }: LockedCall): boolean {
     if (isReleasedByCaller) return false;
     if (holds.some((hold) => hold.granted.lease.transaction !== undefined))
-      return !holds.some(ownsTransaction);
-    return options.transaction !== false && this.app.transactions?.isActive(dataSourceOf(options)) === true;
+      return !holds.some((hold) => hold.ownsTransaction);
+    return options.transaction !== false && this.app.coordinator.isActive(dataSourceOf(options));
   }
 
   private async takeOne(locked: LockedCall, key: CallKey, facts: CallFacts): Promise<Hold> {
@@ -175,8 +172,7 @@ export class LockAcquirer {
     const normal = key.normal === undefined ? undefined : reportOf(locked.holdOf(key.typed));
     const report = this.beginReport(facts, locked.outer, key, normal);
     try {
-      const isInUnknownTransaction =
-        this.app.transactions?.isActive() === true && levelAround() === undefined;
+      const isInUnknownTransaction = this.app.coordinator.isActive() && scopeAround() === undefined;
       const hold =
         locked.outer === undefined
           ? new Hold(grantedOf(facts, await this.askStore(facts, report)), locked)
@@ -210,7 +206,11 @@ export class LockAcquirer {
     return report;
   }
 
-  /** @param report - undefined if a caller has the key */
+  /**
+   * Gets a key for a nested call: from a call or transaction around it, or else from the store.
+   *
+   * @param report - undefined if a caller has the key
+   */
   private askTree(locked: LockedCall, facts: CallFacts, report: LockReport | undefined): Promise<Hold> {
     const { event, request, strategy } = facts;
     const { key, waitTime, signal, limit } = request;
@@ -288,7 +288,7 @@ export class LockAcquirer {
     return strategy;
   }
 
-  /** Warns once per method of a lock in a transaction whose end can't be heard, unless the lock lives in it. */
+  /** Warns once per method of a lock inside a transaction whose end the library can't see, unless the lock lives in it. */
   private warnOfCommit(lease: StrategyLease, label: string): void {
     if (lease.transaction?.isForeign === true || this.warned.has(label)) return;
     this.warned.add(label);
@@ -313,19 +313,10 @@ function reportOf(hold: Hold | undefined): LockReport | undefined {
 
 /** Runs work inside the transactions of locks, so that further locks join them. */
 function inTransactionsOf<T>(holds: readonly Hold[], work: () => Promise<T>): Promise<T> {
-  return holds.reduceRight<() => Promise<T>>(
-    (
-      inner,
-      {
-        granted: {
-          lease: { transaction },
-        },
-      },
-    ) => {
-      return transaction === undefined ? inner : () => transaction.run(inner);
-    },
-    work,
-  )();
+  return holds.reduceRight<() => Promise<T>>((inner, { granted }) => {
+    const { transaction } = granted.lease;
+    return transaction === undefined ? inner : () => transaction.run(inner);
+  }, work)();
 }
 
 /** Two spellings of a key are lost together, so that one forced release frees both. */

@@ -14,6 +14,8 @@ export interface LockCall {
   readonly template?: string;
   /** The options of the call, already checked. */
   readonly options: LockOptions;
+  /** The arguments of a locked method. One of them may be the handle of a transaction. */
+  readonly args?: readonly unknown[];
   /** Ends the waiting. */
   readonly signal?: AbortSignal;
   /** Present if it may share a run with other calls. */

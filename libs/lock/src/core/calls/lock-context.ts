@@ -15,6 +15,10 @@ class RequestNode implements TreeNode {
   }
 }
 
+function isRequest(node: TreeNode): node is RequestNode {
+  return node.kind === 'request';
+}
+
 /**
  * Runs work in which every wait for a lock rejects with the signal's reason when the signal aborts. Locks that are held stay.
  * The interceptor passes the signal of a client that hung up. A timer that a request started may outlive it, so the signal is
@@ -24,12 +28,12 @@ export function withWaitSignal<T>(waitSignal: WaitSignal, work: () => T): T {
   return runInside(new RequestNode(waitSignal), work);
 }
 
-/** What ends a call's waiting: its own signal, and those around it. None from outside a method, because that has to finish. */
+/** The signal that ends a call's wait: its own, and those of the requests around it. A nested call gets none of those, because its caller has begun and must finish. */
 export function waitSignalOf(own: AbortSignal | undefined): AbortSignal | undefined {
   let all = own;
   for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
     if (frame.node.kind === 'call' || frame.node.kind === 'ended call') break;
-    const signal = frame.node.kind === 'request' ? (frame.node as RequestNode).waitSignal() : undefined;
+    const signal = isRequest(frame.node) ? frame.node.waitSignal() : undefined;
     if (signal === undefined) continue;
     // Any number of locks may wait for one request, and Node warns of a leak from eleven listeners on.
     setMaxListeners(0, signal);

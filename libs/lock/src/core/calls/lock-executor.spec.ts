@@ -25,6 +25,7 @@ import { currentLease, type Lease } from './lease.js';
 import type { LockCall } from './lock-call.js';
 import { withWaitSignal } from './lock-context.js';
 import { LockExecutor } from './lock-executor.js';
+import { TransactionCoordinator } from '../../transactions/coordinator.js';
 
 describe('one call and its locks', () => {
   let events: LockEvents;
@@ -44,7 +45,12 @@ describe('one call and its locks', () => {
       resolve: () => undefined as never,
     });
     events = new LockEvents();
-    locks = new LockExecutor({ strategies, events, transactions, instrumentation });
+    locks = new LockExecutor({
+      strategies,
+      events,
+      coordinator: new TransactionCoordinator(transactions),
+      instrumentation,
+    });
   }
 
   const call = (keys: string | string[], options: LockCall['options'] = {}): LockCall => ({
@@ -556,7 +562,12 @@ describe('one call and its locks', () => {
 
     it('fails to acquire a lock, though calls run without it by default', async () => {
       build(() => new FaultyStrategy({ acquire: new LockUnavailableError('no server answers.') }));
-      locks = new LockExecutor({ strategies, events, defaults: { whenUnavailable: 'run' } });
+      locks = new LockExecutor({
+        coordinator: new TransactionCoordinator(),
+        strategies,
+        events,
+        defaults: { whenUnavailable: 'run' },
+      });
       const running: boolean[] = [];
       events.on('unavailable', (event) => running.push(event.running));
       await expect(locks.acquire(call('stock:1'))).rejects.toBeInstanceOf(LockUnavailableError);

@@ -13,15 +13,14 @@ import {
   LockUnavailableError,
 } from '../../contracts/lock-error.js';
 import { eventOf } from '../../contracts/lock-events.js';
-import { ADD_TRANSACTIONS } from '../../contracts/lock-transactions.js';
 import { warnOfOtherVersion } from '../../contracts/shared-by-copies.js';
-import { currentFrame, livingFrame, nodesOf, runAt } from '../tree/frames.js';
-import { isLevelFrame } from '../../transactions/transaction.js';
+import { livingFrame, nodesOf } from '../tree/frames.js';
 import { Batches } from './batches/batches.js';
-import { leaseOf, type Lease } from './lease.js';
+import { dataSourceOf } from './coordinator.js';
+import type { Lease } from './lease.js';
 import { LockAcquirer, type LockAcquirerParts } from './lock-acquirer.js';
 import type { BatchPart, LockCall } from './lock-call.js';
-import { dataSourceOf, type LockedCall } from './locked-call.js';
+import type { LockedCall } from './locked-call.js';
 import type { RunningCalls } from './running-calls.js';
 import type { ShutDown } from './shut-down.js';
 
@@ -31,15 +30,22 @@ export interface LockExecutorParts extends LockAcquirerParts {
 }
 
 /**
- * Runs a locked call. Its way through this folder:
+ * Runs a locked call. This file is the place to start reading `core/`, which knows no store, no SQL and no ORM:
  *
- *     LockExecutor          takes the locks, runs the method, and answers as the options say
- *       LockAcquirer        takes the locks of one call, one after another: from the tree of calls, or from the store
- *         LockReport        tells what happens to each lock, by events and in RunningCalls
- *         ShutDown          ends the waits, and lets the holders finish
- *       Batches             lets the waiting calls of a method with `batch` share one LockedCall
- *       LockedCall          the life of one call: begin → run the method → commit → release
- *         Lease             what the method sees of it
+ *     method/                 the decorator makes the keys from the arguments, and passes the call to this class
+ *     calls/
+ *       LockExecutor          takes the locks, runs the method, and answers as the options say
+ *         LockAcquirer        takes the locks of one call, one after another: from the tree of calls, or from a strategy
+ *           LockReport        tells what happens to each lock, by events and in RunningCalls
+ *           ShutDown          ends the waits, and lets the holders finish
+ *         Batches             lets the waiting calls of a method with `batch` share one LockedCall
+ *         LockedCall          the life of one call: hold → run the method → commit → release
+ *           Lease             what the method sees of it
+ *           Coordinator       begins and commits its transactions. Only an interface here
+ *     tree/                   which calls and transactions the running code is inside, and which locks it can borrow from them
+ *
+ * A **strategy** (`contracts/lock-strategy.ts`) talks to the store: it waits for a lock, renews it, and reports its loss.
+ * `LockStrategyProvider` chooses one per key.
  *
  * A call waits for each lock, holds it, and releases it. Or it fails, because the lock is busy, unavailable or lost. The result or
  * the error of the method wins over an error of the release.
@@ -82,22 +88,15 @@ export class LockExecutor {
 
   private async acquireWith(call: LockCall, defaults: LockDefaults | undefined): Promise<Lease> {
     const options: LockOptions = { ...call.options, transaction: false, whenUnavailable: 'throw' };
-    return leaseOf(await this.acquirer.take(call, resolve({ ...call, options }, defaults), true));
+    return (await this.acquirer.take(call, resolve({ ...call, options }, defaults), true)).lease;
   }
 
   /** Takes the locks, runs the work inside them, and releases them. */
-  async run<T>(call: LockCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {
-    const frame = currentFrame();
-    if (
-      frame !== undefined &&
-      isLevelFrame(frame) &&
-      frame.isEntry &&
-      frame.transaction.link.isSuspended !== undefined
-    ) {
-      const { link } = frame.transaction;
-      await Promise.resolve();
-      if (link.isSuspended?.() === true) return runAt(frame.outer, () => this.run(call, work));
-    }
+  run<T>(call: LockCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {
+    return this.app.coordinator.place(call, () => this.takeAndRun(call, work));
+  }
+
+  private async takeAndRun<T>(call: LockCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {
     const options = resolve(call, this.app.defaults);
     let locked: LockedCall;
     try {
@@ -115,14 +114,18 @@ export class LockExecutor {
    */
   runBatched(call: LockCall, batch: BatchPart, work: () => Promise<unknown>): Promise<unknown> {
     const options = resolve(call, this.app.defaults);
-    return this.isOutermost(options) ? this.batches.run(call, batch, options) : this.run(call, work);
+    return this.isOutermost(call, options) ? this.batches.run(call, batch, options) : this.run(call, work);
   }
 
-  /** Whether the running code is inside no lock and no transaction. */
-  private isOutermost(options: ResolvedLockOptions): boolean {
-    const { transactions } = this.app;
+  /** Whether a call is inside no lock and no transaction. */
+  private isOutermost(call: LockCall, options: ResolvedLockOptions): boolean {
+    const { coordinator } = this.app;
     if (nodesOf(livingFrame()).some(({ kind }) => kind !== 'request')) return false;
-    return transactions?.isActive() !== true && transactions?.isActive(dataSourceOf(options)) !== true;
+    return !(
+      coordinator.isGivenTransaction(call) ||
+      coordinator.isActive() ||
+      coordinator.isActive(dataSourceOf(options))
+    );
   }
 
   private runInside<T>(
@@ -140,11 +143,11 @@ export class LockExecutor {
     const { transaction, whenLost } = locked.options;
     const method = async (): Promise<T> => {
       if (locked.needsTurns) await locked.takeTurns();
-      return finished(await work(leaseOf(locked)), locked.label);
+      return finished(await work(locked.lease), locked.label);
     };
     let result: T;
     try {
-      result = await locked.run(transaction === false ? method : () => this.runFenced(locked, method));
+      result = await locked.run(transaction === false ? method : () => locked.transactions.runFenced(method));
       // A committed transaction stands, even if the lock was lost since: the database has checked its fencing token.
       if (transaction === false && whenLost === 'throw' && locked.isLost)
         throw lostAfterwards(locked.signal.reason, result);
@@ -154,12 +157,6 @@ export class LockExecutor {
     }
     await locked.finish(true);
     return result;
-  }
-
-  private runFenced<T>(locked: LockedCall, method: () => Promise<T>): Promise<T> {
-    const { transactions } = this.app;
-    if (transactions === undefined) throw transactionsMissing(locked.label);
-    return locked.runFenced(transactions, method);
   }
 
   /** The locks could not be taken: answers as `whenBusy` and `whenUnavailable` say. */
@@ -206,10 +203,4 @@ function finished<T>(result: T, label: string): T {
 function lostAfterwards(lost: unknown, result: unknown): unknown {
   if (!(lost instanceof LockLostError)) return lost;
   return new LockLostError(lost.reason, { key: lost.key, strategy: lost.strategy, cause: lost, result });
-}
-
-function transactionsMissing(label: string): LockConfigurationError {
-  return new LockConfigurationError(
-    `${label} has transaction: true, but LockModule has no transactions. ${ADD_TRANSACTIONS}`,
-  );
 }

@@ -16,6 +16,7 @@ import type { Lease } from './lease.js';
 import { currentLease } from './lease.js';
 import { LockExecutor } from './lock-executor.js';
 import { LockService } from './lock.service.js';
+import { TransactionCoordinator } from '../../transactions/coordinator.js';
 
 describe('locks without the decorator', () => {
   let strategies: LockStrategyProvider;
@@ -33,7 +34,12 @@ describe('locks without the decorator', () => {
       database: () => new Transactional(commit),
     };
     strategies = new LockStrategyProvider({ factories, resolve: () => undefined as never });
-    executor = new LockExecutor({ strategies, events: new LockEvents(), defaults });
+    executor = new LockExecutor({
+      coordinator: new TransactionCoordinator(),
+      strategies,
+      events: new LockEvents(),
+      defaults,
+    });
     locks = new LockService({
       executor,
       strategies,

@@ -1,15 +1,15 @@
 import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
 import { LockLostError, LockNotOwnedError } from '../../contracts/lock-error.js';
 import type { LeaseTransaction, LockStrategy } from '../../contracts/lock-strategy.js';
-import type { LockTransactions, TransactionFence } from '../../contracts/lock-transactions.js';
-import { currentFrame, livingFrame, runInside, type Frame } from '../tree/frames.js';
+import { livingFrame, runInside, type Frame } from '../tree/frames.js';
 import type { Hold } from '../tree/hold.js';
 import type { Lender } from '../tree/lending.js';
-import type { Level } from '../../transactions/level.js';
 import { TimeLimit } from '../tree/time-limit.js';
-import { isLevelFrame, levelAround, Transaction } from '../../transactions/transaction.js';
+import { scopeAround } from '../tree/transaction-scope.js';
 import { Latch } from '../tree/waits.js';
 import type { CallKey } from './call-keys.js';
+import type { CallTransactions, Coordinator } from './coordinator.js';
+import { Lease, type LeasedCall } from './lease.js';
 
 /**
  * The life of one call. `Lease` is what its method sees of it.
@@ -17,51 +17,63 @@ import type { CallKey } from './call-keys.js';
  *     taking ──► holding ──► done: its work has ended ──► released, by itself or by its last borrower
  *
  * - A lock is released after the commit, never before it: the next holder must read what was written.
- * - A call inside a transaction gets its keys, then its savepoint, then its turns. In another order, siblings deadlock.
+ * - A call inside a transaction gets its keys, then joins the transaction, then waits for its turns. In another order, parallel
+ *   calls deadlock.
  * - A lost lock ends the transaction at once, whether or not the method returns.
  */
-export class LockedCall implements Lender {
+export class LockedCall implements Lender, LeasedCall {
   readonly kind = 'call';
-  /** Where it was made. */
+  /** The frame of its caller. Cleared when it is done, for the garbage collector. */
   outer: Frame | undefined = livingFrame();
-  /** In the order in which they were taken. Empty if the work runs without a lock. */
   readonly holds: Hold[] = [];
-  /** The first of its holds in each transaction that its locks are. Entering them all would overflow the stack. */
-  entries: readonly Hold[] = NO_HOLDS;
-  /** Its holds by key, and the normal forms of other spellings, if it has several keys. */
+  /** One hold per database transaction that this call must enter. `typeormLock()` puts several keys into one. */
+  transactionHolds: readonly Hold[] = NO_HOLDS;
+  /** Its holds by key. Undefined with one key, which needs no map. */
   private readonly holdsByKey: Map<string, Hold> | undefined;
+  /** The normal form of each key that is another spelling of it. */
   private normalKeys: ReadonlyMap<string, string | undefined> | undefined;
-  /** Its `Lease`, made on demand. */
-  view: unknown;
+  private ownLease: Lease | undefined;
+  private ownTransactions: CallTransactions | undefined;
   private state: 'taking' | 'holding' | 'done' = 'taking';
+  /** How its work has ended. That decides between commit and rollback. */
   private result: 'none' | 'succeeded' | 'failed' = 'none';
   /** Whether one of its locks is a transaction that the release ends. */
   private endsTransaction = false;
+  /** Number of calls of {@link run} whose work has not ended. */
   private running = 0;
-  /** Number of writes that have begun inside it and keep its locks. */
+  /** Number of writes that have begun inside it and keep its locks: see {@link beginWrite}. */
   private writes = 0;
-  /** Set while it is done, and only those writes keep its locks. */
+  /** Releases the locks. Set while the call is done, and only those writes keep them. */
   private afterWrites: (() => void) | undefined;
-  private transaction: Transaction | undefined;
-  /** Stands in the tree for the transaction of a strategy that knows nothing of the tree. */
-  private standIn: Transaction | undefined;
-  /** The transactions in which its work has run, and its level in each. */
-  private levels: Map<Transaction, Level> | undefined;
+  /** Its `holdAtMost`. */
   private timeLimit: TimeLimit | undefined;
-  private combined: AbortSignal | undefined;
+  private combinedSignal: AbortSignal | undefined;
   private releasing: Promise<void> | undefined;
   private isFinished = false;
   private finished: Latch<void> | undefined;
 
+  /**
+   * @param keys - as the caller has typed them
+   * @param keysToTake - as the store sees them, in the order in which they are taken
+   */
   constructor(
     readonly label: string,
-    /** As typed. */
     readonly keys: readonly string[],
     readonly keysToTake: readonly CallKey[],
     readonly options: ResolvedLockOptions,
     readonly isReleasedByCaller: boolean,
+    private readonly coordinator: Coordinator,
   ) {
     this.holdsByKey = keysToTake.length > 1 ? new Map() : undefined;
+  }
+
+  get lease(): Lease {
+    return (this.ownLease ??= new Lease(this));
+  }
+
+  /** Made on demand, because most calls have no transaction. */
+  get transactions(): CallTransactions {
+    return (this.ownTransactions ??= this.coordinator.transactionsOf(this));
   }
 
   get key(): string {
@@ -76,7 +88,7 @@ export class LockedCall implements Lender {
     return this.isFinished;
   }
 
-  /** Its code still has to learn of a loss. */
+  /** A call that has lost its lock is never over, because code that it started must still learn of the loss. */
   get isOver(): boolean {
     return this.state === 'done' && this.isFinished && this.afterWrites === undefined && !this.isLost;
   }
@@ -92,7 +104,7 @@ export class LockedCall implements Lender {
   get signal(): AbortSignal {
     // Read each time: this is how a strategy notices that a lease is over, though its timer is late.
     const [first = new AbortController().signal, ...others] = this.holds.flatMap(({ signals }) => signals);
-    return (this.combined ??= others.length === 0 ? first : AbortSignal.any([first, ...others]));
+    return (this.combinedSignal ??= others.length === 0 ? first : AbortSignal.any([first, ...others]));
   }
 
   done(): Promise<unknown> {
@@ -107,7 +119,7 @@ export class LockedCall implements Lender {
   }
 
   lendable(strategy: LockStrategy, key: string): Hold | undefined {
-    // The subscriber of an un-awaited save may want the key that the save keeps.
+    // A listener of an un-awaited write may want the key that this write keeps.
     if (this.state !== 'holding' && this.afterWrites === undefined) return undefined;
     const hold = this.holdFor(key);
     return hold?.granted.strategy === strategy && !hold.isEnded ? hold : undefined;
@@ -125,21 +137,22 @@ export class LockedCall implements Lender {
     return hold?.granted.key === key ? hold : undefined;
   }
 
-  /** It has one more key, which was taken inside its {@link entries}. */
+  /** Adds a key that it has got. The key was taken inside its {@link transactionHolds}. */
   add(hold: Hold): void {
     const { key, strategy, lease } = hold.granted;
     const { transaction } = lease;
     this.holds.push(hold);
     this.holdsByKey?.set(key, hold);
     if (transaction === undefined) return;
-    const last = this.entries.findLast(({ granted }) => granted.strategy === strategy)?.granted.lease
+    const last = this.transactionHolds.findLast(({ granted }) => granted.strategy === strategy)?.granted.lease
       .transaction;
     if (last !== undefined && hold.lender === undefined && transaction.isForeign === true)
       firstInTransaction.set(transaction, firstOf(last));
-    if (last === undefined || firstOf(last) !== firstOf(transaction)) this.entries = [...this.entries, hold];
+    if (last === undefined || firstOf(last) !== firstOf(transaction))
+      this.transactionHolds = [...this.transactionHolds, hold];
   }
 
-  /** It has all its keys. */
+  /** Called when it has all its keys. */
   hold(): void {
     this.state = 'holding';
     const { holdAtMost } = this.options;
@@ -149,18 +162,18 @@ export class LockedCall implements Lender {
     if (!this.needsTurns) this.timeLimit?.start();
   }
 
+  /** Whether it has borrowed a key, and must still wait for the other borrowers. */
   get needsTurns(): boolean {
     return this.holds.some(needsTurn);
   }
 
   async takeTurns(): Promise<void> {
     for (const hold of this.holds) await hold.takeTurn();
-    const frame = levelAround();
-    if (frame?.node.call === this) await frame.transaction.restart(frame.node);
+    const noting = this.transactions.noteTurns();
+    if (noting !== undefined) await noting;
     this.timeLimit?.start();
   }
 
-  /** Keeps the locks until the returned function is called, and for one `ttl` after the call at most. */
   beginWrite(): () => void {
     this.writes += 1;
     return () => {
@@ -181,7 +194,7 @@ export class LockedCall implements Lender {
     this.running += 1;
     try {
       const result = await this.runJoined(work);
-      if (!this.isReleasedByCaller) await this.transaction?.settle(this.options.ttl);
+      if (!this.isReleasedByCaller) await this.transactions.settle();
       // The lease may have ended meanwhile, or other work may have failed.
       const refusal = this.endsTransaction ? this.refusal() : undefined;
       if (refusal !== undefined) throw refusal;
@@ -195,95 +208,26 @@ export class LockedCall implements Lender {
     }
   }
 
+  /** Enters each transaction once, not once per key, because thousands of keys would overflow the stack. */
   private runJoined<T>(work: () => Promise<T>): Promise<T> {
     let joined = work;
-    for (const hold of this.entries.length <= 1 ? this.entries : this.entries.toReversed()) {
+    for (const hold of this.transactionHolds.length <= 1
+      ? this.transactionHolds
+      : this.transactionHolds.toReversed()) {
       const inner = joined;
       const { transaction } = hold.granted.lease;
-      if (transaction !== undefined) joined = () => transaction.run(() => this.runInLock(hold, inner));
+      if (transaction !== undefined)
+        joined = () => transaction.run(() => this.transactions.runInLock(hold, inner));
     }
     return runInside(this, joined);
   }
 
-  /** Runs work in a lock that is a transaction: in a savepoint, unless the call has begun that transaction. */
-  private runInLock<T>(hold: Hold, work: () => Promise<T>): Promise<T> {
-    const entered = transactionEntered();
-    if (!ownsTransaction(hold))
-      return entered === undefined || this.isReleasedByCaller
-        ? work()
-        : entered.runCall(() => this.runIn(entered, work));
-    const transaction = entered ?? (this.standIn ??= new Transaction({ begunBy: 'lock' }, this.key));
-    if (this.transaction === undefined && (this.holds.length > 1 || this.timeLimit !== undefined)) {
-      transaction.onEnd(transaction.dependOn(() => [this.signal]));
-    }
-    this.transaction ??= transaction;
-    const inside = (): Promise<T> => this.runIn(transaction, work);
-    return entered === undefined ? transaction.enter(inside, true) : inside();
-  }
-
-  private runIn<T>(transaction: Transaction, work: () => Promise<T>): Promise<T> {
-    (this.levels ??= new Map()).set(transaction, transaction.level);
-    return work();
-  }
-
-  /** The error for its caller. The loss of its lock says so if all its transactions are rolled back for certain. */
+  /** The error for its caller. The error of a lost lock says so if the call's work was rolled back for certain. */
   explain(error: unknown): unknown {
-    if (!(error instanceof LockLostError) || error.isRolledBack) return error;
-    const levels = [...(this.levels ?? [])];
-    const isOwnLoss = this.isLost || levels.some(([{ failure }]) => failure !== undefined);
-    // What a user's own transactions have done is unknown.
-    const isUndone = levels.every(
-      ([{ link, mayBeStored }, level]) => link.source !== undefined && !mayBeStored && level.isUndone,
-    );
-    if (!isOwnLoss || !isUndone || (levels.length === 0 && this.options.transaction === false)) return error;
+    if (!(error instanceof LockLostError) || error.isRolledBack || !this.transactions.isRolledBack)
+      return error;
     const { reason, key, strategy } = error;
     return new LockLostError(reason, { key, strategy, cause: error, isRolledBack: true });
-  }
-
-  /** `transaction: true`: begins or joins a transaction, fences it, runs the work, and commits what it has begun. */
-  async runFenced<T>(transactions: LockTransactions, work: () => Promise<T>): Promise<T> {
-    const { fences, keys, signal } = this;
-    const request = { dataSource: dataSourceOf(this.options), fences, keys, signal };
-    let standIn: Transaction | undefined;
-    let running: Promise<T> | undefined;
-    let stopDepending: (() => void) | undefined;
-    const runIn = async (transaction: Transaction): Promise<T> => {
-      stopDepending = transaction.dependOn(() => [this.signal]);
-      transaction.enlist();
-      for (const hold of this.holds) hold.transaction = transaction;
-      const result = await (running = this.runIn(transaction, work));
-      if (transaction.queue.root.call === this) await transaction.settle(this.options.ttl);
-      // Otherwise the next holder may have read already.
-      this.assertHeld();
-      if (!transaction.isOpen) throw transaction.failure ?? transaction.refusal();
-      return result;
-    };
-    try {
-      const result = await transactions.run(request, () => {
-        const known = transactionEntered() ?? standInAround();
-        if (known !== undefined) return runIn(known);
-        const begun = (standIn = new Transaction({ begunBy: 'lock' }, this.key));
-        return begun.complete(() => runIn(begun));
-      });
-      await standIn?.end(true);
-      return result;
-    } catch (error) {
-      await standIn?.end(false);
-      // The transaction may have ended before the method, whose own error wins.
-      await running;
-      throw error;
-    } finally {
-      stopDepending?.();
-    }
-  }
-
-  /** The tokens to fence with. A lock that is a transaction needs none, and a token of one process means nothing to others. */
-  private get fences(): readonly TransactionFence[] {
-    return this.holds.flatMap(({ granted: { key, strategy, lease } }) => {
-      const { scope, fencing } = strategy.traits;
-      const isFence = scope === 'shared' && fencing && lease.transaction === undefined;
-      return isFence && lease.token !== undefined ? [{ key, token: lease.token }] : [];
-    });
   }
 
   assertHeld(): void {
@@ -296,7 +240,7 @@ export class LockedCall implements Lender {
     if (loss !== undefined) throw loss;
   }
 
-  /** Releases the locks after the method. Saves the caller a round trip where the strategy releases in the background. */
+  /** Releases the locks after the method. It doesn't wait for a strategy that releases in the background, which saves a round trip. */
   finish(hasSucceeded: boolean): Promise<void> {
     if (!hasSucceeded) this.result = 'failed';
     const released = this.release();
@@ -348,12 +292,11 @@ export class LockedCall implements Lender {
       if (this.result !== 'succeeded') return;
       if (this.isLost) throw this.signal.reason;
       if (this.running > 0) throw this.notOwned('was released while work inside it still ran');
-      if (this.standIn !== undefined) await this.standIn.complete(() => Promise.resolve());
-      for (const { granted } of own) await granted.lease.transaction?.commit();
-      if (this.standIn !== undefined) await this.standIn.end(true);
+      await this.transactions.commit(own);
     } finally {
       for (const hold of own) await hold.end();
-      if (this.standIn !== undefined) await this.standIn.end(false);
+      const ending = this.transactions.end();
+      if (ending !== undefined) await ending;
       await this.leaveHolds();
     }
   }
@@ -367,8 +310,8 @@ export class LockedCall implements Lender {
       for (const hold of this.holds) {
         // A transaction around the call would keep the lock for as long as the method hangs.
         const isKept = hold.lender !== undefined || hold.granted.lease.transaction?.isForeign === true;
-        const around = isKept && this.outer !== undefined ? levelAround(undefined, this.outer) : undefined;
-        if (this.options.whenLost === 'throw' && around?.node.isUndone === false)
+        const around = isKept && this.outer !== undefined ? scopeAround(this.outer) : undefined;
+        if (this.options.whenLost === 'throw' && around?.node.hasFailed === false)
           around.transaction.fail(reason);
         void hold.end();
       }
@@ -386,7 +329,7 @@ export class LockedCall implements Lender {
   }
 
   private loss(): Error | undefined {
-    if (this.isLost) return this.transaction?.failure ?? (this.signal.reason as Error);
+    if (this.isLost) return this.ownTransactions?.failure ?? (this.signal.reason as Error);
     return this.isHolding ? undefined : this.notOwned('was released');
   }
 
@@ -398,27 +341,7 @@ export class LockedCall implements Lender {
   }
 }
 
-export function dataSourceOf({ transaction }: ResolvedLockOptions): string | undefined {
-  return typeof transaction === 'string' ? transaction : undefined;
-}
-
-/** Whether the release ends a transaction. A nested lock may have joined one, which ends later. */
-export function ownsTransaction({ lender, granted: { lease } }: Hold): boolean {
-  return lender === undefined && lease.transaction !== undefined && lease.transaction.isForeign !== true;
-}
-
-/** The transaction that a strategy or `LockTransactions` has just entered, if it knows the tree. */
-function transactionEntered(): Transaction | undefined {
-  const frame = currentFrame();
-  return frame !== undefined && isLevelFrame(frame) && frame.joinsAllQueries ? frame.transaction : undefined;
-}
-
-function standInAround(): Transaction | undefined {
-  const transaction = levelAround()?.transaction;
-  return transaction?.isOpen === true && transaction.link.source === undefined ? transaction : undefined;
-}
-
-/** For a lock that joined the transaction of an earlier key of its call: the first one there. */
+/** Maps the `transaction` of a lease to that of the call's first lease in the same database transaction. */
 const firstInTransaction = new WeakMap<LeaseTransaction, LeaseTransaction>();
 const firstOf = (transaction: LeaseTransaction): LeaseTransaction =>
   firstInTransaction.get(transaction) ?? transaction;
@@ -427,5 +350,6 @@ const NO_HOLDS: readonly Hold[] = [];
 
 const isEnded = (hold: Hold): boolean => hold.isEnded;
 const isLost = (hold: Hold): boolean => hold.isLost;
+const ownsTransaction = (hold: Hold): boolean => hold.ownsTransaction;
 const needsTurn = (hold: Hold): boolean => hold.needsTurn;
 const releasesInBackground = ({ granted }: Hold): boolean => granted.lease.releasesInBackground === true;

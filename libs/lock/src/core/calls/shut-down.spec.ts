@@ -5,6 +5,7 @@ import { LockEvents } from '../../contracts/lock-events.js';
 import { LockStrategyProvider } from '../lock-strategy.provider.js';
 import { memoryLock } from '../../stores/memory/index.js';
 import { LockExecutor } from './lock-executor.js';
+import { TransactionCoordinator } from '../../transactions/coordinator.js';
 
 describe('the shut-down', () => {
   let executor: LockExecutor;
@@ -17,7 +18,11 @@ describe('the shut-down', () => {
       resolve: () => undefined as never,
       shutdownTimeout,
     });
-    executor = new LockExecutor({ strategies, events: new LockEvents() });
+    executor = new LockExecutor({
+      coordinator: new TransactionCoordinator(),
+      strategies,
+      events: new LockEvents(),
+    });
   }
   beforeEach(() => build());
 

@@ -1,7 +1,6 @@
 import { readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError, type LockBusyError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
-import { carriedBy, levelOf } from '../../transactions/carriers.js';
 import { batchMethodOf, partOf, withoutBatch } from './batch-method.js';
 import { addLockedMethod, hostOf } from './lock-host.js';
 import type {
@@ -104,15 +103,14 @@ export function DistributedLock<
           label,
           template: methodKey.template,
           options: optionsOf(args),
+          args,
           batch,
         };
         const work = (): Promise<unknown> =>
           batch === undefined
             ? promised(method.apply(this, args), label)
             : batch.method.run(batch.self, batch.others, batch.items);
-        const carried = carriedBy(args);
-        if (carried === undefined) return host.run(call, work);
-        return carried.transaction.enter(() => host.run(call, work), false, levelOf(carried));
+        return host.run(call, work);
       } catch (error) {
         return Promise.reject(error);
       }

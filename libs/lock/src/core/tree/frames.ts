@@ -1,13 +1,14 @@
 /**
- * Locked calls and transactions form a tree. This folder decides which work belongs to which of them, and sends nothing itself.
+ * Locked calls and transactions form a tree. This folder decides which locks the running code has, and does no I/O itself.
  *
- *     call ─► transaction ─┬─► call ─► savepoint ─► query
- *                          └─► savepoint
+ *     call ─► transaction ─┬─► nested call
+ *                          └─► nested call ─► nested call
  *
  * - A **frame** is the place of the running code in the tree: a node, and a link outwards. `AsyncLocalStorage` keeps it.
- * - A **hold** is one node's right to one key. Its owner lends it to one nested call at a time (`hold.ts`, `turns.ts`).
- * - A **level** is a transaction or a savepoint (`level.ts`). The newest has the connection (`connection-queue.ts`).
- * - A **transaction** waits for the work that has begun in it, and decides what becomes of later work (`transaction.ts`).
+ * - A **hold** is the right of one call or transaction to one key (`hold.ts`).
+ * - A nested call **borrows** a key that its caller holds, without asking the store (`lending.ts`).
+ * - Nested calls that borrow the same key run one at a time: each has a **turn** (`turns.ts`).
+ * - A transaction keeps the locks that are taken inside it until it ends. `transaction-scope.ts` has all that is known of it here.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
@@ -15,38 +16,46 @@ import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 export interface Frame {
   outer: Frame | undefined;
   node: TreeNode;
-  /** Of a level: see `LevelFrame`. */
+  /** Set if the node is a transaction: see `ScopeFrame`. */
   transaction?: unknown;
 }
 
-/** Code that waits for a turn or for the connection. */
+/** Code that waits for other code of its tree, for example for a turn. */
 export interface Wait {
   /** The nodes that have to end first. */
   blockers(): readonly TreeNode[];
 }
 
-/** Something that code runs inside. It has a `kind`, because `instanceof` fails between copies of this package. */
+/** Something that code runs inside. */
 export interface TreeNode {
-  readonly kind: 'call' | 'level' | 'query' | 'save' | 'request' | 'ended call' | 'ended';
-  /** Whether it means nothing any more to the code that it started. */
+  /**
+   * Tells nodes apart, because `instanceof` fails between copies of this package. A `step` is work of a transaction, such as a
+   * query. A `request` is one of HTTP. `ended call` and `ended` replace nodes that are over, so that their memory is freed.
+   */
+  readonly kind: 'call' | 'transaction' | 'step' | 'request' | 'ended call' | 'ended';
+  /** True once it has ended and released its locks. Code that it started then runs as if outside. */
   readonly isOver: boolean;
+  /** Whether the call has rejected, or the transaction was rolled back. */
   readonly hasFailed?: boolean;
   /** The waits of the code inside it. */
   waits?: Set<Wait>;
-  /** When the code inside it last got on, by `performance.now()`. */
+  /** When the code inside it last made progress, by `performance.now()`. */
   activeAt?: number;
-  /** Number of running queries inside it. */
-  queries?: number;
+  /** Number of steps that are running inside it. A node with one counts as making progress. */
+  runningSteps?: number;
 }
 
 /** A locked call, as the tree sees it. */
 export interface CallNode extends TreeNode {
   readonly kind: 'call';
+  /** Its method, for messages: `StockService.decrease`. */
   readonly label: string;
   readonly keys: readonly string[];
-  /** Whether the application releases it, at a time that the library doesn't know. */
+  /** True for `acquire()` and `lead()`, whose caller releases the lease at a time that the library doesn't know. */
   readonly isReleasedByCaller: boolean;
+  /** Whether it has all its locks, and has not released them. */
   readonly isHolding: boolean;
+  /** Whether its work has ended. A nested call may still keep its locks. */
   readonly isDone: boolean;
   /** Resolves when its work has ended. */
   done(): Promise<unknown>;
@@ -56,12 +65,12 @@ export interface CallNode extends TreeNode {
 
 const frames = sharedByCopies('tree', () => new AsyncLocalStorage<Frame | undefined>());
 
-/** The place of the running code, with nodes that are over. */
+/** The place of the running code. It may include nodes that are over. */
 export function currentFrame(): Frame | undefined {
   return frames.getStore();
 }
 
-/** Unlinks and forgets the nodes that are over. Otherwise a method that schedules itself again would keep all its earlier runs. */
+/** {@link currentFrame} without the nodes that are over, which it unlinks. Otherwise a method that schedules itself again would keep all its earlier runs. */
 export function livingFrame(): Frame | undefined {
   const innermost = firstLiving(frames.getStore());
   for (let frame = innermost; frame !== undefined; frame = frame.outer)

@@ -2,7 +2,6 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { isLost, type LockStrategy, type StrategyLease } from '../../contracts/lock-strategy.js';
 import type { TreeNode } from './frames.js';
 import type { TimeLimit } from './time-limit.js';
-import type { Transaction } from '../../transactions/transaction.js';
 import { Turns, type TurnTaker, type TurnWish } from './turns.js';
 import { Latch } from './waits.js';
 
@@ -13,6 +12,14 @@ export interface Granted {
   readonly strategy: LockStrategy;
   readonly strategyName: string;
   readonly limit: number | undefined;
+}
+
+/** What a hold needs to know of the transaction that relies on it. */
+export interface PendingCommit {
+  /** Whether its commit is under way. */
+  readonly isEnding: boolean;
+  /** Resolves when it is known whether it was committed. */
+  decided(): Promise<void>;
 }
 
 export interface HoldListener {
@@ -26,20 +33,22 @@ export interface HoldListener {
  *     held ──► left: its owner is done, borrowers still run ──► ended: released, or its turn is passed on
  */
 export class Hold implements TurnTaker {
+  /** The `limit` with which it shares its turn with other borrowers. Undefined if it needs the turn alone. */
   sharing: number | undefined;
   /** The `holdAtMost` of its owner, and of the calls that it borrows from. */
   timeLimits: readonly TimeLimit[];
   /** The transaction that relies on it. */
-  transaction: Transaction | undefined;
+  transaction: PendingCommit | undefined;
   listener: HoldListener | undefined;
-  /** Where its borrowers take turns. */
+  /** The queue in which its borrowers wait for their turns. */
   turns: Turns | undefined;
-  /** Where exclusive calls inside its shared borrowers take turns. */
+  /** The queue for exclusive calls that are nested in its shared borrowers. */
   private upgrades: Turns | undefined;
-  /** Where it takes a turn itself. */
+  /** The queue in which it waits for its own turn, and what it waits for until it has asked. */
   private queue: Turns | undefined;
   private wish: TurnWish | undefined;
   private borrowers: Set<Hold> | undefined;
+  /** The hold that the store has granted: itself, or the outermost lender. */
   private readonly first: Hold;
   private isLeft = false;
   private isUsed = false;
@@ -64,7 +73,13 @@ export class Hold implements TurnTaker {
     return isLost(this.granted.lease) || this.timeLimits.some(isOverdue);
   }
 
-  /** One of them aborts when it is lost. Reading them lets a strategy notice an expired lease whose timer is late. */
+  /** Whether its lock is a transaction that its release ends. A nested lock may have joined one, which ends later. */
+  get ownsTransaction(): boolean {
+    const { transaction } = this.granted.lease;
+    return this.lender === undefined && transaction !== undefined && transaction.isForeign !== true;
+  }
+
+  /** The signals of which one aborts when the lock is lost. Reading them lets a strategy notice an expired lease whose timer is late. */
   get signals(): readonly AbortSignal[] {
     return [this.granted.lease.signal, ...this.timeLimits.map(({ signal }) => signal)];
   }
@@ -84,7 +99,7 @@ export class Hold implements TurnTaker {
     );
   }
 
-  /** The lock is held until the borrower has ended. Without a wish, the borrower enters without a turn. */
+  /** Returns the hold of a borrower, until whose end the lock is kept. Without a wish, the borrower enters without a turn. */
   lendTo(owner: TreeNode, limit: number | undefined, wish: TurnWish | undefined): Hold {
     this.checkReentry(limit);
     if (this.isLost) for (const signal of this.signals) signal.throwIfAborted();
@@ -96,7 +111,7 @@ export class Hold implements TurnTaker {
       loan.sharing = this.sharing;
       return loan;
     }
-    // Calls with a limit use one place of the store between them, unless the tree has the whole lock.
+    // Under a `limit`, the store has granted one share, so borrowers with a limit take turns. Under an exclusive lock they share a turn.
     loan.sharing = isShared ? undefined : limit;
     if (loan.sharing !== undefined) loan.turns = this.upgrades ??= new Turns();
     loan.queueAt(this.turns, wish);
@@ -126,12 +141,12 @@ export class Hold implements TurnTaker {
     return this.withBorrowers().flatMap((hold) => (hold.isLeft ? [] : [hold.owner]));
   }
 
-  /** A call has all its locks, so their `holdAtLeast` counts. */
+  /** Marks the lock as used, once its call has all its locks. Only then does `holdAtLeast` outlast the release. */
   use(): void {
     this.first.isUsed = true;
   }
 
-  /** Its owner is done. The last borrower ends it. Never rejects. */
+  /** Called when its owner is done. It ends now, or with its last borrower. Never rejects. */
   leave(): Promise<void> {
     this.isLeft = true;
     if (this.borrowers !== undefined && this.borrowers.size > 0) return Promise.resolve();

@@ -1,12 +1,13 @@
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import { isCall, type CallNode, type Frame, type TreeNode } from './frames.js';
+import type { CallNode, Frame, TreeNode } from './frames.js';
 import { Hold, type Granted, type HoldListener } from './hold.js';
-import { isLevelFrame, type LevelFrame, type Transaction } from '../../transactions/transaction.js';
+import { isScopeFrame, type ScopeFrame, type TransactionScope } from './transaction-scope.js';
 import { busyInTransaction, Turns, type TurnTaker, type TurnWish } from './turns.js';
 
-/** A call that has holds. */
+/** A call, as the calls inside it see it. */
 export interface Lender extends CallNode {
+  /** Its hold of a key, if a nested call may borrow that now. */
   lendable(strategy: LockStrategy, key: string): Hold | undefined;
 }
 
@@ -16,8 +17,9 @@ export interface KeyWish {
   readonly strategy: LockStrategy;
   readonly limit: number | undefined;
   readonly turn: TurnWish;
+  /** Whether the call has `whenLost: 'ignore'`. */
   readonly ignoresLoss: boolean;
-  /** Hears of the release, if that happens after the call. */
+  /** Gets the result of the release, if a transaction keeps the lock beyond the call. */
   readonly lateRelease: HoldListener;
   askStore(): Promise<Granted>;
 }
@@ -36,7 +38,11 @@ export function lenderOf(
 }
 
 function lendableAt({ node }: Frame, strategy: LockStrategy, key: string): Hold | undefined {
-  return isCall(node) ? (node as Lender).lendable(strategy, key) : undefined;
+  return isLender(node) ? node.lendable(strategy, key) : undefined;
+}
+
+function isLender(node: TreeNode): node is Lender {
+  return node.kind === 'call';
 }
 
 /**
@@ -51,7 +57,7 @@ export async function obtain(
   for (let frame = innermost; frame !== undefined; frame = frame.outer) {
     const lender = lendableAt(frame, wish.strategy, wish.turn.key);
     if (lender !== undefined) return lend(lender, owner, wish);
-    if (isLevelFrame(frame) && frame.isEntry && keeps(frame.transaction, wish))
+    if (isScopeFrame(frame) && frame.isEntry && keeps(frame.transaction, wish))
       return keep(frame, wish, owner);
   }
   return new Hold(await wish.askStore(), owner);
@@ -61,27 +67,25 @@ function lend(lender: Hold, owner: TreeNode, { call, limit, turn }: KeyWish): Ho
   return lender.lendTo(owner, limit, call.isReleasedByCaller && turn.isLent ? undefined : turn);
 }
 
-function keeps(transaction: Transaction, wish: KeyWish): boolean {
+/** Whether a transaction keeps the wanted lock until its end. */
+function keeps(transaction: TransactionScope, wish: KeyWish): boolean {
   if (!transaction.isOpen) return false;
   if (keptLocks.get(transaction)?.get(wish.strategy)?.get(wish.turn.key)?.hold !== undefined) return true;
-  // These take no exclusive turn, so they leave nothing to keep.
+  // These calls borrow the key without an exclusive turn, so there is no turn to keep.
   if (wish.turn.isLent && (wish.call.isReleasedByCaller || wish.limit !== undefined)) return false;
-  return wish.limit === undefined || transaction.link.begunBy !== 'application';
+  return wish.limit === undefined || transaction.begunBy === 'lock';
 }
 
-async function keep(frame: LevelFrame, wish: KeyWish, owner: TreeNode): Promise<Hold> {
+/** Gets a key for a call inside a transaction. The transaction takes it once, and lends it to each such call. */
+async function keep(frame: ScopeFrame, wish: KeyWish, owner: TreeNode): Promise<Hold> {
   const { transaction } = frame;
   const { call, turn, strategy } = wish;
   const kept = keptLockOf(transaction, wish);
-  transaction.noteKey(turn.key);
-  if (call.isReleasedByCaller) {
-    transaction.acquiredCalls.add(call);
-    void call.done().then(() => transaction.acquiredCalls.delete(call));
-  }
+  transaction.expectLock(call, turn.key);
   if (!turn.isLent && turn.waitTime === 0 && kept.turns.wanted > 0) throw busyInTransaction(turn, 0);
   if (kept.hold !== undefined) return lend(kept.hold, owner, wish);
   const asker: TurnTaker = { sharing: undefined, users: () => [call] };
-  // Each call asks a database itself, because the rollback of a savepoint frees its locks.
+  // If the lock lives in the transaction, each call asks the store itself, because undoing one call frees what that call took.
   const asksAlone = turn.isLent || strategy.locksInTransaction !== true;
   if (asksAlone && !kept.asking.tryEnter(asker)) await kept.asking.enter(asker, turn, () => []);
   try {
@@ -94,7 +98,7 @@ async function keep(frame: LevelFrame, wish: KeyWish, owner: TreeNode): Promise<
 
 /** Gets the key for a transaction that doesn't have it yet, and lends it to the owner. */
 async function takeFor(
-  { transaction, outer }: LevelFrame,
+  { transaction, outer }: ScopeFrame,
   kept: KeptLock,
   wish: KeyWish,
   owner: TreeNode,
@@ -105,7 +109,7 @@ async function takeFor(
     if (inDatabase === undefined) await hold.takeTurn();
     const hadOtherHolder = !wish.turn.isLent || (hold.lender?.turns?.passedAt ?? 0) > transaction.begunAt;
     if (transaction.isOpen && hadOtherHolder && !kept.isKnown)
-      await transaction.link.locked?.(wish.turn.label, wish.turn.key);
+      await transaction.noteNewLock(wish.turn.label, wish.turn.key);
     kept.isKnown = true;
   } catch (error) {
     await hold.leave();
@@ -115,14 +119,9 @@ async function takeFor(
   if (inDatabase?.isForeign === true) hold.queueAt(kept.turns, wish.turn);
   if (inDatabase !== undefined || !transaction.isOpen) return hold;
   kept.hold = hold;
-  hold.owner = transaction.queue.root;
   hold.turns = kept.turns;
-  hold.transaction = transaction;
   hold.listener = wish.lateRelease;
-  transaction.onEnd(() => hold.leave());
-  if (!wish.ignoresLoss || transaction.link.begunBy !== 'application') {
-    transaction.onEnd(transaction.dependOn(() => hold.signals));
-  }
+  transaction.keepUntilEnd(hold, !wish.ignoresLoss || transaction.begunBy === 'lock');
   return lend(hold, owner, wish);
 }
 
@@ -130,7 +129,9 @@ async function takeFor(
 interface KeptLock {
   /** One call at a time asks for it, and the others use its answer. */
   readonly asking: Turns;
+  /** The calls run with it one at a time. */
   readonly turns: Turns;
+  /** Undefined until it is granted, and if the lock lives in the transaction. */
   hold: Hold | undefined;
   /** Whether the transaction was told that it has the lock. */
   isKnown: boolean;
@@ -138,10 +139,10 @@ interface KeptLock {
 
 const keptLocks = sharedByCopies(
   'kept-locks',
-  () => new WeakMap<Transaction, Map<LockStrategy, Map<string, KeptLock>>>(),
+  () => new WeakMap<TransactionScope, Map<LockStrategy, Map<string, KeptLock>>>(),
 );
 
-function keptLockOf(transaction: Transaction, { strategy, turn: { key } }: KeyWish): KeptLock {
+function keptLockOf(transaction: TransactionScope, { strategy, turn: { key } }: KeyWish): KeptLock {
   const ofTransaction = keptLocks.get(transaction) ?? new Map<LockStrategy, Map<string, KeptLock>>();
   const ofStrategy = ofTransaction.get(strategy) ?? new Map<string, KeptLock>();
   const kept = ofStrategy.get(key) ?? {

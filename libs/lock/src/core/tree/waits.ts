@@ -22,19 +22,21 @@ export function isInCycle(wait: Wait): boolean {
   return false;
 }
 
-/** Notes that the code inside these nodes gets on. `queries`: 1 when a query begins, -1 when it ends. */
-export function noteProgress(nodes: readonly TreeNode[], queries = 0): void {
+/** Notes that the code inside these nodes makes progress. `steps`: 1 when a step begins, -1 when it ends. */
+export function noteProgress(nodes: readonly TreeNode[], steps = 0): void {
   const now = performance.now();
   for (const node of nodes) {
     node.activeAt = now;
-    node.queries = (node.queries ?? 0) + queries;
+    node.runningSteps = (node.runningSteps ?? 0) + steps;
   }
 }
 
 /** Milliseconds for which the blockers of a wait have made no progress, counted from `since` at most. */
 export function standstillOf(wait: Wait, since: number): number {
   const now = performance.now();
-  const times = wait.blockers().map(({ activeAt = 0, queries = 0 }) => (queries > 0 ? now : activeAt));
+  const times = wait
+    .blockers()
+    .map(({ activeAt = 0, runningSteps = 0 }) => (runningSteps > 0 ? now : activeAt));
   return now - Math.max(since, ...times);
 }
 

@@ -2,7 +2,7 @@ import { Logger } from '@nestjs/common';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import { currentFrame, holderAround, isCall, runAt } from './frames.js';
-import { isLevelFrame, type Transaction } from '../../transactions/transaction.js';
+import { isScopeFrame, type Outcome } from './transaction-scope.js';
 
 /**
  * Runs work with no lease and no transaction. Its queries use their own connections, and its locked calls wait like those of
@@ -23,24 +23,16 @@ export function outsideLocks<T>(work: () => T): T {
   return leave(work);
 }
 
-function transactionsAround(): readonly Transaction[] {
-  const transactions: Transaction[] = [];
-  for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
-    if (isLevelFrame(frame) && frame.isEntry) transactions.push(frame.transaction);
-  }
-  return transactions;
-}
-
 /** Another library's async context, in which it keeps its transaction. */
 export interface ForeignContext {
   /** Runs work outside it. */
   leave<T>(work: () => T): T;
 }
 
-/** Not found by the frames, because a library may still show a transaction that the tree has forgotten. */
+/** All such contexts of the process. They are not in the frames, because a library may still show a transaction that is over. */
 const contexts = sharedByCopies('contexts', () => new Set<WeakRef<ForeignContext>>());
 
-/** Makes both ways out leave a context, for as long as the caller keeps it. */
+/** Makes {@link outsideLocks} and {@link afterCommit} leave a context, for as long as the caller keeps a reference to it. */
 export function addContext<Context extends ForeignContext>(context: Context): Context {
   contexts.add(new WeakRef(context));
   return context;
@@ -76,33 +68,34 @@ export function afterCommit(work: () => unknown): void {
 
 async function runAfterCommit(work: () => unknown): Promise<void> {
   const holder = holderAround(currentFrame());
-  // A savepoint that was begun by hand has no frame. The code of the same call counts as inside it.
-  const outcomes = transactionsAround()
-    .flatMap(({ queue }) => queue.savepoints)
-    .filter(({ isManual, call }) => isManual && call === holder)
-    .map(({ ended }) => ended.promise);
-  const byHand = outcomes.length;
-  /** A commit stands, even if a call around it fails later. */
+  const pending: Promise<Outcome>[] = [];
+  /** How many outcomes decide: those up to the outermost transaction. A commit stands, even if a call around it fails later. */
   let deciding: number | undefined;
   for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
     const { node } = frame;
-    if (isLevelFrame(frame))
-      deciding = outcomes.push(frame.node.ended.promise, frame.transaction.queue.root.ended.promise);
-    // A leader may hold its lease for days, so the calls inside it don't wait for that.
-    else if (isCall(node) && !(node.isReleasedByCaller && outcomes.length > 0)) outcomes.push(node.outcome());
-    else if (node.isOver && node.hasFailed === true && outcomes.length === 0) return;
+    if (isScopeFrame(frame)) {
+      deciding = pending.push(frame.transaction.outcomeOf(node, holder));
+    } else if (isCall(node)) {
+      // A leader may hold its lease for days, so the calls inside it don't wait for that.
+      if (!node.isReleasedByCaller || pending.length === 0) pending.push(node.outcome().then(outcomeOfCall));
+    } else if (node.isOver && node.hasFailed === true && pending.length === 0) {
+      return;
+    }
   }
-  const results = outcomes.length === 0 ? [] : (await Promise.all(outcomes)).slice(0, deciding);
-  if (results.slice(byHand).includes(false)) return;
-  if (results.includes(false)) return warnOfDrop(holder?.label);
+  const outcomes = pending.length === 0 ? [] : (await Promise.all(pending)).slice(0, deciding);
+  if (outcomes.includes('undone')) return;
+  const doubt = outcomes.find((outcome) => typeof outcome === 'object')?.doubt;
+  if (doubt !== undefined) return warnOfDrop(holder?.label ?? 'A transaction', doubt);
   await leave(async () => await work());
 }
 
-/** The work may have been meant for the call itself, and the query runner be that of a listener. */
-function warnOfDrop(label = 'A transaction'): void {
+function outcomeOfCall(hasSucceeded: boolean): Outcome {
+  return hasSucceeded ? 'stored' : 'undone';
+}
+
+function warnOfDrop(label: string, doubt: string): void {
   new Logger('DistributedLock').warn(
-    `${label} was committed, but its afterCommit() was dropped, because a query runner was open meanwhile and then rolled back. ` +
-      'Use dataSource.transaction(…) in place of startTransaction(), which tells its work from that beside it.',
+    `${label} was committed, but its afterCommit() was dropped, because ${doubt}`,
   );
 }
 

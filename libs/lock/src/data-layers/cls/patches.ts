@@ -296,7 +296,7 @@ export class HostLink implements Link {
     this.isUsed = true;
     if (this.isRouted || !transaction.hasLocks) return;
     if (transaction.level.isUndone) throw transaction.refusal();
-    transaction.enlist(true);
+    transaction.waitForRunningCalls(true);
     transaction.queue.noteQuery({ purpose: 'write', level: transaction.level, frame: undefined, sql: '' });
   }
 
@@ -315,7 +315,7 @@ export class HostLink implements Link {
     return runAt(OWN_STATEMENT, () => this.watched.client?.query(this.plainTx as never, sql));
   }
 
-  async locked(label: string, key: string): Promise<void> {
+  async noteNewLock(label: string, key: string): Promise<void> {
     const { snapshot, showsReads } = this;
     const { isTaken } = snapshot;
     if (this.begunBy === 'lock' || !(this.isUsed || isTaken) || this.watched.client === undefined) return;
@@ -357,4 +357,4 @@ export function withoutTransactionOf<T>(host: TransactionHost, work: () => T): T
 }
 
 /** The place of the library's own statements, which have their turn already. */
-export const OWN_STATEMENT: Frame = { outer: undefined, node: { kind: 'query', isOver: true } };
+export const OWN_STATEMENT: Frame = { outer: undefined, node: { kind: 'step', isOver: true } };

@@ -28,6 +28,7 @@ import {
 } from '../../deprecated/strategy-provider.js';
 import { LOCK_HOST, LockHost } from '../../core/method/lock-host.js';
 import { LockWatch } from '../../observe/watch/lock-watch.js';
+import { TransactionCoordinator } from '../../transactions/coordinator.js';
 import { LazyTransactions, watchTransactions } from './application-transactions.js';
 import {
   ConfigurableModuleClass,
@@ -248,7 +249,8 @@ export function executorOf(
   transactions?: LockTransactions,
 ): LockExecutor {
   const order = isProduction() ? undefined : new LockOrderCheck();
-  return new LockExecutor({ strategies, events, defaults, transactions, instrumentation, order });
+  const coordinator = new TransactionCoordinator(transactions);
+  return new LockExecutor({ strategies, events, defaults, coordinator, instrumentation, order });
 }
 
 function instancesOf(moduleRef: ModuleRef): Get {

@@ -18,6 +18,7 @@ import { LockExecutor } from '../../core/calls/lock-executor.js';
 import { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { memoryLock } from '../../stores/memory/index.js';
 import { openTelemetry } from './open-telemetry.js';
+import { TransactionCoordinator } from '../../transactions/coordinator.js';
 
 describe('spans and metrics of locks', () => {
   const spans = new InMemorySpanExporter();
@@ -40,7 +41,12 @@ describe('spans and metrics of locks', () => {
       resolve: () => undefined as never,
     });
     const instrumentation = openTelemetry();
-    locks = new LockExecutor({ strategies, events: new LockEvents(), instrumentation });
+    locks = new LockExecutor({
+      coordinator: new TransactionCoordinator(),
+      strategies,
+      events: new LockEvents(),
+      instrumentation,
+    });
   });
   beforeEach(() => {
     spans.reset();

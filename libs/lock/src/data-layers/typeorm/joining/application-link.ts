@@ -109,7 +109,7 @@ export class ApplicationLink extends RunnerLink {
     this.runner.transactionDepth = Math.max(1, this.runner.transactionDepth - 1);
   }
 
-  async locked(label: string, key: string): Promise<void> {
+  async noteNewLock(label: string, key: string): Promise<void> {
     const { source, family, snapshot } = this;
     const { isTaken } = snapshot;
     // A lock in the database takes the snapshot: PostgreSQL before its wait, MariaDB after it.

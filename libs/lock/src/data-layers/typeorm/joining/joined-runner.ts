@@ -151,7 +151,7 @@ export function joinedRunnerClass(
       const { joined } = this;
       if (this.main === undefined || this.hasHadSavepoint || !this.isInside) return work();
       const stopWaiting = joined.waitFor('save()');
-      const save: RunningSave = { kind: 'save', isOver: false, runner: this, hasWritten: false };
+      const save: RunningSave = { kind: 'step', isOver: false, runner: this, hasWritten: false };
       try {
         return await runInside(save, work);
       } catch (error) {
@@ -169,9 +169,8 @@ export function joinedRunnerClass(
 
     /** Subscribers write through the main runner, which without the lock would be that of their `save()`. */
     private noteWrite(): void {
-      for (const node of nodesOf(currentFrame())) {
-        const save = node.kind === 'save' ? (node as RunningSave) : undefined;
-        if (save !== undefined && (this.main === undefined || save.runner === this)) save.hasWritten = true;
+      for (const save of nodesOf(currentFrame()).filter(isSave)) {
+        if (this.main === undefined || save.runner === this) save.hasWritten = true;
       }
     }
 
@@ -299,6 +298,10 @@ interface RunningSave extends TreeNode {
   isOver: boolean;
   readonly runner: object;
   hasWritten: boolean;
+}
+
+function isSave(node: TreeNode): node is RunningSave {
+  return node.kind === 'step' && 'hasWritten' in node;
 }
 
 /** The used part of TypeORM's query runners, whose classes it doesn't export. */

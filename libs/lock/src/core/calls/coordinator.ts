@@ -1,0 +1,49 @@
+/**
+ * How a call begins and ends transactions. `transactions/` implements both interfaces. A call has a transaction in two ways:
+ *
+ * - **`transaction: true`**: the lock is taken first. Then a transaction begins, and is **fenced**: it stores the lock's fencing
+ *   token, so that the database refuses it if a later holder has written already.
+ * - **The lock is a transaction**, as with `typeormLock()`: its lease has a `transaction`, which the release ends.
+ *
+ * Inside another transaction, the call joins that one. Its work is then undone if it throws, and committed with the outer one.
+ */
+import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
+import type { Hold } from '../tree/hold.js';
+import type { HoldingCall } from './calls-around.js';
+import type { LockCall } from './lock-call.js';
+
+/** The transactions of one application. */
+export interface Coordinator {
+  /** Whether the running code is inside an open transaction of a data source, by default of the default one. */
+  isActive(dataSource?: string): boolean;
+  /** Whether an argument of a call is the handle of an open transaction. */
+  isGivenTransaction(call: LockCall): boolean;
+  /** Starts a call in the transaction that it belongs to, which is usually that of the running code. */
+  place<T>(call: LockCall, start: () => Promise<T>): Promise<T>;
+  transactionsOf(call: HoldingCall): CallTransactions;
+}
+
+/** The transactions of one call. */
+export interface CallTransactions {
+  /** `transaction: true`: begins or joins a transaction, fences it, runs the work, and commits what it has begun. */
+  runFenced<T>(work: () => Promise<T>): Promise<T>;
+  /** Runs work in the transaction that a lock is. Call it inside the `run` of that lease's transaction. */
+  runInLock<T>(hold: Hold, work: () => Promise<T>): Promise<T>;
+  /** Called when the call has got its turns. If it fails later, that doesn't undo what other calls wrote while it waited. */
+  noteTurns(): Promise<void> | undefined;
+  /** Waits for the un-awaited work in the transactions that its locks are. */
+  settle(): Promise<void> | undefined;
+  /** Commits the transactions that these locks are, in this order. */
+  commit(holds: readonly Hold[]): Promise<void>;
+  /** Called after those transactions have ended. Releases the locks that nested calls took inside them. */
+  end(): Promise<void> | undefined;
+  /** Why the transaction that its lock is has failed, if it has. */
+  readonly failure: Error | undefined;
+  /** Whether a loss has rolled back all its work for certain. */
+  readonly isRolledBack: boolean;
+}
+
+/** The name of the data source of `transaction`. Undefined for the default one. */
+export function dataSourceOf({ transaction }: ResolvedLockOptions): string | undefined {
+  return typeof transaction === 'string' ? transaction : undefined;
+}

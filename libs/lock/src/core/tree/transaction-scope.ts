@@ -1,0 +1,51 @@
+import { currentFrame, type CallNode, type Frame, type TreeNode } from './frames.js';
+import type { Hold, PendingCommit } from './hold.js';
+
+/**
+ * A database transaction around the running code, as the tree sees it. `transactions/` implements it for every ORM.
+ *
+ *     open ──► ending: its commit is under way ──► committed, or rolled back
+ *
+ * A lock that a call takes inside it lasts until then, because the next holder must read what was written.
+ */
+export interface TransactionScope extends PendingCommit {
+  /** A locked call with `transaction: true` or `typeormLock()`, or the application's own code. */
+  readonly begunBy: 'lock' | 'application';
+  /** By `performance.now()`. */
+  readonly begunAt: number;
+  readonly isOpen: boolean;
+  /** Tells it that a call inside it wants a lock. */
+  expectLock(call: CallNode, key: string): void;
+  /** Tells it that a call inside it has got a lock that another call may have held since its begin. What it has read may be old. */
+  noteNewLock(label: string, key: string): Promise<void> | undefined;
+  /** Takes a hold over, and releases it after its own end. With `failsWithIt`, a loss of the lock rolls it back. */
+  keepUntilEnd(hold: Hold, failsWithIt: boolean): void;
+  /** Makes its commit wait for the nested calls that the running code is inside. */
+  waitForRunningCalls(): void;
+  /** Rolls it back now, though its work still runs. */
+  fail(cause: Error): void;
+  /** Resolves after its end, to what became of the writes that a call makes in one of its nodes. */
+  outcomeOf(node: TreeNode, call: CallNode | undefined): Promise<Outcome>;
+}
+
+/** With a `doubt`, the transaction was committed, but the writes may have been undone. Its text says why. */
+export type Outcome = 'stored' | 'undone' | { readonly doubt: string };
+
+/** The place of code in a transaction. A transaction has several frames if parts of it can be undone alone. */
+export interface ScopeFrame extends Frame {
+  readonly transaction: TransactionScope;
+  /** Whether the code around this frame is outside the transaction. */
+  readonly isEntry: boolean;
+}
+
+export function isScopeFrame(frame: Frame): frame is ScopeFrame {
+  return frame.node.kind === 'transaction';
+}
+
+/** The innermost transaction from a frame outwards that is not over. */
+export function scopeAround(innermost = currentFrame()): ScopeFrame | undefined {
+  for (let frame = innermost; frame !== undefined; frame = frame.outer) {
+    if (isScopeFrame(frame) && !frame.node.isOver) return frame;
+  }
+  return undefined;
+}

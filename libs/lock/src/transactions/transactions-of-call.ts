@@ -1,0 +1,156 @@
+import { LockConfigurationError } from '../contracts/lock-error.js';
+import {
+  ADD_TRANSACTIONS,
+  type LockTransactions,
+  type TransactionFence,
+} from '../contracts/lock-transactions.js';
+import type { HoldingCall } from '../core/calls/calls-around.js';
+import { dataSourceOf, type CallTransactions } from '../core/calls/coordinator.js';
+import { currentFrame } from '../core/tree/frames.js';
+import type { Hold } from '../core/tree/hold.js';
+import type { Level } from './level.js';
+import { isLevelFrame, levelAround, Transaction } from './transaction.js';
+
+/**
+ * The transactions of one call. The built-in data layers enter a {@link Transaction} when they begin one. A user's own strategy or
+ * `LockTransactions` doesn't, so a **stand-in** without a connection takes its place: it keeps nested locks until the commit, and
+ * makes the commit wait for nested calls.
+ */
+export class TransactionsOfCall implements CallTransactions {
+  /** The first transaction that one of its locks is. */
+  private ofLock: Transaction | undefined;
+  /** The stand-in for the transactions that its locks are. */
+  private standIn: Transaction | undefined;
+  /** The transactions in which its work has run, and its level in each. */
+  private readonly levels = new Map<Transaction, Level>();
+
+  constructor(
+    private readonly call: HoldingCall,
+    private readonly configured: LockTransactions | undefined,
+  ) {}
+
+  get failure(): Error | undefined {
+    return this.ofLock?.failure;
+  }
+
+  get isRolledBack(): boolean {
+    const { call } = this;
+    const levels = [...this.levels];
+    if (levels.length === 0) return call.isLost && call.options.transaction !== false;
+    // What became of the transaction behind a stand-in is unknown.
+    const isUndone = levels.every(
+      ([{ link, mayBeStored }, level]) => link.source !== undefined && !mayBeStored && level.isUndone,
+    );
+    return isUndone && (call.isLost || levels.some(([{ failure }]) => failure !== undefined));
+  }
+
+  async runFenced<T>(work: () => Promise<T>): Promise<T> {
+    const { call, configured } = this;
+    if (configured === undefined) throw transactionsMissing(call.label);
+    const { options, keys, signal } = call;
+    const request = { dataSource: dataSourceOf(options), fences: fencesOf(call), keys, signal };
+    let standIn: Transaction | undefined;
+    let running: Promise<T> | undefined;
+    let stopDepending: (() => void) | undefined;
+    const runToCommit = async (transaction: Transaction): Promise<T> => {
+      stopDepending = transaction.dependOn(() => [call.signal]);
+      transaction.waitForRunningCalls();
+      for (const hold of call.holds) hold.transaction = transaction;
+      const result = await (running = this.runIn(transaction, work));
+      if (transaction.root.call === call) await transaction.settle(options.ttl);
+      // Otherwise the next holder may have read already.
+      call.assertHeld();
+      if (!transaction.isOpen) throw transaction.failure ?? transaction.refusal();
+      return result;
+    };
+    try {
+      const result = await configured.run(request, () => {
+        const known = justEntered() ?? standInAround();
+        if (known !== undefined) return runToCommit(known);
+        const begun = (standIn = this.newStandIn());
+        return begun.complete(() => runToCommit(begun));
+      });
+      await standIn?.end(true);
+      return result;
+    } catch (error) {
+      await standIn?.end(false);
+      // The transaction may have ended before the method, whose own error wins.
+      await running;
+      throw error;
+    } finally {
+      stopDepending?.();
+    }
+  }
+
+  /** The work runs in a savepoint, unless the call has begun the transaction. */
+  runInLock<T>(hold: Hold, work: () => Promise<T>): Promise<T> {
+    const { call } = this;
+    const entered = justEntered();
+    if (!hold.ownsTransaction) {
+      if (entered === undefined || call.isReleasedByCaller) return work();
+      return entered.runCall(() => this.runIn(entered, work));
+    }
+    const transaction = entered ?? (this.standIn ??= this.newStandIn());
+    // The transaction notices the loss of its own lock, but not that of other locks, or the end of `holdAtMost`.
+    if (this.ofLock === undefined && (call.holds.length > 1 || call.options.holdAtMost !== undefined))
+      transaction.onEnd(transaction.dependOn(() => [call.signal]));
+    this.ofLock ??= transaction;
+    const inside = (): Promise<T> => this.runIn(transaction, work);
+    return entered === undefined ? transaction.enter(inside, true) : inside();
+  }
+
+  noteTurns(): Promise<void> | undefined {
+    const frame = levelAround();
+    return frame?.node.call === this.call ? frame.transaction.restart(frame.node) : undefined;
+  }
+
+  settle(): Promise<void> | undefined {
+    return this.ofLock?.settle(this.call.options.ttl);
+  }
+
+  async commit(holds: readonly Hold[]): Promise<void> {
+    const { standIn } = this;
+    if (standIn !== undefined) await standIn.complete(() => Promise.resolve());
+    for (const { granted } of holds) await granted.lease.transaction?.commit();
+    if (standIn !== undefined) await standIn.end(true);
+  }
+
+  end(): Promise<void> | undefined {
+    return this.standIn?.end(false);
+  }
+
+  private runIn<T>(transaction: Transaction, work: () => Promise<T>): Promise<T> {
+    this.levels.set(transaction, transaction.level);
+    return work();
+  }
+
+  private newStandIn(): Transaction {
+    return new Transaction({ begunBy: 'lock' }, this.call.keys[0] ?? '');
+  }
+}
+
+/** The tokens to fence with. A lock that is a transaction needs none, and a token of one process means nothing to others. */
+function fencesOf({ holds }: HoldingCall): readonly TransactionFence[] {
+  return holds.flatMap(({ granted: { key, strategy, lease } }) => {
+    const { scope, fencing } = strategy.traits;
+    const isFence = scope === 'shared' && fencing && lease.transaction === undefined;
+    return isFence && lease.token !== undefined ? [{ key, token: lease.token }] : [];
+  });
+}
+
+/** The transaction that a built-in data layer has entered just before the running code. */
+function justEntered(): Transaction | undefined {
+  const frame = currentFrame();
+  return frame !== undefined && isLevelFrame(frame) && frame.joinsAllQueries ? frame.transaction : undefined;
+}
+
+function standInAround(): Transaction | undefined {
+  const transaction = levelAround()?.transaction;
+  return transaction?.isOpen === true && transaction.link.source === undefined ? transaction : undefined;
+}
+
+function transactionsMissing(label: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} has transaction: true, but LockModule has no transactions. ${ADD_TRANSACTIONS}`,
+  );
+}
