@@ -3,8 +3,8 @@ import type { CallNode, TreeNode, Wait } from '../core/tree/frames.js';
 import { Latch } from '../core/tree/waits.js';
 
 /**
- * A transaction, or a savepoint in it. Its `parent` is the level whose code began it, and its `host` the level that had the
- * connection then. They differ for a guest: see `ConnectionQueue`.
+ * A transaction, or a savepoint in it. Its `parent` is the level whose code began it. Its `host` is the level that had the
+ * connection then, and so the one around it in the database. They differ for a guest: see `ConnectionQueue`.
  */
 export class Level implements TreeNode {
   readonly kind = 'transaction';
@@ -16,7 +16,7 @@ export class Level implements TreeNode {
   /** Resolves to whether it was released or committed. */
   readonly ended = new Latch<boolean>();
   state: 'open' | 'kept' | 'undone' = 'open';
-  /** The end of an application's transaction without locks is no concern of later calls, even after a rollback. */
+  /** Set on an application's transaction that has ended without locks. Later code runs as if outside, even after a rollback. */
   isForgotten = false;
   /** Why it must not be released or committed, even if its code catches the error. */
   flaw: Error | undefined;
@@ -50,7 +50,7 @@ export class Level implements TreeNode {
     return this.state === 'undone' || this.parent?.isUndone === true;
   }
 
-  /** The level in which the queries of its code run now. */
+  /** The level in which the queries of its code run now: itself while it is open, else the nearest open parent. */
   get living(): Level {
     return this.parent === undefined || (this.state === 'open' && !this.isUndone) ? this : this.parent.living;
   }
@@ -93,7 +93,7 @@ export class Level implements TreeNode {
     this.passOn();
   }
 
-  /** What was done in it so far becomes part of its host. */
+  /** Moves its written tables and its dependents to its host. */
   passOn(): void {
     const { host, tables = [], dependents = [] } = this;
     this.tables = this.dependents = undefined;

@@ -1,3 +1,11 @@
+/**
+ * This folder has the rules for work inside a database transaction with locks. They are the same for every ORM and database.
+ *
+ * - A `Transaction` waits for the work that has begun in it, and decides what becomes of later work (this file).
+ * - A **level** is a transaction or one of its savepoints (`level.ts`). The newest has the connection (`connection-queue.ts`).
+ * - A **link** connects a transaction to the data layer that has its connection (`link.ts`).
+ * - `coordinator.ts` and `transactions-of-call.ts` begin and end transactions for the calls of `core/`.
+ */
 import { setMaxListeners } from 'node:events';
 import { setImmediate } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
@@ -19,40 +27,21 @@ import { isHoldingCall, type HoldingCall } from '../core/calls/calls-around.js';
 import type { Hold } from '../core/tree/hold.js';
 import type { Outcome, ScopeFrame, TransactionScope } from '../core/tree/transaction-scope.js';
 import { Level } from './level.js';
+import type { Link } from './link.js';
 import { Latch } from '../core/tree/waits.js';
 
-/** Bound now, so that the fake timers of a test don't stop every commit. */
+/** Read at load, so that the fake timers of a test don't stop every commit. */
 const nextTurn = setImmediate;
-
-/** What a transaction needs of the code that has its connection. */
-export interface Link {
-  /** The data source or transaction host. Queries find their transaction by it. */
-  readonly source?: object;
-  readonly begunBy: 'lock' | 'application';
-  /** Sends a statement at once. */
-  send?(sql: string): Promise<unknown>;
-  /** Rolls back now, though the work still runs. */
-  abort?(cause: Error): void;
-  /** A savepoint begins. Returns its name, if that matters. */
-  nextSavepoint?(): string | undefined;
-  savepointEnded?(): void;
-  /** Whether the library that began it has left it for the running code, as `NOT_SUPPORTED` does. Known a moment after the begin. */
-  isSuspended?: (() => boolean) | undefined;
-  /** A savepoint was rolled back. */
-  undone?(): void;
-  /** A call inside it has got a lock that the transaction didn't have. */
-  noteNewLock?(label: string, key: string): Promise<void>;
-}
 
 /** The place of code in a transaction. */
 export interface LevelFrame extends ScopeFrame {
   readonly node: Level;
   readonly transaction: Transaction;
-  /** Whether all queries of the source join. In the application's own transaction they don't, except in a locked call. */
+  /** Whether all queries of the source run in it. In the application's own transaction, only those of a transactional call do. */
   readonly joinsAllQueries: boolean;
 }
 
-/** The innermost level around the running code that still matters: of one source, or of any. */
+/** The innermost level around the running code that is not over: of one source, or of any. */
 export function levelAround(source?: object, innermost = currentFrame()): LevelFrame | undefined {
   for (let frame = innermost; frame !== undefined; frame = frame.outer) {
     if (!isLevelFrame(frame) || frame.node.isOver) continue;
@@ -72,13 +61,13 @@ export function isLevelFrame(frame: Frame): frame is LevelFrame {
  *       └─────── fail ───────────┴──────► undone: later reads run outside, later writes are refused
  */
 export class Transaction implements TransactionScope {
-  readonly queue: ConnectionQueue;
+  private readonly queue: ConnectionQueue;
   /** The transaction itself, as the level around all its savepoints. */
   readonly root: Level;
   readonly begunAt = performance.now();
   /** The key of its first lock, for messages. */
   firstKey: string | undefined;
-  /** Why it can't be committed, if that wasn't the decision of its own work. */
+  /** The cause of {@link fail}, such as a lost lock. Undefined if its own work has thrown. */
   failure: Error | undefined;
   /** Whether the database may have its writes though it has failed: a statement has committed, or its COMMIT got no answer. */
   mayBeStored = false;
@@ -88,9 +77,12 @@ export class Transaction implements TransactionScope {
   private readonly decision = new Latch<void>();
   /** The nested calls that the commit waits for, and whether they have written. */
   private readonly members = new Map<Pick<CallNode, 'label' | 'isDone'>, boolean>();
+  /** Each fails the transaction if a lock is lost. The commit runs them, because a timer may be late. */
   private readonly checks = new Set<() => void>();
   private readonly cleanUps: (() => Promise<void> | void)[] = [];
+  /** Wakes {@link settle} and {@link drain}. */
   private changed: Latch<void> | undefined;
+  /** Whether no work has begun since {@link settle} last found none. */
   private isSettled = false;
   private settlingSince: number | undefined;
   private savepointCount = 0;
@@ -132,7 +124,29 @@ export class Transaction implements TransactionScope {
     return this.state === 'ending';
   }
 
-  /** Resolves when it is known whether it was committed. */
+  get isCommitted(): boolean {
+    return this.state === 'committed';
+  }
+
+  /** Whether a statement or stream has its connection. */
+  get isBusy(): boolean {
+    return this.queue.isBusy;
+  }
+
+  /** Whether work of the application waits for its connection. */
+  get hasWaitingWork(): boolean {
+    return this.queue.hasWaitingWork;
+  }
+
+  /** The level that has the connection: its newest savepoint, or else the root. */
+  get newestLevel(): Level {
+    return this.queue.top;
+  }
+
+  get openSavepoints(): number {
+    return this.queue.savepoints.length;
+  }
+
   decided(): Promise<void> {
     return this.decision.promise;
   }
@@ -160,7 +174,10 @@ export class Transaction implements TransactionScope {
     return runAt(frame, work);
   }
 
-  /** Runs one query of the application in its turn. If it comes too late but may run, it runs `outside`. */
+  /**
+   * Runs one query of the application when the connection is free. After the commit, it runs `outside`. After a rollback, a read
+   * does so too, and a write is refused.
+   */
   query<T>(
     sql: string,
     inside: (slot: Slot) => Promise<T>,
@@ -185,6 +202,18 @@ export class Transaction implements TransactionScope {
     return this.serve(request, noted, outside);
   }
 
+  /**
+   * Notes that the running code may write, through a client whose queries the library can't see.
+   *
+   * @throws its level was rolled back.
+   */
+  noteUnseenWrite(): void {
+    const { level } = this;
+    if (level.isUndone) throw this.refusal();
+    this.waitForRunningCalls(true);
+    this.queue.noteQuery({ purpose: 'write', level, frame: undefined, sql: '' });
+  }
+
   /** Sends statements of the library, such as those that take a lock, like a query of the running code. */
   sendInTurn<T>(send: () => Promise<T>): Promise<T> {
     const request: ConnectionRequest = { purpose: 'lock', level: this.level, frame: currentFrame(), sql: '' };
@@ -202,6 +231,7 @@ export class Transaction implements TransactionScope {
     return this.serve(request, send, () => Promise.reject(this.refusal()));
   }
 
+  /** Runs a request when the queue admits it, or `late` if the transaction or its level has ended first. */
   private async serve<T>(
     request: ConnectionRequest,
     inside: (slot: Slot) => Promise<T>,
@@ -290,8 +320,8 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Begins a savepoint anew, before its own work. While its call waited for a turn, the sibling that had the turn wrote in it as a
-   * guest, and its rollback must not undo that.
+   * Releases a call's savepoint and begins it again, before the call's own work. While the call waited for its turn at a key, the
+   * call that had the turn may have written in this savepoint, as a guest. A rollback must not undo that.
    */
   async restart(level: Level): Promise<void> {
     if (level.host === undefined || !level.hasWrites) return;
@@ -324,7 +354,7 @@ export class Transaction implements TransactionScope {
       for (const each of undone) this.pop(each);
       this.hasOrphans ||= undone.length > 1;
       if (this.queue.wasReadBeside(level)) warnOfRead(this.name);
-      this.link.undone?.();
+      this.link.savepointUndone?.();
     };
     const request: ConnectionRequest = { purpose: 'undo', level, frame: currentFrame(), sql: '' };
     const undoOrFail = (): Promise<void> => undo().catch((error: unknown) => this.fail(error as Error));
@@ -507,7 +537,7 @@ export class Transaction implements TransactionScope {
     }
   }
 
-  /** Its work has failed, and the rollback follows. */
+  /** Marks it as undone, because its work has failed. The caller sends the rollback. */
   abandon(): void {
     if (this.isOpen || this.isEnding) this.decide('undone');
   }
@@ -564,6 +594,7 @@ export class Transaction implements TransactionScope {
     return failure ?? new LockNotOwnedError(message, { key });
   }
 
+  /** The error for application code that makes a safe commit impossible. */
   misuse(reason: string): LockConfigurationError {
     const { firstKey: key } = this;
     return new LockConfigurationError(`The ${this.name} could not be committed: ${reason}.`, { key });
@@ -584,7 +615,7 @@ export class Transaction implements TransactionScope {
     clearTimeout(timer);
   }
 
-  /** Makes the waits of the commit look again. */
+  /** Makes {@link settle} and {@link drain} check their conditions again. */
   wake(): void {
     this.changed?.set();
     this.changed = undefined;

@@ -244,14 +244,14 @@ export class FencedHost {
 
   /** The rollback would wait for a running query, and the next holder for the fence. */
   private cancelQuery(link: HostLink, cancel: string): void {
-    const { queue } = link.transaction;
+    const { transaction } = link;
     const cancelIfBusy = async (): Promise<unknown> =>
-      queue.isBusy && this.client.query(this.watched.fallback, cancel);
+      transaction.isBusy && this.client.query(this.watched.fallback, cancel);
     // The connection stays ours meanwhile, so that no query of its next user is cancelled.
     const cancelled = pause(LAST_QUERY_LIMIT_MS)
       .then(cancelIfBusy)
       .catch(() => undefined);
-    if (queue.isBusy)
+    if (transaction.isBusy)
       link.cancelling = Promise.race([cancelled, pause(this.waitTime, undefined, { ref: false })]);
   }
 

@@ -6,7 +6,8 @@ import { ASK_VERSION } from '../../sql/databases.js';
 import { hasCode } from '../../sql/failures.js';
 import { IN_FAILED_TRANSACTION } from '../../sql/postgres/postgres.js';
 import { currentFrame, runAt, type Frame } from '../../core/tree/frames.js';
-import { levelAround, Transaction, type Link } from '../../transactions/transaction.js';
+import { levelAround, Transaction } from '../../transactions/transaction.js';
+import type { Link } from '../../transactions/link.js';
 import { addContext } from '../../core/tree/ways-out.js';
 import { checkClient, knownClientOf, rowsOf, type Client } from '../clients/clients.js';
 import { missingMembers, missingMembersText } from '../../contracts/private-members.js';
@@ -285,7 +286,7 @@ export class HostLink implements Link {
     this.showsReads = this.isRouted;
     this.tx = routed ?? tx;
     this.transaction.onEnd(() => {
-      if (this.isRouted && this.transaction.queue.root.state === 'kept') committed.add(this.tx as object);
+      if (this.isRouted && this.transaction.isCommitted) committed.add(this.tx as object);
     });
     return this.tx;
   }
@@ -295,9 +296,7 @@ export class HostLink implements Link {
     const { transaction } = this;
     this.isUsed = true;
     if (this.isRouted || !transaction.hasLocks) return;
-    if (transaction.level.isUndone) throw transaction.refusal();
-    transaction.waitForRunningCalls(true);
-    transaction.queue.noteQuery({ purpose: 'write', level: transaction.level, frame: undefined, sql: '' });
+    transaction.noteUnseenWrite();
   }
 
   /**
@@ -305,7 +304,7 @@ export class HostLink implements Link {
    * that answer, so this asks the database.
    */
   async noteAbort(): Promise<void> {
-    if (!this.hasFailedQuery || !this.transaction.queue.root.ended.isAwaited) return;
+    if (!this.hasFailedQuery || !this.transaction.root.ended.isAwaited) return;
     await this.send('SELECT 1').catch((error: unknown) => {
       if (hasCode(error, IN_FAILED_TRANSACTION)) this.transaction.abandon();
     });

@@ -101,7 +101,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   private async sendCommit(limit: number): Promise<void> {
     const { transaction, session } = this;
     const { dialect } = this.database;
-    if (transaction.queue.isBusy) {
+    if (transaction.isBusy) {
       await within(transaction.drain(), limit).catch(() =>
         session.cut('a query that was not awaited was still running at the commit'),
       );
@@ -145,11 +145,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     const { transaction, session, hasSubscribers } = this;
     const wasOpen = transaction.isOpen;
     if (hasSubscribers && wasOpen) {
-      const told = transaction.enter(
-        () => this.tell('BeforeTransactionRollback'),
-        true,
-        transaction.queue.root,
-      );
+      const told = transaction.enter(() => this.tell('BeforeTransactionRollback'), true, transaction.root);
       await within(told, ROLLBACK_LIMIT_MS).catch(() => undefined);
     }
     // Nothing of it can be committed any more, so the locks that were taken inside needn't wait for the answer.

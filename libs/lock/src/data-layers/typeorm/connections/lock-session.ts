@@ -193,7 +193,7 @@ export class LockSession implements ConnectionGuard {
   /** Makes the server keep a silent holder for at least this many milliseconds from now. */
   async extend(duration: number): Promise<void> {
     if (!this.transaction.isOpen) throw this.transaction.refusal();
-    const { isBusy } = this.transaction.queue;
+    const { isBusy } = this.transaction;
     const renewed = this.transaction.sendFirst(() => this.renew(duration));
     this.isLimitNested = true;
     // After the running query, the server gets this statement before its idle time begins. It isn't awaited, because a
@@ -254,10 +254,10 @@ export class LockSession implements ConnectionGuard {
   }
 
   async stop(): Promise<void> {
-    const { failure, queue } = this.transaction;
+    const { failure } = this.transaction;
     if (failure !== undefined)
       this.tellLoss(failure instanceof LockLostError ? failure.reason : failure.message);
-    if (!queue.isBusy) return;
+    if (!this.transaction.isBusy) return;
     // An un-awaited query may run for ever. After a loss, the next holder waits for it.
     const limit = failure === undefined ? ROLLBACK_LIMIT_MS : LAST_QUERY_LIMIT_MS;
     await within(this.transaction.drain(), limit).catch((error: unknown) => this.cut(errorText(error)));
@@ -323,7 +323,7 @@ export class LockSession implements ConnectionGuard {
 
   private judge(error: unknown, isInOwnSavepoint = false): void {
     const { dialect } = this.database;
-    const { top, root } = this.transaction.queue;
+    const { newestLevel: top, root } = this.transaction;
     const reason = `a query failed in its transaction (${errorText(error)}), which ended it`;
     if (dialect.endsTransaction(error, this.link.depth + Number(isInOwnSavepoint), this.grant))
       return this.lose(reason);
@@ -364,10 +364,10 @@ export class LockSession implements ConnectionGuard {
 
   /** Renews the transaction, or finds out that a query still runs in it. */
   private async prove(): Promise<void> {
-    const { queue } = this.transaction;
-    if (!queue.isBusy) return this.renewSoon();
+    const { isBusy, hasWaitingWork } = this.transaction;
+    if (!isBusy) return this.renewSoon();
     // Inside the loop over a stream, a query waits for ever.
-    if (queue.hasWaitingWork && this.readAt !== undefined && this.readAt < this.heardAt) return;
+    if (hasWaitingWork && this.readAt !== undefined && this.readAt < this.heardAt) return;
     // A renewal would wait for the running query. That query may never have arrived, so another connection asks for it.
     const askedAt = performance.now();
     const age = askedAt - this.knownAt;
@@ -399,7 +399,7 @@ export class LockSession implements ConnectionGuard {
   }
 
   private get isBehindStream(): boolean {
-    return this.readAt !== undefined && this.transaction.queue.hasWaitingWork;
+    return this.readAt !== undefined && this.transaction.hasWaitingWork;
   }
 
   private get silence(): number {

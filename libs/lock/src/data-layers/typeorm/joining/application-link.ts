@@ -98,13 +98,13 @@ export class ApplicationLink extends RunnerLink {
   nextSavepoint(): string | undefined {
     this.hasSavepoints = true;
     if (this.transaction.hasLocks || !this.isCounting) return undefined;
-    this.counted.push(this.transaction.queue.savepoints.length);
+    this.counted.push(this.transaction.openSavepoints);
     this.runner.transactionDepth += 1;
     return `typeorm_${this.runner.transactionDepth - 1}`;
   }
 
   savepointEnded(): void {
-    if (this.counted.at(-1) !== this.transaction.queue.savepoints.length) return;
+    if (this.counted.at(-1) !== this.transaction.openSavepoints) return;
     this.counted.pop();
     this.runner.transactionDepth = Math.max(1, this.runner.transactionDepth - 1);
   }

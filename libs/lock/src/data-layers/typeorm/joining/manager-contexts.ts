@@ -30,7 +30,7 @@ export function addHost(source: Source, host: TransactionHost): void {
   forgetCommitted(
     host,
     () => source.manager,
-    (tx) => carriers.get((tx as Manager).queryRunner ?? tx)?.transaction.queue.root.state === 'kept',
+    (tx) => carriers.get((tx as Manager).queryRunner ?? tx)?.transaction.isCommitted === true,
   );
 }
 

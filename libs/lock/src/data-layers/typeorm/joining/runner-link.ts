@@ -3,7 +3,8 @@ import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { endingStatementOf, type SqlFamily } from '../../../sql/statements.js';
 import type { Slot } from '../../../transactions/connection-queue.js';
 import type { Level } from '../../../transactions/level.js';
-import { Transaction, type Link } from '../../../transactions/transaction.js';
+import { Transaction } from '../../../transactions/transaction.js';
+import type { Link } from '../../../transactions/link.js';
 import { endingRefused } from '../../../transactions/reports.js';
 import type { Snapshot } from '../../../transactions/snapshot.js';
 import { familyOf, type Runner, type Source } from '../private-members.js';
@@ -54,14 +55,14 @@ export abstract class RunnerLink implements Link {
 
   /** 1 in the transaction itself, and 1 more in each savepoint. */
   get depth(): number {
-    return 1 + this.transaction.queue.savepoints.length;
+    return 1 + this.transaction.openSavepoints;
   }
 
   send(sql: string): Promise<unknown> {
     return this.guarded(sql, (same) => this.sendNow(same));
   }
 
-  undone(): void {
+  savepointUndone(): void {
     this.uses += 1;
     this.guard?.undone();
   }

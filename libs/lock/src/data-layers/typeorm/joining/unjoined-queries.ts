@@ -122,8 +122,7 @@ async function failIfBlocked({ runner, send }: UnjoinedQuery, around: Applicatio
   };
   const timer = setInterval(() => {
     const isIdle =
-      !transaction.queue.isBusy &&
-      performance.now() - (transaction.queue.root.activeAt ?? 0) >= MAX_BLOCKED_MS / 2;
+      !transaction.isBusy && performance.now() - (transaction.root.activeAt ?? 0) >= MAX_BLOCKED_MS / 2;
     if (isIdle && transaction.isOpen) cancelling = cancel().catch(() => []);
   }, MAX_BLOCKED_MS).unref();
   try {

@@ -107,7 +107,7 @@ export class Acquisition {
       session.claim(lock.name);
       let [takenIn, uses] = [level, 0];
       const results = await session.exclusively(() => {
-        [takenIn, uses] = [transaction.queue.top, session.uses];
+        [takenIn, uses] = [transaction.newestLevel, session.uses];
         return database.dialect.join(this.wish(), transaction.link.begunBy === 'application');
       }, this.wait);
       const grant = database.dialect.grantOf(results, 0);

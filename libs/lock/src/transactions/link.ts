@@ -1,0 +1,23 @@
+/** Connects one `Transaction` to the data layer that has its connection. */
+export interface Link {
+  readonly begunBy: 'lock' | 'application';
+  /** The data source or transaction host. Queries find their transaction by it. A stand-in has none. */
+  readonly source?: object;
+  /** Sends a statement of the library at once. Its caller has the connection. */
+  send?(sql: string): Promise<unknown>;
+  /** Rolls back now, though the work still runs. */
+  abort?(cause: Error): void;
+  /** Called before a savepoint begins. Returns its name, if the data layer expects a certain one. */
+  nextSavepoint?(): string | undefined;
+  /** Called when a savepoint was released or rolled back. */
+  savepointEnded?(): void;
+  /** Called after that, if it was rolled back. */
+  savepointUndone?(): void;
+  /**
+   * Whether the library that began the transaction hides it from the running code, as `NOT_SUPPORTED` does. The answer is known a
+   * microtask after the begin.
+   */
+  isSuspended?: (() => boolean) | undefined;
+  /** See `TransactionScope.noteNewLock`. */
+  noteNewLock?(label: string, key: string): Promise<void>;
+}
