@@ -49,10 +49,8 @@ const FOLDERS = {
 
 /** Arrows that still point upwards, by the folder that they start in. */
 const UPWARDS = {
-  contracts: ['transactions'],
   transactions: ['data-layers/clients'],
   'data-layers/clients': ['core'],
-  'data-layers/typeorm': ['data-layers/cls'],
   'data-layers/cls': [],
   cli: ['entries'],
 };

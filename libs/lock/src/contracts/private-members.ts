@@ -1,5 +1,4 @@
 /** Checks for the private members of other packages, which any of their versions may rename. */
-import { warnOnce } from '../transactions/reports.js';
 
 /** @param paths - such as `session.prepareQuery`, or `getExecutor().plugins` for a member of what a method returns */
 export function missingMembers(object: unknown, paths: readonly string[]): readonly string[] {
@@ -18,16 +17,6 @@ export function missingMembersText(packageName: string, missing: readonly string
     `This version of ${packageName} has no ${missing.join(', ')}, which nestjs-distributed-lock uses. ${loss} ` +
     'Go back to the version that you had, or update nestjs-distributed-lock.'
   );
-}
-
-/** Warns once per owner, such as a data source. Does nothing if no member is missing. */
-export function warnOfMissingMembers(
-  owner: object,
-  packageName: string,
-  missing: readonly string[],
-  loss: string,
-): void {
-  if (missing.length > 0) warnOnce(owner, missingMembersText(packageName, missing, loss));
 }
 
 /** The loss when the library can't see the application's transactions. */

@@ -84,7 +84,8 @@ export class ConnectionQueue {
   /** The slot must end with {@link leave}. Resolves to undefined after {@link dismiss}. */
   enter(request: ConnectionRequest): Slot | Promise<Slot | undefined> {
     const isFree = this.isBusy
-      ? request.purpose !== 'first' && nodesOf(request.frame).some((node) => this.running.has(node as Slot))
+      ? request.purpose !== 'first' &&
+        nodesOf(request.frame).some((node) => node instanceof Slot && this.running.has(node))
       : this.hasRight(request);
     if (isFree) return this.occupy(request);
     return new Promise((resolve) => {

@@ -1,8 +1,12 @@
+import type { TransactionSource } from './transaction-source.js';
+
 /** Connects one `Transaction` to the data layer that has its connection. */
 export interface Link {
+  /** Tells the links of the data layers apart, because `instanceof` fails between copies of this package. */
+  readonly kind?: string;
   readonly begunBy: 'lock' | 'application';
   /** The data source or transaction host. Queries find their transaction by it. A stand-in has none. */
-  readonly source?: object;
+  readonly source?: TransactionSource;
   /** Sends a statement of the library at once. Its caller has the connection. */
   send?(sql: string): Promise<unknown>;
   /** Rolls back now, though the work still runs. */

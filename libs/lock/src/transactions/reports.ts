@@ -1,16 +1,6 @@
-import { Logger } from '@nestjs/common';
 import { LockConfigurationError } from '../contracts/lock-error.js';
 import type { SqlFamily } from '../sql/statements.js';
-
-/** The warnings that were logged, per data source or transaction host. They name methods, never keys, so there are few. */
-const logged = new WeakMap<object, Set<string>>();
-
-export function warnOnce(source: object, warning: string): void {
-  const warnings = logged.get(source) ?? new Set<string>();
-  if (warnings.has(warning)) return;
-  logged.set(source, warnings.add(warning));
-  new Logger('DistributedLock').warn(warning);
-}
+import type { TransactionSource } from './transaction-source.js';
 
 /** Asks for the isolation level of transactions that name none. */
 export const ASK_ISOLATION: Readonly<Record<SqlFamily, string>> = {
@@ -26,9 +16,8 @@ export function keepsSnapshot(isolation: unknown, family: SqlFamily): boolean {
   );
 }
 
-export function warnOfSnapshot(source: object, label: string): void {
-  warnOnce(
-    source,
+export function warnOfSnapshot(source: TransactionSource, label: string): void {
+  source.warnOnce(
     `${label} takes its lock inside a transaction that has read before, under REPEATABLE READ or stricter. That snapshot ` +
       'is older than the lock, and lacks what the last holder wrote. Take the lock first, or begin the transaction with READ COMMITTED.',
   );

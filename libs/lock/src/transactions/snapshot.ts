@@ -119,9 +119,6 @@ export class Snapshot {
   }
 }
 
-/** Per data source or transaction host. */
-const knownViews = new WeakMap<object, readonly string[]>();
-
 /** Only MariaDB runs the comment. */
 const ASK_VIEWS = `SELECT table_name AS name, view_definition AS query, is_updatable AS updatable, 0 /*M! + 1 */ AS mariadb
   FROM information_schema.views WHERE table_schema = DATABASE()`;
@@ -131,9 +128,8 @@ const ASK_VIEWS = `SELECT table_name AS name, view_definition AS query, is_updat
  * table, and those over such a view. A view counts, too, if the user may not see its query. Asks the database once.
  */
 async function closedViewsOf(transaction: Transaction): Promise<readonly string[]> {
-  const { source = transaction } = transaction.link;
-  const known = knownViews.get(source);
-  if (known !== undefined) return known;
+  const { source } = transaction.link;
+  if (source?.closedViews !== undefined) return source.closedViews;
   const ask = async (sql: string): Promise<Rows> =>
     rowsOf(await transaction.sendFirst(async () => transaction.link.send?.(sql)));
   const queries = new Map<string, string>();
@@ -151,6 +147,6 @@ async function closedViewsOf(transaction: Transaction): Promise<readonly string[
   // The loop also visits the names that it adds.
   for (const inner of closed)
     for (const [name, query] of queries) if (mayRead(query, inner)) closed.add(name);
-  knownViews.set(source, [...closed]);
+  if (source !== undefined) source.closedViews = [...closed];
   return [...closed];
 }

@@ -28,6 +28,7 @@ import type { Hold } from '../core/tree/hold.js';
 import type { Outcome, ScopeFrame, TransactionScope } from '../core/tree/transaction-scope.js';
 import { Level } from './level.js';
 import type { Link } from './link.js';
+import type { TransactionSource } from './transaction-source.js';
 import { Latch } from '../core/tree/waits.js';
 
 /** Read at load, so that the fake timers of a test don't stop every commit. */
@@ -42,12 +43,31 @@ export interface LevelFrame extends ScopeFrame {
 }
 
 /** The innermost level around the running code that is not over: of one source, or of any. */
-export function levelAround(source?: object, innermost = currentFrame()): LevelFrame | undefined {
+export function levelAround(source?: TransactionSource, innermost = currentFrame()): LevelFrame | undefined {
   for (let frame = innermost; frame !== undefined; frame = frame.outer) {
     if (!isLevelFrame(frame) || frame.node.isOver) continue;
     if (source === undefined || frame.transaction.link.source === source) return frame;
   }
   return undefined;
+}
+
+/** All such levels, the innermost first. */
+export function levelsAround(source?: TransactionSource): readonly LevelFrame[] {
+  const levels: LevelFrame[] = [];
+  for (
+    let frame = levelAround(source);
+    frame !== undefined;
+    frame = frame.outer && levelAround(source, frame.outer)
+  )
+    levels.push(frame);
+  return levels;
+}
+
+/** Whether the running code is inside a locked call, or inside an open transaction that has a lock. */
+export function isInsideLock(): boolean {
+  if (holderAround(currentFrame()) !== undefined) return true;
+  const transaction = levelAround()?.transaction;
+  return transaction?.isOpen === true && transaction.hasLocks;
 }
 
 export function isLevelFrame(frame: Frame): frame is LevelFrame {
@@ -459,7 +479,7 @@ export class Transaction implements TransactionScope {
     const { queue, members } = this;
     this.settlingSince ??= performance.now();
     // A locked method may commit the transaction that it was given.
-    if (members.size > 0) for (const node of nodesOf(currentFrame())) members.delete(node as CallNode);
+    if (members.size > 0) for (const call of nodesOf(currentFrame()).filter(isCall)) members.delete(call);
     while (this.isOpen && !this.isSettled) {
       this.isSettled = true;
       await nextTurn();

@@ -1,5 +1,5 @@
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { missingMembers, warnOfMissingMembers } from '../../contracts/private-members.js';
+import { missingMembers } from '../../contracts/private-members.js';
 
 /** Runs a statement as it is. Resolves to whatever the client answers: see {@link rowsOf}. */
 export type Query = (tx: never, sql: string) => Promise<unknown>;
@@ -78,11 +78,15 @@ export function knownClientOf(tx: unknown): Client | undefined {
 }
 
 /** Returns whether the queries of a client can be routed. Warns of what its missing private members cost. */
-export function checkClient(instance: object, { name, privateMembers }: Client): boolean {
+export function checkClient(
+  instance: object,
+  { name, privateMembers }: Client,
+  source: { warnOfMissing(name: string, missing: readonly string[], loss: string): void },
+): boolean {
   if (name === undefined || privateMembers === undefined) return false;
   const routing = missingMembers(instance, privateMembers.routing);
-  if (routing.length > 0) warnOfMissingMembers(instance, name, routing, `${UNSEEN_QUERIES} ${OLD_SNAPSHOT}`);
-  else warnOfMissingMembers(instance, name, missingMembers(instance, [privateMembers.isMysql]), OLD_SNAPSHOT);
+  if (routing.length > 0) source.warnOfMissing(name, routing, `${UNSEEN_QUERIES} ${OLD_SNAPSHOT}`);
+  else source.warnOfMissing(name, missingMembers(instance, [privateMembers.isMysql]), OLD_SNAPSHOT);
   return routing.length === 0;
 }
 

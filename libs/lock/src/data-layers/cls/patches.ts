@@ -14,6 +14,7 @@ import { missingMembers, missingMembersText } from '../../contracts/private-memb
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../../transactions/reports.js';
 import { ROUTES } from '../clients/routed-clients.js';
 import { Snapshot } from '../../transactions/snapshot.js';
+import { TransactionSource } from '../../transactions/transaction-source.js';
 
 /** What is used of a `TransactionHost` of `@nestjs-cls/transactional`. */
 export interface TransactionHost {
@@ -67,7 +68,7 @@ export function patchHost(host: TransactionHost): PatchedHost {
 }
 
 /** Makes each transaction of a host one of the tree, so that locks inside it last until its end. */
-export class PatchedHost {
+export class PatchedHost extends TransactionSource {
   client: Client | undefined;
   /** Whether its client is known, and has all that the routing of its queries uses. */
   readonly canRoute: boolean;
@@ -78,9 +79,10 @@ export class PatchedHost {
   private database: { readonly family: SqlFamily; readonly isolation: unknown } | undefined;
 
   constructor(readonly host: TransactionHost) {
+    super();
     const { _options: adapter } = host;
     this.client = knownClientOf(this.fallback);
-    this.canRoute = this.client !== undefined && checkClient(this.fallback, this.client);
+    this.canRoute = this.client !== undefined && checkClient(this.fallback, this.client, this);
     const begin = adapter.wrapWithTransaction.bind(adapter);
     adapter.wrapWithTransaction = (options, work, setTx) => {
       if (this.route === undefined) return this.hear(begin, options, work, setTx);
@@ -113,7 +115,7 @@ export class PatchedHost {
 
   /** The transaction whose `tx` the running code gets. */
   get current(): HostLink | undefined {
-    const frame = levelAround(this.host);
+    const frame = levelAround(this);
     if (frame === undefined) return undefined;
     // The host forgets a transaction at its end, and later writes would be stored without the ones before.
     return frame.node.isUndone || this.host.isTransactionActive()
@@ -248,7 +250,7 @@ const committed = new WeakSet<object>();
 export class HostLink implements Link {
   readonly transaction: Transaction;
   readonly snapshot: Snapshot;
-  readonly source: TransactionHost;
+  readonly source: PatchedHost;
   readonly begunBy: Link['begunBy'];
   /** What the application gets. */
   tx: unknown;
@@ -273,7 +275,7 @@ export class HostLink implements Link {
     key: string | undefined,
     private readonly isolation?: string,
   ) {
-    this.source = watched.host;
+    this.source = watched;
     this.begunBy = key === undefined ? 'application' : 'lock';
     this.transaction = new Transaction(this, key);
     this.snapshot = new Snapshot(this.transaction, watched.client?.name !== 'Prisma');

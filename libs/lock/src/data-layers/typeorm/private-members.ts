@@ -1,9 +1,22 @@
+/**
+ * All that the library uses of TypeORM 0.3 and 1 beyond its documented API. The package may not be installed, so this file also
+ * has the types of the public members that the patches need.
+ *
+ * | private member                                                  | used to                                                   |
+ * | --------------------------------------------------------------- | --------------------------------------------------------- |
+ * | `@instanceof` of data sources and managers                      | find them among the providers                             |
+ * | the classes of managers, query runners and query builders       | patch them (`patches.ts`), and extend the query runner    |
+ * | `transactionDepth` of a query runner                            | keep TypeORM's names and depths of savepoints             |
+ * | `master`, `slaves`, `mysql`, `createConnectionOptions` of drivers | open one connection beside the pool, and listen to pools |
+ * | `loadRawResults` of a query builder                             | make an entity of the row that a lock has read            |
+ */
+import type { EventEmitter } from 'node:events';
 import type { Readable } from 'node:stream';
 import { types } from 'node:util';
+import { missingMembers } from '../../contracts/private-members.js';
 import type { SqlFamily } from '../../sql/statements.js';
-import type { Transaction } from '../../transactions/transaction.js';
 
-/** What is used of TypeORM's classes. The package may not be installed, so its types can't be imported. */
+/** A `DataSource`. */
 export interface Source {
   readonly options: { readonly type: string; readonly isolationLevel?: string };
   readonly driver: { createQueryRunner(mode: 'master'): Runner };
@@ -12,7 +25,7 @@ export interface Source {
   readonly queryResultCache?: ResultCache;
   createQueryRunner: (mode?: 'master' | 'slave') => Runner;
   createEntityManager(runner?: Runner): Manager;
-  createQueryBuilder(): Record<'insert' | 'update' | 'delete' | 'softDelete', () => object>;
+  createQueryBuilder(): Record<'insert' | 'update' | 'delete' | 'softDelete', () => WriteBuilder>;
   query: (sql: string, parameters?: unknown, runner?: Runner) => Promise<unknown>;
 }
 
@@ -26,35 +39,32 @@ export interface ResultCache {
   storeInCache: (...request: unknown[]) => Promise<void>;
 }
 
+/** A query builder that inserts, updates or deletes. */
+export interface WriteBuilder {
+  execute: (this: WriteBuilder, ...request: unknown[]) => Promise<unknown>;
+}
+
 /** The data source is the `connection` in TypeORM 0.3, and the `dataSource` since. */
 interface OfSource {
   readonly dataSource?: Source;
   readonly connection: Source;
 }
 
-/** The methods of a manager that write in several steps. */
-export const PERSISTING = ['save', 'remove', 'softRemove', 'recover'] as const;
+export type ManagerMethod = (this: Manager, ...request: unknown[]) => Promise<unknown>;
 
-type Persisting = Record<
-  (typeof PERSISTING)[number],
-  (this: Manager, ...request: unknown[]) => Promise<unknown>
->;
-
-export interface Manager extends OfSource, Persisting {
+/** An `EntityManager`. */
+export interface Manager
+  extends OfSource, Record<'transaction' | 'save' | 'remove' | 'softRemove' | 'recover', ManagerMethod> {
   readonly queryRunner?: Runner;
-  transaction: (this: Manager, ...request: unknown[]) => Promise<unknown>;
 }
 
 export type SubscriberEvent = `${'Before' | 'After'}Transaction${'Start' | 'Commit' | 'Rollback'}`;
 
+/** A `QueryRunner`. */
 export interface Runner extends OfSource {
   readonly manager: Manager;
   readonly broadcaster: { broadcast(event: SubscriberEvent): Promise<void> };
   readonly isTransactionActive: boolean;
-  /** Protected in TypeORM: 1 in a transaction, and 1 more in each of its own savepoints. */
-  transactionDepth: number;
-  /** Ours: the transaction with locks whose connection it uses. */
-  readonly joined?: Transaction;
   data: object;
   connect(): Promise<unknown>;
   query: (this: Runner, sql: string, ...more: unknown[]) => Promise<unknown>;
@@ -67,18 +77,17 @@ export function sourceOf(part: OfSource): Source {
   return part.dataSource ?? part.connection;
 }
 
+/** Undefined for databases whose SQL the library doesn't know. */
+export function familyOf({ options: { type } }: Source): SqlFamily | undefined {
+  if (type === 'mariadb' || type === 'mysql') return 'mysql';
+  return type === 'postgres' ? type : undefined;
+}
+
+export const MARK = '@instanceof';
+
 /** By the mark that TypeORM gives its objects. It is read without getters and proxies, which other providers may have. */
 export function isDataSource(instance: unknown): instance is Source {
   return markOf(instance) === Symbol.for('DataSource');
-}
-
-/** Whether an object has the methods of a data source. Only its class is read, which has no getters of these names. */
-export function looksLikeDataSource(instance: unknown): boolean {
-  if (typeof instance !== 'object' || instance === null || types.isProxy(instance)) return false;
-  const prototype = Object(Object.getPrototypeOf(instance)) as object;
-  const methods = ['createQueryRunner', 'createEntityManager', 'getMetadata'];
-  // Nest has an empty object in place of a provider that is made per request.
-  return methods.every((name) => name in prototype) && Object.hasOwn(instance, 'driver');
 }
 
 export function isManager(instance: unknown): instance is Manager {
@@ -87,11 +96,120 @@ export function isManager(instance: unknown): instance is Manager {
 
 function markOf(instance: unknown): unknown {
   if (typeof instance !== 'object' || instance === null || types.isProxy(instance)) return undefined;
-  return Object.getOwnPropertyDescriptor(instance, '@instanceof')?.value;
+  return Object.getOwnPropertyDescriptor(instance, MARK)?.value;
 }
 
-/** Undefined for databases whose SQL the library doesn't know. */
-export function familyOf({ options: { type } }: Source): SqlFamily | undefined {
-  if (type === 'mariadb' || type === 'mysql') return 'mysql';
-  return type === 'postgres' ? type : undefined;
+/** Whether an object has the methods of a data source, with or without its mark. */
+export function looksLikeDataSource(instance: unknown): boolean {
+  if (typeof instance !== 'object' || instance === null || types.isProxy(instance)) return false;
+  const prototype = Object(Object.getPrototypeOf(instance)) as object;
+  const methods = ['createQueryRunner', 'createEntityManager', 'getMetadata'];
+  // Nest has an empty object in place of a provider that is made per request.
+  return methods.every((name) => name in prototype) && Object.hasOwn(instance, 'driver');
+}
+
+/** TypeORM doesn't export the classes of its query runners, so each prototype is found by an object. */
+export function prototypeOf<Part extends object>(part: Part): Part {
+  return Object.getPrototypeOf(part) as Part;
+}
+
+interface WithDepth {
+  transactionDepth: number;
+}
+
+/** 1 in a transaction, and 1 more in each savepoint that TypeORM counts. */
+export function depthOf(runner: Runner): number {
+  return (runner as Runner & WithDepth).transactionDepth;
+}
+
+export function setDepth(runner: Runner, depth: number): void {
+  (runner as Runner & WithDepth).transactionDepth = depth;
+}
+
+export function missingOfRunners({ driver }: Source): readonly string[] {
+  return missingMembers(driver.createQueryRunner('master'), ['transactionDepth', 'broadcaster.broadcast']);
+}
+
+/** The methods of a driver's query runner that a subclass overrides. */
+export interface RunnerMethods<Isolation> {
+  isReleased: boolean;
+  connect(): Promise<unknown>;
+  release(): Promise<void>;
+  query(sql: string, ...more: unknown[]): Promise<unknown>;
+  stream(sql: string, ...more: unknown[]): Promise<Readable>;
+  startTransaction(isolation?: Isolation): Promise<void>;
+  commitTransaction(): Promise<void>;
+  rollbackTransaction(): Promise<void>;
+  [Symbol.asyncDispose](): Promise<void>;
+}
+
+type RunnerClass<Isolation> = new (driver: object, mode: 'master') => RunnerMethods<Isolation>;
+
+/** The class of the driver's query runners. Its depth can only be read: it comes from the subclass's `depth`. */
+export function runnerClassOf<Isolation>({ driver }: Source): RunnerClass<Isolation> {
+  const Runners = driver.createQueryRunner('master').constructor as RunnerClass<Isolation>;
+  return class extends Runners {
+    get transactionDepth(): unknown {
+      return Reflect.get(this, 'depth');
+    }
+
+    set transactionDepth(_depth: unknown) {}
+  };
+}
+
+/** A connection of `pg` or `mysql2`. */
+export interface DriverClient extends EventEmitter {
+  connect(callback: (error?: Error | null) => void): void;
+  end(callback: () => void): void;
+}
+
+/** The driver of PostgreSQL has the pools, and that of MySQL and MariaDB the rest. */
+interface DriverInternals {
+  readonly master?: EventEmitter & {
+    readonly Client: new (options: object) => DriverClient;
+    readonly options: object;
+  };
+  readonly slaves?: readonly EventEmitter[];
+  readonly mysql: { createConnection(options: object): DriverClient };
+  readonly options: { readonly replication?: { readonly master: object } };
+  createConnectionOptions(options: object, credentials: object): object;
+}
+
+function internalsOf({ driver }: Source): DriverInternals {
+  return driver as unknown as DriverInternals;
+}
+
+/** A new connection with the settings of the pool. It is not connected yet. */
+export function newClientOf(source: Source): DriverClient {
+  const driver = internalsOf(source);
+  const { master, options } = driver;
+  if (master !== undefined) return new master.Client(master.options);
+  return driver.mysql.createConnection(
+    driver.createConnectionOptions(options, options.replication?.master ?? options),
+  );
+}
+
+/** What {@link newClientOf} lacks. Call it when the data source is initialised. */
+export function missingOfDriver(source: Source): readonly string[] {
+  const members =
+    familyOf(source) === 'postgres'
+      ? ['master.Client', 'master.options']
+      : ['mysql.createConnection', 'createConnectionOptions'];
+  return missingMembers(source.driver, members);
+}
+
+/** The pools of `pg`. Empty for other databases. */
+export function pgPoolsOf(source: Source): readonly EventEmitter[] {
+  const { master, slaves = [] } = internalsOf(source);
+  return master === undefined ? slaves : [master, ...slaves];
+}
+
+/** Makes a SELECT builder take these rows in place of asking the database. */
+export function withRawRows<Builder extends object>(builder: Builder, rows: readonly object[]): Builder {
+  return Object.assign(builder, { loadRawResults: () => Promise.resolve(rows) });
+}
+
+/** What {@link withRawRows} lacks. */
+export function missingOfBuilder(builder: object): readonly string[] {
+  return missingMembers(builder, ['loadRawResults']);
 }

@@ -3,7 +3,7 @@ import { checkLockOptions } from '../../contracts/lock-call-options.js';
 import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
 import { without } from '../../deprecated/options.js';
-import { adaptTypeormTransactions, notingDataSources } from '../../deprecated/typeorm/managers.js';
+import { adaptTypeormTransactions } from '../../deprecated/typeorm/managers.js';
 import {
   type DeprecatedTransactionsOptions,
   OLD_TRANSACTIONS_OPTIONS,
@@ -57,8 +57,7 @@ export function typeormTransactions(
   const { ttl = 10_000, waitTime = 15_000, currentManager } = options;
   checkLockOptions({ ttl, waitTime }, 'typeormTransactions');
   const resolved = { ...options, ttl, waitTime, tuning: tuningOf('typeormTransactions', options) };
-  return (nest) =>
-    adaptTypeormTransactions(new TypeormTransactions(notingDataSources(nest), resolved), currentManager);
+  return (nest) => adaptTypeormTransactions(new TypeormTransactions(nest, resolved), currentManager);
 }
 
 const OPTIONS: OptionNames<Omit<TypeormTransactionsOptions, keyof DeprecatedTransactionsOptions>> = {

@@ -1,6 +1,6 @@
 import { Logger } from '@nestjs/common';
 import { confirmFences } from '../../transactions/old-fences.js';
-import type { RunnerLink } from './joining/runner-link.js';
+import { runnerLinkOf, type RunnerLink } from './joining/runner-link.js';
 import type { FenceTable } from '../../transactions/snapshot.js';
 import {
   keysOf,
@@ -22,7 +22,6 @@ import {
 import type { StatementResult } from '../../sql/script.js';
 import { levelAround } from '../../transactions/transaction.js';
 import type { DatabaseTuning } from './connections/database-tuning.js';
-import { openTransactionOf } from './joining/joined-queries.js';
 import { LockDatabase } from './connections/lock-database.js';
 import { LockSession } from './connections/lock-session.js';
 import { LockLink } from './connections/lock-link.js';
@@ -61,18 +60,17 @@ export class TypeormTransactions extends LockTransactions {
   }
 
   override isActive(name?: string): boolean {
-    const dataSource = this.databases.get(name ?? this.options.dataSource)?.dataSource;
-    if (dataSource === undefined) return false;
-    return openTransactionOf(dataSource) !== undefined;
+    const database = this.databases.get(name ?? this.options.dataSource);
+    return database !== undefined && levelAround(database.record)?.transaction.isOpen === true;
   }
 
   override async run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
     const database = this.databaseOf(request.dataSource);
-    const around = levelAround(database.dataSource)?.transaction;
+    const around = levelAround(database.record)?.transaction;
     if (around === undefined) return this.runInNew(request, database, work);
     around.noteKey(keysOf(request));
     const fenced = async (): Promise<T> => {
-      await this.join(request, database, around.link as RunnerLink);
+      await this.join(request, database, runnerLinkOf(around));
       return work();
     };
     return around.runCall(fenced, () => this.run(request, work));

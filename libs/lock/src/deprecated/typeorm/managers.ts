@@ -1,25 +1,13 @@
 import * as nestTypeorm from '@nestjs/typeorm';
-import type { DataSource, EntityManager } from 'typeorm';
+import type { EntityManager } from 'typeorm';
 import { LockNotOwnedError } from '../../contracts/lock-error.js';
-import type { LockRequest, LockStrategy, StrategyContext } from '../../contracts/lock-strategy.js';
+import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
 import type { LockTransactions } from '../../contracts/lock-transactions.js';
 import { carriedBy, levelOf } from '../../transactions/carriers.js';
-import { levelAround } from '../../transactions/transaction.js';
+import { levelsAround } from '../../transactions/transaction.js';
 import { withFenceNames } from '../transactions.js';
 import type { CurrentManager } from './options.js';
-
-/** The injection tokens of the data sources that locks use. A data source doesn't know its name. */
-const tokens = new WeakMap<object, unknown>();
-
-/** A context that notes the data sources that it finds, for {@link currentEntityManager}. */
-export function notingDataSources(nest: StrategyContext): StrategyContext {
-  const get = <T>(token: unknown): T => {
-    const found = nest.get<T & object>(token);
-    tokens.set(found, token);
-    return found;
-  };
-  return { strategy: nest.strategy, get };
-}
+import { isRunnerLink } from '../../data-layers/typeorm/joining/runner-link.js';
 
 /**
  * The entity manager of the lock's transaction around this call: the innermost one, or that of a data source.
@@ -28,16 +16,13 @@ export function notingDataSources(nest: StrategyContext): StrategyContext {
  * @deprecated Use the data source's own manager and repositories. They join the transaction.
  */
 export function currentEntityManager(dataSource?: string): EntityManager {
-  for (
-    let frame = levelAround();
-    frame !== undefined;
-    frame = frame.outer && levelAround(undefined, frame.outer)
-  ) {
-    const { source } = frame.transaction.link;
-    if (source === undefined || !tokens.has(source) || !frame.joinsAllQueries) continue;
-    if (dataSource !== undefined && tokens.get(source) !== nestTypeorm.getDataSourceToken(dataSource))
+  for (const { transaction, joinsAllQueries } of levelsAround()) {
+    const { link } = transaction;
+    if (!isRunnerLink(link) || link.source.token === undefined || !joinsAllQueries) continue;
+    if (dataSource !== undefined && link.source.token !== nestTypeorm.getDataSourceToken(dataSource))
       continue;
-    if (frame.transaction.isOpen) return (source as DataSource).createQueryRunner().manager;
+    if (transaction.isOpen)
+      return link.source.dataSource.createQueryRunner().manager as unknown as EntityManager;
     break;
   }
   throw new LockNotOwnedError(

@@ -1,22 +1,30 @@
 import type { ModulesContainer } from '@nestjs/core';
 import { patchDataSource } from '../../data-layers/typeorm/patches.js';
-import { EARLY_RELEASE, warnOfMissingMembers } from '../../contracts/private-members.js';
 import {
+  forgetCommitted,
+  withoutTransactionOf,
   HOST_PACKAGE,
   isTransactionHost,
   missingOfHost,
   patchHost,
   type TransactionHost,
 } from '../../data-layers/cls/patches.js';
-import { addHost, warnOfUnknownLibrary } from '../../data-layers/typeorm/joining/manager-contexts.js';
 import {
   isDataSource,
   isManager,
   looksLikeDataSource,
+  MARK,
   sourceOf,
 } from '../../data-layers/typeorm/private-members.js';
 import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import { withFenceNames } from '../../deprecated/transactions.js';
+import { Logger } from '@nestjs/common';
+import { EARLY_RELEASE, missingMembersText } from '../../contracts/private-members.js';
+import { addContext } from '../../core/tree/ways-out.js';
+import {
+  isCommittedManager,
+  warnOfUnknownContext,
+} from '../../data-layers/typeorm/joining/manager-contexts.js';
 
 /** The `transactions` of `LockModule.forRoot`, built at their first use, because earlier their providers may not exist. */
 export class LazyTransactions extends LockTransactions {
@@ -57,10 +65,9 @@ export function watchTransactions(modules: ModulesContainer): void {
   for (const provider of [...modules.values()].flatMap(({ providers }) => [...providers.values()])) {
     const instance: unknown = provider.instance;
     if (isDataSource(instance)) {
-      patchDataSource(instance);
-      warnOfUnknownLibrary(instance);
+      warnOfUnknownContext(patchDataSource(instance));
     } else if (looksLikeDataSource(instance)) {
-      warnOfMissingMembers(instance as object, 'TypeORM', ['@instanceof'], EARLY_RELEASE);
+      warnOfEarlyRelease('TypeORM', [MARK]);
     } else if (isTransactionHost(provider.metatype?.prototype) && provider.isDependencyTreeStatic()) {
       watchProvidedHost(instance as TransactionHost);
     }
@@ -70,12 +77,22 @@ export function watchTransactions(modules: ModulesContainer): void {
 function watchProvidedHost(host: TransactionHost): void {
   const tx = txOf(host);
   if (isManager(tx)) {
-    patchDataSource(sourceOf(tx));
-    return addHost(sourceOf(tx), host);
+    // Each transaction of this host is one of the data source, whose patches see it.
+    const record = patchDataSource(sourceOf(tx));
+    record.hostContext = addContext({
+      manager: () => host.tx,
+      leave: (work) => withoutTransactionOf(host, work),
+    });
+    forgetCommitted(host, () => record.dataSource.manager, isCommittedManager);
+    return;
   }
   const missing = missingOfHost(host);
   if (missing.length === 0) patchHost(host);
-  else warnOfMissingMembers(host, HOST_PACKAGE, missing, EARLY_RELEASE);
+  else warnOfEarlyRelease(HOST_PACKAGE, missing);
+}
+
+function warnOfEarlyRelease(packageName: string, missing: readonly string[]): void {
+  new Logger('DistributedLock').warn(missingMembersText(packageName, missing, EARLY_RELEASE));
 }
 
 /** A host that a test has replaced may have nothing but the methods of its class. */

@@ -52,8 +52,8 @@ export class PooledConnection {
     return this.driver.missingMembers;
   }
 
-  get hasNoTransaction(): boolean {
-    return this.driver.hasNoTransaction === true;
+  hasNoTransaction(answer: unknown): boolean {
+    return this.driver.hasNoTransaction(answer);
   }
 
   /**

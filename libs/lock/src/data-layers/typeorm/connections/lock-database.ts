@@ -1,7 +1,6 @@
 import type { EventEmitter } from 'node:events';
 import * as nestTypeorm from '@nestjs/typeorm';
 import type { DataSource, QueryRunner } from 'typeorm';
-import { warnOfMissingMembers } from '../../../contracts/private-members.js';
 import type { RunnerLink } from '../joining/runner-link.js';
 import { LockConfigurationError, LockKeyError, LockUnavailableError } from '../../../contracts/lock-error.js';
 import type { StrategyContext } from '../../../contracts/lock-strategy.js';
@@ -14,13 +13,16 @@ import { type PoolGate, POLL_INTERVAL_MS, PooledConnection } from './connections
 import { type DatabaseTuning, DEFAULT_TUNING } from './database-tuning.js';
 import { dialectOf, needsVersion } from './dialect-of.js';
 import type { Dialect } from '../../../sql/dialect.js';
-import { joinQueries, type Runners } from '../joining/joined-queries.js';
-import { checkDriverInternals, SpareConnection } from './spare-connection.js';
+import { SpareConnection } from './spare-connection.js';
 import type { Driver } from '../drivers/driver.js';
 import { MYSQL2 } from '../drivers/mysql2.js';
 import { PG } from '../drivers/pg.js';
 import { TableCheck } from '../table/table-check.js';
 import { pause, WaitLimit } from './wait-limit.js';
+import type { DataSourceRecord, JoinedRunnerFactory } from '../data-source-record.js';
+import { joinedRunnerFactory } from '../joining/joined-runner.js';
+import { patchDataSource } from '../patches.js';
+import { missingOfDriver, pgPoolsOf, type Source } from '../private-members.js';
 
 /** The database of one data source, as the lock uses it. */
 export class LockDatabase {
@@ -31,7 +33,8 @@ export class LockDatabase {
   readonly strategy: string;
   readonly table: TableCheck;
   readonly purge: TablePurge;
-  readonly runners: Runners;
+  readonly record: DataSourceRecord;
+  readonly createJoinedRunner: JoinedRunnerFactory;
   private readonly spare: SpareConnection;
   /** How many connections of the pool the lock uses: for calls, and for its own questions to the server. */
   private used = 0;
@@ -65,15 +68,18 @@ export class LockDatabase {
         { strategy },
       );
     }
-    this.runners = joinQueries(dataSource);
-    this.spare = new SpareConnection(dataSource, this.driver);
+    const record = patchDataSource(dataSource as unknown as Source);
+    this.record = record;
+    record.token = nestTypeorm.getDataSourceToken(name);
+    this.createJoinedRunner = record.createJoinedRunner ??= joinedRunnerFactory(record);
+    this.spare = new SpareConnection(record.dataSource, this.driver);
     this.table = new TableCheck(this);
-    if (user === 'typeormLock()') purgeAges.set(dataSource, tuning.purgeAge);
+    if (user === 'typeormLock()') record.purgeAge = tuning.purgeAge;
     const query = async (statement: string): Promise<StatementResult['rows']> =>
       (await this.run(statement))[0]?.rows ?? [];
     this.purge = new TablePurge(
       () => ({ sql: this.dialect.sql, table: this.dialect.table, query }),
-      () => purgeAges.get(dataSource) ?? tuning.purgeAge,
+      () => record.purgeAge ?? tuning.purgeAge,
     );
   }
 
@@ -112,8 +118,8 @@ export class LockDatabase {
    * @throws {LockUnavailableError} none came in time. One that comes later goes back to the pool.
    */
   async connect(wait: WaitLimit, key?: string, gate?: PoolGate): Promise<PooledConnection> {
-    guardCheckouts(this.dataSource);
-    const runner = this.runners.createUnjoined('master');
+    guardCheckouts(this.record.dataSource);
+    const runner = this.record.createOwnRunner('master') as unknown as QueryRunner;
     this.used += 1;
     const connecting = Promise.resolve().then(() => runner.connect() as Promise<unknown>);
     try {
@@ -203,10 +209,12 @@ export class LockDatabase {
   private checkPrivateMembers({ missingMembers }: PooledConnection): void {
     if (this.hasCheckedMembers) return;
     this.hasCheckedMembers = true;
-    checkDriverInternals(this.dataSource);
+    const { record } = this;
+    const lossOfSpare = 'While the pool is used up, a holder with a long query can lose its lock.';
+    record.warnOfMissing('TypeORM', missingOfDriver(record.dataSource), lossOfSpare);
     const loss =
       'A contended lock takes one more round trip, and a statement that ends the transaction of a lock may go unnoticed.';
-    warnOfMissingMembers(this.dataSource, this.driver.name, missingMembers, loss);
+    record.warnOfMissing(this.driver.name, missingMembers, loss);
   }
 
   /** Whether the server runs a query in a transaction that began at least `age` milliseconds ago. */
@@ -271,9 +279,6 @@ export class LockDatabase {
   }
 }
 
-/** The `purgeAfter` of `typeormLock()` also holds for the transactions on its data source. */
-const purgeAges = new WeakMap<DataSource, number>();
-
 /** Longer than the lock's own questions take: each has 5 s to get a connection, and 5 s to be answered. */
 const CLOSE_LIMIT_MS = 11_000;
 
@@ -300,14 +305,12 @@ function findDataSource(nest: StrategyContext, name: string | undefined): DataSo
  * One packet can bring both the log-in and the end of the connection. Then nothing listens, and Node ends the process.
  * `mysql2` itself listens for the first error of a pooled connection.
  */
-function guardCheckouts({ driver }: DataSource): void {
-  // Where TypeORM keeps the pools of PostgreSQL, and does not declare it.
-  const { master, slaves = [] } = driver as { master?: EventEmitter; slaves?: readonly EventEmitter[] };
-  for (const pool of [master, ...slaves]) {
-    if (pool?.listeners('connect').includes(hearErrors) === false) pool.on('connect', hearErrors);
+function guardCheckouts(source: Source): void {
+  for (const pool of pgPoolsOf(source)) {
+    if (!pool.listeners('connect').includes(ignoreErrors)) pool.on('connect', ignoreErrors);
   }
 }
 
-function hearErrors(connection: EventEmitter): void {
+function ignoreErrors(connection: EventEmitter): void {
   connection.on('error', () => undefined);
 }

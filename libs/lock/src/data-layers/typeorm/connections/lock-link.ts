@@ -1,18 +1,18 @@
 import { RunnerLink } from '../joining/runner-link.js';
-import type { Source, SubscriberEvent } from '../private-members.js';
+import type { SubscriberEvent } from '../private-members.js';
 import type { LeaseTransaction } from '../../../contracts/lock-strategy.js';
 import { errorText } from '../../../sql/failures.js';
 import { livingFrame, runAt, type Frame } from '../../../core/tree/frames.js';
 import { type PooledConnection, ROLLBACK_LIMIT_MS } from './connections.js';
 import type { Grant } from '../../../sql/dialect.js';
-import type { JoinedRunner } from '../joining/joined-runner.js';
 import type { LockDatabase } from './lock-database.js';
 import { LockSession } from './lock-session.js';
 import { within } from './wait-limit.js';
+import type { JoinedRunner } from '../data-source-record.js';
 
 /**
- * A transaction that a locked call has begun: its commit, its rollback, and what TypeORM's subscribers hear of them. The tree
- * decides which work belongs to it, and its {@link LockSession} watches the server.
+ * The link of a transaction that a locked call has begun: its commit, its rollback, and the events of TypeORM's subscribers. Its
+ * {@link LockSession} watches the server.
  */
 export class LockLink extends RunnerLink implements LeaseTransaction {
   readonly begunBy = 'lock';
@@ -39,13 +39,13 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     ttl: number,
     private readonly onEnding?: () => void,
   ) {
-    super(database.dataSource as unknown as Source, key);
+    super(database.record, key);
     this.session = new LockSession(this, database, connection, grant, ttl);
     this.session.start();
   }
 
   get runner(): JoinedRunner {
-    return (this.mainRunner ??= new this.database.runners.Joined(this));
+    return (this.mainRunner ??= this.database.createJoinedRunner(this.transaction, true));
   }
 
   connect(): Promise<unknown> {

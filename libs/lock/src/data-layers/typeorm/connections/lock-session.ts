@@ -1,15 +1,16 @@
 import type { Readable } from 'node:stream';
-import type { ConnectionGuard, RunnerLink } from '../joining/runner-link.js';
+import { runnerLinkOf, type ConnectionGuard, type RunnerLink } from '../joining/runner-link.js';
 import { LockConfigurationError, LockLostError } from '../../../contracts/lock-error.js';
 import { errorText } from '../../../sql/failures.js';
 import type { StatementResult, Statements } from '../../../sql/script.js';
 import type { Level } from '../../../transactions/level.js';
-import { LAST_QUERY_LIMIT_MS, levelAround, type Transaction } from '../../../transactions/transaction.js';
+import { LAST_QUERY_LIMIT_MS, levelsAround, type Transaction } from '../../../transactions/transaction.js';
 import { CANCEL_LIMIT_MS, type PooledConnection, ROLLBACK_LIMIT_MS } from './connections.js';
 import type { Grant } from '../../../sql/dialect.js';
 import type { LockDatabase } from './lock-database.js';
 import { LimitOver, type WaitLimit, within } from './wait-limit.js';
 
+/** Per transaction: the locks and fences that transactions inside it have claimed, on other connections. */
 const claimsInside = new WeakMap<Transaction, Map<string, Transaction>>();
 
 /** Where a lock was taken: the level that had the connection, and the level of its call. */
@@ -83,7 +84,8 @@ export class LockSession implements ConnectionGuard {
       new LockSession(link, database, connection, database.dialect.grantOf(results, sentAt), ttl).start();
     };
     if (link.guard === undefined) await link.transaction.sendInTurn(adopt);
-    return link.guard as LockSession;
+    if (!isSession(link.guard)) throw link.transaction.refusal();
+    return link.guard;
   }
 
   start(): void {
@@ -128,17 +130,13 @@ export class LockSession implements ConnectionGuard {
    */
   claim(name: string): void {
     if (this.transaction.link.begunBy !== 'application') return;
-    const { dataSource, strategy } = this.database;
+    const { record, strategy } = this.database;
     const around: Transaction[] = [];
-    for (
-      let frame = levelAround(dataSource);
-      frame !== undefined;
-      frame = frame.outer && levelAround(dataSource, frame.outer)
-    ) {
-      const other = (frame.transaction.link as RunnerLink).guard as LockSession | undefined;
-      if (other === this || !frame.transaction.isOpen) continue;
-      around.push(frame.transaction);
-      if (other?.names.has(name) !== true) continue;
+    for (const { transaction } of levelsAround(record)) {
+      const { guard: other } = runnerLinkOf(transaction);
+      if (other === this || !transaction.isOpen) continue;
+      around.push(transaction);
+      if (!isSession(other) || !other.names.has(name)) continue;
       throw new LockConfigurationError(
         `"${name}" can't be locked: a transaction around this one has it on another connection, so the call would wait for ` +
           "its own caller. Nest transactions with the outer one's manager.transaction(), or take the lock first.",
@@ -213,7 +211,7 @@ export class LockSession implements ConnectionGuard {
     try {
       const answer = await query();
       this.heard(sentAt);
-      if (this.connection?.hasNoTransaction === true || saysNoTransaction(answer)) {
+      if (this.connection?.hasNoTransaction(answer) === true) {
         this.transaction.mayBeStored = true;
         this.lose(
           'a statement ended its transaction, such as a procedure with COMMIT or DDL. What was written before is stored',
@@ -415,9 +413,6 @@ const BEHIND_STREAM =
   'A query was waiting for a stream, which has the connection until it is read to its end. Read the rows first or in pages, ' +
   'or open the stream in outsideLocks()';
 
-/** MariaDB and MySQL send their status with the answer to a statement or procedure. Its first bit: a transaction is open. */
-function saysNoTransaction(answer: unknown): boolean {
-  const { raw = answer } = (answer ?? {}) as { readonly raw?: unknown };
-  const last = (Array.isArray(raw) ? raw.at(-1) : raw) as { readonly serverStatus?: number } | undefined;
-  return last?.constructor?.name === 'ResultSetHeader' && ((last.serverStatus ?? 1) & 1) === 0;
+function isSession(guard: ConnectionGuard | undefined): guard is LockSession {
+  return guard !== undefined && 'claim' in guard;
 }

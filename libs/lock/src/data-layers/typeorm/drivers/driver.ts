@@ -14,8 +14,8 @@ export type ResultListener = (result: StatementResult) => void;
 export interface DriverConnection {
   /** The server's number of the connection, if the driver knows it. */
   readonly session: number | undefined;
-  /** Whether the server's last answer said that no transaction is open. MariaDB says so only at the commit. */
-  readonly hasNoTransaction?: boolean;
+  /** Whether the server has said, with this answer to its last query, that no transaction is open. */
+  hasNoTransaction(answer: unknown): boolean;
   /**
    * Runs statements, separated by semicolons.
    *

@@ -17,6 +17,7 @@ export const MYSQL2: Driver = {
         return hasRows ? [] : ['_rows'];
       },
       session: client.threadId ?? undefined,
+      hasNoTransaction,
       // A connection that ends while a query waits tells that query only; its stream ends in any case.
       endEvents: [
         [client, 'error'],
@@ -57,6 +58,13 @@ export const MYSQL2: Driver = {
     };
   },
 };
+
+/** The server's status comes with the answer to a write or a procedure, which TypeORM may wrap. Its first bit: a transaction is open. */
+function hasNoTransaction(answer: unknown): boolean {
+  const { raw = answer } = (answer ?? {}) as { readonly raw?: unknown };
+  const last = (Array.isArray(raw) ? raw.at(-1) : raw) as { readonly serverStatus?: number } | undefined;
+  return last?.constructor?.name === 'ResultSetHeader' && ((last.serverStatus ?? 1) & 1) === 0;
+}
 
 type Callback = (error: Error | null, rows?: unknown, fields?: readonly unknown[]) => void;
 

@@ -1,6 +1,5 @@
 import { type EventEmitter, once } from 'node:events';
 import type { Socket } from 'node:net';
-import { listenToCommands } from './pg-commands.js';
 import { missingMembers } from '../../../contracts/private-members.js';
 import { LONGEST_TIMER } from '../../../contracts/lock-call-options.js';
 import { tagOf } from '../../../sql/postgres/postgres.js';
@@ -16,11 +15,11 @@ export const PG: Driver = {
       client.connection.on('readyForQuery', readStatus);
     }
     return {
-      session: client.processID ?? undefined,
+      session: sessionOf(client),
       get missingMembers() {
         return missingMembers(client, PRIVATE_MEMBERS);
       },
-      get hasNoTransaction() {
+      hasNoTransaction() {
         return client.connection !== undefined && statuses.get(client.connection) === 'I';
       },
       // A server that goes away is reported as `error`, a connection that ends in order only as `end`.
@@ -56,6 +55,22 @@ export const PG: Driver = {
     };
   },
 };
+
+/**
+ * Calls the listener with the tag of each statement that the server completes, such as `COMMIT`, until the returned function is
+ * called. The tags of other code's statements come, too: a tracer may send a `SET` before each query.
+ */
+export function listenToCommands(client: unknown, listener: (tag: string) => void): () => void {
+  const { connection } = client as PgClient;
+  const onComplete = ({ text }: { readonly text: string }): void => listener(text);
+  connection?.on('commandComplete', onComplete);
+  return () => connection?.off('commandComplete', onComplete);
+}
+
+/** The server's number of a client's connection. */
+export function sessionOf(client: unknown): number | undefined {
+  return (client as PgClient).processID ?? undefined;
+}
 
 /** The native client lacks some of them. */
 const PRIVATE_MEMBERS = ['connection', 'readyForQuery', 'processID'];

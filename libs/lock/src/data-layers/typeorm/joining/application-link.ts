@@ -1,14 +1,14 @@
-import { isRead, plainEndOf, tableWrittenBy } from '../../../sql/statements.js';
 import type { CallNode } from '../../../core/tree/frames.js';
-import { listenToCommands, type PgProtocol } from '../drivers/pg-commands.js';
-import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot, warnOnce } from '../../../transactions/reports.js';
-import { RunnerLink } from './runner-link.js';
+import { isRead, plainEndOf, tableWrittenBy } from '../../../sql/statements.js';
+import { carriers } from '../../../transactions/carriers.js';
+import type { Link } from '../../../transactions/link.js';
+import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../../../transactions/reports.js';
 import { Snapshot } from '../../../transactions/snapshot.js';
-import { librariesOf } from './manager-contexts.js';
-import { sourceOf, type Runner, type Source } from '../private-members.js';
-
-/** The answer of each data source to {@link ASK_ISOLATION}. */
-const defaultIsolations = new WeakMap<Source, unknown>();
+import { isJoined, type DataSourceRecord } from '../data-source-record.js';
+import { listenToCommands } from '../drivers/pg.js';
+import { depthOf, setDepth, type Runner } from '../private-members.js';
+import { managerContextsOf } from './manager-contexts.js';
+import { isRunnerLink, RunnerLink } from './runner-link.js';
 
 /**
  * A TypeORM transaction that the application began. It keeps the locks that are taken inside it until its end, and
@@ -20,8 +20,9 @@ export class ApplicationLink extends RunnerLink {
   /** The tables that locked calls have written in it, and under which keys. */
   readonly lockedTables = new Map<string, Set<string>>();
   isSuspended: (() => boolean) | undefined;
-  /** For each open savepoint that the runner's depth counts: the number of savepoints below it. */
+  /** One entry per open savepoint that TypeORM's depth includes: the number of savepoints that were open before it. */
   private readonly counted: number[] = [];
+  /** False once the callback of `transaction()` has ended. */
   private isCounting = true;
   private hasSavepoints = false;
   /** Whether PostgreSQL rolls it back at its COMMIT, without an error. A guess by the last query, until the COMMIT is answered. */
@@ -31,21 +32,22 @@ export class ApplicationLink extends RunnerLink {
 
   /** @param sendNatively - TypeORM's own `query` of the runner */
   constructor(
+    source: DataSourceRecord,
     readonly runner: Runner,
     private readonly isolation: string | undefined,
     private readonly sendNatively: Runner['query'],
   ) {
-    super(sourceOf(runner));
+    super(source);
   }
 
-  /** Whether the tree decides on the query that the running code sends through the runner. */
-  get isInCharge(): boolean {
+  /** Whether a query of the running code waits for the connection, and follows the rules for late work. Else it is sent as it comes. */
+  get usesQueue(): boolean {
     const isShared = this.transaction.hasLocks || this.hasSavepoints;
     return isShared && (!this.isEndedByApplication || this.transaction.frame !== undefined);
   }
 
   override get depth(): number {
-    return super.depth + this.runner.transactionDepth - 1 - this.counted.length;
+    return super.depth + depthOf(this.runner) - 1 - this.counted.length;
   }
 
   connect(): Promise<unknown> {
@@ -58,7 +60,7 @@ export class ApplicationLink extends RunnerLink {
     if (end !== undefined && this.transaction.frame?.joinsAllQueries !== true)
       return end === 'COMMIT' ? this.commit() : this.rollBack();
     if (this.transaction.isOpen && this.transaction.frame === undefined) this.warnOfUnseenCall();
-    if (!this.isInCharge) return this.isEndedByApplication ? send(sql) : this.guarded(sql, send);
+    if (!this.usesQueue) return this.isEndedByApplication ? send(sql) : this.guarded(sql, send);
     return this.query(sql, send, async () => {
       await this.rollingBack;
       return send(sql);
@@ -70,26 +72,28 @@ export class ApplicationLink extends RunnerLink {
     return this.snapshot.laterHolders.flatMap(({ holds }) => holds.map(({ granted }) => granted.key));
   }
 
-  /** A query of its code runs on another connection. */
+  /** Called when its code sends a query on another connection. */
   noteOutside(sql: string): void {
     if (this.family === 'mysql' && !isRead(sql)) this.snapshot.noteWriteOutside();
   }
 
   /** Runs the callback of `transaction()`. */
   async run(work: () => Promise<unknown>): Promise<unknown> {
-    const libraries = librariesOf(this.source);
-    const isShown = (): boolean => libraries.some((library) => library.manager() === this.runner.manager);
-    const before = libraries.map((library) => library.manager());
-    let hasContext = false;
-    if (libraries.length > 0) this.isSuspended = () => hasContext && !isShown();
+    const contexts = managerContextsOf(this.source);
+    const before = contexts.map((context) => context.manager());
+    // A library that has begun this transaction changes its context in the callback. It is suspended if that shows another manager.
+    let isOfLibrary = false;
+    if (contexts.length > 0)
+      this.isSuspended = () =>
+        isOfLibrary && contexts.every((context) => context.manager() !== this.runner.manager);
     try {
       const running = this.transaction.enter(work);
-      hasContext = libraries.some((library, index) => library.manager() !== before[index]);
+      isOfLibrary = contexts.some((context, index) => context.manager() !== before[index]);
       return await running;
     } finally {
       this.isSuspended = undefined;
-      // TypeORM would end an un-awaited savepoint instead of the transaction.
-      this.runner.transactionDepth -= this.counted.splice(0).length;
+      // With an un-awaited savepoint in its depth, TypeORM would end that instead of the transaction.
+      setDepth(this.runner, depthOf(this.runner) - this.counted.splice(0).length);
       this.isCounting = false;
     }
   }
@@ -99,14 +103,15 @@ export class ApplicationLink extends RunnerLink {
     this.hasSavepoints = true;
     if (this.transaction.hasLocks || !this.isCounting) return undefined;
     this.counted.push(this.transaction.openSavepoints);
-    this.runner.transactionDepth += 1;
-    return `typeorm_${this.runner.transactionDepth - 1}`;
+    const depth = depthOf(this.runner);
+    setDepth(this.runner, depth + 1);
+    return `typeorm_${depth}`;
   }
 
   savepointEnded(): void {
     if (this.counted.at(-1) !== this.transaction.openSavepoints) return;
     this.counted.pop();
-    this.runner.transactionDepth = Math.max(1, this.runner.transactionDepth - 1);
+    setDepth(this.runner, Math.max(1, depthOf(this.runner) - 1));
   }
 
   async noteNewLock(label: string, key: string): Promise<void> {
@@ -115,12 +120,12 @@ export class ApplicationLink extends RunnerLink {
     // A lock in the database takes the snapshot: PostgreSQL before its wait, MariaDB after it.
     snapshot.isTaken ||= this.guard !== undefined;
     if (!(family === 'mysql' ? isTaken : snapshot.isTaken)) return;
-    if (this.isolation === undefined && !defaultIsolations.has(source)) {
+    if (this.isolation === undefined && source.defaultIsolation === undefined) {
       await this.transaction
-        .sendFirst(async () => defaultIsolations.set(source, await this.send(ASK_ISOLATION[family])))
+        .sendFirst(async () => (source.defaultIsolation = await this.send(ASK_ISOLATION[family])))
         .catch(() => undefined);
     }
-    if (!keepsSnapshot(this.isolation ?? defaultIsolations.get(source), family)) return;
+    if (!keepsSnapshot(this.isolation ?? source.defaultIsolation, family)) return;
     warnOfSnapshot(source, label);
     // PostgreSQL itself refuses to change a row that is newer than the snapshot.
     if (family === 'mysql') await snapshot.noteLateLock(key);
@@ -130,7 +135,7 @@ export class ApplicationLink extends RunnerLink {
     this.rollingBack = this.undo().catch(() => undefined);
   }
 
-  /** The runner goes back to the pool. */
+  /** Called when the runner goes back to the pool. */
   async released(): Promise<void> {
     if (this.isEndedByApplication) return;
     if (!this.transaction.hasLocks) return this.transaction.end(false);
@@ -173,7 +178,7 @@ export class ApplicationLink extends RunnerLink {
   private async commit(): Promise<unknown> {
     const { transaction } = this;
     if (this.isEndedByApplication) return this.sendNow('COMMIT');
-    if (this.isInCharge) await transaction.settle();
+    if (this.usesQueue) await transaction.settle();
     transaction.seal();
     let isCommitted = false;
     let stopListening: (() => void) | undefined;
@@ -195,7 +200,7 @@ export class ApplicationLink extends RunnerLink {
   private async listenToCommit(): Promise<(() => void) | undefined> {
     // The COMMIT itself tells why there is no connection.
     const client = await this.connect().catch(() => ({}));
-    return listenToCommands(client as PgProtocol, (tag) => {
+    return listenToCommands(client, (tag) => {
       if (tag === 'COMMIT' || tag === 'ROLLBACK') this.isAborted = tag === 'ROLLBACK';
     });
   }
@@ -227,10 +232,19 @@ export class ApplicationLink extends RunnerLink {
   private warnOfUnseenCall(): void {
     const holder = this.laterHolder;
     if (holder === undefined) return;
-    warnOnce(
-      this.source,
+    this.source.warnOnce(
       `${holder.label} uses a transaction that was begun by hand before its lock, and may release the lock before the commit. ` +
         'Pass the query runner or its manager as an argument of the locked method, use dataSource.transaction(), or take the lock first.',
     );
   }
+}
+
+export function isApplicationLink(link: Link): link is ApplicationLink {
+  return isRunnerLink(link) && link.begunBy === 'application';
+}
+
+/** The link of the transaction that the application has begun on this very runner. */
+export function applicationLinkOf(runner: Runner | undefined): ApplicationLink | undefined {
+  const link = runner === undefined || isJoined(runner) ? undefined : carriers.get(runner)?.transaction.link;
+  return link !== undefined && isApplicationLink(link) ? link : undefined;
 }

@@ -1,39 +1,33 @@
 import type { Readable } from 'node:stream';
-import { type DataSource, type QueryRunner, TransactionNotStartedError } from 'typeorm';
-import type { RunnerLink } from './runner-link.js';
-import type { Manager, Runner } from '../private-members.js';
+import { type QueryRunner, TransactionNotStartedError } from 'typeorm';
+import { currentFrame, nodesOf, runInside, type TreeNode } from '../../../core/tree/frames.js';
 import { isRead } from '../../../sql/statements.js';
 import { carriers, levelOf } from '../../../transactions/carriers.js';
-import { currentFrame, nodesOf, runInside, type TreeNode } from '../../../core/tree/frames.js';
 import type { Level } from '../../../transactions/level.js';
 import type { Transaction } from '../../../transactions/transaction.js';
+import type { DataSourceRecord, JoinedRunner, JoinedRunnerFactory } from '../data-source-record.js';
+import { runnerClassOf, type Manager, type Runner } from '../private-members.js';
+import { runnerLinkOf, type RunnerLink } from './runner-link.js';
 
-/** A query runner on the connection of a transaction with locks. */
-export interface JoinedRunner extends Runner {
-  /** Sends a query without waiting for a turn. */
-  sendNow(sql: string): Promise<unknown>;
-  /** Runs a `save()` or `remove()` that uses this runner. */
-  persist<T>(work: () => Promise<T>): Promise<T>;
-}
-
-/** @param main - the runner that subscribers see. Absent for that runner itself. */
-export type JoinedRunnerClass = new (link: RunnerLink, main?: Runner) => JoinedRunner;
+type Isolation = Parameters<QueryRunner['startTransaction']>[0];
 
 /**
- * A joined runner can't end the transaction: `release` keeps the connection, and a commit or rollback ends only a savepoint
- * that this runner has begun. Each `createQueryRunner()` makes one, so that their savepoints can be told apart, but subscribers
- * see one runner and one `data`. Queries that come too late for the transaction get a connection of their own.
+ * Makes the class of a data source's **joined runners**: query runners on the connection of a transaction with locks.
  *
- * A class, not an object for each lock, because V8 optimises it once for all queries.
+ * - A joined runner can't end the transaction. `release` keeps the connection, and a commit or rollback ends only a savepoint that
+ *   this runner has begun.
+ * - Each `createQueryRunner()` makes one, so that their savepoints can be told apart. But subscribers see one **main** runner, with
+ *   one `data`, as in `dataSource.transaction()`.
+ * - Queries that come too late for the transaction get a connection of their own.
+ *
+ * It is one class, not an object per lock, because V8 optimises it once for all queries.
  */
-export function joinedRunnerClass(
-  dataSource: DataSource,
-  createUnjoined: () => QueryRunner,
-): JoinedRunnerClass {
-  const Original = dataSource.driver.createQueryRunner('master').constructor as RunnerClass;
+export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFactory {
+  const { dataSource } = record;
+  const createUnjoined = (): QueryRunner => record.createOwnRunner() as unknown as QueryRunner;
 
-  class JoinedQueryRunner extends Original {
-    readonly joined: Transaction;
+  class JoinedQueryRunner extends runnerClassOf<Isolation>(dataSource) {
+    readonly joinedTransaction: Transaction;
     /** TypeORM's constructor sets these two, before any field of this class exists. */
     declare private ownBroadcaster: Runner['broadcaster'];
     declare private ownData: object;
@@ -45,12 +39,13 @@ export function joinedRunnerClass(
     /** After a savepoint of its own, its user expects it to have no transaction. */
     private hasHadSavepoint = false;
 
+    /** @param main - the main runner of the transaction. Absent for that runner itself. */
     constructor(
       private readonly link: RunnerLink,
       private readonly main?: Runner,
     ) {
       super(dataSource.driver, 'master');
-      this.joined = link.transaction;
+      this.joinedTransaction = link.transaction;
       if (main === undefined) {
         this.carry();
       } else {
@@ -66,11 +61,9 @@ export function joinedRunnerClass(
 
     set isTransactionActive(_isActive: boolean) {}
 
-    get transactionDepth(): number {
+    get depth(): number {
       return this.isInside ? this.link.depth : 0;
     }
-
-    set transactionDepth(_depth: number) {}
 
     get data(): object {
       return this.ownData;
@@ -88,7 +81,8 @@ export function joinedRunnerClass(
 
     get broadcaster(): Runner['broadcaster'] {
       const { main } = this;
-      const isLikeMain = main?.data === this.ownData && this.savepoints.length === 0 && this.joined.isOpen;
+      const isLikeMain =
+        main?.data === this.ownData && this.savepoints.length === 0 && this.joinedTransaction.isOpen;
       return isLikeMain ? main.broadcaster : this.ownBroadcaster;
     }
 
@@ -98,7 +92,7 @@ export function joinedRunnerClass(
 
     // Created on demand, because it costs more than all the rest, and few operations need it. It registers itself.
     get manager(): Manager {
-      return this.ownManager ?? this.link.source.createEntityManager(this.asRunner);
+      return this.ownManager ?? dataSource.createEntityManager(this.asRunner);
     }
 
     set manager(manager: Manager) {
@@ -148,7 +142,7 @@ export function joinedRunnerClass(
 
     /** TypeORM begins no transaction for it, because it finds the lock's. It must not be stored in part all the same. */
     async persist<T>(work: () => Promise<T>): Promise<T> {
-      const { joined } = this;
+      const joined = this.joinedTransaction;
       if (this.main === undefined || this.hasHadSavepoint || !this.isInside) return work();
       const stopWaiting = joined.waitFor('save()');
       const save: RunningSave = { kind: 'step', isOver: false, runner: this, hasWritten: false };
@@ -187,9 +181,7 @@ export function joinedRunnerClass(
       return this.link.stream(sql, () => this.sending(() => super.stream(sql, ...more)), outside, this.level);
     }
 
-    override async startTransaction(
-      isolation?: Parameters<QueryRunner['startTransaction']>[0],
-    ): Promise<void> {
+    override async startTransaction(isolation?: Isolation): Promise<void> {
       const level = this.hasLeft
         ? undefined
         : await this.link.beginNested(this.asRunner, isolation, true, this.level);
@@ -235,13 +227,13 @@ export function joinedRunnerClass(
       return this.link.transaction.isOpen && !this.hasLeft;
     }
 
-    /** In the subscribers after the end, the manager of the transaction leads outside. */
+    /** Whether this is the main runner in a subscriber that runs after the end. Its queries use another connection. */
     private get hasLeft(): boolean {
-      const { joined } = this;
+      const joined = this.joinedTransaction;
       return this.main === undefined && !joined.isOpen && !joined.isEnding && joined.frame === undefined;
     }
 
-    /** TypeORM asks `connect()` for the connection, before its first `await`. */
+    /** Marks a call of TypeORM's own method, which asks `connect()` for the connection before its first `await`. */
     private sending<T>(send: () => T): T {
       this.isSending = true;
       try {
@@ -291,7 +283,10 @@ export function joinedRunnerClass(
       if (this.main !== undefined) carriers.set(this.manager, carried);
     }
   }
-  return JoinedQueryRunner as unknown as JoinedRunnerClass;
+  return (transaction, isMain = false) => {
+    const link = runnerLinkOf(transaction);
+    return new JoinedQueryRunner(link, isMain ? undefined : link.runner) as unknown as JoinedRunner;
+  };
 }
 
 interface RunningSave extends TreeNode {
@@ -303,18 +298,3 @@ interface RunningSave extends TreeNode {
 function isSave(node: TreeNode): node is RunningSave {
   return node.kind === 'step' && 'hasWritten' in node;
 }
-
-/** The used part of TypeORM's query runners, whose classes it doesn't export. */
-interface BaseRunner {
-  isReleased: boolean;
-  connect(): Promise<unknown>;
-  release(): Promise<void>;
-  query(sql: string, ...more: unknown[]): Promise<unknown>;
-  stream(sql: string, ...more: unknown[]): Promise<Readable>;
-  startTransaction(...isolation: Parameters<QueryRunner['startTransaction']>): Promise<void>;
-  commitTransaction(): Promise<void>;
-  rollbackTransaction(): Promise<void>;
-  [Symbol.asyncDispose](): Promise<void>;
-}
-
-type RunnerClass = new (driver: DataSource['driver'], mode: 'master') => BaseRunner;

@@ -1,47 +1,30 @@
+/** The async contexts in which other libraries keep the manager of a transaction. All private parts of `typeorm-transactional` are here. */
 import { AsyncLocalStorage } from 'node:async_hooks';
+import { addContext } from '../../../core/tree/ways-out.js';
 import { carriers } from '../../../transactions/carriers.js';
-import { addContext, type ForeignContext } from '../../../core/tree/ways-out.js';
-import { warnOnce } from '../../../transactions/reports.js';
-import { forgetCommitted, withoutTransactionOf, type TransactionHost } from '../../cls/patches.js';
+import type { DataSourceRecord, ManagerContext } from '../data-source-record.js';
 import type { Manager, Source } from '../private-members.js';
 
-/** A library that keeps the manager of a TypeORM transaction in an async context of its own. */
-export interface ManagerContext extends ForeignContext {
-  /** The manager in its context, or what stands for none. */
-  manager(): unknown;
-}
-
-const hosts = new WeakMap<Source, ManagerContext>();
-const marked = new WeakMap<Source, ManagerContext>();
-
-export function librariesOf(source: Source): readonly ManagerContext[] {
-  if (MARK in source && !marked.has(source))
-    marked.set(source, addContext(typeormTransactional(source, String(source[MARK]))));
-  return [hosts.get(source), marked.get(source)].filter((library) => library !== undefined);
-}
-
-/** `@nestjs-cls/transactional` with its adapter for TypeORM. Each transaction of the host is one of the data source. */
-export function addHost(source: Source, host: TransactionHost): void {
-  const library: ManagerContext = {
-    manager: () => host.tx,
-    leave: (work) => withoutTransactionOf(host, work),
-  };
-  hosts.set(source, addContext(library));
-  forgetCommitted(
-    host,
-    () => source.manager,
-    (tx) => carriers.get((tx as Manager).queryRunner ?? tx)?.transaction.isCommitted === true,
-  );
-}
-
-/** Where `typeorm-transactional` notes the name of a data source. All its private parts are used below. */
+/** Where `typeorm-transactional` notes the name of a data source. It may do so after the start. */
 const MARK = '@transactional/data-source';
 
+export function managerContextsOf(record: DataSourceRecord): readonly ManagerContext[] {
+  const { dataSource } = record;
+  if (MARK in dataSource)
+    record.transactionalContext ??= addContext(typeormTransactional(dataSource, String(dataSource[MARK])));
+  return [record.hostContext, record.transactionalContext].filter((context) => context !== undefined);
+}
+
+/** Whether a manager is that of a transaction that was committed. */
+export function isCommittedManager(manager: object): boolean {
+  return carriers.get((manager as Manager).queryRunner ?? manager)?.transaction.isCommitted === true;
+}
+
 /** Warns of a package that takes the manager from an async context, but lacks the mark of `typeorm-transactional`. */
-export function warnOfUnknownLibrary(source: Source): void {
-  if (MARK in source || Object.getOwnPropertyDescriptor(source, 'manager')?.get === undefined) return;
-  warnOnce(
-    source,
+export function warnOfUnknownContext(record: DataSourceRecord): void {
+  const { dataSource } = record;
+  if (MARK in dataSource || Object.getOwnPropertyDescriptor(dataSource, 'manager')?.get === undefined) return;
+  record.warnOnce(
     'A package has replaced the manager of a data source, and it is no version of typeorm-transactional that nestjs-distributed-lock ' +
       "knows. outsideLocks() and afterCommit() can't leave its transactions, so their queries may still run in one.",
   );
@@ -74,7 +57,7 @@ function typeormTransactional(source: Source, name: string): ManagerContext {
   };
 }
 
-/** The package can't be imported, because it may be missing, and bundlers fail then. */
+/** Finds the storage that a function reads. The package can't be imported, because it may be missing, and bundlers fail then. */
 function storageReadBy(read: () => unknown): AsyncLocalStorage<unknown> | undefined {
   const prototype: { getStore: (this: AsyncLocalStorage<unknown>) => unknown } = AsyncLocalStorage.prototype;
   const { getStore } = prototype;

@@ -7,7 +7,8 @@ import { Transaction } from '../../../transactions/transaction.js';
 import type { Link } from '../../../transactions/link.js';
 import { endingRefused } from '../../../transactions/reports.js';
 import type { Snapshot } from '../../../transactions/snapshot.js';
-import { familyOf, type Runner, type Source } from '../private-members.js';
+import type { DataSourceRecord } from '../data-source-record.js';
+import type { Runner } from '../private-members.js';
 
 /** Watches the connection of a transaction that has locks or fences in the database. */
 export interface ConnectionGuard {
@@ -22,10 +23,12 @@ export interface ConnectionGuard {
   leave(): Promise<void>;
 }
 
-/** A transaction of the tree on a TypeORM query runner: one of a lock, or one that the application began. */
+/** The link of a transaction on a TypeORM query runner: one of a lock, or one that the application began. */
 export abstract class RunnerLink implements Link {
+  readonly kind = 'runner';
   readonly transaction: Transaction;
   abstract readonly begunBy: Link['begunBy'];
+  /** Set once the transaction has locks or fences in the database. */
   guard: ConnectionGuard | undefined;
   /** Absent in the transaction of a lock, which is READ COMMITTED. */
   declare readonly snapshot?: Snapshot;
@@ -33,18 +36,21 @@ export abstract class RunnerLink implements Link {
   abstract readonly runner: Runner;
   /** Number of further query runners on its connection that are in use. */
   runners = 0;
-  /** Rises with all that may change what a query reads in it. NaN, which equals no earlier count, once that is unknown. */
+  /**
+   * Counts all that may change what a query reads in it, so that `lockedRow()` knows whether the row that the lock has read is
+   * still current. NaN, which equals no earlier count, once the application has the driver's connection.
+   */
   uses = 0;
-  /** The `data` of its runner, while that shows the data of one `save()`. */
+  /** The own `data` of {@link runner}, put aside while subscribers see the `data` of one `save()` there. */
   hiddenData: object | undefined;
   protected readonly family: SqlFamily;
 
   constructor(
-    readonly source: Source,
+    readonly source: DataSourceRecord,
     key?: string,
   ) {
     this.transaction = new Transaction(this, key);
-    this.family = familyOf(source) ?? 'postgres';
+    this.family = source.family ?? 'postgres';
   }
 
   /** Sends a query on its connection, without waiting for a turn. */
@@ -167,4 +173,14 @@ export abstract class RunnerLink implements Link {
     stream.once('error', () => undefined).emit('error', this.transaction.failure);
     stream.emit('close');
   }
+}
+
+export function isRunnerLink(link: Link): link is RunnerLink {
+  return link.kind === 'runner';
+}
+
+/** The link of a transaction that is known to be one of TypeORM on PostgreSQL, MySQL or MariaDB. */
+export function runnerLinkOf({ link }: Transaction): RunnerLink {
+  if (isRunnerLink(link)) return link;
+  throw new TypeError('This transaction has no query runner.');
 }

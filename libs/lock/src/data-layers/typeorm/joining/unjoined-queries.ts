@@ -1,11 +1,12 @@
 /** Queries that code inside a transaction sends on another connection: through an injected repository, for example. */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
-import { isRead, mayRead, tableWrittenBy } from '../../../sql/statements.js';
 import { currentFrame, holderAround } from '../../../core/tree/frames.js';
-import { levelAround, type LevelFrame, type Transaction } from '../../../transactions/transaction.js';
-import type { ApplicationLink } from './application-link.js';
-import { warnOnce } from '../../../transactions/reports.js';
-import { familyOf, sourceOf, type Runner, type Source } from '../private-members.js';
+import { isRead, mayRead, tableWrittenBy } from '../../../sql/statements.js';
+import { levelsAround, type LevelFrame, type Transaction } from '../../../transactions/transaction.js';
+import { recordOf, type DataSourceRecord } from '../data-source-record.js';
+import { sessionOf } from '../drivers/pg.js';
+import { sourceOf, type Runner, type Source } from '../private-members.js';
+import { isApplicationLink, type ApplicationLink } from './application-link.js';
 
 export interface UnjoinedQuery {
   readonly sql: string;
@@ -23,18 +24,17 @@ export function sendUnjoined(query: UnjoinedQuery): Promise<unknown> {
   const { sql, runner, own, send, sendOn } = query;
   const others = otherLevels(own);
   if (others.length === 0 || CONTROL.test(sql)) return send();
-  const source = sourceOf(runner);
+  const record = recordOf(sourceOf(runner));
   const isTransactional = own?.frame?.joinsAllQueries === true;
   const isInLocks = others.some(({ joinsAllQueries, transaction }) => joinsAllQueries && transaction.isOpen);
-  if (isInLocks && !isTransactional && !isRead(sql)) warnOfWrite(source);
-  const link = others.find(({ transaction }) => transaction.link.source === source)?.transaction.link;
-  if (link?.begunBy !== 'application') return send();
-  const around = link as ApplicationLink;
-  const missed = isTransactional ? missedKey(sql, own.link as ApplicationLink, around) : undefined;
+  if (isInLocks && !isTransactional && !isRead(sql)) warnOfWrite(record);
+  const around = others.find(({ transaction }) => transaction.link.source === record)?.transaction.link;
+  if (around === undefined || !isApplicationLink(around)) return send();
+  const missed = isTransactional ? missedKey(sql, own, around) : undefined;
   if (missed !== undefined) return Promise.reject(missesWrites(missed));
-  if (isTransactional || !needs(source, sql, around.lockedTables)) {
+  if (isTransactional || !needs(record.dataSource, sql, around.lockedTables)) {
     around.noteOutside(sql);
-    return familyOf(source) === 'postgres' ? failIfBlocked(query, around) : send();
+    return record.family === 'postgres' ? failIfBlocked(query, around) : send();
   }
   if (!isRead(sql)) noteJoinedWrite(around, own);
   return around.query(sql, sendOn(around.runner), send);
@@ -43,13 +43,9 @@ export function sendUnjoined(query: UnjoinedQuery): Promise<unknown> {
 /** The levels of other transactions with locks around the running code. */
 function otherLevels(own: Transaction | undefined): readonly LevelFrame[] {
   const levels: LevelFrame[] = [];
-  for (
-    let frame = levelAround();
-    frame !== undefined;
-    frame = frame.outer && levelAround(undefined, frame.outer)
-  ) {
+  for (const frame of levelsAround()) {
     const { transaction } = frame;
-    // A host with TypeORM's adapter has its transaction inside that of the runner.
+    // Only those outside its own count.
     if (transaction === own) levels.length = 0;
     else if (transaction.hasLocks && transaction.link.source !== undefined) levels.push(frame);
   }
@@ -71,9 +67,8 @@ function needs(source: Source, sql: string, tables: ReadonlyMap<string, unknown>
  * A key under which the transaction around has written a table that a transactional call reads under the same key. That call
  * can't join, because its writes belong to its own transaction, and it can't see those rows from there.
  */
-function missedKey(sql: string, own: ApplicationLink, around: ApplicationLink): string | undefined {
-  if (own.begunBy !== 'application' || !around.transaction.isOpen || !/\bSELECT\b/i.test(sql))
-    return undefined;
+function missedKey(sql: string, { link: own }: Transaction, around: ApplicationLink): string | undefined {
+  if (!isApplicationLink(own) || !around.transaction.isOpen || !/\bSELECT\b/i.test(sql)) return undefined;
   const read = [...around.lockedTables].filter(([table]) => mayRead(sql, table));
   return own.laterKeys.find((key) => read.some(([, keys]) => keys.has(key)));
 }
@@ -87,8 +82,7 @@ function missesWrites(key: string): LockConfigurationError {
 }
 
 function noteJoinedWrite({ transaction, source }: ApplicationLink, own: Transaction | undefined): void {
-  warnOnce(
-    source,
+  source.warnOnce(
     'A write has joined the transaction around it, because a locked call has changed its table there. It is rolled back ' +
       "with that transaction. Send it through the transaction's manager, or keep it outside with outsideLocks().",
   );
@@ -107,7 +101,7 @@ function noteJoinedWrite({ transaction, source }: ApplicationLink, own: Transact
   });
 }
 
-/** A query that is blocked by an idle transaction for this long is awaited by it. */
+/** If an idle transaction blocks a query of its own code for this long, it is taken to await that query. */
 const MAX_BLOCKED_MS = 5_000;
 
 /** PostgreSQL would wait for ever for a row of the transaction around the query. MariaDB has `innodb_lock_wait_timeout`. */
@@ -116,7 +110,7 @@ async function failIfBlocked({ runner, send }: UnjoinedQuery, around: Applicatio
   let isAnswered = false;
   let cancelling: Promise<unknown> | undefined;
   const cancel = async (): Promise<unknown> => {
-    const session = Number(((await runner.connect()) as { readonly processID?: number }).processID ?? 0);
+    const session = sessionOf(await runner.connect()) ?? 0;
     const sql = `SELECT pg_cancel_backend(${session}) WHERE pg_backend_pid() = ANY(pg_blocking_pids(${session}))`;
     return transaction.sendFirst(async () => (isAnswered ? [] : around.send(sql)));
   };
@@ -141,9 +135,8 @@ async function failIfBlocked({ runner, send }: UnjoinedQuery, around: Applicatio
   }
 }
 
-function warnOfWrite(source: Source): void {
-  warnOnce(
-    source,
+function warnOfWrite(record: DataSourceRecord): void {
+  record.warnOnce(
     `${holderAround(currentFrame())?.label ?? 'A locked method'} writes through a data source or query runner outside its ` +
       'transaction, so that write is neither fenced nor rolled back. Name that data source in the option transaction, or say ' +
       'with outsideLocks() that this is meant.',

@@ -1,5 +1,4 @@
 import type { DataSource } from 'typeorm';
-import type { RunnerLink } from '../joining/runner-link.js';
 import { shutdownError } from '../../../contracts/lock-error.js';
 import {
   HELD_AT_LEAST,
@@ -22,6 +21,7 @@ import { LockDatabase } from '../connections/lock-database.js';
 import { type RowMappings, MappedRows } from '../rows/mapped-rows.js';
 import { TypeormLease } from './typeorm-lease.js';
 import { pause, WaitLimit } from '../connections/wait-limit.js';
+import { runnerLinkOf } from '../joining/runner-link.js';
 
 /** The checked options of `typeormLock()`. */
 export interface ResolvedTypeormLockOptions {
@@ -42,13 +42,13 @@ export interface ResolvedTypeormLockOptions {
  *
  * What a call passes through, and the file that decides there:
  *
- * - **Turn** and **connection** are queues in this process, so waiting uses no connection (`connection-gate.ts`).
+ * - **Turn** and **connection** are queues in this process, so waiting uses no connection (`../connections/connection-gate.ts`).
  * - A **connection** belongs to the pool or to one call, or has ended. A call commits on it, and the next call's transaction
  *   begins in the same message.
  * - A **grant** is the database's answer: the fencing token, or why there is none. `acquisition.ts` decides whether to try
- *   again. The SQL is in `dialects/`, and what is used of `pg` and `mysql2` in `drivers/`.
- * - A **transaction** is begun by the call (`lock-transaction.ts`), or is open around it. `lock-session.ts` keeps it alive. The
- *   method's queries find it through the data source (`joined-queries.ts`).
+ *   again. The SQL is in `sql/`, and what is used of `pg` and `mysql2` in `../drivers/`.
+ * - A **transaction** is begun by the call (`../connections/lock-link.ts`), or is open around it. `lock-session.ts` keeps it alive. The
+ *   method's queries find it through the data source (`../patches.ts`).
  *
  * What always holds:
  *
@@ -99,10 +99,12 @@ export class TypeormLockStrategy extends LockStrategy {
     try {
       if (!database.table.isFound) await database.table.check(wait, key);
       const acquisition = new Acquisition(target, request, wait);
-      const ending = levelAround(database.dataSource)?.transaction;
+      const ending = levelAround(database.record)?.transaction;
       if (ending?.isEnding === true) await ending.decided();
-      const around = levelAround(database.dataSource)?.transaction.link as RunnerLink | undefined;
-      const taken = await (around === undefined ? acquisition.begin() : acquisition.join(around));
+      const around = levelAround(database.record)?.transaction;
+      const taken = await (around === undefined
+        ? acquisition.begin()
+        : acquisition.join(runnerLinkOf(around)));
       // PostgreSQL writes a row only for `holdAtLeast`.
       if (request.holdAtLeast > 0 || database.dialect.sql.family !== 'postgres') database.purge.wrote(key);
       return new TypeormLease(key, this.nest.strategy, taken, this.held);

@@ -10,7 +10,7 @@ import { exportOf, unfitPackage } from '../../../contracts/optional-packages.js'
 import { fromText, type SettingKinds, type Settings } from '../../../contracts/settings.js';
 import { without } from '../../../deprecated/options.js';
 import { adaptBuiltIn } from '../../../deprecated/strategies.js';
-import { adaptTypeormLock, notingDataSources } from '../../../deprecated/typeorm/managers.js';
+import { adaptTypeormLock } from '../../../deprecated/typeorm/managers.js';
 import {
   type DeprecatedTypeormOptions,
   type MappedResource,
@@ -66,7 +66,7 @@ export function typeormLock(settings: TypeormLockSettings = {}): LockStrategyFac
     tuning,
   };
   return adaptBuiltIn('typeormLock', options, (nest) =>
-    adaptTypeormLock(new TypeormLockStrategy(notingDataSources(nest), resolved), currentManager),
+    adaptTypeormLock(new TypeormLockStrategy(nest, resolved), currentManager),
   );
 }
 

@@ -5,7 +5,6 @@ import { LockConfigurationError, LockKeyError, LockNotOwnedError } from '../../.
 import { sharedByCopies } from '../../../contracts/shared-by-copies.js';
 import type { Hold } from '../../../core/tree/hold.js';
 import type { HeldRow } from './held-row.js';
-import type { TypeormLease } from '../lock/typeorm-lease.js';
 
 /** The value that stands for a row in its key. */
 export type RowId = string | number | bigint;
@@ -32,8 +31,8 @@ export async function lockedRow<Entity extends ObjectLiteral>(
   entity: EntityTarget<Entity>,
   id?: RowId,
 ): Promise<Entity> {
-  const standIn = standIns.getStore();
-  if (standIn !== undefined) return (await standIn(entity, id)) as Entity;
+  const supplier = suppliers.getStore();
+  if (supplier !== undefined) return (await supplier(entity, id)) as Entity;
   if (id !== undefined && !['string', 'number', 'bigint'].includes(typeof id)) {
     throw new LockKeyError(
       `lockedRow(${nameOf(entity)}, id) needs the value that stands in the key, as a string or number.`,
@@ -52,9 +51,9 @@ export async function lockedRow<Entity extends ObjectLiteral>(
   throw notHeld(entity, id, calls);
 }
 
-type StandIn = (entity: EntityTarget<ObjectLiteral>, id: RowId | undefined) => unknown;
+type RowSupplier = (entity: EntityTarget<ObjectLiteral>, id: RowId | undefined) => unknown;
 
-const standIns = sharedByCopies('locked-rows', () => new AsyncLocalStorage<StandIn>());
+const suppliers = sharedByCopies('locked-rows', () => new AsyncLocalStorage<RowSupplier>());
 
 /**
  * For tests without a database: runs work in which {@link lockedRow} resolves to what `rowOf` returns.
@@ -73,11 +72,16 @@ export function withLockedRows<T>(
   ) => ObjectLiteral | Promise<ObjectLiteral>,
   work: () => T,
 ): T {
-  return standIns.run(rowOf, work);
+  return suppliers.run(rowOf, work);
 }
 
-function rowOf({ granted }: Hold): HeldRow | undefined {
-  return granted.strategy.locksInTransaction === true ? (granted.lease as TypeormLease).row : undefined;
+function rowOf({ granted: { strategy, lease } }: Hold): HeldRow | undefined {
+  return strategy.locksInTransaction === true && hasRow(lease) ? lease.row : undefined;
+}
+
+/** The lease of `typeormLock()` has the member. */
+function hasRow(lease: object): lease is { readonly row: HeldRow | undefined } {
+  return 'row' in lease;
 }
 
 function ambiguous(entity: EntityTarget<ObjectLiteral>, holds: readonly Hold[]): LockConfigurationError {

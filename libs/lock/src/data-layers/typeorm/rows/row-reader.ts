@@ -1,6 +1,7 @@
 import type { DataSource, EntityMetadata, ObjectLiteral, SelectQueryBuilder } from 'typeorm';
-import { missingMembers, warnOfMissingMembers } from '../../../contracts/private-members.js';
 import { type LockedRow, ROW_MARK, type RowQuery } from '../../../sql/dialect.js';
+import { recordOf } from '../data-source-record.js';
+import { missingOfBuilder, withRawRows, type Source } from '../private-members.js';
 
 /** A row as the driver answers it. */
 export type RawRow = Readonly<Record<string, unknown>>;
@@ -27,8 +28,12 @@ export class RowReader {
       .where(CONDITION)
       .getQueryAndParameters();
     const [before = '', after = ''] = text.split(CONDITION);
-    const missing = missingMembers(this.builder(), ['loadRawResults']);
-    warnOfMissingMembers(dataSource, 'TypeORM', missing, 'lockedRow() takes one more round trip.');
+    const missing = missingOfBuilder(this.builder());
+    recordOf(dataSource as unknown as Source).warnOfMissing(
+      'TypeORM',
+      missing,
+      'lockedRow() takes one more round trip.',
+    );
     if (missing.length > 0) return;
     // Eager relations are joins, whose rows would be locked, too. A child entity has a parameter for its type.
     if (metadata.eagerRelations.length === 0 && parameters.length === 0) this.query = { before, after };
@@ -48,8 +53,7 @@ export class RowReader {
   /** Makes the entity of a row that was read ahead. */
   hydrate(raw: RawRow): Promise<ObjectLiteral | null> {
     this.unasked = 0;
-    // A protected method, and the only one of a builder that asks the database for its main rows.
-    return Object.assign(this.builder(), { loadRawResults: () => Promise.resolve([raw]) }).getOne();
+    return withRawRows(this.builder(), [raw]).getOne();
   }
 
   /** @param mayReadOld - whether the transaction may have a snapshot from before the lock, which only a locking read passes */

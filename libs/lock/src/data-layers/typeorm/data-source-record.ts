@@ -1,0 +1,63 @@
+import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import type { ForeignContext } from '../../core/tree/ways-out.js';
+import type { SqlFamily } from '../../sql/statements.js';
+import { TransactionSource } from '../../transactions/transaction-source.js';
+import type { Transaction } from '../../transactions/transaction.js';
+import { familyOf, type Runner, type Source } from './private-members.js';
+
+/** The async context in which another library keeps the manager of its transaction. */
+export interface ManagerContext extends ForeignContext {
+  /** The manager that the running code gets from that library. */
+  manager(): unknown;
+}
+
+/** A query runner on the connection of a transaction with locks. Its class is in `joining/joined-runner.ts`. */
+export interface JoinedRunner extends Runner {
+  readonly joinedTransaction: Transaction;
+  /** Sends a query without waiting for the connection. */
+  sendNow(sql: string): Promise<unknown>;
+  /** Runs a `save()` or `remove()` that uses this runner. */
+  persist<T>(work: () => Promise<T>): Promise<T>;
+}
+
+export function isJoined(runner: Runner | undefined): runner is JoinedRunner {
+  return runner !== undefined && 'joinedTransaction' in runner;
+}
+
+/** @param isMain - whether it is the one runner of a lock's transaction that subscribers see */
+export type JoinedRunnerFactory = (transaction: Transaction, isMain?: boolean) => JoinedRunner;
+
+/** All that the library remembers of one data source. */
+export class DataSourceRecord extends TransactionSource {
+  readonly family: SqlFamily | undefined;
+  /** Whether `patches.ts` has changed it. The patches of shared classes leave other data sources alone. */
+  isPatched = false;
+  /** Creates a query runner with a connection of its own, also inside a lock's transaction. */
+  createOwnRunner: Source['createQueryRunner'];
+  /** Set once `typeormLock()` or `typeormTransactions()` uses it. Until then, no query joins a lock's transaction. */
+  createJoinedRunner: JoinedRunnerFactory | undefined;
+  /** Its injection token, from then on. A data source doesn't know its name. */
+  token: unknown;
+  /** What the database answered to `ASK_ISOLATION`. */
+  defaultIsolation: unknown;
+  /** The `purgeAfter` of `typeormLock()`, which also holds for `typeormTransactions()`. */
+  purgeAge: number | undefined;
+  /** That of `@nestjs-cls/transactional`, if a host has an adapter for this data source. */
+  hostContext: ManagerContext | undefined;
+  /** That of `typeorm-transactional`, if the data source is registered there. */
+  transactionalContext: ManagerContext | undefined;
+
+  constructor(readonly dataSource: Source) {
+    super();
+    this.family = familyOf(dataSource);
+    this.createOwnRunner = (mode) => dataSource.createQueryRunner(mode);
+  }
+}
+
+const records = sharedByCopies('data-sources', () => new WeakMap<Source, DataSourceRecord>());
+
+export function recordOf(source: Source): DataSourceRecord {
+  let record = records.get(source);
+  if (record === undefined) records.set(source, (record = new DataSourceRecord(source)));
+  return record;
+}

@@ -1,0 +1,78 @@
+/** What the patched methods of an `EntityManager` do. `../patches.ts` says why. */
+import { carriers, levelOf, type Carried } from '../../../transactions/carriers.js';
+import { levelAround, Transaction } from '../../../transactions/transaction.js';
+import { isJoined, recordOf, type DataSourceRecord } from '../data-source-record.js';
+import { sourceOf, type Manager, type ManagerMethod } from '../private-members.js';
+import { applicationLinkOf } from './application-link.js';
+import { runnerLinkOf } from './runner-link.js';
+
+type Work = (manager: Manager) => Promise<unknown>;
+
+/** @param request - the arguments of `transaction()`: its callback, perhaps after an isolation level */
+export function runTransaction(
+  manager: Manager,
+  native: ManagerMethod,
+  request: unknown[],
+): Promise<unknown> {
+  const record = recordOf(sourceOf(manager));
+  const work = request.find((each): each is Work => typeof each === 'function');
+  if (work === undefined || !record.isPatched) return native.apply(manager, request);
+  const begin = (inside: Work): Promise<unknown> =>
+    native.apply(
+      hasOwnConnection(manager) ? manager : record.dataSource.createEntityManager(),
+      request.map((each) => (each === work ? inside : each)),
+    );
+  // The query runners of other databases are not patched, so the callback is all that shows the transaction.
+  if (record.family === undefined)
+    return new Transaction({ source: record, begunBy: 'application' }).within(begin, work);
+  const afresh = (): Promise<unknown> =>
+    begin((own) => applicationLinkOf(own.queryRunner)?.run(() => work(own)) ?? work(own));
+  const around = transactionAround(manager, record);
+  return around === undefined ? afresh() : runNested(around, request[0], work, afresh);
+}
+
+function hasOwnConnection({ queryRunner }: Manager): boolean {
+  return queryRunner !== undefined && !isJoined(queryRunner);
+}
+
+/** The transaction in which `manager.transaction()` becomes a savepoint. */
+function transactionAround(manager: Manager, record: DataSourceRecord): Carried | undefined {
+  const carried = manager.queryRunner && carriers.get(manager.queryRunner);
+  if (carried?.transaction.isOpen === true) return carried;
+  if (hasOwnConnection(manager)) return undefined;
+  const frame = levelAround(record);
+  return frame?.joinsAllQueries === true ? { transaction: frame.transaction } : undefined;
+}
+
+/** Runs work in a savepoint, or `afresh` if the transaction was committed first. */
+async function runNested(
+  around: Carried,
+  isolation: unknown,
+  work: Work,
+  afresh: () => Promise<unknown>,
+): Promise<unknown> {
+  const link = runnerLinkOf(around.transaction);
+  const { runner, transaction } = link;
+  const level = await link.beginNested(runner, isolation, false, levelOf(around));
+  if (level === undefined) return afresh();
+  try {
+    const result = await transaction.enter(() => work(runner.manager), false, level);
+    await link.commitNested(runner, level);
+    return result;
+  } catch (error) {
+    await link.rollBackNested(runner, level).catch(() => undefined);
+    throw error;
+  }
+}
+
+/** Gives a `save()` or `remove()` its joined runner from outside, because only its promise tells that it has failed. */
+export function runSave(manager: Manager, save: (manager: Manager) => Promise<unknown>): Promise<unknown> {
+  const given = manager.queryRunner;
+  if (given !== undefined) return isJoined(given) ? given.persist(() => save(manager)) : save(manager);
+  const record = recordOf(sourceOf(manager));
+  if (record.createJoinedRunner === undefined || levelAround(record)?.joinsAllQueries !== true)
+    return save(manager);
+  const runner = record.dataSource.createQueryRunner();
+  const joined = Object.create(manager, { queryRunner: { value: runner } }) as Manager;
+  return runSave(joined, save).finally(() => runner.release());
+}
