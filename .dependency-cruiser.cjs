@@ -117,7 +117,7 @@ module.exports = {
       name: 'no-circles',
       comment: 'Each file can be read without those that use it. Imports of types count, too.',
       severity: 'error',
-      from: { path: SRC, pathNot: inside(['observe', 'testing']) },
+      from: { path: SRC },
       to: { circular: true },
     },
     {

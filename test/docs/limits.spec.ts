@@ -7,7 +7,7 @@ import { NestFactory } from '@nestjs/core';
 import type { Queue } from 'bullmq';
 import { LockModule, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/contract-case';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { loaderOf } from './page';

@@ -23,7 +23,7 @@ import type { Knex } from 'knex';
 import type { Kysely } from 'kysely';
 import type { EntityManager } from 'typeorm';
 import { clientOf, rowsOf } from '../../libs/lock/src/data-layers/clients/clients';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/contract-case';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { DATA_LAYERS, type DataLayer } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';

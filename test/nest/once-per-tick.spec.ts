@@ -21,7 +21,7 @@ import {
   type LockRequest,
   type LockStrategy,
 } from 'nestjs-distributed-lock';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/contract-case';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 
 // Servers in virtual time, on one store. test/e2e/ticks.e2e.spec.ts has processes and real stores.
 const ONCE = { oncePerTick: true };

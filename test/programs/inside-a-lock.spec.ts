@@ -5,7 +5,7 @@ import { Logger } from '@nestjs/common';
 import { TransactionHost } from '@nestjs-cls/transactional';
 import { afterCommit, currentLease, outsideLocks, type LockRunOptions } from 'nestjs-distributed-lock';
 import type { EntityManager } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/contract-case';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';

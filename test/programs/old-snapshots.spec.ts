@@ -17,7 +17,7 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
 import { clientOf, rowsOf } from '../../libs/lock/src/data-layers/clients/clients';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/contract-case';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { notRun } from '../support/not-run';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';

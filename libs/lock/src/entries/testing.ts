@@ -1,7 +1,8 @@
 // For authors of strategies
 export { Arena } from '../testing/strategy-contract/arena.js';
 export { runContractWorker } from '../testing/strategy-contract/contender-host.js';
-export { type ContractCase, ContractViolation } from '../testing/strategy-contract/contract-case.js';
+export { ContractViolation } from '../testing/strategy-contract/checks.js';
+export type { ContractCase } from '../testing/strategy-contract/contract-case.js';
 export {
   CONTRACT_CASES,
   describeLockStrategy,

@@ -12,7 +12,7 @@ import { eventually } from 'test/support/eventually';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
 import { contextOf } from 'test/support/typeorm/lock-data-source';
 import { LockDatabase } from '../data-layers/typeorm/connections/lock-database.js';
-import { gate } from '../testing/strategy-contract/contract-case.js';
+import { gate } from '../testing/strategy-contract/checks.js';
 
 const DAYS_8 = 8 * 86_400_000;
 

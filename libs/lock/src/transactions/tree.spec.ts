@@ -9,7 +9,7 @@ import {
   outsideLocks,
 } from '../index.js';
 import { LockTestingModule, TestLocks } from '../entries/testing.js';
-import { gate } from '../testing/strategy-contract/contract-case.js';
+import { gate } from '../testing/strategy-contract/checks.js';
 import { Transaction } from './transaction.js';
 
 const nextTurn = realTurn;

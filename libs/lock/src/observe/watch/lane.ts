@@ -2,8 +2,7 @@ import { STEP, STEPS, increase } from '../../core/calls/call-history.js';
 import type { ListedHolder, ListedProcess, ListedWaiter } from '../../contracts/lock-list.js';
 import { HELD_AT_LEAST, type LockInspection } from '../../contracts/lock-strategy.js';
 import type { Hold, LockLane, Sibling, WaiterGroup } from './picture.types.js';
-import type { KeyReport, AgedCall, Steps } from './question.js';
-import type { Template } from './survey.js';
+import type { KeyReport, AgedCall, Steps, TemplateSummary } from './question.js';
 
 /** One lock, as all processes and the store report it. */
 export interface Lane extends LockLane {
@@ -14,6 +13,17 @@ export interface Lane extends LockLane {
   /** Whether it was lost lately, or its holder goes on without it. */
   readonly isLost: boolean;
   readonly siblings: readonly Sibling[];
+}
+
+/** One key template, with the calls of all processes. */
+export interface Template extends Omit<TemplateSummary, 'waits' | 'holds'> {
+  readonly strategy: string;
+  readonly runs: readonly Hold[];
+  /** The host of the leader. */
+  readonly leader?: string;
+  /** The 99th percentiles of its waits and holds, in milliseconds. */
+  readonly usualWait?: number;
+  readonly usualHold?: number;
 }
 
 interface LaneParts {

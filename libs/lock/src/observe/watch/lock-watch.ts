@@ -12,7 +12,7 @@ import { fromText } from '../../contracts/settings.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { HELD_AT_LEAST } from '../../contracts/lock-strategy.js';
 import type { RunningCalls } from '../../core/calls/running-calls.js';
-import { activityOf, MAX_HOLDS, rateOf, sum, type Lane } from './lane.js';
+import { activityOf, MAX_HOLDS, rateOf, sum, type Lane, type Template } from './lane.js';
 import type {
   JobRow,
   LockLane,
@@ -25,7 +25,7 @@ import type {
 import { answerTo } from './process-report.js';
 import type { Question } from './question.js';
 import { troubled } from './trouble.js';
-import { surveyOf, type Template, type Survey, type SurveyRequest } from './survey.js';
+import { surveyOf, type Survey, type SurveyRequest } from './survey.js';
 
 const MAX_TROUBLED = 20;
 const MAX_FOUND = 20;

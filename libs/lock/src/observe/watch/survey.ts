@@ -9,8 +9,8 @@ import {
   type LockStrategy,
 } from '../../contracts/lock-strategy.js';
 import type { RunningCalls } from '../../core/calls/running-calls.js';
-import { laneOf, sum, sumOfSteps, withHost, type Lane } from './lane.js';
-import type { Hold, StoreState } from './picture.types.js';
+import { laneOf, sum, sumOfSteps, withHost, type Lane, type Template } from './lane.js';
+import type { StoreState } from './picture.types.js';
 import { addTo, answerTo, weightOfHold } from './process-report.js';
 import {
   ANSWER,
@@ -44,17 +44,6 @@ export interface Survey {
   readonly lanes: ReadonlyMap<string, Lane>;
   /** How many keys were left out, though they matter. */
   readonly more: number;
-}
-
-/** One key template, with the calls of all processes. */
-export interface Template extends Omit<TemplateSummary, 'waits' | 'holds'> {
-  readonly strategy: string;
-  readonly runs: readonly Hold[];
-  /** The host of the leader. */
-  readonly leader?: string;
-  /** The 99th percentiles. */
-  readonly usualWait?: number;
-  readonly usualHold?: number;
 }
 
 export interface SurveyRequest extends Omit<SummaryQuestion, 'about'> {

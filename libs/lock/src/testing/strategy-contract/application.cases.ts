@@ -1,16 +1,8 @@
 import type { Lease } from '../../core/calls/lease.js';
 import type { Arena } from './arena.js';
 import { type ContractApplication, WAIT } from './contract-application.js';
-import {
-  answerOf,
-  type ContractCase,
-  everyStrategy,
-  gate,
-  inTime,
-  pause,
-  promise,
-  promiseEqual,
-} from './contract-case.js';
+import { answerOf, gate, inTime, pause, promise, promiseEqual } from './checks.js';
+import { type ContractCase, everyStrategy } from './contract-case.js';
 
 const LATEST = 500;
 const HOLD_AT_MOST = 500;

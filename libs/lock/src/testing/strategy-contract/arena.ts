@@ -4,7 +4,7 @@ import type { LockInspection, LockTraits } from '../../contracts/lock-strategy.j
 import type { Attempt, AttemptOptions, Contender, HeldLock } from './contender.js';
 import { LocalContender } from './contender-host.js';
 import { type ContractApplication, openApplication } from './contract-application.js';
-import { eventually, pause, promise, SCALE, within } from './contract-case.js';
+import { eventually, pause, promise, SCALE, within } from './checks.js';
 import { ProcessContender } from './process-contender.js';
 import type { StrategyUnderTest } from './strategy-under-test.js';
 

@@ -24,7 +24,7 @@ import {
   type Released,
   type RepeatPlan,
 } from './contender.js';
-import { pause } from './contract-case.js';
+import { pause } from './checks.js';
 import { contextOf, prepare, type StrategyRecipe, type StrategySetup } from './strategy-under-test.js';
 
 /** To the worker. */

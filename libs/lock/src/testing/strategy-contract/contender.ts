@@ -1,5 +1,5 @@
 import type { LockInspection, LockRequest, LockTraits } from '../../contracts/lock-strategy.js';
-import { promiseEqual } from './contract-case.js';
+import { promiseEqual } from './checks.js';
 
 /** A command to a contender. Plain data, because it may travel to another process. */
 export type ContenderCommand =

@@ -7,7 +7,7 @@ import { LockService } from '../../core/calls/lock.service.js';
 import { DistributedLock } from '../../core/method/distributed-lock.decorator.js';
 import { DEFAULT_STRATEGY, LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { isDrainedAtShutDown } from '../../deprecated/strategies.js';
-import { gate } from './contract-case.js';
+import { gate } from './checks.js';
 import { prepare, type StrategyRecipe } from './strategy-under-test.js';
 
 /** Milliseconds that a call of the application waits for its lock. */

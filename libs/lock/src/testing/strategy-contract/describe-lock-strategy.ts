@@ -11,7 +11,8 @@
  */
 import { applicationCases } from './application.cases.js';
 import { Arena } from './arena.js';
-import { type ContractCase, SCALE } from './contract-case.js';
+import { SCALE } from './checks.js';
+import type { ContractCase } from './contract-case.js';
 import { exclusionCases } from './exclusion.cases.js';
 import { leaseCases } from './lease.cases.js';
 import { limitsCases } from './limits.cases.js';

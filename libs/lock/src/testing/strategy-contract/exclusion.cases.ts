@@ -5,7 +5,8 @@ import type { LockTraits } from '../../contracts/lock-strategy.js';
 import type { Arena } from './arena.js';
 import type { CountPlan } from './contender.js';
 import { numberIn } from './contender-host.js';
-import { type ContractCase, everyStrategy, promise, promiseEqual, SCALE } from './contract-case.js';
+import { promise, promiseEqual, SCALE } from './checks.js';
+import { type ContractCase, everyStrategy } from './contract-case.js';
 
 const TASKS = 2;
 const ROUNDS = 20 * SCALE;

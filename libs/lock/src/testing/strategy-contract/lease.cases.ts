@@ -1,15 +1,7 @@
 import { type Arena, checkHolds, queueUp, serveAll } from './arena.js';
 import type { Contender, ContenderError, HeldLock } from './contender.js';
-import {
-  type ContractCase,
-  eventually,
-  everyStrategy,
-  promise,
-  promiseEqual,
-  SCALE,
-  sharedStrategies,
-  withHoldAtLeast,
-} from './contract-case.js';
+import { eventually, promise, promiseEqual, SCALE } from './checks.js';
+import { type ContractCase, everyStrategy, sharedStrategies, withHoldAtLeast } from './contract-case.js';
 
 const WAITERS = 8;
 /** No case waits for its end. */

@@ -1,13 +1,7 @@
 import type { Arena } from './arena.js';
 import type { Attempt, AttemptOptions, Contender, HeldLock } from './contender.js';
-import {
-  type ContractCase,
-  eventually,
-  limitedStrategies,
-  promise,
-  promiseEqual,
-  withHoldAtLeast,
-} from './contract-case.js';
+import { eventually, promise, promiseEqual } from './checks.js';
+import { type ContractCase, limitedStrategies, withHoldAtLeast } from './contract-case.js';
 
 const CALLERS = 24;
 const LIMIT = 3;

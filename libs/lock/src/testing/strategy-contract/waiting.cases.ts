@@ -1,15 +1,7 @@
 import { type Arena, checkHolds, queueUp, serveAll } from './arena.js';
 import type { Attempt, Contender, ContenderError } from './contender.js';
-import {
-  type ContractCase,
-  eventually,
-  everyStrategy,
-  inTime,
-  orderedStrategies,
-  promise,
-  promiseEqual,
-  unorderedStrategies,
-} from './contract-case.js';
+import { eventually, inTime, promise, promiseEqual } from './checks.js';
+import { type ContractCase, everyStrategy, orderedStrategies, unorderedStrategies } from './contract-case.js';
 import { ProcessContender } from './process-contender.js';
 
 const WAIT = 200;

@@ -10,7 +10,7 @@ import { eventually } from 'test/support/eventually';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
 import { Order, Stock } from 'test/support/typeorm/stock.entity';
 import type { StrategyLease } from '../../../contracts/lock-strategy.js';
-import { gate } from '../../../testing/strategy-contract/contract-case.js';
+import { gate } from '../../../testing/strategy-contract/checks.js';
 
 /** Writes a row of its own whenever an order is inserted. */
 @EventSubscriber()
