@@ -14,10 +14,10 @@ export interface TurnRequest {
 export class FifoMutex {
   /** Whether a caller with limit 1 has the turn. */
   private taken = false;
-  /** The limits of callers with a turn together, the smallest first. A list in every mutex would cost a free lock 40 % more. */
+  /** The limits of the callers that share the turn, the smallest first. Made on demand, because it would make a free lock 40 % slower. */
   private limits: number[] | undefined;
   /** Made for the first waiter, because most turns are free. */
-  private waiters: Set<Waiter> | undefined;
+  private waiters: Set<PendingTurn> | undefined;
 
   get isTaken(): boolean {
     return !this.admits(1);
@@ -46,7 +46,13 @@ export class FifoMutex {
     if (this.tryEnter(limit)) return Promise.resolve(true);
     if (waitTime <= 0) return Promise.resolve(false);
     return new Promise((resolve, reject) => {
-      const waiter: Waiter = { limit, settle: resolve, reject, stopListening: undefined, timer: undefined };
+      const waiter: PendingTurn = {
+        limit,
+        settle: resolve,
+        reject,
+        stopListening: undefined,
+        timer: undefined,
+      };
       this.waiters ??= new Set();
       this.waiters.add(waiter);
       if (waitTime !== Infinity) {
@@ -110,21 +116,22 @@ export class FifoMutex {
     }
   }
 
-  private endWaits(end: (waiter: Waiter) => void): void {
+  private endWaits(end: (waiter: PendingTurn) => void): void {
     for (const waiter of this.waiters ?? []) {
       this.forget(waiter);
       end(waiter);
     }
   }
 
-  private forget(waiter: Waiter): void {
+  private forget(waiter: PendingTurn): void {
     this.waiters?.delete(waiter);
     clearTimeout(waiter.timer);
     waiter.stopListening?.();
   }
 }
 
-interface Waiter {
+/** A request for a turn that is in the queue, with what settles its promise and ends its wait. */
+interface PendingTurn {
   readonly limit: number;
   readonly settle: (hasTurn: boolean) => void;
   readonly reject: (reason: Error) => void;

@@ -19,8 +19,8 @@ export interface Tick {
 /** Resolves to the tick that the scheduler fires now. Undefined if the application has fired the job, by `fireOnTick()`. */
 export type TickNow = (modules: ModulesContainer) => Promise<Tick | undefined>;
 
-/** Resolves to whether this process runs the method, with which the scheduler is about to call it. */
-export type Gate = (tickNow: TickNow, args: readonly unknown[]) => Promise<boolean>;
+/** Resolves to whether this process runs the method for this tick. `args` are the arguments of the scheduler's call. */
+export type TickFilter = (tickNow: TickNow, args: readonly unknown[]) => Promise<boolean>;
 
 type Method = (...args: unknown[]) => unknown;
 type Methods = Readonly<Record<string | symbol, Method>>;
@@ -63,7 +63,7 @@ export function hasScheduler(modules: ModulesContainer): boolean {
   return providersWith('lookupSchedulers', modules).length > 0;
 }
 
-/** Whether the application has a scheduler whose calls {@link gateSchedules} can't reach. */
+/** Whether the application has a scheduler whose calls {@link filterTicks} can't reach. */
 export function hasUnknownScheduler(modules: ModulesContainer): boolean {
   const hasExplorer = providersOf(modules).some(({ name }) => name === 'ScheduleExplorer');
   return (hasExplorer || providersWith('getCronJobs', modules).length > 0) && !hasScheduler(modules);
@@ -81,35 +81,35 @@ export function missingForTicks(
   return 'timeout' in Object(Reflect.getMetadata(INTERVAL, method)) ? [] : [`${INTERVAL}.timeout`];
 }
 
-const gated = sharedByAllVersions('gated-explorers', () => new WeakSet<Explorer>());
+const patched = sharedByAllVersions('gated-explorers', () => new WeakSet<Explorer>());
 
 /**
- * Makes the scheduler ask a method's gate before each call. It changes the explorer's class, because its object may not be made
- * yet. So `gateOf` must be the same for all applications.
+ * Makes the scheduler ask a method's filter before each call. It changes the explorer's class, because its object may not be made
+ * yet. So `filterOf` must be the same for all applications.
  */
-export function gateSchedules(
+export function filterTicks(
   modules: ModulesContainer,
-  gateOf: (instance: object, propertyKey: string) => Gate | undefined,
+  filterOf: (instance: object, propertyKey: string) => TickFilter | undefined,
 ): void {
   for (const { metatype } of providersWith('lookupSchedulers', modules)) {
     const explorers = metatype?.prototype as Explorer;
-    if (gated.has(explorers)) continue;
-    gated.add(explorers);
+    if (patched.has(explorers)) continue;
+    patched.add(explorers);
     const { lookupSchedulers } = explorers;
     explorers.lookupSchedulers = function (instance, propertyKey) {
-      const gate = gateOf(instance, propertyKey);
-      if (gate === undefined || !isScheduled(instance, propertyKey))
+      const filter = filterOf(instance, propertyKey);
+      if (filter === undefined || !isScheduled(instance, propertyKey))
         return lookupSchedulers.call(this, instance, propertyKey);
-      const scheduled = behind(gate, instance, (instance as Methods)[propertyKey]);
+      const scheduled = filtered(filter, instance, (instance as Methods)[propertyKey]);
       return lookupSchedulers.call(this, { [propertyKey]: scheduled }, propertyKey);
     };
   }
 }
 
 /** What the scheduler gets in place of a method. */
-function behind(gate: Gate, instance: object, method: Method): Method {
+function filtered(filter: TickFilter, instance: object, method: Method): Method {
   const scheduled: Method = async (...args) => {
-    if (await gate(tickNow, args)) await method.apply(instance, args);
+    if (await filter(tickNow, args)) await method.apply(instance, args);
   };
   for (const name of Reflect.getMetadataKeys(method) as unknown[]) {
     Reflect.defineMetadata(name, Reflect.getMetadata(name, method), scheduled);

@@ -20,12 +20,12 @@ import { isOverridden, tickKeyOf } from '../../core/method/exclusive-job.decorat
 import { hostOf, type Host, type LockedMethod } from '../../core/method/lock-host.js';
 import { classOf, methodsOf, providedBy } from '../module/locked-methods.js';
 import {
-  gateSchedules,
+  filterTicks,
   hasScheduler,
   hasUnknownScheduler,
   isScheduled,
   missingForTicks,
-  type Gate,
+  type TickFilter,
   type Tick,
 } from './nest-schedule.js';
 
@@ -69,7 +69,7 @@ const applications = sharedByAllVersions('job-applications', () => new WeakMap<H
 /** Must be called before the hooks `onModuleInit`, in which the scheduler finds its methods. */
 export function claimTicks(application: JobApplication): void {
   applications.set(application.host, application);
-  gateSchedules(application.modules, gateOf);
+  filterTicks(application.modules, filterOf);
 }
 
 /**
@@ -102,7 +102,7 @@ export function checkJobs({ modules, defaults }: JobApplication): readonly strin
   return [...warnings];
 }
 
-function gateOf(instance: object, propertyKey: string): Gate | undefined {
+function filterOf(instance: object, propertyKey: string): TickFilter | undefined {
   // The scheduler also looks at providers that are strings or numbers.
   const key = tickKeyOf(Object(instance) as object, propertyKey);
   const method = key && methodsOf(classOf(instance)).find((each) => each.propertyKey === propertyKey);

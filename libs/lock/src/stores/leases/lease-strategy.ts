@@ -25,7 +25,7 @@ import { LocalCalls } from './local-calls.js';
 import { Owners } from './owners.js';
 import { StoreAccess } from './store-access.js';
 import { StoreLease } from './store-lease.js';
-import { type Polling, Waiter } from './waiter.js';
+import { type Polling, PollingCall } from './polling-call.js';
 
 /** Milliseconds between two checks for remaining holders and waiters during the shut-down. */
 const SHUTDOWN_POLL_MS = 10;
@@ -89,7 +89,7 @@ export class LeaseStrategy extends LockStrategy {
     if (this.closing !== undefined) return Promise.reject(shutdownError(key, this.name));
     const calls = this.calls.get(key) ?? new LocalCalls();
     this.calls.set(key, calls);
-    const waiter = new Waiter(this.polling, request, calls);
+    const waiter = new PollingCall(this.polling, request, calls);
     const leave = (): void => {
       if (waiter.hasTurn) calls.leaveTurn();
       // Keeps the map from growing with every key that was ever locked.

@@ -1,6 +1,6 @@
 import { randomBytes } from 'node:crypto';
 import type { LeaseTable } from '../../sql/lease-table.js';
-import type { Lane } from './lane.js';
+import type { SerialConnection } from './serial-connection.js';
 
 const PURGE_INTERVAL_MS = 60_000;
 
@@ -20,7 +20,7 @@ export class LeasePurge {
   private timer: NodeJS.Timeout | undefined;
   private isStopped = false;
 
-  constructor(private readonly lane: Lane) {}
+  constructor(private readonly connection: SerialConnection) {}
 
   noteTake(): void {
     this.takes += 1;
@@ -53,7 +53,7 @@ export class LeasePurge {
 
   /** Resolves to the number of rows that it deleted. */
   private step(table: LeaseTable): Promise<number> {
-    return this.lane.do(async (run) => {
+    return this.connection.do(async (run) => {
       const { rows } = await run(table.scan(this.after, ROWS_PER_STEP));
       // Only digests get into a statement, whatever the table has.
       const ids = (some: typeof rows): string[] =>

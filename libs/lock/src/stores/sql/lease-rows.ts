@@ -7,7 +7,7 @@ import {
   type RowReservation,
   type RowTake,
 } from '../../sql/lease-table.js';
-import type { Lane, Run } from './lane.js';
+import type { SerialConnection, Run } from './serial-connection.js';
 
 /** Whether the owner has its row, was released by force, or has lost the row in another way. */
 export type Renewal = 'renewed' | 'forced' | 'lost';
@@ -22,10 +22,10 @@ export class LeaseRows {
   readonly read: (id: string) => Promise<LeaseRow | undefined>;
 
   constructor(
-    lane: Lane,
+    connection: SerialConnection,
     private readonly table: LeaseTable,
   ) {
-    this.take = lane.batched(async (takes, run) => {
+    this.take = connection.batched(async (takes, run) => {
       const { rows, insertId } = await run(table.take(takes));
       if (insertId === undefined) {
         const tokens = new Map(rows.map((row) => [row['id'], Number(row['token'])]));
@@ -33,7 +33,7 @@ export class LeaseRows {
       }
       return takes.length === 1 ? () => insertId || undefined : this.tokensOf(takes, run);
     });
-    this.renew = lane.batched<RowChange, Renewal>(async (changes, run) => {
+    this.renew = connection.batched<RowChange, Renewal>(async (changes, run) => {
       const { count } = await run(table.renew(changes));
       if (count === changes.length) return () => 'renewed';
       const ids = changes.flatMap(({ id, owner }) => [id, noticeIdOf(owner)]);
@@ -43,9 +43,9 @@ export class LeaseRows {
         return rows.has(noticeIdOf(owner)) ? 'forced' : 'lost';
       };
     });
-    this.release = lane.batched((changes, run) => run(table.release(changes)).then(() => nothing));
-    this.reserve = lane.batched((wishes, run) => run(table.reserve(wishes)).then(() => nothing));
-    this.read = lane.batched(async (ids, run) => {
+    this.release = connection.batched((changes, run) => run(table.release(changes)).then(() => nothing));
+    this.reserve = connection.batched((wishes, run) => run(table.reserve(wishes)).then(() => nothing));
+    this.read = connection.batched(async (ids, run) => {
       const rows = await this.rowsOf(ids, run);
       return (id) => rows.get(id);
     });

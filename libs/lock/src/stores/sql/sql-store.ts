@@ -24,7 +24,7 @@ import { errorText } from '../../sql/failures.js';
 import { leaseRowOf, type LeaseRow, type LeaseTable } from '../../sql/lease-table.js';
 import { lockIdentity } from '../../sql/lock-table.js';
 import { failureIn, type SqlDriver } from './drivers/driver.js';
-import { Lane } from './lane.js';
+import { SerialConnection } from './serial-connection.js';
 import { LeasePurge } from './lease-purge.js';
 import { LeaseRows } from './lease-rows.js';
 import { setUpTable, type TableSettings } from './table-setup.js';
@@ -55,8 +55,8 @@ export class SqlStore implements LeaseStore {
   readonly name: string;
   readonly fencing = true;
   readonly queues = true;
-  private readonly lane: Lane;
-  private readonly renewalLane: Lane;
+  private readonly connection: SerialConnection;
+  private readonly renewalConnection: SerialConnection;
   private readonly purge: LeasePurge;
   private ready: Promise<Ready> | undefined;
 
@@ -65,15 +65,15 @@ export class SqlStore implements LeaseStore {
     private readonly settings: SqlSettings,
   ) {
     this.name = driver.name;
-    this.lane = new Lane(driver, settings.timeout);
-    this.renewalLane = new Lane(driver, settings.timeout);
-    this.purge = new LeasePurge(this.lane);
+    this.connection = new SerialConnection(driver, settings.timeout);
+    this.renewalConnection = new SerialConnection(driver, settings.timeout);
+    this.purge = new LeasePurge(this.connection);
   }
 
   /** @throws {LockConfigurationError} the table is missing, is another one, or may not be used. */
   async connect(): Promise<void> {
     // Now, because the server may have no connection left at the first renewal.
-    const spare = this.renewalLane.do((run) => run('SELECT 1')).catch(() => undefined);
+    const spare = this.renewalConnection.do((run) => run('SELECT 1')).catch(() => undefined);
     try {
       await this.withTable(() => spare);
     } catch (error) {
@@ -134,7 +134,7 @@ export class SqlStore implements LeaseStore {
       // By key, because rows can move to the next page meanwhile.
       const found = new Map<string, LockState>();
       for (let offset = 0; found.size < limit; offset += size) {
-        const { rows } = await this.lane.do((run) => run(table.list(search, size, offset)));
+        const { rows } = await this.connection.do((run) => run(table.list(search, size, offset)));
         for (const row of rows.map(leaseRowOf)) {
           if (row.remaining > 0 && row.key.toLowerCase().includes(text)) found.set(row.key, stateOf(row));
         }
@@ -151,16 +151,16 @@ export class SqlStore implements LeaseStore {
       const row = await rows.read(id);
       if (row === undefined || row.remaining <= 0 || (token ?? row.token) !== row.token) return false;
       // The notice comes first, because the holder may renew between the two.
-      if (row.owner !== '') await this.lane.do((run) => run(table.addNotice(row)));
-      await this.lane.do((run) => run(table.free(id, row.token)));
+      if (row.owner !== '') await this.connection.do((run) => run(table.addNotice(row)));
+      await this.connection.do((run) => run(table.free(id, row.token)));
       return true;
     });
   }
 
   close(): Promise<void> {
     this.purge.stop();
-    this.lane.close();
-    this.renewalLane.close();
+    this.connection.close();
+    this.renewalConnection.close();
     return Promise.resolve();
   }
 
@@ -197,12 +197,12 @@ export class SqlStore implements LeaseStore {
 
   private async setUp(): Promise<Ready> {
     try {
-      const table = await this.lane.do((run) => setUpTable(this.driver, this.settings, run));
+      const table = await this.connection.do((run) => setUpTable(this.driver, this.settings, run));
       await this.purge.start(table);
       return {
         table,
-        rows: new LeaseRows(this.lane, table),
-        renewals: new LeaseRows(this.renewalLane, table),
+        rows: new LeaseRows(this.connection, table),
+        renewals: new LeaseRows(this.renewalConnection, table),
       };
     } catch (error) {
       this.ready = undefined;

@@ -2,7 +2,7 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { errorText } from '../../sql/failures.js';
 import { LEASE_TABLE, type LeaseTable } from '../../sql/lease-table.js';
 import { failureIn, type SqlDriver } from './drivers/driver.js';
-import type { Run } from './lane.js';
+import type { Run } from './serial-connection.js';
 
 export interface TableSettings {
   /** The name of the strategy, for errors. */

@@ -1,8 +1,8 @@
 import { ObjectId } from 'bson';
-import { BatchQueue, kindOf, runsOf, type Waiter } from './batch-queue.js';
+import { BatchQueue, kindOf, runsOf, type BatchCandidate } from './batch-queue.js';
 
-const call = (since: number, length = 1): Waiter => ({ since, items: Array.from({ length }) });
-const times = (calls: readonly Waiter[]) => calls.map(({ since }) => since);
+const call = (since: number, length = 1): BatchCandidate => ({ since, items: Array.from({ length }) });
+const times = (calls: readonly BatchCandidate[]) => calls.map(({ since }) => since);
 
 function queueOf(waitTime: number, ...arrivals: number[]) {
   const queue = new BatchQueue(100, waitTime);

@@ -11,8 +11,8 @@
  */
 import { hexOfObjectId } from '../../../contracts/object-id.js';
 
-/** A waiting call. Times are milliseconds of one clock. */
-export interface Waiter {
+/** A call that waits to join a run: its items, and since when it waits. Times are milliseconds of one clock. */
+export interface BatchCandidate {
   readonly items: readonly unknown[];
   readonly since: number;
 }
@@ -29,7 +29,7 @@ export interface StoreRequest {
 const MIN_RETRY_MS = 250;
 
 /** The waiting calls of one kind, the oldest first. */
-export class BatchQueue<Call extends Waiter> {
+export class BatchQueue<Call extends BatchCandidate> {
   private readonly calls = new Set<Call>();
   private lastAnswer: 'none' | 'answered' | 'unavailable' = 'none';
 
@@ -109,7 +109,10 @@ export class BatchQueue<Call extends Waiter> {
 }
 
 /** Divides calls into runs, as a queue would. */
-export function runsOf<Call extends Waiter>(calls: readonly Call[], maxItems: number): (readonly Call[])[] {
+export function runsOf<Call extends BatchCandidate>(
+  calls: readonly Call[],
+  maxItems: number,
+): (readonly Call[])[] {
   const queue = new BatchQueue<Call>(maxItems, 0);
   for (const call of calls) queue.add(call);
   const runs: (readonly Call[])[] = [];
@@ -118,7 +121,7 @@ export function runsOf<Call extends Waiter>(calls: readonly Call[], maxItems: nu
 }
 
 /** The test for the calls of one run. The first always passes, because a list is never split. */
-function joinsRun(maxItems: number): (call: Waiter) => boolean {
+function joinsRun(maxItems: number): (call: BatchCandidate) => boolean {
   let [calls, count] = [0, 0];
   return ({ items }) => {
     calls += 1;

@@ -3,10 +3,10 @@ import { LockError, LockLostError } from '../../../contracts/lock-error.js';
 import type { Hold } from '../../tree/hold.js';
 import type { BatchPart } from '../lock-call.js';
 import type { LockReport } from '../lock-report.js';
-import type { Waiter } from './batch-queue.js';
+import type { BatchCandidate } from './batch-queue.js';
 
 /** One call of a method with `batch`, from its arrival to its part of the results. Its events come in its own async context. */
-export class BatchedCall extends AsyncResource implements Waiter {
+export class BatchedCall extends AsyncResource implements BatchCandidate {
   readonly since = performance.now();
   /** Gets its part of the results, once it is in a run. */
   part: (() => Promise<unknown[]>) | undefined;

@@ -30,8 +30,8 @@ export interface Polling {
   readonly queues: boolean;
 }
 
-/** One call, from its request until it has the lock or gives up. */
-export class Waiter {
+/** One call that asks the store again and again, until it has the lock or gives up. */
+export class PollingCall {
   /** Whether it has the mutex of its key. Its lease or its strategy leaves that. */
   hasTurn = false;
   private readonly askedAt = performance.now();

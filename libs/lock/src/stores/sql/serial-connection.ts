@@ -16,7 +16,7 @@ interface Job {
 }
 
 /** One connection, and the jobs that wait for it. They run in order. A broken connection is replaced at the next job. */
-export class Lane {
+export class SerialConnection {
   private connection: SqlConnection | undefined;
   private readonly jobs: Job[] = [];
   private isWorking = false;
