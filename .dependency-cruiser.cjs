@@ -38,13 +38,14 @@ const FOLDERS = {
   nest: { imports: ['core', 'transactions', 'data-layers', 'stores/memory', 'observe/watch'] },
   cli: { imports: ['sql', 'stores', 'observe/watch'], packages: ['ioredis'] },
   testing: { imports: ['core', 'nest', 'stores/memory'] },
-  deprecated: { imports: ['core', 'transactions', 'nest'] },
+  // Translates the names of the first release. Only the entries may import it.
+  deprecated: { imports: ['core', 'stores', 'nest'] },
   'deprecated/typeorm': {
     imports: ['core', 'transactions', 'data-layers/typeorm', 'deprecated'],
     packages: ['typeorm', '@nestjs/typeorm'],
   },
   entries: { imports: ['data-layers', 'stores', 'observe', 'testing', 'deprecated'] },
-  index: { imports: ['core', 'stores/leases', 'stores/memory', 'nest', 'deprecated'] },
+  index: { imports: ['core', 'stores/leases', 'stores/memory', 'nest', 'deprecated', 'entries/memory-lock'] },
 };
 
 /** Arrows that still point upwards, by the folder that they start in. */
@@ -52,7 +53,6 @@ const UPWARDS = {
   transactions: ['data-layers/clients'],
   'data-layers/clients': ['core'],
   'data-layers/cls': [],
-  cli: ['entries'],
 };
 
 /** Packages that are always installed with the library. */
@@ -76,7 +76,7 @@ const floors = Object.entries(FOLDERS).flatMap(([folder, { imports = [], package
       from,
       to: {
         path: SRC,
-        pathNot: inside([folder, 'contracts', ...imports, 'deprecated', ...(UPWARDS[folder] ?? [])]),
+        pathNot: inside([folder, 'contracts', ...imports, ...(UPWARDS[folder] ?? [])]),
       },
     },
     {

@@ -73,7 +73,7 @@ export { ExpiringLease } from './stores/leases/expiring-lease.js';
 export { leaseLock, type LeaseLockOptions } from './stores/leases/lease-lock.js';
 export type { LeaseAnswer, LeaseClaim, LeaseStore, StoredLease } from './stores/leases/lease-store.js';
 export { escapeSegment } from './contracts/lock-key.js';
-export { LockStrategyProvider } from './deprecated/strategy-provider.js';
+export { LockStrategyProvider } from './core/lock-strategy.provider.js';
 export {
   LockStrategy,
   type LeaseTransaction,
@@ -95,6 +95,7 @@ export {
   type TransactionRequest,
 } from './contracts/lock-transactions.js';
 
-export { memoryLock, type MemoryLockOptions } from './stores/memory/index.js';
+export { memoryLock } from './entries/memory-lock.js';
+export type { MemoryLockOptions } from './stores/memory/index.js';
 
 export * from './deprecated/index.js';

@@ -5,7 +5,7 @@ import { MAX_LISTED } from '../contracts/lock-list.js';
 import { escapeSegment } from '../contracts/lock-key.js';
 import type { LockInspection } from '../contracts/lock-strategy.js';
 import { maskSettings } from '../contracts/secrets.js';
-import { withOldFields } from '../deprecated/inspection.js';
+import { withOldFields } from '../contracts/old-aliases.js';
 import { LockWatch } from '../observe/watch/lock-watch.js';
 import { count } from '../observe/watch/words.js';
 import { type Command, ExitCode, UsageError } from './command-line.js';

@@ -1,6 +1,6 @@
 import { Cluster } from 'ioredis';
 import type { StoreUrl } from '../stores/store-url.js';
-import { redisLock, type RedisLockOptions } from '../entries/redis.js';
+import { redisLock, type RedisLockOptions } from '../stores/redis/redis-lock.js';
 import type { StoreAddress } from './command-line.js';
 import { strategyOf, tlsOptionsOf, type Store } from './store.js';
 

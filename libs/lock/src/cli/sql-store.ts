@@ -1,4 +1,4 @@
-import { sqlLock } from '../entries/sql.js';
+import { sqlLock } from '../stores/sql/sql-lock.js';
 import type { StoreAddress } from './command-line.js';
 import { databaseAt, strategyOf, type Store } from './store.js';
 

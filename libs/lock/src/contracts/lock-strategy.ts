@@ -97,7 +97,7 @@ export interface LockInspection
     Filled<'holders', readonly LockHolder[]> {}
 
 /** The holders and the waiters of a lock, for people: it may have changed when the answer arrives. */
-// No interface, because that would not be a `LockInspection`.
+// A type alias, because an interface is not assignable to the index signatures of `LockInspection`.
 export type LockState = Readonly<DeprecatedInspection> & {
   readonly key: string;
   /** Whether it is closed for others: by a holder, or by the `holdAtLeast` of an earlier one. */
@@ -213,6 +213,9 @@ export abstract class LockStrategy {
    */
   forceRelease?(key: string, token?: number): Promise<boolean>;
 }
+
+/** How long a shut-down waits for holders, unless `shutdownTimeout` says otherwise (milliseconds). */
+export const DEFAULT_SHUTDOWN_TIMEOUT = 10_000;
 
 /** The application that a strategy is built for. */
 export interface StrategyContext {

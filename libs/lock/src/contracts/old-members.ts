@@ -1,14 +1,13 @@
 /*
- * This folder keeps the programs of the first release working. Entry points, factories and the module pass options, strategies
- * and results through it, so that the rest of the library reads and writes only today's names. docs/upgrading.md lists the old
- * ones.
+ * The members of the first release that today's interfaces still declare. docs/upgrading.md lists them.
  *
- * This file has the old members of today's interfaces. It imports nothing, so every folder may import it.
+ * Old options show that a program uses them, so the entries send only those programs through `deprecated/`. Old members of
+ * requests, leases and inspections don't show it: `old-aliases.ts` adds them for every program.
  */
 
 /**
- * A key that programs of one release leave out, and those of the other read as a `string`. Only `any` allows both. The library
- * fills it in.
+ * The type of `name`. A program may leave the member out, and may also read it as a `string`, because the library fills it in.
+ * Only `any` allows both.
  */
 // eslint-disable-next-line @typescript-eslint/no-explicit-any
 export type FilledKey = any;
@@ -37,4 +36,28 @@ export interface DeprecatedInspection extends DeprecatedName {
 export interface DeprecatedStrategyOptions {
   /** @deprecated Use `shutdownTimeout` of `LockModule.forRoot`. The longest of all counts. */
   readonly shutdownTimeout?: number;
+}
+
+export interface DeprecatedRedisOptions extends DeprecatedStrategyOptions {
+  /** @deprecated Use `clientToken`. */
+  readonly token?: unknown;
+}
+
+export interface DeprecatedQuorumOptions extends DeprecatedStrategyOptions {
+  /** @deprecated The most that chance adds to each `retryDelay`. Without it, pauses vary by half of `retryDelay`. */
+  readonly retryJitter?: number;
+  /** @deprecated How far clocks may drift apart, as a share of the lease. Without it, 0.01. */
+  readonly driftFactor?: number;
+}
+
+/** @deprecated Use the type `Redis` of ioredis. */
+export interface QuorumRedisClient {
+  readonly options: object;
+  readonly isCluster?: boolean;
+  duplicate(...args: never[]): unknown;
+}
+
+/** Whether the settings have one of these old options. Settings that are no object have none. */
+export function hasOldOption(settings: unknown, names: readonly string[]): boolean {
+  return typeof settings === 'object' && settings !== null && names.some((name) => name in settings);
 }

@@ -1,13 +1,19 @@
-import { Logger } from '@nestjs/common';
+import { Inject, Injectable, Logger } from '@nestjs/common';
 import { LockConfigurationError } from '../contracts/lock-error.js';
 import { resourceOf } from '../contracts/lock-key.js';
-import type { LockStrategy, LockStrategyFactory } from '../contracts/lock-strategy.js';
+import {
+  DEFAULT_SHUTDOWN_TIMEOUT,
+  type LockStrategy,
+  type LockStrategyFactory,
+} from '../contracts/lock-strategy.js';
+import { oldShutdownTimeouts, usedShutdownTimeouts } from '../contracts/old-aliases.js';
+import { completeStrategy, isDrainedAtShutDown } from './own-strategy.js';
 
 /** The name of the strategy that `forRoot({ strategy })` configures. */
 export const DEFAULT_STRATEGY = 'default';
 
-/** Milliseconds. */
-export const DEFAULT_SHUTDOWN_TIMEOUT = 10_000;
+/** The injection token of the provider that the library asks. It is complete even if the application has provided only `select`. */
+export const STRATEGY_PROVIDER = Symbol.for('nestjs-distributed-lock:strategy-provider');
 
 /** What the strategies of one application are built from. */
 export interface LockStrategyProviderOptions {
@@ -23,15 +29,33 @@ export interface LockStrategyProviderOptions {
  *
  * Two strategies for one key do not exclude each other, so every call of a key must have the same one.
  */
+@Injectable()
 export class LockStrategyProvider {
+  /**
+   * Begins the shut-down of the application's calls, and waits for them. Undefined without an application.
+   *
+   * @internal
+   */
+  finishCalls: (() => Promise<void>) | undefined;
+  /** @deprecated Use `get` and `names` of the provider itself. */
+  protected readonly strategies: LockStrategies;
+  private readonly options: LockStrategyProviderOptions;
   private readonly built = new Map<string, LockStrategy>();
   /** The names of strategies by the first segments that they claim. */
   private claims: ReadonlyMap<string, string> | undefined;
 
-  constructor(private readonly options: LockStrategyProviderOptions) {}
+  /** Given another provider, it has the strategies of that one. So a subclass changes only the choice among them. */
+  constructor(options: LockStrategyProviderOptions | LockStrategies) {
+    this.strategies = 'factories' in options ? this : options;
+    this.options = 'factories' in options ? options : optionsToShare(options);
+  }
 
+  /** How long a shut-down waits for holders (milliseconds). If strategies have the old option of this name, the longest counts. */
   get shutdownTimeout(): number {
-    return this.options.shutdownTimeout ?? DEFAULT_SHUTDOWN_TIMEOUT;
+    const { factories, shutdownTimeout } = this.options;
+    const usual = shutdownTimeout ?? DEFAULT_SHUTDOWN_TIMEOUT;
+    const timeouts = Object.values(factories).map((factory) => oldShutdownTimeouts.get(factory) ?? usual);
+    return Math.max(shutdownTimeout ?? 0, ...timeouts);
   }
 
   get names(): readonly string[] {
@@ -52,6 +76,11 @@ export class LockStrategyProvider {
    * `resources` have the key's first segment, then the default.
    */
   nameFor(key: string, requested?: string): string {
+    return this.select(key, requested);
+  }
+
+  /** @deprecated Use `nameFor`. */
+  select(key: string, requested?: string): string {
     if (requested !== undefined) return requested;
     this.claims ??= this.readClaims();
     return this.claims.get(resourceOf(key)) ?? DEFAULT_STRATEGY;
@@ -63,7 +92,8 @@ export class LockStrategyProvider {
    * @internal
    */
   nameForResource(resource: string, requested?: string): string | undefined {
-    return this.nameFor(resource, requested);
+    const isOverridden = this.select !== LockStrategyProvider.prototype.select;
+    return isOverridden ? requested : this.nameFor(resource, requested);
   }
 
   /** Builds and connects all of them. */
@@ -75,8 +105,34 @@ export class LockStrategyProvider {
     for (const strategy of this.built.values()) strategy.rejectWaiters?.();
   }
 
+  /**
+   * Begins the shut-down. Strategies that have `rejectWaiters` go on serving calls.
+   *
+   * @internal
+   */
+  shutDown(): Promise<void> {
+    return this.finishAndDrain([...this.built.values()].filter(isDrainedAtShutDown));
+  }
+
+  /**
+   * Refuses new calls, rejects waiters, and waits for holders.
+   *
+   * @deprecated Close the application.
+   */
+  drain(): Promise<void> {
+    return this.strategies.finishAndDrain([...this.strategies.built.values()]);
+  }
+
   async close(): Promise<void> {
     await settleAll([...this.built.values()].map(async (strategy) => strategy.close?.()));
+  }
+
+  private finishAndDrain(strategies: readonly LockStrategy[]): Promise<void> {
+    return settleAll([
+      this.finishCalls?.() ?? Promise.resolve(),
+      // One strategy can have several names.
+      ...[...new Set(strategies)].map(async (strategy) => strategy.drain?.()),
+    ]);
   }
 
   private readClaims(): ReadonlyMap<string, string> {
@@ -96,7 +152,9 @@ export class LockStrategyProvider {
     const { factories, resolve } = this.options;
     const factory = Object.hasOwn(factories, name) ? factories[name] : undefined;
     if (factory === undefined) throw this.unknown(name);
-    const strategy: Partial<LockStrategy> | undefined = factory({ strategy: name, get: resolve });
+    const context = { strategy: name, get: resolve };
+    usedShutdownTimeouts.set(context, this.shutdownTimeout);
+    const strategy: Partial<LockStrategy> | undefined = completeStrategy(factory(context));
     if (typeof strategy?.acquire === 'function') return strategy as LockStrategy;
     throw new LockConfigurationError(
       `The factory of the lock strategy "${name}" must return a LockStrategy, but returned ${typeof strategy}. ` +
@@ -114,13 +172,28 @@ export class LockStrategyProvider {
   }
 }
 
+/**
+ * The strategies of one application, each built at its first use.
+ *
+ * @deprecated Inject {@link LockStrategyProvider}.
+ */
+export class LockStrategies extends LockStrategyProvider {}
+
+// Nest passes the module's strategies to the provider, or to its subclass. A decorator would run before their class exists.
+Inject(LockStrategies)(LockStrategyProvider, undefined, 0);
+
+function optionsToShare(other: LockStrategyProvider): LockStrategyProviderOptions {
+  const factories = Object.fromEntries(other.names.map((name) => [name, () => other.get(name)]));
+  return { factories, resolve: () => undefined as never, shutdownTimeout: other.shutdownTimeout };
+}
+
 /** Waits until all promises have settled, then rejects if one of them did. */
-export async function settleAll(endings: readonly Promise<void>[]): Promise<void> {
+async function settleAll(endings: readonly Promise<void>[]): Promise<void> {
   const failed = (await Promise.allSettled(endings)).find((ending) => ending.status === 'rejected');
   if (failed !== undefined) throw failed.reason;
 }
 
-/** No error, because applications have started with it. */
+/** Only a warning, because earlier releases accepted such a resource. */
 function warnOfPattern(strategy: string, resource: string): void {
   new Logger('DistributedLock').warn(
     `The strategy "${strategy}" has the resource ${JSON.stringify(resource)}, which is no pattern and no list. ` +

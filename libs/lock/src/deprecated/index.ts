@@ -3,8 +3,12 @@ import * as keys from '../contracts/lock-key.js';
 import * as provider from '../core/lock-strategy.provider.js';
 import { ClientHungUpException as HungUp } from '../nest/http/distributed-lock.interceptor.js';
 
-export { LockGraphqlException, type LockHttpAnswer, LockHttpException } from './http-exceptions.js';
-export { LockStrategies } from './strategy-provider.js';
+export {
+  LockGraphqlException,
+  type LockHttpAnswer,
+  LockHttpException,
+} from '../nest/http/old-http-exceptions.js';
+export { LockStrategies } from '../core/lock-strategy.provider.js';
 
 /** @deprecated Every call checks its key, and fails with a `LockKeyError`. */
 export const checkName: (name: string) => void = keys.checkKey;

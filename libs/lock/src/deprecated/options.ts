@@ -1,91 +1,46 @@
 import { Logger } from '@nestjs/common';
-import { checkDuration } from '../contracts/lock-call-options.js';
-import { LockConfigurationError } from '../contracts/lock-error.js';
-import type { StrategyContext } from '../contracts/lock-strategy.js';
+import { checkDuration, LONGEST_TIMER } from '../contracts/lock-call-options.js';
+import type { LockStrategyFactory } from '../contracts/lock-strategy.js';
+import { oldShutdownTimeouts, usedShutdownTimeouts } from '../contracts/old-aliases.js';
 import type { DeprecatedStrategyOptions } from '../contracts/old-members.js';
+import { fromText, type Settings } from '../contracts/settings.js';
 
-/** Today's options, for `checkKnownOptions`. What is no object stays as it is, because that check explains it. */
-export function without<Options extends object, Old extends keyof Options>(
-  options: Options,
-  ...old: readonly Old[]
-): Omit<Options, Old> {
-  if (typeof options !== 'object' || options === null || !old.some((name) => name in options)) return options;
-  return Object.fromEntries(Object.entries(options).filter(([name]) => !old.includes(name as Old))) as Omit<
-    Options,
-    Old
-  >;
+/** The settings without the old options among their own keys, because today's factories refuse unknown ones. */
+export function without<Given extends object>(settings: Given, old: readonly string[]): Given {
+  const kept = Object.fromEntries(Object.entries(settings).filter(([name]) => !old.includes(name)));
+  // The settings may be an instance of a class with getters. The proxy calls them on that instance.
+  const inherited = new Proxy(settings, { get: (target, name) => Reflect.get(target, name) });
+  return Object.setPrototypeOf(kept, inherited) as Given;
 }
 
-export interface DeprecatedRedisOptions extends DeprecatedStrategyOptions {
-  /** @deprecated Use `clientToken`. */
-  readonly token?: unknown;
-}
-
-const MAX_OLD_BYPASS = 10_000;
-
-export function currentRedisOptions<
-  Options extends DeprecatedRedisOptions & { readonly clientToken?: unknown; readonly bypass?: number },
->(given: Options, maxBypass: number): Omit<Options, keyof DeprecatedRedisOptions> {
-  let options = without(given, 'token', 'shutdownTimeout');
-  const { token, clientToken = token, bypass = 0 } = given ?? {};
-  if (token !== undefined) {
-    if (clientToken !== token)
-      throw new LockConfigurationError('redisLock: token is the old name of clientToken. Give one of them.');
-    options = { ...options, clientToken };
-  }
-  if (!Number.isInteger(bypass) || bypass <= maxBypass || bypass > MAX_OLD_BYPASS) return options;
-  new Logger('DistributedLock').warn(
-    `redisLock: bypass is ${maxBypass} instead of ${bypass}, because more could repeat fencing tokens after Redis lost its data.`,
+/** Lets the application wait for the `shutdownTimeout` that was given to one of its strategies. */
+export function withShutdownTimeout(
+  where: string,
+  { shutdownTimeout: given }: Settings<DeprecatedStrategyOptions>,
+  build: LockStrategyFactory,
+): LockStrategyFactory {
+  const { shutdownTimeout } = fromText<DeprecatedStrategyOptions>(
+    { shutdownTimeout: given },
+    { shutdownTimeout: 'duration' },
   );
-  return { ...options, bypass: maxBypass };
-}
-
-export interface DeprecatedQuorumOptions extends DeprecatedStrategyOptions {
-  /** @deprecated The most that chance adds to each `retryDelay`. Without it, pauses vary by half of `retryDelay`. */
-  readonly retryJitter?: number;
-  /** @deprecated How far clocks may drift apart, as a share of the lease. Without it, 0.01. */
-  readonly driftFactor?: number;
-}
-
-/** @deprecated Use the type `Redis` of ioredis. */
-export interface QuorumRedisClient {
-  readonly options: object;
-  readonly isCluster?: boolean;
-  duplicate(...args: never[]): unknown;
-}
-
-/** What the old options change of the quorum's settings. */
-export function quorumTuningOf(
-  { retryJitter, driftFactor }: DeprecatedQuorumOptions,
-  retryDelay: number,
-): { readonly minPause?: number; readonly maxPause?: number; readonly drift?: number } {
-  if (retryJitter !== undefined) checkDuration('quorumLock', 'retryJitter', retryJitter, { most: 60_000 });
-  if (
-    driftFactor !== undefined &&
-    !(typeof driftFactor === 'number' && driftFactor >= 0 && driftFactor <= 0.5)
-  ) {
-    throw new LockConfigurationError(
-      `quorumLock: driftFactor must be a number from 0 to 0.5, got ${String(driftFactor)}.`,
-    );
-  }
-  return {
-    ...(retryJitter !== undefined && { minPause: retryDelay, maxPause: retryDelay + retryJitter }),
-    ...(driftFactor !== undefined && { drift: driftFactor }),
+  if (shutdownTimeout === undefined) return build;
+  const timeout = shutdownTimeout === Infinity ? LONGEST_TIMER : shutdownTimeout;
+  checkDuration(where, 'shutdownTimeout', timeout);
+  const factory: LockStrategyFactory = (nest) => {
+    const strategy = build(nest);
+    oldShutdownTimeouts.set(strategy, timeout);
+    const used = usedShutdownTimeouts.get(nest) ?? timeout;
+    if (used !== timeout) warnOfUnusedTimeout(nest.strategy, timeout, used);
+    return strategy;
   };
+  oldShutdownTimeouts.set(factory, timeout);
+  return factory;
 }
 
-/** Whether a node of the quorum is the injection token of a client. */
-export function isNodeToken(node: unknown): boolean {
-  if (typeof node === 'string') return node !== '' && !node.includes('://');
-  return typeof node === 'symbol' || typeof node === 'function';
-}
-
-/** Undefined where the application has no such client. Nest's error would repeat the token, which may be a mistyped URL. */
-export function clientOfToken(token: unknown, nest: StrategyContext): QuorumRedisClient | undefined {
-  try {
-    const client = nest.get<QuorumRedisClient>(token);
-    return typeof client.duplicate === 'function' ? client : undefined;
-  } catch {
-    return undefined;
-  }
+/** It is unused if another strategy has a longer one, or if a function around the factory hides it from the provider. */
+function warnOfUnusedTimeout(strategy: string, given: number, used: number): void {
+  new Logger('DistributedLock').warn(
+    `The strategy "${strategy}" has shutdownTimeout: ${given}, but the application waits ${used} ms for the holders of all ` +
+      'strategies. Move the option to LockModule.forRoot.',
+  );
 }

@@ -1,3 +1,29 @@
+import type { LockStrategyFactory } from '../contracts/lock-strategy.js';
+import type {
+  LockTransactions,
+  LockTransactionsFactory,
+  TransactionFence,
+} from '../contracts/lock-transactions.js';
+import { hasOldOption } from '../contracts/old-members.js';
+import type { Settings } from '../contracts/settings.js';
+import {
+  typeormLock as currentTypeormLock,
+  type TypeormLockOptions,
+  type TypeormLockSettings,
+} from '../data-layers/typeorm/lock/typeorm-lock.js';
+import { isMappedResource } from '../data-layers/typeorm/old-options.js';
+import {
+  typeormTransactions as currentTypeormTransactions,
+  type TypeormTransactionsOptions,
+} from '../data-layers/typeorm/typeorm-transactions.factory.js';
+import { withCurrentFences } from '../deprecated/typeorm/managers.js';
+import {
+  OLD_TRANSACTIONS_OPTIONS,
+  OLD_TYPEORM_OPTIONS,
+  oldTypeormLock,
+  oldTypeormTransactions,
+} from '../deprecated/typeorm/options.js';
+
 export {
   CreateDistributedLock1767225600000,
   FinishDistributedLockUpgrade1798156800001,
@@ -5,13 +31,72 @@ export {
 } from '../data-layers/typeorm/table/migrations.js';
 export { lockedRow, withLockedRows } from '../data-layers/typeorm/rows/locked-row.js';
 export type { RowId } from '../data-layers/typeorm/rows/locked-row.js';
-export { typeormLock } from '../data-layers/typeorm/lock/typeorm-lock.js';
 export type {
   MappedResources,
   TypeormLockOptions,
   TypeormLockSettings,
 } from '../data-layers/typeorm/lock/typeorm-lock.js';
-export { typeormTransactions } from '../data-layers/typeorm/typeorm-transactions.factory.js';
 export type { TypeormTransactionsOptions } from '../data-layers/typeorm/typeorm-transactions.factory.js';
 
 export * from '../deprecated/typeorm/index.js';
+
+/**
+ * A pessimistic lock in the application's own database: a transaction that takes the lock, runs the method, commits. Every
+ * query of the method joins it, and the lock ends with the transaction, never before.
+ *
+ * Needs the migration {@link InstallDistributedLock1798156800000}, and PostgreSQL, MySQL or MariaDB. The isolation level is READ
+ * COMMITTED: under a stricter one the method would read data from before its wait.
+ *
+ * @throws {LockConfigurationError} an option has a value that can't work, or TypeORM is too old.
+ *
+ * @example
+ * ```ts
+ * LockModule.forRoot({ strategy: typeormLock({ resources: { stock: Stock } }) })
+ * ```
+ *
+ * @publicApi
+ */
+export function typeormLock(settings?: TypeormLockSettings): LockStrategyFactory;
+/** The same without text, for `Parameters<…>`, which reads the last signature. */
+export function typeormLock(options?: TypeormLockOptions): LockStrategyFactory;
+export function typeormLock(settings: TypeormLockSettings = {}): LockStrategyFactory {
+  const isOld =
+    hasOldOption(settings, OLD_TYPEORM_OPTIONS) ||
+    Object.values(settings?.resources ?? {}).some(isMappedResource);
+  return isOld ? oldTypeormLock(settings) : currentTypeormLock(settings);
+}
+
+/**
+ * `transaction: true` for locked methods: begins a transaction, writes the lock's fencing token into it, runs the method
+ * with all its queries inside, and commits. The lock is released after that. A holder that was overtaken by a later one
+ * gets a `StaleLockError`, and writes nothing.
+ *
+ * Needs the migration {@link InstallDistributedLock1798156800000}.
+ *
+ * @throws {LockConfigurationError} an option is unknown, or has a value that can't work. Or TypeORM is too old.
+ *
+ * @publicApi
+ */
+export function typeormTransactions(settings?: Settings<TypeormTransactionsOptions>): LockTransactionsFactory;
+/** The same without text, for `Parameters<…>`, which reads the last signature. */
+export function typeormTransactions(options?: TypeormTransactionsOptions): LockTransactionsFactory;
+export function typeormTransactions(
+  settings: Settings<TypeormTransactionsOptions> = {},
+): LockTransactionsFactory {
+  const build = hasOldOption(settings, OLD_TRANSACTIONS_OPTIONS)
+    ? oldTypeormTransactions(settings)
+    : currentTypeormTransactions(settings);
+  return (nest) => acceptOldFences(build(nest));
+}
+
+/** A program of the first release may call `run` itself, with fences of that release. */
+function acceptOldFences(transactions: LockTransactions): LockTransactions {
+  const run = transactions.run.bind(transactions);
+  transactions.run = (request, work) =>
+    run(request.fences.some(isOldFence) ? withCurrentFences(request) : request, work);
+  return transactions;
+}
+
+function isOldFence({ key, name, token }: TransactionFence): boolean {
+  return (name ?? key) !== key || token === undefined;
+}

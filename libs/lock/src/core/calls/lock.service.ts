@@ -8,7 +8,7 @@ import type { LockList, LockListOptions } from '../../contracts/lock-list.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
 import type { LockState, LockStrategy } from '../../contracts/lock-strategy.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
-import { withOldFields } from '../../deprecated/inspection.js';
+import { withOldFields } from '../../contracts/old-aliases.js';
 import type { Lease } from './lease.js';
 import type { LockCall } from './lock-call.js';
 import type { LockExecutor } from './lock-executor.js';

@@ -2,14 +2,9 @@ import { checkKnownOptions, type OptionNames } from '../../contracts/known-optio
 import { checkLockOptions } from '../../contracts/lock-call-options.js';
 import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
-import { without } from '../../deprecated/options.js';
-import { adaptTypeormTransactions } from '../../deprecated/typeorm/managers.js';
-import {
-  type DeprecatedTransactionsOptions,
-  OLD_TRANSACTIONS_OPTIONS,
-  tuningOf,
-} from '../../deprecated/typeorm/options.js';
+import { type DatabaseTuning, DEFAULT_TUNING } from './connections/database-tuning.js';
 import { checkTypeorm } from './lock/typeorm-lock.js';
+import type { DeprecatedTransactionsOptions } from './old-options.js';
 import { TypeormTransactions } from './typeorm-transactions.js';
 
 /** How {@link typeormTransactions} works. All durations are milliseconds. */
@@ -34,33 +29,23 @@ export interface TypeormTransactionsOptions extends DeprecatedTransactionsOption
   readonly waitTime?: number;
 }
 
-/**
- * `transaction: true` for locked methods: begins a transaction, writes the lock's fencing token into it, runs the method
- * with all its queries inside, and commits. The lock is released after that. A holder that was overtaken by a later one
- * gets a `StaleLockError`, and writes nothing.
- *
- * Needs the migration {@link InstallDistributedLock1798156800000}.
- *
- * @throws {LockConfigurationError} an option is unknown, or has a value that can't work. Or TypeORM is too old.
- *
- * @publicApi
- */
-export function typeormTransactions(settings?: Settings<TypeormTransactionsOptions>): LockTransactionsFactory;
-/** The same without text, for `Parameters<…>`, which reads the last signature. */
-export function typeormTransactions(options?: TypeormTransactionsOptions): LockTransactionsFactory;
+/** The factory behind the public `typeormTransactions()`, which is in `entries/typeorm.ts`. It takes today's options only. */
 export function typeormTransactions(
   settings: Settings<TypeormTransactionsOptions> = {},
+  tuning: DatabaseTuning = DEFAULT_TUNING,
 ): LockTransactionsFactory {
   checkTypeorm('typeormTransactions()');
   const options = fromText<TypeormTransactionsOptions>(settings, { ttl: 'duration', waitTime: 'duration' });
-  checkKnownOptions('typeormTransactions', without(options, ...OLD_TRANSACTIONS_OPTIONS), OPTIONS, '');
-  const { ttl = 10_000, waitTime = 15_000, currentManager } = options;
+  checkKnownOptions<CurrentOptions>('typeormTransactions', options, OPTIONS, '');
+  const { ttl = 10_000, waitTime = 15_000 } = options;
   checkLockOptions({ ttl, waitTime }, 'typeormTransactions');
-  const resolved = { ...options, ttl, waitTime, tuning: tuningOf('typeormTransactions', options) };
-  return (nest) => adaptTypeormTransactions(new TypeormTransactions(nest, resolved), currentManager);
+  const resolved = { ...options, ttl, waitTime, tuning };
+  return (nest) => new TypeormTransactions(nest, resolved);
 }
 
-const OPTIONS: OptionNames<Omit<TypeormTransactionsOptions, keyof DeprecatedTransactionsOptions>> = {
+type CurrentOptions = Omit<TypeormTransactionsOptions, keyof DeprecatedTransactionsOptions>;
+
+const OPTIONS: OptionNames<CurrentOptions> = {
   dataSource: true,
   ttl: true,
   waitTime: true,

@@ -2,12 +2,11 @@ import * as nestTypeorm from '@nestjs/typeorm';
 import type { EntityManager } from 'typeorm';
 import { LockNotOwnedError } from '../../contracts/lock-error.js';
 import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
-import type { LockTransactions } from '../../contracts/lock-transactions.js';
+import type { LockTransactions, TransactionRequest } from '../../contracts/lock-transactions.js';
 import { carriedBy, levelOf } from '../../transactions/carriers.js';
 import { levelsAround } from '../../transactions/transaction.js';
-import { withFenceNames } from '../transactions.js';
-import type { CurrentManager } from './options.js';
 import { isRunnerLink } from '../../data-layers/typeorm/joining/runner-link.js';
+import type { CurrentManager } from '../../data-layers/typeorm/old-options.js';
 
 /**
  * The entity manager of the lock's transaction around this call: the innermost one, or that of a data source.
@@ -42,17 +41,21 @@ export function adaptTypeormLock(
   });
 }
 
-/** Also takes the fences of the first release, which may lack a token. */
 export function adaptTypeormTransactions(
   transactions: LockTransactions,
   currentManager: CurrentManager | undefined,
 ): LockTransactions {
   const run = transactions.run.bind(transactions);
-  transactions.run = (request, work) => {
-    const fences = request.fences.filter(({ token }) => token !== undefined);
-    return inTransactionOf(currentManager, () => run(withFenceNames({ ...request, fences }), work));
-  };
+  transactions.run = (request, work) => inTransactionOf(currentManager, () => run(request, work));
   return transactions;
+}
+
+/** Translates fences of the first release, whose `name` is the key, and which may lack a token. */
+export function withCurrentFences(request: TransactionRequest): TransactionRequest {
+  const fences = request.fences
+    .filter(({ token }) => token !== undefined)
+    .map(({ key, name, token }) => ({ key: (name ?? key) as string, token }));
+  return { ...request, fences };
 }
 
 /** Locks find most transactions by themselves. One that was begun by hand shows only in its manager. */

@@ -1,4 +1,4 @@
-import type { EntityManager, EntityTarget, ObjectLiteral } from 'typeorm';
+import type { EntityTarget, ObjectLiteral } from 'typeorm';
 import { checkKnownOptions } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import {
@@ -6,23 +6,21 @@ import {
   DEFAULT_TUNING,
 } from '../../data-layers/typeorm/connections/database-tuning.js';
 import type { RowMapping } from '../../data-layers/typeorm/rows/mapped-rows.js';
-import type { DeprecatedStrategyOptions } from '../../contracts/old-members.js';
-
-export type CurrentManager = () => EntityManager | undefined;
-
-export interface DeprecatedTransactionsOptions {
-  /** @deprecated Lets locks use READ COMMITTED on a data source with another level. Remove the level from the data source. */
-  readonly isolationLevel?: 'READ COMMITTED';
-  /** @deprecated Locks find the transaction around a call by themselves. Pass one that was begun by hand as an argument. */
-  readonly currentManager?: CurrentManager;
-}
-
-export interface DeprecatedTypeormOptions extends DeprecatedTransactionsOptions, DeprecatedStrategyOptions {
-  /** @deprecated How often a call retries after a deadlock, before its method has begun. Without it, 3. */
-  readonly deadlockRetries?: number;
-  /** @deprecated Milliseconds after which an unused row of the lock table is deleted. Without it, a week. */
-  readonly purgeAfter?: number;
-}
+import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
+import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
+import { fromText, type Settings } from '../../contracts/settings.js';
+import { typeormLock, type TypeormLockSettings } from '../../data-layers/typeorm/lock/typeorm-lock.js';
+import {
+  type DeprecatedTypeormOptions,
+  isMappedResource,
+  type MappedResource,
+} from '../../data-layers/typeorm/old-options.js';
+import {
+  typeormTransactions,
+  type TypeormTransactionsOptions,
+} from '../../data-layers/typeorm/typeorm-transactions.factory.js';
+import { without, withShutdownTimeout } from '../options.js';
+import { adaptTypeormLock, adaptTypeormTransactions } from './managers.js';
 
 export const OLD_TRANSACTIONS_OPTIONS = ['isolationLevel', 'currentManager'] as const;
 export const OLD_TYPEORM_OPTIONS = [
@@ -32,11 +30,31 @@ export const OLD_TYPEORM_OPTIONS = [
   'shutdownTimeout',
 ] as const;
 
-export const OLD_TYPEORM_KINDS = {
-  deadlockRetries: 'number',
-  purgeAfter: 'duration',
-  shutdownTimeout: 'duration',
-} as const;
+/** `typeormLock()` with an old option, or with `{ entity }` in `resources`. */
+export function oldTypeormLock(settings: TypeormLockSettings): LockStrategyFactory {
+  const old = fromText<DeprecatedTypeormOptions>(settings, {
+    deadlockRetries: 'number',
+    purgeAfter: 'duration',
+  });
+  const build = typeormLock(
+    without(settings, OLD_TYPEORM_OPTIONS),
+    tuningOf('typeormLock', old),
+    rowMappingOf,
+  );
+  return withShutdownTimeout('typeormLock', settings, (nest) =>
+    adaptTypeormLock(build(nest), old.currentManager),
+  );
+}
+
+/** `typeormTransactions()` with an old option. */
+export function oldTypeormTransactions(
+  settings: Settings<TypeormTransactionsOptions>,
+): LockTransactionsFactory {
+  const { isolationLevel, currentManager } = settings;
+  const tuning = tuningOf('typeormTransactions', { isolationLevel, currentManager });
+  const build = typeormTransactions(without(settings, OLD_TRANSACTIONS_OPTIONS), tuning);
+  return (nest) => adaptTypeormTransactions(build(nest), currentManager);
+}
 
 /** @throws {LockConfigurationError} an old option has a value that can't work. */
 export function tuningOf(where: string, options: DeprecatedTypeormOptions): DatabaseTuning {
@@ -68,23 +86,8 @@ export function tuningOf(where: string, options: DeprecatedTypeormOptions): Data
   };
 }
 
-/** @deprecated An entity alone is locked as with `'for_no_key_update'`. */
-export type RowLockMode = 'pessimistic_write' | 'for_no_key_update';
-
-/** @deprecated Give the entity alone, and lock by its primary key. */
-export interface MappedResource {
-  readonly entity: EntityTarget<ObjectLiteral>;
-  /** The unique property whose value stands in the key. The primary key when absent. */
-  readonly by?: string;
-  /** `'pessimistic_write'` when absent, which also blocks inserts of rows that refer to this one. MariaDB has no other. */
-  readonly mode?: RowLockMode;
-}
-
-export function rowMappingOf(
-  resource: string,
-  mapped: EntityTarget<ObjectLiteral> | MappedResource,
-): RowMapping {
-  if (typeof mapped !== 'object' || mapped === null || !('entity' in mapped)) return { entity: mapped };
+function rowMappingOf(mapped: EntityTarget<ObjectLiteral> | MappedResource, resource: string): RowMapping {
+  if (!isMappedResource(mapped)) return { entity: mapped };
   const where = `typeormLock: resources.${resource}`;
   checkKnownOptions(where, mapped, { entity: true, by: true, mode: true }, '');
   const { entity, by, mode = 'pessimistic_write' } = mapped;

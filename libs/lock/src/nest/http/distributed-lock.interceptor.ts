@@ -24,7 +24,6 @@ import { withWaitSignal } from '../../core/calls/lock-context.js';
 import { readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError, LockError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
-import { httpExceptionOf } from '../../deprecated/http-exceptions.js';
 import { addLockedMethod, hostOf } from '../../core/method/lock-host.js';
 import { compileKey } from '../../core/method/method-key.js';
 import { eventError } from './distributed-lock-exception.filter.js';
@@ -37,6 +36,7 @@ import {
   type HttpResponse,
 } from './http-response.js';
 import type { LockHttpOptions } from './lock-http-answers.js';
+import { httpExceptionOf } from './old-http-exceptions.js';
 
 /** The properties of an Express or Fastify request that keys are usually made of. Name your own type where you need more. */
 export interface LockedRequest {

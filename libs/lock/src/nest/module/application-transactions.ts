@@ -17,7 +17,7 @@ import {
   sourceOf,
 } from '../../data-layers/typeorm/private-members.js';
 import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
-import { withFenceNames } from '../../deprecated/transactions.js';
+import { withFenceNames } from '../../contracts/old-aliases.js';
 import { Logger } from '@nestjs/common';
 import { EARLY_RELEASE, missingMembersText } from '../../contracts/private-members.js';
 import { addContext } from '../../core/tree/ways-out.js';

@@ -2,8 +2,7 @@ import { LockService } from '../../core/calls/lock.service.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { LockEvents } from '../../contracts/lock-events.js';
-import { DEFAULT_STRATEGY } from '../../core/lock-strategy.provider.js';
-import { LockStrategies } from '../../deprecated/strategy-provider.js';
+import { DEFAULT_STRATEGY, LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { LockWatch } from '../../observe/watch/lock-watch.js';
 import { checkModuleOptions, strategyFactories, type LockModuleSettings } from './lock-module-options.js';
 import { executorOf, nameOf } from './lock.module.js';
@@ -61,7 +60,11 @@ export async function createLocks(settings: CreateLocksOptions): Promise<Locks> 
   const resolve = (token: unknown): never => {
     throw (refusal = noApplication(token));
   };
-  const strategies = new LockStrategies({ factories: strategyFactories(options), resolve, shutdownTimeout });
+  const strategies = new LockStrategyProvider({
+    factories: strategyFactories(options),
+    resolve,
+    shutdownTimeout,
+  });
   const events = new LockEvents();
   const executor = executorOf(strategies, events, options);
   const watch = new LockWatch({ calls: executor.calls, strategies });

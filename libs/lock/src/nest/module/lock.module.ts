@@ -18,14 +18,13 @@ import {
 } from '../http/distributed-lock-exception.filter.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { LockEvents } from '../../contracts/lock-events.js';
-import { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
+import {
+  LockStrategies,
+  LockStrategyProvider,
+  STRATEGY_PROVIDER,
+} from '../../core/lock-strategy.provider.js';
 import type { StrategyContext } from '../../contracts/lock-strategy.js';
 import { LockTransactions } from '../../contracts/lock-transactions.js';
-import {
-  completeProvider,
-  LockStrategies,
-  LockStrategyProvider as ReplaceableProvider,
-} from '../../deprecated/strategy-provider.js';
 import { LOCK_HOST, LockHost } from '../../core/method/lock-host.js';
 import { LockWatch } from '../../observe/watch/lock-watch.js';
 import { TransactionCoordinator } from '../../transactions/coordinator.js';
@@ -68,11 +67,12 @@ const PROVIDERS: Provider[] = [
     },
     inject: [CHECKED_OPTIONS, INSTANCES],
   },
-  ReplaceableProvider,
+  // `extraProviders` can replace this one. The strategies stay the same, because they have a provider of their own above.
+  LockStrategyProvider,
   {
-    provide: LockStrategyProvider,
+    provide: STRATEGY_PROVIDER,
     useFactory: completeProvider,
-    inject: [ReplaceableProvider, LockStrategies],
+    inject: [LockStrategyProvider, LockStrategies],
   },
   {
     provide: LOCK_HTTP_OPTIONS,
@@ -89,19 +89,19 @@ const PROVIDERS: Provider[] = [
   {
     provide: LockExecutor,
     useFactory: executorOf,
-    inject: [LockStrategyProvider, LockEvents, CHECKED_OPTIONS, TRANSACTIONS],
+    inject: [STRATEGY_PROVIDER, LockEvents, CHECKED_OPTIONS, TRANSACTIONS],
   },
   {
     provide: LockWatch,
     useFactory: ({ calls }: LockExecutor, strategies: LockStrategyProvider) =>
       new LockWatch({ calls, strategies }),
-    inject: [LockExecutor, LockStrategyProvider],
+    inject: [LockExecutor, STRATEGY_PROVIDER],
   },
   {
     provide: LockService,
     useFactory: (executor: LockExecutor, strategies: LockStrategyProvider, watch: LockWatch) =>
       new LockService({ executor, strategies, list: (options) => watch.list(options) }),
-    inject: [LockExecutor, LockStrategyProvider, LockWatch],
+    inject: [LockExecutor, STRATEGY_PROVIDER, LockWatch],
   },
 ];
 
@@ -120,7 +120,7 @@ const PROVIDERS: Provider[] = [
     LockService,
     LockStrategies,
     LockStrategyProvider,
-    ReplaceableProvider,
+    STRATEGY_PROVIDER,
     LockWatch,
   ],
 })
@@ -135,7 +135,7 @@ export class LockModule
     @Inject(CHECKED_OPTIONS) private readonly options: LockModuleOptions,
     @Inject(LOCK_HOST) private readonly host: LockHost,
     @Inject(LockExecutor) private readonly executor: LockExecutor,
-    @Inject(LockStrategyProvider) private readonly strategies: LockStrategyProvider,
+    @Inject(STRATEGY_PROVIDER) private readonly strategies: LockStrategyProvider,
     @Inject(LockWatch) private readonly watch: LockWatch,
     @Inject(TRANSACTIONS) private readonly transactions: LazyTransactions | undefined,
     @Inject(ModulesContainer) private readonly modules: ModulesContainer,
@@ -253,6 +253,15 @@ export function executorOf(
   return new LockExecutor({ strategies, events, defaults, coordinator, instrumentation, order });
 }
 
+/** What an application provides in place of {@link LockStrategyProvider} may have nothing but the old method `select`. */
+function completeProvider(
+  given: LockStrategyProvider | Pick<LockStrategyProvider, 'select'>,
+  strategies: LockStrategies,
+): LockStrategyProvider {
+  if ('nameForResource' in given) return given;
+  return Object.assign(new LockStrategyProvider(strategies), { select: given.select.bind(given) });
+}
+
 function instancesOf(moduleRef: ModuleRef): Get {
   return <T>(token: unknown): T => {
     let instance: T | undefined;
@@ -281,7 +290,7 @@ export function nameOf(token: unknown): string {
 }
 
 function refuseSecondModule(modules: ModulesContainer): void {
-  // By a provider, because another copy of the package has a class of its own.
+  // Modules are recognised by a provider, because another copy of the package has another class `LockModule`.
   const count = [...modules.values()].filter(({ providers }) => providers.has(CHECKED_OPTIONS)).length;
   if (count < 2) return;
   throw new LockConfigurationError(

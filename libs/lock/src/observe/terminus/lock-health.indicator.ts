@@ -4,7 +4,7 @@ import { ModuleRef } from '@nestjs/core';
 import * as terminus from '@nestjs/terminus';
 import { readDuration } from '../../contracts/lock-call-options.js';
 import { LockBusyError } from '../../contracts/lock-error.js';
-import { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
+import { type LockStrategyProvider, STRATEGY_PROVIDER } from '../../core/lock-strategy.provider.js';
 import { exportOf, unfitPackage } from '../../contracts/optional-packages.js';
 import { type Settings } from '../../contracts/settings.js';
 
@@ -51,7 +51,7 @@ export class LockHealthIndicator {
    */
   constructor(
     @Inject(IndicatorService ?? ModuleRef) private readonly health: object,
-    @Inject(LockStrategyProvider) private readonly strategies: LockStrategyProvider,
+    @Inject(STRATEGY_PROVIDER) private readonly strategies: LockStrategyProvider,
   ) {
     if (IndicatorService === undefined && HealthCheckError === undefined) {
       throw unfitPackage(

@@ -1,10 +1,9 @@
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
+import { addOldMembers } from '../../contracts/old-aliases.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
 import type { DeprecatedStrategyOptions } from '../../contracts/old-members.js';
-import { without } from '../../deprecated/options.js';
-import { adaptBuiltIn } from '../../deprecated/strategies.js';
 import { MemoryLockStrategy } from './memory-lock.strategy.js';
 
 /** The options of {@link memoryLock}. */
@@ -13,27 +12,19 @@ export interface MemoryLockOptions extends DeprecatedStrategyOptions {
   readonly resources?: readonly string[];
 }
 
-/**
- * A lock in the memory of one application, without a store. Calls get it in order of arrival. The right choice for exactly one
- * server: two servers, or two applications in one process, don't exclude each other.
- *
- * @throws {LockConfigurationError} an option is unknown or has a wrong value.
- *
- * @publicApi
- */
-export function memoryLock(settings?: Settings<MemoryLockOptions>): LockStrategyFactory;
-/** The same without text, for `Parameters<…>`, which reads the last signature. */
-export function memoryLock(options?: MemoryLockOptions): LockStrategyFactory;
+/** The factory behind the public `memoryLock()`, which is in `entries/memory-lock.ts`. It takes today's options only. */
 export function memoryLock(settings: Settings<MemoryLockOptions> = {}): LockStrategyFactory {
-  const options = fromText<MemoryLockOptions>(settings, { resources: 'list', shutdownTimeout: 'duration' });
-  checkKnownOptions('memoryLock', without(options, 'shutdownTimeout'), OPTIONS);
+  const options = fromText<MemoryLockOptions>(settings, { resources: 'list' });
+  checkKnownOptions<CurrentOptions>('memoryLock', options, OPTIONS);
   const { resources = [] } = options;
   if (!Array.isArray(resources)) {
     throw new LockConfigurationError(
       `memoryLock: resources must be a list of first segments of keys, got ${String(resources)}.`,
     );
   }
-  return adaptBuiltIn('memoryLock', options, ({ strategy }) => new MemoryLockStrategy(strategy, resources));
+  return (nest) => addOldMembers(new MemoryLockStrategy(nest.strategy, resources), nest);
 }
 
-const OPTIONS: OptionNames<Omit<MemoryLockOptions, keyof DeprecatedStrategyOptions>> = { resources: true };
+type CurrentOptions = Omit<MemoryLockOptions, keyof DeprecatedStrategyOptions>;
+
+const OPTIONS: OptionNames<CurrentOptions> = { resources: true };

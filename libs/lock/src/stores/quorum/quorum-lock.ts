@@ -3,18 +3,11 @@ import type { RedisOptions } from 'ioredis';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
+import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-strategy.js';
+import { addOldMembers } from '../../contracts/old-aliases.js';
+import type { DeprecatedQuorumOptions, QuorumRedisClient } from '../../contracts/old-members.js';
 import { fromText, type SettingKinds, type Settings } from '../../contracts/settings.js';
 import { readStoreUrl, splitUrls } from '../store-url.js';
-import {
-  clientOfToken,
-  type DeprecatedQuorumOptions,
-  isNodeToken,
-  type QuorumRedisClient,
-  quorumTuningOf,
-  without,
-} from '../../deprecated/options.js';
-import { adaptBuiltIn } from '../../deprecated/strategies.js';
 import { optionsOf, readRedisOptions, type RedisSettings } from '../redis-server/redis-address.js';
 import type { QuorumNode } from './quorum.js';
 import { QuorumLockStrategy } from './quorum-lock.strategy.js';
@@ -92,30 +85,26 @@ export interface QuorumLockSettings extends Settings<
   readonly eviction?: QuorumLockOptions['eviction'] | (string & {});
 }
 
+/** Settings whose defaults fit nearly every application. */
+export interface QuorumTuning {
+  /** The range of a waiter's pause between two tries (milliseconds). */
+  readonly minPause: number;
+  readonly maxPause: number;
+  /** How far clocks may drift apart, as a share of the lease. */
+  readonly drift: number;
+}
+
 /**
- * A lock on most of several independent Redis masters: the Redlock algorithm, by the package `redlock`. It works while a
- * majority answers.
+ * The factory behind the public `quorumLock()`, which is in `entries/quorum.ts`. It takes today's options only.
  *
- * Waiters poll, in no order. There is no fencing token, because masters that don't talk to each other can't agree on one.
- * Two calls can hold the lock when masters forget it: give them persistence, or keep a crashed one down for one `ttl`.
- * For most applications `redisLock()` is the better choice.
- *
- * @example
- * ```ts
- * LockModule.forRoot({
- *   strategy: quorumLock({ nodes: ['redis://one:6379', 'redis://two:6379', 'redis://three:6379'] }),
- * });
- * ```
- *
- * @throws {LockConfigurationError} an option is unknown or has a wrong value.
- * @publicApi
+ * @param tune - returns what differs from the default tuning
  */
-export function quorumLock(settings: QuorumLockSettings): LockStrategyFactory;
-/** The same without text, for `Parameters<…>`, which reads the last signature. */
-export function quorumLock(options: QuorumLockOptions): LockStrategyFactory;
-export function quorumLock(settings: QuorumLockSettings): LockStrategyFactory {
+export function quorumLock(
+  settings: QuorumLockSettings,
+  tune?: (retryDelay: number) => Partial<QuorumTuning>,
+): LockStrategyFactory {
   const options = fromText(settings as Settings<QuorumLockOptions>, KINDS);
-  checkKnownOptions('quorumLock', without(options, 'shutdownTimeout', 'retryJitter', 'driftFactor'), OPTIONS);
+  checkKnownOptions<CurrentOptions>('quorumLock', options, OPTIONS);
   const { retryDelay = 100, nodeTimeout = 1_000, eviction = 'warn', resources = [] } = options;
   const nodes = listOf(options.nodes);
   if (nodes.length < 3 || nodes.length % 2 === 0) {
@@ -125,27 +114,30 @@ export function quorumLock(settings: QuorumLockSettings): LockStrategyFactory {
   if (!['warn', 'accept'].includes(eviction)) throw wrong('eviction', "'warn' or 'accept'");
   checkDuration('quorumLock', 'retryDelay', retryDelay, { least: 1, most: 60_000 });
   checkDuration('quorumLock', 'nodeTimeout', nodeTimeout, { least: 5, most: 60_000 });
-  const tuning = {
+  const tuning: QuorumTuning = {
     minPause: 0.5 * retryDelay,
     maxPause: 1.5 * retryDelay,
     drift: 0.01,
-    ...quorumTuningOf(options, retryDelay),
+    ...tune?.(retryDelay),
   };
-  return adaptBuiltIn('quorumLock', options, (nest) => {
+  return (nest) => {
     const masters = nodes.map((node, index) =>
       readNode(isNodeToken(node) ? (clientOfToken(node, nest) ?? null) : node, index, options),
     );
-    return new QuorumLockStrategy(nest.strategy, {
+    const built = new QuorumLockStrategy(nest.strategy, {
       nodes: masters,
       nodeTimeout,
       eviction,
       resources,
       ...tuning,
     });
-  });
+    return addOldMembers(built, nest);
+  };
 }
 
-const OPTIONS: OptionNames<Omit<QuorumLockOptions, keyof DeprecatedQuorumOptions>> = {
+type CurrentOptions = Omit<QuorumLockOptions, keyof DeprecatedQuorumOptions>;
+
+const OPTIONS: OptionNames<CurrentOptions> = {
   nodes: true,
   options: true,
   eviction: true,
@@ -159,8 +151,6 @@ const KINDS: SettingKinds<QuorumLockOptions> = {
   retryDelay: 'duration',
   nodeTimeout: 'duration',
   resources: 'list',
-  shutdownTimeout: 'duration',
-  retryJitter: 'duration',
 };
 
 function listOf(nodes: unknown): readonly unknown[] {
@@ -179,7 +169,7 @@ function readNode(node: unknown, index: number, shared: QuorumLockOptions): Quor
   const { prefix = 'quorum-lock:' } = shared;
   if (typeof node === 'string' || node === undefined || node instanceof URL) {
     const url = readStoreUrl(`quorumLock: ${name}`, node, ['redis']);
-    // Processes of earlier releases use the query's prefix, too.
+    // A `keyPrefix` in the URL's query wins over the option, as in earlier releases. Otherwise they would lock other keys.
     return {
       options: readRedisOptions('quorumLock: options', shared.options, url),
       prefix: optionsOf(url).keyPrefix ?? prefix,
@@ -196,6 +186,22 @@ function readNode(node: unknown, index: number, shared: QuorumLockOptions): Quor
   if (!('options' in node)) return { options: readRedisOptions(`quorumLock: ${name}`, node), prefix };
   const url = 'url' in node ? readStoreUrl(`quorumLock: ${name}.url`, node.url, ['redis']) : undefined;
   return { options: readRedisOptions(`quorumLock: ${name}.options`, node.options, url), prefix };
+}
+
+/** Whether a node of the quorum is the injection token of a client. */
+function isNodeToken(node: unknown): boolean {
+  if (typeof node === 'string') return node !== '' && !node.includes('://');
+  return typeof node === 'symbol' || typeof node === 'function';
+}
+
+/** The client of an injection token, or undefined. Nest's error is dropped, because the token may be a mistyped URL with a password. */
+function clientOfToken(token: unknown, nest: StrategyContext): QuorumRedisClient | undefined {
+  try {
+    const client = nest.get<QuorumRedisClient>(token);
+    return typeof client.duplicate === 'function' ? client : undefined;
+  } catch {
+    return undefined;
+  }
 }
 
 function wrong(option: string, expected: string): LockConfigurationError {

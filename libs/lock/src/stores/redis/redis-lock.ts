@@ -2,10 +2,10 @@ import type { RedisOptions } from 'ioredis';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-strategy.js';
+import { addOldMembers } from '../../contracts/old-aliases.js';
+import type { DeprecatedRedisOptions } from '../../contracts/old-members.js';
 import { fromText, type SettingKinds, type Settings } from '../../contracts/settings.js';
 import { readStoreUrl } from '../store-url.js';
-import { currentRedisOptions, type DeprecatedRedisOptions } from '../../deprecated/options.js';
-import { adaptBuiltIn } from '../../deprecated/strategies.js';
 import { readRedisOptions, type CurrentOptions, type RedisSettings } from '../redis-server/redis-address.js';
 import {
   isRedisClient,
@@ -112,32 +112,18 @@ const KINDS: SettingKinds<RedisLockOptions> = {
   bypass: 'number',
   replicas: 'number',
   resources: 'list',
-  shutdownTimeout: 'duration',
 };
 
 /**
  * Each grant uses up a fencing token per call that it may serve, and tokens must not run ahead of the microseconds of Redis' clock.
  * So this allows 15,000 grants of one lock a second.
  */
-const MAX_BYPASS = 64;
+export const MAX_BYPASS = 64;
 const MAX_REPLICAS = 100;
 
-/**
- * A lock for any number of servers. Calls get it in order of arrival, and each release wakes the next one by a message.
- * Needs Redis 6 or later and the package `ioredis`.
- *
- * @throws {LockConfigurationError} an option has a wrong value.
- * @publicApi
- */
-export function redisLock(settings: RedisLockSettings): LockStrategyFactory;
-/** The same without text, for `Parameters<…>`, which reads the last signature. */
-export function redisLock(options: RedisLockOptions): LockStrategyFactory;
+/** The factory behind the public `redisLock()`, which is in `entries/redis.ts`. It takes today's options only. */
 export function redisLock(settings: RedisLockSettings): LockStrategyFactory {
   const options = fromText(settings as Settings<RedisLockOptions>, KINDS);
-  return adaptBuiltIn('redisLock', options, factoryOf(currentRedisOptions(options, MAX_BYPASS)));
-}
-
-function factoryOf(options: RedisLockOptions): LockStrategyFactory {
   check(options);
   const {
     prefix = 'lock:',
@@ -162,7 +148,7 @@ function factoryOf(options: RedisLockOptions): LockStrategyFactory {
       );
     }
     const { strategy } = nest;
-    return new RedisLockStrategy({
+    const built = new RedisLockStrategy({
       ...redis,
       strategy,
       prefix,
@@ -172,6 +158,7 @@ function factoryOf(options: RedisLockOptions): LockStrategyFactory {
       afterRestart,
       eviction,
     });
+    return addOldMembers(built, nest);
   };
 }
 

@@ -1,9 +1,9 @@
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
+import { addOldMembers } from '../../contracts/old-aliases.js';
 import { fromText, type Settings, unquoted } from '../../contracts/settings.js';
 import { readStoreUrl } from '../store-url.js';
-import { adaptBuiltIn } from '../../deprecated/strategies.js';
 import { LEASE_OPTIONS, type LeaseLockOptions, leaseSettingsOf } from '../leases/lease-lock.js';
 import { LeaseStrategy } from '../leases/lease-strategy.js';
 import type { SqlDriver } from './drivers/driver.js';
@@ -76,7 +76,8 @@ export function sqlLock(given: Settings<SqlLockOptions>): LockStrategyFactory {
   if (schema !== undefined && (typeof schema !== 'string' || !/^[^\0$]+$/.test(schema))) {
     throw wrong("schema must be a name without $, like 'public'");
   }
-  return adaptBuiltIn('sqlLock', {}, ({ strategy }) => {
+  return (nest) => {
+    const { strategy } = nest;
     const store = new SqlStore(driver, {
       strategy,
       schema,
@@ -84,8 +85,8 @@ export function sqlLock(given: Settings<SqlLockOptions>): LockStrategyFactory {
       timeout,
       maxPause: polling.maxPause,
     });
-    return new LeaseStrategy(strategy, store, polling);
-  });
+    return addOldMembers(new LeaseStrategy(strategy, store, polling), nest);
+  };
 }
 
 const KINDS = new Map<string, 'postgres' | 'mysql'>([

@@ -10,7 +10,7 @@ import { getEventListeners } from 'node:events';
 import { closeSync, openSync, readFileSync, unlinkSync, writeFileSync } from 'node:fs';
 import { monitorEventLoopDelay } from 'node:perf_hooks';
 import type { LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
-import { adaptOwnStrategy } from '../../deprecated/strategies.js';
+import { completeStrategy } from '../../core/own-strategy.js';
 import {
   Contender,
   type ContenderAnswers,
@@ -126,7 +126,7 @@ class ContenderHost {
 
   static async open(recipe: StrategyRecipe): Promise<ContenderHost> {
     const setup = await prepare(recipe);
-    const strategy = adaptOwnStrategy(setup.factory(contextOf(setup, 'contract')));
+    const strategy = completeStrategy(setup.factory(contextOf(setup, 'contract')));
     await strategy.connect?.();
     return new ContenderHost(strategy, setup);
   }

@@ -6,7 +6,7 @@ import { LockTransactions, type TransactionRequest } from '../../contracts/lock-
 import { LockService } from '../../core/calls/lock.service.js';
 import { DistributedLock } from '../../core/method/distributed-lock.decorator.js';
 import { DEFAULT_STRATEGY, LockStrategyProvider } from '../../core/lock-strategy.provider.js';
-import { isDrainedAtShutDown } from '../../deprecated/strategies.js';
+import { isDrainedAtShutDown } from '../../core/own-strategy.js';
 import { gate } from './checks.js';
 import { prepare, type StrategyRecipe } from './strategy-under-test.js';
 

@@ -10,7 +10,7 @@
 import { Module, type DynamicModule } from '@nestjs/common';
 import { strategyFactories, type LockModuleOptions } from '../../nest/module/lock-module-options.js';
 import { LockModule, CHECKED_OPTIONS } from '../../nest/module/lock.module.js';
-import { LockStrategies } from '../../deprecated/strategy-provider.js';
+import { LockStrategies } from '../../core/lock-strategy.provider.js';
 import type { LockStrategy, StrategyContext } from '../../contracts/lock-strategy.js';
 import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import { setHost, UNLOCKED } from '../../core/method/lock-host.js';

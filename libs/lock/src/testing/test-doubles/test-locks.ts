@@ -7,13 +7,40 @@ import {
 } from '../../contracts/lock-strategy.js';
 import { LockBusyError, LockUnavailableError } from '../../contracts/lock-error.js';
 import { DEFAULT_STRATEGY } from '../../core/lock-strategy.provider.js';
-import { DeprecatedTestLocks } from '../../deprecated/test-locks.js';
 import { MemoryLockStrategy } from '../../stores/memory/memory-lock.strategy.js';
 
 /** What happened to a lock in a test. */
 export interface TestLockEntry {
   readonly what: 'acquired' | 'busy' | 'unavailable' | 'lost' | 'released';
   readonly key: string;
+}
+
+/** Aliases of the methods of `TestLocks`, under their names of the first release. */
+abstract class DeprecatedTestLocks {
+  abstract makeBusy(key?: string): void;
+  abstract makeUnavailable(key?: string): void;
+  abstract makeFree(key?: string): void;
+  abstract makeLost(key: string): Promise<void>;
+
+  /** @deprecated Use `makeBusy`. */
+  beBusy(key?: string): void {
+    this.makeBusy(key);
+  }
+
+  /** @deprecated Use `makeUnavailable`. */
+  beUnavailable(key?: string): void {
+    this.makeUnavailable(key);
+  }
+
+  /** @deprecated Use `makeFree`. */
+  beFree(key?: string): void {
+    this.makeFree(key);
+  }
+
+  /** @deprecated Use `makeLost`. */
+  loseNow(key: string): Promise<void> {
+    return this.makeLost(key);
+  }
 }
 
 /**

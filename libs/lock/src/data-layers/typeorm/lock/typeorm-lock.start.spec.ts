@@ -4,8 +4,7 @@ import { DataSource } from 'typeorm';
 import { contextOf } from 'test/support/typeorm/lock-data-source';
 import { outcome, wish } from 'test/support/typeorm/lock-bench';
 import { Order, Stock } from 'test/support/typeorm/stock.entity';
-import { typeormLock, type TypeormLockOptions } from './typeorm-lock.js';
-import { typeormTransactions } from '../typeorm-transactions.factory.js';
+import { typeormLock, type TypeormLockOptions, typeormTransactions } from '../../../entries/typeorm.js';
 
 /** In milliseconds; more than a timer of Node takes, which would fire at once. */
 const DAYS_30 = 2_592_000_000;

@@ -7,45 +7,27 @@ import { checkDuration } from '../../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import type { LockStrategyFactory } from '../../../contracts/lock-strategy.js';
 import { exportOf, unfitPackage } from '../../../contracts/optional-packages.js';
+import { addOldMembers } from '../../../contracts/old-aliases.js';
 import { fromText, type SettingKinds, type Settings } from '../../../contracts/settings.js';
-import { without } from '../../../deprecated/options.js';
-import { adaptBuiltIn } from '../../../deprecated/strategies.js';
-import { adaptTypeormLock } from '../../../deprecated/typeorm/managers.js';
-import {
-  type DeprecatedTypeormOptions,
-  type MappedResource,
-  OLD_TYPEORM_KINDS,
-  OLD_TYPEORM_OPTIONS,
-  rowMappingOf,
-  tuningOf,
-} from '../../../deprecated/typeorm/options.js';
+import { type DatabaseTuning, DEFAULT_TUNING } from '../connections/database-tuning.js';
+import type { DeprecatedTypeormOptions, MappedResource } from '../old-options.js';
+import type { RowMapping } from '../rows/mapped-rows.js';
 import { TypeormLockStrategy } from './typeorm-lock.strategy.js';
 
 /**
- * A pessimistic lock in the application's own database: a transaction that takes the lock, runs the method, commits. Every
- * query of the method joins it, and the lock ends with the transaction, never before.
+ * The factory behind the public `typeormLock()`, which is in `entries/typeorm.ts`. It takes today's options only.
  *
- * Needs the migration {@link InstallDistributedLock1798156800000}, and PostgreSQL, MySQL or MariaDB. The isolation level is READ
- * COMMITTED: under a stricter one the method would read data from before its wait.
- *
- * @throws {LockConfigurationError} an option has a value that can't work, or TypeORM is too old.
- *
- * @example
- * ```ts
- * LockModule.forRoot({ strategy: typeormLock({ resources: { stock: Stock } }) })
- * ```
- *
- * @publicApi
+ * @param mappingOf - says which row a value of `resources` locks
  */
-export function typeormLock(settings?: TypeormLockSettings): LockStrategyFactory;
-/** The same without text, for `Parameters<…>`, which reads the last signature. */
-export function typeormLock(options?: TypeormLockOptions): LockStrategyFactory;
-export function typeormLock(settings: TypeormLockSettings = {}): LockStrategyFactory {
+export function typeormLock(
+  settings: TypeormLockSettings = {},
+  tuning: DatabaseTuning = DEFAULT_TUNING,
+  mappingOf: (entity: EntityTarget<ObjectLiteral>, resource: string) => RowMapping = (entity) => ({ entity }),
+): LockStrategyFactory {
   checkTypeorm('typeormLock()');
   const options = fromText(settings as Settings<TypeormLockOptions>, KINDS);
-  checkKnownOptions('typeormLock', without(options, ...OLD_TYPEORM_OPTIONS), OPTIONS);
-  const { resources = {}, maxConnections, connectTimeout = 1_000, currentManager } = options;
-  const { connectionWaitTime = 15_000 } = options;
+  checkKnownOptions<CurrentOptions>('typeormLock', options, OPTIONS);
+  const { resources = {}, maxConnections, connectTimeout = 1_000, connectionWaitTime = 15_000 } = options;
   if (maxConnections !== undefined && !(Number.isInteger(maxConnections) && maxConnections >= 1)) {
     throw new LockConfigurationError(
       `typeormLock: maxConnections must be a whole number from 1, got ${String(maxConnections)}.`,
@@ -55,9 +37,8 @@ export function typeormLock(settings: TypeormLockSettings = {}): LockStrategyFac
   checkDuration('typeormLock', 'connectionWaitTime', connectionWaitTime, { infinite: true });
   checkResources(resources);
   const mappings = Object.entries(resources).map(
-    ([name, mapped]) => [name, rowMappingOf(name, mapped)] as const,
+    ([name, mapped]) => [name, mappingOf(mapped, name)] as const,
   );
-  const tuning = tuningOf('typeormLock', options);
   const resolved = {
     ...options,
     resources: Object.fromEntries(mappings),
@@ -65,12 +46,9 @@ export function typeormLock(settings: TypeormLockSettings = {}): LockStrategyFac
     connectionWaitTime,
     tuning,
   };
-  return adaptBuiltIn('typeormLock', options, (nest) =>
-    adaptTypeormLock(new TypeormLockStrategy(nest, resolved), currentManager),
-  );
+  return (nest) => addOldMembers(new TypeormLockStrategy(nest, resolved), nest);
 }
 
-/** Other strategies take a list of names here. An entity can't be told from such a name. */
 /** @throws {LockConfigurationError} a package is from before TypeORM 0.3, which brought data sources. */
 export function checkTypeorm(user: string): void {
   const fault = 'the installed one has no data sources';
@@ -79,6 +57,7 @@ export function checkTypeorm(user: string): void {
     throw unfitPackage(user, '@nestjs/typeorm', fault);
 }
 
+/** Refuses a list of names, which other strategies take as `resources`. This one needs the entity of each name. */
 function checkResources(resources: unknown): void {
   if (
     typeof resources === 'object' &&
@@ -138,7 +117,9 @@ export interface TypeormLockSettings extends Settings<Omit<TypeormLockOptions, '
   readonly resources?: Readonly<Record<string, EntityTarget<ObjectLiteral> | MappedResource>>;
 }
 
-const OPTIONS: OptionNames<Omit<TypeormLockOptions, keyof DeprecatedTypeormOptions>> = {
+type CurrentOptions = Omit<TypeormLockOptions, keyof DeprecatedTypeormOptions>;
+
+const OPTIONS: OptionNames<CurrentOptions> = {
   dataSource: true,
   resources: true,
   maxConnections: true,
@@ -150,5 +131,4 @@ const KINDS: SettingKinds<TypeormLockOptions> = {
   maxConnections: 'number',
   connectTimeout: 'duration',
   connectionWaitTime: 'duration',
-  ...OLD_TYPEORM_KINDS,
 };

@@ -1,7 +1,8 @@
+/* What `new DistributedLockInterceptor(options)` of the first release throws. No other form of the interceptor runs this file. */
 import { type ExecutionContext, HttpException, Logger } from '@nestjs/common';
-import { LockError, type LockErrorCode } from '../contracts/lock-error.js';
-import { type HttpResponse, nodeResponse } from '../nest/http/http-response.js';
-import { answerTo, type LockHttpOptions } from '../nest/http/lock-http-answers.js';
+import { LockError, type LockErrorCode } from '../../contracts/lock-error.js';
+import { type HttpResponse, nodeResponse } from './http-response.js';
+import { answerTo, type LockHttpOptions } from './lock-http-answers.js';
 
 /** @deprecated The body of a {@link LockHttpException}. Read `code` and `key` of the `LockError`. */
 export interface LockHttpAnswer {
@@ -62,7 +63,7 @@ export function httpExceptionOf(
 
 const warned = new WeakSet<object>();
 
-/** `instanceof`, with one warning for a filter that waits for the exception while a `LockError` passes. */
+/** `instanceof`. It warns once if the error is a `LockError`, because a filter for the old exception then misses it. */
 function isInstance(type: { readonly name: string }, error: unknown): boolean {
   if (error instanceof LockError && !warned.has(type)) {
     warned.add(type);

@@ -1,0 +1,21 @@
+/* Part of the main entry. */
+import type { LockStrategyFactory } from '../contracts/lock-strategy.js';
+import { hasOldOption } from '../contracts/old-members.js';
+import type { Settings } from '../contracts/settings.js';
+import { OLD_MEMORY_OPTIONS, oldMemoryLock } from '../deprecated/memory.js';
+import { memoryLock as currentMemoryLock, type MemoryLockOptions } from '../stores/memory/index.js';
+
+/**
+ * A lock in the memory of one application, without a store. Calls get it in order of arrival. The right choice for exactly one
+ * server: two servers, or two applications in one process, don't exclude each other.
+ *
+ * @throws {LockConfigurationError} an option is unknown or has a wrong value.
+ *
+ * @publicApi
+ */
+export function memoryLock(settings?: Settings<MemoryLockOptions>): LockStrategyFactory;
+/** The same without text, for `Parameters<…>`, which reads the last signature. */
+export function memoryLock(options?: MemoryLockOptions): LockStrategyFactory;
+export function memoryLock(settings: Settings<MemoryLockOptions> = {}): LockStrategyFactory {
+  return hasOldOption(settings, OLD_MEMORY_OPTIONS) ? oldMemoryLock(settings) : currentMemoryLock(settings);
+}
