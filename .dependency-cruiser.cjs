@@ -48,13 +48,6 @@ const FOLDERS = {
   index: { imports: ['core', 'stores/leases', 'stores/memory', 'nest', 'deprecated', 'entries/memory-lock'] },
 };
 
-/** Arrows that still point upwards, by the folder that they start in. */
-const UPWARDS = {
-  transactions: ['data-layers/clients'],
-  'data-layers/clients': ['core'],
-  'data-layers/cls': [],
-};
-
 /** Packages that are always installed with the library. */
 const ALWAYS_THERE = ['acorn', 'rxjs', 'reflect-metadata', '@nestjs/common', '@nestjs/core'];
 
@@ -76,7 +69,7 @@ const floors = Object.entries(FOLDERS).flatMap(([folder, { imports = [], package
       from,
       to: {
         path: SRC,
-        pathNot: inside([folder, 'contracts', ...imports, ...(UPWARDS[folder] ?? [])]),
+        pathNot: inside([folder, 'contracts', ...imports]),
       },
     },
     {

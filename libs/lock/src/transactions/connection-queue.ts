@@ -1,3 +1,4 @@
+import type { Statement } from '../contracts/database-client.js';
 import { isSavepointStatement } from '../sql/statements.js';
 import { holderAround, nodesOf, type Frame, type TreeNode, type Wait } from '../core/tree/frames.js';
 import { Level } from './level.js';
@@ -12,7 +13,8 @@ export interface ConnectionRequest {
   readonly purpose: 'read' | 'write' | 'lock' | 'begin' | 'manual begin' | 'release' | 'undo' | 'first';
   readonly level: Level;
   readonly frame: Frame | undefined;
-  readonly sql: string;
+  /** Only of a read or write. */
+  readonly statement?: Statement;
 }
 
 /** A request while it has the connection. Queries inside it, such as those of a subscriber, don't wait for it. */
@@ -134,14 +136,14 @@ export class ConnectionQueue {
   /** Notes which savepoints can't be rolled back any more without harm to the code that sends this query. */
   noteQuery(request: ConnectionRequest): void {
     if (this.top === this.root) return;
-    if (request.purpose === 'write') this.top.noteWrite(request.level, request.sql);
+    if (request.purpose === 'write') this.top.noteWrite(request.level, request.statement ?? '');
     else this.noteRead(request);
   }
 
   /** Whether a write goes to a table in which code that goes on has read what a query runner has rolled back since. */
-  hasReadUndone(sql: string): boolean {
+  hasReadUndone(statement: Statement): boolean {
     return this.doubtfulReads.some(
-      ([reader, { merged }]) => merged.isUndone && !reader.isUndone && merged.showsWritesTo(sql),
+      ([reader, { merged }]) => merged.isUndone && !reader.isUndone && merged.showsWritesTo(statement),
     );
   }
 
@@ -150,11 +152,11 @@ export class ConnectionQueue {
   }
 
   private noteRead(request: ConnectionRequest): void {
-    const { level: reader, sql } = request;
+    const { level: reader, statement = '' } = request;
     const seen = this.seenBy(request);
     for (const level of this.savepoints) {
       if (seen.includes(level)) level.noteDependent(reader);
-      else if (!reader.isInside(level) && level.showsWritesTo(sql)) this.noteDoubt(reader, level);
+      else if (!reader.isInside(level) && level.showsWritesTo(statement)) this.noteDoubt(reader, level);
     }
   }
 
@@ -165,10 +167,10 @@ export class ConnectionQueue {
   }
 
   /** The savepoints of other code whose writes a read can see. */
-  private seenBy({ level: reader, sql, frame }: ConnectionRequest): readonly Level[] {
+  private seenBy({ level: reader, statement = '', frame }: ConnectionRequest): readonly Level[] {
     const isOwn = (level: Level): boolean =>
       reader.isInside(level) || (level.isManual && level.call === holderAround(frame));
-    return this.savepoints.filter((level) => !isOwn(level) && level.showsWritesTo(sql));
+    return this.savepoints.filter((level) => !isOwn(level) && level.showsWritesTo(statement));
   }
 
   private hasRight(request: ConnectionRequest): boolean {
@@ -222,13 +224,14 @@ export class ConnectionQueue {
 
   /** Milliseconds for which the newest savepoint must be idle before a request enters it. */
   private patienceOf(request: ConnectionRequest): number {
-    const { purpose, sql } = request;
+    const { purpose, statement } = request;
     const { isManual, hasGuests } = this.top;
-    if (purpose === 'release' || isSavepointStatement(sql)) return Infinity;
+    if (purpose === 'release' || (typeof statement === 'string' && isSavepointStatement(statement)))
+      return Infinity;
     if (purpose === 'read' && this.seenBy(request).length === 0) return 0;
     if (purpose === 'manual begin' || !(isManual || isQuery(purpose))) return SAVEPOINT_PATIENCE_MS;
     if (hasGuests) return 0;
-    return isManual ? BY_HAND_PATIENCE_MS : QUERY_PATIENCE_MS;
+    return isManual ? MANUAL_PATIENCE_MS : QUERY_PATIENCE_MS;
   }
 }
 
@@ -243,7 +246,7 @@ function isQuery(purpose: ConnectionRequest['purpose']): boolean {
 const LOOK_INTERVAL_MS = 5;
 
 /** Short, because the code around a savepoint that was begun by hand usually belongs to it. */
-const BY_HAND_PATIENCE_MS = 20;
+const MANUAL_PATIENCE_MS = 20;
 
 const QUERY_PATIENCE_MS = 1_000;
 

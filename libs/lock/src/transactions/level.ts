@@ -1,6 +1,7 @@
-import { mayRead, tableWrittenBy } from '../sql/statements.js';
+import type { Statement } from '../contracts/database-client.js';
 import type { CallNode, TreeNode, Wait } from '../core/tree/frames.js';
 import { Latch } from '../core/tree/waits.js';
+import { mayReadFrom, tablesWrittenBy } from './effects.js';
 
 /**
  * A transaction, or a savepoint in it. Its `parent` is the level whose code began it. Its `host` is the level that had the
@@ -73,8 +74,8 @@ export class Level implements TreeNode {
     return this === other || this.parent?.isInside(other) === true;
   }
 
-  noteWrite(by: Level, sql: string): void {
-    (this.tables ??= new Set()).add(tableWrittenBy(sql));
+  noteWrite(by: Level, statement: Statement): void {
+    for (const table of tablesWrittenBy(statement)) (this.tables ??= new Set()).add(table);
     this.noteDependent(by);
   }
 
@@ -83,8 +84,8 @@ export class Level implements TreeNode {
   }
 
   /** Whether a read can see what was written here. */
-  showsWritesTo(sql: string): boolean {
-    return [...(this.tables ?? [])].some((table) => table === undefined || mayRead(sql, table));
+  showsWritesTo(statement: Statement): boolean {
+    return [...(this.tables ?? [])].some((table) => table === undefined || mayReadFrom(statement, table));
   }
 
   /** The savepoint was released, so its work is part of its host. */

@@ -1,13 +1,15 @@
+import type { Effects, Statement } from '../contracts/database-client.js';
 import { LockConfigurationError } from '../contracts/lock-error.js';
 import { mayRead, withCurrentRows } from '../sql/statements.js';
 import { MIN_PURGE_AGE_MS, type Fence } from '../sql/fence.js';
 import type { LockTable } from '../sql/lock-table.js';
 import { quote } from '../sql/mysql-family/mysql-family.js';
+import { rowsOf } from '../sql/rows.js';
 import type { StatementResult } from '../sql/script.js';
 import { currentFrame, nodesOf } from '../core/tree/frames.js';
 import type { Transaction } from './transaction.js';
 import { callsAround, type HoldingCall } from '../core/calls/calls-around.js';
-import { rowsOf } from '../data-layers/clients/clients.js';
+import { mayReadFrom } from './effects.js';
 
 type Rows = StatementResult['rows'];
 
@@ -16,8 +18,8 @@ export interface FenceTable {
   readonly table: LockTable;
   /** Sends a query as it is. */
   read(sql: string): Promise<Rows>;
-  /** Answers the row of `SqlDatabase.fence`. */
-  write(fence: Fence): Promise<Rows[number] | undefined>;
+  /** Answers the row of `SqlDatabase.fence` for each. */
+  write(fences: readonly Fence[]): Promise<Rows>;
 }
 
 /**
@@ -76,7 +78,7 @@ export class Snapshot {
       // In an older transaction, the row of another holder may have come and gone.
       const mayBePurged = performance.now() - this.transaction.begunAt >= MIN_PURGE_AGE_MS;
       // A locking read of a missing row would lock its gap, and the inserts of two new keys would deadlock.
-      return !mayBePurged && Number((await fences.write({ ...fence, token: 0 }))?.['seen']) === 0;
+      return !mayBePurged && Number((await fences.write([{ ...fence, token: 0 }]))[0]?.['seen']) === 0;
     }
     // An earlier call of this transaction has written the row, which hides what the snapshot had.
     if (Number(old['token']) >= fence.token) return false;
@@ -100,10 +102,23 @@ export class Snapshot {
     const holders = this.isOld ? this.laterHolders : [];
     if (holders.length === 0) return sql;
     const current = withCurrentRows(sql);
-    const view = /\bSELECT\b/i.test(sql) ? this.closedViews.find((name) => mayRead(sql, name)) : undefined;
-    if (view !== undefined) this.refuseIfOvertaken(holders, `the view ${view}`);
+    if (/\bSELECT\b/i.test(sql)) this.checkViews(holders, sql);
     if (current !== sql && !this.showsSql) this.refuseIfOvertaken(holders, 'through Prisma');
     return current;
+  }
+
+  /** The same for an operation without SQL, which can only be refused. */
+  admitEffects(effects: Effects): void {
+    if (effects.reads.length === 0) return;
+    this.isTaken = true;
+    if (!this.isOld) return;
+    this.checkViews(this.laterHolders, effects);
+    this.refuseIfOvertaken(this.laterHolders, 'through Prisma');
+  }
+
+  private checkViews(holders: readonly HoldingCall[], read: Statement): void {
+    const view = this.closedViews.find((name) => mayReadFrom(read, name));
+    if (view !== undefined) this.refuseIfOvertaken(holders, `the view ${view}`);
   }
 
   private refuseIfOvertaken(holders: readonly HoldingCall[], what: string): void {

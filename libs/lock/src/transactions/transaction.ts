@@ -3,14 +3,17 @@
  *
  * - A `Transaction` waits for the work that has begun in it, and decides what becomes of later work (this file).
  * - A **level** is a transaction or one of its savepoints (`level.ts`). The newest has the connection (`connection-queue.ts`).
- * - A **link** connects a transaction to the data layer that has its connection (`link.ts`).
+ * - A **link** connects a transaction to the data layer that has its connection (`link.ts`). Its **source** is the data source or
+ *   transaction host that it was begun on (`transaction-source.ts`).
+ * - Each query of the application passes the **gate** of its transaction (`query-gate.ts`).
+ * - A **fence** is a lock's token in the lock table. It makes the database refuse a holder that has lost its lock (`fences.ts`).
  * - `coordinator.ts` and `transactions-of-call.ts` begin and end transactions for the calls of `core/`.
  */
 import { setMaxListeners } from 'node:events';
 import { setImmediate } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
 import { LockConfigurationError, LockLostError, LockNotOwnedError } from '../contracts/lock-error.js';
-import { isRead } from '../sql/statements.js';
+import type { Statement } from '../contracts/database-client.js';
 import { ConnectionQueue, Slot, type ConnectionRequest } from './connection-queue.js';
 import {
   currentFrame,
@@ -26,6 +29,7 @@ import {
 import { isHoldingCall, type HoldingCall } from '../core/calls/calls-around.js';
 import type { Hold } from '../core/tree/hold.js';
 import type { Outcome, ScopeFrame, TransactionScope } from '../core/tree/transaction-scope.js';
+import { onlyReads } from './effects.js';
 import { Level } from './level.js';
 import type { Link } from './link.js';
 import type { TransactionSource } from './transaction-source.js';
@@ -195,19 +199,19 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Runs one query of the application when the connection is free. After the commit, it runs `outside`. After a rollback, a read
-   * does so too, and a write is refused.
+   * Runs a query that has passed the gate, when the connection is free. After the commit, it runs `outside`. After a rollback, a
+   * read does so too, and a write is refused.
    */
   query<T>(
-    sql: string,
+    statement: Statement,
     inside: (slot: Slot) => Promise<T>,
     outside: () => Promise<T>,
     level = this.level,
   ): Promise<T> {
-    const purpose = isRead(sql) ? 'read' : 'write';
-    const request: ConnectionRequest = { purpose, level, sql, frame: currentFrame() };
+    const purpose = onlyReads(statement) ? 'read' : 'write';
+    const request: ConnectionRequest = { purpose, level, statement, frame: currentFrame() };
     const noted = (slot: Slot): Promise<T> => {
-      if (purpose === 'write' && this.queue.hasReadUndone(sql)) {
+      if (purpose === 'write' && this.queue.hasReadUndone(statement)) {
         this.fail(
           this.misuse(
             'it read a table whose changes a query runner then rolled back, and wrote there. Use dataSource.transaction(…) in place of ' +
@@ -231,12 +235,17 @@ export class Transaction implements TransactionScope {
     const { level } = this;
     if (level.isUndone) throw this.refusal();
     this.waitForRunningCalls(true);
-    this.queue.noteQuery({ purpose: 'write', level, frame: undefined, sql: '' });
+    this.queue.noteQuery({
+      purpose: 'write',
+      level,
+      frame: undefined,
+      statement: { reads: [], writes: 'unknown' },
+    });
   }
 
   /** Sends statements of the library, such as those that take a lock, like a query of the running code. */
   sendInTurn<T>(send: () => Promise<T>): Promise<T> {
-    const request: ConnectionRequest = { purpose: 'lock', level: this.level, frame: currentFrame(), sql: '' };
+    const request: ConnectionRequest = { purpose: 'lock', level: this.level, frame: currentFrame() };
     return this.serve(request, send, () => Promise.reject(this.refusal()));
   }
 
@@ -246,7 +255,6 @@ export class Transaction implements TransactionScope {
       purpose: 'first',
       level: this.root,
       frame: undefined,
-      sql: '',
     };
     return this.serve(request, send, () => Promise.reject(this.refusal()));
   }
@@ -320,9 +328,7 @@ export class Transaction implements TransactionScope {
       return savepoint;
     };
     const purpose = isManual ? 'manual begin' : 'begin';
-    return this.serve<Level | undefined>({ purpose, level, frame, sql: '' }, begin, () =>
-      Promise.resolve(undefined),
-    );
+    return this.serve<Level | undefined>({ purpose, level, frame }, begin, () => Promise.resolve(undefined));
   }
 
   /** Releases a savepoint, after the queries and savepoints that have begun in it. */
@@ -335,7 +341,7 @@ export class Transaction implements TransactionScope {
       level.keep();
       this.pop(level);
     };
-    const request: ConnectionRequest = { purpose: 'release', level, frame: currentFrame(), sql: '' };
+    const request: ConnectionRequest = { purpose: 'release', level, frame: currentFrame() };
     await this.serve(request, release, () => Promise.reject(this.refusal()));
   }
 
@@ -350,7 +356,7 @@ export class Transaction implements TransactionScope {
       await this.link.send?.(`SAVEPOINT ${level.name}`);
       level.passOn();
     };
-    const request: ConnectionRequest = { purpose: 'release', level, frame: currentFrame(), sql: '' };
+    const request: ConnectionRequest = { purpose: 'release', level, frame: currentFrame() };
     await this.serve(request, restart, () => Promise.reject(this.refusal()));
   }
 
@@ -376,7 +382,7 @@ export class Transaction implements TransactionScope {
       if (this.queue.wasReadBeside(level)) warnOfRead(this.name);
       this.link.savepointUndone?.();
     };
-    const request: ConnectionRequest = { purpose: 'undo', level, frame: currentFrame(), sql: '' };
+    const request: ConnectionRequest = { purpose: 'undo', level, frame: currentFrame() };
     const undoOrFail = (): Promise<void> => undo().catch((error: unknown) => this.fail(error as Error));
     await this.serve(request, undoOrFail, () => Promise.resolve());
   }

@@ -1,7 +1,6 @@
 import { ModulesContainer } from '@nestjs/core';
 import * as transactional from '@nestjs-cls/transactional';
-import type { Query } from '../clients/clients.js';
-import { isTransactionHost, type TransactionHost } from './patches.js';
+import type { RawQuery } from '../../contracts/database-client.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -14,6 +13,7 @@ import {
 import { exportOf, unfitPackage } from '../../contracts/optional-packages.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
 import { FencedHost } from './fenced-host.js';
+import { isTransactionHost, type TransactionHost } from './private-members.js';
 
 /** The options of {@link clsTransactions}. */
 export interface ClsTransactionsOptions {
@@ -66,7 +66,7 @@ class ClsTransactions extends LockTransactions {
   constructor(
     private readonly nest: StrategyContext,
     private readonly waitTime: number,
-    private readonly query: Query | undefined,
+    private readonly query: RawQuery | undefined,
   ) {
     super();
     try {

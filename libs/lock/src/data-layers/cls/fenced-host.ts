@@ -1,45 +1,33 @@
 import { setTimeout as pause } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
-import { type Client, clientOf, type Query, rowsOf } from '../clients/clients.js';
-import { confirmFences } from '../../transactions/old-fences.js';
-import { endingRefused } from '../../transactions/reports.js';
-import { ROUTES, type Router } from '../clients/routed-clients.js';
-import type { FenceTable } from '../../transactions/snapshot.js';
-import { HostLink, OWN_STATEMENT, type TransactionHost, type PatchedHost, patchHost } from './patches.js';
-import { endingStatementOf } from '../../sql/statements.js';
-import { keysOf, type TransactionFence, type TransactionRequest } from '../../contracts/lock-transactions.js';
-import {
-  LockConfigurationError,
-  LockError,
-  LockLostError,
-  LockUnavailableError,
-} from '../../contracts/lock-error.js';
+import type { DatabaseClient, RawQuery } from '../../contracts/database-client.js';
+import { LockConfigurationError, LockError, LockUnavailableError } from '../../contracts/lock-error.js';
+import { keysOf, type TransactionRequest } from '../../contracts/lock-transactions.js';
+import { runAt } from '../../core/tree/frames.js';
 import { ASK_VERSION, databaseOfVersion } from '../../sql/databases.js';
 import { failureOf, hasCode } from '../../sql/failures.js';
-import {
-  blockedFence,
-  checkFence,
-  fenceOf,
-  fenceWaitOf,
-  lookAtFences,
-  mayHaveLostRow,
-  MIN_FENCE_ANSWER_MS,
-} from '../../sql/fence.js';
+import { blockedFence, type Fence, fenceWaitOf, lookAtFences, MIN_FENCE_ANSWER_MS } from '../../sql/fence.js';
 import { lockTableIn } from '../../sql/lock-table.js';
 import { MYSQL, NOT_PREPARABLE } from '../../sql/mysql/mysql.js';
+import { rowsOf } from '../../sql/rows.js';
 import { play, type ScriptSession, type StatementResult } from '../../sql/script.js';
 import type { SqlDatabase } from '../../sql/sql-database.js';
 import { TablePurge } from '../../sql/table-purge.js';
-import { currentFrame, runAt } from '../../core/tree/frames.js';
+import { joinFenced, writeFences } from '../../transactions/fences.js';
 import { LAST_QUERY_LIMIT_MS } from '../../transactions/transaction.js';
+import { clientOf, isKnown } from '../clients/clients.js';
+import { currentLinkOf, HostLink } from './host-link.js';
+import type { HostRecord } from './host-record.js';
+import { assertPatchable, patchHost } from './patches.js';
+import type { TransactionHost } from './private-members.js';
 
 /** One connection of `@nestjs-cls/transactional`, with transactions that a later holder of the lock can refuse. */
 export class FencedHost {
   private readonly logger = new Logger('DistributedLock');
-  private readonly client: Client;
+  private readonly client: DatabaseClient;
   /** Undefined until the version of the database is known. */
   private database: SqlDatabase | undefined;
-  private readonly watched: PatchedHost;
+  private readonly record: HostRecord;
   private hasWarned = false;
   /** Made with the first fence, when the database is known. */
   private purge: TablePurge | undefined;
@@ -47,18 +35,18 @@ export class FencedHost {
   constructor(
     host: TransactionHost,
     private readonly waitTime: number,
-    query: Query | undefined,
+    query: RawQuery | undefined,
   ) {
+    assertPatchable(host);
+    // Before the patches, so that a host with an unknown client is left alone.
     this.client = clientOf(host.tx, query);
-    this.watched = patchHost(host);
-    const name = this.watched.canRoute ? this.client.name : undefined;
-    this.watched.client = this.client;
-    this.watched.route = (link) =>
-      name && ROUTES[name](link.plainTx as never, this.watched.fallback, this.routerOf(link));
+    this.record = patchHost(host);
+    this.record.client = this.client;
+    this.record.isFenced = true;
   }
 
   get isActive(): boolean {
-    return this.watched.current?.transaction.isOpen === true;
+    return currentLinkOf(this.record)?.transaction.isOpen === true;
   }
 
   /** @throws {LockConfigurationError} the database can't fence. An unreachable one is no reason, because it may come back. */
@@ -74,18 +62,17 @@ export class FencedHost {
       if (error instanceof LockConfigurationError) throw error;
       return;
     }
-    await this.client.query(this.watched.fallback, lookAtFences(lockTableIn(database))).catch(refuseTable);
+    await this.client.query(this.record.fallback, lookAtFences(lockTableIn(database))).catch(refuseTable);
   }
 
   async run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
-    const around = this.watched.current;
+    const around = currentLinkOf(this.record);
     if (around === undefined) return this.runInNew(request, work);
-    around.transaction.noteKey(keysOf(request));
-    const fenced = async (): Promise<T> => {
-      await this.writeFences(around, request);
-      return work();
-    };
-    return around.transaction.runCall(fenced, () => this.run(request, work));
+    return joinFenced(around.transaction, request, {
+      fence: () => this.fence(around, request),
+      work,
+      afresh: () => this.run(request, work),
+    });
   }
 
   /** The client has no time limit of its own for a query of the purge. */
@@ -95,62 +82,10 @@ export class FencedHost {
 
   private purgeOf(sql: SqlDatabase): TablePurge {
     const query = async (statement: string): Promise<StatementResult['rows']> => {
-      const answer = await runAt(undefined, () => this.client.query(this.watched.fallback, statement));
+      const answer = await runAt(undefined, () => this.client.query(this.record.fallback, statement));
       return statement.startsWith('SELECT') ? rowsOf(answer) : [];
     };
     return new TablePurge(() => ({ sql, table: lockTableIn(sql), query }));
-  }
-
-  private routerOf(link: HostLink): Router {
-    const { transaction } = link;
-    return {
-      query: (sql, inside, outside) => {
-        // The clients send their own COMMIT and ROLLBACK this way, too, but never from inside a locked method.
-        const isEnd = /^(?:commit|rollback);?$/i.test(sql) && transaction.frame?.joinsAllQueries !== true;
-        if (currentFrame() === OWN_STATEMENT || isEnd) return inside(sql);
-        link.isUsed = true;
-        const refusal = this.refusalOf(link, sql);
-        if (refusal !== undefined) return Promise.reject(refusal);
-        return transaction.query(
-          sql,
-          () => inside(link.snapshot.admit(sql)).catch((error: unknown) => this.judge(link, error)),
-          outside,
-        );
-      },
-      admit: (sql) => {
-        const refusal = this.refusalOf(link, sql);
-        if (refusal !== undefined) throw refusal;
-        return link.snapshot.admit(sql);
-      },
-      // Without a lock, a savepoint by hand is the client's own: it takes in all that the transaction sends meanwhile.
-      nest: (inside, outside, isManual) =>
-        isManual === true && !transaction.hasLocks
-          ? inside()
-          : transaction.inSavepoint(inside, outside, { isManual }),
-    };
-  }
-
-  /** The error for a statement that would end a fenced transaction. */
-  private refusalOf({ transaction, beforeCommit }: HostLink, sql: string): Error | undefined {
-    if (!transaction.isOpen || beforeCommit === undefined || this.database === undefined) return undefined;
-    const word = endingStatementOf(sql, this.database.family);
-    if (word === undefined) return undefined;
-    const refusal = endingRefused(word, transaction.firstKey);
-    // The method wants its writes undone, even if it ignores the refusal.
-    if (word === 'ROLLBACK') transaction.fail(refusal);
-    return refusal;
-  }
-
-  /** After a deadlock, MariaDB and MySQL have rolled back, and would store each later write by itself. */
-  private judge(link: HostLink, cause: unknown): never {
-    const { transaction } = link;
-    link.hasFailedQuery = true;
-    if (this.database?.family === 'mysql' && failureOf(cause, this.database.failures) === 'deadlock') {
-      transaction.fail(
-        new LockLostError('a deadlock ended its transaction', { key: transaction.firstKey, cause }),
-      );
-    }
-    throw cause;
   }
 
   private async runInNew<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
@@ -171,10 +106,10 @@ export class FencedHost {
     const transaction = async (): Promise<T> => {
       const { readsTheOld } = await this.readDatabase();
       const options = readsTheOld ? this.client.readCommitted : {};
-      const begun = new HostLink(this.watched, keysOf(request));
-      return this.watched.begin(begun, options, async () => {
+      const begun = new HostLink(this.record, keysOf(request));
+      return this.begin(begun, options, async () => {
         call.isFencing = true;
-        await this.writeFences(begun, request, startedAt);
+        await this.fence(begun, request, startedAt);
         if (call.isLate) throw new Error('The call has given up waiting.');
         call.hasBegun = true;
         clearTimeout(timer);
@@ -198,23 +133,34 @@ export class FencedHost {
     }
   }
 
+  /** Asks the host for a new transaction. Its patched adapter takes the link from the record, before the call returns. */
+  private begin<T>(link: HostLink, options: object, work: () => Promise<T>): Promise<T> {
+    this.record.wanted = link;
+    try {
+      return this.record.host.withTransaction('REQUIRES_NEW', options, work);
+    } finally {
+      this.record.wanted = undefined;
+    }
+  }
+
   /** @param startedAt - when the call began to wait, by `performance.now()` */
-  private async writeFences(
+  private async fence(
     link: HostLink,
-    { fences, signal }: TransactionRequest,
+    request: TransactionRequest,
     startedAt = performance.now(),
   ): Promise<void> {
     const send = (sql: string): Promise<unknown> => link.transaction.sendInTurn(() => link.send(sql));
     const database = await this.readDatabase(send);
     const session: ScriptSession = {
       run: (sql) => link.send(sql).then(resultsOf),
-      runAside: (sql) => this.client.query(this.watched.fallback, sql).then(resultsOf),
+      runAside: (sql) => this.client.query(this.record.fallback, sql).then(resultsOf),
     };
-    const isReadCommitted = link.begunBy === 'lock' && this.client.name !== undefined;
-    link.beforeCommit = () => play(database.beforeCommit, session);
+    const isReadCommitted = link.begunBy === 'lock' && isKnown(this.client);
+    link.lockedIn = database.family;
+    link.checkBeforeCommit = () => play(database.beforeCommit, session);
     const waited = (): number => performance.now() - startedAt;
     const table = lockTableIn(database);
-    const write: FenceTable['write'] = async (fence) => {
+    const writeOne = async (fence: Fence): Promise<StatementResult['rows']> => {
       const statements = database.fence(table, fence, fenceWaitOf(this.waitTime, waited()), isReadCommitted);
       const results = await link.transaction
         .sendInTurn(() => play(statements, session))
@@ -222,31 +168,23 @@ export class FencedHost {
           const call = { key: fence.name, waited: waited(), cause };
           throw blockedFence(failureOf(cause, database.failures), call) ?? cause;
         });
-      return results[0]?.rows[0];
+      const rows = results[0]?.rows ?? [];
+      link.abort = () => this.cancelQuery(link, database.cancelQuery(Number(rows[0]?.['session'])));
+      return rows;
     };
-    const old: TransactionFence[] = [];
-    for (const fence of fences) {
-      const stored = fenceOf(fence);
-      await link.snapshot.compareFence(stored, {
-        table,
-        write,
-        read: (sql) => send(sql).then(rowsOf),
-      });
-      const row = await write(stored);
-      checkFence(fence, row);
-      (this.purge ??= this.purgeOf(database)).wrote(fence.key);
-      if (mayHaveLostRow(fence, row)) old.push(fence);
-      link.abort = () => this.cancelQuery(link, database.cancelQuery(Number(row?.['session'])));
-    }
-    if (old.length > 0) await confirmFences(old);
-    signal.throwIfAborted();
+    await writeFences(request, {
+      write: async ([fence]) => (fence === undefined ? [] : writeOne(fence)),
+      writesAllAtOnce: false,
+      earlierReads: { snapshot: link.snapshot, table: { table, read: (sql) => send(sql).then(rowsOf) } },
+      purge: { wrote: (key) => (this.purge ??= this.purgeOf(database)).wrote(key) },
+    });
   }
 
   /** The rollback would wait for a running query, and the next holder for the fence. */
   private cancelQuery(link: HostLink, cancel: string): void {
     const { transaction } = link;
     const cancelIfBusy = async (): Promise<unknown> =>
-      transaction.isBusy && this.client.query(this.watched.fallback, cancel);
+      transaction.isBusy && this.client.query(this.record.fallback, cancel);
     // The connection stays ours meanwhile, so that no query of its next user is cancelled.
     const cancelled = pause(LAST_QUERY_LIMIT_MS)
       .then(cancelIfBusy)
@@ -256,12 +194,13 @@ export class FencedHost {
   }
 
   private async readDatabase(
-    send = (sql: string): Promise<unknown> => this.client.query(this.watched.fallback, sql),
+    send = (sql: string): Promise<unknown> => this.client.query(this.record.fallback, sql),
   ): Promise<SqlDatabase> {
     if (this.database !== undefined) return this.database;
     const [row] = rowsOf(await send(ASK_VERSION));
     const database = databaseOfVersion(String(row?.['version']), 'clsTransactions()');
     if (database === MYSQL) await send('SAVEPOINT distributed_lock').catch(refusePrepared);
+    this.record.family = database.family;
     return (this.database = database);
   }
 

@@ -1,12 +1,11 @@
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import type { ForeignContext } from '../../core/tree/ways-out.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import { TransactionSource } from '../../transactions/transaction-source.js';
 import type { Transaction } from '../../transactions/transaction.js';
 import { familyOf, type Runner, type Source } from './private-members.js';
 
 /** The async context in which another library keeps the manager of its transaction. */
-export interface ManagerContext extends ForeignContext {
+export interface ManagerContext {
   /** The manager that the running code gets from that library. */
   manager(): unknown;
 }

@@ -1,24 +1,10 @@
 import { Logger } from '@nestjs/common';
-import { confirmFences } from '../../transactions/old-fences.js';
+import { joinFenced, writeFences } from '../../transactions/fences.js';
 import { runnerLinkOf, type RunnerLink } from './joining/runner-link.js';
-import type { FenceTable } from '../../transactions/snapshot.js';
-import {
-  keysOf,
-  LockTransactions,
-  type TransactionFence,
-  type TransactionRequest,
-} from '../../contracts/lock-transactions.js';
+import { keysOf, LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import { LockError } from '../../contracts/lock-error.js';
 import type { StrategyContext } from '../../contracts/lock-strategy.js';
-import {
-  blockedFence,
-  checkFence,
-  type Fence,
-  fenceOf,
-  fenceWaitOf,
-  mayHaveLostRow,
-  MIN_FENCE_ANSWER_MS,
-} from '../../sql/fence.js';
+import { blockedFence, type Fence, fenceWaitOf, MIN_FENCE_ANSWER_MS } from '../../sql/fence.js';
 import type { StatementResult } from '../../sql/script.js';
 import { levelAround } from '../../transactions/transaction.js';
 import type { DatabaseTuning } from './connections/database-tuning.js';
@@ -26,6 +12,8 @@ import { LockDatabase } from './connections/lock-database.js';
 import { LockSession } from './connections/lock-session.js';
 import { LockLink } from './connections/lock-link.js';
 import { WaitLimit } from './connections/wait-limit.js';
+
+type Rows = StatementResult['rows'];
 
 /** The checked options of `typeormTransactions()`. */
 export interface ResolvedTransactionsOptions {
@@ -68,12 +56,11 @@ export class TypeormTransactions extends LockTransactions {
     const database = this.databaseOf(request.dataSource);
     const around = levelAround(database.record)?.transaction;
     if (around === undefined) return this.runInNew(request, database, work);
-    around.noteKey(keysOf(request));
-    const fenced = async (): Promise<T> => {
-      await this.join(request, database, runnerLinkOf(around));
-      return work();
-    };
-    return around.runCall(fenced, () => this.run(request, work));
+    return joinFenced(around, request, {
+      fence: () => this.join(request, database, runnerLinkOf(around)),
+      work,
+      afresh: () => this.run(request, work),
+    });
   }
 
   private async runInNew<T>(
@@ -94,22 +81,22 @@ export class TypeormTransactions extends LockTransactions {
     }
   }
 
-  /** Writes the fencing tokens in a new transaction. */
+  /** Begins a transaction and writes its fences, in one round trip. */
   private begin(request: TransactionRequest, database: LockDatabase): Promise<LockLink> {
     const { ttl } = this.options;
     return this.fence(request, database, false, async (wait, key) => {
       const connection = await database.connect(wait, key);
       if (wait.waited > SLOW_POOL_MS) this.warnOfPool(wait.waited);
       try {
-        const { dialect } = database;
+        const { dialect, purge, strategy } = database;
         const sentAt = performance.now();
-        const begin = dialect.beginFenced(
-          request.fences.map(fenceOf),
-          fenceWaitOf(wait.waitTime, wait.waited),
-          ttl,
-        );
-        const results = await connection.run(begin, wait.answerLimit, wait);
-        await checkFences(request.fences, results, database);
+        let results: readonly StatementResult[] = [];
+        const write = async (fences: readonly Fence[]): Promise<Rows> => {
+          const begin = dialect.beginFenced(fences, fenceWaitOf(wait.waitTime, wait.waited), ttl);
+          results = await connection.run(begin, wait.answerLimit, wait);
+          return fenceRowsOf(results);
+        };
+        await writeFences(request, { write, writesAllAtOnce: true, purge, strategy });
         return new LockLink(database, connection, dialect.grantOf(results, sentAt), key, ttl);
       } catch (error) {
         await connection.undo();
@@ -138,17 +125,18 @@ export class TypeormTransactions extends LockTransactions {
       for (let inner = session.claimantOf(keys); inner !== undefined; inner = session.claimantOf(keys))
         await wait.until(inner.decided(), wait.answerLimit);
       for (const key of keys) session.claim(key);
-      const { dialect } = database;
-      const write = (some: readonly Fence[]): Promise<readonly StatementResult[]> =>
-        session.exclusively(() => dialect.fence(some, fenceWaitOf(wait.waitTime, wait.waited)), wait);
-      const table: FenceTable = {
-        table: dialect.table,
-        read: async (sql) => (await session.exclusively(() => sql, wait))[0]?.rows ?? [],
-        write: async (fence) => fenceRowsOf(await write([fence]))[0],
+      const { dialect, purge, strategy } = database;
+      const write = (some: readonly Fence[]): Promise<Rows> =>
+        session
+          .exclusively(() => dialect.fence(some, fenceWaitOf(wait.waitTime, wait.waited)), wait)
+          .then(fenceRowsOf);
+      const read = async (sql: string): Promise<Rows> =>
+        (await session.exclusively(() => sql, wait))[0]?.rows ?? [];
+      const earlierReads = around.snapshot && {
+        snapshot: around.snapshot,
+        table: { table: dialect.table, read },
       };
-      const stored = fences.map(fenceOf);
-      for (const fence of stored) await around.snapshot?.compareFence(fence, table);
-      await checkFences(fences, await write(stored), database);
+      await writeFences(request, { write, writesAllAtOnce: true, earlierReads, purge, strategy });
     });
   }
 
@@ -195,19 +183,6 @@ export class TypeormTransactions extends LockTransactions {
 
 const SLOW_POOL_MS = 2_000;
 
-function fenceRowsOf(results: readonly StatementResult[]): StatementResult['rows'] {
+function fenceRowsOf(results: readonly StatementResult[]): Rows {
   return results.flatMap(({ rows: [row] }) => (row !== undefined && 'seen' in row ? [row] : []));
-}
-
-/** Reads the answers of the statements that wrote the fences. */
-async function checkFences(
-  fences: readonly TransactionFence[],
-  results: readonly StatementResult[],
-  { strategy, purge }: LockDatabase,
-): Promise<void> {
-  const rows = fenceRowsOf(results);
-  fences.forEach((fence, index) => checkFence(fence, rows[index], strategy));
-  for (const { key } of fences) purge.wrote(key);
-  const old = fences.filter((fence, index) => mayHaveLostRow(fence, rows[index]));
-  if (old.length > 0) await confirmFences(old);
 }

@@ -1,14 +1,12 @@
 import type { ModulesContainer } from '@nestjs/core';
-import { patchDataSource } from '../../data-layers/typeorm/patches.js';
+import { patchHost, patchOwnedHost } from '../../data-layers/cls/patches.js';
 import {
-  forgetCommitted,
-  withoutTransactionOf,
   HOST_PACKAGE,
   isTransactionHost,
   missingOfHost,
-  patchHost,
   type TransactionHost,
-} from '../../data-layers/cls/patches.js';
+} from '../../data-layers/cls/private-members.js';
+import { patchDataSource } from '../../data-layers/typeorm/patches.js';
 import {
   isDataSource,
   isManager,
@@ -20,7 +18,6 @@ import { LockTransactions, type TransactionRequest } from '../../contracts/lock-
 import { withFenceNames } from '../../contracts/old-aliases.js';
 import { Logger } from '@nestjs/common';
 import { EARLY_RELEASE, missingMembersText } from '../../contracts/private-members.js';
-import { addContext } from '../../core/tree/ways-out.js';
 import {
   isCommittedManager,
   warnOfUnknownContext,
@@ -79,11 +76,9 @@ function watchProvidedHost(host: TransactionHost): void {
   if (isManager(tx)) {
     // Each transaction of this host is one of the data source, whose patches see it.
     const record = patchDataSource(sourceOf(tx));
-    record.hostContext = addContext({
-      manager: () => host.tx,
-      leave: (work) => withoutTransactionOf(host, work),
-    });
-    forgetCommitted(host, () => record.dataSource.manager, isCommittedManager);
+    const owner = { fallback: () => record.dataSource.manager, isCommitted: isCommittedManager };
+    patchOwnedHost(host, owner);
+    record.hostContext = { manager: () => host.tx };
     return;
   }
   const missing = missingOfHost(host);

@@ -1,6 +1,6 @@
 import { unwrapped } from '../failures.js';
 import type { LockTable } from '../lock-table.js';
-import { DEADLOCK, literal, LOCK_TABLE_FULL, LOCK_WAIT_TIMEOUT, NOW, OLD_SNAPSHOT } from './mysql-family.js';
+import { ENDS_TRANSACTION, literal, LOCK_WAIT_TIMEOUT, NOW } from './mysql-family.js';
 import type { StatementResult } from '../script.js';
 import { Dialect, type Grant, type LockedRow, type RowQuery } from '../dialect.js';
 
@@ -23,7 +23,7 @@ export abstract class MysqlFamilyDialect extends Dialect {
   endsTransaction(error: unknown, _depth: number, { rollsBackOnTimeout }: Grant): boolean {
     const { errno } = unwrapped(error);
     if (errno === LOCK_WAIT_TIMEOUT) return rollsBackOnTimeout;
-    return errno === DEADLOCK || errno === OLD_SNAPSHOT || errno === LOCK_TABLE_FULL;
+    return ENDS_TRANSACTION.some((code) => code === errno);
   }
 
   isRefusal(error: unknown): boolean {

@@ -5,7 +5,9 @@ import { asciiName, isAscii, type LockTable } from '../lock-table.js';
 export const LOCK_WAIT_TIMEOUT = 1205; // on MariaDB also NOWAIT
 export const DEADLOCK = 1213;
 export const OLD_SNAPSHOT = 1020;
-export const LOCK_TABLE_FULL = 1206;
+const LOCK_TABLE_FULL = 1206;
+/** After these errors the server has rolled back the whole transaction, and stores each later write by itself. */
+export const ENDS_TRANSACTION: readonly number[] = [DEADLOCK, OLD_SNAPSHOT, LOCK_TABLE_FULL];
 export const QUERY_KILLED = 1317;
 
 export const ENDED_EARLY =

@@ -1,8 +1,9 @@
+import type { Readable } from 'node:stream';
 import type { CallNode } from '../../../core/tree/frames.js';
 import { isRead, plainEndOf, tableWrittenBy } from '../../../sql/statements.js';
 import { carriers } from '../../../transactions/carriers.js';
 import type { Link } from '../../../transactions/link.js';
-import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../../../transactions/reports.js';
+import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../../../transactions/isolation.js';
 import { Snapshot } from '../../../transactions/snapshot.js';
 import { isJoined, type DataSourceRecord } from '../data-source-record.js';
 import { listenToCommands } from '../drivers/pg.js';
@@ -60,11 +61,19 @@ export class ApplicationLink extends RunnerLink {
     if (end !== undefined && this.transaction.frame?.joinsAllQueries !== true)
       return end === 'COMMIT' ? this.commit() : this.rollBack();
     if (this.transaction.isOpen && this.transaction.frame === undefined) this.warnOfUnseenCall();
-    if (!this.usesQueue) return this.isEndedByApplication ? send(sql) : this.guarded(sql, send);
+    if (!this.usesQueue) return this.isEndedByApplication ? send(sql) : this.gate.sendNow(sql, send);
     return this.query(sql, send, async () => {
       await this.rollingBack;
       return send(sql);
     });
+  }
+
+  /** Takes each stream of the runner. */
+  receiveStream(sql: string, open: (sql: string) => Promise<Readable>): Promise<Readable> {
+    // A query inside the loop over a queued stream waits for ever, unless a guard ends that. Without the queue, the drivers can run
+    // it if the stream is short.
+    if (this.guard !== undefined && this.usesQueue) return this.gate.stream(sql, open, () => open(sql));
+    return new Promise((resolve) => resolve(open(this.gate.admit(sql))));
   }
 
   /** The keys of the running calls that took their locks after the begin. */
@@ -146,14 +155,13 @@ export class ApplicationLink extends RunnerLink {
     return this.sendNatively.call(this.runner, sql);
   }
 
-  protected override async guarded<T>(sql: string, send: (sql: string) => Promise<T>): Promise<T> {
-    const admitted = this.snapshot.admit(sql);
+  override async watch<T>(sql: string, send: () => Promise<T>): Promise<T> {
     this.snapshot.isTaken ||= this.family === 'postgres' && /\b(?:INSERT|UPDATE|DELETE)\b/i.test(sql);
     const isLocked = this.transaction.hasLocks && this.laterHolder !== undefined;
     const table = isLocked ? tableWrittenBy(sql) : undefined;
     if (table !== undefined) this.noteLockedWrite(table);
     try {
-      const answer = await super.guarded(admitted, send);
+      const answer = await super.watch(sql, send);
       this.isAborted = false;
       return answer;
     } catch (error) {

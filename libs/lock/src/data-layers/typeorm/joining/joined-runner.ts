@@ -178,7 +178,8 @@ export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFacto
         return stream.once('close', () => void runner.release());
       };
       if (this.hasLeft) return outside();
-      return this.link.stream(sql, () => this.sending(() => super.stream(sql, ...more)), outside, this.level);
+      const inside = (text: string): Promise<Readable> => this.sending(() => super.stream(text, ...more));
+      return this.link.gate.stream(sql, inside, outside, this.level);
     }
 
     override async startTransaction(isolation?: Isolation): Promise<void> {

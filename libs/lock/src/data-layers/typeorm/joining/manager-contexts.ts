@@ -1,6 +1,6 @@
 /** The async contexts in which other libraries keep the manager of a transaction. All private parts of `typeorm-transactional` are here. */
 import { AsyncLocalStorage } from 'node:async_hooks';
-import { addContext } from '../../../core/tree/ways-out.js';
+import { addContext, type ForeignContext } from '../../../core/tree/ways-out.js';
 import { carriers } from '../../../transactions/carriers.js';
 import type { DataSourceRecord, ManagerContext } from '../data-source-record.js';
 import type { Manager, Source } from '../private-members.js';
@@ -37,7 +37,7 @@ interface Namespace {
   runAndReturn<T>(work: () => T): T;
 }
 
-function typeormTransactional(source: Source, name: string): ManagerContext {
+function typeormTransactional(source: Source, name: string): ManagerContext & ForeignContext {
   const storage = storageReadBy(() => source.manager);
   const key = `${MARK}/${name}`;
   const namespaceOf = (): Namespace | undefined =>

@@ -1,11 +1,11 @@
 import type { Readable } from 'node:stream';
+import type { Statement } from '../../../contracts/database-client.js';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
-import { endingStatementOf, type SqlFamily } from '../../../sql/statements.js';
-import type { Slot } from '../../../transactions/connection-queue.js';
+import type { SqlFamily } from '../../../sql/statements.js';
 import type { Level } from '../../../transactions/level.js';
 import { Transaction } from '../../../transactions/transaction.js';
 import type { Link } from '../../../transactions/link.js';
-import { endingRefused } from '../../../transactions/reports.js';
+import { QueueingGate, type GatedLink } from '../../../transactions/query-gate.js';
 import type { Snapshot } from '../../../transactions/snapshot.js';
 import type { DataSourceRecord } from '../data-source-record.js';
 import type { Runner } from '../private-members.js';
@@ -24,9 +24,10 @@ export interface ConnectionGuard {
 }
 
 /** The link of a transaction on a TypeORM query runner: one of a lock, or one that the application began. */
-export abstract class RunnerLink implements Link {
+export abstract class RunnerLink implements GatedLink {
   readonly kind = 'runner';
   readonly transaction: Transaction;
+  readonly gate: QueueingGate = new QueueingGate(this);
   abstract readonly begunBy: Link['begunBy'];
   /** Set once the transaction has locks or fences in the database. */
   guard: ConnectionGuard | undefined;
@@ -64,8 +65,12 @@ export abstract class RunnerLink implements Link {
     return 1 + this.transaction.openSavepoints;
   }
 
+  get lockedIn(): SqlFamily | undefined {
+    return this.guard && this.family;
+  }
+
   send(sql: string): Promise<unknown> {
-    return this.guarded(sql, (same) => this.sendNow(same));
+    return this.gate.sendNow(sql, (text) => this.sendNow(text));
   }
 
   savepointUndone(): void {
@@ -73,48 +78,32 @@ export abstract class RunnerLink implements Link {
     this.guard?.undone();
   }
 
-  /** Runs one query of the application: see {@link Transaction.query}. */
+  /** Counts at once, because a later read would queue behind this query. */
+  noteUse(): void {
+    this.uses += 1;
+  }
+
+  /** Runs one query of the application through the gate. */
   query<T>(
     sql: string,
     inside: (sql: string) => Promise<T>,
     outside: () => Promise<T>,
     level?: Level,
   ): Promise<T> {
-    const { transaction } = this;
-    const word =
-      this.guard !== undefined && transaction.isOpen ? endingStatementOf(sql, this.family) : undefined;
-    // Now for later reads, which would queue behind it, and in its turn for a lock that came between.
-    this.uses += 1;
-    const send = (): Promise<T> => {
+    const counted = (text: string): Promise<T> => {
+      // Counts again, because a lock may have read its row while this query waited.
       this.uses += 1;
-      return this.guarded(sql, inside);
+      return inside(text);
     };
-    if (word === undefined) return transaction.query(sql, send, outside, level);
-    const refusal = endingRefused(word, transaction.firstKey);
-    // The method may catch the error, and it wanted its writes undone.
-    if (word === 'ROLLBACK' || word === 'ABORT') transaction.fail(refusal);
-    return Promise.reject(refusal);
+    return this.gate.query(sql, counted, outside, level);
   }
 
-  /** Opens one stream of the application. It has the connection until it closes. */
-  stream(
-    sql: string,
-    inside: () => Promise<Readable>,
-    outside: () => Promise<Readable>,
-    level?: Level,
-  ): Promise<Readable> {
-    return new Promise((resolve, reject) => {
-      const untilClosed = async (slot: Slot): Promise<void> => {
-        this.uses += 1;
-        const stream = await inside();
-        this.guard?.watch(stream);
-        slot.stop = () => this.close(stream);
-        resolve(stream);
-        this.transaction.wake();
-        await new Promise((closed) => stream.once('close', closed));
-      };
-      this.transaction.query(sql, untilClosed, () => outside().then(resolve), level).catch(reject);
-    });
+  watch<T>(_statement: Statement, send: () => Promise<T>): Promise<T> {
+    return this.guard === undefined ? send() : this.guard.send(send);
+  }
+
+  watchStream(stream: Readable): void {
+    this.guard?.watch(stream);
   }
 
   /** Begins a savepoint for a nested transaction of the application, and tells the subscribers as TypeORM does. */
@@ -159,19 +148,6 @@ export abstract class RunnerLink implements Link {
       `A transaction can't be ${isolation} inside the lock's transaction, which is READ COMMITTED. Run it before or after the ` +
         'locked method, or on another data source.',
     );
-  }
-
-  protected guarded<T>(sql: string, send: (sql: string) => Promise<T>): Promise<T> {
-    return this.guard === undefined ? send(sql) : this.guard.send(() => send(sql));
-  }
-
-  private close(stream: Readable): void {
-    if (!stream.destroyed) stream.on('error', () => undefined);
-    stream.destroy();
-    if (this.transaction.failure === undefined) return;
-    // The drivers don't tell the reader, and pg-query-stream waits for an answer of a connection that may have ended.
-    stream.once('error', () => undefined).emit('error', this.transaction.failure);
-    stream.emit('close');
   }
 }
 

@@ -6,7 +6,6 @@ import { carriers } from '../../../transactions/carriers.js';
 import { isJoined, recordOf } from '../data-source-record.js';
 import { sourceOf, type Runner } from '../private-members.js';
 import { ApplicationLink, applicationLinkOf } from './application-link.js';
-import { runnerLinkOf } from './runner-link.js';
 import { sendUnjoined } from './unjoined-queries.js';
 
 /** Calls TypeORM's own method with the original parameters, on any runner and with any text. */
@@ -39,12 +38,7 @@ export function sendQuery(runner: Runner, sql: string, native: Native<unknown>):
 }
 
 export function openStream(runner: Runner, sql: string, native: Native<Readable>): Promise<Readable> {
-  const own = applicationLinkOf(runner);
-  const snapshot = (isJoined(runner) ? runnerLinkOf(runner.joinedTransaction) : own)?.snapshot;
-  const open = async (): Promise<Readable> => native(runner, snapshot?.admit(sql) ?? sql);
-  // A query inside the loop over a queued stream waits for ever, unless a guard ends that. Without the queue, the drivers can run
-  // it if the stream is short.
-  return own?.guard !== undefined && own.usesQueue ? own.stream(sql, open, open) : open();
+  return applicationLinkOf(runner)?.receiveStream(sql, (text) => native(runner, text)) ?? native(runner, sql);
 }
 
 export async function releaseRunner(runner: Runner, release: () => Promise<void>): Promise<void> {

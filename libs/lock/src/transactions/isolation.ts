@@ -1,4 +1,3 @@
-import { LockConfigurationError } from '../contracts/lock-error.js';
 import type { SqlFamily } from '../sql/statements.js';
 import type { TransactionSource } from './transaction-source.js';
 
@@ -20,15 +19,5 @@ export function warnOfSnapshot(source: TransactionSource, label: string): void {
   source.warnOnce(
     `${label} takes its lock inside a transaction that has read before, under REPEATABLE READ or stricter. That snapshot ` +
       'is older than the lock, and lacks what the last holder wrote. Take the lock first, or begin the transaction with READ COMMITTED.',
-  );
-}
-
-/** @param word - the first word of the statement. The rest may hold a secret. */
-export function endingRefused(word: string, key: string | undefined): LockConfigurationError {
-  return new LockConfigurationError(
-    `${word} was not sent, because it would end the transaction of the lock on "${key}" and let the next holder in. ` +
-      'Use DELETE instead of clear() or TRUNCATE, and throw to roll back. Run other such statements with afterCommit(), or ' +
-      'under a lock without a transaction.',
-    { key },
   );
 }

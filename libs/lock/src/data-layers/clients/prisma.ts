@@ -1,0 +1,108 @@
+import type { Effects, KnownClient, QueryGate, Statement } from '../../contracts/database-client.js';
+
+export const PRISMA: KnownClient = {
+  name: 'Prisma',
+  rawMethod: '$queryRawUnsafe',
+  query: async (tx: { $queryRawUnsafe: (sql: string) => Promise<unknown> }, sql) => tx.$queryRawUnsafe(sql),
+  readCommitted: { isolationLevel: 'ReadCommitted' },
+  sendsGivenText: false,
+  isMysql: (client: { _activeProvider?: string }) => client._activeProvider === 'mysql',
+  route: routePrisma,
+  privateMembers: { isMysql: '_activeProvider', route: [] },
+};
+
+type Members = Record<string | symbol, unknown>;
+type Work = (tx: Members) => Promise<unknown>;
+
+/** Per operation of Prisma: runs it on another `tx` instead, unless it has run. */
+const starts = new WeakMap<object, Work>();
+
+/** Returns a proxy, and changes nothing in Prisma's own objects. Prisma shows no SQL for a model, so the gate gets the effects. */
+function routePrisma(tx: Members, client: Members, gate: QueryGate): Members {
+  /** An operation runs when it is awaited. Until then, calls such as `.author()` can refine it. */
+  const lazy = (statement: Statement, operation: (on: Members) => unknown): unknown => {
+    const own = operation(tx) as Members | undefined;
+    if (own?.[Symbol.toStringTag] !== 'PrismaPromise' || starts.has(own)) return own;
+    let running: Promise<unknown> | undefined;
+    const run = (): Promise<unknown> =>
+      (running ??= gate.query(
+        statement,
+        () => Promise.resolve(own),
+        () => Promise.resolve(operation(client)),
+      ));
+    const wrapped = wrapMethods(own, (name, args) =>
+      name === 'then' || name === 'catch' || name === 'finally'
+        ? call(run(), name, args)
+        : lazy(statement, (on) => call(operation(on), name, args)),
+    );
+    starts.set(wrapped, (on) => (running ??= Promise.resolve(operation(on))));
+    return wrapped;
+  };
+  const inOrder = async (operations: readonly object[], on: Members): Promise<unknown> => {
+    const results: unknown[] = [];
+    for (const operation of operations)
+      results.push(await (starts.get(operation)?.(on) ?? Promise.resolve(operation)));
+    return results;
+  };
+  const nest = ([given, ...more]: unknown[]): Promise<unknown> => {
+    const work: Work = Array.isArray(given) ? (on) => inOrder(given as object[], on) : (given as Work);
+    const natively = (on: Members, inner: Work): Promise<unknown> =>
+      call(on, '$transaction', [inner, ...more]) as Promise<unknown>;
+    return (
+      gate.nested?.(
+        () => work(routed),
+        () => natively(client, work),
+      ) ?? natively(tx, (nested) => work(routePrisma(nested, client, gate)))
+    );
+  };
+  /** The methods of `$extends` send their queries through `this`, or through its `$parent`. */
+  const routeModel = (name: string, model: Members): Members => {
+    const methods = wrapMethods(model, (action, args) =>
+      lazy(effectsOf(name, action), (on) => call(on[name], action, args, on === tx ? routedModel : on[name])),
+    );
+    const parent = (): Members =>
+      routePrisma(model['$parent'] as Members, (client[name] as Members)['$parent'] as Members, gate);
+    const routedModel: Members = new Proxy(methods, {
+      get: (_methods, key) => (key === '$parent' ? parent() : methods[key]),
+    });
+    return routedModel;
+  };
+  const routed: Members = new Proxy(tx, {
+    get(_tx, name): unknown {
+      const member = tx[name];
+      if (typeof name !== 'string' || member === undefined || member === null) return member;
+      if (name === '$transaction') return (...args: unknown[]) => nest(args);
+      if (/^\$(?:query|execute)Raw/.test(name))
+        return (...args: unknown[]) => lazy(rawSql(args[0]), (on) => call(on, name, args));
+      if (typeof (member as Members)['findMany'] !== 'function') return member;
+      return routeModel(name, member as Members);
+    },
+  });
+  return routed;
+}
+
+/** A write can reach other models through their relations. On MariaDB and MySQL, the write of a single row reads it, too. */
+function effectsOf(model: string, action: string): Effects {
+  if (/^(?:find|count|aggregate|groupBy)/.test(action)) return { reads: [model], writes: [] };
+  return { reads: action.endsWith('Many') ? [] : [model], writes: 'unknown' };
+}
+
+/** The text of a string, a template or `Prisma.sql`. */
+function rawSql(query: unknown): string {
+  if (typeof query === 'string') return query;
+  return Array.isArray(query)
+    ? query.join(' ')
+    : ((query as { readonly sql?: string } | undefined)?.sql ?? '');
+}
+
+function wrapMethods(target: Members, wrapper: (name: string, args: unknown[]) => unknown): Members {
+  const get = (_target: Members, name: string | symbol): unknown =>
+    typeof name === 'string' && typeof target[name] === 'function' && name !== 'constructor'
+      ? (...args: unknown[]) => wrapper(name, args)
+      : target[name];
+  return new Proxy(target, { get });
+}
+
+function call(target: unknown, name: string, args: readonly unknown[], self = target): unknown {
+  return Reflect.apply((target as Members)[name] as () => unknown, self, args);
+}

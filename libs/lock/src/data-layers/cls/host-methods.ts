@@ -1,0 +1,120 @@
+/** What the patched methods of a `TransactionHost` do. `patches.ts` says why. */
+import { isPromise } from 'node:util/types';
+import type { QueryGate } from '../../contracts/database-client.js';
+import { textOf } from '../../transactions/query-gate.js';
+import { currentLinkOf, HostLink, isHostLink, isOwnStatement } from './host-link.js';
+import type { HostRecord } from './host-record.js';
+import type { Adapter, TransactionArguments, TransactionHost } from './private-members.js';
+
+type Begin = Adapter['wrapWithTransaction'];
+
+/** Runs a transaction of a host that `clsTransactions()` uses. Its commit waits for the work that has begun in it. */
+export function runFenceable(
+  record: HostRecord,
+  native: Begin,
+  ...[options, work, setTx]: Parameters<Begin>
+): Promise<unknown> {
+  const link = isHostLink(record.wanted)
+    ? record.wanted
+    : new HostLink(record, undefined, options?.isolationLevel);
+  record.wanted = undefined;
+  const inside = async (body: () => Promise<unknown>): Promise<unknown> => {
+    const result = await body().finally(() => Promise.all([link.transaction.drain(), link.cancelling]));
+    await link.beforeCommit();
+    return result;
+  };
+  const begin = (body: () => Promise<unknown>): Promise<unknown> =>
+    native(
+      options,
+      () => inside(body),
+      (tx) => setTx(link.receive(tx)),
+    );
+  return link.transaction.within(begin, work);
+}
+
+/**
+ * Runs a transaction of any other host, and only notes its begin and end. Its adapter may be for any store. Some run the work
+ * again after a conflict, and some need it to be synchronous.
+ */
+export function runObserved(
+  record: HostRecord,
+  native: Begin,
+  ...[options, work, setTx]: Parameters<Begin>
+): Promise<unknown> {
+  let tx: unknown;
+  let attempt: HostLink | undefined;
+  let guardedTx: unknown;
+  const receive = (begun: unknown): void => {
+    tx = begun;
+    guardedTx = guardReads(record, begun, () => attempt);
+    setTx(guardedTx ?? begun);
+  };
+  const run = (): Promise<unknown> => {
+    void attempt?.transaction.end(false);
+    attempt = new HostLink(record, undefined, options?.isolationLevel);
+    attempt.receive(tx);
+    attempt.showsReads = guardedTx !== undefined;
+    const running = attempt.transaction.enter(work);
+    return isPromise(running) ? attempt.transaction.complete(() => running) : running;
+  };
+  const end = async (outcome: Promise<unknown>): Promise<unknown> => {
+    const [{ status }] = await Promise.allSettled([outcome]);
+    await attempt?.transaction.end(status === 'fulfilled');
+    return outcome;
+  };
+  try {
+    const outcome = native(options, run, receive);
+    const ended = end(outcome);
+    if (isPromise(outcome)) return ended;
+    // The caller gets the error from the thenable itself, such as that of Knex.
+    ended.catch(() => undefined);
+    return outcome;
+  } catch (error) {
+    void attempt?.transaction.end(false);
+    throw error;
+  }
+}
+
+/** On MariaDB and MySQL, returns a `tx` whose reads pass the snapshot of the running attempt. They wait in no queue. */
+function guardReads(record: HostRecord, tx: unknown, attempt: () => HostLink | undefined): unknown {
+  if (tx === undefined || record.routableClient?.isMysql(record.fallback) !== true) return undefined;
+  const gateNow = (): HostLink['gate'] | undefined => (isOwnStatement() ? undefined : attempt()?.gate);
+  const gate: QueryGate = {
+    query: async (statement, inside) => gateNow()?.sendNow(statement, inside) ?? inside(textOf(statement)),
+    admit: (sql) => gateNow()?.admit(sql) ?? sql,
+    forCaller: () => gate,
+  };
+  return record.route(tx, gate);
+}
+
+/** Runs a `@Transactional()` method or a call of `withTransaction()`. */
+export function runWithTransaction<T>(
+  record: HostRecord,
+  native: TransactionHost['withTransaction'],
+  request: TransactionArguments<T>,
+): Promise<T> {
+  const transaction = currentLinkOf(record)?.transaction;
+  const natively = (): Promise<T> => native(...request);
+  const propagation = typeof request[0] === 'string' ? request[0] : 'REQUIRED';
+  if (transaction === undefined || (propagation !== 'REQUIRED' && propagation !== 'NESTED'))
+    return natively();
+  if (transaction.isEnding)
+    return transaction.decided().then(() => record.host.withTransaction<T>(...request));
+  if (transaction.level.isUndone) return Promise.reject(transaction.refusal());
+  // In a transactional call, REQUIRED is a savepoint too: without the lock, it would be a transaction of its own.
+  const isJoining = propagation === 'REQUIRED' && transaction.frame?.joinsAllQueries !== true;
+  if (isJoining || !record.isFenced) return natively();
+  return transaction.inSavepoint(
+    request.findLast((each) => typeof each === 'function') as () => Promise<T>,
+    natively,
+  );
+}
+
+/** @param native - reads the host's own `tx` */
+export function currentTx(record: HostRecord, native: () => object): unknown {
+  const link = currentLinkOf(record);
+  link?.noteUse();
+  if (link?.isRouted === true && link.transaction.level.isUndone) return link.tx;
+  const tx = native();
+  return record.isCommitted(tx) ? (record.owner?.fallback() ?? record.fallback) : tx;
+}

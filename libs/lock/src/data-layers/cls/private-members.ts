@@ -1,0 +1,43 @@
+/** What the library uses of `@nestjs-cls/transactional`. Its one private member is `_options`. The package itself may be missing. */
+import { missingMembers } from '../../contracts/private-members.js';
+
+export const HOST_PACKAGE = '@nestjs-cls/transactional';
+
+export interface TransactionHost {
+  readonly tx: never;
+  isTransactionActive: () => boolean;
+  withTransaction: <T>(...request: TransactionArguments<T>) => Promise<T>;
+  withoutTransaction(work: () => Promise<void>): Promise<void>;
+  readonly _options: Adapter;
+}
+
+/** A callback, perhaps after a propagation and options. */
+export type TransactionArguments<T> = [...unknown[], () => Promise<T>];
+
+/** What the host's adapter, such as that for Prisma, has given it. */
+export interface Adapter {
+  wrapWithTransaction: (
+    options: { readonly isolationLevel?: string } | undefined,
+    work: () => Promise<unknown>,
+    setTx: (tx: unknown) => void,
+  ) => Promise<unknown>;
+  getFallbackInstance(): never;
+}
+
+export function adapterOf(host: TransactionHost): Adapter {
+  return host._options;
+}
+
+/** The private members that this host lacks. */
+export function missingOfHost(host: TransactionHost): readonly string[] {
+  return missingMembers(host, ['_options.wrapWithTransaction', '_options.getFallbackInstance']);
+}
+
+/**
+ * Checks another member first: a class of the application may have a getter `isTransactionActive`, too, and reading
+ * that may throw here.
+ */
+export function isTransactionHost(prototype: unknown): boolean {
+  const host = prototype as Partial<TransactionHost> | undefined;
+  return typeof host?.withoutTransaction === 'function' && typeof host.isTransactionActive === 'function';
+}

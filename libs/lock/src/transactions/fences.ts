@@ -1,0 +1,88 @@
+/** The one writing of fences, for TypeORM and all other clients. `sql/fence.ts` reads the answers. */
+import { LockError } from '../contracts/lock-error.js';
+import { keysOf, type TransactionFence, type TransactionRequest } from '../contracts/lock-transactions.js';
+import { callsAround } from '../core/calls/calls-around.js';
+import { checkFence, fenceOf, mayHaveLostRow } from '../sql/fence.js';
+import type { TablePurge } from '../sql/table-purge.js';
+import type { FenceTable, Snapshot } from './snapshot.js';
+import type { Transaction } from './transaction.js';
+
+/** How a data layer gets fences into one transaction. */
+export interface FenceWriter {
+  readonly write: FenceTable['write'];
+  /** Whether `write` takes all fences in one round trip. Then it is also called without any. */
+  readonly writesAllAtOnce: boolean;
+  /** Only in a transaction that may have read before its lock. */
+  readonly earlierReads?: { readonly snapshot: Snapshot; readonly table: Omit<FenceTable, 'write'> };
+  readonly purge: Pick<TablePurge, 'wrote'>;
+  /** For errors. */
+  readonly strategy?: string;
+}
+
+/**
+ * Writes the tokens of a call's locks. Their rows stay locked until the transaction ends, so a later holder waits for that end.
+ *
+ * @throws {StaleLockError} a later holder has written already.
+ * @throws {LockLostError} a lock was lost meanwhile.
+ */
+export async function writeFences(
+  { fences, signal }: TransactionRequest,
+  writer: FenceWriter,
+): Promise<void> {
+  const { write, earlierReads } = writer;
+  const doubtful: TransactionFence[] = [];
+  for (const group of writer.writesAllAtOnce ? [fences] : fences.map((fence) => [fence])) {
+    const stored = group.map(fenceOf);
+    if (earlierReads !== undefined) {
+      for (const fence of stored)
+        await earlierReads.snapshot.compareFence(fence, { ...earlierReads.table, write });
+    }
+    const rows = await write(stored);
+    group.forEach((fence, index) => checkFence(fence, rows[index], writer.strategy));
+    for (const { key } of group) writer.purge.wrote(key);
+    doubtful.push(...group.filter((fence, index) => mayHaveLostRow(fence, rows[index])));
+  }
+  if (doubtful.length > 0) await confirmFences(doubtful);
+  signal.throwIfAborted();
+}
+
+/**
+ * Runs a transactional call in a savepoint of a transaction that is open already, after its fences.
+ * `afresh` runs the call from its start, if that transaction is committed first.
+ */
+export function joinFenced<T>(
+  transaction: Transaction,
+  request: TransactionRequest,
+  steps: { fence(): Promise<void>; work(): Promise<T>; afresh(): Promise<T> },
+): Promise<T> {
+  transaction.noteKey(keysOf(request));
+  const fenced = async (): Promise<T> => {
+    await steps.fence();
+    return steps.work();
+  };
+  return transaction.runCall(fenced, () => steps.afresh());
+}
+
+/**
+ * Asks the stores whether the running call still holds these locks, because a purge may have deleted the rows of later holders.
+ * If a lock is still held after its fence is written, no later holder has written, and each will wait for this transaction.
+ *
+ * @throws {LockLostError} a lock has expired, though this process has not noticed.
+ */
+async function confirmFences(fences: readonly TransactionFence[]): Promise<void> {
+  const holds = callsAround().flatMap((call) => call.holds);
+  const confirm = async ({ key }: TransactionFence): Promise<void> => {
+    const { lease } = holds.find(({ granted }) => granted.key === key)?.granted ?? {};
+    if (lease === undefined || lease.remaining === Infinity) return;
+    try {
+      // Only an extension beyond what the process knows has to reach the store.
+      await lease.extend(Math.ceil(lease.remaining) + MARGIN_MS);
+    } catch (error) {
+      // A user's strategy may be unable to extend. Its own signal decides then.
+      if (error instanceof LockError) throw error;
+    }
+  };
+  await Promise.all(fences.map(confirm));
+}
+
+const MARGIN_MS = 10;
