@@ -14,7 +14,7 @@ import { memoryLock as currentMemoryLock, type MemoryLockOptions } from '../stor
  * @publicApi
  */
 export function memoryLock(settings?: Settings<MemoryLockOptions>): LockStrategyFactory;
-/** The same without text, for `Parameters<…>`, which reads the last signature. */
+/** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
 export function memoryLock(options?: MemoryLockOptions): LockStrategyFactory;
 export function memoryLock(settings: Settings<MemoryLockOptions> = {}): LockStrategyFactory {
   return hasOldOption(settings, OLD_MEMORY_OPTIONS) ? oldMemoryLock(settings) : currentMemoryLock(settings);

@@ -34,7 +34,7 @@ export type { QuorumRedisClient } from '../contracts/old-members.js';
  * @publicApi
  */
 export function quorumLock(settings: QuorumLockSettings): LockStrategyFactory;
-/** The same without text, for `Parameters<…>`, which reads the last signature. */
+/** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
 export function quorumLock(options: QuorumLockOptions): LockStrategyFactory;
 export function quorumLock(settings: QuorumLockSettings): LockStrategyFactory {
   return hasOldOption(settings, OLD_QUORUM_OPTIONS) ? oldQuorumLock(settings) : currentQuorumLock(settings);

@@ -21,7 +21,7 @@ export type { RedisSettings } from '../stores/redis-server/redis-address.js';
  * @publicApi
  */
 export function redisLock(settings: RedisLockSettings): LockStrategyFactory;
-/** The same without text, for `Parameters<…>`, which reads the last signature. */
+/** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
 export function redisLock(options: RedisLockOptions): LockStrategyFactory;
 export function redisLock(settings: RedisLockSettings): LockStrategyFactory {
   const bypass = valueOf(settings?.bypass, 'number');

@@ -57,7 +57,7 @@ export * from '../deprecated/typeorm/index.js';
  * @publicApi
  */
 export function typeormLock(settings?: TypeormLockSettings): LockStrategyFactory;
-/** The same without text, for `Parameters<…>`, which reads the last signature. */
+/** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
 export function typeormLock(options?: TypeormLockOptions): LockStrategyFactory;
 export function typeormLock(settings: TypeormLockSettings = {}): LockStrategyFactory {
   const isOld =
@@ -78,7 +78,7 @@ export function typeormLock(settings: TypeormLockSettings = {}): LockStrategyFac
  * @publicApi
  */
 export function typeormTransactions(settings?: Settings<TypeormTransactionsOptions>): LockTransactionsFactory;
-/** The same without text, for `Parameters<…>`, which reads the last signature. */
+/** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
 export function typeormTransactions(options?: TypeormTransactionsOptions): LockTransactionsFactory;
 export function typeormTransactions(
   settings: Settings<TypeormTransactionsOptions> = {},

@@ -20,7 +20,7 @@ const MAX_KEYS_PER_CALL = 10_000;
 const MAX_NESTED_CALLS = 5_000;
 
 /**
- * Every key as typed, once, in the order of all calls.
+ * The keys as the caller spelled them, sorted, each once.
  *
  * @throws {LockKeyError} a key can't be locked, or there are too many.
  * @throws {LockConfigurationError} there is no key, or the call is nested too deeply.

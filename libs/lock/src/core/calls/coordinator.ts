@@ -18,7 +18,7 @@ export interface Coordinator {
   isActive(dataSource?: string): boolean;
   /** Whether an argument of a call is the handle of an open transaction. */
   isGivenTransaction(call: LockCall): boolean;
-  /** Starts a call in the transaction that it belongs to, which is usually that of the running code. */
+  /** Runs `start` inside the transaction that the call has as an argument, or else where the running code is. Begins none. */
   place<T>(call: LockCall, start: () => Promise<T>): Promise<T>;
   transactionsOf(call: HoldingCall): CallTransactions;
 }
@@ -29,7 +29,7 @@ export interface CallTransactions {
   runFenced<T>(work: () => Promise<T>): Promise<T>;
   /** Runs work in the transaction that a lock is. Call it inside the `run` of that lease's transaction. */
   runInLock<T>(hold: Hold, work: () => Promise<T>): Promise<T>;
-  /** Called when the call has got its turns. If it fails later, that doesn't undo what other calls wrote while it waited. */
+  /** Called when the call has got its turns. Makes a later failure undo only what is written from now on, not what others wrote while it waited. */
   noteTurns(): Promise<void> | undefined;
   /** Waits for the un-awaited work in the transactions that its locks are. */
   settle(): Promise<void> | undefined;

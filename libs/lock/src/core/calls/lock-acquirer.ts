@@ -31,8 +31,8 @@ export interface LockAcquirerParts {
 }
 
 /**
- * Takes the locks that one call wants, one after another. All calls take them in the same order, so that two calls can't wait
- * for each other. A nested call asks the tree first.
+ * Takes the locks that one call wants, one after another. All calls sort their keys in the same way, so two calls with several keys
+ * don't wait for each other. Nested calls still can, and `LockOrderCheck` warns of that. A nested call asks the tree first.
  */
 export class LockAcquirer {
   private readonly logger = new Logger('DistributedLock');
@@ -91,7 +91,7 @@ export class LockAcquirer {
     return new LockedCall(call.label, typed, keys, options, isReleasedByCaller, this.app.coordinator);
   }
 
-  /** Whether the strategy locks a row for the key, and so finds the same one for all its spellings. */
+  /** Whether the strategy locks a row of the application for the key. Then `stock:7` and `stock:07` may be the same lock. */
   private readonly namesRow = ({ options }: LockCall, key: string): boolean => {
     const { strategies } = this.app;
     const { locksInTransaction, resources = [] } = strategies.get(strategies.nameFor(key, options.strategy));

@@ -30,9 +30,9 @@ export interface LockExecutorParts extends LockAcquirerParts {
 }
 
 /**
- * Runs a locked call. This file is the place to start reading `core/`, which knows no store, no SQL and no ORM:
+ * Runs a locked call. This file is the place to start reading `core/`, which imports no store, no SQL and no ORM:
  *
- *     method/                 the decorator makes the keys from the arguments, and passes the call to this class
+ *     method/                 the decorator makes the keys from the arguments, and its object's LockHost passes the call here
  *     calls/
  *       LockExecutor          takes the locks, runs the method, and answers as the options say
  *         LockAcquirer        takes the locks of one call, one after another: from the tree of calls, or from a strategy
@@ -47,8 +47,8 @@ export interface LockExecutorParts extends LockAcquirerParts {
  * A **strategy** (`contracts/lock-strategy.ts`) talks to the store: it waits for a lock, renews it, and reports its loss.
  * `LockStrategyProvider` chooses one per key.
  *
- * A call waits for each lock, holds it, and releases it. Or it fails, because the lock is busy, unavailable or lost. The result or
- * the error of the method wins over an error of the release.
+ * A call waits for each lock, holds it, and releases it. Or it fails, because the lock is busy, unavailable or lost. A failed
+ * release doesn't replace the method's result or error, unless the lock is a transaction and its commit fails.
  */
 export class LockExecutor {
   private readonly acquirer: LockAcquirer;

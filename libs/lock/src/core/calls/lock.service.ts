@@ -84,7 +84,7 @@ export class LockService {
     work: (lease: Lease) => Promise<T> | T,
     options?: RunSettings<T>,
   ): Promise<T>;
-  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  /** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
   async run<T>(
     key: string | readonly string[],
     work: (lease: Lease) => Promise<T> | T,
@@ -105,7 +105,7 @@ export class LockService {
    * @throws {LockUnavailableError} the store can't be reached.
    */
   async acquire(key: string | readonly string[], options?: Settings<LockAcquireOptions>): Promise<Lease>;
-  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  /** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
   async acquire(key: string | readonly string[], options?: LockAcquireOptions): Promise<Lease>;
   async acquire(key: string | readonly string[], options: Settings<LockAcquireOptions> = {}): Promise<Lease> {
     return this.app.executor.acquire(callOf('acquire', key, options));
@@ -121,7 +121,7 @@ export class LockService {
     key: string | readonly string[],
     options?: Settings<LockAcquireOptions>,
   ): Promise<Lease | null>;
-  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  /** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
   async tryAcquire(key: string | readonly string[], options?: LockAcquireOptions): Promise<Lease | null>;
   async tryAcquire(
     key: string | readonly string[],
@@ -188,7 +188,7 @@ export class LockService {
     source: (lease: Lease) => Observable<T>,
     options?: Settings<LockAcquireOptions>,
   ): Observable<T>;
-  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  /** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
   observe<T>(
     key: string | readonly string[],
     source: (lease: Lease) => Observable<T>,
@@ -235,7 +235,7 @@ export class LockService {
    * ```
    */
   list(options?: Settings<LockListOptions>): Promise<LockList>;
-  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  /** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
   list(options?: LockListOptions): Promise<LockList>;
   list(options: Settings<LockListOptions> = {}): Promise<LockList> {
     return this.app.list(fromText<LockListOptions>(options, { limit: 'number' }));

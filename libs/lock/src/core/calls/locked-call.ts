@@ -84,6 +84,7 @@ export class LockedCall implements Lender, LeasedCall {
     return this.state === 'holding' && !this.holds.some(isEnded);
   }
 
+  /** True once its work has ended, or its caller has released it. Its locks may still be held. */
   get isDone(): boolean {
     return this.isFinished;
   }

@@ -1,3 +1,4 @@
+// The wrapper of a method makes its keys, and hands the call to `../calls/lock-executor.ts`, which has the map of `core/`.
 import { readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError, type LockBusyError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
@@ -54,7 +55,7 @@ export function DistributedLock<
     Pick<MethodLockOptions<Busy>, 'whenBusy'> &
     BatchOption<Size>,
 ): LockDecorator<Key, Busy, Size>;
-/** The same without text, for `Parameters<…>`, which reads the last signature. */
+/** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
 export function DistributedLock<
   const Key extends LockKey,
   Busy extends WhenBusy,

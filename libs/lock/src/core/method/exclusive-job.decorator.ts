@@ -42,7 +42,7 @@ export function ExclusiveJob<const Key extends LockKey>(
   key: Key,
   settings?: Settings<ExclusiveJobOptions>,
 ): LockDecorator<Key, 'skip'>;
-/** The same without text, for `Parameters<…>`, which reads the last signature. */
+/** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
 export function ExclusiveJob<const Key extends LockKey>(
   key: Key,
   options?: ExclusiveJobOptions,

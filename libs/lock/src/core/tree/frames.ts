@@ -7,8 +7,8 @@
  * - A **frame** is the place of the running code in the tree: a node, and a link outwards. `AsyncLocalStorage` keeps it.
  * - A **hold** is the right of one call or transaction to one key (`hold.ts`).
  * - A nested call **borrows** a key that its caller holds, without asking the store (`lending.ts`).
- * - Nested calls that borrow the same key run one at a time: each has a **turn** (`turns.ts`).
- * - A transaction keeps the locks that are taken inside it until it ends. `transaction-scope.ts` has all that is known of it here.
+ * - Nested calls that borrow the same key exclusively run one at a time: each has a **turn** (`turns.ts`).
+ * - A transaction keeps the exclusive locks that are taken inside it until it ends. `transaction-scope.ts` has all that is known of it here.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';

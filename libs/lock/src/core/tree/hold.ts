@@ -73,7 +73,7 @@ export class Hold implements TurnTaker {
     return isLost(this.granted.lease) || this.timeLimits.some(isOverdue);
   }
 
-  /** Whether its lock is a transaction that its release ends. A nested lock may have joined one, which ends later. */
+  /** Whether its lock is a transaction that its release ends. Not if it `isForeign`: then it has joined one that ends later. */
   get ownsTransaction(): boolean {
     const { transaction } = this.granted.lease;
     return this.lender === undefined && transaction !== undefined && transaction.isForeign !== true;
@@ -85,7 +85,7 @@ export class Hold implements TurnTaker {
   }
 
   /**
-   * Refuses a reader that wants to write, because it would wait for itself.
+   * Refuses a nested call that wants a lower `limit` than the held one, such as exclusive inside shared. It would wait for itself.
    *
    * @throws {LockConfigurationError}
    */
@@ -153,7 +153,7 @@ export class Hold implements TurnTaker {
     return this.transaction?.isEnding === true ? this.end() : (this.ending ??= this.endNow());
   }
 
-  /** Ends it though borrowers run, but after running commits: a holder that came before their end would read old data. */
+  /** Ends it without waiting for its borrowers. It waits for commits that are under way, so that the next holder reads their writes. */
   end(): Promise<void> {
     const commits = this.withBorrowers().flatMap(({ transaction }) =>
       transaction?.isEnding === true ? [transaction.decided()] : [],

@@ -47,7 +47,8 @@ function isLender(node: TreeNode): node is Lender {
 
 /**
  * Gets a key from the nearest call that has it, or else from the store. The hold may still need its turn. An open transaction
- * on the way keeps the key until its end, because the next holder must read what was written.
+ * on the way keeps the key until its end, because the next holder must read what was written. A new lock with `limit` or `shared`
+ * is kept only by a transaction that a locked call began.
  */
 export async function obtain(
   innermost: Frame | undefined,
@@ -85,7 +86,7 @@ async function keep(frame: ScopeFrame, wish: KeyWish, owner: TreeNode): Promise<
   if (!turn.isLent && turn.waitTime === 0 && kept.turns.wanted > 0) throw busyInTransaction(turn, 0);
   if (kept.hold !== undefined) return lend(kept.hold, owner, wish);
   const asker: TurnTaker = { sharing: undefined, users: () => [call] };
-  // If the lock lives in the transaction, each call asks the store itself, because undoing one call frees what that call took.
+  // A lock that is taken in the transaction is freed when the work of its call is undone. So each call asks the store itself.
   const asksAlone = turn.isLent || strategy.locksInTransaction !== true;
   if (asksAlone && !kept.asking.tryEnter(asker)) await kept.asking.enter(asker, turn, () => []);
   try {

@@ -6,7 +6,7 @@ import type { Hold, PendingCommit } from './hold.js';
  *
  *     open ──► ending: its commit is under way ──► committed, or rolled back
  *
- * A lock that a call takes inside it lasts until then, because the next holder must read what was written.
+ * An exclusive lock that a call takes inside it lasts until then, because the next holder must read what was written.
  */
 export interface TransactionScope extends PendingCommit {
   /** A locked call with `transaction: true` or `typeormLock()`, or the application's own code. */
@@ -31,7 +31,7 @@ export interface TransactionScope extends PendingCommit {
 /** With a `doubt`, the transaction was committed, but the writes may have been undone. Its text says why. */
 export type Outcome = 'stored' | 'undone' | { readonly doubt: string };
 
-/** The place of code in a transaction. A transaction has several frames if parts of it can be undone alone. */
+/** The place of code in a transaction. Each nested call or transaction in it whose work can be undone alone has its own frame. */
 export interface ScopeFrame extends Frame {
   readonly transaction: TransactionScope;
   /** Whether the code around this frame is outside the transaction. */

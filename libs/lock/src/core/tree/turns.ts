@@ -9,13 +9,13 @@ export interface TurnWish {
   readonly strategy: string;
   readonly label: string;
   readonly waitTime: number;
-  /** Whether a caller holds the key. The call is never busy then, and `waitTime` can only prolong a standstill. */
+  /** Whether a caller holds the key. The call is never busy then. It fails in a deadlock, or after 30 s or its `waitTime` without progress. */
   readonly isLent: boolean;
   readonly signal: AbortSignal | undefined;
 }
 
 export interface TurnTaker {
-  /** With how many others it shares its turn, as in `LockRequest`. */
+  /** The most calls that may have the turn together, itself included. Undefined means that it is exclusive. */
   readonly sharing: number | undefined;
   /** The nodes that keep the turn from ending. */
   users(): readonly TreeNode[];

@@ -50,7 +50,8 @@ function leave<T>(work: () => T): T {
 
 /**
  * Runs work after the outermost commit and release, as {@link outsideLocks} does, and never after a rollback. Without a
- * transaction it runs after a successful call, and outside any lock at once. The call doesn't wait for it. Its error is logged.
+ * transaction it runs after a successful call. If it is called outside every lock, it runs at once. The call doesn't wait for it.
+ * Its error is logged.
  *
  * @example
  * ```ts

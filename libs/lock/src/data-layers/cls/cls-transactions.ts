@@ -42,7 +42,7 @@ export interface ClsTransactionsOptions {
  * @publicApi
  */
 export function clsTransactions(settings?: Settings<ClsTransactionsOptions>): LockTransactionsFactory;
-/** The same without text, for `Parameters<…>`, which reads the last signature. */
+/** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
 export function clsTransactions(options?: ClsTransactionsOptions): LockTransactionsFactory;
 export function clsTransactions(settings: Settings<ClsTransactionsOptions> = {}): LockTransactionsFactory {
   const options = fromText<ClsTransactionsOptions>(settings, { waitTime: 'duration' });

@@ -5,17 +5,20 @@
  * - **When**: `LockModule` patches each `TransactionHost` among the providers at its start, whichever strategy it has.
  *   `clsTransactions()` patches its hosts at their first use. A patch is never removed.
  * - **Where**: on the host and on the object that its adapter has given it. No class is changed.
- * - **With the adapter for TypeORM**, a host gets only the first table, because `../typeorm/patches.ts` sees its transactions.
+ * - **With the adapter for TypeORM**, a host gets only the first table, because `../typeorm/patches.ts` sees its transactions. It gets
+ *   both if it is given to `clsTransactions({ query })`.
  *
- * The `tx` of a transaction is changed too, so that its queries pass the query gate: always if `clsTransactions()` uses the host,
- * and otherwise only on MySQL and MariaDB. The client itself, outside a transaction, stays as it is. `../clients/` has the code:
+ * The `tx` of a transaction is changed too, so that the library sees its queries: always if `clsTransactions()` uses the host, and
+ * otherwise only on MySQL and MariaDB. There, a read that would get rows from before a lock gets `LOCK IN SHARE MODE`, or is refused
+ * where that doesn't help. Once a transaction has a fence, statements that would end it early are refused. The client itself,
+ * outside a transaction, stays as it is. `../clients/` has the code:
  *
  * | client  | what is wrapped, on each `tx`                                                                 |
  * | ------- | --------------------------------------------------------------------------------------------- |
  * | Prisma  | nothing. The application gets a proxy of the `tx`                                             |
  * | Kysely  | `startTransaction`. Of its executor: `executeQuery`, `stream`, and the methods that copy it   |
  * | Knex    | `commit`, `rollback` and `transaction`. Of its client: `query` and `stream`                   |
- * | Drizzle | `transaction`, and `prepareQuery` of its session                                              |
+ * | Drizzle | `transaction`, and `prepareQuery` of its session, with `execute` and `iterator` of the result |
  *
  * `private-members.ts` lists what is read beyond the package's documented API.
  */
@@ -35,7 +38,8 @@ function patchContext(record: HostRecord): void {
 
   /**
    * Work that outlives a nested `@Transactional()` has a copy of the context, which still shows the transaction after its commit.
-   * Such work gets the client itself. Work that outlives a rollback keeps the `tx` instead, whose gate refuses its writes.
+   * If `clsTransactions()` sees the queries, or the adapter is that for TypeORM, such work gets the client itself. In the first case,
+   * work that outlives the rollback of a transaction with locks keeps the `tx`, which refuses its writes.
    */
   Object.defineProperty(host, 'tx', { configurable: true, get: () => currentTx(record, native.tx) });
 
@@ -56,16 +60,18 @@ function patchTransactions(record: HostRecord): void {
    * Makes a lock inside a transaction last until its commit, and makes the commit wait for locked calls that were not awaited.
    *
    * If `clsTransactions()` uses the host, the queries of each transaction also run one at a time, with or without a lock. The commit
-   * waits for them. Later ones run outside, and later writes are refused after a rollback.
+   * waits for them. After the commit, a query on that `tx` is sent on the client itself. After a rollback, a write on it is refused.
+   * But if the transaction had no lock and no open savepoint, `txHost.tx` may be the client again by then, whose writes are stored.
    */
   adapter.wrapWithTransaction = (...request) =>
     (record.isFenced ? runFenceable : runObserved)(record, native.wrapWithTransaction, ...request);
 
   /**
-   * `REQUIRED` and `NESTED` wait for a commit that is under way, and are refused in work that outlives a rollback.
+   * `REQUIRED` and `NESTED` wait for a commit that is under way, and are refused in work that outlives the rollback of a
+   * transaction with locks.
    *
-   * If `clsTransactions()` uses the host, `NESTED` becomes a savepoint of the library, so that parallel ones don't undo each other.
-   * Inside a transactional call `REQUIRED` does so too, so that its writes are undone when it throws, as they are without the lock.
+   * If `clsTransactions()` uses the host, `NESTED` becomes a savepoint that waits for its turn, so that parallel ones don't undo each
+   * other. Inside a call with `transaction: true`, `REQUIRED` does so too, so that its writes are undone when it throws, as they are without the lock.
    */
   host.withTransaction = (...request) => runWithTransaction(record, native.withTransaction, request);
 }

@@ -5,20 +5,31 @@
  * - **When**: `LockModule` patches each data source among the providers at its start, whichever strategy it has. `typeormLock()`
  *   and `typeormTransactions()` patch theirs at their first use. MongoDB is left alone. A patch is never removed.
  * - **Where**: on the data source itself, and on TypeORM's classes. Other data sources of the process share those classes. For them,
- *   the patches only keep a lock until a write inside it has ended, and warn of a write beside a lock's transaction.
- * - **Without any lock**: the same statements are sent. But a nested `transaction()` has the connection to itself, so other queries
- *   of its outer transaction wait for its end, and so does the commit. Its own late writes are refused if it was rolled back.
+ *   the patches only keep a lock until a write inside it has ended, and warn of a write that misses a lock's transaction.
+ * - **Without any lock**, two things differ. A nested `transaction()` has the connection first: other queries of its outer transaction
+ *   wait until it ends or is idle. The commit waits for it too, for 10 seconds, and then fails if it has written. Its rollback also
+ *   releases its savepoint, refuses its later writes, and fails the outer transaction if that undoes a write of other code. And on
+ *   databases other than PostgreSQL, MySQL and MariaDB, each commit waits for one turn of the event loop.
  *
- * Other changes are made to objects that a lock uses, and not to classes:
+ * A **transactional call** is a call with `transaction: true` or `typeormLock()`. A query **joins** a transaction when it is sent on
+ * that transaction's connection, though its code asked for another one.
  *
- * - A connection that a lock uses gets TCP keep-alive and listeners. While a stream of `mysql2` is paused on it, a statement of
- *   the lock resumes that stream (`drivers/`).
+ * Other changes are made to single objects, and not to classes:
+ *
+ * - A connection that a lock uses gets TCP keep-alive and listeners. If a paused stream of `mysql2` is on it, a statement of the lock
+ *   resumes that stream, and replaces the connection's `pause` for that time (`drivers/`).
  * - Each connection of a `pg` pool gets a listener for errors, once a lock has used the pool (`connections/lock-database.ts`).
- * - A stream in a transaction with locks reports when it is read (`connections/lock-session.ts`).
+ * - Each COMMIT on PostgreSQL, also without a lock, adds a listener for its answer to the connection (`drivers/pg.ts`).
+ * - `read` of a stream in a transaction with locks is wrapped, to notice a reader that has stopped (`connections/lock-session.ts`).
+ * - An error of a subscriber after the commit gets a note in its message (`connections/lock-link.ts`).
  * - `AsyncLocalStorage.prototype.getStore` is wrapped for one synchronous call, to find the storage of `typeorm-transactional`
  *   (`joining/manager-contexts.ts`).
  *
- * `private-members.ts` lists what is read beyond TypeORM's documented API. `../cls/patches.ts` is the twin of this file.
+ * `private-members.ts` lists what is used beyond TypeORM's documented API. `../cls/patches.ts` is the twin of this file.
+ *
+ * Outside the data layers, `LockModule` changes three things in Nest. It adds a global filter for its own errors. It wraps the
+ * factories of request-scoped and transient providers, to connect their objects (`nest/module/locked-methods.ts`). And for
+ * `oncePerTick`, it wraps `lookupSchedulers` of `@nestjs/schedule` (`nest/schedules/nest-schedule.ts`).
  */
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import { isInsideLock, levelAround } from '../../transactions/transaction.js';
@@ -59,7 +70,7 @@ function dataSourcePatches(record: DataSourceRecord): Patches<Source> {
       };
     },
 
-    /** Keeps the locks until a raw write has ended, even if it is not awaited. Three parameters, because `typeorm-transactional` counts them. */
+    /** Keeps the locks until a raw write has ended, even if it is not awaited. */
     query: (native) => (sql, parameters, runner) =>
       keepingLocksIfWrite(sql, native.call(dataSource, sql, parameters, runner)),
   };
@@ -93,7 +104,8 @@ const patchOfSave = (native: ManagerMethod): ManagerMethod =>
 const MANAGER_PATCHES: Patches<Manager> = {
   /**
    * Makes a lock inside the callback last until the commit. Inside another transaction on the same connection, it becomes a
-   * savepoint of the library, so that parallel ones don't undo each other. It keeps the locks around it, even if it is not awaited.
+   * savepoint that waits for its turn, so that parallel ones don't undo each other. It keeps the locks around it, even if it is not awaited.
+   * In a transactional call, an isolation level that is stricter than that of the call's transaction is refused.
    */
   transaction: (native) =>
     function (...request) {
@@ -127,18 +139,23 @@ function runnerPatches({ query }: Runner): Patches<Runner> {
 
     /**
      * Sees the COMMIT or ROLLBACK of the application's transaction, and then releases the locks that were taken inside it. Once that
-     * transaction has a lock, its queries pass the query gate. The gate refuses those that would end it early, and on MySQL and
-     * MariaDB adds `LOCK IN SHARE MODE` to reads that would get rows from before the lock.
+     * transaction has a lock, its queries run one at a time, and writes that come after its rollback are refused. On MySQL and
+     * MariaDB, a read that would get rows from before the lock gets `LOCK IN SHARE MODE`, or is refused where that doesn't help.
+     * Once it has a lock or fence in this database, statements that would end it early are refused.
      *
-     * A query that its code sends on another connection joins it if the query needs a table that a locked call has written there.
-     * On PostgreSQL, such a query is cancelled after 5 seconds if it waits for a row of that transaction.
+     * Code inside that transaction may send a query on another connection. If the query needs a table that a locked call has written
+     * in the transaction, it joins, or is refused if it belongs to another transactional call. If it doesn't join, on PostgreSQL it
+     * is cancelled after 5 seconds of waiting for a row of the idle transaction.
      */
     query: (native) =>
       function (sql, ...more) {
         return sendQuery(this, sql, (runner, text) => native.call(runner, text, ...more));
       },
 
-    /** The same for a stream, which has the connection of a transaction with locks until it is read. */
+    /**
+     * A stream is refused or rewritten as a query is. In a transaction with a lock or fence in this database, it has the connection
+     * until it is read, and the end of the transaction closes it.
+     */
     stream: (native) =>
       function (sql, ...more) {
         return openStream(this, sql, (runner, text) => native.call(runner, text, ...more));
@@ -152,14 +169,18 @@ function runnerPatches({ query }: Runner): Patches<Runner> {
   };
 }
 
-/** The objects and prototypes that have their patches. */
+/** The objects and prototypes that have their patches, and the replacements themselves. */
 const patched = sharedByCopies('patched', () => new WeakSet<object>());
 
 function apply<Target extends object>(target: Target, patches: Patches<Target>): void {
   if (patched.has(target)) return;
   patched.add(target);
-  for (const name of Object.keys(patches) as (keyof Target)[])
+  for (const name of Object.keys(patches) as (keyof Target)[]) {
+    // A subclass, such as the manager of sql.js, may inherit a replacement.
+    if (patched.has(target[name] as object)) continue;
     target[name] = patches[name]?.(target[name]) ?? target[name];
+    patched.add(target[name] as object);
+  }
 }
 
 /** Applies the table to a data source and its classes. Does nothing the second time. */

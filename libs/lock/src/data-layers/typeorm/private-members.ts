@@ -8,6 +8,9 @@
  * | the classes of managers, query runners and query builders       | patch them (`patches.ts`), and extend the query runner    |
  * | `transactionDepth` of a query runner                            | keep TypeORM's names and depths of savepoints             |
  * | `master`, `slaves`, `mysql`, `createConnectionOptions` of drivers | open one connection beside the pool, and listen to pools |
+ * | `broadcaster` of a query runner                                 | tell subscribers of the transactions that locks begin     |
+ * | the constructor of a query runner, and that it calls `connect()` at once in `query()` | make joined runners                 |
+ * | the read-only `queryRunner` of a manager                        | give one `save()` a joined runner, on a copy of the manager |
  * | `loadRawResults` of a query builder                             | make an entity of the row that a lock has read            |
  */
 import type { EventEmitter } from 'node:events';

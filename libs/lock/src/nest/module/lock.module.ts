@@ -168,7 +168,7 @@ export class LockModule
    * @throws {LockConfigurationError} when the application starts and the options can't work.
    */
   static override forRoot(options?: typeof OPTIONS_TYPE): DynamicModule;
-  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  /** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
   static override forRoot(options?: LockModuleOptions & LockModuleExtras): DynamicModule;
   static override forRoot(options: typeof OPTIONS_TYPE = {}): DynamicModule {
     // Nest would copy a strategy that stands in place of the options to {}, which locks in memory.

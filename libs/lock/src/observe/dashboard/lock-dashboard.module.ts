@@ -60,7 +60,7 @@ export class LockDashboardModule {
   static forRoot(
     typed: Omit<LockDashboardOptions, 'release'> & Settings<Pick<LockDashboardOptions, 'release'>>,
   ): DynamicModule;
-  /** The same without text, for `Parameters<…>`, which reads the last signature. */
+  /** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
   static forRoot(options: LockDashboardOptions): DynamicModule;
   static forRoot(
     typed: Omit<LockDashboardOptions, 'release'> & Settings<Pick<LockDashboardOptions, 'release'>>,
