@@ -16,8 +16,6 @@ interface Scope {
   hasEnded?: boolean;
   /** Whether a locked method has begun inside it. */
   hasLock?: boolean;
-  /** Whether the method of a call has ended. */
-  hasReturned?: boolean;
   /** Whether its caller has seen its end. */
   isOver?: boolean;
 }
@@ -28,12 +26,8 @@ interface Place {
   readonly manager?: EntityManager;
   /** Whether the manager is that of a query runner, which a locked method must get as an argument. */
   readonly isByHand?: boolean;
-  /** Whether it is inside code that is not awaited. */
-  readonly isForgotten?: boolean;
   /** Whether it is inside code that is not awaited, or that has siblings. A scope around it may end first. */
   readonly isParallel?: boolean;
-  /** Whether its queries may use another connection than the application's own transaction around it. */
-  readonly isBeside?: boolean;
   /** All scopes around it. */
   readonly around: readonly Scope[];
   /** Those whose failure must undo its writes. */
@@ -56,16 +50,6 @@ function boundNow({ bound }: Place): readonly Scope[] {
 
 function isInTransactionalCall(scopes: readonly Scope[]): boolean {
   return scopes.some(({ kind }) => kind === 'transactional call');
-}
-
-function transactionsAround({ around }: Place): readonly Scope[] {
-  return around.filter(({ kind }) => kind !== 'plain call');
-}
-
-/** Whether the outermost transaction around it is one that the application began. */
-function isInOwnTransaction(place: Place): boolean {
-  const outermost = transactionsAround(place).at(0);
-  return outermost !== undefined && outermost.kind !== 'transactional call';
 }
 
 function managerOf({ application, manager }: Place): EntityManager {
@@ -95,41 +79,6 @@ interface Write {
   /** Whether the library promises nothing about it. */
   isUnchecked?: boolean;
 }
-
-/** Places at which the library is known to break its promise. Delete each with its fix. */
-const DEFECTS = {
-  /**
-   * On PostgreSQL, the end of a transaction or savepoint closes a stream that has only just been opened. The driver then gives each
-   * answer to the wrong query, and a call resolves without its writes. Example: a transactional call that doesn't await a stream.
-   */
-  closesNewStream: (place: Place) =>
-    place.isParallel === true &&
-    transactionsAround(place).length > 0 &&
-    place.application.module.get(DataSource).options.type === 'postgres',
-  /**
-   * The end of a savepoint closes the stream of an un-awaited plain call. With mysql2, its reader sees an ordinary end after too few
-   * rows, so an update is lost.
-   */
-  cutsStreamShort: (place: Place) => place.isParallel === true && transactionsAround(place).length > 1,
-  /**
-   * A query that would miss what a locked call wrote in the transaction around it joins that transaction, or is refused. A stream
-   * does neither, so an update is lost. Example: in a transaction, a transactional call and then a plain one without the manager.
-   */
-  streamMissesRows: (place: Place) =>
-    place.isBeside === true && place.application.setup.strategy !== 'typeormLock',
-  /**
-   * A query runner that is created during the commit of a call gets a connection of its own, but its `manager.transaction()` gets
-   * yet another, and outlives its rollback.
-   */
-  splitsLateRunner: (place: Place) => {
-    const outermost = transactionsAround(place).at(0);
-    return outermost?.hasReturned === true && outermost.isOver !== true;
-  },
-  /** A `save()` that fails while the savepoint around it is being released is committed. */
-  keepsFailedSave: (place: Place) => place.isForgotten === true && transactionsAround(place).length > 1,
-  /** A failed `save()` on the manager of a transaction is committed if its error is caught, as it is without locks. */
-  keepsFailedSaveOfManager: (place: Place) => place.manager !== undefined,
-};
 
 class Thrown extends Error {}
 
@@ -229,9 +178,7 @@ export class ProgramRun {
           manager: undefined,
           isByHand: false,
           bound,
-          isForgotten: true,
           isParallel: true,
-          isBeside: isInOwnTransaction(place),
         });
       }
       case 'outsideLocks':
@@ -304,11 +251,10 @@ export class ProgramRun {
   private runner(place: Place, body: Body): Promise<unknown> {
     // Inside another, it would wait for that one: as a savepoint for 10 seconds, and on its own connection for its keys.
     const blockers = isInTransactionalCall(place.around) ? place.bound.slice(-1) : place.bound;
-    if (blockers.some(({ kind }) => kind === 'runner') || DEFECTS.splitsLateRunner(place))
-      return this.step({ do: 'transaction', body }, place);
+    if (blockers.some(({ kind }) => kind === 'runner')) return this.step({ do: 'transaction', body }, place);
     const isSavepoint = isInTransactionalCall(place.bound);
-    const [bound, isBeside] = isSavepoint ? [place.bound, place.isBeside] : [[], isInOwnTransaction(place)];
-    return this.scope('runner', { ...place, bound, isBeside }, (inner, scope) => {
+    const bound = isSavepoint ? place.bound : [];
+    return this.scope('runner', { ...place, bound }, (inner, scope) => {
       this.runners.push(scope);
       return byHand(place.application.module.get(DataSource), (manager) =>
         this.branch(body, { ...inner, manager, isByHand: true }).finally(() => (scope.hasEnded = true)),
@@ -320,8 +266,8 @@ export class ProgramRun {
     const [note, line] = [this.beginWrite(place), this.beginWrite(place)];
     if (fails) place.request.hasThrown = true;
     const entity = newNote(this.book, note.id, line.id, fails);
-    note.mayStay = line.mayStay =
-      fails && (DEFECTS.keepsFailedSave(place) || DEFECTS.keepsFailedSaveOfManager(place));
+    // A failed `save()` on the manager of a transaction is committed if its error is caught, as it is without locks.
+    note.mayStay = line.mayStay = fails && place.manager !== undefined;
     try {
       await managerOf(place).save(entity);
     } finally {
@@ -334,7 +280,7 @@ export class ProgramRun {
   }
 
   private async countRows(place: Place, table: string, book: string, streams: boolean): Promise<number> {
-    if (!streams || DEFECTS.closesNewStream(place))
+    if (!streams)
       return (await place.application.rows(`SELECT id FROM ${table} WHERE book = '${book}'`, place.manager))
         .length;
     const query = managerOf(place)
@@ -343,7 +289,14 @@ export class ProgramRun {
       .from(table, 't')
       .where('t.book = :book', { book });
     const rows: Readable = await query.stream();
-    return (await rows.map((row) => nextTurn(row)).toArray()).length;
+    try {
+      return (await rows.map((row) => nextTurn(row)).toArray()).length;
+    } catch (error) {
+      // The end of a transaction closes a stream that it doesn't await.
+      if (place.isParallel === true && String(error).includes('A stream was closed'))
+        place.request.hasThrown = true;
+      throw error;
+    }
   }
 
   private call(
@@ -363,7 +316,6 @@ export class ProgramRun {
         for (const part of parts) await this.body(part.body, part.place);
       } finally {
         for (const key of outermost) this.holders.delete(key);
-        for (const part of parts) part.place.around[part.place.around.length - 1].hasReturned = true;
       }
     };
     return this.scope(isTransactional ? 'transactional call' : 'plain call', place, (inner) =>
@@ -393,12 +345,7 @@ export class ProgramRun {
   /** Loses updates unless calls take turns, and read only what stays. */
   private async count(key: Key, place: Place, streams = false): Promise<void> {
     const book = `${key}:${this.book}`;
-    const length = await this.countRows(
-      place,
-      'entries',
-      book,
-      streams && !DEFECTS.streamMissesRows(place) && !DEFECTS.cutsStreamShort(place),
-    );
+    const length = await this.countRows(place, 'entries', book, streams);
     await this.write(place, (id) => `INSERT INTO entries VALUES ('${book}', ${id}, ${length})`);
   }
 

@@ -91,6 +91,8 @@ export class Level implements TreeNode {
   /** The savepoint was released, so its work is part of its host. */
   keep(): void {
     this.state = 'kept';
+    // A flaw that came while the RELEASE was on its way.
+    if (this.host !== undefined) this.host.flaw ??= this.flaw;
     this.passOn();
   }
 

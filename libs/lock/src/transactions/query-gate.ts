@@ -1,6 +1,6 @@
 import type { Readable } from 'node:stream';
 import type { Effects, QueryGate, Statement } from '../contracts/database-client.js';
-import { LockConfigurationError } from '../contracts/lock-error.js';
+import { LockConfigurationError, LockNotOwnedError } from '../contracts/lock-error.js';
 import { currentFrame, runAt } from '../core/tree/frames.js';
 import { endingStatementOf, type SqlFamily } from '../sql/statements.js';
 import type { Slot } from './connection-queue.js';
@@ -85,7 +85,7 @@ export class QueueingGate implements QueryGate {
         link.noteUse();
         const stream = await inside(this.admit(sql));
         link.watchStream?.(stream);
-        slot.stop = () => closeStream(stream, transaction.failure);
+        slot.stop = () => closeStream(stream, transaction);
         resolve(stream);
         transaction.wake();
         await new Promise((closed) => stream.once('close', closed));
@@ -138,13 +138,24 @@ export function textOf(statement: Statement): string {
   return isEffects(statement) ? '' : statement;
 }
 
-function closeStream(stream: Readable, failure: Error | undefined): void {
+/** Its reader gets an error, because `mysql2` would show it an ordinary end after too few rows. */
+function closeStream(stream: Readable, { failure, firstKey: key }: Transaction): void {
   if (!stream.destroyed) stream.on('error', () => undefined);
-  stream.destroy();
-  if (failure === undefined) return;
-  // The drivers don't tell the reader, and pg-query-stream waits for an answer of a connection that may have ended.
-  stream.once('error', () => undefined).emit('error', failure);
-  stream.emit('close');
+  if (failure !== undefined) {
+    stream.destroy();
+    // The drivers don't tell the reader, and pg-query-stream waits for an answer of a connection that may have ended.
+    stream.once('error', () => undefined).emit('error', failure);
+    stream.emit('close');
+    return;
+  }
+  const message =
+    'A stream was closed, because its transaction ended before it was read. Read it to its end first.';
+  const close = (): unknown => stream.destroy(new LockNotOwnedError(message, { key }));
+  // If pg-cursor is closed between its first request for rows and the answer, `pg` gives later answers to the wrong queries.
+  const awaitsFirstRows =
+    stream.readableFlowing !== null && !stream.readableDidRead && stream.readableLength === 0;
+  if (awaitsFirstRows) stream.once('readable', close);
+  else close();
 }
 
 /** @param word - the first word of the statement. The rest may hold a secret. */

@@ -153,7 +153,7 @@ function runnerPatches({ query }: Runner): Patches<Runner> {
       },
 
     /**
-     * A stream is refused or rewritten as a query is. In a transaction with a lock or fence in this database, it has the connection
+     * A stream is refused or rewritten as a query is. One that joins is read into memory. In a transaction with a lock or fence in this database, it has the connection
      * until it is read, and the end of the transaction closes it.
      */
     stream: (native) =>

@@ -186,7 +186,7 @@ export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFacto
       const level = this.hasLeft
         ? undefined
         : await this.link.beginNested(this.asRunner, isolation, true, this.level);
-      if (level === undefined) return (this.unjoined ??= createUnjoined()).startTransaction(isolation);
+      if (level === undefined) return this.beginUnjoined(isolation);
       this.savepoints.push(level);
       this.hasHadSavepoint = this.main !== undefined;
       this.carry();
@@ -249,6 +249,14 @@ export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFacto
       if (this.hasLeft) return;
       if (transaction.isEnding) await transaction.decided();
       if (this.level.isUndone) throw transaction.refusal();
+    }
+
+    /** From then on, `manager.transaction()` and locked methods that get this runner join its new transaction. */
+    private async beginUnjoined(isolation: Isolation): Promise<void> {
+      const unjoined = (this.unjoined ??= createUnjoined());
+      await unjoined.startTransaction(isolation);
+      const carried = carriers.get(unjoined);
+      if (carried !== undefined) carriers.set(this, carried).set(this.manager, carried);
     }
 
     private async endNested(

@@ -1,5 +1,5 @@
 /** What the patched methods of a `QueryRunner` do. `../patches.ts` says why. */
-import type { Readable } from 'node:stream';
+import { Readable } from 'node:stream';
 import { currentFrame, nodesOf } from '../../../core/tree/frames.js';
 import { noteProgress } from '../../../core/tree/waits.js';
 import { carriers } from '../../../transactions/carriers.js';
@@ -38,7 +38,15 @@ export function sendQuery(runner: Runner, sql: string, native: Native<unknown>):
 }
 
 export function openStream(runner: Runner, sql: string, native: Native<Readable>): Promise<Readable> {
-  return applicationLinkOf(runner)?.receiveStream(sql, (text) => native(runner, text)) ?? native(runner, sql);
+  const joined = isJoined(runner) ? runner.joinedTransaction : undefined;
+  if (joined?.begunBy === 'lock') return native(runner, sql);
+  const own = applicationLinkOf(runner);
+  const send = (): Promise<Readable> =>
+    own?.receiveStream(sql, (text) => native(runner, text)) ?? native(runner, sql);
+  // A stream that joins is read into memory, because the loop over it may send queries on the connection that it has joined.
+  const sendOn = (other: Runner) => async (text: string) =>
+    Readable.from(await (await native(other, text)).toArray());
+  return sendUnjoined({ sql, runner, own: joined ?? own?.transaction, send, sendOn });
 }
 
 export async function releaseRunner(runner: Runner, release: () => Promise<void>): Promise<void> {

@@ -8,19 +8,20 @@ import { sessionOf } from '../drivers/pg.js';
 import { sourceOf, type Runner, type Source } from '../private-members.js';
 import { isApplicationLink, type ApplicationLink } from './application-link.js';
 
-export interface UnjoinedQuery {
+export interface UnjoinedQuery<T> {
   readonly sql: string;
   readonly runner: Runner;
   /** The transaction of its own connection. */
   readonly own: Transaction | undefined;
-  readonly send: () => Promise<unknown>;
-  readonly sendOn: (runner: Runner) => (sql: string) => Promise<unknown>;
+  readonly send: () => Promise<T>;
+  /** Sends it on another runner, and resolves when that runner's connection is free again. */
+  readonly sendOn: (runner: Runner) => (sql: string) => Promise<T>;
 }
 
 /** What TypeORM sends to begin and end a transaction. */
 const CONTROL = /^(?:START|SET|COMMIT|ROLLBACK)\b/;
 
-export function sendUnjoined(query: UnjoinedQuery): Promise<unknown> {
+export function sendUnjoined<T>(query: UnjoinedQuery<T>): Promise<T> {
   const { sql, runner, own, send, sendOn } = query;
   const others = otherLevels(own);
   if (others.length === 0 || CONTROL.test(sql)) return send();
@@ -105,7 +106,7 @@ function noteJoinedWrite({ transaction, source }: ApplicationLink, own: Transact
 const MAX_BLOCKED_MS = 5_000;
 
 /** PostgreSQL would wait for ever for a row of the transaction around the query. MariaDB has `innodb_lock_wait_timeout`. */
-async function failIfBlocked({ runner, send }: UnjoinedQuery, around: ApplicationLink): Promise<unknown> {
+async function failIfBlocked<T>({ runner, send }: UnjoinedQuery<T>, around: ApplicationLink): Promise<T> {
   const { transaction } = around;
   let isAnswered = false;
   let cancelling: Promise<unknown> | undefined;

@@ -1,0 +1,13 @@
+import type { Level } from './level.js';
+import { Transaction } from './transaction.js';
+
+describe('a transaction', () => {
+  it('is not committed if a save() fails while its savepoint is being released', async () => {
+    const flaw = new Error('stored in part');
+    let savepoint: Level;
+    const send = async (sql: string) => sql.startsWith('RELEASE') && (savepoint.flaw = flaw);
+    const transaction = new Transaction({ begunBy: 'lock', send }, 'a');
+    const work = async () => (savepoint = transaction.level);
+    await expect(transaction.complete(() => transaction.inSavepoint(work, work))).rejects.toBe(flaw);
+  });
+});
