@@ -205,9 +205,9 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'releases before the commit',
     edits: [
       {
-        file: `${LOCK}/core/calls/locked-call.ts`,
-        find: 'this.assertHeld();',
-        replace: 'await this.release();',
+        file: `${LOCK}/transactions/transactions-of-call.ts`,
+        find: 'call.assertHeld();',
+        replace: 'await call.release();',
       },
     ],
     caughtBy: {

@@ -87,7 +87,7 @@ export const TREE_MUTANTS: readonly Mutant[] = [
   ),
   without(
     'releases before the application’s commit',
-    ['core/tree/lending', 'wish.limit === undefined || transaction.link', 'transaction.link'],
+    ['core/tree/lending', 'wish.limit === undefined || transaction.begunBy', 'transaction.begunBy'],
     'a lock lasts until the application',
     /Expected: 8/,
   ),
@@ -105,7 +105,7 @@ export const TREE_MUTANTS: readonly Mutant[] = [
   ),
   without(
     'runs afterCommit after a rollback',
-    ['core/tree/ways-out', 'if (results.slice(byHand).includes(false)) return;', 'results.length = 0;'],
+    ['core/tree/ways-out', "if (outcomes.includes('undone')) return;", ''],
     'afterCommit never runs',
     /Expected number of calls: 0/,
   ),
