@@ -74,7 +74,7 @@ function rewriteQueries(rewrite: (text: string) => string): void {
   ) {
     const changed = typeof given === 'string' ? rewrite(given) : { ...given, text: rewrite(given.text) };
     return Reflect.apply(query, this, [changed, ...more]) as never;
-  } as never);
+  });
 }
 
 const commentFirst = () => rewriteQueries((text) => `/* service='shop' */ ${text}`);

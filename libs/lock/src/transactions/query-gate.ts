@@ -60,7 +60,7 @@ export class QueueingGate implements QueryGate {
       const sql = isEffects(statement) ? '' : (link.snapshot?.admit(statement) ?? statement);
       return link.watch(statement, () => send(sql));
     } catch (error) {
-      return Promise.reject(error as Error);
+      return Promise.reject(error);
     }
   }
 
