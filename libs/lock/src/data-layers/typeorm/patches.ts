@@ -5,7 +5,8 @@
  * - **When**: `LockModule` patches each data source among the providers at its start, whichever strategy it has. `typeormLock()`
  *   and `typeormTransactions()` patch theirs at their first use. MongoDB is left alone. A patch is never removed.
  * - **Where**: on the data source itself, and on TypeORM's classes. Other data sources of the process share those classes. For them,
- *   the patches only keep a lock until a write inside it has ended, and warn of a write that misses a lock's transaction.
+ *   the patches only warn of a write that misses a lock's transaction, and keep a lock until a write inside it has ended. They
+ *   don't keep it for a raw `query()` of theirs.
  * - **Without any lock**, two things differ. A nested `transaction()` has the connection first: other queries of its outer transaction
  *   wait until it ends or is idle. The commit waits for it too, for 10 seconds, and then fails if it has written. Its rollback also
  *   releases its savepoint, refuses its later writes, and fails the outer transaction if that undoes a write of other code. And on

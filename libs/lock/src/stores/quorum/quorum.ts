@@ -54,7 +54,11 @@ const RedlockPackage = exportOf(redlock as object, 'default') as new (
 /** @throws {LockConfigurationError} the package doesn't tell a node that refuses from one that is down, as before version 5. */
 function checkRedlock(): void {
   if (RedlockPackage === undefined || exportOf(redlock as object, 'ResourceLockedError') === undefined) {
-    throw unfitPackage('quorumLock()', 'redlock', "the installed one doesn't report how each node voted");
+    throw unfitPackage(
+      'quorumLock()',
+      'redlock',
+      "the installed one doesn't report how each node voted. Code that uses redlock 4 must change for version 5, and redisLock() needs no redlock",
+    );
   }
 }
 
