@@ -320,7 +320,7 @@ export const MUTANTS: readonly Mutant[] = [
         find: 'return this.redlock.acquire(',
         replace:
           'const anyone = this.clients[Math.floor(Math.random() * this.clients.length)];\n' +
-          '    return new Redlock([anyone], { retryCount: 0 }).acquire(',
+          '    return new RedlockPackage([anyone], { retryCount: 0 }).acquire(',
       },
     ],
     caughtBy: {
