@@ -1,3 +1,4 @@
+import { randomUUID } from 'node:crypto';
 import { Redis } from 'ioredis';
 import { eventually } from '../support/eventually';
 import { StatementProxy } from '../support/statement-proxy';
@@ -36,7 +37,10 @@ export async function leaveTable(
   await runMigration(database, migration);
   await locking.ask('start', { database });
   const token = await locking.ask('run', 'job', { holdAtLeast: 3_600_000 });
-  await (await release.start({ database, redis })).ask('run', 'fenced', { transaction: true });
+  const fencing = await release.start({ database, redis });
+  await fencing.ask('run', 'fenced', { transaction: true });
+  // A call returns before Redis has its release. The answer to a later call shows that it has, so the kill leaves no lock.
+  await fencing.ask('run', `after:${randomUUID()}`, {});
   await release.kill();
   return { migration, finish, rows: await rowsOf(database), token };
 }
