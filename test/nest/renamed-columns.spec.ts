@@ -87,9 +87,9 @@ describeOnDatabases('a client that renames columns', (bench) => {
   });
 
   it('refuses the call if its fence can’t be read', async () => {
-    await expect(fenceManyKeys(knexWith((column) => `x${column}`.replace('xversion', 'version')))).rejects.toThrow(
-      'lacks the columns seen and source',
-    );
+    await expect(
+      fenceManyKeys(knexWith((column) => `x${column}`.replace('xversion', 'version'))),
+    ).rejects.toThrow('lacks the columns seen and source');
   });
 
   it('warns and deletes nothing if the purge can’t read its rows', async () => {
