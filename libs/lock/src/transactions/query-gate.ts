@@ -56,8 +56,9 @@ export class QueueingGate implements QueryGate {
   sendNow<T>(statement: Statement, send: (sql: string) => Promise<T>): Promise<T> {
     const { link } = this;
     try {
+      let sql = '';
       if (isEffects(statement)) link.snapshot?.admitEffects(statement);
-      const sql = isEffects(statement) ? '' : (link.snapshot?.admit(statement) ?? statement);
+      else sql = link.snapshot?.admit(statement) ?? statement;
       return link.watch(statement, () => send(sql));
     } catch (error) {
       return Promise.reject(error);
@@ -71,7 +72,10 @@ export class QueueingGate implements QueryGate {
     return this.link.snapshot?.admit(sql) ?? sql;
   }
 
-  /** Opens a stream, which has the connection until it closes. The end of its level closes it, because nobody may read it. */
+  /**
+   * Opens a stream, which has the connection until it closes. The transaction closes the stream when the savepoint or transaction
+   * around it ends, because the application may never read it to its end.
+   */
   stream(
     sql: string,
     inside: (sql: string) => Promise<Readable>,

@@ -112,8 +112,9 @@ export class Snapshot {
     if (effects.reads.length === 0) return;
     this.isTaken = true;
     if (!this.isOld) return;
-    this.checkViews(this.laterHolders, effects);
-    this.refuseIfOvertaken(this.laterHolders, 'through Prisma');
+    const holders = this.laterHolders;
+    this.checkViews(holders, effects);
+    this.refuseIfOvertaken(holders, 'through Prisma');
   }
 
   private checkViews(holders: readonly HoldingCall[], read: Statement): void {

@@ -10,10 +10,10 @@ import {
   type LockTransactionsFactory,
   type TransactionRequest,
 } from '../../contracts/lock-transactions.js';
-import { exportOf, unfitPackage } from '../../contracts/optional-packages.js';
+import { exportOf } from '../../contracts/optional-packages.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
 import { FencedHost } from './fenced-host.js';
-import { isTransactionHost, type TransactionHost } from './private-members.js';
+import { isTransactionHost, unfitHost, type TransactionHost } from './private-members.js';
 
 /** The options of {@link clsTransactions}. */
 export interface ClsTransactionsOptions {
@@ -54,7 +54,8 @@ export function clsTransactions(settings: Settings<ClsTransactionsOptions> = {})
       `clsTransactions: query must be a function such as (tx, sql) => tx.any(sql), got a ${typeof query}.`,
     );
   }
-  if (!isHostClass(exportOf(transactional, 'TransactionHost'))) throw unfit('has another TransactionHost');
+  if (!isHostClass(exportOf(transactional, 'TransactionHost')))
+    throw unfitHost('has another TransactionHost');
   return (nest) => new ClsTransactions(nest, Math.ceil(waitTime), query);
 }
 
@@ -111,7 +112,7 @@ function findHost(nest: StrategyContext, connectionName: string | undefined): Tr
   if (connectionName) {
     const tokenOf = exportOf(transactional, 'getTransactionHostToken') as
       ((name: string) => unknown) | undefined;
-    if (tokenOf === undefined) throw unfit('has no named connections');
+    if (tokenOf === undefined) throw unfitHost('has no named connections');
     return nest.get(tokenOf(connectionName));
   }
   try {
@@ -126,8 +127,4 @@ function findHost(nest: StrategyContext, connectionName: string | undefined): Tr
 
 function isHostClass(token: unknown): boolean {
   return typeof token === 'function' && isTransactionHost(token.prototype);
-}
-
-function unfit(fault: string): LockConfigurationError {
-  return unfitPackage('clsTransactions()', '@nestjs-cls/transactional', `the installed one ${fault}`);
 }

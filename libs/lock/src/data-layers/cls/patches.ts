@@ -22,10 +22,9 @@
  *
  * `private-members.ts` lists what is read beyond the package's documented API.
  */
-import { unfitPackage } from '../../contracts/optional-packages.js';
 import { currentTx, runFenceable, runObserved, runWithTransaction } from './host-methods.js';
 import { recordOf, type HostOwner, type HostRecord } from './host-record.js';
-import { adapterOf, HOST_PACKAGE, missingOfHost, type TransactionHost } from './private-members.js';
+import { adapterOf, missingOfHost, unfitHost, type TransactionHost } from './private-members.js';
 
 /** The first table: what running code learns of its transaction. */
 function patchContext(record: HostRecord): void {
@@ -106,6 +105,5 @@ export function patchHost(host: TransactionHost): HostRecord {
 
 export function assertPatchable(host: TransactionHost): void {
   const missing = missingOfHost(host);
-  if (missing.length > 0)
-    throw unfitPackage('clsTransactions()', HOST_PACKAGE, `the installed one has no ${missing.join(', ')}`);
+  if (missing.length > 0) throw unfitHost(`has no ${missing.join(', ')}`);
 }

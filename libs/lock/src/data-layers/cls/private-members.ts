@@ -1,4 +1,6 @@
 /** What the library uses of `@nestjs-cls/transactional`. Its one private member is `_options`. The package itself may be missing. */
+import type { LockConfigurationError } from '../../contracts/lock-error.js';
+import { unfitPackage } from '../../contracts/optional-packages.js';
 import { missingMembers } from '../../contracts/private-members.js';
 
 export const HOST_PACKAGE = '@nestjs-cls/transactional';
@@ -31,6 +33,11 @@ export function adapterOf(host: TransactionHost): Adapter {
 /** The private members that this host lacks. */
 export function missingOfHost(host: TransactionHost): readonly string[] {
   return missingMembers(host, ['_options.wrapWithTransaction', '_options.getFallbackInstance']);
+}
+
+/** The error for a version of the package that can't work. `fault` follows the words "the installed one". */
+export function unfitHost(fault: string): LockConfigurationError {
+  return unfitPackage('clsTransactions()', HOST_PACKAGE, `the installed one ${fault}`);
 }
 
 /**
