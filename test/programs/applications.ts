@@ -16,7 +16,7 @@ import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
-import { DATA_LAYERS } from '../support/cls/data-layers';
+import { DATA_LAYERS, VARIANTS } from '../support/cls/data-layers';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { openDataSource } from '../support/typeorm/lock-data-source';
 import { Counter, Line, Note } from './entities';
@@ -24,8 +24,10 @@ import { Counter, Line, Note } from './entities';
 /** A strategy, and the client that the application's queries use. */
 export interface Setup {
   readonly strategy: 'redisLock' | 'typeormLock' | 'memoryLock';
-  readonly client: 'TypeORM' | keyof typeof DATA_LAYERS;
+  readonly client: 'TypeORM' | keyof typeof LAYERS;
 }
+
+export const LAYERS = { ...DATA_LAYERS, ...VARIANTS };
 
 export const SETUPS: readonly Setup[] = [
   { strategy: 'typeormLock', client: 'TypeORM' },
@@ -36,6 +38,12 @@ export const SETUPS: readonly Setup[] = [
     client,
   })),
 ];
+
+/** {@link SETUPS}, and the other ways to set up their clients. */
+export function setupsOn(isPostgres: boolean): readonly Setup[] {
+  const clients = ['Kysely by hand', ...(isPostgres ? (['Drizzle on postgres.js'] as const) : [])] as const;
+  return [...SETUPS, ...clients.map((client) => ({ strategy: 'redisLock' as const, client }))];
+}
 
 /** An item of a batch. The first one of a run does the work of all. */
 export interface Item {
@@ -126,12 +134,14 @@ export interface Limits {
 }
 
 /** How each client runs a text. */
-const RAW_QUERIES = {
+export const RAW_QUERIES = {
   Prisma: (tx: PrismaClient, sql: string) => tx.$queryRawUnsafe(sql),
   Drizzle: (tx: NodePgDatabase, sql: string) => tx.execute(sql),
+  'Drizzle on postgres.js': (tx: NodePgDatabase, sql: string) => tx.execute(sql),
+  'Kysely by hand': (tx: Kysely<unknown>, sql: string) => tx.executeQuery(CompiledQuery.raw(sql)),
   Knex: (tx: Knex, sql: string) => tx.raw(sql),
   Kysely: (tx: Kysely<unknown>, sql: string) => tx.executeQuery(CompiledQuery.raw(sql)),
-} satisfies Record<keyof typeof DATA_LAYERS, (tx: never, sql: string) => PromiseLike<unknown>>;
+} satisfies Record<keyof typeof LAYERS, (tx: never, sql: string) => PromiseLike<unknown>>;
 
 type Rows = Awaited<ReturnType<Application['rows']>>;
 
@@ -178,7 +188,7 @@ export async function startApplication(
       close: () => module.close().then(() => dataSource.destroy()),
     };
   }
-  const layer = DATA_LAYERS[setup.client](servers.database);
+  const layer = LAYERS[setup.client](servers.database);
   @Module({ providers: [{ provide: 'CLIENT', useValue: layer.client }], exports: ['CLIENT'] })
   class ClientModule {}
   const plugins = [new ClsPluginTransactional({ imports: [ClientModule], adapter: layer.adapter })];

@@ -9,7 +9,7 @@ import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
-import { CREATE_ENTRIES, SETUPS, startApplication, type Application } from './applications';
+import { CREATE_ENTRIES, setupsOn, startApplication, type Application } from './applications';
 
 let redis: SharedServer;
 beforeAll(async () => (redis = await sharedRedis()));
@@ -24,7 +24,7 @@ describeOnDatabases('inside a lock', (bench, isPostgres) => {
     for (const sql of CREATE_ENTRIES) await bench.dataSource.query(sql);
   });
 
-  describe.each(SETUPS.filter(({ strategy }) => strategy !== 'memoryLock'))(
+  describe.each(setupsOn(isPostgres).filter(({ strategy }) => strategy !== 'memoryLock'))(
     '$strategy and $client',
     (setup) => {
       let app: Application;

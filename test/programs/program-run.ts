@@ -7,6 +7,7 @@ import { eventually } from '../support/eventually';
 import { BatchedMethods, byHand, MethodsWithManager, type Application } from './applications';
 import { newNote } from './entities';
 import type { Body, Key, Program, Step } from './program';
+import type { Statements } from './spellings';
 
 /** A call or transaction, and what its caller saw. */
 interface Scope {
@@ -92,7 +93,12 @@ export class ProgramRun {
   private readonly pending: Promise<unknown>[] = [];
   private readonly faults: string[] = [];
 
-  constructor(private readonly applications: readonly [Application, Application]) {}
+  /** @param mayRefuse - whether the library may refuse work that it can't tell to be safe */
+  constructor(
+    private readonly applications: readonly [Application, Application],
+    private readonly sql: Statements,
+    private readonly mayRefuse: boolean,
+  ) {}
 
   /** Resolves to the broken promises. */
   async run(program: Program): Promise<readonly string[]> {
@@ -133,7 +139,7 @@ export class ProgramRun {
       )
         place.request.hasThrown = true;
       else if (
-        !place.request.hasThrown ||
+        !(place.request.hasThrown || this.mayRefuse) ||
         code === 'LOCK_BUSY' ||
         code === 'LOCK_STALE' ||
         error instanceof TypeError
@@ -149,13 +155,13 @@ export class ProgramRun {
     const outside = { application, around: [], bound: [], request: { hasThrown: false } };
     switch (step.do) {
       case 'write':
-        return this.write(place, (id) => `INSERT INTO notes VALUES ('${this.book}', ${id})`);
+        return this.write(place, (id) => this.sql.addNote(this.book, id));
       case 'read':
-        return application.rows("SELECT id FROM notes WHERE book = ''", manager);
+        return application.rows(`SELECT id FROM ${this.sql.notes} WHERE book = ''`, manager);
       case 'save':
         return this.save(place, step.fails);
       case 'stream':
-        return this.countRows(place, 'notes', this.book, true);
+        return this.countRows(place, this.sql.notes, this.book, true);
       case 'runner':
         return this.runner(place, step.body);
       case 'pause':
@@ -286,7 +292,7 @@ export class ProgramRun {
     const query = managerOf(place)
       .createQueryBuilder()
       .select('t.id')
-      .from(table, 't')
+      .from(table.replace(/["`]/g, ''), 't')
       .where('t.book = :book', { book });
     const rows: Readable = await query.stream();
     try {
@@ -345,8 +351,8 @@ export class ProgramRun {
   /** Loses updates unless calls take turns, and read only what stays. */
   private async count(key: Key, place: Place, streams = false): Promise<void> {
     const book = `${key}:${this.book}`;
-    const length = await this.countRows(place, 'entries', book, streams);
-    await this.write(place, (id) => `INSERT INTO entries VALUES ('${book}', ${id}, ${length})`);
+    const length = await this.countRows(place, this.sql.entries, book, streams);
+    await this.write(place, (id) => this.sql.addEntry(book, id, length));
   }
 
   private async write(place: Place, sql: (id: number) => string): Promise<void> {
@@ -366,8 +372,9 @@ export class ProgramRun {
     // A hook of a call that has failed after its commit may still come.
     const writes = this.writes.filter(({ isUnchecked }) => isUnchecked !== true);
     const rows = await this.applications[0].rows(
-      `SELECT book, id, number FROM entries WHERE book IN ('a:${book}', 'b:${book}')
+      `SELECT book, id, number FROM ${this.sql.entries} WHERE book IN ('a:${book}', 'b:${book}')
        UNION ALL SELECT book, id, 0 FROM note_lines WHERE book = '${book}'
+       UNION ALL SELECT book, id, 0 FROM ${this.sql.notes} WHERE book = '${book}'
        UNION ALL SELECT book, id, 0 FROM notes WHERE book = '${book}' ORDER BY number`,
     );
     for (const key of ['a', 'b']) {

@@ -129,6 +129,8 @@ function rejection(error: unknown): string {
 /** One line per entry. A statement begins with the number of its connection. */
 function textOf(entries: readonly Entry[]): string {
   const [connectionOf, sessionOf, tokenOf, callerOf] = [numbering(), numbering(), numbering(), numbering()];
+  // Knex counts its savepoints per process, and Prisma's adapter names them at random.
+  const savepointOf = numbering();
   const numberOf = (digits: string): string => {
     const number = Number(digits);
     // The tokens of Redis are its clock in microseconds.
@@ -142,6 +144,7 @@ function textOf(entries: readonly Entry[]): string {
     const stable = text
       .replace(/\s+/g, ' ')
       .trim()
+      .replace(/\btrx\d+|\bsavepoint_[\da-f_]{36}/, (name) => `<savepoint ${savepointOf(name)}>`)
       .replace(/(?<=\/\* session )\d+/g, (id) => `<id ${sessionOf(id)}>`)
       .replace(/\b\d+(?:\.\d+)?\b/g, numberOf);
     return `${connectionOf(connection)}: ${stable}`;

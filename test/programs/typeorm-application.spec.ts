@@ -522,12 +522,6 @@ describeOnDatabases('an application with TypeORM', (bench, isPostgres) => {
     expect(await buyers()).toEqual(['a']);
   });
 
-  it('warns of a transaction by hand that the lock was not given', async () => {
-    const { dataSource, locks } = await start('a plain lock');
-    await byHand(dataSource, ({ manager }) => locks.run('cart', () => manager.find(Stock)));
-    expect(warnings).toEqual([expect.stringContaining('begun by hand before its lock')]);
-  });
-
   it.each(['typeormLock', 'a plain lock', 'memoryLock', 'quorumLock'] as const)(
     'leaves no key of a skipped call closed with %s',
     async (mode) => {

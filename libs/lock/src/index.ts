@@ -26,6 +26,7 @@ export {
   type RequestLockOptions,
 } from './nest/http/distributed-lock.interceptor.js';
 export { DistributedLockExceptionFilter } from './nest/http/distributed-lock-exception.filter.js';
+export type { LockIntegrations } from './contracts/integrations.js';
 export type { LockHttpOptions } from './nest/http/lock-http-answers.js';
 
 export {

@@ -1,4 +1,5 @@
-import type { ClsPluginTransactional } from '@nestjs-cls/transactional';
+import { randomUUID } from 'node:crypto';
+import type { ClsPluginTransactional, TransactionalAdapter } from '@nestjs-cls/transactional';
 import { TransactionalAdapterDrizzleOrm } from '@nestjs-cls/transactional-adapter-drizzle-orm';
 import { TransactionalAdapterPrisma } from '@nestjs-cls/transactional-adapter-prisma';
 import { PrismaMariaDb } from '@prisma/adapter-mariadb';
@@ -8,10 +9,18 @@ import { int, mysqlTable } from 'drizzle-orm/mysql-core';
 import { drizzle as drizzleMysql } from 'drizzle-orm/mysql2';
 import { drizzle, type NodePgDatabase } from 'drizzle-orm/node-postgres';
 import { integer, pgTable } from 'drizzle-orm/pg-core';
+import { drizzle as drizzlePostgresJs } from 'drizzle-orm/postgres-js';
 import knexOf, { type Knex } from 'knex';
-import { Kysely, MysqlDialect, PostgresDialect } from 'kysely';
+import {
+  Kysely,
+  MysqlDialect,
+  type ControlledTransaction,
+  type IsolationLevel,
+  PostgresDialect,
+} from 'kysely';
 import { createPool } from 'mysql2';
 import { Pool } from 'pg';
+import postgres from 'postgres';
 import { loaderOf } from '../../docs/page';
 import { PrismaClient } from '../prisma/generated/prisma/client';
 import { PrismaClient as PrismaMariadbClient } from '../prisma/generated/prisma-mariadb/client';
@@ -39,6 +48,49 @@ export const DATA_LAYERS = {
   Kysely: openKysely,
 } satisfies Readonly<Record<string, (url: string) => DataLayer>>;
 
+/** Other ways to set up those clients. They differ in how they begin transactions and savepoints. */
+export const VARIANTS = {
+  'Drizzle on postgres.js': openPostgresJs,
+  'Kysely by hand': (url: string): DataLayer => ({ ...openKysely(url), adapter: KYSELY_BY_HAND }),
+} satisfies Readonly<Record<string, (url: string) => DataLayer>>;
+
+/** Like Kysely's official adapter, it uses `startTransaction()` and `savepoint()`. */
+const KYSELY_BY_HAND: TransactionalAdapter<
+  Kysely<object>,
+  Kysely<object>,
+  { isolationLevel?: IsolationLevel }
+> = {
+  connectionToken: 'CLIENT',
+  optionsFactory: (kysely) => ({
+    getFallbackInstance: () => kysely,
+    async wrapWithTransaction({ isolationLevel }, work, setTx) {
+      const begin = kysely.startTransaction();
+      const tx = await (isolationLevel ? begin.setIsolationLevel(isolationLevel) : begin).execute();
+      setTx(tx);
+      return endedBy(work, tx.commit(), tx.rollback());
+    },
+    async wrapWithNestedTransaction(_options, work, setTx, outer) {
+      const name = `savepoint_${randomUUID().replaceAll('-', '_')}` as 'savepoint';
+      const tx = await (outer as ControlledTransaction<object>).savepoint(name).execute();
+      setTx(tx);
+      return endedBy(work, tx.releaseSavepoint(name), tx.rollbackToSavepoint(name));
+    },
+  }),
+};
+
+type Command = { execute(): Promise<unknown> };
+
+async function endedBy(work: () => Promise<unknown>, keep: Command, undo: Command): Promise<unknown> {
+  try {
+    const result = await work();
+    await keep.execute();
+    return result;
+  } catch (error) {
+    await undo.execute();
+    throw error;
+  }
+}
+
 /** Knex and Kysely have the adapters of the guide, because not every registry has theirs. */
 const guide = loaderOf('docs/prisma-drizzle-knex-kysely.md');
 
@@ -57,7 +109,10 @@ function openPrisma(url: string): DataLayer {
       }) as unknown as PrismaClient);
   return {
     client,
-    adapter: new TransactionalAdapterPrisma<PrismaClient>({ prismaInjectionToken: 'CLIENT' }),
+    adapter: new TransactionalAdapterPrisma<PrismaClient>({
+      prismaInjectionToken: 'CLIENT',
+      sqlFlavor: isPostgres(url) ? 'postgresql' : 'mysql',
+    }),
     count: async (tx) => {
       const { stock } = tx as PrismaClient;
       const { quantity } = await stock.findUniqueOrThrow({ where: { id } });
@@ -85,6 +140,22 @@ function openDrizzle(url: string): DataLayer {
       await database.update(stock).set({ quantity: Number(row?.quantity) + 1 });
     },
     close: (other = client) => (other as { $client: Pool }).$client.end(),
+  };
+}
+
+function openPostgresJs(url: string): DataLayer {
+  const { close: closePool, ...layer } = openDrizzle(url);
+  const sql = postgres(url, { onnotice: () => undefined });
+  // Without options, Drizzle sends an empty SET TRANSACTION on this driver.
+  const defaultTxOptions = { isolationLevel: 'read committed' as const };
+  return {
+    ...layer,
+    client: drizzlePostgresJs({ client: sql }),
+    adapter: new TransactionalAdapterDrizzleOrm<NodePgDatabase>({
+      drizzleInstanceToken: 'CLIENT',
+      defaultTxOptions,
+    }),
+    close: () => Promise.all([closePool(), sql.end({ timeout: 1 })]),
   };
 }
 

@@ -21,6 +21,8 @@ export async function startMysql({
 /** Small and fast. Only a crash of the machine loses data. */
 const SETTINGS = [
   '--no-defaults',
+  // Lets the user create functions without SUPER.
+  '--log-bin-trust-function-creators=ON',
   ...(process.getuid?.() === 0 ? ['--user=root'] : []),
   ...['--loose-innodb-redo-log-capacity=16M', '--innodb-buffer-pool-size=32M', '--performance-schema=OFF'],
   ...[

@@ -91,13 +91,25 @@ export class LockBusyError extends LockError {
           'earlier holder may still be running';
     super(
       `"${key}" ${state} (waited ${Math.round(waited)} ms${facts.map((fact) => `, ${fact}`).join('')}). ` +
-        'Try again later, raise waitTime, or say with whenBusy what to do instead.',
+        USUAL_ADVICE,
       details,
     );
     this.waited = waited;
     this.queueLength = queueLength;
     this.holder = holder;
   }
+}
+
+const USUAL_ADVICE = 'Try again later, raise waitTime, or say with whenBusy what to do instead.';
+
+/** Replaces the advice to wait longer. The strategy that made the error doesn't know where the call has waited. */
+export function withAdvice(error: LockBusyError, advice: string | undefined): LockBusyError {
+  if (advice === undefined) return error;
+  const { message, stack } = error;
+  return Object.assign(error, {
+    message: message.replace(USUAL_ADVICE, advice),
+    stack: stack?.replace(USUAL_ADVICE, advice),
+  });
 }
 
 /**

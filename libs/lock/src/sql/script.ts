@@ -11,8 +11,8 @@ export interface ScriptSession {
    *   the server can limit only in whole seconds. A session that can't cancel leaves it at that limit.
    */
   run(statement: string, cancelAfter?: number): Promise<readonly StatementResult[]>;
-  /** Runs a statement that waits for no lock on another connection. */
-  runAside(statement: string): Promise<readonly StatementResult[]>;
+  /** Runs statements that wait for no lock on another connection. */
+  runAside(statements: Statements): Promise<readonly StatementResult[]>;
 }
 
 export function play(statements: Statements, session: ScriptSession): Promise<readonly StatementResult[]> {

@@ -1,4 +1,5 @@
-import { endingStatementOf, isRead, tableWrittenBy, withCurrentRows } from './statements.js';
+import { withCurrentRows } from './mysql-family/locking-reads.js';
+import { endingStatementOf, isRead, mayRead, plainEndOf, tableWrittenBy } from './statements.js';
 
 describe('a statement', () => {
   it.each([
@@ -26,6 +27,8 @@ describe('a statement', () => {
     ["EXECUTE IMMEDIATE 'CREATE TABLE a (b int)'", 'CREATE'],
     ['SET @@session.autocommit = 1', 'SET'],
     ['begin', 'BEGIN'],
+    ['--\nDROP TABLE a', 'DROP'],
+    ['BEGIN NOT ATOMIC SET STATEMENT a = 1 FOR SET autocommit = 1', 'SET'],
     ['CREATE TEMPORARY TABLE a (b int)', undefined],
     ['DROP TEMPORARY TABLE a', undefined],
     ['ROLLBACK TO SAVEPOINT a', undefined],
@@ -46,6 +49,32 @@ describe('a statement', () => {
   it('names its table only if it writes one', () => {
     expect(tableWrittenBy('UPDATE "shop"."Stock" SET n = 1')).toBe('stock');
     expect(tableWrittenBy('UPDATE a, b SET a.n = 1, b.n = 1')).toBeUndefined();
+    expect(tableWrittenBy('UPDATE dataset d SET n = 1')).toBeUndefined();
+  });
+
+  // Each would take hours if the time grew with the square of the length.
+  it.each([
+    'SELECT n FROM a UNION ',
+    '(SELECT n FROM ',
+    '/* ',
+    '$a$ $b',
+    "'\\",
+    "E'\\'",
+    'SET STATEMENT a FOR ',
+    'BEGIN NOT ATOMIC ',
+    'FOR  ',
+    '; ',
+    'a',
+  ])('is read to its end if it repeats %j', (part) => {
+    for (const start of ['SELECT ', 'UPDATE ', '']) {
+      const sql = `${start}${part.repeat(200_000)} COMMIT`;
+      for (const family of ['postgres', 'mysql'] as const) {
+        endingStatementOf(sql, family);
+        plainEndOf(sql, family);
+      }
+      expect(typeof isRead(sql) && typeof mayRead(sql, tableWrittenBy(sql) ?? 'b')).toBe('boolean');
+      expect(withCurrentRows(sql).length).toBeGreaterThanOrEqual(sql.length);
+    }
   });
 
   it('becomes a locking read unless it is one', () => {

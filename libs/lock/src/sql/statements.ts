@@ -1,19 +1,52 @@
-/** What the application's SQL does, as far as its text shows. What happens inside a function or procedure is unknown. */
+/**
+ * What the application's SQL does, as far as its text shows. These are guesses: a function or trigger may do more. Each takes time in
+ * proportion to the text, and accepts any text.
+ */
 
 /** MariaDB and MySQL quote and comment in their own way, and commit before DDL. */
 export type SqlFamily = 'postgres' | 'mysql';
 
-/** Texts, quoted names and comments. MariaDB runs a comment that begins with `!`, so only its marks count. */
-const QUOTED: Readonly<Record<SqlFamily, RegExp>> = {
-  postgres:
-    /\bE'[^'\\]*(?:(?:\\.|'')[^'\\]*)*'|'[^']*'|"[^"]*"|(\$(?:[a-z_]\w*)?\$).*?\1|--[^\n]*|\/\*.*?\*\//gis,
-  mysql:
-    /'[^'\\]*(?:\\.[^'\\]*)*'|"[^"\\]*(?:\\.[^"\\]*)*"|`[^`]*`|(?:--\s|#)[^\n]*|\/\*M?!\d*|\/\*.*?\*\/|\*\//gs,
+/** What opens a text, a quoted name or a comment. MariaDB runs a comment that begins with `!`, so only its marks count. */
+const OPENING: Readonly<Record<SqlFamily, RegExp>> = {
+  postgres: /\bE'|['"]|\$(?:[a-z_]\w*)?\$|--|\/\*/gi,
+  mysql: /['"`#]|--(?=\s)|\/\*M?!\d*|\/\*|\*\//g,
 };
 
-function statementsOf(sql: string, family: SqlFamily): readonly string[] {
-  return sql
-    .replace(QUOTED[family], ' ')
+/** The same text, with spaces in place of its texts, quoted names and comments. */
+export function withoutQuoted(sql: string, family: SqlFamily): string {
+  const opening = OPENING[family];
+  const parts: string[] = [];
+  let end = (opening.lastIndex = 0);
+  for (let found = opening.exec(sql); found !== null; found = opening.exec(sql)) {
+    const closed = endOfQuoted(sql, found[0], opening.lastIndex, family);
+    if (closed === undefined) break;
+    parts.push(sql.slice(end, found.index), ' '.repeat(closed - found.index));
+    end = opening.lastIndex = closed;
+  }
+  return parts.join('') + sql.slice(end);
+}
+
+/** The position after the part that `mark` has opened just before `start`. Undefined if it is never closed. */
+function endOfQuoted(sql: string, mark: string, start: number, family: SqlFamily): number | undefined {
+  const after = (closing: string): number | undefined => {
+    const index = sql.indexOf(closing, start);
+    return index < 0 ? undefined : index + closing.length;
+  };
+  if (mark === '--' || mark === '#') return after('\n') ?? sql.length;
+  if (mark === '/*') return after('*/');
+  if (mark.includes('*')) return start;
+  const hasEscapes = family === 'mysql' ? mark !== '`' : mark.length > 1 && mark.endsWith("'");
+  if (!hasEscapes) return after(mark);
+  const quote = mark.at(-1);
+  for (let index = start; index < sql.length; index += 1) {
+    if (sql[index] === '\\' || (sql[index] === quote && sql[index + 1] === quote)) index += 1;
+    else if (sql[index] === quote) return index + 1;
+  }
+  return undefined;
+}
+
+export function statementsOf(sql: string, family: SqlFamily): readonly string[] {
+  return withoutQuoted(sql, family)
     .split(';')
     .map((statement) => statement.trim())
     .filter((statement) => statement !== '');
@@ -21,7 +54,8 @@ function statementsOf(sql: string, family: SqlFamily): readonly string[] {
 
 /** The word of a text that is only a COMMIT or a ROLLBACK, apart from comments that a tracer has added. */
 export function plainEndOf(sql: string, family: SqlFamily): 'COMMIT' | 'ROLLBACK' | undefined {
-  if (typeof sql !== 'string' || !(sql.includes('COMMIT') || sql.includes('ROLLBACK'))) return undefined;
+  if (sql === 'COMMIT' || sql === 'ROLLBACK') return sql;
+  if (!sql.includes('COMMIT') && !sql.includes('ROLLBACK')) return undefined;
   const text = statementsOf(sql, family).join(';');
   return text === 'COMMIT' || text === 'ROLLBACK' ? text : undefined;
 }
@@ -43,10 +77,10 @@ export function isRead(sql: string): boolean {
   );
 }
 
-/** The table of a simple write, in lower case. Undefined for all other statements. */
+/** The table of a simple write, in lower case. Undefined for all other statements, which may write any table. */
 export function tableWrittenBy(sql: string): string | undefined {
   const write =
-    /^\s*(?:INSERT\s+INTO|UPDATE|DELETE\s+FROM)\s+(?:["`]?\w+["`]?\.)?["`]?(\w+)["`]?\s*(?:\(|SET\b|WHERE\b|VALUES\b|$)/i;
+    /^\s*(?:INSERT\s+INTO|UPDATE|DELETE\s+FROM)\s+(?:["`]?\w+["`]?\.)?["`]?(\w{1,64})\b["`]?\s*(?:\(|SET\b|WHERE\b|VALUES\b|$)/i;
   return /;\s*\S/.test(sql) ? undefined : write.exec(sql)?.[1]?.toLowerCase();
 }
 
@@ -60,15 +94,17 @@ export function isSavepointStatement(sql: string): boolean {
 }
 
 const ROLLBACK = String.raw`ROLLBACK(?!\s+(?:WORK\s+|TRANSACTION\s+)?TO\b)`;
+const BLOCKS = String.raw`(?:BEGIN\s+NOT\s+ATOMIC\s+){0,9}`;
 
 // https://mariadb.com/kb/en/sql-statements-that-cause-an-implicit-commit/
 const ENDING: Readonly<Record<SqlFamily, RegExp>> = {
   postgres: new RegExp(String.raw`^(COMMIT|END|ABORT|BEGIN|START|PREPARE\s+TRANSACTION|${ROLLBACK})\b`, 'i'),
   mysql: new RegExp(
-    String.raw`^(?:SET\s+STATEMENT\b.*?\bFOR\s+|BEGIN\s+NOT\s+ATOMIC\s+)*(COMMIT|${ROLLBACK}|BEGIN(?=\s+WORK|$)|START|STOP|XA|` +
+    String.raw`^${BLOCKS}(?:SET\s+STATEMENT\b.*?\bFOR\s+${BLOCKS})?(COMMIT|${ROLLBACK}|BEGIN(?=\s+WORK|$)|START|STOP|XA|` +
       String.raw`ALTER|RENAME|TRUNCATE|CREATE(?!\s+(?:OR\s+REPLACE\s+)?TEMPORARY\s+TABLE)|DROP(?!\s+(?:TEMPORARY|PREPARE))|` +
       String.raw`GRANT|REVOKE|LOCK|FLUSH|RESET|CHECK|OPTIMIZE|REPAIR|ANALYZE(?=\s+(?:\w+\s+)?TABLES?\b)|CACHE|LOAD\s+INDEX|` +
-      String.raw`CHANGE|BACKUP|INSTALL|UNINSTALL|SHUTDOWN|SET(?=\s+(?:PASSWORD|DEFAULT\s+ROLE)\b|\b.*\bautocommit\s*:?=))\b`,
+      String.raw`CHANGE|BACKUP|INSTALL|UNINSTALL|SHUTDOWN|SET(?=\s+(?:PASSWORD|DEFAULT\s+ROLE)\b))\b|` +
+      String.raw`^${BLOCKS}(SET)\b.*\bautocommit\s*:?=`,
     'is',
   ),
 };
@@ -81,43 +117,6 @@ export function endingStatementOf(sql: string, family: SqlFamily): string | unde
   // The body of such a function ends with END.
   const hasBody = statements.some((each) => /\bBEGIN\s+ATOMIC\b/i.test(each));
   return statements
-    .map((each) => ENDING[family].exec(each)?.[1]?.toUpperCase())
+    .map((each) => ENDING[family].exec(each)?.slice(1).join('').toUpperCase())
     .find((word) => word !== undefined && !(hasBody && word === 'END'));
 }
-
-/** For MariaDB and MySQL: the same statements, but their queries read the newest rows instead of the transaction's snapshot. */
-export function withCurrentRows(sql: string): string {
-  const bare = sql.replace(QUOTED.mysql, (quoted) => ' '.repeat(quoted.length));
-  let result = '';
-  /** The SELECT inside the innermost parentheses: where it begins in the result, and its text without subqueries. */
-  let select: { readonly start: number; text: string } | undefined;
-  const around: (typeof select)[] = [];
-  let isQuery = IS_QUERY.test(bare);
-  // Each SELECT needs the clause itself: the subqueries of `exists()` and of `findOne()` with relations, and each part of a union.
-  const endSelect = (isBeforeUnion: boolean): void => {
-    if (isQuery && select !== undefined && /\bFROM\b/i.test(select.text) && !LOCKS.test(select.text)) {
-      const locking = `${result.slice(select.start)}\nLOCK IN SHARE MODE`;
-      result = result.slice(0, select.start) + (isBeforeUnion ? `(${locking}) ` : locking);
-    }
-    select = undefined;
-  };
-  let index = 0;
-  for (const part of bare.split(/([();]|(?<![.@$])\b(?:SELECT|UNION|EXCEPT|INTERSECT)\b)/i)) {
-    const isUnion = /^(?:UNION|EXCEPT|INTERSECT)$/i.test(part);
-    if (isUnion || part === ')' || part === ';') endSelect(isUnion);
-    if (part === ';') isQuery = IS_QUERY.test(bare.slice(index + 1));
-    else if (part === ')') select = around.pop();
-    else if (/^SELECT$/i.test(part)) select = { start: result.length, text: '' };
-    else if (part === '(') {
-      around.push(select);
-      select = undefined;
-    } else if (select !== undefined) select.text += ` ${part}`;
-    result += sql.slice(index, (index += part.length));
-  }
-  endSelect(false);
-  return result;
-}
-
-/** The subqueries of other statements read the newest rows anyway. */
-const IS_QUERY = /^[\s(]*(?:SELECT|WITH)\b/i;
-const LOCKS = /\b(?:FOR\s+(?:UPDATE|SHARE)|LOCK\s+IN)\b/i;

@@ -1,22 +1,53 @@
 import { sharedByCopies } from '../contracts/shared-by-copies.js';
+import { runAt } from '../core/tree/frames.js';
 import type { Level } from './level.js';
 import type { Transaction } from './transaction.js';
 
-/** An open transaction, and the savepoint in it that was begun by hand. */
+/** An open transaction, and the savepoint in it that a handle was made for. */
 export interface Carried {
   readonly transaction: Transaction;
-  readonly savepoint?: Level;
+  readonly savepoint?: Level | undefined;
+}
+
+/** As a base class, it makes a subclass add its private fields to the given object. */
+const GivenObject = function (object: object): object {
+  return object;
+} as unknown as new (object: object) => object;
+
+/**
+ * Works as a `WeakMap` does, and is as invisible. But a `WeakMap` whose values refer to their keys makes the garbage collector keep
+ * them for long, which cost each transaction 15 microseconds.
+ */
+class Carriers extends GivenObject {
+  #carried: Carried | undefined;
+
+  static get(handle: object): Carried | undefined {
+    return #carried in handle ? handle.#carried : undefined;
+  }
+
+  static set(handle: object, carried: Carried): typeof Carriers {
+    (#carried in handle ? handle : new Carriers(handle)).#carried = carried;
+    return Carriers;
+  }
 }
 
 /** The query runners and managers of transactions. One that was begun by hand has no frame, so only they show it. */
-export const carriers = sharedByCopies('carriers', () => new WeakMap<object, Carried>());
+export const carriers = sharedByCopies('carriers', () => Carriers);
 
-/** The level of a query through a carrier. */
+/** The level of a query through a handle: its savepoint, unless the running code is further inside. */
 export function levelOf({ transaction, savepoint }: Carried): Level {
   const { level } = transaction;
-  return savepoint === undefined || level.isInside(savepoint) || level.host?.isInside(savepoint) === true
-    ? level
-    : savepoint;
+  const own = savepoint === undefined || savepoint.isUndone ? savepoint : savepoint.living;
+  return own === undefined || level.isInside(own) || level.host?.isInside(own) === true ? level : own;
+}
+
+/** Runs work in {@link levelOf} a handle, also if it comes from a callback with another async context, such as that of a stream. */
+export function runCarried<T>(carried: Carried, work: () => T): T {
+  const { transaction } = carried;
+  const level = levelOf(carried);
+  if (level === transaction.level || level.isOver) return work();
+  const isOutside = transaction.frame === undefined && level.frame !== undefined;
+  return isOutside ? runAt(level.frame, work) : transaction.enter(work, false, level);
 }
 
 /** The open transaction that a locked method is given as an argument. */

@@ -2,6 +2,12 @@ import type { Statement } from '../contracts/database-client.js';
 import { isSavepointStatement } from '../sql/statements.js';
 import { holderAround, nodesOf, type Frame, type TreeNode, type Wait } from '../core/tree/frames.js';
 import { Level } from './level.js';
+import {
+  LOOK_INTERVAL_MS,
+  MANUAL_PATIENCE_MS,
+  QUERY_PATIENCE_MS,
+  SAVEPOINT_PATIENCE_MS,
+} from './patience.js';
 import { isInCycle, MAX_STANDSTILL_MS, noteProgress, noteWait } from '../core/tree/waits.js';
 
 /** What code wants the connection for. */
@@ -15,12 +21,16 @@ export interface ConnectionRequest {
   readonly frame: Frame | undefined;
   /** Only of a read or write. */
   readonly statement?: Statement;
+  /** Whether it is a query without a lock. Those of one level run side by side, and the client orders them. */
+  readonly isPlain?: boolean;
 }
 
 /** A request while it has the connection. Queries inside it, such as those of a subscriber, don't wait for it. */
 export class Slot implements TreeNode {
   readonly kind = 'step';
   isOver = false;
+  /** Whether it was let in for the rollback that follows: see {@link ConnectionQueue.flush}. */
+  isFlushed = false;
   /** Ends a stream, which keeps the connection until it is read. */
   stop: (() => void) | undefined;
 
@@ -46,8 +56,9 @@ export class ConnectionQueue {
   readonly root = new Level();
   /** The level that has the connection. */
   top = this.root;
-  readonly running = new Set<Slot>();
-  private waiters = new Map<Level | 'first', Set<QueuedRequest>>();
+  /** These two are made at their first use, because most transactions without a lock have none. */
+  private slots: Set<Slot> | undefined;
+  private queued: Map<Level | 'first', Set<QueuedRequest>> | undefined;
   /**
    * Reads beside a savepoint that their call has begun by hand. They may belong to it, or to a method whose listener has begun it.
    * So its rollback fails the transaction only if a write to its tables follows.
@@ -65,8 +76,16 @@ export class ConnectionQueue {
     private readonly onStuck: () => void,
   ) {}
 
+  get running(): Set<Slot> {
+    return (this.slots ??= new Set());
+  }
+
+  private get waiters(): Map<Level | 'first', Set<QueuedRequest>> {
+    return (this.queued ??= new Map<Level | 'first', Set<QueuedRequest>>());
+  }
+
   get isBusy(): boolean {
-    return this.running.size > 0;
+    return this.slots !== undefined && this.slots.size > 0;
   }
 
   get hasWaitingWork(): boolean {
@@ -86,8 +105,7 @@ export class ConnectionQueue {
   /** The slot must end with {@link leave}. Resolves to undefined after {@link dismiss}. */
   enter(request: ConnectionRequest): Slot | Promise<Slot | undefined> {
     const isFree = this.isBusy
-      ? request.purpose !== 'first' &&
-        nodesOf(request.frame).some((node) => node instanceof Slot && this.running.has(node))
+      ? this.isInsideSlot(request) || this.mayRunBeside(request)
       : this.hasRight(request);
     if (isFree) return this.occupy(request);
     return new Promise((resolve) => {
@@ -126,8 +144,22 @@ export class ConnectionQueue {
     }
   }
 
+  /**
+   * Lets the waiting plain queries of a level in at once, because it is about to be rolled back. The bare client would have sent
+   * them before that rollback. Afterwards, they would be stored.
+   */
+  flush(level: Level): void {
+    if (this.queued === undefined) return;
+    for (const waiter of [...this.waiters.values()].flatMap((waiters) => [...waiters])) {
+      const { request } = waiter;
+      if (request.isPlain === true && request.level.living.isInside(level))
+        this.admit(waiter).isFlushed = true;
+    }
+  }
+
   /** The transaction takes no more requests. */
   dismiss(): void {
+    if (this.queued === undefined) return;
     clearTimeout(this.timer);
     for (const waiters of this.waiters.values()) for (const waiter of waiters) waiter.admit(undefined);
     this.waiters.clear();
@@ -136,7 +168,7 @@ export class ConnectionQueue {
   /** Notes which savepoints can't be rolled back any more without harm to the code that sends this query. */
   noteQuery(request: ConnectionRequest): void {
     if (this.top === this.root) return;
-    if (request.purpose === 'write') this.top.noteWrite(request.level, request.statement ?? '');
+    if (request.purpose === 'write') this.top.noteWrite(request.level.living, request.statement ?? '');
     else this.noteRead(request);
   }
 
@@ -154,6 +186,7 @@ export class ConnectionQueue {
   private noteRead(request: ConnectionRequest): void {
     const { level: reader, statement = '' } = request;
     const seen = this.seenBy(request);
+    this.top.noteRead(reader, statement);
     for (const level of this.savepoints) {
       if (seen.includes(level)) level.noteDependent(reader);
       else if (!reader.isInside(level) && level.showsWritesTo(statement)) this.noteDoubt(reader, level);
@@ -173,6 +206,18 @@ export class ConnectionQueue {
     return this.savepoints.filter((level) => !isOwn(level) && level.showsWritesTo(statement));
   }
 
+  private isInsideSlot({ purpose, frame }: ConnectionRequest): boolean {
+    return (
+      purpose !== 'first' && nodesOf(frame).some((node) => node instanceof Slot && this.running.has(node))
+    );
+  }
+
+  private mayRunBeside(request: ConnectionRequest): boolean {
+    if (request.isPlain !== true || !this.hasRight(request)) return false;
+    const [running] = this.running;
+    return running?.request.isPlain === true && !this.waiters.has('first') && !this.waiters.has(this.top);
+  }
+
   private hasRight(request: ConnectionRequest): boolean {
     const place = placeOf(request);
     return place === 'first' || place === this.top;
@@ -190,17 +235,19 @@ export class ConnectionQueue {
     return slot;
   }
 
-  private admit(waiter: QueuedRequest): void {
+  private admit(waiter: QueuedRequest): Slot {
     for (const [place, waiters] of this.waiters) {
       if (waiters.delete(waiter) && waiters.size === 0) this.waiters.delete(place);
     }
-    waiter.admit(this.occupy(waiter.request));
+    const slot = this.occupy(waiter.request);
+    waiter.admit(slot);
+    return slot;
   }
 
   private admitNext(): void {
-    if (this.isBusy || this.waiters.size === 0) return;
+    if (this.isBusy || this.queued === undefined || this.queued.size === 0) return;
     const [next] = this.waiters.get('first') ?? this.waiters.get(this.top) ?? [];
-    if (next !== undefined) return this.admit(next);
+    if (next !== undefined) return void this.admit(next);
     const delay = this.top.hasGuests ? 1 : LOOK_INTERVAL_MS;
     this.timer ??= setTimeout(() => this.lookForGuest(), delay);
   }
@@ -215,7 +262,7 @@ export class ConnectionQueue {
         const isDue = idle >= patience;
         if (!isDue && (patience === Infinity || !isInCycle(waiter))) continue;
         this.top.hasGuests ||= isDue && patience > 0;
-        return this.admit(waiter);
+        return void this.admit(waiter);
       }
     }
     if (idle > MAX_STANDSTILL_MS) this.onStuck();
@@ -239,15 +286,6 @@ function placeOf({ purpose, level }: ConnectionRequest): Level | 'first' {
   return purpose === 'undo' || purpose === 'first' ? 'first' : level.living;
 }
 
-function isQuery(purpose: ConnectionRequest['purpose']): boolean {
+export function isQuery(purpose: ConnectionRequest['purpose']): boolean {
   return purpose === 'read' || purpose === 'write';
 }
-
-const LOOK_INTERVAL_MS = 5;
-
-/** Short, because the code around a savepoint that was begun by hand usually belongs to it. */
-const MANUAL_PATIENCE_MS = 20;
-
-const QUERY_PATIENCE_MS = 1_000;
-
-const SAVEPOINT_PATIENCE_MS = 10_000;

@@ -15,9 +15,13 @@ export function keepsSnapshot(isolation: unknown, family: SqlFamily): boolean {
   );
 }
 
-export function warnOfSnapshot(source: TransactionSource, label: string): void {
+/** @param locksReads - whether the reads of the call get `LOCK IN SHARE MODE` */
+export function warnOfSnapshot(source: TransactionSource, label: string, locksReads: boolean): void {
+  const deadlock = locksReads
+    ? 'So its reads lock rows and gaps, which can deadlock with calls for other keys. '
+    : '';
   source.warnOnce(
     `${label} takes its lock inside a transaction that has read before, under REPEATABLE READ or stricter. That snapshot ` +
-      'is older than the lock, and lacks what the last holder wrote. Take the lock first, or begin the transaction with READ COMMITTED.',
+      `is older than the lock, and lacks what the last holder wrote. ${deadlock}Take the lock first, or begin the transaction with READ COMMITTED.`,
   );
 }

@@ -1,7 +1,9 @@
 import type { Statement } from '../contracts/database-client.js';
-import type { CallNode, TreeNode, Wait } from '../core/tree/frames.js';
+import type { CallNode, Frame, TreeNode, Wait } from '../core/tree/frames.js';
 import { Latch } from '../core/tree/waits.js';
+import { mayCallAny } from '../sql/functions.js';
 import { mayReadFrom, tablesWrittenBy } from './effects.js';
+import type { Savepoint } from './savepoint.js';
 
 /**
  * A transaction, or a savepoint in it. Its `parent` is the level whose code began it. Its `host` is the level that had the
@@ -14,11 +16,19 @@ export class Level implements TreeNode {
   runningSteps: number | undefined;
   /** The innermost call around its begin. */
   call: CallNode | undefined;
+  /** Undefined for the transaction itself, and until the savepoint has begun. */
+  savepoint: Savepoint | undefined;
+  /** The `tx` that the client has made for this savepoint, before it is routed. */
+  handle: object | undefined;
+  /** The place of the savepoint's own work. A query through its handle runs there, if it comes from outside the transaction. */
+  frame: Frame | undefined;
   /** Resolves to whether it was released or committed. */
   readonly ended = new Latch<boolean>();
   state: 'open' | 'kept' | 'undone' = 'open';
   /** Set on an application's transaction that has ended without locks. Later code runs as if outside, even after a rollback. */
   isForgotten = false;
+  /** Whether this savepoint was undone from further out, while its work goes on. */
+  isOrphan = false;
   /** Why it must not be released or committed, even if its code catches the error. */
   flaw: Error | undefined;
   /** Whether a query has entered it as a guest. Later ones needn't wait. */
@@ -28,10 +38,11 @@ export class Level implements TreeNode {
   private dependents: Set<Level> | undefined;
   /** The tables that were written while it had the connection. Undefined stands for unknown ones. */
   private tables: Set<string | undefined> | undefined;
+  /** The levels that have read while it had the connection, each with those of its queries that may call a function. */
+  private reads: Map<Level, Set<string>> | undefined;
 
   /** @param isManual - whether it was begun by `startTransaction()`, so that its code has no frame of its own */
   constructor(
-    readonly name = '',
     readonly parent?: Level,
     readonly host?: Level,
     readonly isManual = false,
@@ -51,6 +62,10 @@ export class Level implements TreeNode {
     return this.state === 'undone' || this.parent?.isUndone === true;
   }
 
+  get isInOrphan(): boolean {
+    return this.isOrphan || this.parent?.isInOrphan === true;
+  }
+
   /** The level in which the queries of its code run now: itself while it is open, else the nearest open parent. */
   get living(): Level {
     return this.parent === undefined || (this.state === 'open' && !this.isUndone) ? this : this.parent.living;
@@ -65,6 +80,21 @@ export class Level implements TreeNode {
     return this.tables !== undefined;
   }
 
+  /** Whether a statement has run in it that may have written, perhaps through a function. */
+  get mayHaveWrites(): boolean {
+    return this.hasWrites || [...(this.reads?.values() ?? [])].some((queries) => queries.size > 0);
+  }
+
+  /**
+   * The reads that make its rollback harm other work, if they have called a function that writes. A guest's would lose that write.
+   * Its own may have changed what a guest has read.
+   */
+  get doubtfulReads(): readonly string[] {
+    const all = [...(this.reads ?? [])];
+    const ofGuests = all.filter(([reader]) => !reader.isUndone);
+    return (this.isManual || ofGuests.length === 0 ? ofGuests : all).flatMap(([, queries]) => [...queries]);
+  }
+
   /** Whether its rollback harms work that goes on as if it had succeeded. */
   get harmsOthers(): boolean {
     return [...(this.dependents ?? [])].some((level) => !level.isUndone);
@@ -77,6 +107,17 @@ export class Level implements TreeNode {
   noteWrite(by: Level, statement: Statement): void {
     for (const table of tablesWrittenBy(statement)) (this.tables ??= new Set()).add(table);
     this.noteDependent(by);
+  }
+
+  noteRead(by: Level, statement: Statement): void {
+    const queries = this.queriesOf(by);
+    if (typeof statement === 'string' && mayCallAny(statement)) queries.add(statement);
+  }
+
+  private queriesOf(reader: Level): Set<string> {
+    const queries = this.reads?.get(reader) ?? new Set<string>();
+    (this.reads ??= new Map()).set(reader, queries);
+    return queries;
   }
 
   noteDependent(level: Level): void {
@@ -96,13 +137,18 @@ export class Level implements TreeNode {
     this.passOn();
   }
 
-  /** Moves its written tables and its dependents to its host. */
+  /** Moves its written tables, its reads and its dependents to its host. */
   passOn(): void {
-    const { host, tables = [], dependents = [] } = this;
-    this.tables = this.dependents = undefined;
+    const { host, tables = [], dependents = [], reads = [] } = this;
+    this.tables = this.dependents = this.reads = undefined;
     this.hasGuests = false;
     if (host?.parent === undefined) return;
     for (const table of tables) (host.tables ??= new Set()).add(table);
     for (const level of dependents) if (!level.isUndone) host.noteDependent(level.living);
+    for (const [reader, queries] of reads) {
+      if (reader.isUndone) continue;
+      const ofHost = host.queriesOf(reader.living);
+      for (const query of queries) ofHost.add(query);
+    }
   }
 }

@@ -1,7 +1,8 @@
 import type { Readable } from 'node:stream';
-import type { Effects, QueryGate, Statement } from '../contracts/database-client.js';
+import type { Effects, Statement } from '../contracts/database-client.js';
 import { LockConfigurationError, LockNotOwnedError } from '../contracts/lock-error.js';
-import { currentFrame, runAt } from '../core/tree/frames.js';
+import { hasCode } from '../sql/failures.js';
+import { rejectsLockingClause, withAcceptedLocks } from '../sql/mysql-family/locking-reads.js';
 import { endingStatementOf, type SqlFamily } from '../sql/statements.js';
 import type { Slot } from './connection-queue.js';
 import type { Level } from './level.js';
@@ -10,14 +11,15 @@ import type { Snapshot } from './snapshot.js';
 import type { Transaction } from './transaction.js';
 
 /** The link of a data layer that shows its queries to the gate. */
-export interface GatedLink extends Link {
+export interface GatedLink<Handle> extends Link {
   readonly transaction: Transaction;
   /** Absent if the transaction is known to be READ COMMITTED. */
   readonly snapshot?: Snapshot;
   /** The kind of database, once the transaction has a lock or fence there. From then on, no statement may end it. */
   readonly lockedIn: SqlFamily | undefined;
-  /** Whether a statement is one of the library, or the client's own COMMIT or ROLLBACK. Those are sent as they come. */
-  isOwn?(statement: Statement): boolean;
+  send(sql: string): Promise<unknown>;
+  /** Runs a read after the rollback, in a transaction in which the database refuses writes. */
+  readOnly<T>(read: (handle: Handle) => Promise<T>): Promise<T>;
   /** The application asks for a query. */
   noteUse(): void;
   /** Sends an admitted statement. Fails the transaction if the answer shows that the server has ended it. */
@@ -30,46 +32,87 @@ export interface GatedLink extends Link {
  * The one gate for the queries of TypeORM and all other clients. Each query takes the same steps:
  *
  * 1. It is refused if it would end a transaction that has a lock or fence in the database.
- * 2. It waits for the connection. If the transaction ends first, it runs outside or is refused (`Transaction.query`).
+ * 2. It waits for the connection. If the transaction ends first, it runs outside or is refused (`Transaction.query`). After a
+ *    rollback, the database decides whether what looks like a read is one.
  * 3. A read that could get rows from before the lock is rewritten or refused (`Snapshot`).
  * 4. The link sends it, and watches the answer.
  */
-export class QueueingGate implements QueryGate {
-  constructor(private readonly link: GatedLink) {}
+export class QueueingGate<Handle> {
+  constructor(private readonly link: GatedLink<Handle>) {}
 
-  /** @param level - by default that of the running code */
+  /**
+   * @param outside - sends it after the end of the transaction: through the read-only handle, if it gets one
+   * @param level - by default that of the running code
+   */
   query<T>(
     statement: Statement,
     inside: (sql: string) => Promise<T>,
-    outside: () => Promise<T>,
-    level?: Level,
+    outside: (readOnly?: Handle) => Promise<T>,
+    level = this.link.transaction.level,
   ): Promise<T> {
     const { link } = this;
-    if (link.isOwn?.(statement) === true) return inside(textOf(statement));
     link.noteUse();
     const refusal = this.refusalOf(statement);
     if (refusal !== undefined) return Promise.reject(refusal);
-    return link.transaction.query(statement, () => this.sendNow(statement, inside), outside, level);
+    const send = (): Promise<T> => this.refusingWrites(level, this.sendNow(statement, inside));
+    return link.transaction.query(statement, send, () => this.sendLate(statement, outside, level), level);
+  }
+
+  private sendLate<T>(
+    statement: Statement,
+    outside: (readOnly?: Handle) => Promise<T>,
+    level: Level,
+  ): Promise<T> {
+    const { link } = this;
+    if (isEffects(statement) || !link.transaction.refusesWrites(level)) return outside();
+    return this.refusingWrites(level, link.readOnly(outside));
+  }
+
+  /** Gives a late read that has tried to write the error of other late writes. */
+  private refusingWrites<T>(level: Level, answer: Promise<T>): Promise<T> {
+    const { transaction } = this.link;
+    if (!transaction.refusesWrites(level)) return answer;
+    return answer.catch((error: unknown) => {
+      throw READ_ONLY.some((code) => hasCode(error, code)) ? transaction.refusal() : error;
+    });
   }
 
   /** Steps 3 and 4 alone: for a caller that has the connection, and for a transaction whose queries need no queue. */
   sendNow<T>(statement: Statement, send: (sql: string) => Promise<T>): Promise<T> {
     const { link } = this;
     try {
-      let sql = '';
-      if (isEffects(statement)) link.snapshot?.admitEffects(statement);
-      else sql = link.snapshot?.admit(statement) ?? statement;
-      return link.watch(statement, () => send(sql));
+      if (isEffects(statement)) {
+        link.snapshot?.admitEffects(statement);
+        return link.watch(statement, () => send(''));
+      }
+      const sql = link.snapshot?.admit(statement) ?? statement;
+      const answer = link.watch(statement, () => send(sql));
+      if (sql === statement) return answer;
+      return answer.catch(async (error: unknown) => {
+        const accepted = rejectsLockingClause(error) ? await this.accepted(statement) : undefined;
+        if (accepted === undefined) throw error;
+        return link.watch(statement, () => send(accepted));
+      });
     } catch (error) {
-      return Promise.reject(error);
+      return Promise.reject(error as Error);
     }
   }
 
-  /** Steps 1 and 3 alone. */
-  admit(sql: string): string {
+  /** Step 1 alone. */
+  refuseIfEnding(sql: string): void {
     const refusal = this.refusalOf(sql);
     if (refusal !== undefined) throw refusal;
-    return this.link.snapshot?.admit(sql) ?? sql;
+  }
+
+  /** Steps 1 and 3 alone, for a statement that can't be sent a second time. */
+  async admit(sql: string): Promise<string> {
+    this.refuseIfEnding(sql);
+    const current = this.link.snapshot?.admit(sql) ?? sql;
+    return current === sql ? sql : ((await this.accepted(sql)) ?? current);
+  }
+
+  private accepted(sql: string): Promise<string | undefined> {
+    return withAcceptedLocks(sql, (question) => this.link.send(question));
   }
 
   /**
@@ -79,45 +122,24 @@ export class QueueingGate implements QueryGate {
   stream(
     sql: string,
     inside: (sql: string) => Promise<Readable>,
-    outside: () => Promise<Readable>,
-    level?: Level,
+    outside: (readOnly?: Handle) => Promise<Readable>,
+    level = this.link.transaction.level,
   ): Promise<Readable> {
     const { link } = this;
     const { transaction } = link;
     return new Promise((resolve, reject) => {
       const untilClosed = async (slot: Slot): Promise<void> => {
         link.noteUse();
-        const stream = await inside(this.admit(sql));
+        const stream = await inside(await this.admit(sql));
         link.watchStream?.(stream);
         slot.stop = () => closeStream(stream, transaction);
         resolve(stream);
         transaction.wake();
         await new Promise((closed) => stream.once('close', closed));
       };
-      transaction.query(sql, untilClosed, () => outside().then(resolve), level).catch(reject);
+      const late = (): Promise<void> => this.sendLate(sql, outside, level).then(resolve);
+      transaction.query(sql, untilClosed, late, level).catch(reject);
     });
-  }
-
-  /** Without a lock, a manual savepoint is the client's own: it takes in all that the transaction sends meanwhile. */
-  readonly nested = <T>(
-    inside: () => Promise<T>,
-    outside: () => Promise<T>,
-    isManual = false,
-  ): Promise<T> => {
-    const { transaction } = this.link;
-    return isManual && !transaction.hasLocks
-      ? inside()
-      : transaction.inSavepoint(inside, outside, { isManual });
-  };
-
-  forCaller(): QueryGate {
-    const frame = currentFrame();
-    return {
-      query: (statement, inside, outside) => runAt(frame, () => this.query(statement, inside, outside)),
-      admit: (sql) => this.admit(sql),
-      nested: (inside, outside, isManual) => runAt(frame, () => this.nested(inside, outside, isManual)),
-      forCaller: () => this.forCaller(),
-    };
   }
 
   /** The error for a statement that would end the transaction, and so let the next holder in. */
@@ -133,9 +155,11 @@ export class QueueingGate implements QueryGate {
   }
 }
 
-/** TypeORM passes a query object of `pg` on in place of SQL, so not every object is one of these. */
+/** The errors of PostgreSQL and of MySQL for a write in a read-only transaction. */
+const READ_ONLY = ['25006', 1792];
+
 function isEffects(statement: Statement): statement is Effects {
-  return typeof statement === 'object' && 'writes' in statement;
+  return typeof statement !== 'string';
 }
 
 export function textOf(statement: Statement): string {

@@ -1,6 +1,7 @@
 import type { Effects, Statement } from '../contracts/database-client.js';
 import { LockConfigurationError } from '../contracts/lock-error.js';
-import { mayRead, withCurrentRows } from '../sql/statements.js';
+import { withCurrentRows } from '../sql/mysql-family/locking-reads.js';
+import { mayRead } from '../sql/statements.js';
 import { MIN_PURGE_AGE_MS, type Fence } from '../sql/fence.js';
 import type { LockTable } from '../sql/lock-table.js';
 import { quote } from '../sql/mysql-family/mysql-family.js';
@@ -36,9 +37,9 @@ export class Snapshot {
   isTaken = false;
   private isOld = false;
   /** The keys whose last holder may have written after it was taken. */
-  private readonly lateKeys = new Set<string>();
+  private lateKeys: Set<string> | undefined;
   /** Those of them whose fence says so. */
-  private readonly overtakenKeys = new Set<string>();
+  private overtakenKeys: Set<string> | undefined;
   private closedViews: readonly string[] = [];
   /** The calls and transactions around the begin. */
   private readonly around = nodesOf(currentFrame());
@@ -60,15 +61,16 @@ export class Snapshot {
   async noteLateLock(key: string): Promise<void> {
     this.closedViews = await closedViewsOf(this.transaction);
     this.isOld = true;
-    this.lateKeys.add(key);
+    (this.lateKeys ??= new Set()).add(key);
   }
 
   /** Finds out whether a holder has written the key's fence since the snapshot. Call it before the fence is written. */
   async compareFence(fence: Fence, fences: FenceTable): Promise<void> {
-    const mayRefuse = this.lateKeys.has(fence.name) && (!this.showsSql || this.closedViews.length > 0);
+    const mayRefuse =
+      this.lateKeys?.has(fence.name) === true && (!this.showsSql || this.closedViews.length > 0);
     if (!mayRefuse) return;
-    if (await this.hasNewestFence(fence, fences)) this.lateKeys.delete(fence.name);
-    else this.overtakenKeys.add(fence.name);
+    if (await this.hasNewestFence(fence, fences)) this.lateKeys?.delete(fence.name);
+    else (this.overtakenKeys ??= new Set()).add(fence.name);
   }
 
   private async hasNewestFence(fence: Fence, fences: FenceTable): Promise<boolean> {
@@ -124,7 +126,7 @@ export class Snapshot {
 
   private refuseIfOvertaken(holders: readonly HoldingCall[], what: string): void {
     for (const { label, holds } of holders) {
-      const key = holds.find(({ granted }) => this.overtakenKeys.has(granted.key))?.granted.key;
+      const key = holds.find(({ granted }) => this.overtakenKeys?.has(granted.key))?.granted.key;
       if (key === undefined) continue;
       throw new LockConfigurationError(
         `${label} can't read ${what}: its transaction has read before, under REPEATABLE READ. That snapshot is older than the ` +

@@ -1,10 +1,12 @@
 import { Logger } from '@nestjs/common';
 import { missingMembersText } from '../contracts/private-members.js';
+import { PoolWatch } from './pool-watch.js';
 
 /** What the library remembers of one data source or transaction host. Each data layer adds its own members. */
 export class TransactionSource {
   /** The views that a locking read can't get current rows from. Undefined until `Snapshot` has asked the database. */
   closedViews: readonly string[] | undefined;
+  readonly pool = new PoolWatch();
   /** Warnings name methods, never keys, so there are few. */
   private readonly warnings = new Set<string>();
 

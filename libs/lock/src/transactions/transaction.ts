@@ -3,6 +3,7 @@
  *
  * - A `Transaction` waits for the work that has begun in it, and decides what becomes of later work (this file).
  * - A **level** is a transaction or one of its savepoints (`level.ts`). The newest has the connection (`connection-queue.ts`).
+ * - A **savepoint** is made as its client makes it (`savepoint.ts`). A **handle** is the client's object for a level: a `tx` or a manager.
  * - A **link** connects a transaction to the data layer that has its connection (`link.ts`). Its **source** is the data source or
  *   transaction host that it was begun on (`transaction-source.ts`).
  * - Each query of the application passes the **gate** of its transaction (`query-gate.ts`).
@@ -14,7 +15,8 @@ import { setImmediate } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
 import { LockConfigurationError, LockLostError, LockNotOwnedError } from '../contracts/lock-error.js';
 import type { Statement } from '../contracts/database-client.js';
-import { ConnectionQueue, Slot, type ConnectionRequest } from './connection-queue.js';
+import { askFunctions, mayCall } from '../sql/functions.js';
+import { ConnectionQueue, isQuery, Slot, type ConnectionRequest } from './connection-queue.js';
 import {
   currentFrame,
   holderAround,
@@ -32,6 +34,7 @@ import type { Outcome, ScopeFrame, TransactionScope } from '../core/tree/transac
 import { onlyReads } from './effects.js';
 import { Level } from './level.js';
 import type { Link } from './link.js';
+import { savepointBySql, type SavepointMaker } from './savepoint.js';
 import type { TransactionSource } from './transaction-source.js';
 import { Latch } from '../core/tree/waits.js';
 
@@ -44,6 +47,13 @@ export interface LevelFrame extends ScopeFrame {
   readonly transaction: Transaction;
   /** Whether all queries of the source run in it. In the application's own transaction, only those of a transactional call do. */
   readonly joinsAllQueries: boolean;
+}
+
+interface SavepointOptions {
+  readonly joinsAllQueries?: boolean;
+  readonly isManual?: boolean;
+  /** By default, its link decides. */
+  readonly make?: SavepointMaker;
 }
 
 /** The innermost level around the running code that is not over: of one source, or of any. */
@@ -82,7 +92,10 @@ export function isLevelFrame(frame: Frame): frame is LevelFrame {
  * A database transaction with locks, whichever library has its connection.
  *
  *     open ── settle, seal ──► ending ──► committed: later work begins afresh
- *       └─────── fail ───────────┴──────► undone: later reads run outside, later writes are refused
+ *       └─────── fail ───────────┴──────► undone: later reads run outside and read-only, later writes are refused
+ *
+ * Those rules for late work begin with its first lock: see {@link hasRules}. Until then, it only makes other work and the commit
+ * wait for an open savepoint.
  */
 export class Transaction implements TransactionScope {
   private readonly queue: ConnectionQueue;
@@ -100,9 +113,9 @@ export class Transaction implements TransactionScope {
   private state: 'open' | 'ending' | 'committed' | 'undone' = 'open';
   private readonly decision = new Latch<void>();
   /** The nested calls that the commit waits for, and whether they have written. */
-  private readonly members = new Map<Pick<CallNode, 'label' | 'isDone'>, boolean>();
+  private members: Map<Pick<CallNode, 'label' | 'isDone'>, boolean> | undefined;
   /** Each fails the transaction if a lock is lost. The commit runs them, because a timer may be late. */
-  private readonly checks = new Set<() => void>();
+  private checks: Set<() => void> | undefined;
   private readonly cleanUps: (() => Promise<void> | void)[] = [];
   /** Wakes {@link settle} and {@link drain}. */
   private changed: Latch<void> | undefined;
@@ -110,9 +123,10 @@ export class Transaction implements TransactionScope {
   private isSettled = false;
   private settlingSince: number | undefined;
   private savepointCount = 0;
-  /** Whether a savepoint was undone by a rollback further out. Its work goes on, and must learn of that. */
+  /** Whether it has a level that `isOrphan`. */
   private hasOrphans = false;
   private ending: Promise<void> | undefined;
+  private readonly isBegunInLock = holderAround(currentFrame()) !== undefined;
 
   constructor(
     readonly link: Link,
@@ -135,6 +149,30 @@ export class Transaction implements TransactionScope {
     return this.firstKey !== undefined;
   }
 
+  /** Whether it has a lock, or was begun inside one. */
+  get isUnderLock(): boolean {
+    return this.hasLocks || this.isBegunInLock;
+  }
+
+  /**
+   * Whether the rules for late work hold for the running code in a level. Without a lock, its late work is left to the client.
+   * Exception: the library has failed the transaction, or that level's work doesn't know of its rollback. The rest of that work would
+   * be stored by itself.
+   */
+  hasRules(level = this.level): boolean {
+    return (
+      this.isUnderLock ||
+      this.failure !== undefined ||
+      level.isInOrphan ||
+      holderAround(currentFrame()) !== undefined
+    );
+  }
+
+  /** Whether the running code may write no more in a level. */
+  refusesWrites(level = this.level): boolean {
+    return level.isUndone && this.hasRules(level);
+  }
+
   /** A call wants a lock in it. */
   noteKey(key: string): void {
     this.firstKey ??= key;
@@ -150,6 +188,16 @@ export class Transaction implements TransactionScope {
 
   get isCommitted(): boolean {
     return this.state === 'committed';
+  }
+
+  /** Whether its client has finished its commit or rollback. */
+  get hasEnded(): boolean {
+    return this.ending !== undefined;
+  }
+
+  get stalledFor(): number | undefined {
+    if (this.link.hidesOutsideQueries !== true || !this.isOpen) return undefined;
+    return this.isBusy ? 0 : performance.now() - (this.root.activeAt ?? this.begunAt);
   }
 
   /** Whether a statement or stream has its connection. */
@@ -188,29 +236,35 @@ export class Transaction implements TransactionScope {
   }
 
   /** Runs work in a level: by default in that of the running code. */
-  enter<T>(work: () => T, joinsAllQueries = false, level = this.level): T {
+  enter<T>(work: () => T, joinsAllQueries = false, wanted?: Level): T {
     const around = this.frame;
+    const level = wanted ?? around?.node ?? this.root;
     const outer = livingFrame();
     if (around === undefined && this.link.begunBy !== 'application') this.root.call = holderAround(outer);
     const isEntry = around === undefined;
     joinsAllQueries ||= around?.joinsAllQueries === true;
     const frame: LevelFrame = { outer, node: level, transaction: this, isEntry, joinsAllQueries };
+    if (level !== this.root) level.frame ??= frame;
     return runAt(frame, work);
   }
 
   /**
-   * Runs a query that has passed the gate, when the connection is free. After the commit, it runs `outside`. After a rollback, a
-   * read does so too, and a write is refused.
+   * Runs a query that has passed the gate, when the connection is free. After the end of the transaction, it runs `late`. A write
+   * is refused where it {@link refusesWrites}.
    */
   query<T>(
     statement: Statement,
     inside: (slot: Slot) => Promise<T>,
-    outside: () => Promise<T>,
+    late: () => Promise<T>,
     level = this.level,
   ): Promise<T> {
     const purpose = onlyReads(statement) ? 'read' : 'write';
-    const request: ConnectionRequest = { purpose, level, statement, frame: currentFrame() };
+    const isPlain = !this.hasRules(level);
+    const request: ConnectionRequest = { purpose, level, statement, frame: currentFrame(), isPlain };
     const noted = (slot: Slot): Promise<T> => {
+      if (slot.isFlushed) return inside(slot);
+      if (typeof statement === 'string' && this.refusesWrites(level))
+        return this.withoutWrites(() => inside(slot));
       if (purpose === 'write' && this.queue.hasReadUndone(statement)) {
         this.fail(
           this.misuse(
@@ -223,7 +277,22 @@ export class Transaction implements TransactionScope {
       if (purpose === 'write' || this.hasLocks) this.queue.noteQuery(request);
       return inside(slot);
     };
-    return this.serve(request, noted, outside);
+    return this.serve(request, noted, late);
+  }
+
+  /**
+   * Runs a late read of a savepoint that was rolled back. It may write through a function, so it gets a savepoint that is rolled back
+   * too. Only PostgreSQL can also make that read-only.
+   */
+  private async withoutWrites<T>(read: () => Promise<T>): Promise<T> {
+    const level = await this.open(this.queue.top, false);
+    try {
+      if (this.link.family === 'postgres') await this.link.send?.('SET TRANSACTION READ ONLY');
+      return await read();
+    } finally {
+      level.state = 'undone';
+      await this.rollBack(level, this.refusal());
+    }
   }
 
   /**
@@ -266,13 +335,16 @@ export class Transaction implements TransactionScope {
     late: () => Promise<T>,
   ): Promise<T> {
     const { purpose, level, frame } = request;
-    const isRefused = (): boolean => level.isUndone && purpose !== 'read' && purpose !== 'undo';
+    // Without a lock, the client would run these after the rollback too. A savepoint that the queue has delayed belongs before it.
+    const mayBeLate = isQuery(purpose) || (level.isUndone && purpose !== 'release');
+    const isRefused = (): boolean =>
+      purpose !== 'read' && purpose !== 'undo' && (mayBeLate ? this.refusesWrites(level) : level.isUndone);
     if (this.isOpen && !isRefused()) {
       if (purpose !== 'first') this.waitForRunningCalls(purpose === 'write');
       const entering = this.queue.enter(request);
       const slot = entering instanceof Slot ? entering : await entering;
       try {
-        if (slot !== undefined && this.isOpen && !isRefused()) {
+        if (slot !== undefined && (slot.isFlushed || (this.isOpen && !isRefused()))) {
           return await runAt({ outer: frame, node: slot }, () => inside(slot));
         }
       } finally {
@@ -296,8 +368,9 @@ export class Transaction implements TransactionScope {
     if (frame === undefined) return;
     for (const call of calls) {
       if (call.isDone || call.isReleasedByCaller || call === this.root.call) continue;
-      if (!this.members.has(call)) void call.done().then(() => this.members.delete(call) && this.wake());
-      this.members.set(call, hasWritten || this.members.get(call) === true);
+      const members = (this.members ??= new Map());
+      if (!members.has(call)) void call.done().then(() => members.delete(call) && this.wake());
+      members.set(call, hasWritten || members.get(call) === true);
     }
   }
 
@@ -305,39 +378,55 @@ export class Transaction implements TransactionScope {
   waitFor(label: string, hasWritten = false): () => void {
     const member = { label, isDone: false };
     this.isSettled = false;
-    this.members.set(member, hasWritten);
+    const members = (this.members ??= new Map()).set(member, hasWritten);
     return () => {
-      if (this.members.delete(member)) this.wake();
+      if (members.delete(member)) this.wake();
     };
   }
 
-  /** Begins a savepoint. Resolves to undefined if the transaction was committed first. */
-  begin(isManual = false, level = this.level): Promise<Level | undefined> {
-    const frame = currentFrame();
-    const begin = async (): Promise<Level> => {
-      const name = this.link.nextSavepoint?.() ?? `lock_level_${(this.savepointCount += 1)}`;
-      const savepoint = new Level(name, level.living, this.queue.top, isManual);
-      savepoint.call = holderAround(frame);
-      this.queue.top = savepoint;
-      try {
-        await this.link.send?.(`SAVEPOINT ${name}`);
-      } catch (error) {
-        this.pop(savepoint);
-        throw error;
-      }
-      return savepoint;
+  /** Begins a savepoint. Resolves to undefined if the transaction has ended first, and doesn't refuse it. */
+  begin(isManual = false, level = this.level, make?: SavepointMaker): Promise<Level | undefined> {
+    const request: ConnectionRequest = {
+      purpose: isManual ? 'manual begin' : 'begin',
+      level,
+      frame: currentFrame(),
     };
-    const purpose = isManual ? 'manual begin' : 'begin';
-    return this.serve<Level | undefined>({ purpose, level, frame }, begin, () => Promise.resolve(undefined));
+    return this.serve<Level | undefined>(
+      request,
+      () => this.open(level.living, isManual, make),
+      () => Promise.resolve(undefined),
+    );
+  }
+
+  /** Begins a savepoint at once. Its caller has the connection. */
+  private async open(parent: Level, isManual: boolean, make = this.nextSavepoint()): Promise<Level> {
+    const level = new Level(parent, this.queue.top, isManual);
+    level.call = holderAround(currentFrame());
+    this.queue.top = level;
+    try {
+      level.savepoint = await make(level);
+    } catch (error) {
+      this.pop(level);
+      throw error;
+    }
+    return level;
+  }
+
+  private nextSavepoint(): SavepointMaker {
+    const { link } = this;
+    const bySql: SavepointMaker = () =>
+      savepointBySql((sql) => link.send?.(sql), `lock_level_${(this.savepointCount += 1)}`);
+    return link.nextSavepoint?.() ?? bySql;
   }
 
   /** Releases a savepoint, after the queries and savepoints that have begun in it. */
-  async release(level: Level): Promise<void> {
+  async release(level: Level, result?: unknown): Promise<void> {
     await nextTurn();
     this.stopStreams(level);
     const release = async (): Promise<void> => {
       if (level.flaw !== undefined) throw level.flaw;
-      await this.link.send?.(`RELEASE SAVEPOINT ${level.name}`);
+      if (level.savepoint?.isOfClient === true && this.isUnderLock) await this.link.checkSavepoint?.();
+      await this.sendRelease(level, result);
       level.keep();
       this.pop(level);
     };
@@ -345,46 +434,82 @@ export class Transaction implements TransactionScope {
     await this.serve(request, release, () => Promise.reject(this.refusal()));
   }
 
+  private async sendRelease(level: Level, result?: unknown): Promise<void> {
+    try {
+      await level.savepoint?.release(result);
+    } catch (error) {
+      if (level.savepoint?.isOfClient === true) {
+        level.state = 'undone';
+        await this.rollBack(level, error);
+      }
+      throw error;
+    }
+  }
+
   /**
    * Releases a call's savepoint and begins it again, before the call's own work. While the call waited for its turn at a key, the
    * call that had the turn may have written in this savepoint, as a guest. A rollback must not undo that.
    */
   async restart(level: Level): Promise<void> {
-    if (level.host === undefined || !level.hasWrites) return;
+    if (level.host === undefined || !level.mayHaveWrites) return;
     const restart = async (): Promise<void> => {
-      await this.link.send?.(`RELEASE SAVEPOINT ${level.name}`);
-      await this.link.send?.(`SAVEPOINT ${level.name}`);
+      await this.sendRelease(level);
       level.passOn();
+      level.savepoint = level.handle = undefined;
+      level.savepoint = await this.nextSavepoint()(level).catch((error: unknown) => {
+        this.fail(error as Error);
+        throw error;
+      });
     };
     const request: ConnectionRequest = { purpose: 'release', level, frame: currentFrame() };
     await this.serve(request, restart, () => Promise.reject(this.refusal()));
   }
 
   /** Rolls back a savepoint. Never rejects: if it can't be undone alone, the whole transaction fails. */
-  async undo(level: Level): Promise<void> {
+  async undo(level: Level, error?: unknown): Promise<void> {
     if (level.state !== 'open' || level.isUndone) return;
+    this.queue.flush(level);
     level.state = 'undone';
+    this.makeOrphans(this.queue.savepoints.filter((each) => each !== level && each.isInside(level)));
     this.stopStreams(level);
-    const undo = async (): Promise<void> => {
-      const { savepoints } = this.queue;
-      const undone = savepoints.slice(0, savepoints.indexOf(level) + 1);
-      if (undone.length === 0) return;
-      if (undone.some((each) => !each.isUndone || each.harmsOthers)) {
-        throw this.misuse(
-          'a nested transaction was rolled back, and with it the work of code that ran beside it. Await the nested ' +
-            'transaction first, or send that work through its manager',
-        );
-      }
-      await this.link.send?.(`ROLLBACK TO SAVEPOINT ${level.name}`);
-      await this.link.send?.(`RELEASE SAVEPOINT ${level.name}`);
+    const request: ConnectionRequest = { purpose: 'undo', level, frame: currentFrame() };
+    await this.serve(
+      request,
+      () => this.rollBack(level, error),
+      () => Promise.resolve(),
+    );
+  }
+
+  /** The same at once. Its caller has the connection. */
+  private async rollBack(level: Level, error: unknown): Promise<void> {
+    const { savepoints } = this.queue;
+    const undone = savepoints.slice(0, savepoints.indexOf(level) + 1);
+    if (undone.length === 0) return;
+    try {
+      if (undone.some((each) => !each.isUndone || each.harmsOthers)) throw this.misuse(UNDID_OTHERS);
+      for (const { savepoint } of undone.slice(0, -1))
+        if (savepoint?.isOfClient === true) await savepoint.rollBack(this.refusal());
+      await level.savepoint?.rollBack(error);
       for (const each of undone) this.pop(each);
-      this.hasOrphans ||= undone.length > 1;
+      if (await this.callsFunction(undone.flatMap((each) => each.doubtfulReads)))
+        throw this.misuse(UNDID_OTHERS);
       if (this.queue.wasReadBeside(level)) warnOfRead(this.name);
       this.link.savepointUndone?.();
-    };
-    const request: ConnectionRequest = { purpose: 'undo', level, frame: currentFrame() };
-    const undoOrFail = (): Promise<void> => undo().catch((error: unknown) => this.fail(error as Error));
-    await this.serve(request, undoOrFail, () => Promise.resolve());
+    } catch (failure) {
+      this.fail(failure as Error);
+    }
+  }
+
+  /** Whether one of these reads names a function that may write. Its caller has the connection. */
+  private async callsFunction(reads: readonly string[]): Promise<boolean> {
+    const { link } = this;
+    if (reads.length === 0 || link.family === undefined) return false;
+    const functions = await askFunctions(link.family, async (sql) => link.send?.(sql));
+    return reads.some((sql) => mayCall(sql, functions));
+  }
+
+  private makeOrphans(levels: readonly Level[]): void {
+    for (const level of levels) level.isOrphan = this.hasOrphans = true;
   }
 
   private pop(level: Level): void {
@@ -394,25 +519,24 @@ export class Transaction implements TransactionScope {
     level.ended.set(level.state === 'kept');
   }
 
-  /** Runs work in a savepoint, or `afresh` if the transaction was committed first. */
+  /** Runs work in a savepoint, or `afresh` if the transaction has ended first. */
   async inSavepoint<T>(
-    work: () => Promise<T>,
+    work: (level: Level) => Promise<T>,
     afresh: () => Promise<T>,
-    {
-      joinsAllQueries = false,
-      isManual = false,
-    }: { readonly joinsAllQueries?: boolean; readonly isManual?: boolean } = {},
+    { joinsAllQueries = false, isManual = false, make }: SavepointOptions = {},
   ): Promise<T> {
-    const level = await this.begin(isManual);
-    if (level === undefined) return afresh();
+    const level = await this.begin(isManual, this.level, make);
+    if (level?.savepoint === undefined) return afresh();
+    // A query that the work returns may begin only when it is awaited, and that must happen inside the savepoint.
+    const inside = (): Promise<T> => this.enter(() => Promise.resolve(work(level)), joinsAllQueries, level);
+    const { savepoint } = level;
     try {
-      // A query that the work returns may begin only when it is awaited, and that must happen inside the savepoint.
-      const result = await this.enter(() => Promise.resolve(work()), joinsAllQueries, level);
-      await this.release(level);
+      const result = await savepoint.enter(inside);
+      await this.release(level, result);
       return result;
     } catch (error) {
-      await this.undo(level);
-      throw error;
+      await this.undo(level, error);
+      return savepoint.answer(error) as Promise<T>;
     }
   }
 
@@ -431,6 +555,15 @@ export class Transaction implements TransactionScope {
     if (!call.isReleasedByCaller || !isHoldingCall(call)) return;
     this.acquiredCalls.add(call);
     void call.done().then(() => this.acquiredCalls.delete(call));
+  }
+
+  noteWait(): void {
+    const pool = this.link.source?.pool;
+    if (this.isOpen && pool?.add(this) === true) this.onEnd(() => pool.delete(this));
+  }
+
+  adviceSince(time: number): string | undefined {
+    return this.link.source?.pool.adviceSince(time);
   }
 
   noteNewLock(label: string, key: string): Promise<void> | undefined {
@@ -462,15 +595,16 @@ export class Transaction implements TransactionScope {
       if (lost !== undefined) this.fail(lost.reason as Error);
     };
     const heard = signals();
+    const checks = (this.checks ??= new Set());
     for (const signal of heard) {
       // Any number of nested calls may borrow one lock, and Node warns of more than ten listeners.
-      if (this.checks.size > 0) setMaxListeners(0, signal);
+      if (checks.size > 0) setMaxListeners(0, signal);
       signal.addEventListener('abort', check);
     }
-    this.checks.add(check);
+    checks.add(check);
     check();
     return () => {
-      this.checks.delete(check);
+      checks.delete(check);
       for (const signal of heard) signal.removeEventListener('abort', check);
     };
   }
@@ -482,20 +616,31 @@ export class Transaction implements TransactionScope {
 
   /** Waits for the work that has begun in it, until a turn of the event loop brings no more, or the time is over. */
   async settle(ttl = 0): Promise<void> {
-    const { queue, members } = this;
+    const { queue } = this;
     this.settlingSince ??= performance.now();
     // A locked method may commit the transaction that it was given.
-    if (members.size > 0) for (const call of nodesOf(currentFrame()).filter(isCall)) members.delete(call);
+    if (this.members !== undefined)
+      for (const call of nodesOf(currentFrame()).filter(isCall)) this.members.delete(call);
     while (this.isOpen && !this.isSettled) {
       this.isSettled = true;
       await nextTurn();
-      const hasParts = members.size > 0 || queue.top !== queue.root;
+      const hasParts = (this.members?.size ?? 0) > 0 || queue.top !== queue.root;
       if (!hasParts) this.stopStreams(queue.root);
       const limit = hasParts || queue.hasWaitingWork ? Math.max(ttl, MAX_SETTLE_MS) : MAX_QUERY_LOOP_MS;
       const left = this.settlingSince + limit - performance.now();
-      this.isSettled = left <= 0 || !(hasParts || queue.isBusy);
+      // Without a lock, the commit follows the running queries, and waits for no later ones.
+      this.isSettled = left <= 0 || !(hasParts || (this.isUnderLock ? queue.isBusy : queue.hasWaitingWork));
       if (!this.isSettled) await this.nextChange(left);
     }
+    if (queue.top !== queue.root) await this.dropSavepoints();
+  }
+
+  /** Rolls back the savepoints that are still open after the time for them, unless one has written. {@link seal} fails then. */
+  private async dropSavepoints(): Promise<void> {
+    const { savepoints } = this.queue;
+    if (this.isBusy || savepoints.some((level) => level.hasWrites)) return;
+    this.makeOrphans(savepoints);
+    for (const level of savepoints) await this.undo(level, this.refusal());
   }
 
   /**
@@ -504,11 +649,21 @@ export class Transaction implements TransactionScope {
    * @throws the transaction must be rolled back instead.
    */
   seal(): void {
-    for (const check of this.checks) check();
-    const { savepoints, root } = this.queue;
+    if (this.checks !== undefined) for (const check of this.checks) check();
+    const { root, top } = this.queue;
     if (root.flaw !== undefined) this.fail(root.flaw);
-    const [call] = [...this.members].find(([member, hasWritten]) => hasWritten && !member.isDone) ?? [];
-    if (call !== undefined || savepoints.some((level) => level.hasWrites)) {
+    if (this.members !== undefined || top !== root) this.cutOffParts();
+    if (!this.isOpen) throw this.failure ?? this.refusal();
+    this.state = 'ending';
+    this.queue.dismiss();
+  }
+
+  /** Ends the wait for calls and savepoints. Fails the transaction if one of them may have written. */
+  private cutOffParts(): void {
+    const { savepoints } = this.queue;
+    const [call] =
+      [...(this.members ?? [])].find(([member, hasWritten]) => hasWritten && !member.isDone) ?? [];
+    if (call !== undefined || savepoints.some((level) => level.mayHaveWrites)) {
       const what = call?.label ?? 'a nested transaction';
       this.fail(
         this.misuse(
@@ -516,10 +671,7 @@ export class Transaction implements TransactionScope {
         ),
       );
     }
-    if (!this.isOpen) throw this.failure ?? this.refusal();
-    for (const level of savepoints) level.state = 'undone';
-    this.state = 'ending';
-    this.queue.dismiss();
+    if (this.isOpen) for (const level of savepoints) level.state = 'undone';
   }
 
   /** Resolves when no query runs any more. */
@@ -582,22 +734,21 @@ export class Transaction implements TransactionScope {
     return (this.ending ??= this.cleanUp());
   }
 
-  private async cleanUp(): Promise<void> {
-    if (this.cleanUps.length > 0)
-      await Promise.all(
-        this.cleanUps
-          .splice(0)
-          .reverse()
-          .map(async (each) => each()),
-      );
-    for (const level of this.queue.savepoints) level.ended.set(false);
-    this.root.ended.set(this.state === 'committed');
+  private cleanUp(): Promise<void> {
+    const tell = (): void => {
+      for (const level of this.queue.savepoints) level.ended.set(false);
+      this.root.ended.set(this.state === 'committed');
+    };
+    if (this.cleanUps.length === 0) return Promise.resolve(tell());
+    const cleanUps = this.cleanUps.splice(0).reverse();
+    return Promise.all(cleanUps.map(async (each) => each())).then(tell);
   }
 
   private decide(state: 'committed' | 'undone'): void {
+    if (state === 'undone' && this.failure === undefined) this.queue.flush(this.root);
     this.state = state;
     this.root.state = state === 'committed' ? 'kept' : 'undone';
-    this.hasOrphans ||= this.queue.top !== this.root;
+    if (this.queue.top !== this.root) this.makeOrphans(this.queue.savepoints);
     this.root.isForgotten = !this.hasLocks && !this.hasOrphans;
     this.queue.dismiss();
     this.decision.set();
@@ -651,6 +802,10 @@ export class Transaction implements TransactionScope {
 function isLevel(node: TreeNode): node is Level {
   return node.kind === 'transaction';
 }
+
+const UNDID_OTHERS =
+  'a nested transaction was rolled back, and with it the work of code that ran beside it. Await the nested transaction first, or ' +
+  'send that work through its manager';
 
 const RUNNER_ROLLED_BACK =
   'a query runner was open meanwhile and then rolled back. Use dataSource.transaction(…) in place of startTransaction(), which ' +

@@ -1,6 +1,6 @@
 import { Logger } from '@nestjs/common';
 import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
-import { LockConfigurationError, LockError } from '../../contracts/lock-error.js';
+import { LockBusyError, LockConfigurationError, LockError, withAdvice } from '../../contracts/lock-error.js';
 import { eventOf, type LockEvents, type LockInstrumentation } from '../../contracts/lock-events.js';
 import { resourceOf } from '../../contracts/lock-key.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
@@ -19,6 +19,7 @@ import { LockedCall } from './locked-call.js';
 import { RunningCalls } from './running-calls.js';
 import { ShutDown } from './shut-down.js';
 import { SlowWaits } from './slow-waits.js';
+import { adviceOnPool, transactionsAround } from './wait-advice.js';
 
 /** What a {@link LockAcquirer} works with. */
 export interface LockAcquirerParts {
@@ -37,7 +38,7 @@ export interface LockAcquirerParts {
 export class LockAcquirer {
   private readonly logger = new Logger('DistributedLock');
   readonly calls = new RunningCalls();
-  private readonly slowWaits = new SlowWaits(this.calls.waiting);
+  private readonly slowWaits = new SlowWaits(this.calls);
   private readonly warned = new Set<string>();
   readonly shutDown: ShutDown;
 
@@ -231,6 +232,7 @@ export class LockAcquirer {
         signal,
         isLent: report === undefined,
       },
+      frame: locked.outer,
       ignoresLoss: locked.options.whenLost === 'ignore',
       lateRelease: {
         ended: (failure) =>
@@ -238,10 +240,18 @@ export class LockAcquirer {
       },
       askStore: async () => {
         const left = Math.max(0, waitTime - Math.floor(performance.now() - askedAt));
-        return grantedOf(
-          facts,
-          await this.askStore({ ...facts, request: { ...request, waitTime: left } }, report),
-        );
+        const { outer } = locked;
+        for (const transaction of transactionsAround(outer)) transaction.noteWait();
+        try {
+          return grantedOf(
+            facts,
+            await this.askStore({ ...facts, request: { ...request, waitTime: left } }, report),
+          );
+        } catch (error) {
+          throw error instanceof LockBusyError && left > 0
+            ? withAdvice(error, adviceOnPool(outer, askedAt))
+            : error;
+        }
       },
     });
   }

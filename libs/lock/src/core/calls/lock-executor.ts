@@ -14,7 +14,8 @@ import {
 } from '../../contracts/lock-error.js';
 import { eventOf } from '../../contracts/lock-events.js';
 import { warnOfOtherVersion } from '../../contracts/shared-by-copies.js';
-import { livingFrame, nodesOf } from '../tree/frames.js';
+import { livingFrame, nodesOf, type TreeNode } from '../tree/frames.js';
+import { isMark } from '../tree/manual-transactions.js';
 import { Batches } from './batches/batches.js';
 import { dataSourceOf } from './coordinator.js';
 import type { Lease } from './lease.js';
@@ -120,7 +121,9 @@ export class LockExecutor {
   /** Whether a call is inside no lock and no transaction. */
   private isOutermost(call: LockCall, options: ResolvedLockOptions): boolean {
     const { coordinator } = this.app;
-    if (nodesOf(livingFrame()).some(({ kind }) => kind !== 'request')) return false;
+    const isInside = (node: TreeNode): boolean =>
+      isMark(node) ? node.transaction.hasLocks : node.kind !== 'request';
+    if (nodesOf(livingFrame()).some(isInside)) return false;
     return !(
       coordinator.isGivenTransaction(call) ||
       coordinator.isActive() ||

@@ -27,7 +27,7 @@ export class LockReport implements HoldListener {
   taken(hold: Hold): void {
     const { running, events } = this;
     const { lease } = hold.granted;
-    this.hold = hold;
+    this.hold = running.hold = hold;
     hold.listener = this;
     this.calls.taken(running, lease);
     if (this.key.normal !== undefined || !events.hears('acquired')) return;

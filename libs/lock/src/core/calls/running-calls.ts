@@ -8,6 +8,7 @@ import {
 import type { LockEvent } from '../../contracts/lock-events.js';
 import { isLost, type StrategyLease } from '../../contracts/lock-strategy.js';
 import { heldKeys, type Frame } from '../tree/frames.js';
+import type { Hold } from '../tree/hold.js';
 import { CallHistory, type TemplateHistory } from './call-history.js';
 import type { CallFacts } from './lock-call.js';
 
@@ -18,7 +19,10 @@ export class RunningCall {
   takenAt = 0;
   /** Whether its long wait was logged. */
   isLogged = false;
+  /** Whether it was logged that its transaction stands still. */
+  isStallLogged = false;
   lease: StrategyLease | undefined;
+  hold: Hold | undefined;
   next: RunningCall | undefined;
   previous: RunningCall | undefined;
 
@@ -26,7 +30,7 @@ export class RunningCall {
     readonly facts: CallFacts,
     readonly history: CallHistory,
     readonly template: TemplateHistory,
-    private readonly frame: Frame | undefined,
+    readonly frame: Frame | undefined,
   ) {}
 
   /** When it began to hold its lock, or else to wait for it. */

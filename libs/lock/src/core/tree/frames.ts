@@ -8,6 +8,7 @@
  * - A **hold** is the right of one call or transaction to one key (`hold.ts`).
  * - A nested call **borrows** a key that its caller holds, without asking the store (`lending.ts`).
  * - Nested calls that borrow the same key exclusively run one at a time: each has a **turn** (`turns.ts`).
+ * - A transaction that was begun by hand has no frame around its code, only a **mark** (`manual-transactions.ts`).
  * - A transaction keeps the exclusive locks that are taken inside it until it ends. `transaction-scope.ts` has all that is known of it here.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
@@ -30,9 +31,10 @@ export interface Wait {
 export interface TreeNode {
   /**
    * Tells nodes apart, because `instanceof` fails between copies of this package. A `step` is work of a transaction, such as a
-   * query. A `request` is one of HTTP. `ended call` and `ended` replace nodes that are over, so that their memory is freed.
+   * query. A `request` is one of HTTP, and a `mark` that of a manual transaction.
+   * `ended call` and `ended` replace nodes that are over, so that their memory is freed.
    */
-  readonly kind: 'call' | 'transaction' | 'step' | 'request' | 'ended call' | 'ended';
+  readonly kind: 'call' | 'transaction' | 'step' | 'request' | 'mark' | 'ended call' | 'ended';
   /** True once it has ended and released its locks. Code that it started then runs as if outside. */
   readonly isOver: boolean;
   /** Whether the call has rejected, or the transaction was rolled back. */
@@ -91,6 +93,11 @@ function firstLiving(from: Frame | undefined): Frame | undefined {
 
 export function runAt<T>(frame: Frame | undefined, work: () => T): T {
   return frames.run(frame, work);
+}
+
+/** Like {@link runAt}, for the rest of the running code. Its caller gets the frame too, unless an `await` lies between them. */
+export function enterFrame(frame: Frame): void {
+  frames.enterWith(frame);
 }
 
 export function runInside<T>(node: TreeNode, work: () => T): T {

@@ -20,6 +20,8 @@ export interface PendingCommit {
   readonly isEnding: boolean;
   /** Resolves when it is known whether it was committed. */
   decided(): Promise<void>;
+  /** Milliseconds since its last query, while its code may be waiting for a query that the library can't see. Else undefined. */
+  readonly stalledFor?: number | undefined;
 }
 
 export interface HoldListener {

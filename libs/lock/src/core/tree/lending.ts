@@ -2,6 +2,7 @@ import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import type { CallNode, Frame, TreeNode } from './frames.js';
 import { Hold, type Granted, type HoldListener } from './hold.js';
+import { isMark, marksAround, type Mark, type SharedKey } from './manual-transactions.js';
 import { isScopeFrame, type ScopeFrame, type TransactionScope } from './transaction-scope.js';
 import { busyInTransaction, Turns, type TurnTaker, type TurnWish } from './turns.js';
 
@@ -19,6 +20,8 @@ export interface KeyWish {
   readonly turn: TurnWish;
   /** Whether the call has `whenLost: 'ignore'`. */
   readonly ignoresLoss: boolean;
+  /** The frame of its caller. */
+  readonly frame: Frame | undefined;
   /** Gets the result of the release, if a transaction keeps the lock beyond the call. */
   readonly lateRelease: HoldListener;
   askStore(): Promise<Granted>;
@@ -60,6 +63,7 @@ export async function obtain(
     if (lender !== undefined) return lend(lender, owner, wish);
     if (isScopeFrame(frame) && frame.isEntry && keeps(frame.transaction, wish))
       return keep(frame, wish, owner);
+    if (isMark(frame.node) && shares(frame.node, wish)) return share(frame.node, frame.outer, wish, owner);
   }
   return new Hold(await wish.askStore(), owner);
 }
@@ -124,6 +128,61 @@ async function takeFor(
   hold.listener = wish.lateRelease;
   transaction.keepUntilEnd(hold, !wish.ignoresLoss || transaction.begunBy === 'lock');
   return lend(hold, owner, wish);
+}
+
+/** Whether a manual transaction may come to keep the wanted lock. A lock that is a transaction has a connection of its own. */
+function shares(mark: Mark, { frame, limit, strategy, turn }: KeyWish): boolean {
+  if (turn.isLent || strategy.locksInTransaction === true || !marksAround(frame).includes(mark)) return false;
+  return limit === undefined || heldBy(mark, strategy, turn.key) !== undefined;
+}
+
+/** The hold that a manual transaction has got as an argument of a call, or else the one of the calls under its mark. */
+function heldBy(mark: Mark, strategy: LockStrategy, key: string): Hold | undefined {
+  const hold =
+    keptLocks.get(mark.transaction)?.get(strategy)?.get(key)?.hold ?? mark.sharedKey(strategy, key).hold;
+  return hold?.isEnded === false ? hold : undefined;
+}
+
+/** Gets a key for a call under the mark of a manual transaction. The calls there borrow one hold, which that may come to keep. */
+async function share(mark: Mark, outer: Frame | undefined, wish: KeyWish, owner: TreeNode): Promise<Hold> {
+  const { call, strategy, turn } = wish;
+  const shared = mark.sharedKey(strategy, turn.key);
+  const asker: TurnTaker = { sharing: undefined, users: () => [call] };
+  if (!shared.asking.tryEnter(asker)) await shared.asking.enter(asker, turn, () => []);
+  try {
+    const held = heldBy(mark, strategy, turn.key);
+    if (held !== undefined && turn.waitTime === 0 && (held.turns?.wanted ?? 0) > 0)
+      throw busyInTransaction(turn, 0);
+    if (held !== undefined) return lend(held, owner, wish);
+    const hold = await obtain(outer, wish, owner);
+    try {
+      await hold.takeTurn();
+      hold.listener = wish.lateRelease;
+      Object.assign(shared, { hold, keep: keeperOf(mark, hold, wish) });
+      return lend(hold, owner, wish);
+    } finally {
+      void hold.leave();
+    }
+  } finally {
+    shared.asking.leave(asker);
+  }
+}
+
+function keeperOf(
+  { transaction }: Mark,
+  hold: Hold,
+  { call, turn, ignoresLoss }: KeyWish,
+): SharedKey['keep'] {
+  let isKept = false;
+  let noting: Promise<void> | undefined;
+  return () => {
+    if (isKept) return noting;
+    isKept = true;
+    transaction.expectLock(call, turn.key);
+    transaction.keepUntilEnd(hold.lendTo(call, undefined, undefined), !ignoresLoss);
+    noting = transaction.noteNewLock(turn.label, turn.key)?.then(() => (noting = undefined));
+    return noting;
+  };
 }
 
 /** A key that calls inside one transaction have wanted. */

@@ -14,8 +14,14 @@ export interface TransactionScope extends PendingCommit {
   /** By `performance.now()`. */
   readonly begunAt: number;
   readonly isOpen: boolean;
+  /** Whether a call has wanted a lock in it. */
+  readonly hasLocks: boolean;
   /** Tells it that a call inside it wants a lock. */
   expectLock(call: CallNode, key: string): void;
+  /** Tells it that a call inside it asks the store for a lock, while it keeps its connection. */
+  noteWait(): void;
+  /** The cause and remedy of such a wait since this time, if transactions like it may have filled the pool. */
+  adviceSince(time: number): string | undefined;
   /** Tells it that a call inside it has got a lock that another call may have held since its begin. What it has read may be old. */
   noteNewLock(label: string, key: string): Promise<void> | undefined;
   /** Takes a hold over, and releases it after its own end. With `failsWithIt`, a loss of the lock rolls it back. */

@@ -8,6 +8,7 @@ export const KNEX: KnownClient = {
   readCommitted: { isolationLevel: 'read committed' },
   sendsGivenText: true,
   isMysql: (knex: { client?: { dialect?: string } }) => knex.client?.dialect === 'mysql',
+  poolSize: (knex: { client?: { pool?: { max?: number } } }) => knex.client?.pool?.max,
   route: routeOuterKnex,
   privateMembers: {
     isMysql: 'client.dialect',
@@ -21,6 +22,8 @@ export const KNEX: KnownClient = {
   },
 };
 
+type Work = (inner: Knex) => unknown;
+
 interface Knex {
   readonly client: {
     query: (connection: unknown, query: string | { readonly sql: string }) => Promise<unknown>;
@@ -29,7 +32,7 @@ interface Knex {
     releaseConnection(connection: unknown): Promise<unknown>;
   };
   readonly context: {
-    transaction: (work?: (inner: Knex) => unknown, ...more: unknown[]) => Promise<unknown>;
+    transaction: (work?: Work, ...more: unknown[]) => Promise<unknown>;
   };
   commit: (value: unknown) => Promise<unknown>;
   rollback: (value: unknown) => Promise<unknown>;
@@ -39,7 +42,7 @@ interface Knex {
  * The gate is asked before `commit()` and `rollback()` begin, and not only for their statement. If that statement were refused,
  * Knex would give the connection back to the pool with its transaction open.
  */
-function routeOuterKnex(tx: Knex, knex: Knex, gate: QueryGate): Knex {
+function routeOuterKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
   for (const name of ['commit', 'rollback'] as const) {
     const end = tx[name];
     tx[name] = (value) => {
@@ -56,60 +59,75 @@ function routeOuterKnex(tx: Knex, knex: Knex, gate: QueryGate): Knex {
   return routeKnex(tx, knex, gate);
 }
 
-/** Wraps the client and the `transaction()` of this one transaction or savepoint. */
-function routeKnex(tx: Knex, knex: Knex, gate: QueryGate): Knex {
+/** Per routed handle: Knex's own methods. */
+const natives = new WeakMap<Knex, Pick<Knex['client'], 'query'> & Knex['context']>();
+
+function nativesOf(tx: Knex): NonNullable<ReturnType<typeof natives.get>> {
   const { client, context } = tx;
-  const send = client.query.bind(client);
+  const own = natives.get(tx) ?? {
+    query: client.query.bind(client),
+    transaction: context.transaction.bind(context),
+  };
+  natives.set(tx, own);
+  return own;
+}
+
+/** Wraps the client and the `transaction()` of this one transaction or savepoint. */
+function routeKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
+  const { client, context } = tx;
+  nativesOf(tx);
   client.query = (connection, query) =>
     gate.query(
       typeof query === 'string' ? query : query.sql,
-      (sql) => send(connection, typeof query === 'string' ? sql : withText(query, sql)),
-      async () => {
-        const other = await knex.client.acquireConnection();
-        return knex.client.query(other, query).finally(() => knex.client.releaseConnection(other));
+      // The handle of a savepoint refuses queries after its release, though the transaction goes on.
+      (sql, newest = tx) =>
+        nativesOf(newest).query(connection, typeof query === 'string' ? sql : withText(query, sql)),
+      async ({ client: other } = knex) => {
+        const own = await other.acquireConnection();
+        return other.query(own, query).finally(() => other.releaseConnection(own));
       },
     );
   const stream = client.stream.bind(client);
-  client.stream = (connection, query, ...more) =>
-    stream(connection, withText(query, gate.admit(query.sql)), ...more);
-  const nest = context.transaction.bind(context);
-  /** With a savepoint of Knex inside ours, because the work may call its `rollback()`. Ours is rolled back then, too. */
-  const inSavepoint = async (
-    work: (inner: Knex) => unknown,
-    more: unknown[],
-    isManual = false,
-  ): Promise<unknown> => {
-    let result: unknown;
-    const inside = async (): Promise<unknown> => {
-      const innerGate = isManual ? gate.forCaller() : gate;
-      const savepoint = { isRolledBack: false };
-      result = await nest(
-        (inner) => {
-          const { rollback } = inner;
-          inner.rollback = (error) => {
-            savepoint.isRolledBack = true;
-            return rollback(error);
-          };
-          return work(routeKnex(inner, knex, innerGate));
-        },
-        ...more,
-      );
-      if (savepoint.isRolledBack) throw ROLLED_BACK;
-      return result;
-    };
-    try {
-      return await (gate.nested?.(inside, () => knex.context.transaction(work, ...more), isManual) ??
-        inside());
-    } catch (error) {
-      if (error !== ROLLED_BACK) throw error;
-      return result;
-    }
+  client.stream = async (connection, query, ...more) =>
+    stream(connection, withText(query, await gate.admit(query.sql)), ...more);
+  const nest = (work: Work, more: unknown[], isManual: boolean): Promise<unknown> => {
+    const ended: Promise<unknown> = gate
+      .nested({
+        tx,
+        isManual,
+        begin: (on, callback) => nativesOf(on).transaction(callback, ...more),
+        work: (inner, innerGate) => untilEnded(routeKnex(inner, knex, innerGate), work, () => ended),
+        outside: () => knex.context.transaction(work, ...more),
+      })
+      .catch(rejectUnlessPlainRollback);
+    return ended;
   };
   context.transaction = (work, ...more) =>
     typeof work === 'function'
-      ? inSavepoint(work, more)
-      : new Promise((resolve, reject) => void inSavepoint(resolve, more, true).catch(reject));
+      ? nest(work, more, false)
+      : new Promise((resolve, reject) => void nest(resolve, more, true).catch(reject));
   return tx;
 }
 
-const ROLLED_BACK = new Error('The savepoint of Knex was rolled back.');
+/**
+ * Runs the work of a savepoint, and settles when that asks for the end: by its promise, by `commit()` or by `rollback()`. Knex then
+ * ends the savepoint with its own two methods.
+ */
+function untilEnded(inner: Knex, work: Work, ended: () => Promise<unknown>): Promise<unknown> {
+  const { commit, rollback } = inner;
+  const asked = new Promise((resolve, reject) => {
+    const ask = (settle: (value: unknown) => void) => async (value: unknown) => {
+      settle(value);
+      await ended().catch(() => undefined);
+    };
+    Object.assign(inner, { commit: ask(resolve), rollback: ask(reject) });
+    const result = work(inner) as Partial<PromiseLike<unknown>> | undefined;
+    if (typeof result?.then === 'function') result.then(resolve, reject);
+  });
+  return asked.finally(() => Object.assign(inner, { commit, rollback }));
+}
+
+/** A `rollback()` without an error doesn't reject, also if the savepoint was undone from further out. */
+function rejectUnlessPlainRollback(error: unknown): void {
+  if (error !== undefined) throw error as Error;
+}

@@ -23,49 +23,98 @@ export const KYSELY: KnownClient = {
 
 interface KyselyExecutor extends Record<string, unknown> {
   executeQuery: (query: { readonly sql: string }, ...more: unknown[]) => Promise<unknown>;
-  stream: (query: { readonly sql: string }, ...more: unknown[]) => unknown;
+  stream: (query: { readonly sql: string }, ...more: unknown[]) => AsyncIterable<unknown>;
   readonly plugins: readonly unknown[];
   withoutPlugins(): KyselyExecutor;
   withPlugins(plugins: readonly unknown[]): KyselyExecutor;
 }
 
-interface Kysely {
+interface Command {
+  execute(): Promise<unknown>;
+}
+
+/** The methods that only a transaction of `startTransaction()` has. Each takes the name of a savepoint, or nothing. */
+const COMMANDS = {
+  commit: 'commit',
+  rollback: 'rollback',
+  savepoint: 'SAVEPOINT',
+  rollbackToSavepoint: 'ROLLBACK TO SAVEPOINT',
+  releaseSavepoint: 'RELEASE SAVEPOINT',
+} as const;
+
+/** The methods that copy a transaction. A copy of one of `startTransaction()` has a new executor. */
+const COPIES = [
+  'withPlugin',
+  'withoutPlugins',
+  'withSchema',
+  'withTables',
+  '$extendTables',
+  '$pickTables',
+  '$omitTables',
+] as const;
+
+interface Kysely
+  extends
+    Partial<Record<keyof typeof COMMANDS, (name?: string) => Command>>,
+    Partial<Record<(typeof COPIES)[number], (...args: unknown[]) => Kysely>> {
   getExecutor(): KyselyExecutor;
   startTransaction?: () => unknown;
 }
 
-/** Wraps the executor of this one transaction. */
-function routeKysely(tx: Kysely, client: Kysely, gate: QueryGate): unknown {
-  const route = (executor: KyselyExecutor): KyselyExecutor => {
-    const execute = executor.executeQuery.bind(executor);
-    executor.executeQuery = (query, ...more) =>
-      gate.query(
-        query.sql,
-        (sql) => execute(withText(query, sql), ...more),
-        () =>
-          client
-            .getExecutor()
-            .withoutPlugins()
-            .withPlugins(executor.plugins)
-            .executeQuery(query, ...more),
-      );
-    const stream = executor.stream.bind(executor);
-    executor.stream = (query, ...more) => stream(withText(query, gate.admit(query.sql)), ...more);
-    // `withSchema()` and plugins make copies of the executor.
-    for (const name of ['withPlugin', 'withPlugins', 'withPluginAtFront', 'withoutPlugins']) {
-      const copy = executor[name] as (...args: unknown[]) => KyselyExecutor;
-      executor[name] = (...args: unknown[]) => route(copy.apply(executor, args));
-    }
-    return executor;
-  };
-  route(tx.getExecutor());
-  // It begins and commits on the same connection, past the executor.
+const routedExecutors = new WeakSet<KyselyExecutor>();
+
+/** Wraps this one transaction, and each copy that it makes. */
+function routeKysely(tx: Kysely, client: Kysely, gate: QueryGate<Kysely>): Kysely {
+  routeExecutor(tx.getExecutor(), client, gate);
+  for (const name of COPIES) {
+    const copy = tx[name]?.bind(tx);
+    if (copy !== undefined) tx[name] = (...args) => routeKysely(copy(...args), client, gate);
+  }
+  // These send their statements past the executor.
+  for (const [name, statement] of Object.entries(COMMANDS) as [keyof typeof COMMANDS, string][]) {
+    const native = tx[name]?.bind(tx);
+    if (native === undefined) continue;
+    tx[name] = (savepoint) => {
+      const send = (): Promise<unknown> => native(savepoint).execute();
+      const routed = (next: unknown): unknown =>
+        next && routeKysely(next as Kysely, client, gate.ofNewHandle());
+      return { execute: () => gate.query(statement, send, send).then(routed) };
+    };
+  }
+  // It would begin and commit on the same connection.
   const start = tx.startTransaction?.bind(tx);
   if (start !== undefined) {
     tx.startTransaction = () => {
-      gate.admit('BEGIN');
+      gate.refuseIfEnding('BEGIN');
       return start();
     };
   }
   return tx;
+}
+
+function routeExecutor(executor: KyselyExecutor, client: Kysely, gate: QueryGate<Kysely>): KyselyExecutor {
+  if (routedExecutors.has(executor)) return executor;
+  routedExecutors.add(executor);
+  const execute = executor.executeQuery.bind(executor);
+  executor.executeQuery = (query, ...more) =>
+    gate.query(
+      query.sql,
+      (sql) => execute(withText(query, sql), ...more),
+      (readOnly = client) =>
+        readOnly
+          .getExecutor()
+          .withoutPlugins()
+          .withPlugins(executor.plugins)
+          .executeQuery(query, ...more),
+    );
+  const stream = executor.stream.bind(executor);
+  executor.stream = async function* (query, ...more) {
+    yield* stream(withText(query, await gate.admit(query.sql)), ...more);
+  };
+  // Query builders copy the executor for a plugin of their own.
+  for (const name of ['withPlugin', 'withPlugins', 'withPluginAtFront', 'withoutPlugins']) {
+    const copy = executor[name] as (...args: unknown[]) => KyselyExecutor;
+    executor[name] = (...args: unknown[]) => routeExecutor(copy.apply(executor, args), client, gate);
+  }
+  return executor;
 }

@@ -5,7 +5,9 @@ export const PRISMA: KnownClient = {
   rawMethod: '$queryRawUnsafe',
   query: async (tx: { $queryRawUnsafe: (sql: string) => Promise<unknown> }, sql) => tx.$queryRawUnsafe(sql),
   readCommitted: { isolationLevel: 'ReadCommitted' },
+  waitOption: 'maxWait',
   sendsGivenText: false,
+  routesCopy: true,
   isMysql: (client: { _activeProvider?: string }) => client._activeProvider === 'mysql',
   route: routePrisma,
   privateMembers: { isMysql: '_activeProvider', route: [] },
@@ -18,17 +20,17 @@ type Work = (tx: Members) => Promise<unknown>;
 const starts = new WeakMap<object, Work>();
 
 /** Returns a proxy, and changes nothing in Prisma's own objects. Prisma shows no SQL for a model, so the gate gets the effects. */
-function routePrisma(tx: Members, client: Members, gate: QueryGate): Members {
+function routePrisma(tx: Members, client: Members, gate: QueryGate<Members>): Members {
   /** An operation runs when it is awaited. Until then, calls such as `.author()` can refine it. */
   const lazy = (statement: Statement, operation: (on: Members) => unknown): unknown => {
-    const own = operation(tx) as Members | undefined;
-    if (own?.[Symbol.toStringTag] !== 'PrismaPromise' || starts.has(own)) return own;
+    const own = operation(tx);
+    if (!isOperation(own) || starts.has(own)) return own;
     let running: Promise<unknown> | undefined;
     const run = (): Promise<unknown> =>
       (running ??= gate.query(
         statement,
         () => Promise.resolve(own),
-        () => Promise.resolve(operation(client)),
+        (readOnly = client) => Promise.resolve(operation(readOnly)),
       ));
     const wrapped = wrapMethods(own, (name, args) =>
       name === 'then' || name === 'catch' || name === 'finally'
@@ -45,15 +47,18 @@ function routePrisma(tx: Members, client: Members, gate: QueryGate): Members {
     return results;
   };
   const nest = ([given, ...more]: unknown[]): Promise<unknown> => {
+    const strays = Array.isArray(given) ? given.filter((each) => !isOperation(each)) : [];
+    // Prisma answers with its own error.
+    if (strays.length > 0) return call(tx, '$transaction', [strays]) as Promise<unknown>;
     const work: Work = Array.isArray(given) ? (on) => inOrder(given as object[], on) : (given as Work);
-    const natively = (on: Members, inner: Work): Promise<unknown> =>
+    const begin = (on: Members, inner: Work): Promise<unknown> =>
       call(on, '$transaction', [inner, ...more]) as Promise<unknown>;
-    return (
-      gate.nested?.(
-        () => work(routed),
-        () => natively(client, work),
-      ) ?? natively(tx, (nested) => work(routePrisma(nested, client, gate)))
-    );
+    return gate.nested({
+      tx,
+      begin,
+      work: (inner, innerGate) => work(routePrisma(inner, client, innerGate)),
+      outside: () => begin(client, work),
+    });
   };
   /** The methods of `$extends` send their queries through `this`, or through its `$parent`. */
   const routeModel = (name: string, model: Members): Members => {
@@ -79,6 +84,10 @@ function routePrisma(tx: Members, client: Members, gate: QueryGate): Members {
     },
   });
   return routed;
+}
+
+function isOperation(value: unknown): value is Members {
+  return (value as Members | undefined)?.[Symbol.toStringTag] === 'PrismaPromise';
 }
 
 /** A write can reach other models through their relations. On MariaDB and MySQL, the write of a single row reads it, too. */

@@ -1,6 +1,7 @@
 import { ModulesContainer } from '@nestjs/core';
 import * as transactional from '@nestjs-cls/transactional';
 import type { RawQuery } from '../../contracts/database-client.js';
+import { assertIntegration } from '../../contracts/integrations.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -70,6 +71,7 @@ class ClsTransactions extends LockTransactions {
     private readonly query: RawQuery | undefined,
   ) {
     super();
+    assertIntegration(nest, 'cls', 'clsTransactions()');
     try {
       // From now on its queries are routed, also in a transaction that a locked call joins later.
       this.hostOf(undefined);

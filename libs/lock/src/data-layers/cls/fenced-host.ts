@@ -19,7 +19,7 @@ import { clientOf, isKnown } from '../clients/clients.js';
 import { currentLinkOf, HostLink } from './host-link.js';
 import type { HostRecord } from './host-record.js';
 import { assertPatchable, patchHost } from './patches.js';
-import type { TransactionHost } from './private-members.js';
+import { adapterOf, type TransactionHost } from './private-members.js';
 
 /** One connection of `@nestjs-cls/transactional`, with transactions that a later holder of the lock can refuse. */
 export class FencedHost {
@@ -105,7 +105,7 @@ export class FencedHost {
     });
     const transaction = async (): Promise<T> => {
       const { readsTheOld } = await this.readDatabase();
-      const options = readsTheOld ? this.client.readCommitted : {};
+      const options = { ...this.waitOptions, ...(readsTheOld && this.client.readCommitted) };
       const begun = new HostLink(this.record, keysOf(request));
       return this.begin(begun, options, async () => {
         call.isFencing = true;
@@ -133,6 +133,14 @@ export class FencedHost {
     }
   }
 
+  /** Lets the client wait for a connection as long as `waitTime` promises, unless the adapter has a limit of the application. */
+  private get waitOptions(): object {
+    const { waitOption } = this.client;
+    if (waitOption === undefined || adapterOf(this.record.host).defaultTxOptions?.[waitOption] !== undefined)
+      return {};
+    return { [waitOption]: this.waitTime };
+  }
+
   /** Asks the host for a new transaction. Its patched adapter takes the link from the record, before the call returns. */
   private begin<T>(link: HostLink, options: object, work: () => Promise<T>): Promise<T> {
     this.record.wanted = link;
@@ -151,10 +159,11 @@ export class FencedHost {
   ): Promise<void> {
     const send = (sql: string): Promise<unknown> => link.transaction.sendInTurn(() => link.send(sql));
     const database = await this.readDatabase(send);
-    const session: ScriptSession = {
-      run: (sql) => link.send(sql).then(resultsOf),
-      runAside: (sql) => this.client.query(this.record.fallback, sql).then(resultsOf),
+    const aside: ScriptSession = {
+      run: (sql) => this.client.query(this.record.fallback, sql).then(resultsOf),
+      runAside: (statements) => play(statements, aside),
     };
+    const session: ScriptSession = { ...aside, run: (sql) => link.send(sql).then(resultsOf) };
     const isReadCommitted = link.begunBy === 'lock' && isKnown(this.client);
     link.lockedIn = database.family;
     link.checkBeforeCommit = () => play(database.beforeCommit, session);

@@ -1,7 +1,5 @@
-import type { Statement } from '../../contracts/database-client.js';
+import type { QueryGate, Statement } from '../../contracts/database-client.js';
 import { LockLostError } from '../../contracts/lock-error.js';
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import { currentFrame, runAt, type Frame } from '../../core/tree/frames.js';
 import { ASK_VERSION } from '../../sql/databases.js';
 import { hasCode } from '../../sql/failures.js';
 import { DEADLOCK, ENDS_TRANSACTION } from '../../sql/mysql-family/mysql-family.js';
@@ -9,30 +7,31 @@ import { IN_FAILED_TRANSACTION } from '../../sql/postgres/postgres.js';
 import { rowsOf } from '../../sql/rows.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../../transactions/isolation.js';
+import type { Level } from '../../transactions/level.js';
 import type { Link } from '../../transactions/link.js';
-import { QueueingGate, type GatedLink } from '../../transactions/query-gate.js';
+import {
+  HandleGate,
+  newestHandleOf,
+  runAsOwn,
+  savepointOn,
+  type Handle,
+  type HandleLink,
+} from '../../transactions/handle-gate.js';
+import { QueueingGate } from '../../transactions/query-gate.js';
+import type { SavepointMaker } from '../../transactions/savepoint.js';
 import { Snapshot } from '../../transactions/snapshot.js';
 import { levelAround, Transaction } from '../../transactions/transaction.js';
 import { isKnown } from '../clients/clients.js';
 import type { HostRecord } from './host-record.js';
 
-/** The place of the library's own statements, which have their turn already. */
-const OWN_STATEMENT = sharedByCopies<Frame>('own-statement', () => ({
-  outer: undefined,
-  node: { kind: 'step', isOver: true },
-}));
-
-export function isOwnStatement(): boolean {
-  return currentFrame() === OWN_STATEMENT;
-}
-
 /** The link of one transaction of a host: one that a locked call has begun, or one of the application. */
-export class HostLink implements GatedLink {
+export class HostLink implements HandleLink {
   readonly kind = 'host';
   readonly begunBy: Link['begunBy'];
   readonly transaction: Transaction;
   readonly snapshot: Snapshot;
-  readonly gate: QueueingGate = new QueueingGate(this);
+  readonly gate: QueueingGate<Handle> = new QueueingGate(this);
+  readonly rootGate: HandleGate = new HandleGate(this);
   lockedIn: SqlFamily | undefined;
   /** What the application gets as `txHost.tx`. */
   tx: unknown;
@@ -48,8 +47,10 @@ export class HostLink implements GatedLink {
   /** Settles when the cancelling of its running query is over. The rollback waits for that. */
   cancelling: Promise<unknown> | undefined;
   /** What the adapter has begun. */
-  private plainTx: unknown;
+  rootHandle!: Handle;
   private hasFailedQuery = false;
+  /** The `tx` of each savepoint for which the adapter makes none. */
+  private nestedTxs: WeakMap<Level, unknown> | undefined;
 
   /** @param key - of the locked call that begins it. Undefined if the application does. */
   constructor(
@@ -62,23 +63,63 @@ export class HostLink implements GatedLink {
     this.snapshot = new Snapshot(this.transaction, !isKnown(source.client) || source.client.sendsGivenText);
   }
 
+  get family(): SqlFamily | undefined {
+    const { source } = this;
+    if (!this.isRouted) return undefined;
+    return source.family ?? (source.routableClient?.isMysql(source.fallback) === true ? 'mysql' : 'postgres');
+  }
+
+  get sendsAfterEnd(): boolean {
+    return this.source.routableClient?.sendsAfterEnd === true;
+  }
+
+  get hidesOutsideQueries(): boolean {
+    return this.isRouted;
+  }
+
   /** Takes the `tx` that the adapter has begun, and returns the one for the application. */
   receive(tx: unknown): unknown {
     const { source } = this;
-    const routed = source.isFenced ? source.route(tx, this.gate) : undefined;
-    this.plainTx = tx;
+    const routed = source.isFenced ? source.route(tx, this.rootGate) : undefined;
+    this.rootHandle = tx as Handle;
     this.showsReads = this.isRouted = routed !== undefined;
     this.tx = routed ?? tx;
-    this.transaction.onEnd(() => {
-      if (this.isRouted && this.transaction.isCommitted) source.committed.add(this.tx as object);
-    });
+    if (this.isRouted) source.transactions.set(this.tx as Handle, this.transaction);
     return this.tx;
   }
 
-  /** The clients send their own COMMIT and ROLLBACK as queries, but never from inside a transactional call. */
-  isOwn(statement: Statement): boolean {
-    const isEnd = typeof statement === 'string' && /^(?:commit|rollback);?$/i.test(statement);
-    return isOwnStatement() || (isEnd && this.transaction.frame?.joinsAllQueries !== true);
+  /** Gives the savepoint of the running code a `tx` of its own, if the client allows that. Prisma's adapter passes the outer one on. */
+  noteNested(gate: QueryGate<Handle>): void {
+    const { source, transaction } = this;
+    if (source.routableClient?.routesCopy !== true) return;
+    (this.nestedTxs ??= new WeakMap()).set(transaction.level, source.route(this.rootHandle, gate));
+  }
+
+  /** What the running code gets in place of {@link tx}. */
+  get nestedTx(): unknown {
+    let level: Level | undefined = this.nestedTxs && this.transaction.level.living;
+    while (level !== undefined && this.nestedTxs?.has(level) !== true) level = level.parent;
+    return level === undefined ? this.tx : this.nestedTxs?.get(level);
+  }
+
+  nextSavepoint(): SavepointMaker | undefined {
+    const nest = this.isRouted ? this.source.routableClient?.nest : undefined;
+    return nest && savepointOn(this, (tx, callback) => nest(tx as never, callback));
+  }
+
+  /** Knex would not roll back a savepoint whose release PostgreSQL refuses. */
+  checkSavepoint(): Promise<unknown> | undefined {
+    return this.hasFailedQuery && this.family === 'postgres' ? this.send('SELECT 1') : undefined;
+  }
+
+  readOnly<T>(read: (handle: Handle) => Promise<T>): Promise<T> {
+    const { source } = this;
+    // MySQL can't change the transaction that the client has begun. The second begin ends that empty one.
+    const begin = this.family === 'mysql' ? 'START TRANSACTION READ ONLY' : 'SET TRANSACTION READ ONLY';
+    return source.inPlainTransaction(async (tx) => {
+      await source.client?.query(tx as never, begin);
+      return read(tx);
+    });
   }
 
   /** The queries of an unknown client can't be seen, so each use of its `tx` counts as a write. */
@@ -107,7 +148,7 @@ export class HostLink implements GatedLink {
   }
 
   async send(sql: string): Promise<unknown> {
-    return runAt(OWN_STATEMENT, () => this.source.client?.query(this.plainTx as never, sql));
+    return runAsOwn(() => this.source.client?.query(newestHandleOf(this) as never, sql));
   }
 
   async noteNewLock(label: string, key: string): Promise<void> {
@@ -117,7 +158,7 @@ export class HostLink implements GatedLink {
     const family = await this.familyWithSnapshot();
     const isGuarded = family === 'mysql' && showsReads;
     if (family === undefined || (isGuarded && !isTaken)) return;
-    warnOfSnapshot(this.source, label);
+    warnOfSnapshot(this.source, label, isGuarded && this.source.routableClient?.sendsGivenText === true);
     if (isGuarded) await snapshot.noteLateLock(key);
   }
 
@@ -162,5 +203,6 @@ export function currentLinkOf(record: HostRecord): HostLink | undefined {
   if (frame === undefined) return undefined;
   const { link } = frame.transaction;
   // The host forgets a transaction at its end. After a rollback, its code must still find it, so that later writes are refused.
-  return isHostLink(link) && (frame.node.isUndone || record.host.isTransactionActive()) ? link : undefined;
+  const isRefused = frame.transaction.refusesWrites(frame.node);
+  return isHostLink(link) && (isRefused || record.host.isTransactionActive()) ? link : undefined;
 }

@@ -1,10 +1,16 @@
 /** What the patched methods of a `TransactionHost` do. `patches.ts` says why. */
 import { isPromise } from 'node:util/types';
 import type { QueryGate } from '../../contracts/database-client.js';
+import { ownFrame, type Handle } from '../../transactions/handle-gate.js';
 import { textOf } from '../../transactions/query-gate.js';
-import { currentLinkOf, HostLink, isHostLink, isOwnStatement } from './host-link.js';
+import { currentLinkOf, HostLink, isHostLink } from './host-link.js';
 import type { HostRecord } from './host-record.js';
-import type { Adapter, TransactionArguments, TransactionHost } from './private-members.js';
+import {
+  adapterOf,
+  type Adapter,
+  type TransactionArguments,
+  type TransactionHost,
+} from './private-members.js';
 
 type Begin = Adapter['wrapWithTransaction'];
 
@@ -78,11 +84,14 @@ export function runObserved(
 /** On MariaDB and MySQL, returns a `tx` whose reads pass the snapshot of the running attempt. They wait in no queue. */
 function guardReads(record: HostRecord, tx: unknown, attempt: () => HostLink | undefined): unknown {
   if (tx === undefined || record.routableClient?.isMysql(record.fallback) !== true) return undefined;
-  const gateNow = (): HostLink['gate'] | undefined => (isOwnStatement() ? undefined : attempt()?.gate);
-  const gate: QueryGate = {
+  const gateNow = (): HostLink['gate'] | undefined =>
+    ownFrame() === undefined ? attempt()?.gate : undefined;
+  const gate: QueryGate<Handle> = {
     query: async (statement, inside) => gateNow()?.sendNow(statement, inside) ?? inside(textOf(statement)),
-    admit: (sql) => gateNow()?.admit(sql) ?? sql,
-    forCaller: () => gate,
+    admit: async (sql) => gateNow()?.admit(sql) ?? sql,
+    refuseIfEnding: () => undefined,
+    ofNewHandle: () => gate,
+    nested: async ({ tx, begin, work }) => (await begin(tx, (inner) => work(inner, gate))) as never,
   };
   return record.route(tx, gate);
 }
@@ -93,28 +102,43 @@ export function runWithTransaction<T>(
   native: TransactionHost['withTransaction'],
   request: TransactionArguments<T>,
 ): Promise<T> {
-  const transaction = currentLinkOf(record)?.transaction;
+  const link = currentLinkOf(record);
   const natively = (): Promise<T> => native(...request);
   const propagation = typeof request[0] === 'string' ? request[0] : 'REQUIRED';
-  if (transaction === undefined || (propagation !== 'REQUIRED' && propagation !== 'NESTED'))
-    return natively();
+  if (link === undefined || (propagation !== 'REQUIRED' && propagation !== 'NESTED')) return natively();
+  const { transaction } = link;
   if (transaction.isEnding)
     return transaction.decided().then(() => record.host.withTransaction<T>(...request));
-  if (transaction.level.isUndone) return Promise.reject(transaction.refusal());
+  if (transaction.refusesWrites()) return Promise.reject(transaction.refusal());
   // In a transactional call, REQUIRED is a savepoint too: without the lock, it would be a transaction of its own.
   const isJoining = propagation === 'REQUIRED' && transaction.frame?.joinsAllQueries !== true;
   if (isJoining || !record.isFenced) return natively();
-  return transaction.inSavepoint(
-    request.findLast((each) => typeof each === 'function') as () => Promise<T>,
-    natively,
-  );
+  const work = request.findLast((each) => typeof each === 'function') as () => Promise<T>;
+  const canNest = link.isRouted && typeof adapterOf(record.host).wrapWithNestedTransaction === 'function';
+  if (propagation === 'REQUIRED' || !canNest) return transaction.inSavepoint(() => work(), natively);
+  const options = request.slice(0, request.indexOf(work));
+  return link.rootGate.nested({
+    tx: link.rootHandle,
+    // The adapter gets its handle from the host, and gives the host the new one.
+    begin: (_tx, callback) =>
+      native(...options, () => {
+        record.transactions.set(record.host.tx, transaction);
+        return callback(undefined as never);
+      }),
+    work: (_inner, gate) => {
+      link.noteNested(gate);
+      return work();
+    },
+    outside: natively,
+  });
 }
 
 /** @param native - reads the host's own `tx` */
 export function currentTx(record: HostRecord, native: () => object): unknown {
   const link = currentLinkOf(record);
   link?.noteUse();
-  if (link?.isRouted === true && link.transaction.level.isUndone) return link.tx;
+  if (link?.isRouted === true && link.transaction.refusesWrites()) return link.tx;
   const tx = native();
-  return record.isCommitted(tx) ? (record.owner?.fallback() ?? record.fallback) : tx;
+  if (record.isCommitted(tx)) return record.owner?.fallback() ?? record.fallback;
+  return tx === link?.tx ? link.nestedTx : tx;
 }

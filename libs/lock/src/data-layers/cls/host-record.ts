@@ -3,16 +3,18 @@ import { missingMembers } from '../../contracts/private-members.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import { addContext, type ForeignContext } from '../../core/tree/ways-out.js';
 import type { SqlFamily } from '../../sql/statements.js';
+import type { Handle } from '../../transactions/handle-gate.js';
 import type { Link } from '../../transactions/link.js';
 import { TransactionSource } from '../../transactions/transaction-source.js';
+import type { Transaction } from '../../transactions/transaction.js';
 import { isKnown, knownClientOf } from '../clients/clients.js';
-import { adapterOf, type TransactionHost } from './private-members.js';
+import { adapterOf, type Adapter, type TransactionHost } from './private-members.js';
 
 /** What another data layer knows of a host whose transactions are its own. */
 export interface HostOwner {
   /** What `tx` is outside a transaction. */
   fallback(): unknown;
-  isCommitted(tx: object): boolean;
+  transactionOf(tx: object): Transaction | undefined;
 }
 
 /** All that the library remembers of one transaction host. */
@@ -31,8 +33,10 @@ export class HostRecord extends TransactionSource implements ForeignContext {
   family: SqlFamily | undefined;
   /** What the database has answered about its kind and its default isolation. */
   database: { readonly family: SqlFamily; readonly isolation: unknown } | undefined;
-  /** The `tx` of transactions that were committed. */
-  readonly committed = new WeakSet<object>();
+  /** The transaction of each `tx` whose queries pass the gate. */
+  readonly transactions = new WeakMap<object, Transaction>();
+  /** The adapter's own `wrapWithTransaction`, once that is patched. */
+  beginNatively: Adapter['wrapWithTransaction'] | undefined;
   private hasRoutingMembers = false;
 
   constructor(readonly host: TransactionHost) {
@@ -54,6 +58,7 @@ export class HostRecord extends TransactionSource implements ForeignContext {
     const client = (this.client = knownClientOf(this.fallback));
     if (client === undefined) return;
     const { name, privateMembers } = client;
+    this.pool.size = client.poolSize?.(this.fallback);
     const missing = missingMembers(this.fallback, privateMembers.route);
     this.hasRoutingMembers = missing.length === 0;
     if (missing.length > 0) this.warnOfMissing(name, missing, `${UNSEEN_QUERIES} ${OLD_SNAPSHOT}`);
@@ -61,12 +66,26 @@ export class HostRecord extends TransactionSource implements ForeignContext {
   }
 
   /** The `tx` whose queries pass the gate. Undefined if the client doesn't allow that. */
-  route(tx: unknown, gate: QueryGate): unknown {
-    return this.routableClient?.route(tx as never, this.fallback, gate);
+  route(tx: unknown, gate: QueryGate<Handle>): unknown {
+    return this.routableClient?.route(tx as never, this.fallback, gate as never);
   }
 
+  /** Whether the running code must not get this `tx` any more, because it was committed. Without a lock, that is the host's matter. */
   isCommitted(tx: object): boolean {
-    return this.committed.has(tx) || this.owner?.isCommitted(tx) === true;
+    const transaction = this.transactions.get(tx) ?? this.owner?.transactionOf(tx);
+    return transaction?.isCommitted === true && transaction.hasRules();
+  }
+
+  /** Runs work in a transaction of the client that neither the host nor the library knows of. */
+  inPlainTransaction<T>(work: (tx: Handle) => Promise<T>): Promise<T> {
+    const adapter = adapterOf(this.host);
+    let begun: unknown;
+    const begin = this.beginNatively ?? adapter.wrapWithTransaction;
+    return begin(
+      { ...adapter.defaultTxOptions },
+      () => work(begun as Handle),
+      (tx) => (begun = tx),
+    ) as Promise<T>;
   }
 
   leave<T>(work: () => T): T {

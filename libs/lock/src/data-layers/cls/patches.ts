@@ -2,8 +2,8 @@
  * Everything that the library changes in `@nestjs-cls/transactional`. The package has no hook around a transaction, so the two
  * tables below wrap four members, each once.
  *
- * - **When**: `LockModule` patches each `TransactionHost` among the providers at its start, whichever strategy it has.
- *   `clsTransactions()` patches its hosts at their first use. A patch is never removed.
+ * - **When**: `LockModule` patches each `TransactionHost` among the providers at its start, whichever strategy it has, unless it
+ *   has `integrations: { cls: false }`. `clsTransactions()` patches its hosts at their first use. A patch is never removed.
  * - **Where**: on the host and on the object that its adapter has given it. No class is changed.
  * - **With the adapter for TypeORM**, a host gets only the first table, because `../typeorm/patches.ts` sees its transactions. It gets
  *   both if it is given to `clsTransactions({ query })`.
@@ -13,10 +13,10 @@
  * where that doesn't help. Once a transaction has a fence, statements that would end it early are refused. The client itself,
  * outside a transaction, stays as it is. `../clients/` has the code:
  *
- * | client  | what is wrapped, on each `tx`                                                                 |
+ * | client  | what is wrapped, on each `tx` of a transaction or savepoint                                                                 |
  * | ------- | --------------------------------------------------------------------------------------------- |
  * | Prisma  | nothing. The application gets a proxy of the `tx`                                             |
- * | Kysely  | `startTransaction`. Of its executor: `executeQuery`, `stream`, and the methods that copy it   |
+ * | Kysely  | the methods that begin, end or copy it, or make savepoints. Of its executor: `executeQuery`, `stream`, and the methods that copy it |
  * | Knex    | `commit`, `rollback` and `transaction`. Of its client: `query` and `stream`                   |
  * | Drizzle | `transaction`, and `prepareQuery` of its session, with `execute` and `iterator` of the result |
  *
@@ -38,7 +38,7 @@ function patchContext(record: HostRecord): void {
   /**
    * Work that outlives a nested `@Transactional()` has a copy of the context, which still shows the transaction after its commit.
    * If `clsTransactions()` sees the queries, or the adapter is that for TypeORM, such work gets the client itself. In the first case,
-   * work that outlives the rollback of a transaction with locks keeps the `tx`, which refuses its writes.
+   * work that outlives a rollback keeps the `tx`, which refuses its writes. Both hold only if that work or the transaction has a lock.
    */
   Object.defineProperty(host, 'tx', { configurable: true, get: () => currentTx(record, native.tx) });
 
@@ -54,13 +54,14 @@ function patchTransactions(record: HostRecord): void {
     wrapWithTransaction: adapter.wrapWithTransaction.bind(adapter),
     withTransaction: host.withTransaction.bind<TransactionHost['withTransaction']>(host),
   };
+  record.beginNatively = native.wrapWithTransaction;
 
   /**
    * Makes a lock inside a transaction last until its commit, and makes the commit wait for locked calls that were not awaited.
    *
-   * If `clsTransactions()` uses the host, the queries of each transaction also run one at a time, with or without a lock. The commit
-   * waits for them. After the commit, a query on that `tx` is sent on the client itself. After a rollback, a write on it is refused.
-   * But if the transaction had no lock and no open savepoint, `txHost.tx` may be the client again by then, whose writes are stored.
+   * If `clsTransactions()` uses the host, queries and the commit wait for an open savepoint. Once the transaction has a lock, its queries
+   * run one at a time, and the commit waits for them. After the commit, a query on that `tx` is then sent on the client itself. After a
+   * rollback, a write on it is refused, and a read runs in a read-only transaction.
    */
   adapter.wrapWithTransaction = (...request) =>
     (record.isFenced ? runFenceable : runObserved)(record, native.wrapWithTransaction, ...request);
@@ -70,7 +71,7 @@ function patchTransactions(record: HostRecord): void {
    * transaction with locks.
    *
    * If `clsTransactions()` uses the host, `NESTED` becomes a savepoint that waits for its turn, so that parallel ones don't undo each
-   * other. Inside a call with `transaction: true`, `REQUIRED` does so too, so that its writes are undone when it throws, as they are without the lock.
+   * other. The adapter makes it, if it can. Inside a call with `transaction: true`, `REQUIRED` does so too, so that its writes are undone when it throws, as they are without the lock.
    */
   host.withTransaction = (...request) => runWithTransaction(record, native.withTransaction, request);
 }
@@ -81,6 +82,11 @@ function withPatchedContext(host: TransactionHost): HostRecord {
   if (!record.patched.context) patchContext(record);
   record.patched.context = true;
   return record;
+}
+
+/** For `integrations: { cls: false }`. `outsideLocks()` still leaves the host's transaction, through its public API. */
+export function leaveUnpatched(host: TransactionHost): void {
+  recordOf(host);
 }
 
 /** For a host with the adapter for TypeORM. */

@@ -1,4 +1,4 @@
-/** What the library uses of `@nestjs-cls/transactional`. Its one private member is `_options`. The package itself may be missing. */
+/** What the library uses of `@nestjs-cls/transactional`. Its one private member is `_options`, which has the adapter's members. The package itself may be missing. */
 import type { LockConfigurationError } from '../../contracts/lock-error.js';
 import { unfitPackage } from '../../contracts/optional-packages.js';
 import { missingMembers } from '../../contracts/private-members.js';
@@ -23,6 +23,9 @@ export interface Adapter {
     work: () => Promise<unknown>,
     setTx: (tx: unknown) => void,
   ) => Promise<unknown>;
+  /** Absent if the adapter can't nest transactions. */
+  readonly wrapWithNestedTransaction?: unknown;
+  readonly defaultTxOptions?: Readonly<Record<string, unknown>>;
   getFallbackInstance(): never;
 }
 

@@ -2,7 +2,7 @@ import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import { TransactionSource } from '../../transactions/transaction-source.js';
 import type { Transaction } from '../../transactions/transaction.js';
-import { familyOf, type Runner, type Source } from './private-members.js';
+import { familyOf, poolSizeOf, type Runner, type Source } from './private-members.js';
 
 /** The async context in which another library keeps the manager of its transaction. */
 export interface ManagerContext {
@@ -39,6 +39,8 @@ export class DataSourceRecord extends TransactionSource {
   token: unknown;
   /** What the database answered to `ASK_ISOLATION`. */
   defaultIsolation: unknown;
+  /** The functions that may write. Undefined until a query beside a transaction has needed them. */
+  functions: readonly string[] | undefined;
   /** The `purgeAfter` of `typeormLock()`, which also holds for `typeormTransactions()`. */
   purgeAge: number | undefined;
   /** That of `@nestjs-cls/transactional`, if a host has an adapter for this data source. */
@@ -49,6 +51,7 @@ export class DataSourceRecord extends TransactionSource {
   constructor(readonly dataSource: Source) {
     super();
     this.family = familyOf(dataSource);
+    this.pool.size = poolSizeOf(dataSource);
     this.createOwnRunner = (mode) => dataSource.createQueryRunner(mode);
   }
 }

@@ -2,15 +2,17 @@
  * Everything that the library changes in TypeORM. TypeORM has no hook around a transaction or a query, so the table below wraps
  * 17 of its methods, each once.
  *
- * - **When**: `LockModule` patches each data source among the providers at its start, whichever strategy it has. `typeormLock()`
- *   and `typeormTransactions()` patch theirs at their first use. MongoDB is left alone. A patch is never removed.
+ * - **When**: `LockModule` patches each data source among the providers at its start, whichever strategy it has, unless it has
+ *   `integrations: { typeorm: false }`. `typeormLock()` and `typeormTransactions()` patch theirs at their first use. MongoDB is left
+ *   alone. A patch is never removed.
  * - **Where**: on the data source itself, and on TypeORM's classes. Other data sources of the process share those classes. For them,
  *   the patches only warn of a write that misses a lock's transaction, and keep a lock until a write inside it has ended. They
  *   don't keep it for a raw `query()` of theirs.
- * - **Without any lock**, two things differ. A nested `transaction()` has the connection first: other queries of its outer transaction
- *   wait until it ends or is idle. The commit waits for it too, for 10 seconds, and then fails if it has written. Its rollback also
- *   releases its savepoint, refuses its later writes, and fails the outer transaction if that undoes a write of other code. And on
- *   databases other than PostgreSQL, MySQL and MariaDB, each commit waits for one turn of the event loop.
+ * - **Without any lock**, no query is rewritten or refused as late. A nested `transaction()` gets a proxy of the manager, and has the
+ *   connection first: other queries of its outer transaction wait until it ends or is idle. The commit waits for it too, for 10
+ *   seconds, and then fails if it has written. Its rollback fails the outer transaction if that undoes a write of other code. If it
+ *   outlives the transaction around it, its later writes are refused. On databases other than PostgreSQL, MySQL and MariaDB, each commit
+ *   waits for one turn of the event loop.
  *
  * A **transactional call** is a call with `transaction: true` or `typeormLock()`. A query **joins** a transaction when it is sent on
  * that transaction's connection, though its code asked for another one.
@@ -20,7 +22,9 @@
  * - A connection that a lock uses gets TCP keep-alive and listeners. If a paused stream of `mysql2` is on it, a statement of the lock
  *   resumes that stream, and replaces the connection's `pause` for that time (`drivers/`).
  * - Each connection of a `pg` pool gets a listener for errors, once a lock has used the pool (`connections/lock-database.ts`).
- * - Each COMMIT on PostgreSQL, also without a lock, adds a listener for its answer to the connection (`drivers/pg.ts`).
+ * - The query runner and manager of a transaction get a private field (`../../transactions/carriers.ts`).
+ * - A COMMIT on PostgreSQL adds a listener for its answer to the connection, if a lock, savepoint or `afterCommit` depends on it
+ *   (`drivers/pg.ts`).
  * - `read` of a stream in a transaction with locks is wrapped, to notice a reader that has stopped (`connections/lock-session.ts`).
  * - An error of a subscriber after the commit gets a note in its message (`connections/lock-link.ts`).
  * - `AsyncLocalStorage.prototype.getStore` is wrapped for one synchronous call, to find the storage of `typeorm-transactional`
@@ -37,10 +41,12 @@ import { isInsideLock, levelAround } from '../../transactions/transaction.js';
 import { recordOf, type DataSourceRecord } from './data-source-record.js';
 import { runSave, runTransaction } from './joining/manager-methods.js';
 import { noteBegin, openStream, releaseRunner, sendQuery } from './joining/runner-methods.js';
-import { keepingLocks, keepingLocksIfWrite } from './joining/unawaited-writes.js';
+import { keepingLocks } from './joining/unawaited-writes.js';
 import {
   missingOfRunners,
   prototypeOf,
+  textOfQuery,
+  withQueryText,
   type Manager,
   type ManagerMethod,
   type ResultCache,
@@ -71,9 +77,9 @@ function dataSourcePatches(record: DataSourceRecord): Patches<Source> {
       };
     },
 
-    /** Keeps the locks until a raw write has ended, even if it is not awaited. */
+    /** Keeps the locks until a raw query has ended, even if it is not awaited. A SELECT may write, too. */
     query: (native) => (sql, parameters, runner) =>
-      keepingLocksIfWrite(sql, native.call(dataSource, sql, parameters, runner)),
+      keepingLocks(native.call(dataSource, sql, parameters, runner)),
   };
 }
 
@@ -131,7 +137,10 @@ const WRITE_BUILDER_PATCHES: Patches<WriteBuilder> = {
 /** Only for PostgreSQL, MySQL and MariaDB. `query`: TypeORM's own method. */
 function runnerPatches({ query }: Runner): Patches<Runner> {
   return {
-    /** Notes that a transaction begins, so that a locked method that gets this runner or its manager can join it. */
+    /**
+     * Notes that a transaction begins, so that a locked method that gets this runner or its manager can join it. If the application
+     * begins it by hand, this also marks the caller's async context, so that it can keep the lock of a method that only uses it.
+     */
     startTransaction: (native) =>
       function (isolation) {
         noteBegin(this, isolation, query);
@@ -145,12 +154,14 @@ function runnerPatches({ query }: Runner): Patches<Runner> {
      * Once it has a lock or fence in this database, statements that would end it early are refused.
      *
      * Code inside that transaction may send a query on another connection. If the query needs a table that a locked call has written
-     * in the transaction, it joins, or is refused if it belongs to another transactional call. If it doesn't join, on PostgreSQL it
+     * in the transaction, or is a read after a write to an unknown table, it joins, or is refused if it belongs to another transactional call. If it doesn't join, on PostgreSQL it
      * is cancelled after 5 seconds of waiting for a row of the idle transaction.
      */
     query: (native) =>
       function (sql, ...more) {
-        return sendQuery(this, sql, (runner, text) => native.call(runner, text, ...more));
+        return sendQuery(this, textOfQuery(sql), (runner, text) =>
+          native.call(runner, withQueryText(sql, text), ...more),
+        );
       },
 
     /**

@@ -11,6 +11,8 @@
  * | `broadcaster` of a query runner                                 | tell subscribers of the transactions that locks begin     |
  * | the constructor of a query runner, and that it calls `connect()` at once in `query()` | make joined runners                 |
  * | the read-only `queryRunner` of a manager                        | give one `save()` a joined runner, on a copy of the manager |
+ * | that `transaction()` calls `startTransaction()` at once | tell it from a transaction that is begun by hand |
+ * | the `queryRunner` of repositories and query builders | find those that the manager of a savepoint returns |
  * | `loadRawResults` of a query builder                             | make an entity of the row that a lock has read            |
  */
 import type { EventEmitter } from 'node:events';
@@ -84,6 +86,35 @@ export function sourceOf(part: OfSource): Source {
 export function familyOf({ options: { type } }: Source): SqlFamily | undefined {
   if (type === 'mariadb' || type === 'mysql') return 'mysql';
   return type === 'postgres' ? type : undefined;
+}
+
+/** TypeORM passes a query object of `pg` or `mysql2` on in place of SQL. One without a text counts as a write to unknown tables. */
+export function textOfQuery(query: unknown): string {
+  if (typeof query === 'string') return query;
+  const { text, sql } = Object(query) as { readonly text?: unknown; readonly sql?: unknown };
+  return [text, sql].find((each) => typeof each === 'string') ?? '';
+}
+
+/** The same query with another text. Only those of `mysql2` are rewritten. */
+export function withQueryText(query: string, text: string): string {
+  if (typeof query === 'string') return text;
+  return text === textOfQuery(query) ? query : (Object.assign({}, query, { sql: text }) as string);
+}
+
+/** The most connections of the pool, as `pg` and `mysql2` read the options. Their default is 10. */
+export function poolSizeOf({ options }: { readonly options: object }): number {
+  const { poolSize = 10, extra } = options as {
+    readonly poolSize?: number;
+    readonly extra?: { readonly max?: number; readonly connectionLimit?: number };
+  };
+  return extra?.max ?? extra?.connectionLimit ?? poolSize;
+}
+
+/** Rejects with TypeORM's own error if it doesn't know an isolation level. A runner without a connection begins the transaction. */
+export function checkIsolationName({ driver }: Source, isolation: string): Promise<void> {
+  const nothing = (): Promise<void> => Promise.resolve();
+  const stubs = { isTransactionActive: true, query: nothing, broadcaster: { broadcast: nothing } };
+  return Object.assign(driver.createQueryRunner('master'), stubs).startTransaction(isolation);
 }
 
 export const MARK = '@instanceof';

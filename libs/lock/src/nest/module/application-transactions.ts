@@ -1,11 +1,13 @@
 import type { ModulesContainer } from '@nestjs/core';
-import { patchHost, patchOwnedHost } from '../../data-layers/cls/patches.js';
+import type { LockIntegrations } from '../../contracts/integrations.js';
+import { leaveUnpatched, patchHost, patchOwnedHost } from '../../data-layers/cls/patches.js';
 import {
   HOST_PACKAGE,
   isTransactionHost,
   missingOfHost,
   type TransactionHost,
 } from '../../data-layers/cls/private-members.js';
+import type { DataSourceRecord } from '../../data-layers/typeorm/data-source-record.js';
 import { patchDataSource } from '../../data-layers/typeorm/patches.js';
 import {
   isDataSource,
@@ -13,13 +15,14 @@ import {
   looksLikeDataSource,
   MARK,
   sourceOf,
+  type Source,
 } from '../../data-layers/typeorm/private-members.js';
 import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import { withFenceNames } from '../../contracts/old-aliases.js';
 import { Logger } from '@nestjs/common';
 import { EARLY_RELEASE, missingMembersText } from '../../contracts/private-members.js';
 import {
-  isCommittedManager,
+  transactionOfManager,
   warnOfUnknownContext,
 } from '../../data-layers/typeorm/joining/manager-contexts.js';
 
@@ -56,34 +59,66 @@ export class LazyTransactions extends LockTransactions {
 
 /**
  * Finds the data sources of TypeORM and the hosts of `@nestjs-cls/transactional` among the providers, because neither package
- * may be installed. From then on, a lock inside one of their transactions lasts until that ends.
+ * may be installed, and patches them. From then on, a lock inside one of their transactions lasts until that ends.
+ *
+ * @returns the log line that names what was patched, if anything was.
  */
-export function watchTransactions(modules: ModulesContainer): void {
+export function watchTransactions(
+  modules: ModulesContainer,
+  { typeorm = true, cls = true }: LockIntegrations = {},
+): string | undefined {
+  const patched = { typeorm: new Set<object>(), cls: new Set<object>() };
+  const watchSource = (source: Source): DataSourceRecord => {
+    const record = patchDataSource(source);
+    if (record.isPatched) patched.typeorm.add(source);
+    return record;
+  };
+  const watchHost = (host: TransactionHost): void => {
+    const tx = txOf(host);
+    const missing = missingOfHost(host);
+    // Each transaction of such a host is one of the data source, whose patches see it.
+    const record = typeorm && isManager(tx) ? watchSource(sourceOf(tx)) : undefined;
+    if (record !== undefined) record.hostContext = { manager: () => host.tx };
+    if (!cls) return leaveUnpatched(host);
+    if (record !== undefined) {
+      patchOwnedHost(host, {
+        fallback: () => record.dataSource.manager,
+        transactionOf: transactionOfManager,
+      });
+    } else if (missing.length === 0) {
+      patchHost(host);
+    } else {
+      return warnOfEarlyRelease(HOST_PACKAGE, missing);
+    }
+    patched.cls.add(host);
+  };
   for (const provider of [...modules.values()].flatMap(({ providers }) => [...providers.values()])) {
     const instance: unknown = provider.instance;
     if (isDataSource(instance)) {
-      warnOfUnknownContext(patchDataSource(instance));
+      if (typeorm) warnOfUnknownContext(watchSource(instance));
     } else if (looksLikeDataSource(instance)) {
-      warnOfEarlyRelease('TypeORM', [MARK]);
+      if (typeorm) warnOfEarlyRelease('TypeORM', [MARK]);
     } else if (isTransactionHost(provider.metatype?.prototype) && provider.isDependencyTreeStatic()) {
-      watchProvidedHost(instance as TransactionHost);
+      watchHost(instance as TransactionHost);
     }
   }
+  return patchedText(patched.typeorm.size, patched.cls.size);
 }
 
-function watchProvidedHost(host: TransactionHost): void {
-  const tx = txOf(host);
-  if (isManager(tx)) {
-    // Each transaction of this host is one of the data source, whose patches see it.
-    const record = patchDataSource(sourceOf(tx));
-    const owner = { fallback: () => record.dataSource.manager, isCommitted: isCommittedManager };
-    patchOwnedHost(host, owner);
-    record.hostContext = { manager: () => host.tx };
-    return;
-  }
-  const missing = missingOfHost(host);
-  if (missing.length === 0) patchHost(host);
-  else warnOfEarlyRelease(HOST_PACKAGE, missing);
+function patchedText(dataSources: number, hosts: number): string | undefined {
+  const packages = [
+    { name: 'TypeORM', option: 'typeorm', count: dataSources, thing: 'data source' },
+    { name: HOST_PACKAGE, option: 'cls', count: hosts, thing: 'host' },
+  ].filter(({ count }) => count > 0);
+  if (packages.length === 0) return undefined;
+  const names = packages.map(
+    ({ name, count, thing }) => `${name} (${count} ${thing}${count === 1 ? '' : 's'})`,
+  );
+  const off = packages.map(({ option }) => `${option}: false`);
+  return (
+    `Patched ${names.join(' and ')}, so that a lock lasts until the transaction around it ends. ` +
+    `integrations: { ${off.join(', ')} } switches that off: see docs/integrations.md.`
+  );
 }
 
 function warnOfEarlyRelease(packageName: string, missing: readonly string[]): void {

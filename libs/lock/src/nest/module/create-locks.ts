@@ -12,7 +12,7 @@ import { executorOf, nameOf } from './lock.module.js';
  *
  * @publicApi
  */
-export type CreateLocksOptions = Omit<LockModuleSettings, 'transactions' | 'http'>;
+export type CreateLocksOptions = Omit<LockModuleSettings, 'transactions' | 'integrations' | 'http'>;
 
 /**
  * A {@link LockService} with connections of its own. Close it, or let `await using` do so.

@@ -1,5 +1,6 @@
 import { ConfigurableModuleBuilder, Logger, type Provider } from '@nestjs/common';
 import { readHttpOptions, type LockHttpOptions } from '../http/lock-http-answers.js';
+import type { LockIntegrations } from '../../contracts/integrations.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { readDuration, readLockDefaults, type LockDefaults } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -7,7 +8,7 @@ import type { LockInstrumentation } from '../../contracts/lock-events.js';
 import { DEFAULT_STRATEGY } from '../../core/lock-strategy.provider.js';
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
 import { ADD_TRANSACTIONS, type LockTransactionsFactory } from '../../contracts/lock-transactions.js';
-import { valueOf, type Settings } from '../../contracts/settings.js';
+import { fromText, valueOf, type Settings } from '../../contracts/settings.js';
 import { memoryLock } from '../../stores/memory/index.js';
 
 /**
@@ -29,6 +30,8 @@ export interface LockModuleOptions {
   readonly strategies?: Readonly<Record<string, LockStrategyFactory>>;
   /** Runs the methods with `transaction: true`: `typeormTransactions()` or `clsTransactions()`. */
   readonly transactions?: LockTransactionsFactory;
+  /** Leaves TypeORM or `@nestjs-cls/transactional` unpatched: `{ typeorm: false, cls: false }`. */
+  readonly integrations?: LockIntegrations;
   /** Traces and measures every lock: `openTelemetry()`. */
   readonly instrumentation?: LockInstrumentation;
   /** Options of every lock, unless its method sets them. */
@@ -48,7 +51,11 @@ export interface LockModuleOptions {
  *
  * @publicApi
  */
-export interface LockModuleSettings extends Settings<Omit<LockModuleOptions, 'defaults' | 'http'>> {
+export interface LockModuleSettings extends Settings<
+  Omit<LockModuleOptions, 'defaults' | 'http' | 'integrations'>
+> {
+  /** Leaves TypeORM or `@nestjs-cls/transactional` unpatched: `{ typeorm: false, cls: false }`. */
+  readonly integrations?: Settings<LockIntegrations>;
   /** Options of every lock, unless its method sets them. */
   readonly defaults?: Settings<LockDefaults>;
   /** The HTTP answers to errors of locks. */
@@ -107,6 +114,7 @@ const OPTIONS: OptionNames<LockModuleOptions> = {
   strategy: true,
   strategies: true,
   transactions: true,
+  integrations: true,
   defaults: true,
   instrumentation: true,
   http: true,
@@ -141,6 +149,9 @@ export function checkModuleOptions(
     readDuration(where, 'shutdownTimeout', time),
   );
   const http = ifGiven(options.http, (given) => readHttpOptions(given, `${where}({ http })`));
+  const integrations = ifGiven(options.integrations, (given) =>
+    readIntegrations(given, `${where}({ integrations })`),
+  );
   const defaults = ifGiven(options.defaults, (given) => readLockDefaults(given, `${where}({ defaults })`));
   if (defaults?.transaction && options.transactions === undefined) {
     throw new LockConfigurationError(
@@ -155,7 +166,27 @@ export function checkModuleOptions(
         'chooses it. If one server is all you run, write strategy: memoryLock().',
     );
   }
-  return { strategy, strategies, transactions, instrumentation, defaults, http, shutdownTimeout };
+  return {
+    strategy,
+    strategies,
+    transactions,
+    integrations,
+    instrumentation,
+    defaults,
+    http,
+    shutdownTimeout,
+  };
+}
+
+function readIntegrations(given: Settings<LockIntegrations>, where: string): LockIntegrations {
+  checkKnownOptions(where, given, { typeorm: true, cls: true }, '');
+  const integrations = fromText<LockIntegrations>(given, { typeorm: 'boolean', cls: 'boolean' });
+  for (const [name, value] of Object.entries<unknown>({ ...integrations })) {
+    if (value === undefined || typeof value === 'boolean') continue;
+    const got = typeof value === 'string' ? `'${value}'` : value === null ? 'null' : `a ${typeof value}`;
+    throw new LockConfigurationError(`${where}: ${name} must be true or false, got ${got}.`);
+  }
+  return integrations;
 }
 
 function ifGiven<Given, Read>(given: Given | undefined, read: (given: Given) => Read): Read | undefined {

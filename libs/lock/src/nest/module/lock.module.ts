@@ -16,6 +16,7 @@ import {
   DistributedLockExceptionFilter,
   LOCK_HTTP_OPTIONS,
 } from '../http/distributed-lock-exception.filter.js';
+import { INTEGRATIONS } from '../../contracts/integrations.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { LockEvents } from '../../contracts/lock-events.js';
 import {
@@ -56,6 +57,11 @@ const INSTANCES = Symbol.for('nestjs-distributed-lock:instances');
 
 const PROVIDERS: Provider[] = [
   { provide: CHECKED_OPTIONS, useFactory: checkModuleOptions, inject: [MODULE_OPTIONS_TOKEN] },
+  {
+    provide: INTEGRATIONS,
+    useFactory: ({ integrations = {} }: LockModuleOptions) => integrations,
+    inject: [CHECKED_OPTIONS],
+  },
   { provide: LOCK_HOST, useClass: LockHost },
   { provide: LockEvents, useClass: LockEvents },
   { provide: INSTANCES, useFactory: instancesOf, inject: [ModuleRef] },
@@ -192,12 +198,13 @@ export class LockModule
         options,
       });
       const jobWarnings = checkJobs(this.jobs);
-      watchTransactions(modules);
+      const patched = watchTransactions(modules, options.integrations);
       this.transactions?.build();
       this.watch.join();
       await strategies.connect();
       for (const dataSource of fencedDataSources) await this.transactions?.connect(dataSource);
       this.logger.log(this.summary());
+      if (patched !== undefined) this.logger.log(patched);
       for (const warning of [...this.scopeWarnings(), ...warnings, ...jobWarnings]) this.logger.warn(warning);
     } catch (error) {
       // Nest calls no shutdown hook of an application that could not start.

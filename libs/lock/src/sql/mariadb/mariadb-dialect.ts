@@ -1,8 +1,18 @@
 import type { Fence } from '../fence.js';
 import { partOf } from '../lock-table.js';
 import { compound, limitWaiting, MARIADB, writeFence } from './mariadb.js';
-import { literal, MIN_WAIT_MS, seconds, upsertLock } from '../mysql-family/mysql-family.js';
-import { answerOf, beginSilently, STATE, TRY, type Way } from './mariadb-routines.js';
+import {
+  countdown,
+  literal,
+  MAX_WAIT_SECONDS,
+  MIN_WAIT_MS,
+  QUERY_KILLED,
+  seconds,
+  upsertLock,
+} from '../mysql-family/mysql-family.js';
+import { createRowAside } from '../mysql-family/new-rows.js';
+import type { Script, Statements } from '../script.js';
+import { answerOf, beginSilently, markOf, STATE, TRY, type Way } from './mariadb-routines.js';
 import { MARIADB_SCHEMA } from './mariadb-schema.js';
 import { inSavepoint, type LockWish, UNDO_SAVEPOINT } from '../dialect.js';
 import { MariadbOversight } from './mariadb-oversight.js';
@@ -20,7 +30,7 @@ export class MariadbDialect extends MysqlFamilyDialect {
     'DO RELEASE_ALL_LOCKS()',
     'SET SESSION idle_transaction_timeout = @distributed_lock_idle, @distributed_lock_idle = NULL',
   ]);
-  readonly undoJoin = compound(UNDO_SAVEPOINT);
+  readonly undoJoin = compound([`DO RELEASE_LOCK(${CREATOR})`, ...UNDO_SAVEPOINT]);
 
   begin(wish: LockWish): string {
     return `${limitWaiting(wish.waitTime)} FOR ${this.take({ ...wish, holdAtLeast: 0 }, 'begin')}`;
@@ -33,12 +43,25 @@ export class MariadbDialect extends MysqlFamilyDialect {
     return compound([`DECLARE EXIT HANDLER FOR 1305, 1370 CALL ${this.table.end}(TRUE)`, take], 0);
   }
 
-  join(wish: LockWish, isAdopted: boolean): string {
-    const { id, name } = wish.lock;
-    // Under REPEATABLE READ, the procedure would take the snapshot before its wait, and lock the gap of a missing row. The
-    // comment lets inspect and cancelWait find the waiter.
-    const lockFirst = upsertLock(this.table, `'${id}'`, literal(name), '/* FOR UPDATE */');
-    return nested([...(isAdopted ? [lockFirst] : []), this.take(wish, 'join')], wish.waitTime);
+  join(wish: LockWish, isAdopted: boolean): Statements {
+    const { lock, waitTime } = wish;
+    const id = `'${lock.id}'`;
+    const upsert = upsertLock(this.table, id, literal(lock.name), WAITS);
+    const take = this.take(wish, 'join');
+    if (!isAdopted) {
+      // A subquery of IF would lock the row.
+      const count = `SELECT COUNT(*) INTO ${STATE} FROM ${this.table.path} WHERE id = ${id}`;
+      return nested(
+        [count, `IF ${STATE} = 0 THEN ${asCreator(id, waitTime, upsert)}; END IF`, take],
+        waitTime,
+      );
+    }
+    // Under REPEATABLE READ, the procedure would take the snapshot before its wait, and lock the gap of a missing row.
+    return async (session) => {
+      const left = countdown(waitTime);
+      const exists = await createRowAside(session, this.table, lock, withoutWait);
+      return session.run(nested([exists ? upsert : asCreator(id, left(), upsert), take], left()));
+    };
   }
 
   adopt(ttl: number): string {
@@ -95,6 +118,30 @@ export class MariadbDialect extends MysqlFamilyDialect {
   limitSilence(duration: number): string {
     return `SET SESSION idle_transaction_timeout = ${seconds(duration)}`;
   }
+}
+
+/** Lets `inspect` and `cancelWait` find a waiting statement. */
+const WAITS = '/* distributed_lock FOR UPDATE */';
+
+/** The named lock that a session has, or had last, while it inserts the row of a lock: see `new-rows.ts`. */
+const CREATOR = '@distributed_lock_creator';
+
+/** Runs an INSERT of a lock's row while no other session does. After a failure, `undoJoin` releases the named lock. */
+function asCreator(id: string, waitTime: number, insert: string): string {
+  const creator = markOf(`${id}, ' new'`);
+  const limit = Math.min(Math.ceil(waitTime) / 1_000, MAX_WAIT_SECONDS);
+  return [
+    `SET ${CREATOR} = ${creator}`,
+    `DO GET_LOCK(${creator}, ${limit} ${WAITS})`,
+    `IF NOT IS_USED_LOCK(${CREATOR}) <=> CONNECTION_ID() THEN
+      SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = ${QUERY_KILLED}, MESSAGE_TEXT = 'Another session waits for the new row'; END IF`,
+    insert,
+    `DO RELEASE_LOCK(${CREATOR})`,
+  ].join('; ');
+}
+
+function withoutWait(insert: string): Script {
+  return (session) => session.run(`${limitWaiting(0)} FOR ${insert}`);
 }
 
 /**

@@ -65,3 +65,9 @@ export function upsertLock({ path }: LockTable, id: string, name: string, commen
   return `INSERT INTO ${path} (id, name, token, fenced_by, taken_at)
       VALUES (${id}, ${name}, 0, 'sequence', ${NOW}) ON DUPLICATE KEY UPDATE ${comment} id = id`;
 }
+
+/** Returns a function that tells how many of these milliseconds are left. */
+export function countdown(duration: number): () => number {
+  const end = performance.now() + duration;
+  return () => Math.max(0, end - performance.now());
+}

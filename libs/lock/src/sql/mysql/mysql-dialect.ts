@@ -1,9 +1,10 @@
 import { setTimeout as pause } from 'node:timers/promises';
 import { OLDEST_MYSQL } from '../databases.js';
 import type { Fence } from '../fence.js';
-import { partOf } from '../lock-table.js';
-import { countdown, LOCK_NOWAIT, MIN_INSERT_MS, MYSQL, waitingSelect, WAITS, whileWaiting } from './mysql.js';
-import { literal, NOW, seconds, upsertLock } from '../mysql-family/mysql-family.js';
+import { partOf, type LockIdentity } from '../lock-table.js';
+import { LOCK_NOWAIT, MIN_INSERT_MS, MYSQL, waitingSelect, WAITS, whileWaiting } from './mysql.js';
+import { countdown, literal, NOW, seconds, upsertLock } from '../mysql-family/mysql-family.js';
+import { createRowAside } from '../mysql-family/new-rows.js';
 import { creatorOf, limitSilence, markOf, RESTORE_SILENCE, type Way } from './mysql-routines.js';
 import { MYSQL_SCHEMA } from './mysql-schema.js';
 import {
@@ -146,8 +147,12 @@ export class MysqlDialect extends MysqlFamilyDialect {
 
   private async lockAdopted(session: ScriptSession, wish: LockWish): Promise<readonly StatementResult[]> {
     const { lock, waitTime } = wish;
+    const left = countdown(waitTime);
     const upsert = upsertLock(this.table, `'${lock.id}'`, literal(lock.name), WAITS);
-    await whileWaiting(session, waitTime, () => session.run(upsert, Math.max(waitTime, MIN_INSERT_MS)));
+    const insert = (): Promise<unknown> =>
+      whileWaiting(session, waitTime, () => session.run(upsert, Math.max(left(), MIN_INSERT_MS)));
+    if (await createRowAside(session, this.table, lock, withoutWait)) await insert();
+    else await asCreator(session, lock, left(), insert);
     const token = this.tokenOf(await session.runAside(`CALL ${partOf(this.table, 'draw')}()`));
     // Its answer proves that the session still had the lock when the token was drawn.
     const results = await session.run(this.callGrant(wish, 'adopted'));
@@ -170,6 +175,30 @@ const CREATION_PAUSE_MS = 5;
 class Busy extends Error {
   readonly errno = LOCK_NOWAIT;
   readonly sqlState = 'HY000';
+}
+
+/** It waits only if another transaction has locked the gap of the row. */
+function withoutWait(insert: string): Script {
+  return (session) => whileWaiting(session, 0, () => session.run(`${insert} ${WAITS}`, MIN_INSERT_MS));
+}
+
+/** Runs an INSERT of a lock's row while no other session does. */
+async function asCreator(
+  session: ScriptSession,
+  { id }: LockIdentity,
+  waitTime: number,
+  insert: () => Promise<unknown>,
+): Promise<void> {
+  const creator = creatorOf(`'${id}'`);
+  try {
+    const wait = `SELECT GET_LOCK(${creator}, ${waitTime > 0 ? seconds(waitTime) : 0}) AS got ${WAITS}`;
+    const got = valueOf(await session.run(wait, Math.max(waitTime, MIN_INSERT_MS)), 'got');
+    if (Number(got) !== 1) throw new Busy('another session waits for the new row of the lock');
+    await insert();
+  } finally {
+    // The end of the connection is told by the first error.
+    await session.run(`DO RELEASE_LOCK(${creator})`).catch(() => undefined);
+  }
 }
 
 /** Answers the row if it is free. */

@@ -1,5 +1,6 @@
 import { hasCode } from '../failures.js';
 import {
+  countdown,
   DEADLOCK,
   deleteUnlocked,
   ENDED_EARLY,
@@ -99,10 +100,4 @@ export async function whileWaiting<T>(
   });
   await session.run(restore);
   return result;
-}
-
-/** Returns a function that tells how many of these milliseconds are left. */
-export function countdown(duration: number): () => number {
-  const end = performance.now() + duration;
-  return () => Math.max(0, end - performance.now());
 }

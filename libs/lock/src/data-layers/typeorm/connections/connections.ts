@@ -100,7 +100,7 @@ export class PooledConnection {
 
   private play(script: Script, onResult?: ResultListener): Promise<readonly StatementResult[]> {
     return script({
-      runAside: (statement) => this.database.ask(statement, ASIDE_LIMIT_MS, ASIDE_POOL_LIMIT_MS),
+      runAside: (statements) => this.database.ask(statements, ASIDE_LIMIT_MS, ASIDE_POOL_LIMIT_MS),
       run: async (statement, cancelAfter = Infinity) => {
         const answer = this.send(statement, onResult);
         const timer =

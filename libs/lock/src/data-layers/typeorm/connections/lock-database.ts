@@ -2,6 +2,7 @@ import type { EventEmitter } from 'node:events';
 import * as nestTypeorm from '@nestjs/typeorm';
 import type { DataSource, QueryRunner } from 'typeorm';
 import type { RunnerLink } from '../joining/runner-link.js';
+import { assertIntegration } from '../../../contracts/integrations.js';
 import { LockConfigurationError, LockKeyError, LockUnavailableError } from '../../../contracts/lock-error.js';
 import type { StrategyContext } from '../../../contracts/lock-strategy.js';
 import { ALTERNATIVES, ASK_VERSION, type DatabaseUser } from '../../../sql/databases.js';
@@ -55,6 +56,7 @@ export class LockDatabase {
     const { strategy } = nest;
     this.strategy = strategy;
     const dataSource = findDataSource(nest, name);
+    assertIntegration(nest, 'typeorm', user);
     this.dataSource = dataSource;
     this.dialect = dialectOf(dataSource, user);
     this.driver = this.dialect.sql.family === 'postgres' ? PG : MYSQL2;

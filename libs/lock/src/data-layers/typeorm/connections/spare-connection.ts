@@ -1,4 +1,4 @@
-import { play, type StatementResult, type Statements } from '../../../sql/script.js';
+import { play, type ScriptSession, type StatementResult, type Statements } from '../../../sql/script.js';
 import type { Driver, DriverConnection } from '../drivers/driver.js';
 import { within } from './wait-limit.js';
 import { newClientOf, type DriverClient, type Source } from '../private-members.js';
@@ -18,7 +18,8 @@ export class SpareConnection {
   async run(statements: Statements, limit: number): Promise<readonly StatementResult[]> {
     const opened = (this.opened ??= this.open());
     const run = async (text: string): Promise<readonly StatementResult[]> => (await opened.ready).run(text);
-    const answer = this.last.then(() => play(statements, { run, runAside: run }));
+    const session: ScriptSession = { run, runAside: (more) => play(more, session) };
+    const answer = this.last.then(() => play(statements, session));
     this.last = answer.catch(() => undefined);
     this.users += 1;
     try {

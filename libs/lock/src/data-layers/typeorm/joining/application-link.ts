@@ -1,15 +1,21 @@
 import type { Readable } from 'node:stream';
-import type { CallNode } from '../../../core/tree/frames.js';
-import { isRead, plainEndOf, tableWrittenBy } from '../../../sql/statements.js';
+import { currentFrame } from '../../../core/tree/frames.js';
+import { keepForManual } from '../../../core/tree/manual-transactions.js';
+import { plainEndOf } from '../../../sql/statements.js';
 import { carriers } from '../../../transactions/carriers.js';
 import type { Link } from '../../../transactions/link.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../../../transactions/isolation.js';
+import { savepointBySql, type SavepointMaker } from '../../../transactions/savepoint.js';
 import { Snapshot } from '../../../transactions/snapshot.js';
-import { isJoined, type DataSourceRecord } from '../data-source-record.js';
+import { isJoined, type DataSourceRecord, type ManagerContext } from '../data-source-record.js';
 import { listenToCommands } from '../drivers/pg.js';
 import { depthOf, setDepth, type Runner } from '../private-members.js';
+import { LockedWrites } from './locked-writes.js';
 import { managerContextsOf } from './manager-contexts.js';
-import { isRunnerLink, RunnerLink } from './runner-link.js';
+import { isRunnerLink, readOnlyOn, RunnerLink } from './runner-link.js';
+
+/** Sends a query on a runner, and resolves when that runner's connection is free again. */
+export type SendOn<T> = (runner: Runner) => (sql: string) => Promise<T>;
 
 /**
  * A TypeORM transaction that the application began. It keeps the locks that are taken inside it until its end, and
@@ -18,8 +24,10 @@ import { isRunnerLink, RunnerLink } from './runner-link.js';
 export class ApplicationLink extends RunnerLink {
   readonly begunBy = 'application';
   override readonly snapshot: Snapshot = new Snapshot(this.transaction, true);
-  /** The tables that locked calls have written in it, and under which keys. */
-  readonly lockedTables = new Map<string, Set<string>>();
+  /** Undefined until a locked call sends a query in it. */
+  lockedWrites: LockedWrites | undefined;
+  /** Whether it reads a snapshot of PostgreSQL that is older than one of its locks. */
+  hasOldSnapshot = false;
   isSuspended: (() => boolean) | undefined;
   /** One entry per open savepoint that TypeORM's depth includes: the number of savepoints that were open before it. */
   private readonly counted: number[] = [];
@@ -29,6 +37,7 @@ export class ApplicationLink extends RunnerLink {
   /** Whether PostgreSQL rolls it back at its COMMIT, without an error. A guess by the last query, until the COMMIT is answered. */
   private isAborted = false;
   private isEndedByApplication = false;
+  /** The rollback that the library has sent, and the read-only transactions after it. */
   private rollingBack: Promise<unknown> | undefined;
 
   /** @param sendNatively - TypeORM's own `query` of the runner */
@@ -41,7 +50,7 @@ export class ApplicationLink extends RunnerLink {
     super(source);
   }
 
-  /** Whether a query of the running code waits for the connection, and follows the rules for late work. Else it is sent as it comes. */
+  /** Whether a query of the running code passes all steps of the gate. Else it is sent as it comes. */
   get usesQueue(): boolean {
     const isShared = this.transaction.hasLocks || this.hasSavepoints;
     return isShared && (!this.isEndedByApplication || this.transaction.frame !== undefined);
@@ -56,24 +65,53 @@ export class ApplicationLink extends RunnerLink {
   }
 
   /** Takes each query of the runner. */
-  receive(sql: string, send: (sql: string) => Promise<unknown>): Promise<unknown> {
+  receive(sql: string, sendOn: SendOn<unknown>): Promise<unknown> {
+    if (sql === 'START TRANSACTION' && !this.usesQueue) return sendOn(this.runner)(sql);
     const end = plainEndOf(sql, this.family);
-    if (end !== undefined && this.transaction.frame?.joinsAllQueries !== true)
+    // Only a transaction with locks has transactional calls.
+    if (end !== undefined && !(this.transaction.hasLocks && this.transaction.frame?.joinsAllQueries === true))
       return end === 'COMMIT' ? this.commit() : this.rollBack();
-    if (this.transaction.isOpen && this.transaction.frame === undefined) this.warnOfUnseenCall();
+    return this.keepUnseenLocks()?.then(() => this.admit(sql, sendOn)) ?? this.admit(sql, sendOn);
+  }
+
+  private admit(sql: string, sendOn: SendOn<unknown>): Promise<unknown> {
+    const send = sendOn(this.runner);
     if (!this.usesQueue) return this.isEndedByApplication ? send(sql) : this.gate.sendNow(sql, send);
-    return this.query(sql, send, async () => {
+    return this.query(sql, send, async (readOnly) => {
+      if (readOnly !== undefined) return sendOn(readOnly)(sql);
       await this.rollingBack;
       return send(sql);
     });
   }
 
   /** Takes each stream of the runner. */
-  receiveStream(sql: string, open: (sql: string) => Promise<Readable>): Promise<Readable> {
+  async receiveStream(
+    sql: string,
+    open: (sql: string) => Promise<Readable>,
+    sendOn: SendOn<Readable>,
+  ): Promise<Readable> {
+    const keeping = this.keepUnseenLocks();
+    if (keeping !== undefined) await keeping;
+    const { gate, transaction } = this;
     // A query inside the loop over a queued stream waits for ever, unless a guard ends that. Without the queue, the drivers can run
     // it if the stream is short.
-    if (this.guard !== undefined && this.usesQueue) return this.gate.stream(sql, open, () => open(sql));
-    return new Promise((resolve) => resolve(open(this.gate.admit(sql))));
+    const isQueued = this.usesQueue && (this.guard !== undefined || transaction.refusesWrites());
+    if (!isQueued) return open(await gate.admit(sql));
+    return gate.stream(sql, open, (readOnly) => (readOnly === undefined ? open(sql) : sendOn(readOnly)(sql)));
+  }
+
+  /** Until the application ends it, its own connection serves. The pool may be full of transactions that have failed like this one. */
+  override readOnly<T>(read: (runner: Runner) => Promise<T>): Promise<T> {
+    const { rollingBack } = this;
+    if (this.isEndedByApplication || rollingBack === undefined) return super.readOnly(read);
+    const reading = rollingBack.then(() =>
+      readOnlyOn(
+        (sql) => this.sendNow(sql),
+        () => read(this.runner),
+      ),
+    );
+    this.rollingBack = reading.catch(() => undefined);
+    return reading;
   }
 
   /** The keys of the running calls that took their locks after the begin. */
@@ -81,40 +119,49 @@ export class ApplicationLink extends RunnerLink {
     return this.snapshot.laterHolders.flatMap(({ holds }) => holds.map(({ granted }) => granted.key));
   }
 
-  /** Called when its code sends a query on another connection. */
-  noteOutside(sql: string): void {
-    if (this.family === 'mysql' && !isRead(sql)) this.snapshot.noteWriteOutside();
-  }
-
   /** Runs the callback of `transaction()`. */
-  async run(work: () => Promise<unknown>): Promise<unknown> {
+  run(work: () => Promise<unknown>): Promise<unknown> {
     const contexts = managerContextsOf(this.source);
-    const before = contexts.map((context) => context.manager());
-    // A library that has begun this transaction changes its context in the callback. It is suspended if that shows another manager.
-    let isOfLibrary = false;
-    if (contexts.length > 0)
-      this.isSuspended = () =>
-        isOfLibrary && contexts.every((context) => context.manager() !== this.runner.manager);
+    const end = (): void => this.endCallback();
     try {
-      const running = this.transaction.enter(work);
-      isOfLibrary = contexts.some((context, index) => context.manager() !== before[index]);
-      return await running;
-    } finally {
-      this.isSuspended = undefined;
-      // With an un-awaited savepoint in its depth, TypeORM would end that instead of the transaction.
-      setDepth(this.runner, depthOf(this.runner) - this.counted.splice(0).length);
-      this.isCounting = false;
+      const running = Promise.resolve(
+        contexts.length === 0 ? this.transaction.enter(work) : this.enterBeside(contexts, work),
+      );
+      // This runs before TypeORM goes on, because it listens first.
+      void running.then(end, end);
+      return running;
+    } catch (error) {
+      end();
+      throw error;
     }
   }
 
+  /** A library that has begun this transaction changes its context in the callback. It is suspended if that shows another manager. */
+  private enterBeside(contexts: readonly ManagerContext[], work: () => Promise<unknown>): Promise<unknown> {
+    const before = contexts.map((context) => context.manager());
+    let isOfLibrary = false;
+    this.isSuspended = () =>
+      isOfLibrary && contexts.every((context) => context.manager() !== this.runner.manager);
+    const running = this.transaction.enter(work);
+    isOfLibrary = contexts.some((context, index) => context.manager() !== before[index]);
+    return running;
+  }
+
+  private endCallback(): void {
+    this.isSuspended = undefined;
+    this.isCounting = false;
+    // With an un-awaited savepoint in its depth, TypeORM would end that instead of the transaction.
+    if (this.hasSavepoints) setDepth(this.runner, depthOf(this.runner) - this.counted.splice(0).length);
+  }
+
   /** Until it has a lock, its savepoints have TypeORM's names and depths, which subscribers and query runners rely on. */
-  nextSavepoint(): string | undefined {
+  nextSavepoint(): SavepointMaker | undefined {
     this.hasSavepoints = true;
     if (this.transaction.hasLocks || !this.isCounting) return undefined;
     this.counted.push(this.transaction.openSavepoints);
     const depth = depthOf(this.runner);
     setDepth(this.runner, depth + 1);
-    return `typeorm_${depth}`;
+    return () => savepointBySql((sql) => this.send(sql), `typeorm_${depth}`, true);
   }
 
   savepointEnded(): void {
@@ -135,31 +182,34 @@ export class ApplicationLink extends RunnerLink {
         .catch(() => undefined);
     }
     if (!keepsSnapshot(this.isolation ?? source.defaultIsolation, family)) return;
-    warnOfSnapshot(source, label);
+    warnOfSnapshot(source, label, family === 'mysql');
     // PostgreSQL itself refuses to change a row that is newer than the snapshot.
     if (family === 'mysql') await snapshot.noteLateLock(key);
+    else this.hasOldSnapshot = true;
   }
 
   abort(): void {
     this.rollingBack = this.undo().catch(() => undefined);
   }
 
-  /** Called when the runner goes back to the pool. */
-  async released(): Promise<void> {
-    if (this.isEndedByApplication) return;
-    if (!this.transaction.hasLocks) return this.transaction.end(false);
-    await this.rollBack().catch(() => undefined);
+  /** Called when the runner goes back to the pool. Returns a promise if the transaction is still open. */
+  released(): Promise<unknown> | undefined {
+    if (this.isEndedByApplication) return undefined;
+    return this.transaction.hasLocks ? this.rollBack().catch(() => undefined) : this.transaction.end(false);
   }
 
   protected sendNow(sql: string): Promise<unknown> {
     return this.sendNatively.call(this.runner, sql);
   }
 
-  override async watch<T>(sql: string, send: () => Promise<T>): Promise<T> {
+  override watch<T>(sql: string, send: () => Promise<T>): Promise<T> {
     this.snapshot.isTaken ||= this.family === 'postgres' && /\b(?:INSERT|UPDATE|DELETE)\b/i.test(sql);
-    const isLocked = this.transaction.hasLocks && this.laterHolder !== undefined;
-    const table = isLocked ? tableWrittenBy(sql) : undefined;
-    if (table !== undefined) this.noteLockedWrite(table);
+    return this.transaction.hasLocks ? this.watchLocked(sql, send) : send();
+  }
+
+  private async watchLocked<T>(sql: string, send: () => Promise<T>): Promise<T> {
+    const keys = this.laterKeys;
+    if (keys.length > 0) (this.lockedWrites ??= new LockedWrites()).note(sql, keys);
     try {
       const answer = await super.watch(sql, send);
       this.isAborted = false;
@@ -171,21 +221,30 @@ export class ApplicationLink extends RunnerLink {
     }
   }
 
-  private noteLockedWrite(table: string): void {
-    const keys = this.lockedTables.get(table) ?? new Set<string>();
-    for (const key of this.laterKeys) keys.add(key);
-    this.lockedTables.set(table, keys);
-  }
-
   /** TypeORM ignores the level of a nested transaction. A locked method that asks for a stricter one must learn of that. */
   protected override checkIsolation(isolation: unknown): void {
     if (this.transaction.frame?.joinsAllQueries === true && isolation !== this.isolation)
       super.checkIsolation(isolation);
   }
 
-  private async commit(): Promise<unknown> {
-    const { transaction } = this;
+  private commit(): Promise<unknown> {
     if (this.isEndedByApplication) return this.sendNow('COMMIT');
+    const { transaction } = this;
+    if (this.usesQueue || !transaction.isOpen || transaction.root.ended.isAwaited)
+      return this.commitWatched();
+    // No lock, savepoint or `afterCommit` depends on it.
+    transaction.seal();
+    this.isEndedByApplication = true;
+    const committing = this.sendNow('COMMIT');
+    void committing.then(
+      () => void transaction.end(true),
+      () => void transaction.end(false),
+    );
+    return committing;
+  }
+
+  private async commitWatched(): Promise<unknown> {
+    const { transaction } = this;
     if (this.usesQueue) await transaction.settle();
     transaction.seal();
     let isCommitted = false;
@@ -232,16 +291,25 @@ export class ApplicationLink extends RunnerLink {
     }
   }
 
-  /** The running call, if it took its lock after the begin. */
-  private get laterHolder(): CallNode | undefined {
-    return this.snapshot.laterHolders[0];
+  /**
+   * A locked call may use this transaction without being inside it: it was begun by hand, and is no argument of the method. It keeps
+   * that call's locks from then on, or warns. Returns a promise if the query must wait for that.
+   */
+  private keepUnseenLocks(): Promise<void> | undefined {
+    const { transaction } = this;
+    if (currentFrame() === undefined || !transaction.isOpen || transaction.frame !== undefined)
+      return undefined;
+    const waits = this.snapshot.laterHolders.flatMap((call) => {
+      const kept = keepForManual(transaction, call.holds);
+      if (kept === undefined) this.warnOfUnseenCall(call.label);
+      return kept ?? [];
+    });
+    return waits.length === 0 ? undefined : Promise.all(waits).then(() => undefined);
   }
 
-  private warnOfUnseenCall(): void {
-    const holder = this.laterHolder;
-    if (holder === undefined) return;
+  private warnOfUnseenCall(label: string): void {
     this.source.warnOnce(
-      `${holder.label} uses a transaction that was begun by hand before its lock, and may release the lock before the commit. ` +
+      `${label} uses a transaction that was begun by hand before its lock, and may release the lock before the commit. ` +
         'Pass the query runner or its manager as an argument of the locked method, use dataSource.transaction(), or take the lock first.',
     );
   }

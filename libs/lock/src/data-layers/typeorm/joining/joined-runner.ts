@@ -6,8 +6,8 @@ import { carriers, levelOf } from '../../../transactions/carriers.js';
 import type { Level } from '../../../transactions/level.js';
 import type { Transaction } from '../../../transactions/transaction.js';
 import type { DataSourceRecord, JoinedRunner, JoinedRunnerFactory } from '../data-source-record.js';
-import { runnerClassOf, type Manager, type Runner } from '../private-members.js';
-import { runnerLinkOf, type RunnerLink } from './runner-link.js';
+import { runnerClassOf, textOfQuery, withQueryText, type Manager, type Runner } from '../private-members.js';
+import { buffered, runnerLinkOf, type RunnerLink } from './runner-link.js';
 
 type Isolation = Parameters<QueryRunner['startTransaction']>[0];
 
@@ -125,15 +125,17 @@ export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFacto
       return this.sending(() => super.query(sql, ...more));
     }
 
-    override query(sql: string, ...more: unknown[]): Promise<unknown> {
-      const outside = async (): Promise<unknown> => {
+    override query(query: string, ...more: unknown[]): Promise<unknown> {
+      const sql = textOfQuery(query);
+      const outside = async (readOnly?: Runner): Promise<unknown> => {
+        if (readOnly !== undefined) return readOnly.query(query, ...more);
         const runner = this.unjoined ?? createUnjoined();
         const isBorrowed = runner === this.unjoined;
-        return runner.query(sql, ...(more as [])).finally(() => isBorrowed || runner.release());
+        return runner.query(query, ...(more as [])).finally(() => isBorrowed || runner.release());
       };
       if (this.hasLeft) return outside();
       const inside = async (text: string): Promise<unknown> => {
-        const answer = await this.sendNow(text, ...more);
+        const answer = await this.sendNow(withQueryText(query, text), ...more);
         if (!isRead(sql)) this.noteWrite();
         return answer;
       };
@@ -169,7 +171,8 @@ export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFacto
     }
 
     override stream(sql: string, ...more: unknown[]): Promise<Readable> {
-      const outside = async (): Promise<Readable> => {
+      const outside = async (readOnly?: Runner): Promise<Readable> => {
+        if (readOnly !== undefined) return buffered(readOnly.stream(sql, ...more));
         const runner = createUnjoined();
         const stream = await runner.stream(sql, ...(more as [])).catch(async (error: unknown) => {
           await runner.release();

@@ -2,22 +2,25 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { addContext, type ForeignContext } from '../../../core/tree/ways-out.js';
 import { carriers } from '../../../transactions/carriers.js';
+import type { Transaction } from '../../../transactions/transaction.js';
 import type { DataSourceRecord, ManagerContext } from '../data-source-record.js';
 import type { Manager, Source } from '../private-members.js';
 
 /** Where `typeorm-transactional` notes the name of a data source. It may do so after the start. */
 const MARK = '@transactional/data-source';
 
+const NONE: readonly ManagerContext[] = [];
+
 export function managerContextsOf(record: DataSourceRecord): readonly ManagerContext[] {
   const { dataSource } = record;
   if (MARK in dataSource)
     record.transactionalContext ??= addContext(typeormTransactional(dataSource, String(dataSource[MARK])));
+  if (record.hostContext === undefined && record.transactionalContext === undefined) return NONE;
   return [record.hostContext, record.transactionalContext].filter((context) => context !== undefined);
 }
 
-/** Whether a manager is that of a transaction that was committed. */
-export function isCommittedManager(manager: object): boolean {
-  return carriers.get((manager as Manager).queryRunner ?? manager)?.transaction.isCommitted === true;
+export function transactionOfManager(manager: object): Transaction | undefined {
+  return carriers.get((manager as Manager).queryRunner ?? manager)?.transaction;
 }
 
 /** Warns of a package that takes the manager from an async context, but lacks the mark of `typeorm-transactional`. */

@@ -5,6 +5,8 @@ import { isJoined, recordOf, type DataSourceRecord } from '../data-source-record
 import { sourceOf, type Manager, type ManagerMethod } from '../private-members.js';
 import { applicationLinkOf } from './application-link.js';
 import { runnerLinkOf } from './runner-link.js';
+import { aroundCallback } from './runner-methods.js';
+import { savepointManager } from './savepoint-manager.js';
 
 type Work = (manager: Manager) => Promise<unknown>;
 
@@ -18,9 +20,11 @@ export function runTransaction(
   const work = request.find((each): each is Work => typeof each === 'function');
   if (work === undefined || !record.isPatched) return native.apply(manager, request);
   const begin = (inside: Work): Promise<unknown> =>
-    native.apply(
-      hasOwnConnection(manager) ? manager : record.dataSource.createEntityManager(),
-      request.map((each) => (each === work ? inside : each)),
+    aroundCallback(() =>
+      native.apply(
+        isJoined(manager.queryRunner) ? record.dataSource.createEntityManager() : manager,
+        request.map((each) => (each === work ? inside : each)),
+      ),
     );
   // The query runners of other databases are not patched, so the callback is all that shows the transaction.
   if (record.family === undefined)
@@ -55,8 +59,9 @@ async function runNested(
   const { runner, transaction } = link;
   const level = await link.beginNested(runner, isolation, false, levelOf(around));
   if (level === undefined) return afresh();
+  const manager = savepointManager(runner.manager, { transaction, savepoint: level });
   try {
-    const result = await transaction.enter(() => work(runner.manager), false, level);
+    const result = await transaction.enter(() => work(manager), false, level);
     await link.commitNested(runner, level);
     return result;
   } catch (error) {

@@ -1,4 +1,4 @@
-import type { Readable } from 'node:stream';
+import { Readable } from 'node:stream';
 import type { Statement } from '../../../contracts/database-client.js';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import type { SqlFamily } from '../../../sql/statements.js';
@@ -8,7 +8,7 @@ import type { Link } from '../../../transactions/link.js';
 import { QueueingGate, type GatedLink } from '../../../transactions/query-gate.js';
 import type { Snapshot } from '../../../transactions/snapshot.js';
 import type { DataSourceRecord } from '../data-source-record.js';
-import type { Runner } from '../private-members.js';
+import { checkIsolationName, type Runner } from '../private-members.js';
 
 /** Watches the connection of a transaction that has locks or fences in the database. */
 export interface ConnectionGuard {
@@ -24,10 +24,10 @@ export interface ConnectionGuard {
 }
 
 /** The link of a transaction on a TypeORM query runner: one of a lock, or one that the application began. */
-export abstract class RunnerLink implements GatedLink {
+export abstract class RunnerLink implements GatedLink<Runner> {
   readonly kind = 'runner';
   readonly transaction: Transaction;
-  readonly gate: QueueingGate = new QueueingGate(this);
+  readonly gate: QueueingGate<Runner> = new QueueingGate(this);
   abstract readonly begunBy: Link['begunBy'];
   /** Set once the transaction has locks or fences in the database. */
   guard: ConnectionGuard | undefined;
@@ -44,7 +44,7 @@ export abstract class RunnerLink implements GatedLink {
   uses = 0;
   /** The own `data` of {@link runner}, put aside while subscribers see the `data` of one `save()` there. */
   hiddenData: object | undefined;
-  protected readonly family: SqlFamily;
+  readonly family: SqlFamily;
 
   constructor(
     readonly source: DataSourceRecord,
@@ -73,6 +73,18 @@ export abstract class RunnerLink implements GatedLink {
     return this.gate.sendNow(sql, (text) => this.sendNow(text));
   }
 
+  async readOnly<T>(read: (runner: Runner) => Promise<T>): Promise<T> {
+    const runner = this.source.createOwnRunner();
+    try {
+      return await readOnlyOn(
+        (sql) => runner.query(sql),
+        () => read(runner),
+      );
+    } finally {
+      await runner.release();
+    }
+  }
+
   savepointUndone(): void {
     this.uses += 1;
     this.guard?.undone();
@@ -87,7 +99,7 @@ export abstract class RunnerLink implements GatedLink {
   query<T>(
     sql: string,
     inside: (sql: string) => Promise<T>,
-    outside: () => Promise<T>,
+    outside: (readOnly?: Runner) => Promise<T>,
     level?: Level,
   ): Promise<T> {
     const counted = (text: string): Promise<T> => {
@@ -114,6 +126,7 @@ export abstract class RunnerLink implements GatedLink {
     around?: Level,
   ): Promise<Level | undefined> {
     if (this.transaction.isOpen) {
+      if (typeof isolation === 'string') await checkIsolationName(this.source.dataSource, isolation);
       this.checkIsolation(isolation);
       await runner.broadcaster.broadcast('BeforeTransactionStart');
     }
@@ -149,6 +162,21 @@ export abstract class RunnerLink implements GatedLink {
         'locked method, or on another data source.',
     );
   }
+}
+
+/** Runs a read between the begin and the end of a read-only transaction, on a connection that has none. */
+export async function readOnlyOn<T>(
+  send: (sql: string) => Promise<unknown>,
+  read: () => Promise<T>,
+): Promise<T> {
+  await send('START TRANSACTION READ ONLY');
+  // It fails only with the connection, and the read has the better error then.
+  return read().finally(() => send('ROLLBACK').catch(() => undefined));
+}
+
+/** Reads a stream into memory, so that its connection is free again. */
+export async function buffered(stream: Promise<Readable>): Promise<Readable> {
+  return Readable.from(await (await stream).toArray());
 }
 
 export function isRunnerLink(link: Link): link is RunnerLink {

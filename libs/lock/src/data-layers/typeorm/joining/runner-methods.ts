@@ -1,15 +1,31 @@
 /** What the patched methods of a `QueryRunner` do. `../patches.ts` says why. */
-import { Readable } from 'node:stream';
+import type { Readable } from 'node:stream';
 import { currentFrame, nodesOf } from '../../../core/tree/frames.js';
+import { enterManual } from '../../../core/tree/manual-transactions.js';
 import { noteProgress } from '../../../core/tree/waits.js';
-import { carriers } from '../../../transactions/carriers.js';
+import { carriers, type Carried } from '../../../transactions/carriers.js';
+import { Transaction } from '../../../transactions/transaction.js';
 import { isJoined, recordOf } from '../data-source-record.js';
 import { sourceOf, type Runner } from '../private-members.js';
 import { ApplicationLink, applicationLinkOf } from './application-link.js';
+import { buffered } from './runner-link.js';
 import { sendUnjoined } from './unjoined-queries.js';
 
 /** Calls TypeORM's own method with the original parameters, on any runner and with any text. */
 type Native<T> = (runner: Runner, sql: string) => Promise<T>;
+
+/** True while `transaction()` begins its transaction. It does so before its first `await`. */
+let isAroundCallback = false;
+
+/** Calls TypeORM's own `transaction()`. Its callback shows the transaction to locked calls, so it isn't a manual one. */
+export function aroundCallback<T>(begin: () => T): T {
+  isAroundCallback = true;
+  try {
+    return begin();
+  } finally {
+    isAroundCallback = false;
+  }
+}
 
 /** @param query - TypeORM's own `query` of the runner */
 export function noteBegin(runner: Runner, isolation: string | undefined, query: Runner['query']): void {
@@ -21,8 +37,8 @@ export function noteBegin(runner: Runner, isolation: string | undefined, query: 
     isolation ?? record.dataSource.options.isolationLevel,
     query,
   );
-  const carried = { transaction };
-  carriers.set(runner, carried).set(runner.manager ?? runner, carried);
+  carry(runner, { transaction });
+  if (!isAroundCallback) enterManual(transaction, record);
 }
 
 export function sendQuery(runner: Runner, sql: string, native: Native<unknown>): Promise<unknown> {
@@ -31,7 +47,7 @@ export function sendQuery(runner: Runner, sql: string, native: Native<unknown>):
   if (joined?.begunBy === 'lock') return native(runner, sql);
   const own = applicationLinkOf(runner);
   const sendOn = (other: Runner) => (text: string) => native(other, text);
-  const send = (): Promise<unknown> => own?.receive(sql, sendOn(runner)) ?? native(runner, sql);
+  const send = (): Promise<unknown> => own?.receive(sql, sendOn) ?? native(runner, sql);
   if (currentFrame() === undefined) return send();
   noteProgress(nodesOf(currentFrame()));
   return sendUnjoined({ sql, runner, own: joined ?? own?.transaction, send, sendOn });
@@ -41,16 +57,26 @@ export function openStream(runner: Runner, sql: string, native: Native<Readable>
   const joined = isJoined(runner) ? runner.joinedTransaction : undefined;
   if (joined?.begunBy === 'lock') return native(runner, sql);
   const own = applicationLinkOf(runner);
-  const send = (): Promise<Readable> =>
-    own?.receiveStream(sql, (text) => native(runner, text)) ?? native(runner, sql);
   // A stream that joins is read into memory, because the loop over it may send queries on the connection that it has joined.
-  const sendOn = (other: Runner) => async (text: string) =>
-    Readable.from(await (await native(other, text)).toArray());
+  const sendOn = (other: Runner) => (text: string) => buffered(native(other, text));
+  const send = (): Promise<Readable> =>
+    own?.receiveStream(sql, (text) => native(runner, text), sendOn) ?? native(runner, sql);
   return sendUnjoined({ sql, runner, own: joined ?? own?.transaction, send, sendOn });
 }
 
-export async function releaseRunner(runner: Runner, release: () => Promise<void>): Promise<void> {
+export function releaseRunner(runner: Runner, release: () => Promise<void>): Promise<void> {
   const link = applicationLinkOf(runner);
-  if (link !== undefined) await link.released();
-  return release();
+  if (link === undefined) return release();
+  const { isCommitted, isUnderLock, root } = link.transaction;
+  // V8 keeps TypeORM's runners for long, and would keep the transaction with them. That cost each one 10 microseconds.
+  if (isCommitted && !isUnderLock && root.isForgotten) carry(runner, COMMITTED);
+  return link.released()?.then(release) ?? release();
+}
+
+/** Stands for all transactions that were committed without a lock. */
+const COMMITTED: Carried = { transaction: new Transaction({ begunBy: 'application' }) };
+void COMMITTED.transaction.end(true);
+
+function carry(runner: Runner, carried: Carried): void {
+  carriers.set(runner, carried).set(runner.manager ?? runner, carried);
 }

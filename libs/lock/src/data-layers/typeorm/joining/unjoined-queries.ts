@@ -1,12 +1,14 @@
 /** Queries that code inside a transaction sends on another connection: through an injected repository, for example. */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
-import { currentFrame, holderAround } from '../../../core/tree/frames.js';
-import { isRead, mayRead, tableWrittenBy } from '../../../sql/statements.js';
+import { currentFrame, holderAround, runAt } from '../../../core/tree/frames.js';
+import { askFunctions, mayCall, mayCallAny } from '../../../sql/functions.js';
+import { isRead, tableWrittenBy } from '../../../sql/statements.js';
 import { levelsAround, type LevelFrame, type Transaction } from '../../../transactions/transaction.js';
-import { recordOf, type DataSourceRecord } from '../data-source-record.js';
+import { isJoined, recordOf, type DataSourceRecord } from '../data-source-record.js';
 import { sessionOf } from '../drivers/pg.js';
 import { sourceOf, type Runner, type Source } from '../private-members.js';
-import { isApplicationLink, type ApplicationLink } from './application-link.js';
+import { isApplicationLink, type ApplicationLink, type SendOn } from './application-link.js';
+import type { LockedWrites } from './locked-writes.js';
 
 export interface UnjoinedQuery<T> {
   readonly sql: string;
@@ -14,15 +16,14 @@ export interface UnjoinedQuery<T> {
   /** The transaction of its own connection. */
   readonly own: Transaction | undefined;
   readonly send: () => Promise<T>;
-  /** Sends it on another runner, and resolves when that runner's connection is free again. */
-  readonly sendOn: (runner: Runner) => (sql: string) => Promise<T>;
+  readonly sendOn: SendOn<T>;
 }
 
 /** What TypeORM sends to begin and end a transaction. */
 const CONTROL = /^(?:START|SET|COMMIT|ROLLBACK)\b/;
 
 export function sendUnjoined<T>(query: UnjoinedQuery<T>): Promise<T> {
-  const { sql, runner, own, send, sendOn } = query;
+  const { sql, runner, own, send } = query;
   const others = otherLevels(own);
   if (others.length === 0 || CONTROL.test(sql)) return send();
   const record = recordOf(sourceOf(runner));
@@ -31,14 +32,44 @@ export function sendUnjoined<T>(query: UnjoinedQuery<T>): Promise<T> {
   if (isInLocks && !isTransactional && !isRead(sql)) warnOfWrite(record);
   const around = others.find(({ transaction }) => transaction.link.source === record)?.transaction.link;
   if (around === undefined || !isApplicationLink(around)) return send();
+  const mayNeedFunctions = around.lockedWrites?.hasDoubts === true || (mayCallAny(sql) && isRead(sql));
+  if (record.functions !== undefined || !mayNeedFunctions) return sendBeside(query, around);
+  // On its own connection, because that of the transaction may have a stream whose loop awaits this query.
+  const ask = (question: string): Promise<unknown> =>
+    runAt(undefined, () => (isJoined(runner) ? runner.sendNow(question) : runner.query(question)));
+  return askFunctions(around.family, ask).then((functions) => {
+    record.functions = functions;
+    return sendBeside(query, around);
+  });
+}
+
+/** Sends a query from inside an application's transaction with locks: on its own connection, or on that of the transaction. */
+function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promise<T> {
+  const { sql, own, send, sendOn } = query;
+  const { source, lockedWrites } = around;
+  const { functions = [] } = source;
+  lockedWrites?.noteFunctions(functions);
+  const reads = isRead(sql) && !mayCall(sql, functions);
+  const isTransactional = own?.frame?.joinsAllQueries === true;
   const missed = isTransactional ? missedKey(sql, own, around) : undefined;
   if (missed !== undefined) return Promise.reject(missesWrites(missed));
-  if (isTransactional || !needs(record.dataSource, sql, around.lockedTables)) {
-    around.noteOutside(sql);
-    return record.family === 'postgres' ? failIfBlocked(query, around) : send();
+  const isNeeded = !isTransactional && needs(source.dataSource, sql, lockedWrites);
+  const mayBeNeeded = !isTransactional && reads && lockedWrites?.hasUnknownTables === true;
+  if (!isNeeded && !mayBeNeeded) {
+    const isOpen = !isTransactional && around.transaction.isOpen;
+    const continued = around.laterKeys.find((key) => isOpen && lockedWrites?.mayBeContinuedBy(sql, key));
+    if (continued !== undefined) return Promise.reject(outlivesRead(continued));
+    if (!reads && around.family === 'mysql') around.snapshot.noteWriteOutside();
+    return around.family === 'postgres' ? failIfBlocked(query, around) : send();
   }
-  if (!isRead(sql)) noteJoinedWrite(around, own);
-  return around.query(sql, sendOn(around.runner), send);
+  // Its own connection may lack that write, and the snapshot may lack those of the last holder.
+  if (!isNeeded && around.hasOldSnapshot && around.transaction.isOpen && around.laterKeys.length > 0)
+    return Promise.reject(readsNowhere(around.transaction.firstKey));
+  if (reads) lockedWrites?.noteJoinedRead(around.laterKeys);
+  else noteJoinedWrite(around, own);
+  return around.query(sql, sendOn(around.runner), (readOnly) =>
+    readOnly === undefined ? send() : sendOn(readOnly)(sql),
+  );
 }
 
 /** The levels of other transactions with locks around the running code. */
@@ -54,8 +85,9 @@ function otherLevels(own: Transaction | undefined): readonly LevelFrame[] {
 }
 
 /** Whether a query would miss what was written to these tables, or wait for it: by their names, or by a foreign key. */
-function needs(source: Source, sql: string, tables: ReadonlyMap<string, unknown>): boolean {
-  if ([...tables.keys()].some((table) => mayRead(sql, table))) return true;
+function needs(source: Source, sql: string, tables: LockedWrites | undefined): boolean {
+  if (tables === undefined) return false;
+  if (tables.areNamedIn(sql)) return true;
   const written = tableWrittenBy(sql);
   const entity = source.entityMetadatas.find(({ tableName }) => tableName.toLowerCase() === written);
   return (
@@ -70,14 +102,29 @@ function needs(source: Source, sql: string, tables: ReadonlyMap<string, unknown>
  */
 function missedKey(sql: string, { link: own }: Transaction, around: ApplicationLink): string | undefined {
   if (!isApplicationLink(own) || !around.transaction.isOpen || !/\bSELECT\b/i.test(sql)) return undefined;
-  const read = [...around.lockedTables].filter(([table]) => mayRead(sql, table));
-  return own.laterKeys.find((key) => read.some(([, keys]) => keys.has(key)));
+  return own.laterKeys.find((key) => around.lockedWrites?.mayBeMissedBy(sql, key));
 }
 
 function missesWrites(key: string): LockConfigurationError {
   return new LockConfigurationError(
-    `A read under "${key}" was refused: a transaction around this one has written that table under the same lock, on another ` +
+    `A read under "${key}" was refused: a transaction around this one may have written that table under the same lock, on another ` +
       "connection, so an update could be lost. Nest transactions with the outer one's manager.transaction(), or take the lock first.",
+    { key },
+  );
+}
+
+function outlivesRead(key: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `A write under "${key}" was refused: it may build on rows that the transaction around it has not committed, but would be ` +
+      "stored on another connection. Send it through that transaction's manager, or give the locked method transaction: true.",
+    { key },
+  );
+}
+
+function readsNowhere(key: string | undefined): LockConfigurationError {
+  return new LockConfigurationError(
+    `A read under "${key}" was refused: the transaction around it has written to an unknown table, and its snapshot is older than ` +
+      'the lock. Begin that transaction with READ COMMITTED, or take the lock first.',
     { key },
   );
 }

@@ -1,4 +1,3 @@
-import type { DataSource } from 'typeorm';
 import { shutdownError } from '../../../contracts/lock-error.js';
 import {
   HELD_AT_LEAST,
@@ -21,6 +20,7 @@ import { LockDatabase } from '../connections/lock-database.js';
 import { type RowMappings, MappedRows } from '../rows/mapped-rows.js';
 import { TypeormLease } from './typeorm-lease.js';
 import { pause, WaitLimit } from '../connections/wait-limit.js';
+import { poolSizeOf } from '../private-members.js';
 import { runnerLinkOf } from '../joining/runner-link.js';
 
 /** The checked options of `typeormLock()`. */
@@ -175,7 +175,7 @@ export class TypeormLockStrategy extends LockStrategy {
   private open(): NonNullable<typeof this.opened> {
     if (this.opened !== undefined) return this.opened;
     const database = new LockDatabase(this.nest, this.options.dataSource, this.options.tuning);
-    const { maxConnections = Math.max(1, Math.floor(poolSize(database.dataSource) / 2)) } = this.options;
+    const { maxConnections = Math.max(1, Math.floor(poolSizeOf(database.dataSource) / 2)) } = this.options;
     const gate: PoolGate = new ConnectionGate(
       maxConnections,
       (...request) => database.connect(...request),
@@ -197,15 +197,6 @@ export class TypeormLockStrategy extends LockStrategy {
     this.rows ??= new MappedRows(this.nest.strategy, database.dataSource, this.options.resources);
     return this.rows;
   }
-}
-
-/** How many connections the data source's pool has at most, as `pg` and `mysql2` read the options; their default is 10. */
-function poolSize({ options }: DataSource): number {
-  const { poolSize: size = 10, extra } = options as {
-    readonly poolSize?: number;
-    readonly extra?: { readonly max?: number; readonly connectionLimit?: number };
-  };
-  return extra?.max ?? extra?.connectionLimit ?? size;
 }
 
 const POLL_INTERVAL_MS = 5;

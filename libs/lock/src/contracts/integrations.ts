@@ -1,0 +1,44 @@
+import { LockConfigurationError } from './lock-error.js';
+import type { StrategyContext } from './lock-strategy.js';
+
+/**
+ * Which other packages `LockModule` patches, so that a lock inside one of their transactions lasts until that ends.
+ * `docs/integrations.md` says what each patch does, and what is lost without it.
+ *
+ * @publicApi
+ */
+export interface LockIntegrations {
+  /**
+   * TypeORM. `typeormLock()` and `typeormTransactions()` need it.
+   *
+   * @defaultValue true
+   */
+  readonly typeorm?: boolean;
+  /**
+   * `@nestjs-cls/transactional`. `clsTransactions()` needs it.
+   *
+   * @defaultValue true
+   */
+  readonly cls?: boolean;
+}
+
+/** The injection token of an application's {@link LockIntegrations}. */
+export const INTEGRATIONS = Symbol.for('nestjs-distributed-lock:integrations');
+
+/** @throws {LockConfigurationError} the application has switched off a patch that `user` needs. */
+export function assertIntegration(nest: StrategyContext, name: keyof LockIntegrations, user: string): void {
+  if (integrationsOf(nest)?.[name] !== false) return;
+  throw new LockConfigurationError(
+    `${user} needs its patches, but LockModule has integrations: { ${name}: false }. Remove one of the two. ` +
+      'docs/integrations.md says what is patched.',
+  );
+}
+
+/** A context that a test has made may know no such provider. */
+function integrationsOf(nest: StrategyContext): LockIntegrations | undefined {
+  try {
+    return nest.get<LockIntegrations | undefined>(INTEGRATIONS);
+  } catch {
+    return undefined;
+  }
+}

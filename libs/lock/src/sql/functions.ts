@@ -1,0 +1,28 @@
+/** A SELECT can write through a function. Its text doesn't show that, but the database knows its functions. */
+import { rowsOf } from './rows.js';
+import { mayRead, type SqlFamily } from './statements.js';
+
+/** PostgreSQL lets only volatile functions write, and numbers its own below 16384. MySQL doesn't enforce what a function declares. */
+const ASK_FUNCTIONS: Readonly<Record<SqlFamily, string>> = {
+  postgres: `SELECT DISTINCT proname::text AS name FROM pg_proc
+    WHERE oid >= 16384 AND provolatile = 'v' AND prorettype <> 'trigger'::regtype`,
+  mysql: `SELECT routine_name AS name FROM information_schema.routines
+    WHERE routine_type = 'FUNCTION' AND routine_schema <> 'sys'`,
+};
+
+/** The names of the application's functions that may write. */
+export async function askFunctions(
+  family: SqlFamily,
+  send: (sql: string) => Promise<unknown>,
+): Promise<readonly string[]> {
+  return rowsOf(await send(ASK_FUNCTIONS[family])).map((row) => String(row['name']));
+}
+
+/** False if a statement calls no function at all, so that the database needn't be asked. */
+export function mayCallAny(sql: string): boolean {
+  return sql.includes('(');
+}
+
+export function mayCall(sql: string, functions: readonly string[]): boolean {
+  return functions.some((name) => mayRead(sql, name));
+}

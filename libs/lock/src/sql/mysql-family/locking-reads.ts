@@ -1,0 +1,124 @@
+/** Makes queries of MariaDB and MySQL read the newest rows instead of their transaction's snapshot. */
+import { hasCode } from '../failures.js';
+import { statementsOf, withoutQuoted } from '../statements.js';
+import { literal, quote } from './mysql-family.js';
+
+/** A SELECT that reads tables without locking them. Positions are those in the whole text. */
+interface Select {
+  readonly start: number;
+  end: number;
+  isBeforeUnion: boolean;
+  /** Its pieces outside all parentheses, from and to. */
+  readonly pieces: (readonly [number, number])[];
+}
+
+/** The locking clause of each SELECT that gets one. */
+type Clauses = ReadonlyMap<Select, string>;
+
+const SHARE_MODE = 'LOCK IN SHARE MODE';
+
+/** The same statements, with a locking clause in each SELECT: also in the subqueries of `exists()`, and in each part of a union. */
+export function withCurrentRows(sql: string): string {
+  return withClauses(sql, inShareMode(selectsOf(sql)));
+}
+
+/** Whether MySQL has refused a locking clause before it ran anything: for `information_schema`, an unknown name, or `JSON_TABLE`. */
+export function rejectsLockingClause(error: unknown): boolean {
+  return [3550, 3568, 3569].some((code) => hasCode(error, code));
+}
+
+/**
+ * {@link withCurrentRows} for a query that MySQL may reject so. The server decides: it prepares variants of the text, and runs none.
+ * A SELECT that it can't lock as a whole locks each table that it can, by `FOR SHARE OF`.
+ *
+ * @returns undefined for several statements, because the server prepares only one.
+ */
+export async function withAcceptedLocks(
+  sql: string,
+  send: (sql: string) => Promise<unknown>,
+): Promise<string | undefined> {
+  if (statementsOf(sql, 'mysql').length !== 1) return undefined;
+  const accepts = async (clauses: Clauses): Promise<boolean> => {
+    await send(`SET @distributed_lock_read = ${literal(withClauses(sql, clauses))}`);
+    // Any other error is the query's own, and it will fail with that.
+    return send('PREPARE distributed_lock_read FROM @distributed_lock_read').then(
+      () => send('DEALLOCATE PREPARE distributed_lock_read').then(() => true),
+      (error: unknown) => !rejectsLockingClause(error),
+    );
+  };
+  const fitTables = async (select: Select): Promise<Clauses> => {
+    const clausesOf = (names: readonly string[]): Clauses =>
+      new Map(names.length === 0 ? [] : [[select, `FOR SHARE OF ${names.map(quote).join(', ')}`]]);
+    const tables: string[] = [];
+    for (const word of wordsOf(sql, select))
+      if (await accepts(clausesOf([...tables, word]))) tables.push(word);
+    return clausesOf(tables);
+  };
+  const fit = async (selects: readonly Select[]): Promise<Clauses> => {
+    const [first, clauses] = [selects[0], inShareMode(selects)];
+    if (first === undefined || (await accepts(clauses))) return clauses;
+    if (selects.length === 1) return fitTables(first);
+    const half = selects.length >> 1;
+    return new Map([...(await fit(selects.slice(0, half))), ...(await fit(selects.slice(half)))]);
+  };
+  return withClauses(sql, await fit(selectsOf(sql)));
+}
+
+function inShareMode(selects: readonly Select[]): Clauses {
+  return new Map(selects.map((select) => [select, SHARE_MODE]));
+}
+
+function withClauses(sql: string, clauses: Clauses): string {
+  const insertions: (readonly [position: number, text: string])[] = [];
+  for (const [{ start, end, isBeforeUnion }, clause] of clauses) {
+    if (isBeforeUnion) insertions.push([start, '('], [end, `\n${clause}) `]);
+    else insertions.push([end, `\n${clause}`]);
+  }
+  insertions.sort(([one], [other]) => one - other);
+  const pieces = insertions.map(([at, text], index) => sql.slice(insertions[index - 1]?.[0] ?? 0, at) + text);
+  return pieces.join('') + sql.slice(insertions.at(-1)?.[0] ?? 0);
+}
+
+function selectsOf(sql: string): readonly Select[] {
+  const bare = withoutQuoted(sql, 'mysql');
+  const selects: Select[] = [];
+  /** The SELECT inside the innermost parentheses. */
+  let select: Select | undefined;
+  const around: (Select | undefined)[] = [];
+  let isQuery = IS_QUERY.test(bare);
+  let index = 0;
+  const endSelect = (isBeforeUnion: boolean): void => {
+    const text = select?.pieces.map((piece) => bare.slice(...piece)).join(' ') ?? '';
+    if (isQuery && select !== undefined && /\bFROM\b/i.test(text) && !LOCKS.test(text))
+      selects.push(Object.assign(select, { end: index, isBeforeUnion }));
+    select = undefined;
+  };
+  for (const part of bare.split(/([();]|(?<![.@$])\b(?:SELECT|UNION|EXCEPT|INTERSECT)\b)/i)) {
+    const isUnion = /^(?:UNION|EXCEPT|INTERSECT)$/i.test(part);
+    if (isUnion || part === ')' || part === ';') endSelect(isUnion);
+    if (part === ';') isQuery = IS_QUERY.test(bare.slice(index + 1));
+    else if (part === ')') select = around.pop();
+    else if (/^SELECT$/i.test(part)) select = { start: index, end: index, isBeforeUnion: false, pieces: [] };
+    else if (part === '(') {
+      around.push(select);
+      select = undefined;
+    } else select?.pieces.push([index, index + part.length]);
+    index += part.length;
+  }
+  endSelect(false);
+  return selects;
+}
+
+/** The subqueries of other statements read the newest rows anyway. */
+const IS_QUERY = /^[\s(]*(?:SELECT|WITH)\b/i;
+const LOCKS = /\b(?:FOR\s+(?:UPDATE|SHARE)|LOCK\s+IN)\b/i;
+
+/** All that may name a table of a SELECT: its words, and its quoted names. Joins may stand in parentheses, so those count too. */
+function wordsOf(sql: string, { start, end }: Select): ReadonlySet<string> {
+  const text = sql.slice(start, end);
+  const from = text.slice(withoutQuoted(text, 'mysql').search(/\bFROM\b/i));
+  const words = [...from.split(/[^\p{L}\p{N}_$]+/u), ...from.split('`')];
+  return new Set(words.filter((word) => word !== '' && word.length <= MAX_ALIAS_LENGTH));
+}
+
+const MAX_ALIAS_LENGTH = 256;

@@ -1,0 +1,11 @@
+/** The idle times, in milliseconds, after which a request enters the savepoint of other code: see `ConnectionQueue`. */
+
+/** Between two checks of the waiting requests. A read of other tables enters at the first. */
+export const LOOK_INTERVAL_MS = 5;
+
+/** Short, because the code around a savepoint that was begun by hand usually belongs to it. */
+export const MANUAL_PATIENCE_MS = 20;
+
+export const QUERY_PATIENCE_MS = 1_000;
+
+export const SAVEPOINT_PATIENCE_MS = 10_000;

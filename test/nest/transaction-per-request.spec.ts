@@ -1,0 +1,213 @@
+/** An interceptor begins a query runner and puts its manager on the request. The locked method gets neither as an argument. */
+import { randomUUID } from 'node:crypto';
+import { setTimeout as sleep } from 'node:timers/promises';
+import {
+  Controller,
+  Inject,
+  Injectable,
+  Logger,
+  Param,
+  Post,
+  Scope,
+  UseInterceptors,
+  type CallHandler,
+  type ExecutionContext,
+  type INestApplication,
+  type NestInterceptor,
+} from '@nestjs/common';
+import { REQUEST } from '@nestjs/core';
+import { Test } from '@nestjs/testing';
+import { DistributedLock, LockModule, LockService, type LockModuleOptions } from 'nestjs-distributed-lock';
+import { redisLock } from 'nestjs-distributed-lock/redis';
+import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { catchError, concatMap, finalize } from 'rxjs';
+import { DataSource, type EntityManager } from 'typeorm';
+import { byHand } from '../programs/applications';
+import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
+import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
+import { Stock } from '../support/typeorm/stock.entity';
+
+interface Request {
+  manager: EntityManager;
+}
+
+@Injectable()
+class TransactionInterceptor implements NestInterceptor {
+  constructor(private readonly dataSource: DataSource) {}
+
+  async intercept(context: ExecutionContext, next: CallHandler) {
+    const runner = this.dataSource.createQueryRunner();
+    await runner.startTransaction();
+    context.switchToHttp().getRequest<Request>().manager = runner.manager;
+    return next.handle().pipe(
+      concatMap(() => runner.commitTransaction()),
+      catchError((error: Error) => runner.rollbackTransaction().then(() => Promise.reject(error))),
+      finalize(() => void runner.release()),
+    );
+  }
+}
+
+async function count(manager: EntityManager): Promise<void> {
+  const { quantity } = await manager.findOneByOrFail(Stock, { id: 1 });
+  await manager.update(Stock, 1, { quantity: quantity + 1 });
+}
+
+@Injectable()
+class Batched {
+  @DistributedLock('stock:1', { batch: 10 })
+  async addAll(request: Request, items: number[]): Promise<number[]> {
+    await count(request.manager);
+    return items;
+  }
+}
+
+@Injectable({ scope: Scope.REQUEST })
+class Counter {
+  constructor(
+    @Inject(REQUEST) readonly request: Request,
+    readonly batched: Batched,
+  ) {}
+
+  @DistributedLock('stock:1')
+  add(): Promise<void> {
+    return count(this.request.manager);
+  }
+
+  @DistributedLock('stock:1')
+  addWith(manager: EntityManager): Promise<void> {
+    return count(manager);
+  }
+}
+
+const WAYS = {
+  once: (counter: Counter) => counter.add(),
+  twice: (counter: Counter) => counter.add().then(() => counter.add()),
+  'twice at once': (counter: Counter) => Promise.all([counter.add(), counter.add()]),
+  'then with the manager': (counter: Counter) =>
+    counter.add().then(() => counter.addWith(counter.request.manager)),
+  'first with the manager': (counter: Counter) =>
+    counter.addWith(counter.request.manager).then(() => counter.add()),
+  'then in a batch': (counter: Counter) =>
+    counter.add().then(() => counter.batched.addAll(counter.request, [1])),
+  'after a read': (counter: Counter) => counter.request.manager.count(Stock).then(() => counter.add()),
+};
+
+@Controller()
+@UseInterceptors(TransactionInterceptor)
+class Orders {
+  constructor(private readonly counter: Counter) {}
+
+  @Post(':way')
+  async order(@Param('way') way: string): Promise<void> {
+    await WAYS[way as keyof typeof WAYS](this.counter);
+    await sleep(30);
+  }
+}
+
+let redis: SharedServer;
+beforeAll(async () => (redis = await sharedRedis()));
+afterAll(() => redis.stop());
+
+describeOnDatabases('a lock in a transaction that was begun by hand', (bench) => {
+  let app: INestApplication;
+  let dataSource: DataSource;
+  let locks: LockService;
+  let warnings: string[];
+
+  async function start(options: LockModuleOptions = {}): Promise<void> {
+    await bench.dataSource.manager.save(Stock, { id: 1, sku: 'chair', quantity: 0 });
+    dataSource = await bench.openDataSource({ poolSize: 20 });
+    const strategy = redisLock({ url: redis.url, prefix: `${randomUUID()}:` });
+    const module = await Test.createTestingModule({
+      imports: [
+        LockModule.forRoot({ strategy, ...options, defaults: { waitTime: 60_000, ...options.defaults } }),
+      ],
+      controllers: [Orders],
+      providers: [Counter, Batched, { provide: DataSource, useValue: dataSource }],
+    }).compile();
+    app = module.createNestApplication({ forceCloseConnections: true });
+    await app.listen(0, '127.0.0.1');
+    locks = app.get(LockService);
+    warnings = [];
+    jest.spyOn(Logger.prototype, 'warn').mockImplementation((warning) => void warnings.push(String(warning)));
+  }
+
+  afterEach(async () => {
+    await app.close();
+    jest.restoreAllMocks();
+  });
+
+  const quantity = async () => (await bench.dataSource.manager.findOneByOrFail(Stock, { id: 1 })).quantity;
+  const unseen = () => warnings.filter((warning) => warning.includes('begun by hand before its lock'));
+  const isHeld = async () => (await locks.inspect('stock:1')).held;
+  const order = async (way: string) => {
+    const url = `${await app.getUrl()}/${way}`;
+    return Promise.all(Array.from({ length: 6 }, async () => (await fetch(url, { method: 'POST' })).status));
+  };
+
+  it.each(Object.keys(WAYS))('loses no update of six requests that count %s', async (way) => {
+    await start();
+    expect(await order(way)).toEqual(Array(6).fill(201));
+    expect([await quantity(), unseen()]).toEqual([way === 'once' || way === 'after a read' ? 6 : 12, []]);
+  });
+
+  it('loses no update if the method has a transaction of its own', async () => {
+    await start({ transactions: typeormTransactions(), defaults: { transaction: true } });
+    expect([await order('twice'), await quantity()]).toEqual([Array(6).fill(201), 12]);
+  });
+
+  it('keeps transactions apart that one caller begins side by side', async () => {
+    await start();
+    const add = (manager: EntityManager) => locks.run('stock:1', () => count(manager)).then(() => sleep(20));
+    await Promise.all([1, 2, 3, 4].map(() => byHand(dataSource, add)));
+    expect(await quantity()).toBe(4);
+  });
+
+  it('releases the lock with the call if that does not use the transaction', async () => {
+    await start();
+    await byHand(dataSource, async () => {
+      await locks.run('stock:1', () => count(dataSource.manager));
+      expect(await isHeld()).toBe(false);
+    });
+  });
+
+  it('releases the lock after a rollback', async () => {
+    await start();
+    const failing = async (manager: EntityManager) => {
+      await locks.run('stock:1', () => count(manager));
+      throw new Error(String(await isHeld()));
+    };
+    expect([await outcome(byHand(dataSource, failing)), await locks.run('stock:1', quantity)]).toEqual([
+      'true',
+      0,
+    ]);
+  });
+
+  it('commits nothing if the kept lock is lost', async () => {
+    await start();
+    const losing = async (manager: EntityManager) => {
+      const signal = await locks.run('stock:1', (lease) => count(manager).then(() => lease.signal), {
+        ttl: 1_000,
+      });
+      await locks.forceRelease('stock:1');
+      if (!signal.aborted) await new Promise((lost) => signal.addEventListener('abort', lost));
+    };
+    expect([await outcome(byHand(dataSource, losing)), await quantity()]).toEqual(['LOCK_LOST', 0]);
+  });
+
+  it('warns, and lets a second call run, if the begin has another async context', async () => {
+    await start();
+    const runner = dataSource.createQueryRunner();
+    await runner.connect().then(() => runner.startTransaction());
+    for (const _ of [1, 2]) await locks.run('stock:1', () => count(runner.manager));
+    await runner.commitTransaction().finally(() => runner.release());
+    expect([await quantity(), unseen()]).toEqual([2, [expect.any(String)]]);
+  });
+
+  it('warns with typeormLock(), whose lock has a transaction of its own', async () => {
+    await bench.dataSource.query('DELETE FROM distributed_lock');
+    await start({ strategy: typeormLock() });
+    await byHand(dataSource, (manager) => locks.run('cart', () => manager.find(Stock)));
+    expect(unseen()).toHaveLength(1);
+  });
+});

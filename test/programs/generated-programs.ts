@@ -1,0 +1,71 @@
+import fc from 'fast-check';
+import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
+import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { CREATE_ENTRIES, setupsOn, startApplication } from './applications';
+import { programsOf, RARE_PROGRAMS, RARE_TYPEORM_PROGRAMS } from './program';
+import { ProgramRun } from './program-run';
+import { createSpellings, SPELLINGS, statementsOf } from './spellings';
+
+/** `npm run test:programs` sets them. */
+export const numRuns = Number(process.env.PROGRAMS_PER_SETUP ?? 20);
+export const seed = Number(process.env.PROGRAMS_SEED ?? 1);
+export const endOnFailure = process.env.PROGRAMS_SHRINK !== 'true';
+
+/**
+ * Runs generated programs with locks on each database and data layer.
+ *
+ * @param isBlind - whether the library's guesses were made useless, so that it may refuse any program
+ */
+export function describePrograms(title: string, isBlind: boolean): void {
+  let redis: SharedServer;
+  beforeAll(async () => (redis = await sharedRedis()));
+  afterAll(() => redis.stop());
+
+  describeOnDatabases(title, (bench, isPostgres) => {
+    const setups = setupsOn(isPostgres);
+
+    beforeAll(async () => {
+      for (const sql of [...CREATE_ENTRIES, ...createSpellings(isPostgres)])
+        await bench.dataSource.query(sql);
+    });
+
+    it.each(setups)(
+      'lose nothing with $strategy and $client',
+      async (setup) => {
+        const start = () => startApplication(setup, { database: bench.server.url, redis: redis.url });
+        const one = await start();
+        const other = setup.strategy === 'memoryLock' ? one : await start();
+        const hasTypeorm = setup.client === 'TypeORM';
+        const rare = [...RARE_PROGRAMS, ...(hasTypeorm ? RARE_TYPEORM_PROGRAMS : [])];
+        const spellings = fc.constantFrom('plain' as const, ...SPELLINGS);
+        const keepsPromise = fc.asyncProperty(
+          programsOf(hasTypeorm),
+          spellings,
+          async (program, spelling) => {
+            const mayRefuse = isBlind || spelling !== 'plain';
+            const faults = await new ProgramRun(
+              [one, other],
+              statementsOf(spelling, isPostgres),
+              mayRefuse,
+            ).run(program);
+            if (faults.length > 0)
+              throw new Error(`${[...new Set(faults)].join('\n')}\n${spelling}: ${JSON.stringify(program)}`);
+          },
+        );
+        try {
+          await fc.assert(keepsPromise, {
+            numRuns: numRuns + rare.length,
+            examples: rare.map((program) => [program, isBlind ? 'functions' : 'plain']),
+            seed: seed * 100 + setups.indexOf(setup) * 2 + Number(isPostgres) + 50 * Number(isBlind),
+            timeout: 90_000,
+            includeErrorInReport: true,
+            endOnFailure,
+          });
+        } finally {
+          for (const application of new Set([one, other])) await application.close();
+        }
+      },
+      120_000 + numRuns * 2_000,
+    );
+  });
+}

@@ -1,0 +1,16 @@
+/** The guesses of the library may cost time or cause a refusal, never data. So here they are as bad as they can be. */
+import { describePrograms } from './generated-programs';
+
+jest.mock('../../libs/lock/src/sql/statements', () => ({
+  ...jest.requireActual<object>('../../libs/lock/src/sql/statements'),
+  tableWrittenBy: () => undefined,
+}));
+
+jest.mock('../../libs/lock/src/transactions/patience', () => ({
+  LOOK_INTERVAL_MS: 0,
+  MANUAL_PATIENCE_MS: 0,
+  QUERY_PATIENCE_MS: 0,
+  SAVEPOINT_PATIENCE_MS: 0,
+}));
+
+describePrograms('generated programs, with no table recognised and no idle time,', true);
