@@ -5,6 +5,7 @@ import { herd } from './herd';
 import { hot } from './hot';
 import { lease } from './lease';
 import { limit } from './limit';
+import { lockless } from './lockless';
 import { many } from './many';
 import { memory } from './memory';
 import { page } from './page';
@@ -26,6 +27,7 @@ export const ALL_BENCHMARKS: readonly Benchmark[] = [
   page,
   memory,
   decorator,
+  lockless,
   database,
   lease,
   pool,
