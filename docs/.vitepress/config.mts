@@ -26,6 +26,7 @@ const GROUPS = {
   Concepts: [
     'docs/fenced-transactions',
     'docs/inside-a-lock',
+    'docs/integrations',
     'docs/redis-lock',
     'docs/architecture',
     'docs/comparison',
