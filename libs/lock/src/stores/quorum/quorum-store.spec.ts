@@ -264,6 +264,10 @@ describe('a lease of quorumLock', () => {
       await delay(() => lease.extend(120_000));
       await eventually('all masters are connected again', () => extendsOnAll(lease, 180_000));
       await lease.release();
+      // The release resolves with a majority.
+      await eventually('all masters have released', async () =>
+        (await masters.values(lease.key)).every((value) => value === null),
+      );
       await deliver();
       expect(await masters.values(lease.key)).toEqual([null, null, null]);
     });
