@@ -39,7 +39,7 @@ export class LocalClock implements Clock {
   at(time: number, run: () => void): Alarm {
     let timer: NodeJS.Timeout;
     const wait = (): void => {
-      const left = Math.ceil(time - this.now());
+      const left = Math.max(0, Math.ceil(time - this.now()));
       timer = setTimeout(() => (this.now() < time ? wait() : run()), Math.min(left, LONGEST_TIMER));
     };
     wait();
