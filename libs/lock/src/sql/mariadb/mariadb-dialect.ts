@@ -11,7 +11,7 @@ import {
   upsertLock,
 } from '../mysql-family/mysql-family.js';
 import { createRowAside } from '../mysql-family/new-rows.js';
-import type { Script, Statements } from '../script.js';
+import { valueOf, type Script, type ScriptSession } from '../script.js';
 import { answerOf, beginSilently, markOf, STATE, TRY, type Way } from './mariadb-routines.js';
 import { MARIADB_SCHEMA } from './mariadb-schema.js';
 import { inSavepoint, type LockWish, UNDO_SAVEPOINT } from '../dialect.js';
@@ -43,24 +43,30 @@ export class MariadbDialect extends MysqlFamilyDialect {
     return compound([`DECLARE EXIT HANDLER FOR 1305, 1370 CALL ${this.table.end}(TRUE)`, take], 0);
   }
 
-  join(wish: LockWish, isAdopted: boolean): Statements {
+  join(wish: LockWish, isAdopted: boolean): Script {
     const { lock, waitTime } = wish;
     const id = `'${lock.id}'`;
     const upsert = upsertLock(this.table, id, literal(lock.name), WAITS);
     const take = this.take(wish, 'join');
-    if (!isAdopted) {
+    const asCreator = [upsert, `DO RELEASE_LOCK(${CREATOR})`, take];
+    const tryAsCreator = `SET ${CREATOR} = ${creatorOf(id)};
+      IF GET_LOCK(${CREATOR}, 0) THEN ${asCreator.join('; ')}; ELSE SELECT 1 AS queued; END IF`;
+    const first = async (session: ScriptSession): Promise<readonly string[]> => {
+      // Under REPEATABLE READ, the procedure would take the snapshot before its wait, and lock the gap of a missing row.
+      if (isAdopted)
+        return (await createRowAside(session, this.table, lock, withoutWait))
+          ? [upsert, take]
+          : [tryAsCreator];
       // A subquery of IF would lock the row.
       const count = `SELECT COUNT(*) INTO ${STATE} FROM ${this.table.path} WHERE id = ${id}`;
-      return nested(
-        [count, `IF ${STATE} = 0 THEN ${asCreator(id, waitTime, upsert)}; END IF`, take],
-        waitTime,
-      );
-    }
-    // Under REPEATABLE READ, the procedure would take the snapshot before its wait, and lock the gap of a missing row.
+      return [count, `IF ${STATE} > 0 THEN ${take}; ELSE ${tryAsCreator}; END IF`];
+    };
     return async (session) => {
       const left = countdown(waitTime);
-      const exists = await createRowAside(session, this.table, lock, withoutWait);
-      return session.run(nested([exists ? upsert : asCreator(id, left(), upsert), take], left()));
+      const results = await session.run(nested(await first(session), left()));
+      if (valueOf(results, 'queued') === undefined) return results;
+      await session.run(waitForCreator(id, left()));
+      return session.run(nested(asCreator, left()));
     };
   }
 
@@ -123,21 +129,19 @@ export class MariadbDialect extends MysqlFamilyDialect {
 /** Lets `inspect` and `cancelWait` find a waiting statement. */
 const WAITS = '/* distributed_lock FOR UPDATE */';
 
-/** The named lock that a session has, or had last, while it inserts the row of a lock: see `new-rows.ts`. */
+/** The named lock that a session has, or had last, while it inserts the row of a lock: see `new-rows.ts`. `undoJoin` releases it too. */
 const CREATOR = '@distributed_lock_creator';
 
-/** Runs an INSERT of a lock's row while no other session does. After a failure, `undoJoin` releases the named lock. */
-function asCreator(id: string, waitTime: number, insert: string): string {
-  const creator = markOf(`${id}, ' new'`);
-  const limit = Math.min(Math.ceil(waitTime) / 1_000, MAX_WAIT_SECONDS);
-  return [
-    `SET ${CREATOR} = ${creator}`,
-    `DO GET_LOCK(${creator}, ${limit} ${WAITS})`,
-    `IF NOT IS_USED_LOCK(${CREATOR}) <=> CONNECTION_ID() THEN
-      SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = ${QUERY_KILLED}, MESSAGE_TEXT = 'Another session waits for the new row'; END IF`,
-    insert,
-    `DO RELEASE_LOCK(${CREATOR})`,
-  ].join('; ');
+function creatorOf(id: string): string {
+  return markOf(`${id}, ' new'`);
+}
+
+/** A statement of its own, because `max_statement_time` has no effect on the next wait if it ends during this one. */
+function waitForCreator(id: string, waitTime: number): string {
+  const limit = Math.min(waitTime / 1_000, MAX_WAIT_SECONDS).toFixed(3);
+  const busy = `SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = ${QUERY_KILLED}, MESSAGE_TEXT = 'Another session waits for the new row'`;
+  const wait = `DO GET_LOCK(${creatorOf(id)}, ${limit} ${WAITS})`;
+  return compound([wait, `IF NOT IS_USED_LOCK(${CREATOR}) <=> CONNECTION_ID() THEN ${busy}; END IF`], 0);
 }
 
 function withoutWait(insert: string): Script {

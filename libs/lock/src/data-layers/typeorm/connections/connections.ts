@@ -100,7 +100,13 @@ export class PooledConnection {
 
   private play(script: Script, onResult?: ResultListener): Promise<readonly StatementResult[]> {
     return script({
-      runAside: (statements) => this.database.ask(statements, ASIDE_LIMIT_MS, ASIDE_POOL_LIMIT_MS),
+      runAside: (statements) => {
+        // This connection has no statement meanwhile, so it can't be the one that is silent.
+        this.answeredAt = performance.now() + ASIDE_LIMIT_MS;
+        return this.database
+          .ask(statements, ASIDE_LIMIT_MS, ASIDE_POOL_LIMIT_MS)
+          .finally(() => (this.answeredAt = performance.now()));
+      },
       run: async (statement, cancelAfter = Infinity) => {
         const answer = this.send(statement, onResult);
         const timer =
