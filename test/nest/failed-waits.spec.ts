@@ -93,8 +93,8 @@ describeOnDatabases('a wait for a lock', (bench, isPostgres) => {
 
   it('does not blame a pool that has room', async () => {
     const { dataSource, locks } = await startTypeorm(10);
-    await using _held = await locks.acquire('stock:1');
-    const call = () => locks.run('stock:1', () => undefined, { waitTime: 50 });
+    await using held = await locks.acquire('stock:1');
+    const call = () => locks.run(held.key, () => undefined, { waitTime: 50 });
     const [first] = await together(3, (work) => dataSource.transaction(work), call);
     expect(first).toContain('raise waitTime');
   });

@@ -98,7 +98,7 @@ describe('integrations: { typeorm: false, cls: false }', () => {
     await expect(start(options)).rejects.toThrow(`${name} needs its patches`);
   });
 
-  it.each([[{ typeOrm: false }], [{ typeorm: 'maybe' }], [{ cls: null }], [false]])(
+  it.each([[{ typeOrm: false }], [{ typeorm: 'maybe' }], [{ cls: null }], [false], [[]]])(
     'refuses %j',
     async (integrations) => {
       await expect(start({ integrations: integrations as never })).rejects.toMatchObject({

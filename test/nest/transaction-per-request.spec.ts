@@ -1,6 +1,8 @@
 /** An interceptor begins a query runner and puts its manager on the request. The locked method gets neither as an argument. */
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { setFlagsFromString } from 'node:v8';
+import { runInNewContext } from 'node:vm';
 import {
   Controller,
   Inject,
@@ -17,12 +19,21 @@ import {
 } from '@nestjs/common';
 import { REQUEST } from '@nestjs/core';
 import { Test } from '@nestjs/testing';
-import { DistributedLock, LockModule, LockService, type LockModuleOptions } from 'nestjs-distributed-lock';
+import {
+  DistributedLock,
+  LockModule,
+  LockService,
+  outsideLocks,
+  type Lease,
+  type LockModuleOptions,
+} from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { catchError, concatMap, finalize } from 'rxjs';
 import { DataSource, type EntityManager } from 'typeorm';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { byHand } from '../programs/applications';
+import { eventually } from '../support/eventually';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
 import { Stock } from '../support/typeorm/stock.entity';
@@ -85,8 +96,6 @@ const WAYS = {
   'twice at once': (counter: Counter) => Promise.all([counter.add(), counter.add()]),
   'then with the manager': (counter: Counter) =>
     counter.add().then(() => counter.addWith(counter.request.manager)),
-  'first with the manager': (counter: Counter) =>
-    counter.addWith(counter.request.manager).then(() => counter.add()),
   'then in a batch': (counter: Counter) =>
     counter.add().then(() => counter.batched.addAll(counter.request, [1])),
   'after a read': (counter: Counter) => counter.request.manager.count(Stock).then(() => counter.add()),
@@ -163,6 +172,111 @@ describeOnDatabases('a lock in a transaction that was begun by hand', (bench) =>
     expect(await quantity()).toBe(4);
   });
 
+  it('keeps the lock of a method that uses it only in a nested transaction', async () => {
+    await start();
+    const add = (manager: EntityManager) =>
+      locks.run('stock:1', () => manager.transaction(count)).then(() => sleep(20));
+    await Promise.all([1, 2, 3, 4].map(() => byHand(dataSource, add)));
+    expect([await quantity(), unseen()]).toEqual([4, []]);
+  });
+
+  it('lets a transaction wait that has got the async context of another by accident', async () => {
+    await start();
+    const [kept, add] = [gate(), (manager: EntityManager) => locks.run('stock:1', () => count(manager))];
+    await Promise.all([
+      byHand(dataSource, (manager) => add(manager).then(() => (kept.open(), sleep(100)))),
+      kept.passed.then(() => dataSource.transaction(add)),
+    ]);
+    expect(await quantity()).toBe(2);
+  });
+
+  it.each([false, true])(
+    'refuses a second call that would miss the first one’s write (transaction: %s)',
+    async (transaction) => {
+      await start({ transactions: typeormTransactions() });
+      await byHand(dataSource, async (manager) => {
+        await locks.run('stock:1', () => count(manager));
+        await expect(locks.run('stock:1', () => count(dataSource.manager), { transaction })).rejects.toThrow(
+          'has not committed',
+        );
+      });
+      expect(await quantity()).toBe(1);
+    },
+  );
+
+  it('lets a repository see what its call has written in the transaction', async () => {
+    await start();
+    await byHand(dataSource, (manager) =>
+      locks.run('stock:1', () => count(manager).then(() => count(dataSource.manager))),
+    );
+    expect(await quantity()).toBe(2);
+  });
+
+  it('lends a kept lock outside its async context to a call that gets the manager', async () => {
+    await start();
+    const runner = dataSource.createQueryRunner();
+    await runner.connect().then(async () => {
+      await runner.startTransaction();
+      await locks.run('stock:1', () => count(runner.manager));
+    });
+    await expect(locks.run('stock:1', () => 1, { waitTime: 50 })).rejects.toThrow(
+      'as an argument of the locked method',
+    );
+    await (await app.resolve(Counter)).addWith(runner.manager);
+    await runner.commitTransaction().finally(() => runner.release());
+    expect(await quantity()).toBe(2);
+  });
+
+  it('frees a kept lock after holdAtMost, though the method hangs', async () => {
+    await start();
+    const [inside, never] = [gate(), gate()];
+    const hang = (manager: EntityManager) =>
+      count(manager)
+        .finally(() => inside.open())
+        .then(() => never.passed);
+    const hung = outcome(
+      byHand(dataSource, (manager) => locks.run('stock:1', () => hang(manager), { holdAtMost: 500 })),
+    );
+    await inside.passed;
+    await outsideLocks(() => locks.run('stock:1', () => count(dataSource.manager))).finally(() =>
+      never.open(),
+    );
+    expect([await hung, await quantity()]).toEqual(['LOCK_LOST', 1]);
+  });
+
+  it.each([
+    ['ignore', 'fine', 1],
+    ['throw', 'LOCK_LOST', 0],
+  ] as const)(
+    'follows whenLost: %s if the lock is lost before the first query',
+    async (whenLost, end, stored) => {
+      await start();
+      const late = (manager: EntityManager) => async (lease: Lease) => {
+        await locks.forceRelease('stock:1');
+        await eventually('the lock is lost', () => lease.isLost);
+        await count(manager);
+      };
+      const ended = outcome(
+        byHand(dataSource, (manager) => locks.run('stock:1', late(manager), { whenLost, ttl: 1_000 })),
+      );
+      expect([await ended, await quantity()]).toEqual([end, stored]);
+    },
+  );
+
+  it('forgets the earlier transactions of a loop', async () => {
+    await start();
+    setFlagsFromString('--expose-gc');
+    const collect = runInNewContext('gc') as () => void;
+    let first: WeakRef<object> | undefined;
+    for (let round = 0; round < 20; round += 1) {
+      const runner = dataSource.createQueryRunner();
+      first ??= new WeakRef(runner);
+      await runner.startTransaction();
+      await runner.rollbackTransaction().finally(() => runner.release());
+    }
+    await eventually('the first runner is collected', () => (collect(), first?.deref() === undefined));
+  });
+
   it('releases the lock with the call if that does not use the transaction', async () => {
     await start();
     await byHand(dataSource, async () => {
@@ -199,7 +313,7 @@ describeOnDatabases('a lock in a transaction that was begun by hand', (bench) =>
     await start();
     const runner = dataSource.createQueryRunner();
     await runner.connect().then(() => runner.startTransaction());
-    for (const _ of [1, 2]) await locks.run('stock:1', () => count(runner.manager));
+    for (let call = 0; call < 2; call += 1) await locks.run('stock:1', () => count(runner.manager));
     await runner.commitTransaction().finally(() => runner.release());
     expect([await quantity(), unseen()]).toEqual([2, [expect.any(String)]]);
   });

@@ -128,6 +128,24 @@ describeOnDatabases('a statement that the library misreads', (bench, isPostgres)
       expect(await seen).toEqual([1]);
     });
 
+    it('lets a read that calls a function see a write to an unknown table', async () => {
+      await app.query(
+        isPostgres
+          ? 'CREATE FUNCTION twice(n int) RETURNS int LANGUAGE sql AS $$ SELECT 2 * n $$'
+          : 'CREATE FUNCTION twice(n int) RETURNS int DETERMINISTIC RETURN 2 * n',
+      );
+      await app.close();
+      app = await startApplication(setup, { database: bench.server.url, redis: redis.url });
+      const seen = inTransaction(async (manager) => {
+        await locked(() => manager.query(odd.addNote(book, 1)), false);
+        return locked(
+          () => app.rows(`SELECT twice(id) AS id FROM ${odd.notes} WHERE book = '${book}'`),
+          false,
+        );
+      });
+      expect(await seen).toEqual([{ id: 2 }]);
+    });
+
     it('makes no other write join after a write to an unknown table', async () => {
       const audited = inTransaction(async (manager) => {
         await locked(
@@ -176,6 +194,16 @@ describeOnDatabases('a statement that the library misreads', (bench, isPostgres)
         (manager) => () => manager.getRepository(Note).manager.insert(Note, { book, id: 2 }),
       ],
       [
+        'query runner',
+        (manager) => async () =>
+          void (await manager.queryRunner?.query(`INSERT INTO notes VALUES ('${book}', 2)`)),
+      ],
+      [
+        'custom repository',
+        (manager) => () =>
+          manager.withRepository(app.module.get(DataSource).getRepository(Note)).insert({ book, id: 2 }),
+      ],
+      [
         'query builder',
         (manager) => {
           const builder = manager.createQueryBuilder().insert().into(Note).values({ book, id: 2 });
@@ -186,7 +214,7 @@ describeOnDatabases('a statement that the library misreads', (bench, isPostgres)
       for (const transaction of [locked, inTransaction]) {
         book = randomUUID();
         const outside = AsyncResource.bind((write: () => Promise<unknown>) => write());
-        await transaction(async (manager = app.module.get(DataSource).manager) => {
+        await transaction(async (manager: EntityManager = app.module.get(DataSource).manager) => {
           const beside = AsyncResource.bind((write: () => Promise<unknown>) => write());
           await note(1, manager);
           for (const callback of [outside, beside])

@@ -3,7 +3,7 @@ import { Logger } from '@nestjs/common';
 import { TransactionHost } from '@nestjs-cls/transactional';
 import type { ControlledTransaction } from 'kysely';
 import { outsideLocks } from 'nestjs-distributed-lock';
-import type { EntityManager } from 'typeorm';
+import { DataSource, type EntityManager } from 'typeorm';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { DATABASES, LockBench } from '../support/typeorm/lock-bench';
 import { setupsOn, startApplication, type Application } from './applications';
@@ -80,6 +80,27 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
             return [await runner?.hasTable('Stock'), await (await runner?.stream(sql, ['[1]']))?.toArray()];
           });
           expect(await seen).toEqual([true, [{ quantity: 1 }]]);
+        });
+      }
+
+      if (setup.client === 'TypeORM' && setup.strategy === 'redisLock') {
+        it('opens two streams at once', async () => {
+          const read = async (manager?: EntityManager) =>
+            (await manager?.queryRunner?.stream('SELECT quantity FROM Stock'))?.toArray();
+          expect(await readLate((manager) => Promise.all([read(manager), read(manager)]))).toEqual(
+            Array(2).fill([{ quantity: 1 }]),
+          );
+        });
+
+        it('asks about no value of a long list', async () => {
+          const sent: string[] = [];
+          const { subscribers } = app.module.get(DataSource);
+          subscribers.push({ beforeQuery: ({ query }) => void sent.push(query) });
+          const ids = IDS.replace('[1]', JSON.stringify(Array.from({ length: 500 }, (_, index) => index)));
+          await readLate((manager) =>
+            app.rows(`SELECT quantity FROM Stock s JOIN ${ids} USING (id)`, manager),
+          ).finally(() => subscribers.pop());
+          expect(sent.length).toBeLessThan(50);
         });
       }
 

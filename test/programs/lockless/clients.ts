@@ -76,7 +76,7 @@ async function openHost(name: keyof typeof LAYERS, url: string, hasLibrary: bool
       by === 'host' || name.startsWith('Kysely')
         ? host.withTransaction(Propagation.Nested, () => work(host.tx))
         : (handle as Record<string, (work: Work) => Promise<unknown>>)[method](work),
-    query: async (handle, sql) => RAW_QUERIES[name](handle as never, sql),
+    query: async (handle, sql): Promise<unknown> => RAW_QUERIES[name](handle as never, sql),
     close: () => module.close().then(() => layer.close()),
   };
 }

@@ -28,10 +28,19 @@ export const INTEGRATIONS = Symbol.for('nestjs-distributed-lock:integrations');
 /** @throws {LockConfigurationError} the application has switched off a patch that `user` needs. */
 export function assertIntegration(nest: StrategyContext, name: keyof LockIntegrations, user: string): void {
   if (integrationsOf(nest)?.[name] !== false) return;
-  throw new LockConfigurationError(
+  const error = new LockConfigurationError(
     `${user} needs its patches, but LockModule has integrations: { ${name}: false }. Remove one of the two. ` +
       'docs/integrations.md says what is patched.',
   );
+  refusals.add(error);
+  throw error;
+}
+
+const refusals = new WeakSet<object>();
+
+/** Whether an error is that of {@link assertIntegration}. */
+export function isSwitchedOff(error: unknown): boolean {
+  return error instanceof Error && refusals.has(error);
 }
 
 /** A context that a test has made may know no such provider. */

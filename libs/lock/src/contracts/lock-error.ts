@@ -103,13 +103,10 @@ export class LockBusyError extends LockError {
 const USUAL_ADVICE = 'Try again later, raise waitTime, or say with whenBusy what to do instead.';
 
 /** Replaces the advice to wait longer. The strategy that made the error doesn't know where the call has waited. */
-export function withAdvice(error: LockBusyError, advice: string | undefined): LockBusyError {
-  if (advice === undefined) return error;
-  const { message, stack } = error;
-  return Object.assign(error, {
-    message: message.replace(USUAL_ADVICE, advice),
-    stack: stack?.replace(USUAL_ADVICE, advice),
-  });
+export function replaceAdvice(error: LockBusyError, advice: string | undefined): void {
+  if (advice === undefined) return;
+  error.message = error.message.replace(USUAL_ADVICE, advice);
+  error.stack = error.stack?.replace(USUAL_ADVICE, advice);
 }
 
 /**

@@ -72,7 +72,9 @@ describe('a statement', () => {
         endingStatementOf(sql, family);
         plainEndOf(sql, family);
       }
-      expect(typeof isRead(sql) && typeof mayRead(sql, tableWrittenBy(sql) ?? 'b')).toBe('boolean');
+      expect([isRead(sql), mayRead(sql, tableWrittenBy(sql) ?? 'b')]).toEqual(
+        Array(2).fill(expect.any(Boolean)),
+      );
       expect(withCurrentRows(sql).length).toBeGreaterThanOrEqual(sql.length);
     }
   });

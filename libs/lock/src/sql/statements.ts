@@ -12,18 +12,25 @@ const OPENING: Readonly<Record<SqlFamily, RegExp>> = {
   mysql: /['"`#]|--(?=\s)|\/\*M?!\d*|\/\*|\*\//g,
 };
 
-/** The same text, with spaces in place of its texts, quoted names and comments. */
-export function withoutQuoted(sql: string, family: SqlFamily): string {
+/** Where its texts, quoted names and comments begin and end. */
+export function quotedPartsOf(sql: string, family: SqlFamily): readonly (readonly [number, number])[] {
   const opening = OPENING[family];
-  const parts: string[] = [];
-  let end = (opening.lastIndex = 0);
+  const parts: (readonly [number, number])[] = [];
+  opening.lastIndex = 0;
   for (let found = opening.exec(sql); found !== null; found = opening.exec(sql)) {
-    const closed = endOfQuoted(sql, found[0], opening.lastIndex, family);
-    if (closed === undefined) break;
-    parts.push(sql.slice(end, found.index), ' '.repeat(closed - found.index));
-    end = opening.lastIndex = closed;
+    const end = endOfQuoted(sql, found[0], opening.lastIndex, family);
+    if (end === undefined) break;
+    parts.push([found.index, (opening.lastIndex = end)]);
   }
-  return parts.join('') + sql.slice(end);
+  return parts;
+}
+
+/** The same text, with spaces in place of those parts. */
+export function withoutQuoted(sql: string, family: SqlFamily): string {
+  let bare = '';
+  for (const [start, end] of quotedPartsOf(sql, family))
+    bare += sql.slice(bare.length, start) + ' '.repeat(end - start);
+  return bare + sql.slice(bare.length);
 }
 
 /** The position after the part that `mark` has opened just before `start`. Undefined if it is never closed. */

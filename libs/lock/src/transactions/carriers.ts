@@ -37,7 +37,7 @@ export const carriers = sharedByCopies('carriers', () => Carriers);
 /** The level of a query through a handle: its savepoint, unless the running code is further inside. */
 export function levelOf({ transaction, savepoint }: Carried): Level {
   const { level } = transaction;
-  const own = savepoint === undefined || savepoint.isUndone ? savepoint : savepoint.living;
+  const own = savepoint === undefined || transaction.refusesWrites(savepoint) ? savepoint : savepoint.living;
   return own === undefined || level.isInside(own) || level.host?.isInside(own) === true ? level : own;
 }
 

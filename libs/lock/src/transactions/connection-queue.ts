@@ -23,6 +23,8 @@ export interface ConnectionRequest {
   readonly statement?: Statement;
   /** Whether it is a query without a lock. Those of one level run side by side, and the client orders them. */
   readonly isPlain?: boolean;
+  /** Whether it is a read that may call a function which writes. */
+  mayWrite?: boolean;
 }
 
 /** A request while it has the connection. Queries inside it, such as those of a subscriber, don't wait for it. */
@@ -64,6 +66,8 @@ export class ConnectionQueue {
    * So its rollback fails the transaction only if a write to its tables follows.
    */
   private doubtfulReads: readonly (readonly [reader: Level, savepoint: Level])[] = [];
+  /** Whether a level `wasDelayed`. */
+  hasDelayed = false;
   private idleSince = 0;
   private timer: NodeJS.Timeout | undefined;
 
@@ -108,6 +112,8 @@ export class ConnectionQueue {
       ? this.isInsideSlot(request) || this.mayRunBeside(request)
       : this.hasRight(request);
     if (isFree) return this.occupy(request);
+    if (request.purpose !== 'release' && !this.hasRight(request))
+      request.level.wasDelayed = this.hasDelayed = true;
     return new Promise((resolve) => {
       const waiter: QueuedRequest = {
         request,
@@ -165,11 +171,17 @@ export class ConnectionQueue {
     this.waiters.clear();
   }
 
-  /** Notes which savepoints can't be rolled back any more without harm to the code that sends this query. */
-  noteQuery(request: ConnectionRequest): void {
+  /**
+   * Notes which savepoints can't be rolled back any more without harm to the code that sends this query.
+   *
+   * @param hasLocks - without locks, a guest may read rows that are then rolled back, as it may on the bare client
+   */
+  noteQuery(request: ConnectionRequest, hasLocks: boolean): void {
     if (this.top === this.root) return;
     if (request.purpose === 'write') this.top.noteWrite(request.level.living, request.statement ?? '');
-    else this.noteRead(request);
+    else if (hasLocks) this.noteRead(request);
+    else if (request.level.living !== this.top)
+      this.top.noteRead(request.level.living, request.statement ?? '');
   }
 
   /** Whether a write goes to a table in which code that goes on has read what a query runner has rolled back since. */
@@ -206,7 +218,7 @@ export class ConnectionQueue {
     return this.savepoints.filter((level) => !isOwn(level) && level.showsWritesTo(statement));
   }
 
-  private isInsideSlot({ purpose, frame }: ConnectionRequest): boolean {
+  isInsideSlot({ purpose, frame }: ConnectionRequest): boolean {
     return (
       purpose !== 'first' && nodesOf(frame).some((node) => node instanceof Slot && this.running.has(node))
     );
@@ -275,7 +287,7 @@ export class ConnectionQueue {
     const { isManual, hasGuests } = this.top;
     if (purpose === 'release' || (typeof statement === 'string' && isSavepointStatement(statement)))
       return Infinity;
-    if (purpose === 'read' && this.seenBy(request).length === 0) return 0;
+    if (purpose === 'read' && request.mayWrite !== true && this.seenBy(request).length === 0) return 0;
     if (purpose === 'manual begin' || !(isManual || isQuery(purpose))) return SAVEPOINT_PATIENCE_MS;
     if (hasGuests) return 0;
     return isManual ? MANUAL_PATIENCE_MS : QUERY_PATIENCE_MS;

@@ -4,9 +4,9 @@ import { currentFrame, runAt, type Frame } from '../core/tree/frames.js';
 import { hasCode } from '../sql/failures.js';
 import { IN_FAILED_TRANSACTION } from '../sql/postgres/postgres.js';
 import { levelOf, runCarried } from './carriers.js';
-import type { Level } from './level.js';
+import type { Level, SavepointMaker } from './level.js';
 import { textOf, type GatedLink, type QueueingGate } from './query-gate.js';
-import { savepointByClient, type SavepointMaker } from './savepoint.js';
+import { savepointByClient } from './savepoint.js';
 
 /** A client's object for a transaction or savepoint. Only the client's own file knows more of it. */
 export type Handle = object;
@@ -47,37 +47,53 @@ export function newestHandleOf({ transaction, rootHandle }: HandleLink): Handle 
   return levelWithHandle(transaction.newestLevel)?.handle ?? rootHandle;
 }
 
-/** Makes a savepoint by the client's own nested transaction, on the newest handle. */
-export function savepointOn(
-  link: HandleLink,
-  begin: NestedTransaction<Handle, unknown>['begin'],
+/** Makes a savepoint by the client's own nested transaction. */
+export function savepointOf(
+  { transaction }: HandleLink,
+  begin: (level: Level, callback: (inner: Handle) => Promise<unknown>) => PromiseLike<unknown>,
 ): SavepointMaker {
   return (level) => {
     const nest = (callback: () => Promise<unknown>): PromiseLike<unknown> =>
-      begin(newestHandleOf(link), (inner) => {
+      begin(level, (inner) => {
         level.handle ??= inner;
         return callback();
       });
+    // The level is then undone, and its caller gets what the client has answered.
     const noteEarlyEnd = (): void => {
-      level.flaw ??= link.transaction.misuse(
-        'a nested transaction was ended by hand. Let its method return or throw',
-      );
+      level.flaw ??= transaction.misuse('a nested transaction was ended by hand');
     };
     return savepointByClient((callback) => runAsOwn(() => nest(callback), level), noteEarlyEnd);
   };
 }
 
-/** Per handle: ends when its manual savepoint does, if that was begun without a lock. */
-const openManuals = new WeakMap<Handle, Promise<unknown>>();
+/**
+ * The nested transactions of one handle. Knex runs them in the order in which it is asked, and one that waits there must not have the
+ * connection. A manual one without a lock has no level, so the queue can't order it.
+ */
+interface Siblings {
+  /** Settles when all that were asked for have ended. */
+  ended: Promise<unknown> | undefined;
+  /** Number of manual ones without a level that are open or wait. */
+  manuals: number;
+}
+
+const siblingsOf = new WeakMap<Handle, Siblings>();
+
+/** Whether a handle has a manual savepoint that the queue doesn't know of. */
+export function hasUnnotedSavepoint(tx: Handle): boolean {
+  return (siblingsOf.get(tx)?.manuals ?? 0) > 0;
+}
 
 /**
  * The gate of one handle. That of a savepoint puts its queries there, from whichever callback they come. That of the transaction goes
  * by the async context.
  */
 export class HandleGate implements QueryGate<Handle> {
+  /** @param isUnnoted - whether the handle is that of a savepoint without a level. Only the client knows when that has ended. */
   constructor(
     private readonly link: HandleLink,
     private readonly savepoint?: Level,
+    private readonly isUnnoted = false,
   ) {}
 
   query<T>(
@@ -94,7 +110,7 @@ export class HandleGate implements QueryGate<Handle> {
     if (own !== undefined || this.isClientsEnd(statement)) return inside(textOf(statement));
     const { level } = this;
     const send = (sql: string): Promise<T> =>
-      inside(sql, transaction.isUnderLock ? newestHandleOf(link) : undefined);
+      inside(sql, transaction.isUnderLock && !this.isUnnoted ? newestHandleOf(link) : undefined);
     const late = (readOnly?: Handle): Promise<T> =>
       this.leavesToClient(level) ? inside(textOf(statement)) : outside(readOnly);
     return this.run(() => link.gate.query(statement, send, late, level));
@@ -117,32 +133,37 @@ export class HandleGate implements QueryGate<Handle> {
   }
 
   nested<T>(nested: NestedTransaction<Handle, T>): Promise<T> {
-    const { link } = this;
-    const { transaction } = link;
-    const { tx, begin, work, outside, isManual = false } = nested;
     const ofAdapter = ownFrame()?.savepoint;
     if (ofAdapter !== undefined) return this.nestedOfAdapter(nested, ofAdapter);
-    const byClient = async (): Promise<T> => (await begin(tx, (inner) => work(inner, this))) as T;
-    // Knex makes it wait for that savepoint. Meanwhile, it must not have the connection.
-    const manual = openManuals.get(tx);
-    if (manual !== undefined) return manual.then(() => this.nested(nested));
-    if (isManual && !transaction.hasLocks && transaction.isOpen)
-      return this.manualWithoutLock(tx, byClient());
-    const { level: around } = this;
-    return this.run(() =>
-      transaction.inSavepoint(
-        (level) => work(level.handle ?? tx, new HandleGate(link, level)),
-        () => (this.leavesToClient(around) ? byClient() : outside()),
-        { isManual, make: this.makerOf(nested) },
-      ),
-    );
+    // Without a lock, a manual savepoint is the client's own: it takes in all that the transaction sends meanwhile.
+    const isUnnoted = nested.isManual === true && !this.link.transaction.hasLocks;
+    const start = (): Promise<T> =>
+      isUnnoted && this.link.transaction.isOpen ? this.byClient(nested) : this.inLevel(nested);
+    const siblings = siblingsOf.get(nested.tx) ?? { ended: undefined, manuals: 0 };
+    siblingsOf.set(nested.tx, siblings);
+    siblings.manuals += Number(isUnnoted);
+    const running = (siblings.manuals > 0 ? siblings.ended?.then(start) : undefined) ?? start();
+    const ended = Promise.allSettled([running]).then(() => (siblings.manuals -= Number(isUnnoted)));
+    siblings.ended = Promise.all([siblings.ended, ended]).then(() => undefined);
+    // Its caller goes on after the count is right.
+    return ended.then(() => running);
   }
 
-  /** Without a lock, a manual savepoint is the client's own: it takes in all that the transaction sends meanwhile. */
-  private manualWithoutLock<T>(tx: Handle, running: Promise<T>): Promise<T> {
-    const forget = (): boolean => openManuals.delete(tx);
-    openManuals.set(tx, running.then(forget, forget));
-    return running;
+  private async byClient<T>({ tx, begin, work }: NestedTransaction<Handle, T>): Promise<T> {
+    return (await begin(tx, (inner) => work(inner, new HandleGate(this.link, this.savepoint, true)))) as T;
+  }
+
+  private inLevel<T>(nested: NestedTransaction<Handle, T>): Promise<T> {
+    const { link, level: around } = this;
+    const { tx, begin, work, outside, isManual } = nested;
+    const make = savepointOf(link, (level, callback) => begin(this.outerHandle(tx, level), callback));
+    return this.run(() =>
+      link.transaction.inSavepoint(
+        (level) => work(level.handle ?? tx, new HandleGate(link, level)),
+        () => (this.leavesToClient(around) ? this.byClient(nested) : outside()),
+        { isManual, make },
+      ),
+    );
   }
 
   /** The adapter of `@nestjs-cls/transactional` asks the client for the savepoint of a level that has begun already. */
@@ -152,11 +173,6 @@ export class HandleGate implements QueryGate<Handle> {
       return nested.work(inner, new HandleGate(this.link, level));
     };
     return (await nested.begin(this.outerHandle(nested.tx, level), withLevel)) as T;
-  }
-
-  private makerOf({ tx, begin }: NestedTransaction<Handle, unknown>): SavepointMaker {
-    return (level) =>
-      savepointOn(this.link, (_newest, callback) => begin(this.outerHandle(tx, level), callback))(level);
   }
 
   /** The handle on which a savepoint is begun. Clients name their savepoints by depth, so it must be the newest, whichever was asked. */
@@ -188,11 +204,12 @@ export class HandleGate implements QueryGate<Handle> {
 
   /**
    * A statement of a savepoint has failed, so the savepoint may be gone, and its writes can't be undone any more. Exceptions: PostgreSQL
-   * only awaits a rollback, or the client has ended the savepoint already.
+   * only awaits a rollback, or the client has ended the savepoint already. Without a lock, the client decides.
    */
   private failSavepoint({ flaw }: Level, error: unknown): never {
-    if (flaw === undefined && !hasCode(error, IN_FAILED_TRANSACTION))
-      this.link.transaction.fail(error as Error);
+    const { transaction } = this.link;
+    if (transaction.isUnderLock && flaw === undefined && !hasCode(error, IN_FAILED_TRANSACTION))
+      transaction.fail(error as Error);
     throw error;
   }
 }

@@ -5,6 +5,9 @@ import { mayCallAny } from '../sql/functions.js';
 import { mayReadFrom, tablesWrittenBy } from './effects.js';
 import type { Savepoint } from './savepoint.js';
 
+/** Begins the savepoint of a level. Its caller has the connection. */
+export type SavepointMaker = (level: Level) => Promise<Savepoint>;
+
 /**
  * A transaction, or a savepoint in it. Its `parent` is the level whose code began it. Its `host` is the level that had the
  * connection then, and so the one around it in the database. They differ for a guest: see `ConnectionQueue`.
@@ -20,7 +23,7 @@ export class Level implements TreeNode {
   savepoint: Savepoint | undefined;
   /** The `tx` that the client has made for this savepoint, before it is routed. */
   handle: object | undefined;
-  /** The place of the savepoint's own work. A query through its handle runs there, if it comes from outside the transaction. */
+  /** The place of the savepoint's own work. A query through its handle runs there, if it comes from an async context without the transaction. */
   frame: Frame | undefined;
   /** Resolves to whether it was released or committed. */
   readonly ended = new Latch<boolean>();
@@ -29,6 +32,8 @@ export class Level implements TreeNode {
   isForgotten = false;
   /** Whether this savepoint was undone from further out, while its work goes on. */
   isOrphan = false;
+  /** Whether its code has waited for the savepoint of other code. */
+  wasDelayed = false;
   /** Why it must not be released or committed, even if its code catches the error. */
   flaw: Error | undefined;
   /** Whether a query has entered it as a guest. Later ones needn't wait. */
@@ -62,8 +67,9 @@ export class Level implements TreeNode {
     return this.state === 'undone' || this.parent?.isUndone === true;
   }
 
-  get isInOrphan(): boolean {
-    return this.isOrphan || this.parent?.isInOrphan === true;
+  /** Whether its work may go on after a rollback without knowing of it, or only because the library has delayed it. */
+  get isCutOff(): boolean {
+    return this.isOrphan || (this.wasDelayed && this.isUndone) || this.parent?.isCutOff === true;
   }
 
   /** The level in which the queries of its code run now: itself while it is open, else the nearest open parent. */

@@ -1,5 +1,5 @@
 import type { SqlFamily } from '../sql/statements.js';
-import type { SavepointMaker } from './savepoint.js';
+import type { SavepointMaker } from './level.js';
 import type { TransactionSource } from './transaction-source.js';
 
 /** Connects one `Transaction` to the data layer that has its connection. */

@@ -38,6 +38,9 @@ export interface GatedLink<Handle> extends Link {
  * 4. The link sends it, and watches the answer.
  */
 export class QueueingGate<Handle> {
+  /** The last search for a locking clause. Two at once would share one prepared statement. */
+  private searching: Promise<unknown> | undefined;
+
   constructor(private readonly link: GatedLink<Handle>) {}
 
   /**
@@ -94,7 +97,7 @@ export class QueueingGate<Handle> {
         return link.watch(statement, () => send(accepted));
       });
     } catch (error) {
-      return Promise.reject(error as Error);
+      return Promise.reject(error);
     }
   }
 
@@ -112,7 +115,11 @@ export class QueueingGate<Handle> {
   }
 
   private accepted(sql: string): Promise<string | undefined> {
-    return withAcceptedLocks(sql, (question) => this.link.send(question));
+    const search = (): Promise<string | undefined> =>
+      withAcceptedLocks(sql, (question) => this.link.send(question));
+    const found = this.searching?.then(search, search) ?? search();
+    this.searching = found;
+    return found;
   }
 
   /**

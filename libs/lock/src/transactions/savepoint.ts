@@ -1,11 +1,10 @@
 /** How a savepoint is made and ended: by statements of the library, or by the client's own nested transaction. */
 import { AsyncResource } from 'node:async_hooks';
 import { currentFrame, runAt } from '../core/tree/frames.js';
-import type { Level } from './level.js';
 
 /** An open savepoint. The caller of `release` and `rollBack` has the connection. */
 export interface Savepoint {
-  /** Whether the client ends it. A failed release has rolled it back then, and it must be rolled back before the one around it. */
+  /** Whether the client ends it. Then it counts as rolled back after a failed release, and is rolled back before the one around it. */
   readonly isOfClient: boolean;
   /** Runs the work of the savepoint. */
   enter<T>(work: () => T): T;
@@ -14,9 +13,6 @@ export interface Savepoint {
   /** What its caller gets, after its work has failed with this error. */
   answer(error: unknown): Promise<unknown>;
 }
-
-/** Begins the savepoint of a level. Its caller has the connection. */
-export type SavepointMaker = (level: Level) => Promise<Savepoint>;
 
 /** @param staysAfterRollback - whether a rollback leaves it unreleased, as TypeORM's does */
 export async function savepointBySql(
@@ -34,7 +30,7 @@ export async function savepointBySql(
       await send(`ROLLBACK TO SAVEPOINT ${name}`);
       if (!staysAfterRollback) await release();
     },
-    answer: (error) => Promise.reject(error as Error),
+    answer: (error) => Promise.reject(error),
   };
 }
 
@@ -69,11 +65,11 @@ export function savepointByClient(
           rollBack(error) {
             isEnding = true;
             rollback = { error };
-            reject(error as Error);
+            reject(error);
             return outcome.catch(() => undefined);
           },
           answer: (error) =>
-            rollback !== undefined && rollback.error === error ? outcome : Promise.reject(error as Error),
+            rollback !== undefined && rollback.error === error ? outcome : Promise.reject(error),
         });
       });
     const outcome = Promise.resolve(nest(callback));

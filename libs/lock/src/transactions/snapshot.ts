@@ -7,7 +7,6 @@ import type { LockTable } from '../sql/lock-table.js';
 import { quote } from '../sql/mysql-family/mysql-family.js';
 import { rowsOf } from '../sql/rows.js';
 import type { StatementResult } from '../sql/script.js';
-import { currentFrame, nodesOf } from '../core/tree/frames.js';
 import type { Transaction } from './transaction.js';
 import { callsAround, type HoldingCall } from '../core/calls/calls-around.js';
 import { mayReadFrom } from './effects.js';
@@ -41,8 +40,8 @@ export class Snapshot {
   /** Those of them whose fence says so. */
   private overtakenKeys: Set<string> | undefined;
   private closedViews: readonly string[] = [];
-  /** The calls and transactions around the begin. */
-  private readonly around = nodesOf(currentFrame());
+  /** The calls around the begin. */
+  private readonly around = callsAround();
 
   /** @param showsSql - whether the client sends the text that {@link admit} returns */
   constructor(

@@ -6,6 +6,8 @@ import { PoolWatch } from './pool-watch.js';
 export class TransactionSource {
   /** The views that a locking read can't get current rows from. Undefined until `Snapshot` has asked the database. */
   closedViews: readonly string[] | undefined;
+  /** The functions that may write. Undefined until the database was asked. */
+  functions: readonly string[] | undefined;
   readonly pool = new PoolWatch();
   /** Warnings name methods, never keys, so there are few. */
   private readonly warnings = new Set<string>();

@@ -3,7 +3,8 @@
  *
  * - A `Transaction` waits for the work that has begun in it, and decides what becomes of later work (this file).
  * - A **level** is a transaction or one of its savepoints (`level.ts`). The newest has the connection (`connection-queue.ts`).
- * - A **savepoint** is made as its client makes it (`savepoint.ts`). A **handle** is the client's object for a level: a `tx` or a manager.
+ * - A **savepoint** is made as its client makes it (`savepoint.ts`, `savepoint-stack.ts`).
+ * - A **handle** is the client's object for a level: a `tx` or a manager.
  * - A **link** connects a transaction to the data layer that has its connection (`link.ts`). Its **source** is the data source or
  *   transaction host that it was begun on (`transaction-source.ts`).
  * - Each query of the application passes the **gate** of its transaction (`query-gate.ts`).
@@ -12,10 +13,9 @@
  */
 import { setMaxListeners } from 'node:events';
 import { setImmediate } from 'node:timers/promises';
-import { Logger } from '@nestjs/common';
 import { LockConfigurationError, LockLostError, LockNotOwnedError } from '../contracts/lock-error.js';
 import type { Statement } from '../contracts/database-client.js';
-import { askFunctions, mayCall } from '../sql/functions.js';
+import { mayCall, mayCallAny } from '../sql/functions.js';
 import { ConnectionQueue, isQuery, Slot, type ConnectionRequest } from './connection-queue.js';
 import {
   currentFrame,
@@ -32,9 +32,9 @@ import { isHoldingCall, type HoldingCall } from '../core/calls/calls-around.js';
 import type { Hold } from '../core/tree/hold.js';
 import type { Outcome, ScopeFrame, TransactionScope } from '../core/tree/transaction-scope.js';
 import { onlyReads } from './effects.js';
-import { Level } from './level.js';
+import type { Level, SavepointMaker } from './level.js';
 import type { Link } from './link.js';
-import { savepointBySql, type SavepointMaker } from './savepoint.js';
+import { SavepointStack } from './savepoint-stack.js';
 import type { TransactionSource } from './transaction-source.js';
 import { Latch } from '../core/tree/waits.js';
 
@@ -94,8 +94,13 @@ export function isLevelFrame(frame: Frame): frame is LevelFrame {
  *     open ── settle, seal ──► ending ──► committed: later work begins afresh
  *       └─────── fail ───────────┴──────► undone: later reads run outside and read-only, later writes are refused
  *
- * Those rules for late work begin with its first lock: see {@link hasRules}. Until then, it only makes other work and the commit
- * wait for an open savepoint.
+ * Three questions differ in how near a lock is:
+ *
+ * - {@link hasLocks}: a call inside it has wanted one.
+ * - {@link isUnderLock}: that, or it was begun inside one. Its queries then run one at a time.
+ * - {@link hasRules}: that, or the running code holds one. Only then do those rules for late work hold.
+ *
+ * Without any lock, it only makes other work and the commit wait for an open savepoint.
  */
 export class Transaction implements TransactionScope {
   private readonly queue: ConnectionQueue;
@@ -122,7 +127,8 @@ export class Transaction implements TransactionScope {
   /** Whether no work has begun since {@link settle} last found none. */
   private isSettled = false;
   private settlingSince: number | undefined;
-  private savepointCount = 0;
+  private savepointStack: SavepointStack | undefined;
+  private askingFunctions: Promise<readonly string[]> | undefined;
   /** Whether it has a level that `isOrphan`. */
   private hasOrphans = false;
   private ending: Promise<void> | undefined;
@@ -138,6 +144,10 @@ export class Transaction implements TransactionScope {
       () => this.fail(this.misuse('its nested transactions waited for each other. End the newest one first')),
     );
     this.root = this.queue.root;
+  }
+
+  private get stack(): SavepointStack {
+    return (this.savepointStack ??= new SavepointStack(this, this.queue));
   }
 
   get begunBy(): Link['begunBy'] {
@@ -156,14 +166,13 @@ export class Transaction implements TransactionScope {
 
   /**
    * Whether the rules for late work hold for the running code in a level. Without a lock, its late work is left to the client.
-   * Exception: the library has failed the transaction, or that level's work doesn't know of its rollback. The rest of that work would
-   * be stored by itself.
+   * Exception: the library has failed the transaction, or the level `isCutOff`. The rest of its work would be stored by itself.
    */
   hasRules(level = this.level): boolean {
     return (
       this.isUnderLock ||
       this.failure !== undefined ||
-      level.isInOrphan ||
+      level.isCutOff ||
       holderAround(currentFrame()) !== undefined
     );
   }
@@ -264,7 +273,7 @@ export class Transaction implements TransactionScope {
     const noted = (slot: Slot): Promise<T> => {
       if (slot.isFlushed) return inside(slot);
       if (typeof statement === 'string' && this.refusesWrites(level))
-        return this.withoutWrites(() => inside(slot));
+        return this.stack.withoutWrites(() => inside(slot));
       if (purpose === 'write' && this.queue.hasReadUndone(statement)) {
         this.fail(
           this.misuse(
@@ -274,25 +283,23 @@ export class Transaction implements TransactionScope {
         );
         throw this.refusal();
       }
-      if (purpose === 'write' || this.hasLocks) this.queue.noteQuery(request);
+      this.queue.noteQuery(request, this.hasLocks);
       return inside(slot);
     };
+    const isGuest = purpose === 'read' && this.isOpen && level.living !== this.queue.top;
+    if (isGuest && typeof statement === 'string' && mayCallAny(statement)) this.doubtRead(request, statement);
     return this.serve(request, noted, late);
   }
 
-  /**
-   * Runs a late read of a savepoint that was rolled back. It may write through a function, so it gets a savepoint that is rolled back
-   * too. Only PostgreSQL can also make that read-only.
-   */
-  private async withoutWrites<T>(read: () => Promise<T>): Promise<T> {
-    const level = await this.open(this.queue.top, false);
-    try {
-      if (this.link.family === 'postgres') await this.link.send?.('SET TRANSACTION READ ONLY');
-      return await read();
-    } finally {
-      level.state = 'undone';
-      await this.rollBack(level, this.refusal());
-    }
+  /** A read that waits for the savepoint of other code waits like a write, unless the database knows none of its functions. */
+  private doubtRead(request: ConnectionRequest, sql: string): void {
+    const known = this.link.source?.functions;
+    request.mayWrite = known === undefined || mayCall(sql, known);
+    if (known !== undefined) return;
+    this.askingFunctions ??= this.sendFirst(() => this.stack.askFunctions());
+    this.askingFunctions
+      .then((functions) => (request.mayWrite = mayCall(sql, functions)))
+      .catch(() => undefined);
   }
 
   /**
@@ -304,12 +311,15 @@ export class Transaction implements TransactionScope {
     const { level } = this;
     if (level.isUndone) throw this.refusal();
     this.waitForRunningCalls(true);
-    this.queue.noteQuery({
-      purpose: 'write',
-      level,
-      frame: undefined,
-      statement: { reads: [], writes: 'unknown' },
-    });
+    this.queue.noteQuery(
+      {
+        purpose: 'write',
+        level,
+        frame: undefined,
+        statement: { reads: [], writes: 'unknown' },
+      },
+      true,
+    );
   }
 
   /** Sends statements of the library, such as those that take a lock, like a query of the running code. */
@@ -335,16 +345,21 @@ export class Transaction implements TransactionScope {
     late: () => Promise<T>,
   ): Promise<T> {
     const { purpose, level, frame } = request;
-    // Without a lock, the client would run these after the rollback too. A savepoint that the queue has delayed belongs before it.
+    // Without a lock, the client runs queries and new savepoints after a rollback too. Decided before the wait, because a savepoint
+    // that was asked for before the rollback belongs to the work that has failed.
     const mayBeLate = isQuery(purpose) || (level.isUndone && purpose !== 'release');
     const isRefused = (): boolean =>
       purpose !== 'read' && purpose !== 'undo' && (mayBeLate ? this.refusesWrites(level) : level.isUndone);
-    if (this.isOpen && !isRefused()) {
+    // The commit waits for a running query, and that may await one of its own, as an extension of Prisma does.
+    const isLive = (): boolean =>
+      (this.isOpen || (this.isEnding && isQuery(purpose) && this.queue.isInsideSlot(request))) &&
+      !isRefused();
+    if (isLive()) {
       if (purpose !== 'first') this.waitForRunningCalls(purpose === 'write');
       const entering = this.queue.enter(request);
       const slot = entering instanceof Slot ? entering : await entering;
       try {
-        if (slot !== undefined && (slot.isFlushed || (this.isOpen && !isRefused()))) {
+        if (slot !== undefined && (slot.isFlushed || isLive())) {
           return await runAt({ outer: frame, node: slot }, () => inside(slot));
         }
       } finally {
@@ -393,30 +408,9 @@ export class Transaction implements TransactionScope {
     };
     return this.serve<Level | undefined>(
       request,
-      () => this.open(level.living, isManual, make),
+      () => this.stack.begin(level.living, isManual, make),
       () => Promise.resolve(undefined),
     );
-  }
-
-  /** Begins a savepoint at once. Its caller has the connection. */
-  private async open(parent: Level, isManual: boolean, make = this.nextSavepoint()): Promise<Level> {
-    const level = new Level(parent, this.queue.top, isManual);
-    level.call = holderAround(currentFrame());
-    this.queue.top = level;
-    try {
-      level.savepoint = await make(level);
-    } catch (error) {
-      this.pop(level);
-      throw error;
-    }
-    return level;
-  }
-
-  private nextSavepoint(): SavepointMaker {
-    const { link } = this;
-    const bySql: SavepointMaker = () =>
-      savepointBySql((sql) => link.send?.(sql), `lock_level_${(this.savepointCount += 1)}`);
-    return link.nextSavepoint?.() ?? bySql;
   }
 
   /** Releases a savepoint, after the queries and savepoints that have begun in it. */
@@ -426,24 +420,10 @@ export class Transaction implements TransactionScope {
     const release = async (): Promise<void> => {
       if (level.flaw !== undefined) throw level.flaw;
       if (level.savepoint?.isOfClient === true && this.isUnderLock) await this.link.checkSavepoint?.();
-      await this.sendRelease(level, result);
-      level.keep();
-      this.pop(level);
+      await this.stack.release(level, result);
     };
     const request: ConnectionRequest = { purpose: 'release', level, frame: currentFrame() };
     await this.serve(request, release, () => Promise.reject(this.refusal()));
-  }
-
-  private async sendRelease(level: Level, result?: unknown): Promise<void> {
-    try {
-      await level.savepoint?.release(result);
-    } catch (error) {
-      if (level.savepoint?.isOfClient === true) {
-        level.state = 'undone';
-        await this.rollBack(level, error);
-      }
-      throw error;
-    }
   }
 
   /**
@@ -452,17 +432,12 @@ export class Transaction implements TransactionScope {
    */
   async restart(level: Level): Promise<void> {
     if (level.host === undefined || !level.mayHaveWrites) return;
-    const restart = async (): Promise<void> => {
-      await this.sendRelease(level);
-      level.passOn();
-      level.savepoint = level.handle = undefined;
-      level.savepoint = await this.nextSavepoint()(level).catch((error: unknown) => {
-        this.fail(error as Error);
-        throw error;
-      });
-    };
     const request: ConnectionRequest = { purpose: 'release', level, frame: currentFrame() };
-    await this.serve(request, restart, () => Promise.reject(this.refusal()));
+    await this.serve(
+      request,
+      () => this.stack.restart(level),
+      () => Promise.reject(this.refusal()),
+    );
   }
 
   /** Rolls back a savepoint. Never rejects: if it can't be undone alone, the whole transaction fails. */
@@ -475,48 +450,13 @@ export class Transaction implements TransactionScope {
     const request: ConnectionRequest = { purpose: 'undo', level, frame: currentFrame() };
     await this.serve(
       request,
-      () => this.rollBack(level, error),
+      () => this.stack.rollBack(level, error),
       () => Promise.resolve(),
     );
   }
 
-  /** The same at once. Its caller has the connection. */
-  private async rollBack(level: Level, error: unknown): Promise<void> {
-    const { savepoints } = this.queue;
-    const undone = savepoints.slice(0, savepoints.indexOf(level) + 1);
-    if (undone.length === 0) return;
-    try {
-      if (undone.some((each) => !each.isUndone || each.harmsOthers)) throw this.misuse(UNDID_OTHERS);
-      for (const { savepoint } of undone.slice(0, -1))
-        if (savepoint?.isOfClient === true) await savepoint.rollBack(this.refusal());
-      await level.savepoint?.rollBack(error);
-      for (const each of undone) this.pop(each);
-      if (await this.callsFunction(undone.flatMap((each) => each.doubtfulReads)))
-        throw this.misuse(UNDID_OTHERS);
-      if (this.queue.wasReadBeside(level)) warnOfRead(this.name);
-      this.link.savepointUndone?.();
-    } catch (failure) {
-      this.fail(failure as Error);
-    }
-  }
-
-  /** Whether one of these reads names a function that may write. Its caller has the connection. */
-  private async callsFunction(reads: readonly string[]): Promise<boolean> {
-    const { link } = this;
-    if (reads.length === 0 || link.family === undefined) return false;
-    const functions = await askFunctions(link.family, async (sql) => link.send?.(sql));
-    return reads.some((sql) => mayCall(sql, functions));
-  }
-
   private makeOrphans(levels: readonly Level[]): void {
     for (const level of levels) level.isOrphan = this.hasOrphans = true;
-  }
-
-  private pop(level: Level): void {
-    this.queue.top = level.host ?? level;
-    this.link.savepointEnded?.();
-    this.queue.regroup();
-    level.ended.set(level.state === 'kept');
   }
 
   /** Runs work in a savepoint, or `afresh` if the transaction has ended first. */
@@ -749,7 +689,8 @@ export class Transaction implements TransactionScope {
     this.state = state;
     this.root.state = state === 'committed' ? 'kept' : 'undone';
     if (this.queue.top !== this.root) this.makeOrphans(this.queue.savepoints);
-    this.root.isForgotten = !this.hasLocks && !this.hasOrphans;
+    this.root.isForgotten =
+      !this.hasLocks && !this.hasOrphans && !(state === 'undone' && this.queue.hasDelayed);
     this.queue.dismiss();
     this.decision.set();
     this.wake();
@@ -777,7 +718,8 @@ export class Transaction implements TransactionScope {
     return new LockConfigurationError(`The ${this.name} could not be committed: ${reason}.`, { key });
   }
 
-  private get name(): string {
+  /** For messages. */
+  get name(): string {
     return this.hasLocks ? `transaction of the lock on "${this.firstKey}"` : 'transaction';
   }
 
@@ -803,20 +745,9 @@ function isLevel(node: TreeNode): node is Level {
   return node.kind === 'transaction';
 }
 
-const UNDID_OTHERS =
-  'a nested transaction was rolled back, and with it the work of code that ran beside it. Await the nested transaction first, or ' +
-  'send that work through its manager';
-
 const RUNNER_ROLLED_BACK =
   'a query runner was open meanwhile and then rolled back. Use dataSource.transaction(…) in place of startTransaction(), which ' +
   'tells its work from that beside it.';
-
-function warnOfRead(transaction: string): void {
-  new Logger('DistributedLock').warn(
-    `In the ${transaction}, a query runner has rolled back changes that a read beside it may have seen. Use ` +
-      "dataSource.transaction(…) in place of startTransaction(), or read through the runner's manager.",
-  );
-}
 
 /** How long a commit waits for nested calls and savepoints, unless the `ttl` is longer. */
 const MAX_SETTLE_MS = 10_000;

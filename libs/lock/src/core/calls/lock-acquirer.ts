@@ -1,6 +1,11 @@
 import { Logger } from '@nestjs/common';
 import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
-import { LockBusyError, LockConfigurationError, LockError, withAdvice } from '../../contracts/lock-error.js';
+import {
+  LockBusyError,
+  LockConfigurationError,
+  LockError,
+  replaceAdvice,
+} from '../../contracts/lock-error.js';
 import { eventOf, type LockEvents, type LockInstrumentation } from '../../contracts/lock-events.js';
 import { resourceOf } from '../../contracts/lock-key.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
@@ -19,7 +24,7 @@ import { LockedCall } from './locked-call.js';
 import { RunningCalls } from './running-calls.js';
 import { ShutDown } from './shut-down.js';
 import { SlowWaits } from './slow-waits.js';
-import { adviceOnPool, transactionsAround } from './wait-advice.js';
+import { adviceOnManual, adviceOnPool, transactionsAround } from './wait-advice.js';
 
 /** What a {@link LockAcquirer} works with. */
 export interface LockAcquirerParts {
@@ -38,7 +43,7 @@ export interface LockAcquirerParts {
 export class LockAcquirer {
   private readonly logger = new Logger('DistributedLock');
   readonly calls = new RunningCalls();
-  private readonly slowWaits = new SlowWaits(this.calls);
+  private readonly slowWaits = new SlowWaits(this.calls.waiting, this.calls.holding);
   private readonly warned = new Set<string>();
   readonly shutDown: ShutDown;
 
@@ -182,6 +187,11 @@ export class LockAcquirer {
       report.taken(hold);
       return hold;
     } catch (error) {
+      if (error instanceof LockBusyError && facts.request.waitTime > 0)
+        replaceAdvice(
+          error,
+          adviceOnPool(locked.outer, report.running.startedAt) ?? adviceOnManual(facts.strategy, key.key),
+        );
       report.refused(withTypedKey(error, key), locked.options.whenUnavailable === 'run');
       throw error;
     }
@@ -240,18 +250,11 @@ export class LockAcquirer {
       },
       askStore: async () => {
         const left = Math.max(0, waitTime - Math.floor(performance.now() - askedAt));
-        const { outer } = locked;
-        for (const transaction of transactionsAround(outer)) transaction.noteWait();
-        try {
-          return grantedOf(
-            facts,
-            await this.askStore({ ...facts, request: { ...request, waitTime: left } }, report),
-          );
-        } catch (error) {
-          throw error instanceof LockBusyError && left > 0
-            ? withAdvice(error, adviceOnPool(outer, askedAt))
-            : error;
-        }
+        for (const transaction of transactionsAround(locked.outer)) transaction.noteWait();
+        return grantedOf(
+          facts,
+          await this.askStore({ ...facts, request: { ...request, waitTime: left } }, report),
+        );
       },
     });
   }

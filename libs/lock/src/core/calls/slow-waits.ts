@@ -1,6 +1,6 @@
 import { Logger } from '@nestjs/common';
 import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
-import type { RunningCall, RunningCalls } from './running-calls.js';
+import type { CallList, RunningCall } from './running-calls.js';
 import { adviceOnPool } from './wait-advice.js';
 
 /** Calls with a shorter `waitTime` are not watched (milliseconds). */
@@ -24,7 +24,10 @@ export class SlowWaits {
   /** One timer for all waits: a timer per wait would cost every call more than all other work here. */
   private timer: NodeJS.Timeout | undefined;
 
-  constructor(private readonly calls: RunningCalls) {}
+  constructor(
+    private readonly waiting: CallList,
+    private readonly holding?: CallList,
+  ) {}
 
   /** Starts the timer that checks the waiting calls, unless it runs already. */
   watch({ facts: { request } }: RunningCall): void {
@@ -35,7 +38,7 @@ export class SlowWaits {
   private look(): void {
     const now = performance.now();
     let isNeeded = false;
-    this.calls.waiting.forEach((call) => {
+    this.waiting.forEach((call) => {
       const { request } = call.facts;
       if (call.isLogged || !isWorthWatching(request)) return;
       isNeeded = true;
@@ -44,7 +47,7 @@ export class SlowWaits {
       call.isLogged = true;
       void this.warn(call, waited);
     });
-    this.calls.holding.forEach((call) => {
+    this.holding?.forEach((call) => {
       const { request } = call.facts;
       const stalledFor = (call.hold?.transaction ?? call.hold?.lender?.transaction)?.stalledFor;
       if (call.isStallLogged || stalledFor === undefined || !isWorthWatching(request)) return;

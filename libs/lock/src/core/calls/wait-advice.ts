@@ -1,6 +1,7 @@
-/** Finds the cause of a long wait that lies with the waiters themselves: they keep the connections that the holder needs. */
+/** Finds the causes of a long wait that lie in this process, and for which a longer `waitTime` is no remedy. */
+import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import type { Frame } from '../tree/frames.js';
-import { marksAround } from '../tree/manual-transactions.js';
+import { isKeptByManual, marksAround } from '../tree/manual-transactions.js';
 import { scopeAround, type TransactionScope } from '../tree/transaction-scope.js';
 
 /** The transactions whose connections a call keeps while it waits at a frame. */
@@ -15,4 +16,12 @@ export function adviceOnPool(frame: Frame | undefined, since: number): string | 
   return transactionsAround(frame)
     .map((transaction) => transaction.adviceSince(since))
     .find((advice) => advice !== undefined);
+}
+
+export function adviceOnManual(strategy: LockStrategy, key: string): string | undefined {
+  if (!isKeptByManual(strategy, key)) return undefined;
+  return (
+    'A transaction that this process has begun by hand keeps it until its end. If this call belongs to that transaction, pass its ' +
+    'query runner or manager as an argument of the locked method. Otherwise try again later, or raise waitTime.'
+  );
 }

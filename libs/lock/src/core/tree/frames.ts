@@ -95,7 +95,10 @@ export function runAt<T>(frame: Frame | undefined, work: () => T): T {
   return frames.run(frame, work);
 }
 
-/** Like {@link runAt}, for the rest of the running code. Its caller gets the frame too, unless an `await` lies between them. */
+/**
+ * Like {@link runAt}, for the rest of the running code. Its callers up to the last `await` get the frame too, and so does all that they
+ * start afterwards. On Node 20, so do later events of the same socket or timer.
+ */
 export function enterFrame(frame: Frame): void {
   frames.enterWith(frame);
 }

@@ -2,7 +2,7 @@ import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import type { CallNode, Frame, TreeNode } from './frames.js';
 import { Hold, type Granted, type HoldListener } from './hold.js';
-import { isMark, marksAround, type Mark, type SharedKey } from './manual-transactions.js';
+import { isMark, markOf, marksAround, type Mark, type SharedKey } from './manual-transactions.js';
 import { isScopeFrame, type ScopeFrame, type TransactionScope } from './transaction-scope.js';
 import { busyInTransaction, Turns, type TurnTaker, type TurnWish } from './turns.js';
 
@@ -20,7 +20,7 @@ export interface KeyWish {
   readonly turn: TurnWish;
   /** Whether the call has `whenLost: 'ignore'`. */
   readonly ignoresLoss: boolean;
-  /** The frame of its caller. */
+  /** The frame of its caller, whose marks count. Undefined once a transaction asks for the call. */
   readonly frame: Frame | undefined;
   /** Gets the result of the release, if a transaction keeps the lock beyond the call. */
   readonly lateRelease: HoldListener;
@@ -63,7 +63,9 @@ export async function obtain(
     if (lender !== undefined) return lend(lender, owner, wish);
     if (isScopeFrame(frame) && frame.isEntry && keeps(frame.transaction, wish))
       return keep(frame, wish, owner);
-    if (isMark(frame.node) && shares(frame.node, wish)) return share(frame.node, frame.outer, wish, owner);
+    const { node, outer } = frame;
+    if (isMark(node) && shares(node, wish))
+      return share(node, wish, owner, (shared) => takeShared(shared, outer, wish, owner));
   }
   return new Hold(await wish.askStore(), owner);
 }
@@ -102,13 +104,9 @@ async function keep(frame: ScopeFrame, wish: KeyWish, owner: TreeNode): Promise<
 }
 
 /** Gets the key for a transaction that doesn't have it yet, and lends it to the owner. */
-async function takeFor(
-  { transaction, outer }: ScopeFrame,
-  kept: KeptLock,
-  wish: KeyWish,
-  owner: TreeNode,
-): Promise<Hold> {
-  const hold = await obtain(outer, wish, owner);
+async function takeFor(frame: ScopeFrame, kept: KeptLock, wish: KeyWish, owner: TreeNode): Promise<Hold> {
+  const { transaction } = frame;
+  const hold = await obtainFor(frame, wish, owner);
   const inDatabase = hold.lender === undefined ? hold.granted.lease.transaction : undefined;
   try {
     if (inDatabase === undefined) await hold.takeTurn();
@@ -130,59 +128,56 @@ async function takeFor(
   return lend(hold, owner, wish);
 }
 
-/** Whether a manual transaction may come to keep the wanted lock. A lock that is a transaction has a connection of its own. */
+/** Whether a manual transaction keeps the wanted lock, or may come to. A lock that is a transaction has a connection of its own. */
 function shares(mark: Mark, { frame, limit, strategy, turn }: KeyWish): boolean {
   if (turn.isLent || strategy.locksInTransaction === true || !marksAround(frame).includes(mark)) return false;
-  return limit === undefined || heldBy(mark, strategy, turn.key) !== undefined;
+  return limit === undefined || mark.sharedKey(strategy, turn.key).keeping !== undefined;
 }
 
-/** The hold that a manual transaction has got as an argument of a call, or else the one of the calls under its mark. */
-function heldBy(mark: Mark, strategy: LockStrategy, key: string): Hold | undefined {
-  const hold =
-    keptLocks.get(mark.transaction)?.get(strategy)?.get(key)?.hold ?? mark.sharedKey(strategy, key).hold;
-  return hold?.isEnded === false ? hold : undefined;
-}
-
-/** Gets a key for a call under the mark of a manual transaction. The calls there borrow one hold, which that may come to keep. */
-async function share(mark: Mark, outer: Frame | undefined, wish: KeyWish, owner: TreeNode): Promise<Hold> {
+/** Lends the hold that the calls under a mark share. If they have none, `take` gets the key, while no other of them asks for it. */
+async function share(
+  mark: Mark,
+  wish: KeyWish,
+  owner: TreeNode,
+  take: (shared: SharedKey) => Promise<Hold>,
+): Promise<Hold> {
   const { call, strategy, turn } = wish;
   const shared = mark.sharedKey(strategy, turn.key);
   const asker: TurnTaker = { sharing: undefined, users: () => [call] };
   if (!shared.asking.tryEnter(asker)) await shared.asking.enter(asker, turn, () => []);
   try {
-    const held = heldBy(mark, strategy, turn.key);
-    if (held !== undefined && turn.waitTime === 0 && (held.turns?.wanted ?? 0) > 0)
-      throw busyInTransaction(turn, 0);
-    if (held !== undefined) return lend(held, owner, wish);
-    const hold = await obtain(outer, wish, owner);
-    try {
-      await hold.takeTurn();
-      hold.listener = wish.lateRelease;
-      Object.assign(shared, { hold, keep: keeperOf(mark, hold, wish) });
-      return lend(hold, owner, wish);
-    } finally {
-      void hold.leave();
-    }
+    const { hold } = shared;
+    if (hold === undefined || hold.isEnded) return await take(shared);
+    if (turn.waitTime === 0 && (hold.turns?.wanted ?? 0) > 0) throw busyInTransaction(turn, 0);
+    return lend(hold, owner, wish);
   } finally {
     shared.asking.leave(asker);
   }
 }
 
-function keeperOf(
-  { transaction }: Mark,
-  hold: Hold,
-  { call, turn, ignoresLoss }: KeyWish,
-): SharedKey['keep'] {
-  let isKept = false;
-  let noting: Promise<void> | undefined;
-  return () => {
-    if (isKept) return noting;
-    isKept = true;
-    transaction.expectLock(call, turn.key);
-    transaction.keepUntilEnd(hold.lendTo(call, undefined, undefined), !ignoresLoss);
-    noting = transaction.noteNewLock(turn.label, turn.key)?.then(() => (noting = undefined));
-    return noting;
-  };
+/** Gets the key for the calls under a mark, and lends it to the owner. */
+async function takeShared(
+  shared: SharedKey,
+  outer: Frame | undefined,
+  wish: KeyWish,
+  owner: TreeNode,
+): Promise<Hold> {
+  const hold = await obtain(outer, wish, owner);
+  try {
+    await hold.takeTurn();
+    hold.listener = wish.lateRelease;
+    Object.assign(shared, { hold, keeping: undefined });
+    return lend(hold, owner, wish);
+  } finally {
+    void hold.leave();
+  }
+}
+
+/** Gets a key from outside a transaction, for that transaction. Only its own mark may lend it. */
+function obtainFor({ transaction, outer }: ScopeFrame, wish: KeyWish, owner: TreeNode): Promise<Hold> {
+  const mark = wish.turn.isLent ? undefined : markOf(transaction);
+  const take = (): Promise<Hold> => obtain(outer, { ...wish, frame: undefined }, owner);
+  return mark === undefined ? take() : share(mark, wish, owner, take);
 }
 
 /** A key that calls inside one transaction have wanted. */

@@ -7,9 +7,15 @@
  *
  * The next call for a kept key must not wait for its own transaction. So the begin leaves a **mark** in the async context of its
  * caller, and calls under that mark take turns at the same hold. Without the mark, no key is kept.
+ *
+ * A mark may also reach code that is no part of the transaction: see `enterFrame`. So it is a hint, and no proof:
+ *
+ * - A call inside another transaction never borrows through a mark.
+ * - A borrower that has not used the transaction is refused the reads that would miss its writes. Its data layer does that.
  */
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
-import { currentFrame, enterFrame, livingFrame, nodesOf, type Frame, type TreeNode } from './frames.js';
+import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { enterFrame, livingFrame, nodesOf, type CallNode, type Frame, type TreeNode } from './frames.js';
 import type { Hold } from './hold.js';
 import type { TransactionScope } from './transaction-scope.js';
 import { Turns } from './turns.js';
@@ -20,12 +26,20 @@ export interface SharedKey {
   readonly asking: Turns;
   /** It ends with its last borrower: a call, or the transaction. */
   hold: Hold | undefined;
-  /** Tells the transaction to keep the hold. Returns a promise until the transaction is ready for the query. */
-  keep: (() => Promise<void> | undefined) | undefined;
+  /** Set once the transaction keeps it. Resolves when the transaction is ready for queries under it. */
+  keeping: Promise<void> | undefined;
 }
+
+/** The marks that have keys, by their transactions. A call that gets such a transaction as an argument may lack the mark. */
+const marksWithKeys = sharedByCopies('marks', () => new WeakMap<TransactionScope, Mark>());
+
+/** The holds that manual transactions keep now. */
+const keptHolds = sharedByCopies('kept-by-hand', () => new Set<Hold>());
 
 export class Mark implements TreeNode {
   readonly kind = 'mark';
+  /** True until the code that made it has paused. */
+  isFresh = true;
   private keys: Map<LockStrategy, Map<string, SharedKey>> | undefined;
 
   /** @param source - the data source of the transaction */
@@ -40,8 +54,9 @@ export class Mark implements TreeNode {
 
   sharedKey(strategy: LockStrategy, key: string): SharedKey {
     const ofStrategy = this.keys?.get(strategy) ?? new Map<string, SharedKey>();
-    const shared = ofStrategy.get(key) ?? { asking: new Turns(), hold: undefined, keep: undefined };
+    const shared = ofStrategy.get(key) ?? { asking: new Turns(), hold: undefined, keeping: undefined };
     (this.keys ??= new Map()).set(strategy, ofStrategy.set(key, shared));
+    marksWithKeys.set(this.transaction, this);
     return shared;
   }
 
@@ -50,36 +65,60 @@ export class Mark implements TreeNode {
     const shared = this.keys?.get(granted.strategy)?.get(granted.key);
     return shared?.hold?.granted === granted ? shared : undefined;
   }
+
+  /**
+   * Makes the transaction keep the hold that a call has borrowed, because that call uses it. Resolves when its query may run.
+   * Undefined if the hold is not one of this mark.
+   */
+  keep(call: CallNode, loan: Hold, failsWithIt: boolean): Promise<void> | undefined {
+    const { transaction } = this;
+    const shared = this.lenderOf(loan);
+    const hold = shared?.hold;
+    if (shared === undefined || hold === undefined) return undefined;
+    const { key } = hold.granted;
+    transaction.expectLock(call, key);
+    // These signals include the `holdAtMost` of the call, which must free the key even if the method hangs.
+    if (failsWithIt) transaction.onEnd(transaction.dependOn(() => loan.signals));
+    if (shared.keeping !== undefined || hold.isLost || !transaction.isOpen)
+      return shared.keeping ?? Promise.resolve();
+    transaction.keepUntilEnd(hold.lendTo(call, undefined, undefined), failsWithIt);
+    keptHolds.add(hold);
+    transaction.onEnd(() => void keptHolds.delete(hold));
+    return (shared.keeping = Promise.resolve(transaction.noteNewLock(call.label, key)));
+  }
 }
 
 export function isMark(node: TreeNode): node is Mark {
   return node.kind === 'mark';
 }
 
+export function markOf(transaction: TransactionScope): Mark | undefined {
+  return marksWithKeys.get(transaction);
+}
+
+export function isKeptByManual(strategy: LockStrategy, key: string): boolean {
+  return [...keptHolds].some(({ granted }) => granted.strategy === strategy && granted.key === key);
+}
+
 /** Marks the rest of the running code, and what it starts, as that of a transaction which it is beginning by hand. */
 export function enterManual(transaction: TransactionScope, source: object): void {
-  enterFrame({ outer: livingFrame(), node: new Mark(transaction, source) });
+  const outer = livingFrame();
+  const mark = new Mark(transaction, source);
+  queueMicrotask(() => (mark.isFresh = false));
+  // A loop that begins thousands of transactions at once would chain their marks.
+  const isSibling =
+    outer !== undefined && isMark(outer.node) && outer.node.isFresh && outer.node.source === source;
+  enterFrame({ outer: isSibling ? outer.outer : outer, node: mark });
 }
 
 /**
- * The marks that count at a frame: per data source, the innermost open one. Code that starts several transactions side by side leaves
- * all earlier marks to each, and those must wait for each other.
+ * The marks that count at a frame: per data source, the innermost open one. Transactions that are begun side by side inherit each
+ * other's marks, and must not share keys.
  */
 export function marksAround(frame: Frame | undefined): readonly Mark[] {
-  const marks = nodesOf(frame).filter((node): node is Mark => isMark(node) && !node.isOver);
-  return marks.filter((mark) => marks.find(({ source }) => source === mark.source) === mark);
-}
-
-/**
- * Makes a transaction keep the holds of a call that uses it. Returns what its query must wait for, or undefined if a hold can't be
- * kept.
- */
-export function keepForManual(
-  transaction: TransactionScope,
-  holds: readonly Hold[],
-): readonly Promise<void>[] | undefined {
-  const mark = marksAround(currentFrame()).find((each) => each.transaction === transaction);
-  const keys = holds.map((hold) => mark?.lenderOf(hold));
-  const waits = keys.flatMap((shared) => shared?.keep?.() ?? []);
-  return keys.includes(undefined) ? undefined : waits;
+  const marks: Mark[] = [];
+  for (const node of nodesOf(frame)) {
+    if (isMark(node) && !node.isOver && !marks.some(({ source }) => source === node.source)) marks.push(node);
+  }
+  return marks;
 }

@@ -26,6 +26,10 @@ export interface TransactionScope extends PendingCommit {
   noteNewLock(label: string, key: string): Promise<void> | undefined;
   /** Takes a hold over, and releases it after its own end. With `failsWithIt`, a loss of the lock rolls it back. */
   keepUntilEnd(hold: Hold, failsWithIt: boolean): void;
+  /** Fails it when one of the signals aborts, until the returned function is called. */
+  dependOn(signals: () => readonly AbortSignal[]): () => void;
+  /** Runs after its commit or rollback. */
+  onEnd(cleanUp: () => void): void;
   /** Makes its commit wait for the nested calls that the running code is inside. */
   waitForRunningCalls(): void;
   /** Rolls it back now, though its work still runs. */

@@ -1,3 +1,4 @@
+import type { EventEmitter } from 'node:events';
 import { withText, type KnownClient, type QueryGate } from '../../contracts/database-client.js';
 
 export const KNEX: KnownClient = {
@@ -27,7 +28,12 @@ type Work = (inner: Knex) => unknown;
 interface Knex {
   readonly client: {
     query: (connection: unknown, query: string | { readonly sql: string }) => Promise<unknown>;
-    stream: (connection: unknown, query: { readonly sql: string }, ...more: unknown[]) => Promise<unknown>;
+    stream: (
+      connection: unknown,
+      query: { readonly sql: string },
+      output: EventEmitter,
+      ...more: unknown[]
+    ) => Promise<unknown>;
     acquireConnection(): Promise<unknown>;
     releaseConnection(connection: unknown): Promise<unknown>;
   };
@@ -75,11 +81,12 @@ function nativesOf(tx: Knex): NonNullable<ReturnType<typeof natives.get>> {
 /** Wraps the client and the `transaction()` of this one transaction or savepoint. */
 function routeKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
   const { client, context } = tx;
+  // Before they are wrapped.
   nativesOf(tx);
   client.query = (connection, query) =>
     gate.query(
       typeof query === 'string' ? query : query.sql,
-      // The handle of a savepoint refuses queries after its release, though the transaction goes on.
+      // Through the newest handle, because that of a released savepoint would refuse work that the transaction still takes.
       (sql, newest = tx) =>
         nativesOf(newest).query(connection, typeof query === 'string' ? sql : withText(query, sql)),
       async ({ client: other } = knex) => {
@@ -88,8 +95,15 @@ function routeKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
       },
     );
   const stream = client.stream.bind(client);
-  client.stream = async (connection, query, ...more) =>
-    stream(connection, withText(query, await gate.admit(query.sql)), ...more);
+  client.stream = (connection, query, output, ...more) =>
+    gate.admit(query.sql).then(
+      (sql) => stream(connection, withText(query, sql), output, ...more),
+      (error: unknown) => {
+        // Knex tells the reader only of errors that come at once.
+        output.emit('error', error);
+        throw error;
+      },
+    );
   const nest = (work: Work, more: unknown[], isManual: boolean): Promise<unknown> => {
     const ended: Promise<unknown> = gate
       .nested({

@@ -7,18 +7,17 @@ import { IN_FAILED_TRANSACTION } from '../../sql/postgres/postgres.js';
 import { rowsOf } from '../../sql/rows.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../../transactions/isolation.js';
-import type { Level } from '../../transactions/level.js';
+import type { Level, SavepointMaker } from '../../transactions/level.js';
 import type { Link } from '../../transactions/link.js';
 import {
   HandleGate,
   newestHandleOf,
   runAsOwn,
-  savepointOn,
+  savepointOf,
   type Handle,
   type HandleLink,
 } from '../../transactions/handle-gate.js';
 import { QueueingGate } from '../../transactions/query-gate.js';
-import type { SavepointMaker } from '../../transactions/savepoint.js';
 import { Snapshot } from '../../transactions/snapshot.js';
 import { levelAround, Transaction } from '../../transactions/transaction.js';
 import { isKnown } from '../clients/clients.js';
@@ -104,7 +103,7 @@ export class HostLink implements HandleLink {
 
   nextSavepoint(): SavepointMaker | undefined {
     const nest = this.isRouted ? this.source.routableClient?.nest : undefined;
-    return nest && savepointOn(this, (tx, callback) => nest(tx as never, callback));
+    return nest && savepointOf(this, (_level, callback) => nest(newestHandleOf(this) as never, callback));
   }
 
   /** Knex would not roll back a savepoint whose release PostgreSQL refuses. */

@@ -1,7 +1,7 @@
 /** What the patched methods of a `TransactionHost` do. `patches.ts` says why. */
 import { isPromise } from 'node:util/types';
 import type { QueryGate } from '../../contracts/database-client.js';
-import { ownFrame, type Handle } from '../../transactions/handle-gate.js';
+import { hasUnnotedSavepoint, ownFrame, runAsOwn, type Handle } from '../../transactions/handle-gate.js';
 import { textOf } from '../../transactions/query-gate.js';
 import { currentLinkOf, HostLink, isHostLink } from './host-link.js';
 import type { HostRecord } from './host-record.js';
@@ -115,10 +115,14 @@ export function runWithTransaction<T>(
   if (isJoining || !record.isFenced) return natively();
   const work = request.findLast((each) => typeof each === 'function') as () => Promise<T>;
   const canNest = link.isRouted && typeof adapterOf(record.host).wrapWithNestedTransaction === 'function';
-  if (propagation === 'REQUIRED' || !canNest) return transaction.inSavepoint(() => work(), natively);
+  const tx = runAsOwn((): Handle => record.host.tx);
+  // Knex would make it wait for that savepoint, whose code may await it.
+  const wouldWait = transaction.isUnderLock && hasUnnotedSavepoint(tx);
+  if (propagation === 'REQUIRED' || !canNest || wouldWait)
+    return transaction.inSavepoint(() => work(), natively);
   const options = request.slice(0, request.indexOf(work));
   return link.rootGate.nested({
-    tx: link.rootHandle,
+    tx,
     // The adapter gets its handle from the host, and gives the host the new one.
     begin: (_tx, callback) =>
       native(...options, () => {

@@ -36,7 +36,7 @@ export class HostRecord extends TransactionSource implements ForeignContext {
   /** The transaction of each `tx` whose queries pass the gate. */
   readonly transactions = new WeakMap<object, Transaction>();
   /** The adapter's own `wrapWithTransaction`, once that is patched. */
-  beginNatively: Adapter['wrapWithTransaction'] | undefined;
+  beginNatively!: Adapter['wrapWithTransaction'];
   private hasRoutingMembers = false;
 
   constructor(readonly host: TransactionHost) {
@@ -80,8 +80,7 @@ export class HostRecord extends TransactionSource implements ForeignContext {
   inPlainTransaction<T>(work: (tx: Handle) => Promise<T>): Promise<T> {
     const adapter = adapterOf(this.host);
     let begun: unknown;
-    const begin = this.beginNatively ?? adapter.wrapWithTransaction;
-    return begin(
+    return this.beginNatively(
       { ...adapter.defaultTxOptions },
       () => work(begun as Handle),
       (tx) => (begun = tx),

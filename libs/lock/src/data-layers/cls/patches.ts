@@ -38,7 +38,7 @@ function patchContext(record: HostRecord): void {
   /**
    * Work that outlives a nested `@Transactional()` has a copy of the context, which still shows the transaction after its commit.
    * If `clsTransactions()` sees the queries, or the adapter is that for TypeORM, such work gets the client itself. In the first case,
-   * work that outlives a rollback keeps the `tx`, which refuses its writes. Both hold only if that work or the transaction has a lock.
+   * work that outlives the rollback of a transaction with locks keeps the `tx`, which refuses its writes. Without any lock, the host answers.
    */
   Object.defineProperty(host, 'tx', { configurable: true, get: () => currentTx(record, native.tx) });
 

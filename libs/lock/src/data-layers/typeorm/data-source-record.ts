@@ -39,8 +39,6 @@ export class DataSourceRecord extends TransactionSource {
   token: unknown;
   /** What the database answered to `ASK_ISOLATION`. */
   defaultIsolation: unknown;
-  /** The functions that may write. Undefined until a query beside a transaction has needed them. */
-  functions: readonly string[] | undefined;
   /** The `purgeAfter` of `typeormLock()`, which also holds for `typeormTransactions()`. */
   purgeAge: number | undefined;
   /** That of `@nestjs-cls/transactional`, if a host has an adapter for this data source. */

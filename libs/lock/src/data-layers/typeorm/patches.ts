@@ -8,9 +8,9 @@
  * - **Where**: on the data source itself, and on TypeORM's classes. Other data sources of the process share those classes. For them,
  *   the patches only warn of a write that misses a lock's transaction, and keep a lock until a write inside it has ended. They
  *   don't keep it for a raw `query()` of theirs.
- * - **Without any lock**, no query is rewritten or refused as late. A nested `transaction()` gets a proxy of the manager, and has the
+ * - **Without any lock**, no query is rewritten, and late work is left to TypeORM. A nested `transaction()` gets a proxy of the manager, and has the
  *   connection first: other queries of its outer transaction wait until it ends or is idle. The commit waits for it too, for 10
- *   seconds, and then fails if it has written. Its rollback fails the outer transaction if that undoes a write of other code. If it
+ *   seconds, and then fails if it has written. Its rollback fails the outer transaction if that undoes a write of other code. Exception: if it
  *   outlives the transaction around it, its later writes are refused. On databases other than PostgreSQL, MySQL and MariaDB, each commit
  *   waits for one turn of the event loop.
  *

@@ -98,7 +98,7 @@ export function textOfQuery(query: unknown): string {
 /** The same query with another text. Only those of `mysql2` are rewritten. */
 export function withQueryText(query: string, text: string): string {
   if (typeof query === 'string') return text;
-  return text === textOfQuery(query) ? query : (Object.assign({}, query, { sql: text }) as string);
+  return text === textOfQuery(query) ? query : Object.assign({}, query, { sql: text });
 }
 
 /** The most connections of the pool, as `pg` and `mysql2` read the options. Their default is 10. */

@@ -2,7 +2,7 @@ import { Logger } from '@nestjs/common';
 import { joinFenced, writeFences } from '../../transactions/fences.js';
 import { runnerLinkOf, type RunnerLink } from './joining/runner-link.js';
 import { keysOf, LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
-import { assertIntegration } from '../../contracts/integrations.js';
+import { isSwitchedOff } from '../../contracts/integrations.js';
 import { LockError } from '../../contracts/lock-error.js';
 import type { StrategyContext } from '../../contracts/lock-strategy.js';
 import { blockedFence, type Fence, fenceWaitOf, MIN_FENCE_ANSWER_MS } from '../../sql/fence.js';
@@ -33,10 +33,10 @@ export class TypeormTransactions extends LockTransactions {
     private readonly options: ResolvedTransactionsOptions,
   ) {
     super();
-    assertIntegration(nest, 'typeorm', 'typeormTransactions()');
     try {
       this.databaseOf(undefined);
-    } catch {
+    } catch (error) {
+      if (isSwitchedOff(error)) throw error;
       // A call that wants a transaction there fails with the reason. The others don't need this data source.
     }
   }

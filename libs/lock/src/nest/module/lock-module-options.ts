@@ -179,6 +179,8 @@ export function checkModuleOptions(
 }
 
 function readIntegrations(given: Settings<LockIntegrations>, where: string): LockIntegrations {
+  if (Array.isArray(given))
+    throw new LockConfigurationError(`${where}: write an object such as { typeorm: false }, not an array.`);
   checkKnownOptions(where, given, { typeorm: true, cls: true }, '');
   const integrations = fromText<LockIntegrations>(given, { typeorm: 'boolean', cls: 'boolean' });
   for (const [name, value] of Object.entries<unknown>({ ...integrations })) {

@@ -1,6 +1,6 @@
 /** Makes queries of MariaDB and MySQL read the newest rows instead of their transaction's snapshot. */
 import { hasCode } from '../failures.js';
-import { statementsOf, withoutQuoted } from '../statements.js';
+import { quotedPartsOf, statementsOf, withoutQuoted } from '../statements.js';
 import { literal, quote } from './mysql-family.js';
 
 /** A SELECT that reads tables without locking them. Positions are those in the whole text. */
@@ -117,8 +117,16 @@ const LOCKS = /\b(?:FOR\s+(?:UPDATE|SHARE)|LOCK\s+IN)\b/i;
 function wordsOf(sql: string, { start, end }: Select): ReadonlySet<string> {
   const text = sql.slice(start, end);
   const from = text.slice(withoutQuoted(text, 'mysql').search(/\bFROM\b/i));
-  const words = [...from.split(/[^\p{L}\p{N}_$]+/u), ...from.split('`')];
-  return new Set(words.filter((word) => word !== '' && word.length <= MAX_ALIAS_LENGTH));
+  const words = withoutQuoted(from, 'mysql')
+    .split(/[^\p{L}\p{N}_$]+/u)
+    .filter((word) => Number.isNaN(Number(word)));
+  const names = quotedPartsOf(from, 'mysql').flatMap(([open, close]) => {
+    const mark = from.charAt(open);
+    return mark === '`' || mark === '"'
+      ? [from.slice(open + 1, close - 1).replaceAll(mark + mark, mark)]
+      : [];
+  });
+  return new Set([...words, ...names].filter((word) => word !== '' && word.length <= MAX_ALIAS_LENGTH));
 }
 
 const MAX_ALIAS_LENGTH = 256;

@@ -1,11 +1,11 @@
 import type { Readable } from 'node:stream';
 import { currentFrame } from '../../../core/tree/frames.js';
-import { keepForManual } from '../../../core/tree/manual-transactions.js';
 import { plainEndOf } from '../../../sql/statements.js';
 import { carriers } from '../../../transactions/carriers.js';
 import type { Link } from '../../../transactions/link.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../../../transactions/isolation.js';
-import { savepointBySql, type SavepointMaker } from '../../../transactions/savepoint.js';
+import type { SavepointMaker } from '../../../transactions/level.js';
+import { savepointBySql } from '../../../transactions/savepoint.js';
 import { Snapshot } from '../../../transactions/snapshot.js';
 import { isJoined, type DataSourceRecord, type ManagerContext } from '../data-source-record.js';
 import { listenToCommands } from '../drivers/pg.js';
@@ -13,6 +13,7 @@ import { depthOf, setDepth, type Runner } from '../private-members.js';
 import { LockedWrites } from './locked-writes.js';
 import { managerContextsOf } from './manager-contexts.js';
 import { isRunnerLink, readOnlyOn, RunnerLink } from './runner-link.js';
+import { callsOutside, keepLocksOf } from './unseen-calls.js';
 
 /** Sends a query on a runner, and resolves when that runner's connection is free again. */
 export type SendOn<T> = (runner: Runner) => (sql: string) => Promise<T>;
@@ -46,6 +47,7 @@ export class ApplicationLink extends RunnerLink {
     readonly runner: Runner,
     private readonly isolation: string | undefined,
     private readonly sendNatively: Runner['query'],
+    private readonly isManual: boolean,
   ) {
     super(source);
   }
@@ -204,14 +206,15 @@ export class ApplicationLink extends RunnerLink {
 
   override watch<T>(sql: string, send: () => Promise<T>): Promise<T> {
     this.snapshot.isTaken ||= this.family === 'postgres' && /\b(?:INSERT|UPDATE|DELETE)\b/i.test(sql);
-    return this.transaction.hasLocks ? this.watchLocked(sql, send) : send();
-  }
-
-  private async watchLocked<T>(sql: string, send: () => Promise<T>): Promise<T> {
+    if (!this.transaction.hasLocks) return send();
     const keys = this.laterKeys;
     if (keys.length > 0) (this.lockedWrites ??= new LockedWrites()).note(sql, keys);
+    return this.watchAnswer(send);
+  }
+
+  protected override async watchAnswer<T>(send: () => Promise<T>): Promise<T> {
     try {
-      const answer = await super.watch(sql, send);
+      const answer = await super.watchAnswer(send);
       this.isAborted = false;
       return answer;
     } catch (error) {
@@ -291,27 +294,15 @@ export class ApplicationLink extends RunnerLink {
     }
   }
 
-  /**
-   * A locked call may use this transaction without being inside it: it was begun by hand, and is no argument of the method. It keeps
-   * that call's locks from then on, or warns. Returns a promise if the query must wait for that.
-   */
-  private keepUnseenLocks(): Promise<void> | undefined {
+  /** Returns a promise if the running code's query must wait until this transaction keeps that code's locks. */
+  private keepUnseenLocks(): Promise<unknown> | undefined {
     const { transaction } = this;
-    if (currentFrame() === undefined || !transaction.isOpen || transaction.frame !== undefined)
-      return undefined;
-    const waits = this.snapshot.laterHolders.flatMap((call) => {
-      const kept = keepForManual(transaction, call.holds);
-      if (kept === undefined) this.warnOfUnseenCall(call.label);
-      return kept ?? [];
-    });
-    return waits.length === 0 ? undefined : Promise.all(waits).then(() => undefined);
-  }
-
-  private warnOfUnseenCall(label: string): void {
-    this.source.warnOnce(
-      `${label} uses a transaction that was begun by hand before its lock, and may release the lock before the commit. ` +
-        'Pass the query runner or its manager as an argument of the locked method, use dataSource.transaction(), or take the lock first.',
-    );
+    if (currentFrame() === undefined || !transaction.isOpen) return undefined;
+    if (transaction.frame === undefined) return keepLocksOf(this.snapshot.laterHolders, transaction);
+    // A nested transaction has a frame, but the call around that has none.
+    return this.isManual
+      ? keepLocksOf(callsOutside(transaction, this.snapshot.laterHolders), transaction)
+      : undefined;
   }
 }
 

@@ -70,7 +70,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   send(sql: string): Promise<unknown> {
-    return this.gate.sendNow(sql, (text) => this.sendNow(text));
+    return this.watchAnswer(() => this.sendNow(sql));
   }
 
   async readOnly<T>(read: (runner: Runner) => Promise<T>): Promise<T> {
@@ -111,6 +111,10 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   watch<T>(_statement: Statement, send: () => Promise<T>): Promise<T> {
+    return this.watchAnswer(send);
+  }
+
+  protected watchAnswer<T>(send: () => Promise<T>): Promise<T> {
     return this.guard === undefined ? send() : this.guard.send(send);
   }
 

@@ -1,4 +1,4 @@
-import { carriers, runCarried, type Carried } from '../../../transactions/carriers.js';
+import { carriers, levelOf, runCarried, type Carried } from '../../../transactions/carriers.js';
 import type { Manager } from '../private-members.js';
 
 /**
@@ -6,26 +6,40 @@ import type { Manager } from '../private-members.js';
  * one puts them into its savepoint, also from a callback with another context, such as that of a stream or a limiter. So do its
  * repositories and query builders.
  *
- * It is a proxy that only calls the outer manager in that context. So its `queryRunner` is the one that subscribers see.
+ * It is a proxy that only calls the outer manager in that context. Its `queryRunner` is the very one that subscribers see, unless
+ * it is read from such a callback.
  */
 export function savepointManager(manager: Manager, carried: Carried): Manager {
   const proxies = new WeakMap<object, object>();
-  const carry = (value: unknown): unknown => {
-    // Managers, repositories and query builders all have this member.
-    if (typeof value !== 'object' || value === null || (value as Manager).queryRunner !== manager.queryRunner)
-      return value;
-    if (!proxies.has(value)) proxies.set(value, new Proxy(value, { get }));
-    return proxies.get(value);
+  /** Managers and query builders have the query runner. Repositories have the manager. */
+  const isHandle = (value: unknown): value is object =>
+    typeof value === 'object' &&
+    value !== null &&
+    (Reflect.get(value, 'queryRunner') === manager.queryRunner || Reflect.get(value, 'manager') === manager);
+  const proxyOf = (target: object): object => {
+    const proxy = proxies.get(target) ?? new Proxy(target, { get });
+    proxies.set(target, proxy);
+    return proxy;
   };
+  const carry = (value: unknown): unknown => (isHandle(value) ? proxyOf(value) : value);
   function get(target: object, name: string | symbol): unknown {
     const member: unknown = Reflect.get(target, name);
+    if (name === 'manager') return carry(member);
+    if (name === 'queryRunner' && isHandle(member) && isElsewhere(carried)) {
+      carriers.set(proxyOf(member), carried);
+      return proxyOf(member);
+    }
     // The `target` of a repository is the class of its entity.
-    if (typeof member !== 'function' || name === 'constructor' || name === 'target')
-      return name === 'manager' ? carry(member) : member;
+    if (typeof member !== 'function' || name === 'constructor' || name === 'target') return member;
     return (...args: unknown[]) =>
       carry(runCarried(carried, (): unknown => Reflect.apply(member, target, args)));
   }
   const handle = carry(manager) as Manager;
   carriers.set(handle, carried);
   return handle;
+}
+
+/** Whether the savepoint is open, and the running code is outside it. */
+function isElsewhere(carried: Carried): boolean {
+  return carried.savepoint?.state === 'open' && levelOf(carried) !== carried.transaction.level;
 }

@@ -9,6 +9,7 @@ import { sessionOf } from '../drivers/pg.js';
 import { sourceOf, type Runner, type Source } from '../private-members.js';
 import { isApplicationLink, type ApplicationLink, type SendOn } from './application-link.js';
 import type { LockedWrites } from './locked-writes.js';
+import { hasKeepers, keeperAround, type Keeper } from './unseen-calls.js';
 
 export interface UnjoinedQuery<T> {
   readonly sql: string;
@@ -24,6 +25,10 @@ const CONTROL = /^(?:START|SET|COMMIT|ROLLBACK)\b/;
 
 export function sendUnjoined<T>(query: UnjoinedQuery<T>): Promise<T> {
   const { sql, runner, own, send } = query;
+  const keeper = hasKeepers() && !CONTROL.test(sql) ? keeperAround(recordOf(sourceOf(runner))) : undefined;
+  if (keeper !== undefined && keeper.transaction !== own && keeper.transaction.frame === undefined)
+    return sendAsBorrower(query, keeper);
+  if (own?.begunBy === 'lock') return send();
   const others = otherLevels(own);
   if (others.length === 0 || CONTROL.test(sql)) return send();
   const record = recordOf(sourceOf(runner));
@@ -32,15 +37,41 @@ export function sendUnjoined<T>(query: UnjoinedQuery<T>): Promise<T> {
   if (isInLocks && !isTransactional && !isRead(sql)) warnOfWrite(record);
   const around = others.find(({ transaction }) => transaction.link.source === record)?.transaction.link;
   if (around === undefined || !isApplicationLink(around)) return send();
-  const mayNeedFunctions = around.lockedWrites?.hasDoubts === true || (mayCallAny(sql) && isRead(sql));
-  if (record.functions !== undefined || !mayNeedFunctions) return sendBeside(query, around);
+  return withFunctions(query, around, () => sendBeside(query, around));
+}
+
+/** Sends the query of a call whose key a manual transaction keeps. It may join that transaction only if it has used it before. */
+function sendAsBorrower<T>(
+  query: UnjoinedQuery<T>,
+  { transaction: { link }, keys, isUsed }: Keeper,
+): Promise<T> {
+  const { sql, own, send } = query;
+  if (!isApplicationLink(link) || (isUsed && own?.begunBy === 'lock')) return send();
+  return withFunctions(query, link, () => {
+    if (isUsed) return sendBeside(query, link);
+    const missed = keys.find((key) => isRead(sql) && link.lockedWrites?.mayBeMissedBy(sql, key));
+    return missed === undefined ? send() : Promise.reject(missesManual(missed));
+  });
+}
+
+/** Goes on when the functions of the database are known, if they matter. */
+function withFunctions<T>(
+  { sql, runner }: UnjoinedQuery<T>,
+  around: ApplicationLink,
+  next: () => Promise<T>,
+): Promise<T> {
+  const { source, lockedWrites } = around;
+  const goOn = (functions: readonly string[]): Promise<T> => {
+    source.functions = functions;
+    lockedWrites?.noteFunctions(functions);
+    return next();
+  };
+  if (source.functions !== undefined) return goOn(source.functions);
+  if (lockedWrites?.hasDoubts !== true && !(mayCallAny(sql) && isRead(sql))) return next();
   // On its own connection, because that of the transaction may have a stream whose loop awaits this query.
   const ask = (question: string): Promise<unknown> =>
     runAt(undefined, () => (isJoined(runner) ? runner.sendNow(question) : runner.query(question)));
-  return askFunctions(around.family, ask).then((functions) => {
-    record.functions = functions;
-    return sendBeside(query, around);
-  });
+  return askFunctions(around.family, ask).then(goOn);
 }
 
 /** Sends a query from inside an application's transaction with locks: on its own connection, or on that of the transaction. */
@@ -48,13 +79,14 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   const { sql, own, send, sendOn } = query;
   const { source, lockedWrites } = around;
   const { functions = [] } = source;
-  lockedWrites?.noteFunctions(functions);
   const reads = isRead(sql) && !mayCall(sql, functions);
   const isTransactional = own?.frame?.joinsAllQueries === true;
   const missed = isTransactional ? missedKey(sql, own, around) : undefined;
   if (missed !== undefined) return Promise.reject(missesWrites(missed));
   const isNeeded = !isTransactional && needs(source.dataSource, sql, lockedWrites);
-  const mayBeNeeded = !isTransactional && reads && lockedWrites?.hasUnknownTables === true;
+  // A locked SELECT that calls a function may only read.
+  const mayRead = reads || (isRead(sql) && around.laterKeys.length > 0);
+  const mayBeNeeded = !isTransactional && mayRead && lockedWrites?.hasUnknownTables === true;
   if (!isNeeded && !mayBeNeeded) {
     const isOpen = !isTransactional && around.transaction.isOpen;
     const continued = around.laterKeys.find((key) => isOpen && lockedWrites?.mayBeContinuedBy(sql, key));
@@ -62,11 +94,11 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
     if (!reads && around.family === 'mysql') around.snapshot.noteWriteOutside();
     return around.family === 'postgres' ? failIfBlocked(query, around) : send();
   }
-  // Its own connection may lack that write, and the snapshot may lack those of the last holder.
+  // Its own connection may lack the write to an unknown table, and the snapshot may lack the writes of the last holder.
   if (!isNeeded && around.hasOldSnapshot && around.transaction.isOpen && around.laterKeys.length > 0)
     return Promise.reject(readsNowhere(around.transaction.firstKey));
-  if (reads) lockedWrites?.noteJoinedRead(around.laterKeys);
-  else noteJoinedWrite(around, own);
+  if (mayRead) lockedWrites?.noteJoinedRead(around.laterKeys);
+  if (!reads) noteJoinedWrite(around, own);
   return around.query(sql, sendOn(around.runner), (readOnly) =>
     readOnly === undefined ? send() : sendOn(readOnly)(sql),
   );
@@ -109,6 +141,14 @@ function missesWrites(key: string): LockConfigurationError {
   return new LockConfigurationError(
     `A read under "${key}" was refused: a transaction around this one may have written that table under the same lock, on another ` +
       "connection, so an update could be lost. Nest transactions with the outer one's manager.transaction(), or take the lock first.",
+    { key },
+  );
+}
+
+function missesManual(key: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `A read under "${key}" was refused: a transaction that was begun by hand may have written that table under the same lock, and has ` +
+      'not committed. Pass its query runner or manager as an argument of the locked method, or call that in outsideLocks() to wait for the commit.',
     { key },
   );
 }
@@ -186,7 +226,7 @@ async function failIfBlocked<T>({ runner, send }: UnjoinedQuery<T>, around: Appl
 function warnOfWrite(record: DataSourceRecord): void {
   record.warnOnce(
     `${holderAround(currentFrame())?.label ?? 'A locked method'} writes through a data source or query runner outside its ` +
-      'transaction, so that write is neither fenced nor rolled back. Name that data source in the option transaction, or say ' +
-      'with outsideLocks() that this is meant.',
+      'transaction, so that write is neither fenced nor rolled back. Name that data source in the option transaction, pass that ' +
+      'query runner as an argument of the method, or say with outsideLocks() that this is meant.',
   );
 }

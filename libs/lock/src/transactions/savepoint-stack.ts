@@ -1,0 +1,146 @@
+import { Logger } from '@nestjs/common';
+import { currentFrame, holderAround } from '../core/tree/frames.js';
+import { askFunctions, mayCall } from '../sql/functions.js';
+import type { ConnectionQueue } from './connection-queue.js';
+import { Level, type SavepointMaker } from './level.js';
+import type { Link } from './link.js';
+import { savepointBySql } from './savepoint.js';
+
+/** What a {@link SavepointStack} needs of its transaction. */
+interface Owner {
+  readonly link: Link;
+  /** For messages. */
+  readonly name: string;
+  fail(cause: Error): void;
+  refusal(): Error;
+  misuse(reason: string): Error;
+}
+
+/**
+ * Begins and ends the savepoints of one transaction in the database. `Transaction` decides when: the caller of each method has the
+ * connection.
+ */
+export class SavepointStack {
+  private count = 0;
+
+  constructor(
+    private readonly owner: Owner,
+    private readonly queue: ConnectionQueue,
+  ) {}
+
+  /** @param parent - the level whose code begins it */
+  async begin(parent: Level, isManual: boolean, make = this.nextMaker()): Promise<Level> {
+    const level = new Level(parent, this.queue.top, isManual);
+    level.call = holderAround(currentFrame());
+    this.queue.top = level;
+    try {
+      level.savepoint = await make(level);
+    } catch (error) {
+      this.pop(level);
+      throw error;
+    }
+    return level;
+  }
+
+  async release(level: Level, result: unknown): Promise<void> {
+    await this.sendRelease(level, result);
+    level.keep();
+    this.pop(level);
+  }
+
+  /** Releases the newest savepoint, and begins a new one for the same level. */
+  async restart(level: Level): Promise<void> {
+    await this.sendRelease(level);
+    level.passOn();
+    level.savepoint = level.handle = undefined;
+    level.savepoint = await this.nextMaker()(level).catch((error: unknown) => {
+      this.owner.fail(error as Error);
+      throw error;
+    });
+  }
+
+  /** Rolls back a level and those inside it. Never rejects: if they can't be undone alone, the whole transaction fails. */
+  async rollBack(level: Level, error: unknown): Promise<void> {
+    const { owner, queue } = this;
+    const { savepoints } = queue;
+    const undone = savepoints.slice(0, savepoints.indexOf(level) + 1);
+    if (undone.length === 0) return;
+    try {
+      if (undone.some((each) => !each.isUndone || each.harmsOthers)) throw owner.misuse(UNDID_OTHERS);
+      for (const { savepoint } of undone.slice(0, -1)) {
+        if (savepoint?.isOfClient === true) await savepoint.rollBack(owner.refusal());
+      }
+      await level.savepoint?.rollBack(error);
+      for (const each of undone) this.pop(each);
+      const reads = undone.flatMap((each) => each.doubtfulReads);
+      const functions = reads.length === 0 ? [] : await this.askFunctions();
+      if (reads.some((sql) => mayCall(sql, functions))) throw owner.misuse(UNDID_OTHERS);
+      if (queue.wasReadBeside(level)) warnOfRead(owner.name);
+      owner.link.savepointUndone?.();
+    } catch (failure) {
+      owner.fail(failure as Error);
+    }
+  }
+
+  /**
+   * Runs a late read of a savepoint that was rolled back. It may write through a function, so it gets a savepoint that is rolled back
+   * too. Only PostgreSQL can also make that read-only.
+   */
+  async withoutWrites<T>(read: () => Promise<T>): Promise<T> {
+    const { owner } = this;
+    const level = await this.begin(this.queue.top, false);
+    try {
+      if (owner.link.family === 'postgres') await owner.link.send?.('SET TRANSACTION READ ONLY');
+      return await read();
+    } finally {
+      level.state = 'undone';
+      await this.rollBack(level, owner.refusal());
+    }
+  }
+
+  /** The functions of the database that may write. Its source remembers the answer. */
+  async askFunctions(): Promise<readonly string[]> {
+    const { link } = this.owner;
+    if (link.family === undefined) return [];
+    const functions = await askFunctions(link.family, async (sql) => link.send?.(sql));
+    if (link.source !== undefined) link.source.functions = functions;
+    return functions;
+  }
+
+  private nextMaker(): SavepointMaker {
+    const { link } = this.owner;
+    const bySql: SavepointMaker = () =>
+      savepointBySql((sql) => link.send?.(sql), `lock_level_${(this.count += 1)}`);
+    return link.nextSavepoint?.() ?? bySql;
+  }
+
+  private async sendRelease(level: Level, result?: unknown): Promise<void> {
+    try {
+      await level.savepoint?.release(result);
+    } catch (error) {
+      if (level.savepoint?.isOfClient === true) {
+        level.state = 'undone';
+        await this.rollBack(level, error);
+      }
+      throw error;
+    }
+  }
+
+  private pop(level: Level): void {
+    this.queue.top = level.host ?? level;
+    this.owner.link.savepointEnded?.();
+    this.queue.regroup();
+    level.ended.set(level.state === 'kept');
+  }
+}
+
+const UNDID_OTHERS =
+  'a nested transaction was rolled back, and with it the work of code that ran beside it. Await the nested transaction first, or ' +
+  'send that work through its manager';
+
+function warnOfRead(transaction: string): void {
+  new Logger('DistributedLock').warn(
+    `In the ${transaction}, a query runner has rolled back changes that a read beside it may have seen. Use ` +
+      "dataSource.transaction(…) in place of startTransaction(), or read through the runner's manager.",
+  );
+}
