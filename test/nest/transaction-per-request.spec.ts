@@ -36,7 +36,7 @@ import { byHand } from '../programs/applications';
 import { eventually } from '../support/eventually';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
-import { Stock } from '../support/typeorm/stock.entity';
+import { Order, Stock } from '../support/typeorm/stock.entity';
 
 interface Request {
   manager: EntityManager;
@@ -48,6 +48,7 @@ class TransactionInterceptor implements NestInterceptor {
 
   async intercept(context: ExecutionContext, next: CallHandler) {
     const runner = this.dataSource.createQueryRunner();
+    await runner.connect();
     await runner.startTransaction();
     context.switchToHttp().getRequest<Request>().manager = runner.manager;
     return next.handle().pipe(
@@ -58,8 +59,8 @@ class TransactionInterceptor implements NestInterceptor {
   }
 }
 
-async function count(manager: EntityManager): Promise<void> {
-  const { quantity } = await manager.findOneByOrFail(Stock, { id: 1 });
+async function count(reader: EntityManager, manager = reader): Promise<void> {
+  const { quantity } = await reader.findOneByOrFail(Stock, { id: 1 });
   await manager.update(Stock, 1, { quantity: quantity + 1 });
 }
 
@@ -85,6 +86,12 @@ class Counter {
   }
 
   @DistributedLock('stock:1')
+  addAfterRead(): Promise<void> {
+    const { manager } = this.request;
+    return count(manager.dataSource.manager, manager);
+  }
+
+  @DistributedLock('stock:1')
   addWith(manager: EntityManager): Promise<void> {
     return count(manager);
   }
@@ -96,6 +103,10 @@ const WAYS = {
   'twice at once': (counter: Counter) => Promise.all([counter.add(), counter.add()]),
   'then with the manager': (counter: Counter) =>
     counter.add().then(() => counter.addWith(counter.request.manager)),
+  'first with the manager': (counter: Counter) =>
+    counter.addWith(counter.request.manager).then(() => counter.add()),
+  'with reads of a repository': (counter: Counter) =>
+    counter.addAfterRead().then(() => counter.addAfterRead()),
   'then in a batch': (counter: Counter) =>
     counter.add().then(() => counter.batched.addAll(counter.request, [1])),
   'after a read': (counter: Counter) => counter.request.manager.count(Stock).then(() => counter.add()),
@@ -175,9 +186,58 @@ describeOnDatabases('a lock in a transaction that was begun by hand', (bench) =>
   it('keeps the lock of a method that uses it only in a nested transaction', async () => {
     await start();
     const add = (manager: EntityManager) =>
-      locks.run('stock:1', () => manager.transaction(count)).then(() => sleep(20));
+      locks.run('stock:1', () => manager.transaction((nested) => count(nested))).then(() => sleep(20));
     await Promise.all([1, 2, 3, 4].map(() => byHand(dataSource, add)));
     expect([await quantity(), unseen()]).toEqual([4, []]);
+  });
+
+  it('lends a kept lock to a second transaction of the request', async () => {
+    await start();
+    const runner = dataSource.createQueryRunner();
+    await runner.connect();
+    await runner.startTransaction();
+    await locks.run('stock:1', () => count(runner.manager));
+    await dataSource.transaction((audit) =>
+      locks.run('stock:1', () => audit.insert(Order, { buyer: 'audit' })),
+    );
+    await runner.commitTransaction().finally(() => runner.release());
+    expect([await quantity(), await dataSource.manager.countBy(Order, { buyer: 'audit' })]).toEqual([1, 1]);
+  });
+
+  it('refuses a borrower that counts in a query runner of its own', async () => {
+    await start();
+    await byHand(dataSource, async (manager) => {
+      await locks.run('stock:1', () => count(manager));
+      await expect(locks.run('stock:1', () => byHand(dataSource, (own) => count(own)))).rejects.toThrow(
+        'has not committed',
+      );
+    });
+    expect(await quantity()).toBe(1);
+  });
+
+  it('lets the reads of a borrower join a transaction inside it', async () => {
+    await start();
+    const add = (inner: EntityManager) => locks.run('stock:1', () => count(dataSource.manager, inner));
+    const both = async (manager: EntityManager) => {
+      await manager.insert(Order, { buyer: 'a' });
+      await dataSource.transaction('READ COMMITTED', (inner) => add(inner).then(() => add(inner)));
+    };
+    await byHand(dataSource, (manager) => locks.run('cart', () => both(manager)));
+    expect(await quantity()).toBe(2);
+  });
+
+  it('refuses the write of a call that outlives the rollback', async () => {
+    await start();
+    const [runner, used, undone] = [dataSource.createQueryRunner(), gate(), gate()];
+    await runner.startTransaction();
+    const slow = () =>
+      count(runner.manager)
+        .then(() => (used.open(), undone.passed))
+        .then(() => count(runner.manager));
+    const late = outcome(locks.run('stock:1', slow));
+    await used.passed;
+    await runner.rollbackTransaction().finally(() => undone.open());
+    expect([await late.finally(() => runner.release()), await quantity()]).toEqual(['LOCK_NOT_OWNED', 0]);
   });
 
   it('lets a transaction wait that has got the async context of another by accident', async () => {

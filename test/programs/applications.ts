@@ -203,7 +203,10 @@ export async function startApplication(
   });
   const host = module.get<TransactionHost<TransactionalAdapter<unknown, unknown, object>>>(TransactionHost);
   const rawQuery = RAW_QUERIES[setup.client];
-  const query = async (sql: string): Promise<unknown> => rawQuery(host.tx as never, sql);
+  // If the first of its parallel queries fails, Prisma answers the others with nothing.
+  const query = async (sql: string): Promise<unknown> =>
+    ((await rawQuery(host.tx as never, sql)) as unknown) ??
+    Promise.reject(new Error('The query was dropped.'));
   const transactionWith =
     (level: string, levelOfPrisma: string): Application['transaction'] =>
     (work) =>

@@ -3,6 +3,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { TransactionHost, Propagation } from '@nestjs-cls/transactional';
 import type { Knex } from 'knex';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { notRun } from '../support/not-run';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
@@ -58,6 +59,15 @@ describeOnDatabases('a transaction without a lock', (bench, isPostgres) => {
       });
       await Promise.allSettled([both]).then(() => writing?.catch(() => undefined));
       expect(await notes()).toEqual([]);
+    });
+
+    it('stores a write beside one that fails', async () => {
+      if (isPostgres) notRun('On PostgreSQL, a failed query ends the transaction.');
+      await app.query(insert(1));
+      await app.transaction((manager) =>
+        Promise.allSettled([1, 2].map((id) => app.query(insert(id), manager))),
+      );
+      expect(await notes()).toEqual([1, 2]);
     });
 
     it('never loses a function’s write beside a failing savepoint in silence', async () => {

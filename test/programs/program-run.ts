@@ -1,7 +1,7 @@
 import { randomUUID } from 'node:crypto';
 import type { Readable } from 'node:stream';
 import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises';
-import { afterCommit, outsideLocks } from 'nestjs-distributed-lock';
+import { afterCommit, currentLease, outsideLocks, type Lease } from 'nestjs-distributed-lock';
 import { DataSource, type EntityManager } from 'typeorm';
 import { eventually } from '../support/eventually';
 import { BatchedMethods, byHand, MethodsWithManager, type Application } from './applications';
@@ -89,7 +89,7 @@ export class ProgramRun {
   private readonly writes: Write[] = [];
   private readonly runners: Scope[] = [];
   private readonly hooks: { readonly place: Place; runs: number }[] = [];
-  private readonly holders = new Set<Key>();
+  private readonly holders = new Map<Key, Lease | undefined>();
   private readonly pending: Promise<unknown>[] = [];
   private readonly faults: string[] = [];
 
@@ -314,14 +314,18 @@ export class ProgramRun {
     const isTransactional = transaction || place.application.setup.strategy === 'typeormLock';
     const outermost = place.around.length === 0 ? keys : [];
     const run = async (parts: readonly Part[]): Promise<void> => {
-      if (outermost.some((key) => this.holders.has(key))) this.faults.push('two holders ran side by side');
-      for (const key of outermost) this.holders.add(key);
+      const lease = currentLease();
+      // A refusal ends the transaction at once, and with it a lock of `typeormLock()`. The method then only runs to its end.
+      const isHeld = (key: Key) =>
+        this.holders.has(key) && !(this.mayRefuse && this.holders.get(key)?.isLost === true);
+      if (outermost.some(isHeld)) this.faults.push('two holders ran side by side');
+      for (const key of outermost) this.holders.set(key, lease);
       for (const scope of boundNow(place)) scope.hasLock = true;
       try {
         for (const part of parts) for (const key of keys) await this.count(key, part.place, streams);
         for (const part of parts) await this.body(part.body, part.place);
       } finally {
-        for (const key of outermost) this.holders.delete(key);
+        for (const key of outermost) if (this.holders.get(key) === lease) this.holders.delete(key);
       }
     };
     return this.scope(isTransactional ? 'transactional call' : 'plain call', place, (inner) =>

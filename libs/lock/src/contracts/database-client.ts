@@ -68,6 +68,8 @@ export interface KnownClient extends DatabaseClient {
   readonly sendsGivenText: boolean;
   /** Whether `route` leaves the `tx` alone and returns a new one. Then a savepoint without a handle of the client can get one. */
   readonly routesCopy?: boolean;
+  /** Whether its queries must run one at a time even without a lock. */
+  readonly needsOrder?: boolean;
   /** Whether a handle still sends queries after the end of its transaction, on a connection that others may have by then. */
   readonly sendsAfterEnd?: boolean;
   /** Makes the savepoints of locked calls, if the client can't work with those that it doesn't know of. */

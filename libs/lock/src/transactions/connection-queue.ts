@@ -21,8 +21,10 @@ export interface ConnectionRequest {
   readonly frame: Frame | undefined;
   /** Only of a read or write. */
   readonly statement?: Statement;
-  /** Whether it is a query without a lock. Those of one level run side by side, and the client orders them. */
+  /** Whether it is a query without a lock. */
   readonly isPlain?: boolean;
+  /** Whether it may run beside others of its kind and level, because the client orders them. */
+  readonly sharesSlot?: boolean;
   /** Whether it is a read that may call a function which writes. */
   mayWrite?: boolean;
 }
@@ -225,9 +227,9 @@ export class ConnectionQueue {
   }
 
   private mayRunBeside(request: ConnectionRequest): boolean {
-    if (request.isPlain !== true || !this.hasRight(request)) return false;
+    if (request.sharesSlot !== true || !this.hasRight(request)) return false;
     const [running] = this.running;
-    return running?.request.isPlain === true && !this.waiters.has('first') && !this.waiters.has(this.top);
+    return running?.request.sharesSlot === true && !this.waiters.has('first') && !this.waiters.has(this.top);
   }
 
   private hasRight(request: ConnectionRequest): boolean {

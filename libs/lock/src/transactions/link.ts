@@ -13,6 +13,8 @@ export interface Link {
   readonly family?: SqlFamily | undefined;
   /** Whether the library can't see the queries that its code sends on other connections, but sees its own. */
   readonly hidesOutsideQueries?: boolean;
+  /** Whether its queries run one at a time even without a lock. */
+  readonly needsOrder?: boolean;
   /** Sends a statement of the library at once. Its caller has the connection. */
   send?(sql: string): Promise<unknown>;
   /** Rolls back now, though the work still runs. */

@@ -269,7 +269,15 @@ export class Transaction implements TransactionScope {
   ): Promise<T> {
     const purpose = onlyReads(statement) ? 'read' : 'write';
     const isPlain = !this.hasRules(level);
-    const request: ConnectionRequest = { purpose, level, statement, frame: currentFrame(), isPlain };
+    const sharesSlot = isPlain && this.link.needsOrder !== true;
+    const request: ConnectionRequest = {
+      purpose,
+      level,
+      statement,
+      frame: currentFrame(),
+      isPlain,
+      sharesSlot,
+    };
     const noted = (slot: Slot): Promise<T> => {
       if (slot.isFlushed) return inside(slot);
       if (typeof statement === 'string' && this.refusesWrites(level))

@@ -20,8 +20,10 @@ export interface KeyWish {
   readonly turn: TurnWish;
   /** Whether the call has `whenLost: 'ignore'`. */
   readonly ignoresLoss: boolean;
-  /** The frame of its caller, whose marks count. Undefined once a transaction asks for the call. */
+  /** The frame of its caller. */
   readonly frame: Frame | undefined;
+  /** Set once a transaction around the call asks for it. */
+  readonly askedBy?: TransactionScope;
   /** Gets the result of the release, if a transaction keeps the lock beyond the call. */
   readonly lateRelease: HoldListener;
   askStore(): Promise<Granted>;
@@ -125,13 +127,19 @@ async function takeFor(frame: ScopeFrame, kept: KeptLock, wish: KeyWish, owner: 
   hold.turns = kept.turns;
   hold.listener = wish.lateRelease;
   transaction.keepUntilEnd(hold, !wish.ignoresLoss || transaction.begunBy === 'lock');
+  const mark =
+    markOf(transaction) ?? marksAround(wish.frame).find((each) => each.transaction === transaction);
+  // A caller that has lent the key still runs with it.
+  if (!wish.turn.isLent) mark?.lend(hold);
   return lend(hold, owner, wish);
 }
 
 /** Whether a manual transaction keeps the wanted lock, or may come to. A lock that is a transaction has a connection of its own. */
-function shares(mark: Mark, { frame, limit, strategy, turn }: KeyWish): boolean {
+function shares(mark: Mark, { frame, askedBy, limit, strategy, turn }: KeyWish): boolean {
   if (turn.isLent || strategy.locksInTransaction === true || !marksAround(frame).includes(mark)) return false;
-  return limit === undefined || mark.sharedKey(strategy, turn.key).keeping !== undefined;
+  if (askedBy === undefined && limit === undefined) return true;
+  const isKept = mark.sharedKey(strategy, turn.key).keeping !== undefined;
+  return isKept && (askedBy === undefined || (mark.isSure && askedBy !== mark.transaction));
 }
 
 /** Lends the hold that the calls under a mark share. If they have none, `take` gets the key, while no other of them asks for it. */
@@ -173,10 +181,10 @@ async function takeShared(
   }
 }
 
-/** Gets a key from outside a transaction, for that transaction. Only its own mark may lend it. */
+/** Gets a key from outside a transaction, for that transaction. Its own mark lends it, even if the call is not under that. */
 function obtainFor({ transaction, outer }: ScopeFrame, wish: KeyWish, owner: TreeNode): Promise<Hold> {
   const mark = wish.turn.isLent ? undefined : markOf(transaction);
-  const take = (): Promise<Hold> => obtain(outer, { ...wish, frame: undefined }, owner);
+  const take = (): Promise<Hold> => obtain(outer, { ...wish, askedBy: transaction }, owner);
   return mark === undefined ? take() : share(mark, wish, owner, take);
 }
 

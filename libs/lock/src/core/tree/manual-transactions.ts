@@ -8,14 +8,23 @@
  * The next call for a kept key must not wait for its own transaction. So the begin leaves a **mark** in the async context of its
  * caller, and calls under that mark take turns at the same hold. Without the mark, no key is kept.
  *
- * A mark may also reach code that is no part of the transaction: see `enterFrame`. So it is a hint, and no proof:
+ * A mark is **sure** if an `await` has come before the begin. Otherwise it also reaches the callers of that code, which may be no part of
+ * the transaction (see `enterFrame`). Then it is only a hint:
  *
- * - A call inside another transaction never borrows through a mark.
- * - A borrower that has not used the transaction is refused the reads that would miss its writes. Its data layer does that.
+ * - A call inside another transaction doesn't borrow through it.
+ * - A borrower that has not used the transaction can't join it. Its data layer refuses the queries that would miss its writes.
  */
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import { enterFrame, livingFrame, nodesOf, type CallNode, type Frame, type TreeNode } from './frames.js';
+import {
+  enterFrame,
+  livingFrame,
+  nodesOf,
+  runInside,
+  type CallNode,
+  type Frame,
+  type TreeNode,
+} from './frames.js';
 import type { Hold } from './hold.js';
 import type { TransactionScope } from './transaction-scope.js';
 import { Turns } from './turns.js';
@@ -46,6 +55,7 @@ export class Mark implements TreeNode {
   constructor(
     readonly transaction: TransactionScope,
     readonly source: object,
+    readonly isSure: boolean,
   ) {}
 
   get isOver(): boolean {
@@ -82,9 +92,21 @@ export class Mark implements TreeNode {
     if (shared.keeping !== undefined || hold.isLost || !transaction.isOpen)
       return shared.keeping ?? Promise.resolve();
     transaction.keepUntilEnd(hold.lendTo(call, undefined, undefined), failsWithIt);
-    keptHolds.add(hold);
-    transaction.onEnd(() => void keptHolds.delete(hold));
+    this.noteKept(hold);
     return (shared.keeping = Promise.resolve(transaction.noteNewLock(call.label, key)));
+  }
+
+  /** The transaction has come to keep a hold for a call inside it. Later calls under the mark must borrow that one. */
+  lend(hold: Hold): void {
+    const shared = this.sharedKey(hold.granted.strategy, hold.granted.key);
+    if (!this.isSure && shared.keeping === undefined) return;
+    Object.assign(shared, { hold, keeping: Promise.resolve() });
+    this.noteKept(hold);
+  }
+
+  private noteKept(hold: Hold): void {
+    keptHolds.add(hold);
+    this.transaction.onEnd(() => void keptHolds.delete(hold));
   }
 }
 
@@ -96,14 +118,23 @@ export function markOf(transaction: TransactionScope): Mark | undefined {
   return marksWithKeys.get(transaction);
 }
 
+export function hasKeptHolds(): boolean {
+  return keptHolds.size > 0;
+}
+
 export function isKeptByManual(strategy: LockStrategy, key: string): boolean {
   return [...keptHolds].some(({ granted }) => granted.strategy === strategy && granted.key === key);
 }
 
+/** Call it before the first begin. Node 20 tracks promises from the first frame on, and would give a mark to all older ones. */
+export function prepareMarks(): void {
+  runInside({ kind: 'ended', isOver: true }, () => undefined);
+}
+
 /** Marks the rest of the running code, and what it starts, as that of a transaction which it is beginning by hand. */
-export function enterManual(transaction: TransactionScope, source: object): void {
+export function enterManual(transaction: TransactionScope, source: object, isSure: boolean): void {
   const outer = livingFrame();
-  const mark = new Mark(transaction, source);
+  const mark = new Mark(transaction, source, isSure);
   queueMicrotask(() => (mark.isFresh = false));
   // A loop that begins thousands of transactions at once would chain their marks.
   const isSibling =

@@ -8,6 +8,8 @@ export const PRISMA: KnownClient = {
   waitOption: 'maxWait',
   sendsGivenText: false,
   routesCopy: true,
+  // It sends parallel queries as one list. After a failed one, it resolves the rest without running them.
+  needsOrder: true,
   isMysql: (client: { _activeProvider?: string }) => client._activeProvider === 'mysql',
   route: routePrisma,
   privateMembers: { isMysql: '_activeProvider', route: [] },

@@ -72,6 +72,10 @@ export class HostLink implements HandleLink {
     return this.source.routableClient?.sendsAfterEnd === true;
   }
 
+  get needsOrder(): boolean {
+    return this.source.routableClient?.needsOrder === true;
+  }
+
   get hidesOutsideQueries(): boolean {
     return this.isRouted;
   }

@@ -37,6 +37,7 @@
  * `oncePerTick`, it wraps `lookupSchedulers` of `@nestjs/schedule` (`nest/schedules/nest-schedule.ts`).
  */
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { prepareMarks } from '../../core/tree/manual-transactions.js';
 import { isInsideLock, levelAround } from '../../transactions/transaction.js';
 import { recordOf, type DataSourceRecord } from './data-source-record.js';
 import { runSave, runTransaction } from './joining/manager-methods.js';
@@ -208,6 +209,7 @@ export function patchDataSource(source: Source): DataSourceRecord {
     apply(prototypeOf(source.createQueryBuilder()[kind]()), WRITE_BUILDER_PATCHES);
   if (record.family === undefined) return record;
   record.warnOfMissing('TypeORM', missingOfRunners(source), 'Nested transactions can fail.');
+  prepareMarks();
   const runners = prototypeOf(source.driver.createQueryRunner('master'));
   apply(runners, runnerPatches(runners));
   return record;

@@ -12,6 +12,7 @@
  * | the constructor of a query runner, and that it calls `connect()` at once in `query()` | make joined runners                 |
  * | the read-only `queryRunner` of a manager                        | give one `save()` a joined runner, on a copy of the manager |
  * | that `transaction()` calls `startTransaction()` at once | tell it from a transaction that is begun by hand |
+ * | `databaseConnection` of a query runner                          | tell that an `await` has come before its begin            |
  * | the `queryRunner` of repositories and query builders | find those that the manager of a savepoint returns |
  * | `loadRawResults` of a query builder                             | make an entity of the row that a lock has read            |
  */
@@ -158,6 +159,11 @@ export function depthOf(runner: Runner): number {
 
 export function setDepth(runner: Runner, depth: number): void {
   (runner as Runner & WithDepth).transactionDepth = depth;
+}
+
+/** Whether `connect()` was awaited. */
+export function isConnected(runner: Runner): boolean {
+  return Reflect.get(runner, 'databaseConnection') !== undefined;
 }
 
 export function missingOfRunners({ driver }: Source): readonly string[] {

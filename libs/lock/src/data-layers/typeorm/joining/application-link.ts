@@ -13,7 +13,7 @@ import { depthOf, setDepth, type Runner } from '../private-members.js';
 import { LockedWrites } from './locked-writes.js';
 import { managerContextsOf } from './manager-contexts.js';
 import { isRunnerLink, readOnlyOn, RunnerLink } from './runner-link.js';
-import { callsOutside, keepLocksOf } from './unseen-calls.js';
+import { callsOutside, forgetUsersAround, isUsedAround, keepLocksOf } from './unseen-calls.js';
 
 /** Sends a query on a runner, and resolves when that runner's connection is free again. */
 export type SendOn<T> = (runner: Runner) => (sql: string) => Promise<T>;
@@ -55,7 +55,10 @@ export class ApplicationLink extends RunnerLink {
   /** Whether a query of the running code passes all steps of the gate. Else it is sent as it comes. */
   get usesQueue(): boolean {
     const isShared = this.transaction.hasLocks || this.hasSavepoints;
-    return isShared && (!this.isEndedByApplication || this.transaction.frame !== undefined);
+    return (
+      isShared &&
+      (!this.isEndedByApplication || this.transaction.frame !== undefined || isUsedAround(this.transaction))
+    );
   }
 
   override get depth(): number {
@@ -278,6 +281,7 @@ export class ApplicationLink extends RunnerLink {
   private rollBack(): Promise<unknown> {
     if (this.isEndedByApplication) return this.sendNow('ROLLBACK');
     this.isEndedByApplication = true;
+    forgetUsersAround(this.transaction);
     this.transaction.abandon();
     return this.rollingBack ?? this.undo();
   }

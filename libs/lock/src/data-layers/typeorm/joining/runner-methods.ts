@@ -1,16 +1,15 @@
 /** What the patched methods of a `QueryRunner` do. `../patches.ts` says why. */
 import type { Readable } from 'node:stream';
 import { currentFrame, nodesOf } from '../../../core/tree/frames.js';
-import { enterManual } from '../../../core/tree/manual-transactions.js';
+import { enterManual, hasKeptHolds } from '../../../core/tree/manual-transactions.js';
 import { noteProgress } from '../../../core/tree/waits.js';
 import { carriers, type Carried } from '../../../transactions/carriers.js';
 import { Transaction } from '../../../transactions/transaction.js';
 import { isJoined, recordOf } from '../data-source-record.js';
-import { sourceOf, type Runner } from '../private-members.js';
+import { isConnected, sourceOf, type Runner } from '../private-members.js';
 import { ApplicationLink, applicationLinkOf } from './application-link.js';
 import { buffered } from './runner-link.js';
 import { sendUnjoined } from './unjoined-queries.js';
-import { hasKeepers } from './unseen-calls.js';
 
 /** Calls TypeORM's own method with the original parameters, on any runner and with any text. */
 type Native<T> = (runner: Runner, sql: string) => Promise<T>;
@@ -40,13 +39,13 @@ export function noteBegin(runner: Runner, isolation: string | undefined, query: 
     !isAroundCallback,
   );
   carry(runner, { transaction });
-  if (!isAroundCallback) enterManual(transaction, record);
+  if (!isAroundCallback) enterManual(transaction, record, isConnected(runner));
 }
 
 export function sendQuery(runner: Runner, sql: string, native: Native<unknown>): Promise<unknown> {
   const joined = isJoined(runner) ? runner.joinedTransaction : undefined;
   // A joined runner has passed the gate of its transaction already.
-  if (joined?.begunBy === 'lock' && !hasKeepers()) return native(runner, sql);
+  if (joined?.begunBy === 'lock' && !hasKeptHolds()) return native(runner, sql);
   const own = applicationLinkOf(runner);
   const sendOn = (other: Runner) => (text: string) => native(other, text);
   const send = (): Promise<unknown> => own?.receive(sql, sendOn) ?? native(runner, sql);
@@ -57,7 +56,7 @@ export function sendQuery(runner: Runner, sql: string, native: Native<unknown>):
 
 export function openStream(runner: Runner, sql: string, native: Native<Readable>): Promise<Readable> {
   const joined = isJoined(runner) ? runner.joinedTransaction : undefined;
-  if (joined?.begunBy === 'lock' && !hasKeepers()) return native(runner, sql);
+  if (joined?.begunBy === 'lock' && !hasKeptHolds()) return native(runner, sql);
   const own = applicationLinkOf(runner);
   // A stream that joins is read into memory, because the loop over it may send queries on the connection that it has joined.
   const sendOn = (other: Runner) => (text: string) => buffered(native(other, text));

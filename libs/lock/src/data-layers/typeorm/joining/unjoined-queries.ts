@@ -1,6 +1,7 @@
 /** Queries that code inside a transaction sends on another connection: through an injected repository, for example. */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { currentFrame, holderAround, runAt } from '../../../core/tree/frames.js';
+import { hasKeptHolds } from '../../../core/tree/manual-transactions.js';
 import { askFunctions, mayCall, mayCallAny } from '../../../sql/functions.js';
 import { isRead, tableWrittenBy } from '../../../sql/statements.js';
 import { levelsAround, type LevelFrame, type Transaction } from '../../../transactions/transaction.js';
@@ -9,7 +10,7 @@ import { sessionOf } from '../drivers/pg.js';
 import { sourceOf, type Runner, type Source } from '../private-members.js';
 import { isApplicationLink, type ApplicationLink, type SendOn } from './application-link.js';
 import type { LockedWrites } from './locked-writes.js';
-import { hasKeepers, keeperAround, type Keeper } from './unseen-calls.js';
+import { keeperAround, type Keeper } from './unseen-calls.js';
 
 export interface UnjoinedQuery<T> {
   readonly sql: string;
@@ -24,10 +25,15 @@ export interface UnjoinedQuery<T> {
 const CONTROL = /^(?:START|SET|COMMIT|ROLLBACK)\b/;
 
 export function sendUnjoined<T>(query: UnjoinedQuery<T>): Promise<T> {
+  const { sql, runner, own } = query;
+  const keeper =
+    hasKeptHolds() && !CONTROL.test(sql) ? keeperAround(recordOf(sourceOf(runner)), own) : undefined;
+  return keeper === undefined ? sendInLevels(query) : sendAsBorrower(query, keeper);
+}
+
+/** Sends a query as the transactions with locks around its code demand. */
+function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
   const { sql, runner, own, send } = query;
-  const keeper = hasKeepers() && !CONTROL.test(sql) ? keeperAround(recordOf(sourceOf(runner))) : undefined;
-  if (keeper !== undefined && keeper.transaction !== own && keeper.transaction.frame === undefined)
-    return sendAsBorrower(query, keeper);
   if (own?.begunBy === 'lock') return send();
   const others = otherLevels(own);
   if (others.length === 0 || CONTROL.test(sql)) return send();
@@ -40,17 +46,20 @@ export function sendUnjoined<T>(query: UnjoinedQuery<T>): Promise<T> {
   return withFunctions(query, around, () => sendBeside(query, around));
 }
 
-/** Sends the query of a call whose key a manual transaction keeps. It may join that transaction only if it has used it before. */
+/** Sends the query of a call whose key a manual transaction keeps. It may join that, unless it belongs to another one too. */
 function sendAsBorrower<T>(
   query: UnjoinedQuery<T>,
-  { transaction: { link }, keys, isUsed }: Keeper,
+  { transaction: { link }, keys, isTheirs }: Keeper,
 ): Promise<T> {
-  const { sql, own, send } = query;
-  if (!isApplicationLink(link) || (isUsed && own?.begunBy === 'lock')) return send();
+  const { sql, own } = query;
+  if (!isApplicationLink(link)) return sendInLevels(query);
+  const mayJoin = isTheirs && own?.begunBy !== 'lock' && otherLevels(own).length === 0;
   return withFunctions(query, link, () => {
-    if (isUsed) return sendBeside(query, link);
-    const missed = keys.find((key) => isRead(sql) && link.lockedWrites?.mayBeMissedBy(sql, key));
-    return missed === undefined ? send() : Promise.reject(missesManual(missed));
+    if (mayJoin) return sendBeside(query, link);
+    const { lockedWrites } = link;
+    const mayMiss = isRead(sql) || lockedWrites?.areNamedIn(sql) === true;
+    const missed = keys.find((key) => mayMiss && lockedWrites?.mayBeMissedBy(sql, key));
+    return missed === undefined ? sendInLevels(query) : Promise.reject(missesManual(missed));
   });
 }
 
@@ -147,7 +156,7 @@ function missesWrites(key: string): LockConfigurationError {
 
 function missesManual(key: string): LockConfigurationError {
   return new LockConfigurationError(
-    `A read under "${key}" was refused: a transaction that was begun by hand may have written that table under the same lock, and has ` +
+    `A query under "${key}" was refused: a transaction that was begun by hand may have written that table under the same lock, and has ` +
       'not committed. Pass its query runner or manager as an argument of the locked method, or call that in outsideLocks() to wait for the commit.',
     { key },
   );

@@ -4,11 +4,11 @@
  */
 import { callsAround, type HoldingCall } from '../../../core/calls/calls-around.js';
 import { currentFrame, nodesOf } from '../../../core/tree/frames.js';
-import { marksAround, type Mark } from '../../../core/tree/manual-transactions.js';
+import { isMark, marksAround } from '../../../core/tree/manual-transactions.js';
 import { levelsAround, type Transaction } from '../../../transactions/transaction.js';
 
-/** The open transactions that keep such locks. Per call that has used one: resolves when its queries may run, and is undefined then. */
-const keepers = new Map<Transaction, WeakMap<HoldingCall, Promise<unknown> | undefined>>();
+/** Per transaction, the calls that have used it so. Each has a promise until its queries may run. */
+const users = new WeakMap<Transaction, WeakMap<HoldingCall, Promise<unknown> | undefined>>();
 
 /**
  * Makes the transaction keep the locks of these calls, or warns. Returns a promise if their query must wait for that.
@@ -20,8 +20,8 @@ export function keepLocksOf(
   transaction: Transaction,
 ): Promise<unknown> | undefined {
   const waits = calls.flatMap((call) => {
-    const users = keepers.get(transaction);
-    return (users?.has(call) === true ? users.get(call) : keep(call, transaction)) ?? [];
+    const known = users.get(transaction);
+    return (known?.has(call) === true ? known.get(call) : keep(call, transaction)) ?? [];
   });
   return waits.length === 0 ? undefined : Promise.all(waits);
 }
@@ -46,35 +46,43 @@ function keep(call: HoldingCall, transaction: Transaction): Promise<unknown> | u
     );
   }
   if (kept.length === 0 || !transaction.isOpen) return undefined;
-  const users = keepers.get(transaction) ?? new WeakMap<HoldingCall, Promise<unknown> | undefined>();
-  if (!keepers.has(transaction)) transaction.onEnd(() => void keepers.delete(transaction));
-  const keeping = Promise.all(kept).then(() => users.set(call, undefined));
-  keepers.set(transaction, users.set(call, keeping));
+  const known = users.get(transaction) ?? new WeakMap<HoldingCall, Promise<unknown> | undefined>();
+  const keeping = Promise.all(kept).then(() => known.has(call) && known.set(call, undefined));
+  users.set(transaction, known.set(call, keeping));
   return keeping;
 }
 
-export function hasKeepers(): boolean {
-  return keepers.size > 0;
+/** Whether the running code is inside a call that has used the transaction so. That call may have ended. */
+export function isUsedAround(transaction: Transaction): boolean {
+  const known = users.get(transaction);
+  return known !== undefined && callsAround().some((call) => known.has(call));
+}
+
+/** The running code ends the transaction itself, so its later queries are not late. */
+export function forgetUsersAround(transaction: Transaction): void {
+  const known = users.get(transaction);
+  if (known !== undefined) for (const call of callsAround()) known.delete(call);
 }
 
 /** A transaction that keeps keys which the running calls have borrowed. */
 export interface Keeper {
   readonly transaction: Transaction;
   readonly keys: readonly string[];
-  /** Whether one of those calls has used it. Otherwise they may only have got its mark by accident. */
-  readonly isUsed: boolean;
+  /** False if those calls may have got its mark by accident. */
+  readonly isTheirs: boolean;
 }
 
-export function keeperAround(source: object): Keeper | undefined {
-  const mark = marksAround(currentFrame()).find((each) => each.source === source);
-  const transaction = mark?.transaction as Transaction | undefined;
-  const users = transaction && keepers.get(transaction);
-  if (mark === undefined || transaction === undefined || users === undefined) return undefined;
-  const calls = callsAround().filter(({ isHolding }) => isHolding);
-  const keys = calls.flatMap((call) => borrowedKeys(call, mark));
-  return keys.length === 0 ? undefined : { transaction, keys, isUsed: calls.some((call) => users.has(call)) };
-}
-
-function borrowedKeys({ holds }: HoldingCall, mark: Mark): readonly string[] {
-  return holds.filter((hold) => mark.lenderOf(hold)?.keeping !== undefined).map(({ granted }) => granted.key);
+/** The innermost keeper around the running code, other than the transaction of its query. All open marks count here. */
+export function keeperAround(source: object, own: Transaction | undefined): Keeper | undefined {
+  const holds = callsAround().flatMap((call) => (call.isHolding ? call.holds : []));
+  for (const mark of nodesOf(currentFrame()).filter(isMark)) {
+    const transaction = mark.transaction as Transaction;
+    if (mark.source !== source || mark.isOver || transaction === own || transaction.frame !== undefined)
+      continue;
+    const keys = holds
+      .filter((hold) => mark.lenderOf(hold)?.keeping !== undefined)
+      .map(({ granted }) => granted.key);
+    if (keys.length > 0) return { transaction, keys, isTheirs: mark.isSure || isUsedAround(transaction) };
+  }
+  return undefined;
 }
