@@ -161,6 +161,20 @@ describeOnDatabases('a statement that the library misreads', (bench, isPostgres)
       expect([await outcome(audited), await idsIn(odd.notes), await notes()]).toEqual(['no', [], [2]]);
     });
 
+    it('lets a write join that would wait for the rows of such a read', async () => {
+      if (isPostgres) notRun('Applies to MariaDB and MySQL only.');
+      await note(1);
+      await app.repeatableRead(async (manager) => {
+        await app.rows('SELECT id FROM entries', manager);
+        await locked(async () => {
+          await app.query(odd.addNote(book, 1), manager);
+          await notes();
+          await app.query(`UPDATE notes SET id = 2 WHERE book = '${book}'`);
+        }, false);
+      });
+      expect(await notes()).toEqual([2]);
+    });
+
     it('refuses a write outside that may build on such a write', async () => {
       const counted = inTransaction(async (manager) => {
         await locked(() => manager.query(odd.addNote(book, 1)), false);

@@ -34,7 +34,8 @@ export interface FenceTable {
  */
 export class Snapshot {
   isTaken = false;
-  private isOld = false;
+  /** Whether the reads of locked calls get a locking clause. */
+  isOld = false;
   /** The keys whose last holder may have written after it was taken. */
   private lateKeys: Set<string> | undefined;
   /** Those of them whose fence says so. */

@@ -9,6 +9,8 @@ export class LockedWrites {
   private readonly unknown = new Set<string>();
   /** The keys under which a read has joined, because it may have needed one of those. */
   private readonly readUnder = new Set<string>();
+  /** Those of these reads that have locked their rows. */
+  private readonly lockingReads = new Set<string>();
   /** The reads that have written if they call a function that does. */
   private readonly reads = new Map<string, Set<string>>();
 
@@ -39,7 +41,13 @@ export class LockedWrites {
     if (table === undefined) this.unknown.add(sql);
   }
 
-  noteJoinedRead(keys: readonly string[]): void {
+  /** Whether a write on another connection would wait for the rows of such a read, and so for its own caller. */
+  blocksWriteTo(table: string): boolean {
+    return [...this.lockingReads].some((read) => mayRead(read, table));
+  }
+
+  noteJoinedRead(sql: string, keys: readonly string[], locksRows: boolean): void {
+    if (locksRows && keys.length > 0 && this.hasUnknownTables) this.lockingReads.add(sql);
     for (const key of keys) if (this.tables.get(undefined)?.has(key) === true) this.readUnder.add(key);
   }
 

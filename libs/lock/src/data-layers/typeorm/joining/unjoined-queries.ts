@@ -106,7 +106,7 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   // Its own connection may lack the write to an unknown table, and the snapshot may lack the writes of the last holder.
   if (!isNeeded && around.hasOldSnapshot && around.transaction.isOpen && around.laterKeys.length > 0)
     return Promise.reject(readsNowhere(around.transaction.firstKey));
-  if (mayRead) lockedWrites?.noteJoinedRead(around.laterKeys);
+  if (mayRead) lockedWrites?.noteJoinedRead(sql, around.laterKeys, around.snapshot.isOld);
   if (!reads) noteJoinedWrite(around, own);
   return around.query(sql, sendOn(around.runner), (readOnly) =>
     readOnly === undefined ? send() : sendOn(readOnly)(sql),
@@ -130,6 +130,7 @@ function needs(source: Source, sql: string, tables: LockedWrites | undefined): b
   if (tables === undefined) return false;
   if (tables.areNamedIn(sql)) return true;
   const written = tableWrittenBy(sql);
+  if (written !== undefined && tables.blocksWriteTo(written)) return true;
   const entity = source.entityMetadatas.find(({ tableName }) => tableName.toLowerCase() === written);
   return (
     entity?.foreignKeys.some((key) => tables.has(key.referencedEntityMetadata.tableName.toLowerCase())) ===
