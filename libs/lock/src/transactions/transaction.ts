@@ -41,6 +41,8 @@ import { Latch } from '../core/tree/waits.js';
 /** Read at load, so that the fake timers of a test don't stop every commit. */
 const nextTurn = setImmediate;
 
+const DONE = Promise.resolve();
+
 /** The place of code in a transaction. */
 export interface LevelFrame extends ScopeFrame {
   readonly node: Level;
@@ -121,7 +123,7 @@ export class Transaction implements TransactionScope {
   private members: Map<Pick<CallNode, 'label' | 'isDone'>, boolean> | undefined;
   /** Each fails the transaction if a lock is lost. The commit runs them, because a timer may be late. */
   private checks: Set<() => void> | undefined;
-  private readonly cleanUps: (() => Promise<void> | void)[] = [];
+  private cleanUps: (() => Promise<void> | void)[] | undefined;
   /** Wakes {@link settle} and {@link drain}. */
   private changed: Latch<void> | undefined;
   /** Whether no work has begun since {@link settle} last found none. */
@@ -559,7 +561,7 @@ export class Transaction implements TransactionScope {
 
   /** Runs after the commit or rollback, the last one first. */
   onEnd(cleanUp: () => Promise<void> | void): void {
-    this.cleanUps.push(cleanUp);
+    (this.cleanUps ??= []).push(cleanUp);
   }
 
   /** Waits for the work that has begun in it, until a turn of the event loop brings no more, or the time is over. */
@@ -683,13 +685,16 @@ export class Transaction implements TransactionScope {
   }
 
   private cleanUp(): Promise<void> {
-    const tell = (): void => {
-      for (const level of this.queue.savepoints) level.ended.set(false);
-      this.root.ended.set(this.state === 'committed');
-    };
-    if (this.cleanUps.length === 0) return Promise.resolve(tell());
-    const cleanUps = this.cleanUps.splice(0).reverse();
-    return Promise.all(cleanUps.map(async (each) => each())).then(tell);
+    const cleanUps = this.cleanUps?.splice(0).reverse();
+    if (cleanUps !== undefined)
+      return Promise.all(cleanUps.map(async (each) => each())).then(() => this.tellEnd());
+    this.tellEnd();
+    return DONE;
+  }
+
+  private tellEnd(): void {
+    for (let level = this.queue.top; level.host !== undefined; level = level.host) level.ended.set(false);
+    this.root.ended.set(this.state === 'committed');
   }
 
   private decide(state: 'committed' | 'undone'): void {

@@ -16,9 +16,12 @@ export interface HoldingCall extends CallNode {
   beginWrite(): () => void;
 }
 
+const NONE: readonly HoldingCall[] = [];
+
 /** The locked calls around the running code, the innermost first. They may have ended. */
 export function callsAround(): readonly HoldingCall[] {
-  return nodesOf(currentFrame()).filter(isHoldingCall);
+  const frame = currentFrame();
+  return frame === undefined ? NONE : nodesOf(frame).filter(isHoldingCall);
 }
 
 export function isHoldingCall(node: TreeNode): node is HoldingCall {

@@ -23,7 +23,7 @@ export function runTransaction(
     aroundCallback(() =>
       native.apply(
         isJoined(manager.queryRunner) ? record.dataSource.createEntityManager() : manager,
-        request.map((each) => (each === work ? inside : each)),
+        request.with(request.indexOf(work), inside),
       ),
     );
   // The query runners of other databases are not patched, so the callback is all that shows the transaction.

@@ -1,5 +1,4 @@
 import { callsAround } from '../../../core/calls/calls-around.js';
-import { currentFrame } from '../../../core/tree/frames.js';
 
 /**
  * Keeps the locks around a write until it has ended, also if its method doesn't await it. Call it where the write is asked for,
@@ -8,7 +7,8 @@ import { currentFrame } from '../../../core/tree/frames.js';
  * Returns another promise, so that Node still reports an error that the application doesn't handle.
  */
 export function keepingLocks<T>(write: Promise<T>): Promise<T> {
-  if (currentFrame() === undefined) return write;
-  const ends = callsAround().flatMap((call) => (call.isHolding ? [call.beginWrite()] : []));
+  const calls = callsAround();
+  if (calls.length === 0) return write;
+  const ends = calls.flatMap((call) => (call.isHolding ? [call.beginWrite()] : []));
   return ends.length === 0 ? write : write.finally(() => ends.forEach((end) => end()));
 }
