@@ -75,7 +75,7 @@ export const TREE_MUTANTS: readonly Mutant[] = [
   ),
   without(
     'undoes the write of a guest in silence',
-    ['transactions/transaction', ' || each.harmsOthers', ''],
+    ['transactions/savepoint-stack', ' || each.harmsOthers', ''],
     'the call fails when a rollback undoes the write',
     /resolved instead of rejected/,
   ),
@@ -121,7 +121,7 @@ export const TREE_MUTANTS: readonly Mutant[] = [
   ),
   batchThat(
     'joins a call inside another lock',
-    ['lock-executor', "kind !== 'request')) return false;", "kind !== 'request')) return true;"],
+    ['lock-executor', '.some(isInside)) return false;', '.some(isInside)) return true;'],
     'no call inside another lock, which runs alone and in its context',
   ),
 ];
