@@ -3,13 +3,18 @@ import type { Mutant } from './mutants';
 /** Takes one rule out of the tree of calls. Its test runs in one set-up. */
 function without(
   name: string,
-  [file, find, replace]: readonly [string, string, string],
+  edit: readonly [string, string, string],
   title: string,
   because: RegExp,
+  ...more: (readonly [string, string, string])[]
 ): Mutant {
   return {
     name: `tree: ${name}`,
-    edits: [{ file: `libs/lock/src/${file}.ts`, find, replace }],
+    edits: [edit, ...more].map(([file, find, replace]) => ({
+      file: `libs/lock/src/${file}.ts`,
+      find,
+      replace,
+    })),
     caughtBy: {
       file: 'test/programs/inside-a-lock.spec.ts',
       within: 'PostgreSQL redisLock and TypeORM',
@@ -60,6 +65,8 @@ export const TREE_MUTANTS: readonly Mutant[] = [
     ],
     'work after a rollback',
     OTHER_ROWS,
+    // The database would refuse that write too.
+    ['transactions/query-gate', 'link.readOnly(outside)', 'outside()'],
   ),
   without(
     'keeps later work in a committed transaction',
