@@ -11,7 +11,7 @@ export interface ProvideOptions {
 }
 
 /**
- * Installs a server if it is missing. That needs Debian and root, or micromamba for MySQL.
+ * Installs a server if it is missing. That needs Debian and root, or micromamba for MySQL and MongoDB.
  *
  * @throws {MissingServer} it can't be installed. The message says how to get it.
  */

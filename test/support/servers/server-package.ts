@@ -13,9 +13,11 @@ export interface ServerPackage {
   readonly brewPackage: string;
   /** One of these must be there. */
   readonly programs: readonly string[];
+  /** Without it, its tests are not run, also with `CI=true`. */
+  readonly isOptional?: boolean;
 }
 
-export type ServerKind = 'redis' | 'postgresql' | 'mariadb' | 'mysql' | 'pgbouncer' | 'chromium';
+export type ServerKind = 'redis' | 'postgresql' | 'mariadb' | 'mysql' | 'mongodb' | 'pgbouncer' | 'chromium';
 
 export const SERVER_PACKAGES: Readonly<Record<ServerKind, ServerPackage>> = {
   redis: { name: 'Redis', debianPackage: 'redis-server', brewPackage: 'redis', programs: ['redis-server'] },
@@ -32,6 +34,13 @@ export const SERVER_PACKAGES: Readonly<Record<ServerKind, ServerPackage>> = {
     programs: ['mariadbd'],
   },
   mysql: { name: 'MySQL', condaPackage: 'mysql-server=8.4', brewPackage: 'mysql@8.4', programs: ['mysqld'] },
+  mongodb: {
+    name: 'MongoDB',
+    condaPackage: 'mongodb=8.0',
+    brewPackage: 'mongodb/brew/mongodb-community',
+    programs: ['mongod'],
+    isOptional: true,
+  },
   pgbouncer: {
     name: 'PgBouncer',
     debianPackage: 'pgbouncer',
@@ -49,12 +58,14 @@ export const SERVER_PACKAGES: Readonly<Record<ServerKind, ServerPackage>> = {
 /** Keeps the programs of conda-forge, and the data of an empty MySQL, between runs. */
 export const CACHE = join(process.env.XDG_CACHE_HOME || join(homedir(), '.cache'), 'nestjs-distributed-lock');
 
-/** This machine lacks a server. A test that needs it is not run, or fails with `CI=true`. */
+/** This machine lacks a server. A test that needs it is not run, or fails with `CI=true` unless the server is optional. */
 export class MissingServer extends NotRun {
-  override readonly name: string = 'MissingServer';
+  /** The test environment decides by this name. */
+  override readonly name: string;
 
   constructor(kind: ServerKind) {
     super(`${SERVER_PACKAGES[kind].name} is not installed. Get it with: ${installCommand([kind])}`);
+    this.name = SERVER_PACKAGES[kind].isOptional === true ? 'NotRun' : 'MissingServer';
   }
 }
 
