@@ -1,10 +1,12 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { type INestApplicationContext, Injectable, type Type } from '@nestjs/common';
+import { Injectable, type Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
-import { TransactionHost } from '@nestjs-cls/transactional';
+import { Transactional, TransactionHost } from '@nestjs-cls/transactional';
+import { TransactionalAdapterDrizzleOrm } from '@nestjs-cls/transactional-adapter-drizzle-orm';
 import { DistributedLock } from 'nestjs-distributed-lock';
 import { getTableConfig, type PgTable } from 'drizzle-orm/pg-core';
+import type { PostgresJsDatabase } from 'drizzle-orm/postgres-js';
 import { Client } from 'pg';
 import { LOCK_COLUMNS, lockTableIn } from '../../libs/lock/src/sql/lock-table';
 import { POSTGRES } from '../../libs/lock/src/sql/postgres/postgres';
@@ -13,7 +15,15 @@ import { DATA_LAYERS } from '../support/cls/data-layers';
 import { sharedPostgres, sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { blocksOf, loaderOf, PRISMA_FOLDER } from './page';
 
-const PAGE = 'docs/prisma-drizzle-knex-kysely.md';
+/** `client` names the page, and `file` is the module that it shows. */
+const SET_UPS = [
+  { name: 'Prisma', client: 'Prisma', file: './prisma.module' },
+  { name: 'Drizzle on node-postgres', client: 'Drizzle', file: './drizzle.module' },
+  { name: 'Drizzle on postgres.js', client: 'Drizzle', file: './drizzle-postgres-js.module' },
+  { name: 'Knex', client: 'Knex', file: './knex.module' },
+  { name: 'Kysely', client: 'Kysely', file: './kysely.module' },
+] as const;
+
 const environment = { ...process.env };
 
 describe('the guide', () => {
@@ -29,6 +39,8 @@ describe('the guide', () => {
     await database.connect();
     const lockTable = POSTGRES_SCHEMA.install(lockTableIn(POSTGRES)).join(';');
     await database.query(`${lockTable}; CREATE TABLE "Stock" (id integer PRIMARY KEY, quantity integer)`);
+    // Prisma's table has the name of its model. The other pages call it `stock`.
+    await database.query('CREATE VIEW stock AS SELECT * FROM "Stock"');
   });
   beforeEach(() => database.query('DELETE FROM "Stock"; INSERT INTO "Stock" VALUES (1, 3)'));
   afterAll(async () => {
@@ -37,45 +49,82 @@ describe('the guide', () => {
     await Promise.all(servers.map((server) => server.stop()));
   });
 
-  it.each(Object.entries(DATA_LAYERS))('connects the lock and %s', async (name, open) => {
-    const layer = open(process.env['DATABASE_URL'] ?? '');
-    @Injectable()
-    class Shop {
-      constructor(readonly txHost: TransactionHost) {}
+  async function quantities(): Promise<readonly number[]> {
+    const { rows } = await database.query<{ quantity: number }>('SELECT quantity FROM stock');
+    return rows.map(({ quantity }) => quantity);
+  }
 
-      @DistributedLock('stock:1', { transaction: true, waitTime: 120_000 })
-      async count(): Promise<void> {
-        await layer.count(this.txHost.tx);
+  describe.each(SET_UPS)('with $name', ({ client, file }) => {
+    const page = loaderOf(`docs/${client.toLowerCase()}.md`);
+
+    it('loses no update of concurrent calls', async () => {
+      const layer = DATA_LAYERS[client](process.env['DATABASE_URL'] ?? '');
+      @Injectable()
+      class Shop {
+        constructor(readonly txHost: TransactionHost) {}
+
+        @DistributedLock('stock:1', { transaction: true, waitTime: 120_000 })
+        async count(): Promise<void> {
+          await layer.count(this.txHost.tx);
+        }
       }
-    }
-    const { adapter, DatabaseModule } = loaderOf(PAGE)(`./${name.toLowerCase()}.module`);
-    const page = loaderOf(PAGE, { './prisma.module': { adapter, DatabaseModule } });
-    const app = await start(page('./locks.module')['LocksModule'] as Type, Shop);
-    const client: unknown = app.get(TransactionHost).tx;
-    try {
-      await Promise.all(Array.from({ length: 20 }, () => app.get(Shop).count()));
-      expect((await database.query('SELECT quantity FROM "Stock"')).rows).toEqual([{ quantity: 23 }]);
-    } finally {
-      await app.close();
-      await layer.close(client);
-      await layer.close();
-    }
+      await withApplication(page(file), Shop, (shop) =>
+        Promise.all(Array.from({ length: 20 }, () => shop.count())),
+      ).finally(() => layer.close());
+      expect(await quantities()).toEqual([23]);
+    });
+
+    it('sells no more than there is', async () => {
+      const { StockService } = page(`./${client.toLowerCase()}-stock.service`) as {
+        StockService: Type<Stock>;
+      };
+      const sales = await withApplication(page(file), StockService, (stock) =>
+        Promise.allSettled(Array.from({ length: 5 }, () => stock.decrease(1))),
+      );
+      const refused = sales.flatMap((sale) => (sale.status === 'rejected' ? [String(sale.reason)] : []));
+      expect(refused).toEqual(['ConflictException: Sold out', 'ConflictException: Sold out']);
+      expect(await quantities()).toEqual([0]);
+    });
   });
 
-  it('sells no more than there is, with Prisma', async () => {
-    const page = loaderOf(PAGE);
-    const { StockService } = page('./prisma-stock.service') as { StockService: Type<Stock> };
-    const app = await start(page('./locks.module')['LocksModule'] as Type, StockService);
-    const sales = await Promise.allSettled(
-      Array.from({ length: 5 }, () => app.get(StockService).decrease(1)),
-    );
-    const refused = sales.flatMap((sale) => (sale.status === 'rejected' ? [String(sale.reason)] : []));
-    expect(refused).toEqual(['ConflictException: Sold out', 'ConflictException: Sold out']);
-    await app.close();
+  describe('on postgres.js', () => {
+    @Injectable()
+    class Shop {
+      constructor(
+        private readonly txHost: TransactionHost<TransactionalAdapterDrizzleOrm<PostgresJsDatabase>>,
+      ) {}
+
+      @Transactional()
+      async restock(): Promise<void> {
+        await this.txHost.tx.execute('UPDATE stock SET quantity = 10');
+      }
+
+      @DistributedLock('stock:1', { transaction: true })
+      async restockLocked(): Promise<void> {
+        await this.txHost.tx.execute('UPDATE stock SET quantity = 10');
+      }
+    }
+    const setUp = loaderOf('docs/drizzle.md')('./drizzle-postgres-js.module');
+
+    it('commits a plain @Transactional()', async () => {
+      await withApplication(setUp, Shop, (shop) => shop.restock());
+      expect(await quantities()).toEqual([10]);
+    });
+
+    it.each([
+      ['a plain @Transactional()', 'restock', 'Failed query: set transaction'],
+      ['a locked call', 'restockLocked', 'the transaction could not begin: syntax error at end of input'],
+    ] as const)('fails %s without defaultTxOptions', async (_what, method, message) => {
+      const adapter = new TransactionalAdapterDrizzleOrm({ drizzleInstanceToken: 'DRIZZLE' });
+      const call = withApplication({ ...setUp, adapter }, Shop, (shop) => shop[method]());
+      await expect(call).rejects.toThrow(message);
+    });
   });
 
   it('shows the columns of the lock table for Drizzle and Prisma', () => {
-    const { columns } = getTableConfig(loaderOf(PAGE)('./lock-table.schema')['distributedLock'] as PgTable);
+    const { columns } = getTableConfig(
+      loaderOf('docs/drizzle.md')('./lock-table.schema')['distributedLock'] as PgTable,
+    );
     const shown = columns.map((column) =>
       [
         column.name,
@@ -88,11 +137,13 @@ describe('the guide', () => {
         .join(' '),
     );
     expect(shown).toEqual(LOCK_COLUMNS.split(/,\s+/));
-    expect(blocksOf(PAGE, 'prisma')[0]?.match(/(?<=^ {2})\w+/gm)).toEqual(columns.map(({ name }) => name));
+    expect(blocksOf('docs/prisma.md', 'prisma')[0]?.match(/(?<=^ {2})\w+/gm)).toEqual(
+      columns.map(({ name }) => name),
+    );
   });
 
   it('shows the model that the tests use', () => {
-    const [model = ''] = blocksOf(PAGE, 'prisma');
+    const [model = ''] = blocksOf('docs/prisma.md', 'prisma');
     expect(readFileSync(join(PRISMA_FOLDER, 'schema.prisma'), 'utf8')).toContain(model);
   });
 });
@@ -101,7 +152,31 @@ interface Stock {
   decrease(id: number): Promise<void>;
 }
 
-function start(locksModule: Type, provider: Type): Promise<INestApplicationContext> {
-  const module = { module: class {}, imports: [locksModule], providers: [provider] };
-  return NestFactory.createApplicationContext(module, { logger: ['error'], abortOnError: false });
+/** The ways in which the clients close their connections. */
+interface Closable {
+  $disconnect?(): Promise<void>;
+  destroy?(): Promise<void>;
+  readonly $client?: { end(): Promise<void> };
+}
+
+/** Runs `work` in an application with the common page's `locks.module.ts`, which imports `setUp`. */
+async function withApplication<Service, Result>(
+  setUp: Readonly<Record<string, unknown>>,
+  service: Type<Service>,
+  work: (service: Service) => Promise<Result>,
+): Promise<Result> {
+  const page = loaderOf('docs/prisma-drizzle-knex-kysely.md', { './prisma.module': setUp });
+  const module = {
+    module: class {},
+    imports: [page('./locks.module')['LocksModule'] as Type],
+    providers: [service],
+  };
+  const app = await NestFactory.createApplicationContext(module, { logger: ['error'], abortOnError: false });
+  const client = app.get(TransactionHost).tx as Closable;
+  try {
+    return await work(app.get(service));
+  } finally {
+    await app.close();
+    await (client.$disconnect?.() ?? client.destroy?.() ?? client.$client?.end());
+  }
 }

@@ -91,11 +91,11 @@ async function endedBy(work: () => Promise<unknown>, keep: Command, undo: Comman
   }
 }
 
-/** Knex and Kysely have the adapters of the guide, because not every registry has theirs. */
-const guide = loaderOf('docs/prisma-drizzle-knex-kysely.md');
+/** Knex and Kysely have the adapters of their pages, because not every registry has theirs. */
+const PAGES = { knex: loaderOf('docs/knex.md'), kysely: loaderOf('docs/kysely.md') };
 
-function adapterOf(page: string): DataLayer['adapter'] {
-  const { adapter } = guide(page) as Pick<DataLayer, 'adapter'>;
+function adapterOf(name: keyof typeof PAGES): DataLayer['adapter'] {
+  const { adapter } = PAGES[name](`./${name}.module`) as Pick<DataLayer, 'adapter'>;
   return { ...adapter, connectionToken: 'CLIENT' };
 }
 
@@ -163,7 +163,7 @@ function openKnex(url: string): DataLayer {
   const client = knexOf({ client: isPostgres(url) ? 'pg' : 'mysql2', connection: url });
   return {
     client,
-    adapter: adapterOf('./knex.module'),
+    adapter: adapterOf('knex'),
     count: async (tx) => {
       const stocks = (tx as Knex)<{ id: number; quantity: number }>('Stock');
       const row = await stocks.clone().where({ id }).first();
@@ -182,7 +182,7 @@ function openKysely(url: string): DataLayer {
   });
   return {
     client,
-    adapter: adapterOf('./kysely.module'),
+    adapter: adapterOf('kysely'),
     count: async (tx) => {
       const database = tx as Client;
       const { quantity } = await database.selectFrom('Stock').selectAll().executeTakeFirstOrThrow();
