@@ -16,6 +16,11 @@ const FOLDERS = {
     imports: ['transactions', 'core', 'sql', 'data-layers/clients'],
     packages: ['@nestjs-cls/transactional'],
   },
+  'data-layers/mikro-orm': {
+    imports: ['transactions', 'sql', 'data-layers/clients'],
+    packages: ['@mikro-orm/core'],
+  },
+  'data-layers/sequelize': { imports: ['transactions', 'core', 'sql', 'data-layers/clients'] },
   'stores/store-url': {},
   'stores/leases': {},
   'stores/memory': {},
@@ -37,7 +42,7 @@ const FOLDERS = {
   'observe/dashboard/page': { imports: ['observe/watch'], packages: ['lit-html'] },
   nest: { imports: ['core', 'transactions', 'data-layers', 'stores/memory', 'observe/watch'] },
   cli: { imports: ['sql', 'stores', 'observe/watch'], packages: ['ioredis'] },
-  testing: { imports: ['core', 'nest', 'stores/memory'] },
+  testing: { imports: ['core', 'sql', 'nest', 'stores/memory'] },
   // Translates the names of the first release. Only the entries may import it.
   deprecated: { imports: ['core', 'stores', 'nest'] },
   'deprecated/typeorm': {
@@ -45,7 +50,17 @@ const FOLDERS = {
     packages: ['typeorm', '@nestjs/typeorm'],
   },
   entries: { imports: ['data-layers', 'stores', 'observe', 'testing', 'deprecated'] },
-  index: { imports: ['core', 'stores/leases', 'stores/memory', 'nest', 'deprecated', 'entries/memory-lock'] },
+  index: {
+    imports: [
+      'core',
+      'transactions',
+      'stores/leases',
+      'stores/memory',
+      'nest',
+      'deprecated',
+      'entries/memory-lock',
+    ],
+  },
 };
 
 /** Packages that are always installed with the library. */

@@ -27,7 +27,7 @@ module.exports = {
   moduleNameMapper: {
     '^nestjs-distributed-lock$': '<rootDir>/libs/lock/src/index.ts',
     '^nestjs-distributed-lock/redlock$': '<rootDir>/libs/lock/src/entries/quorum.ts',
-    '^nestjs-distributed-lock/(\\w+)$': '<rootDir>/libs/lock/src/entries/$1.ts',
+    '^nestjs-distributed-lock/([\\w-]+)$': '<rootDir>/libs/lock/src/entries/$1.ts',
     '^\\./packages\\.cjs$': './packages.cts',
     '^test/(.*)$': '<rootDir>/test/$1',
     '^(\\.{1,2}/.*)\\.js$': '$1',

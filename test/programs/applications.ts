@@ -17,6 +17,7 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
 import { DATA_LAYERS, VARIANTS } from '../support/cls/data-layers';
+import { isOrm, ORM_NAMES, ORMS } from '../support/orms/orms';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { openDataSource } from '../support/typeorm/lock-data-source';
 import { Counter, Line, Note } from './entities';
@@ -24,7 +25,7 @@ import { Counter, Line, Note } from './entities';
 /** A strategy, and the client that the application's queries use. */
 export interface Setup {
   readonly strategy: 'redisLock' | 'typeormLock' | 'memoryLock';
-  readonly client: 'TypeORM' | keyof typeof LAYERS;
+  readonly client: 'TypeORM' | keyof typeof LAYERS | keyof typeof ORMS;
 }
 
 export const LAYERS = { ...DATA_LAYERS, ...VARIANTS };
@@ -44,6 +45,9 @@ export function setupsOn(isPostgres: boolean): readonly Setup[] {
   const clients = ['Kysely by hand', ...(isPostgres ? (['Drizzle on postgres.js'] as const) : [])] as const;
   return [...SETUPS, ...clients.map((client) => ({ strategy: 'redisLock' as const, client }))];
 }
+
+/** The ORMs with a data layer of their own. */
+export const ORM_SETUPS: readonly Setup[] = ORM_NAMES.map((client) => ({ strategy: 'redisLock', client }));
 
 /** An item of a batch. The first one of a run does the work of all. */
 export interface Item {
@@ -186,6 +190,25 @@ export async function startApplication(
       transaction: (work, manager = dataSource.manager) => manager.transaction(work),
       repeatableRead: (work) => dataSource.transaction('REPEATABLE READ', work),
       close: () => module.close().then(() => dataSource.destroy()),
+    };
+  }
+  if (isOrm(setup.client)) {
+    const orm = await ORMS[setup.client](servers.database);
+    const transactions = orm.transactions({ waitTime: limits.transaction?.waitTime });
+    const module = await start({
+      imports: [LockModule.forRoot({ ...options, transactions })],
+      providers: [orm.provider],
+    });
+    return {
+      setup,
+      module,
+      locks: module.get(LockService),
+      query: (sql, handle) => orm.query(sql, handle),
+      rows: async (sql, handle) => rowsOf(await orm.query(sql, handle)),
+      count: (handle) => orm.add(1, handle),
+      transaction: (work, handle) => orm.transaction(work as never, handle),
+      repeatableRead: (work) => orm.transaction(work as never, undefined, 'repeatable read'),
+      close: () => module.close().then(() => orm.close()),
     };
   }
   const layer = LAYERS[setup.client](servers.database);

@@ -9,7 +9,14 @@ import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
-import { CREATE_ENTRIES, setupsOn, startApplication, type Application } from './applications';
+import {
+  CREATE_ENTRIES,
+  LAYERS,
+  ORM_SETUPS,
+  setupsOn,
+  startApplication,
+  type Application,
+} from './applications';
 
 let redis: SharedServer;
 beforeAll(async () => (redis = await sharedRedis()));
@@ -24,7 +31,7 @@ describeOnDatabases('inside a lock', (bench, isPostgres) => {
     for (const sql of CREATE_ENTRIES) await bench.dataSource.query(sql);
   });
 
-  describe.each(setupsOn(isPostgres).filter(({ strategy }) => strategy !== 'memoryLock'))(
+  describe.each([...setupsOn(isPostgres).filter(({ strategy }) => strategy !== 'memoryLock'), ...ORM_SETUPS])(
     '$strategy and $client',
     (setup) => {
       let app: Application;
@@ -161,7 +168,7 @@ describeOnDatabases('inside a lock', (bench, isPostgres) => {
         expect([await notes(), await counter()]).toEqual([[], 1]);
       });
 
-      if (setup.client !== 'TypeORM') {
+      if (setup.client in LAYERS) {
         it('a @Transactional() that fails is undone, awaited or not', async () => {
           const host = app.module.get<TransactionHost>(TransactionHost);
           const item = (id: number) =>

@@ -95,6 +95,17 @@ export {
   type TransactionFence,
   type TransactionRequest,
 } from './contracts/lock-transactions.js';
+export type {
+  BeginOptions,
+  DataLayer,
+  DataLayerTraits,
+  Effects,
+  NestedTransaction,
+  QueryGate,
+  Statement,
+  TransactionObserver,
+} from './contracts/data-layer.js';
+export { dataLayerTransactions, type DataLayerOptions } from './transactions/layers/layer-transactions.js';
 
 export { memoryLock } from './entries/memory-lock.js';
 export type { MemoryLockOptions } from './stores/memory/index.js';

@@ -1,50 +1,12 @@
-/** What the library needs of Prisma, Kysely, Knex and Drizzle, and what it offers them. Each has a file in `data-layers/clients/`. */
+/** What `clsTransactions()` needs of Prisma, Kysely, Knex and Drizzle to make a `DataLayer`. Each has a file in `data-layers/clients/`. */
+import type { NestedTransaction, QueryGate } from './data-layer.js';
 
-/** What an operation does, for a client that knows this without showing SQL. The names are those of tables or models. */
-export interface Effects {
-  readonly reads: readonly string[];
-  readonly writes: readonly string[] | 'unknown';
-}
-
-/** What the application wants to send: its SQL, or else its effects. */
-export type Statement = string | Effects;
-
-/**
- * Decides when and where each query of one handle runs, and whether it may run at all. A **handle** (`Tx`) is the client's object for
- * a transaction or a savepoint. The gate passes handles as the client has made them, before `route`.
- */
-export interface QueryGate<Tx> {
-  /**
-   * @param inside - sends the query in the transaction, with the text that it gets. For {@link Effects}, that text is empty. If a
-   *   client keeps state per handle, it sends the query through `newest`, where that is given: the handle of the newest savepoint.
-   * @param outside - sends it after the end of the transaction: through `readOnly` if that is given, else on the client itself
-   */
-  query<T>(
-    statement: Statement,
-    inside: (sql: string, newest?: Tx) => Promise<T>,
-    outside: (readOnly?: Tx) => Promise<T>,
-  ): Promise<T>;
-  /** Resolves to the text to send for a statement that can't wait for its turn, such as a stream. Rejects if it is refused. */
-  admit(sql: string): Promise<string>;
-  /** Throws if this statement would end a transaction with a lock. For statements that the client sends past the gate. */
+/** The gate as the library's own clients see it. Kysely needs these members, because it sends some statements past its executor. */
+export interface ClientGate<Tx> extends QueryGate<Tx> {
+  /** Throws if this statement would end a transaction with a lock. */
   refuseIfEnding(sql: string): void;
   /** The gate for a handle that a statement has just made: that of the savepoint which the adapter is beginning, or else this one. */
-  ofNewHandle(): QueryGate<Tx>;
-  /** Runs a nested transaction in a savepoint, when that has its turn. */
-  nested<T>(transaction: NestedTransaction<Tx, T>): Promise<T>;
-}
-
-/** A nested transaction that the application asks a handle for. */
-export interface NestedTransaction<Tx, T> {
-  readonly tx: Tx;
-  /** Runs the client's own nested transaction of a handle around the callback. */
-  readonly begin: (tx: Tx, callback: (inner: Tx) => Promise<unknown>) => PromiseLike<unknown>;
-  /** Routes the new handle through its gate, and runs the application's work. */
-  readonly work: (inner: Tx, gate: QueryGate<Tx>) => Promise<T>;
-  /** Runs it as a transaction of the client itself, because the one around it was committed. */
-  readonly outside: () => Promise<T>;
-  /** Whether the application ends it by hand, instead of by the end of a callback. */
-  readonly isManual?: boolean;
+  ofNewHandle(): ClientGate<Tx>;
 }
 
 /** Runs a statement as it is, and resolves to whatever the client answers. */

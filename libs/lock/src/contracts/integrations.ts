@@ -2,7 +2,7 @@ import { LockConfigurationError } from './lock-error.js';
 import type { StrategyContext } from './lock-strategy.js';
 
 /**
- * Which other packages `LockModule` patches, so that a lock inside one of their transactions lasts until that ends.
+ * Which other packages `LockModule` patches or listens to, so that a lock inside one of their transactions lasts until that ends.
  * `docs/integrations.md` says what each patch does, and what is lost without it.
  *
  * @publicApi
@@ -20,6 +20,18 @@ export interface LockIntegrations {
    * @defaultValue true
    */
   readonly cls?: boolean;
+  /**
+   * MikroORM, which gets a subscriber. `mikroOrmTransactions()` needs it.
+   *
+   * @defaultValue true
+   */
+  readonly mikroOrm?: boolean;
+  /**
+   * Sequelize, which gets a hook. `sequelizeTransactions()` needs it.
+   *
+   * @defaultValue true
+   */
+  readonly sequelize?: boolean;
 }
 
 /** The injection token of an application's {@link LockIntegrations}. */

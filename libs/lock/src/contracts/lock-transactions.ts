@@ -3,7 +3,8 @@ import type { StrategyContext } from './lock-strategy.js';
 
 /** The next step in errors about missing transactions. */
 export const ADD_TRANSACTIONS =
-  'Add transactions: typeormTransactions() to LockModule.forRoot, or clsTransactions() for Prisma, Drizzle, Knex and Kysely.';
+  'Add transactions: typeormTransactions() to LockModule.forRoot, or clsTransactions() for Prisma, Drizzle, Knex and Kysely, ' +
+  'or mikroOrmTransactions(), or sequelizeTransactions().';
 
 /** A lock that fences a transaction: the database refuses the transaction once it has seen a higher token. */
 export interface TransactionFence extends DeprecatedName {

@@ -8,6 +8,7 @@ import { LockConfigurationError } from './lock-error.js';
 
 /** The versions of each package that work, and what to install if the newest is another one. */
 export const OPTIONAL_PACKAGES = {
+  '@mikro-orm/core': { works: '6.5 or later' },
   '@nestjs-cls/transactional': { works: '2 or later' },
   '@nestjs/terminus': { works: '10 or later' },
   '@nestjs/typeorm': { works: '10 or later' },
@@ -16,6 +17,7 @@ export const OPTIONAL_PACKAGES = {
   mysql2: { works: '2.2.5 or later' },
   pg: { works: '8.0.3 or later' },
   redlock: { works: '5.0.0-beta.1 or later', install: '5.0.0-beta.2' },
+  sequelize: { works: '6', install: '6' },
   typeorm: { works: '0.3 or later' },
 } satisfies Record<string, { readonly works: string; readonly install?: string }>;
 

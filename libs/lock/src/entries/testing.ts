@@ -15,6 +15,10 @@ export type {
   WorkerFile,
 } from '../testing/strategy-contract/strategy-under-test.js';
 
+// For authors of data layers
+export { describeDataLayer } from '../testing/layer-contract/describe-data-layer.js';
+export type { DataLayerUnderTest } from '../testing/layer-contract/layer-under-test.js';
+
 // For tests of applications
 export {
   LockTestingModule,

@@ -18,6 +18,9 @@ export const ALTERNATIVES = {
   'typeormLock()': 'Or use another strategy: redisLock() for several servers, memoryLock() for one.',
   'typeormTransactions()': OWN_TRANSACTION,
   'clsTransactions()': OWN_TRANSACTION,
+  'mikroOrmTransactions()': OWN_TRANSACTION,
+  'sequelizeTransactions()': OWN_TRANSACTION,
+  'dataLayerTransactions()': OWN_TRANSACTION,
   'The migration of the lock table': 'Or remove it: only typeormLock() and transaction: true need the table.',
 } as const;
 

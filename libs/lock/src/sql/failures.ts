@@ -20,13 +20,13 @@ export function hasCode(error: unknown, code: number | string): boolean {
   return codesOf(error).includes(String(code));
 }
 
-/** The codes of an error and of those inside it: Drizzle has the driver's error in `cause`, and Prisma in `meta`. */
+/** The codes of an error and of those inside it: Drizzle has the driver's error in `cause`, Prisma in `meta`, and Sequelize in `original`. */
 function codesOf(error: unknown, depth = 0): readonly string[] {
   if (typeof error !== 'object' || error === null || depth > MAX_WRAPPERS) return [];
-  const { code, errno, originalCode, cause, meta, driverAdapterError } = unwrapped(error);
+  const { code, errno, originalCode, cause, meta, driverAdapterError, original } = unwrapped(error);
   return [
     ...[originalCode, errno, code].map(String),
-    ...codesOf(meta ?? driverAdapterError ?? cause, depth + 1),
+    ...codesOf(meta ?? driverAdapterError ?? original ?? cause, depth + 1),
   ];
 }
 

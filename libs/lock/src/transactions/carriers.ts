@@ -1,5 +1,6 @@
 import { sharedByCopies } from '../contracts/shared-by-copies.js';
 import { runAt } from '../core/tree/frames.js';
+import type { Placement } from '../core/tree/ways-out.js';
 import type { Level } from './level.js';
 import type { Transaction } from './transaction.js';
 
@@ -31,7 +32,7 @@ class Carriers extends GivenObject {
   }
 }
 
-/** The query runners and managers of transactions. One that was begun by hand has no frame, so only they show it. */
+/** The handles of transactions. One that was begun by hand or reported by a hook has no frame, so only they show it. */
 export const carriers = sharedByCopies('carriers', () => Carriers);
 
 /** The level of a query through a handle: its savepoint, unless the running code is further inside. */
@@ -48,6 +49,14 @@ export function runCarried<T>(carried: Carried, work: () => T): T {
   if (level === transaction.level || level.isOver) return work();
   const isOutside = transaction.frame === undefined && level.frame !== undefined;
   return isOutside ? runAt(level.frame, work) : transaction.enter(work, false, level);
+}
+
+/** How running code gets into {@link levelOf} a handle. Undefined if it is there already, or if that transaction is over. */
+export function placeIn(carried: Carried): Placement | undefined {
+  const { transaction } = carried;
+  const level = levelOf(carried);
+  if (level.isOver || transaction.frame?.node === level) return undefined;
+  return (work) => transaction.enter(work, false, level);
 }
 
 /** The open transaction that a locked method is given as an argument. */

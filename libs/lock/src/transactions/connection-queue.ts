@@ -1,4 +1,4 @@
-import type { Statement } from '../contracts/database-client.js';
+import type { Statement } from '../contracts/data-layer.js';
 import { isSavepointStatement } from '../sql/statements.js';
 import { holderAround, nodesOf, type Frame, type TreeNode, type Wait } from '../core/tree/frames.js';
 import { Level } from './level.js';

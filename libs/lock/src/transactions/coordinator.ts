@@ -3,6 +3,7 @@ import type { HoldingCall } from '../core/calls/calls-around.js';
 import type { CallTransactions, Coordinator } from '../core/calls/coordinator.js';
 import type { LockCall } from '../core/calls/lock-call.js';
 import { currentFrame, runAt } from '../core/tree/frames.js';
+import { foreignPlacement } from '../core/tree/ways-out.js';
 import { carriedBy, levelOf } from './carriers.js';
 import { isLevelFrame } from './transaction.js';
 import { TransactionsOfCall } from './transactions-of-call.js';
@@ -17,13 +18,15 @@ export class TransactionCoordinator implements Coordinator {
   }
 
   isGivenTransaction({ args }: LockCall): boolean {
-    return args !== undefined && carriedBy(args) !== undefined;
+    return (args !== undefined && carriedBy(args) !== undefined) || foreignPlacement(args) !== undefined;
   }
 
   place<T>({ args }: LockCall, start: () => Promise<T>): Promise<T> {
     const carried = args && carriedBy(args);
-    if (carried === undefined) return outsideSuspended(start);
-    return carried.transaction.enter(() => outsideSuspended(start), false, levelOf(carried));
+    const placement = foreignPlacement(args);
+    const placed = placement === undefined ? start : (): Promise<T> => placement(start);
+    if (carried === undefined) return outsideSuspended(placed);
+    return carried.transaction.enter(() => outsideSuspended(placed), false, levelOf(carried));
   }
 
   transactionsOf(call: HoldingCall): CallTransactions {

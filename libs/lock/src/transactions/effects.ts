@@ -1,5 +1,5 @@
 /** What a statement does: as its client says, or else as far as its SQL shows. */
-import type { Statement } from '../contracts/database-client.js';
+import type { Statement } from '../contracts/data-layer.js';
 import { isRead, mayRead, tableWrittenBy } from '../sql/statements.js';
 
 export function onlyReads(statement: Statement): boolean {

@@ -1,9 +1,11 @@
-/** The gate for clients that have an object per transaction and savepoint, their **handle**: Prisma, Drizzle, Knex and Kysely. */
-import type { NestedTransaction, QueryGate, Statement } from '../contracts/database-client.js';
+/** The gate for clients that have an object per transaction and savepoint, their **handle**: all but TypeORM. */
+import type { NestedTransaction, Statement } from '../contracts/data-layer.js';
+import type { ClientGate } from '../contracts/database-client.js';
 import { currentFrame, runAt, type Frame } from '../core/tree/frames.js';
 import { hasCode } from '../sql/failures.js';
 import { IN_FAILED_TRANSACTION } from '../sql/postgres/postgres.js';
 import { levelOf, runCarried } from './carriers.js';
+import { onlyReads } from './effects.js';
 import type { Level, SavepointMaker } from './level.js';
 import { textOf, type GatedLink, type QueueingGate } from './query-gate.js';
 import { savepointByClient } from './savepoint.js';
@@ -15,8 +17,17 @@ export interface HandleLink extends GatedLink<Handle> {
   readonly gate: QueueingGate<Handle>;
   /** The handle of the transaction itself. */
   readonly rootHandle: Handle;
-  /** See `KnownClient.sendsAfterEnd`. */
+  /** Whether a handle still sends queries after the end of its transaction, on a connection that others may have by then. */
   readonly sendsAfterEnd: boolean;
+  /** Whether the client's COMMIT and ROLLBACK must go to {@link end}. */
+  readonly isWatched: boolean;
+  /** The savepoint that the client shows the running code, which has no frame for it. */
+  readonly currentSavepoint: Level | undefined;
+  noteHandle(handle: Handle, savepoint: Level | undefined): void;
+  beforeCommit(): Promise<void>;
+  end<T>(isCommit: boolean, send: () => Promise<T>): Promise<T>;
+  takesHookQuery(): boolean;
+  refusalOfStranger(): Error | undefined;
 }
 
 /** The place of statements that have their turn already: those of the library, and those that begin and end a savepoint. */
@@ -49,18 +60,19 @@ export function newestHandleOf({ transaction, rootHandle }: HandleLink): Handle 
 
 /** Makes a savepoint by the client's own nested transaction. */
 export function savepointOf(
-  { transaction }: HandleLink,
+  link: HandleLink,
   begin: (level: Level, callback: (inner: Handle) => Promise<unknown>) => PromiseLike<unknown>,
 ): SavepointMaker {
   return (level) => {
     const nest = (callback: () => Promise<unknown>): PromiseLike<unknown> =>
       begin(level, (inner) => {
         level.handle ??= inner;
+        link.noteHandle(inner, level);
         return callback();
       });
     // The level is then undone, and its caller gets what the client has answered.
     const noteEarlyEnd = (): void => {
-      level.flaw ??= transaction.misuse('a nested transaction was ended by hand');
+      level.flaw ??= link.transaction.misuse('a nested transaction was ended by hand');
     };
     return savepointByClient((callback) => runAsOwn(() => nest(callback), level), noteEarlyEnd);
   };
@@ -88,7 +100,7 @@ export function hasUnnotedSavepoint(tx: Handle): boolean {
  * The gate of one handle. That of a savepoint puts its queries there, from whichever callback they come. That of the transaction goes
  * by the async context.
  */
-export class HandleGate implements QueryGate<Handle> {
+export class HandleGate implements ClientGate<Handle> {
   /** @param isUnnoted - whether the handle is that of a savepoint without a level. Only the client knows when that has ended. */
   constructor(
     private readonly link: HandleLink,
@@ -107,12 +119,20 @@ export class HandleGate implements QueryGate<Handle> {
     const ending = own?.savepoint;
     if (ending !== undefined)
       return inside(textOf(statement)).catch((error: unknown) => this.failSavepoint(ending, error));
-    if (own !== undefined || this.isClientsEnd(statement)) return inside(textOf(statement));
+    const sendNow = (): Promise<T> => inside(textOf(statement));
+    if (own !== undefined) return sendNow();
+    const end = endOf(statement);
+    if (end !== undefined && link.isWatched) return link.end(end === 'commit', sendNow);
+    // The clients send their own COMMIT and ROLLBACK as queries, but never from inside a transactional call.
+    if (end !== undefined && transaction.frame?.joinsAllQueries !== true) return sendNow();
+    if (link.takesHookQuery()) return link.watch(statement, sendNow);
+    const refusal = link.refusalOfStranger();
+    if (refusal !== undefined && !onlyReads(statement)) return Promise.reject(refusal);
     const { level } = this;
     const send = (sql: string): Promise<T> =>
       inside(sql, transaction.isUnderLock && !this.isUnnoted ? newestHandleOf(link) : undefined);
     const late = (readOnly?: Handle): Promise<T> =>
-      this.leavesToClient(level) ? inside(textOf(statement)) : outside(readOnly);
+      this.leavesToClient(level) ? sendNow() : outside(readOnly);
     return this.run(() => link.gate.query(statement, send, late, level));
   }
 
@@ -125,6 +145,10 @@ export class HandleGate implements QueryGate<Handle> {
 
   refuseIfEnding(sql: string): void {
     this.link.gate.refuseIfEnding(sql);
+  }
+
+  beforeCommit(): Promise<void> {
+    return this.link.beforeCommit();
   }
 
   ofNewHandle(): HandleGate {
@@ -150,7 +174,12 @@ export class HandleGate implements QueryGate<Handle> {
   }
 
   private async byClient<T>({ tx, begin, work }: NestedTransaction<Handle, T>): Promise<T> {
-    return (await begin(tx, (inner) => work(inner, new HandleGate(this.link, this.savepoint, true)))) as T;
+    const { link, savepoint } = this;
+    const unnoted = (inner: Handle): Promise<T> => {
+      link.noteHandle(inner, savepoint);
+      return work(inner, new HandleGate(link, savepoint, true));
+    };
+    return (await begin(tx, unnoted)) as T;
   }
 
   private inLevel<T>(nested: NestedTransaction<Handle, T>): Promise<T> {
@@ -182,11 +211,20 @@ export class HandleGate implements QueryGate<Handle> {
   }
 
   private get level(): Level {
-    return levelOf({ transaction: this.link.transaction, savepoint: this.savepoint });
+    return levelOf({ transaction: this.link.transaction, savepoint: this.innermost });
+  }
+
+  /** Its own savepoint, unless the client shows the running code one further inside. */
+  private get innermost(): Level | undefined {
+    const { savepoint } = this;
+    const current = this.link.currentSavepoint;
+    return current !== undefined && (savepoint === undefined || current.isInside(savepoint))
+      ? current
+      : savepoint;
   }
 
   private run<T>(work: () => T): T {
-    const { savepoint, link } = this;
+    const { innermost: savepoint, link } = this;
     return savepoint === undefined ? work() : runCarried({ transaction: link.transaction, savepoint }, work);
   }
 
@@ -194,12 +232,6 @@ export class HandleGate implements QueryGate<Handle> {
   private leavesToClient(level: Level): boolean {
     const { transaction, sendsAfterEnd } = this.link;
     return !transaction.hasRules(level) && !(sendsAfterEnd && transaction.hasEnded);
-  }
-
-  /** The clients send their own COMMIT and ROLLBACK as queries, but never from inside a transactional call. */
-  private isClientsEnd(statement: Statement): boolean {
-    const isEnd = typeof statement === 'string' && /^(?:commit|rollback);?$/i.test(statement);
-    return isEnd && this.link.transaction.frame?.joinsAllQueries !== true;
   }
 
   /**
@@ -212,4 +244,11 @@ export class HandleGate implements QueryGate<Handle> {
       transaction.fail(error as Error);
     throw error;
   }
+}
+
+/** The word of a statement that is only a COMMIT or a ROLLBACK, in lower case. */
+function endOf(statement: Statement): string | undefined {
+  return typeof statement === 'string'
+    ? /^(commit|rollback);?$/i.exec(statement)?.[1]?.toLowerCase()
+    : undefined;
 }

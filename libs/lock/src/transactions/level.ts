@@ -1,4 +1,4 @@
-import type { Statement } from '../contracts/database-client.js';
+import type { Statement } from '../contracts/data-layer.js';
 import type { CallNode, Frame, TreeNode, Wait } from '../core/tree/frames.js';
 import { Latch } from '../core/tree/waits.js';
 import { mayCallAny } from '../sql/functions.js';

@@ -1,5 +1,5 @@
 import type { Readable } from 'node:stream';
-import type { Effects, Statement } from '../contracts/database-client.js';
+import type { Effects, Statement } from '../contracts/data-layer.js';
 import { LockConfigurationError, LockNotOwnedError } from '../contracts/lock-error.js';
 import { hasCode } from '../sql/failures.js';
 import { rejectsLockingClause, withAcceptedLocks } from '../sql/mysql-family/locking-reads.js';

@@ -1,4 +1,4 @@
-import type { Effects, Statement } from '../contracts/database-client.js';
+import type { Effects, Statement } from '../contracts/data-layer.js';
 import { LockConfigurationError } from '../contracts/lock-error.js';
 import { withCurrentRows } from '../sql/mysql-family/locking-reads.js';
 import { mayRead } from '../sql/statements.js';

@@ -14,7 +14,7 @@
 import { setMaxListeners } from 'node:events';
 import { setImmediate } from 'node:timers/promises';
 import { LockConfigurationError, LockLostError, LockNotOwnedError } from '../contracts/lock-error.js';
-import type { Statement } from '../contracts/database-client.js';
+import type { Statement } from '../contracts/data-layer.js';
 import { mayCall, mayCallAny } from '../sql/functions.js';
 import { ConnectionQueue, isQuery, Slot, type ConnectionRequest } from './connection-queue.js';
 import {

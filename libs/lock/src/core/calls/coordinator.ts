@@ -16,7 +16,7 @@ import type { LockCall } from './lock-call.js';
 export interface Coordinator {
   /** Whether the running code is inside an open transaction of a data source, by default of the default one. */
   isActive(dataSource?: string): boolean;
-  /** Whether an argument of a call is the handle of an open transaction. */
+  /** Whether a call is inside a transaction that has no frame around it: an argument or an ORM's own context shows it. */
   isGivenTransaction(call: LockCall): boolean;
   /** Runs `start` inside the transaction that the call has as an argument, or else where the running code is. Begins none. */
   place<T>(call: LockCall, start: () => Promise<T>): Promise<T>;

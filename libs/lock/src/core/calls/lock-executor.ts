@@ -16,6 +16,7 @@ import { eventOf } from '../../contracts/lock-events.js';
 import { warnOfOtherVersion } from '../../contracts/shared-by-copies.js';
 import { livingFrame, nodesOf, type TreeNode } from '../tree/frames.js';
 import { isMark } from '../tree/manual-transactions.js';
+import { foreignPlacement } from '../tree/ways-out.js';
 import { Batches } from './batches/batches.js';
 import { dataSourceOf } from './coordinator.js';
 import type { Lease } from './lease.js';
@@ -89,7 +90,9 @@ export class LockExecutor {
 
   private async acquireWith(call: LockCall, defaults: LockDefaults | undefined): Promise<Lease> {
     const options: LockOptions = { ...call.options, transaction: false, whenUnavailable: 'throw' };
-    return (await this.acquirer.take(call, resolve({ ...call, options }, defaults), true)).lease;
+    const take = (): Promise<LockedCall> =>
+      this.acquirer.take(call, resolve({ ...call, options }, defaults), true);
+    return (await (foreignPlacement()?.(take) ?? take())).lease;
   }
 
   /** Takes the locks, runs the work inside them, and releases them. */

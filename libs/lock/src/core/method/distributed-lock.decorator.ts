@@ -116,6 +116,8 @@ export function DistributedLock<
         return Promise.reject(error);
       }
     };
+    // Decorators above it may demand an async function, as those of MikroORM do. It always returns a promise.
+    Object.setPrototypeOf(locked, ASYNC_FUNCTION);
     copyFunctionMetadata(method, locked);
     addLockedMethod(target, {
       label,
@@ -132,6 +134,8 @@ export function labelOf(target: object, propertyKey: string | symbol): string {
   const owner = typeof target === 'function' ? target : target?.constructor;
   return `${owner?.name || '(a class without a name)'}.${String(propertyKey)}`;
 }
+
+const ASYNC_FUNCTION = Object.getPrototypeOf(async () => {}) as object;
 
 /** The classes of `function*` and `async function*`, which have no name of their own. */
 const GENERATORS = [function* () {}, async function* () {}].map(({ constructor }) => constructor);

@@ -27,7 +27,15 @@ export function outsideLocks<T>(work: () => T): T {
 export interface ForeignContext {
   /** Runs work outside it. */
   leave<T>(work: () => T): T;
+  /**
+   * Finds the transaction of the running code, or one among the arguments of a locked method. Only for a library whose transactions
+   * have no frame around their code. Undefined if there is none, or if the code has its frame already.
+   */
+  place?(args: readonly unknown[]): Placement | undefined;
 }
+
+/** Runs work inside the frame of a transaction. */
+export type Placement = <T>(work: () => T) => T;
 
 /** All such contexts of the process. They are not in the frames, because a library may still show a transaction that is over. */
 const contexts = sharedByCopies('contexts', () => new Set<WeakRef<ForeignContext>>());
@@ -35,7 +43,24 @@ const contexts = sharedByCopies('contexts', () => new Set<WeakRef<ForeignContext
 /** Makes {@link outsideLocks} and {@link afterCommit} leave a context, for as long as the caller keeps a reference to it. */
 export function addContext<Context extends ForeignContext>(context: Context): Context {
   contexts.add(new WeakRef(context));
+  if (context.place !== undefined) placing.add(new WeakRef(context));
   return context;
+}
+
+/** Those with `place`. They have a set of their own, because every call looks at it. */
+const placing = sharedByCopies('placing-contexts', () => new Set<WeakRef<ForeignContext>>());
+
+/** Enters the transactions that other libraries show the running code. Undefined if there are none. */
+export function foreignPlacement(args: readonly unknown[] = []): Placement | undefined {
+  if (placing.size === 0) return undefined;
+  let all: Placement | undefined;
+  for (const reference of placing) {
+    const context = reference.deref();
+    if (context === undefined) placing.delete(reference);
+    const [outer, own] = [all, context?.place?.(args)];
+    if (own !== undefined) all = outer === undefined ? own : (work) => outer(() => own(work));
+  }
+  return all;
 }
 
 function leave<T>(work: () => T): T {
@@ -62,7 +87,8 @@ function leave<T>(work: () => T): T {
  */
 export function afterCommit(work: () => unknown): void {
   checkWork('afterCommit', work);
-  void runAfterCommit(work).catch((error: unknown) =>
+  const waiting = foreignPlacement()?.(() => runAfterCommit(work)) ?? runAfterCommit(work);
+  void waiting.catch((error: unknown) =>
     new Logger('DistributedLock').error('The work of afterCommit() failed.', error),
   );
 }

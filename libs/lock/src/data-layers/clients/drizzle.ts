@@ -1,4 +1,5 @@
-import { withText, type KnownClient, type QueryGate } from '../../contracts/database-client.js';
+import type { QueryGate } from '../../contracts/data-layer.js';
+import { withText, type KnownClient } from '../../contracts/database-client.js';
 
 export const DRIZZLE: KnownClient = {
   name: 'Drizzle',

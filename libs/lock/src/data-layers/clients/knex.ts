@@ -1,5 +1,6 @@
 import type { EventEmitter } from 'node:events';
-import { withText, type KnownClient, type QueryGate } from '../../contracts/database-client.js';
+import type { QueryGate } from '../../contracts/data-layer.js';
+import { withText, type KnownClient } from '../../contracts/database-client.js';
 
 export const KNEX: KnownClient = {
   name: 'Knex',
@@ -25,7 +26,7 @@ export const KNEX: KnownClient = {
 
 type Work = (inner: Knex) => unknown;
 
-interface Knex {
+export interface Knex {
   readonly client: {
     query: (connection: unknown, query: string | { readonly sql: string }) => Promise<unknown>;
     stream: (
@@ -68,7 +69,7 @@ function routeOuterKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
 /** Per routed handle: Knex's own methods. */
 const natives = new WeakMap<Knex, Pick<Knex['client'], 'query'> & Knex['context']>();
 
-function nativesOf(tx: Knex): NonNullable<ReturnType<typeof natives.get>> {
+export function nativesOf(tx: Knex): NonNullable<ReturnType<typeof natives.get>> {
   const { client, context } = tx;
   const own = natives.get(tx) ?? {
     query: client.query.bind(client),
@@ -78,9 +79,9 @@ function nativesOf(tx: Knex): NonNullable<ReturnType<typeof natives.get>> {
   return own;
 }
 
-/** Wraps the client and the `transaction()` of this one transaction or savepoint. */
-function routeKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
-  const { client, context } = tx;
+/** Wraps the client of this one transaction or savepoint. */
+export function routeKnexQueries(tx: Knex, knex: Knex, gate: QueryGate<Knex>): void {
+  const { client } = tx;
   // Before they are wrapped.
   nativesOf(tx);
   client.query = (connection, query) =>
@@ -104,6 +105,11 @@ function routeKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
         throw error;
       },
     );
+}
+
+/** Wraps its `transaction()`, too. */
+function routeKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
+  routeKnexQueries(tx, knex, gate);
   const nest = (work: Work, more: unknown[], isManual: boolean): Promise<unknown> => {
     const ended: Promise<unknown> = gate
       .nested({
@@ -116,7 +122,7 @@ function routeKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
       .catch(rejectUnlessPlainRollback);
     return ended;
   };
-  context.transaction = (work, ...more) =>
+  tx.context.transaction = (work, ...more) =>
     typeof work === 'function'
       ? nest(work, more, false)
       : new Promise((resolve, reject) => void nest(resolve, more, true).catch(reject));

@@ -1,4 +1,4 @@
-import { withText, type KnownClient, type QueryGate } from '../../contracts/database-client.js';
+import { withText, type ClientGate, type KnownClient } from '../../contracts/database-client.js';
 
 export const KYSELY: KnownClient = {
   name: 'Kysely',
@@ -53,7 +53,7 @@ const COPIES = [
   '$omitTables',
 ] as const;
 
-interface Kysely
+export interface Kysely
   extends
     Partial<Record<keyof typeof COMMANDS, (name?: string) => Command>>,
     Partial<Record<(typeof COPIES)[number], (...args: unknown[]) => Kysely>> {
@@ -64,7 +64,7 @@ interface Kysely
 const routedExecutors = new WeakSet<KyselyExecutor>();
 
 /** Wraps this one transaction, and each copy that it makes. */
-function routeKysely(tx: Kysely, client: Kysely, gate: QueryGate<Kysely>): Kysely {
+export function routeKysely(tx: Kysely, client: Kysely, gate: ClientGate<Kysely>): Kysely {
   routeExecutor(tx.getExecutor(), client, gate);
   for (const name of COPIES) {
     const copy = tx[name]?.bind(tx);
@@ -92,7 +92,7 @@ function routeKysely(tx: Kysely, client: Kysely, gate: QueryGate<Kysely>): Kysel
   return tx;
 }
 
-function routeExecutor(executor: KyselyExecutor, client: Kysely, gate: QueryGate<Kysely>): KyselyExecutor {
+function routeExecutor(executor: KyselyExecutor, client: Kysely, gate: ClientGate<Kysely>): KyselyExecutor {
   if (routedExecutors.has(executor)) return executor;
   routedExecutors.add(executor);
   const execute = executor.executeQuery.bind(executor);

@@ -1,4 +1,5 @@
-import type { Effects, KnownClient, QueryGate, Statement } from '../../contracts/database-client.js';
+import type { Effects, QueryGate, Statement } from '../../contracts/data-layer.js';
+import type { KnownClient } from '../../contracts/database-client.js';
 
 export const PRISMA: KnownClient = {
   name: 'Prisma',

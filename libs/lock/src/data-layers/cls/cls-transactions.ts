@@ -2,18 +2,16 @@ import { ModulesContainer } from '@nestjs/core';
 import * as transactional from '@nestjs-cls/transactional';
 import type { RawQuery } from '../../contracts/database-client.js';
 import { assertIntegration } from '../../contracts/integrations.js';
-import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
-import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { StrategyContext } from '../../contracts/lock-strategy.js';
-import {
-  LockTransactions,
-  type LockTransactionsFactory,
-  type TransactionRequest,
-} from '../../contracts/lock-transactions.js';
+import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
 import { exportOf } from '../../contracts/optional-packages.js';
-import { fromText, type Settings } from '../../contracts/settings.js';
-import { FencedHost } from './fenced-host.js';
+import type { Settings } from '../../contracts/settings.js';
+import { LayerTransactions, waitTimeOf } from '../../transactions/layers/layer-transactions.js';
+import { clientOf } from '../clients/clients.js';
+import { useClient } from './host-layer.js';
+import type { HostRecord } from './host-record.js';
+import { assertPatchable, patchHost } from './patches.js';
 import { isTransactionHost, unfitHost, type TransactionHost } from './private-members.js';
 
 /** The options of {@link clsTransactions}. */
@@ -46,10 +44,8 @@ export function clsTransactions(settings?: Settings<ClsTransactionsOptions>): Lo
 /** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
 export function clsTransactions(options?: ClsTransactionsOptions): LockTransactionsFactory;
 export function clsTransactions(settings: Settings<ClsTransactionsOptions> = {}): LockTransactionsFactory {
-  const options = fromText<ClsTransactionsOptions>(settings, { waitTime: 'duration' });
-  checkKnownOptions('clsTransactions', options, OPTIONS, '');
-  const { waitTime = 15_000, query } = options;
-  checkDuration('clsTransactions', 'waitTime', waitTime, { least: 1 });
+  const waitTime = waitTimeOf(USER, settings, { query: true });
+  const { query } = settings;
   if (query !== undefined && typeof query !== 'function') {
     throw new LockConfigurationError(
       `clsTransactions: query must be a function such as (tx, sql) => tx.any(sql), got a ${typeof query}.`,
@@ -57,53 +53,22 @@ export function clsTransactions(settings: Settings<ClsTransactionsOptions> = {})
   }
   if (!isHostClass(exportOf(transactional, 'TransactionHost')))
     throw unfitHost('has another TransactionHost');
-  return (nest) => new ClsTransactions(nest, Math.ceil(waitTime), query);
+  return (nest) => {
+    assertIntegration(nest, 'cls', USER);
+    return new LayerTransactions(USER, waitTime, (name) => fenced(findHost(nest, name), query));
+  };
 }
 
-const OPTIONS: OptionNames<ClsTransactionsOptions> = { waitTime: true, query: true };
+const USER = 'clsTransactions()';
 
-class ClsTransactions extends LockTransactions {
-  private readonly hosts = new Map<string | undefined, FencedHost>();
-
-  constructor(
-    private readonly nest: StrategyContext,
-    private readonly waitTime: number,
-    private readonly query: RawQuery | undefined,
-  ) {
-    super();
-    assertIntegration(nest, 'cls', 'clsTransactions()');
-    try {
-      // From now on its queries are routed, also in a transaction that a locked call joins later.
-      this.hostOf(undefined);
-    } catch {
-      // A call that wants a transaction there fails with the reason. The others don't need this connection.
-    }
-  }
-
-  override connect(connectionName?: string): Promise<void> {
-    return this.hostOf(connectionName).checkTable();
-  }
-
-  override run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
-    return this.hostOf(request.dataSource).run(request, work);
-  }
-
-  override async close(): Promise<void> {
-    await Promise.all([...this.hosts.values()].map((host) => host.close()));
-  }
-
-  override isActive(connectionName?: string): boolean {
-    return this.hosts.get(connectionName)?.isActive ?? false;
-  }
-
-  private hostOf(connectionName: string | undefined): FencedHost {
-    let host = this.hosts.get(connectionName);
-    if (host === undefined) {
-      host = new FencedHost(findHost(this.nest, connectionName), this.waitTime, this.query);
-      this.hosts.set(connectionName, host);
-    }
-    return host;
-  }
+function fenced(host: TransactionHost, query: RawQuery | undefined): HostRecord {
+  assertPatchable(host);
+  // Before the patches, so that a host with an unknown client is left alone.
+  const client = clientOf(host.tx, query);
+  const record = patchHost(host);
+  useClient(record, client);
+  record.isFenced = true;
+  return record;
 }
 
 /**

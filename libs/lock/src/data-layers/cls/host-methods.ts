@@ -1,9 +1,10 @@
 /** What the patched methods of a `TransactionHost` do. `patches.ts` says why. */
 import { isPromise } from 'node:util/types';
-import type { QueryGate } from '../../contracts/database-client.js';
+import type { ClientGate } from '../../contracts/database-client.js';
 import { hasUnnotedSavepoint, ownFrame, runAsOwn, type Handle } from '../../transactions/handle-gate.js';
+import { currentLinkOf, LayerLink } from '../../transactions/layers/layer-link.js';
+import type { Level } from '../../transactions/level.js';
 import { textOf } from '../../transactions/query-gate.js';
-import { currentLinkOf, HostLink, isHostLink } from './host-link.js';
 import type { HostRecord } from './host-record.js';
 import {
   adapterOf,
@@ -20,21 +21,21 @@ export function runFenceable(
   native: Begin,
   ...[options, work, setTx]: Parameters<Begin>
 ): Promise<unknown> {
-  const link = isHostLink(record.wanted)
-    ? record.wanted
-    : new HostLink(record, undefined, options?.isolationLevel);
+  const { wanted } = record;
   record.wanted = undefined;
-  const inside = async (body: () => Promise<unknown>): Promise<unknown> => {
-    const result = await body().finally(() => Promise.all([link.transaction.drain(), link.cancelling]));
-    await link.beforeCommit();
-    return result;
+  if (wanted !== undefined) {
+    return native(options, work, (tx) => {
+      setTx(tx);
+      wanted(tx, setTx);
+    });
+  }
+  const link = new LayerLink(record, undefined, options?.isolationLevel);
+  const receive = (tx: unknown): void => {
+    setTx(link.receive(tx as Handle));
+    record.noteTx(link);
   };
   const begin = (body: () => Promise<unknown>): Promise<unknown> =>
-    native(
-      options,
-      () => inside(body),
-      (tx) => setTx(link.receive(tx)),
-    );
+    native(options, () => link.runToEnd(body), receive);
   return link.transaction.within(begin, work);
 }
 
@@ -48,7 +49,7 @@ export function runObserved(
   ...[options, work, setTx]: Parameters<Begin>
 ): Promise<unknown> {
   let tx: unknown;
-  let attempt: HostLink | undefined;
+  let attempt: LayerLink | undefined;
   let guardedTx: unknown;
   const receive = (begun: unknown): void => {
     tx = begun;
@@ -57,8 +58,8 @@ export function runObserved(
   };
   const run = (): Promise<unknown> => {
     void attempt?.transaction.end(false);
-    attempt = new HostLink(record, undefined, options?.isolationLevel);
-    attempt.receive(tx);
+    attempt = new LayerLink(record, undefined, options?.isolationLevel);
+    attempt.receive(tx as Handle);
     attempt.showsReads = guardedTx !== undefined;
     const running = attempt.transaction.enter(work);
     return isPromise(running) ? attempt.transaction.complete(() => running) : running;
@@ -82,18 +83,19 @@ export function runObserved(
 }
 
 /** On MariaDB and MySQL, returns a `tx` whose reads pass the snapshot of the running attempt. They wait in no queue. */
-function guardReads(record: HostRecord, tx: unknown, attempt: () => HostLink | undefined): unknown {
-  if (tx === undefined || record.routableClient?.isMysql(record.fallback) !== true) return undefined;
-  const gateNow = (): HostLink['gate'] | undefined =>
+function guardReads(record: HostRecord, tx: unknown, attempt: () => LayerLink | undefined): unknown {
+  if (tx === undefined || record.layer?.traits?.isMysql !== true) return undefined;
+  const gateNow = (): LayerLink['gate'] | undefined =>
     ownFrame() === undefined ? attempt()?.gate : undefined;
-  const gate: QueryGate<Handle> = {
+  const gate: ClientGate<Handle> = {
     query: async (statement, inside) => gateNow()?.sendNow(statement, inside) ?? inside(textOf(statement)),
     admit: async (sql) => gateNow()?.admit(sql) ?? sql,
     refuseIfEnding: () => undefined,
+    beforeCommit: () => Promise.resolve(),
     ofNewHandle: () => gate,
     nested: async ({ tx, begin, work }) => (await begin(tx, (inner) => work(inner, gate))) as never,
   };
-  return record.route(tx, gate);
+  return record.layer.route?.(tx as Handle, gate);
 }
 
 /** Runs a `@Transactional()` method or a call of `withTransaction()`. */
@@ -130,7 +132,9 @@ export function runWithTransaction<T>(
         return callback(undefined as never);
       }),
     work: (_inner, gate) => {
-      link.noteNested(gate);
+      // Prisma's adapter passes the outer `tx` on, so the savepoint gets a copy of its own.
+      if (record.routesCopy)
+        record.nestedTxs.set(transaction.level, record.layer?.route?.(link.rootHandle, gate));
       return work();
     },
     outside: natively,
@@ -144,5 +148,11 @@ export function currentTx(record: HostRecord, native: () => object): unknown {
   if (link?.isRouted === true && link.transaction.refusesWrites()) return link.tx;
   const tx = native();
   if (record.isCommitted(tx)) return record.owner?.fallback() ?? record.fallback;
-  return tx === link?.tx ? link.nestedTx : tx;
+  return tx === link?.tx && record.routesCopy ? nestedTxOf(record, link) : tx;
+}
+
+function nestedTxOf({ nestedTxs }: HostRecord, { transaction, tx }: LayerLink): unknown {
+  let level: Level | undefined = transaction.level.living;
+  while (level !== undefined && !nestedTxs.has(level)) level = level.parent;
+  return level === undefined ? tx : nestedTxs.get(level);
 }

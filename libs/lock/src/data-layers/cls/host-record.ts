@@ -1,14 +1,10 @@
-import type { DatabaseClient, KnownClient, QueryGate } from '../../contracts/database-client.js';
-import { missingMembers } from '../../contracts/private-members.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import { addContext, type ForeignContext } from '../../core/tree/ways-out.js';
-import type { SqlFamily } from '../../sql/statements.js';
-import type { Handle } from '../../transactions/handle-gate.js';
-import type { Link } from '../../transactions/link.js';
-import { TransactionSource } from '../../transactions/transaction-source.js';
+import type { LayerLink } from '../../transactions/layers/layer-link.js';
+import { LayerSource } from '../../transactions/layers/layer-source.js';
+import type { Level } from '../../transactions/level.js';
 import type { Transaction } from '../../transactions/transaction.js';
-import { isKnown, knownClientOf } from '../clients/clients.js';
-import { adapterOf, type Adapter, type TransactionHost } from './private-members.js';
+import { adapterOf, type TransactionHost } from './private-members.js';
 
 /** What another data layer knows of a host whose transactions are its own. */
 export interface HostOwner {
@@ -18,26 +14,19 @@ export interface HostOwner {
 }
 
 /** All that the library remembers of one transaction host. */
-export class HostRecord extends TransactionSource implements ForeignContext {
+export class HostRecord extends LayerSource implements ForeignContext {
   /** Which parts of the table in `patches.ts` it has got. */
   readonly patched = { context: false, transactions: false };
   /** Set if its adapter is that for TypeORM. */
   owner: HostOwner | undefined;
-  /** Undefined if the library can't send a statement through it. */
-  client: DatabaseClient | undefined;
-  /** Set once `clsTransactions()` uses it. Until then, its queries don't wait in the queue, and it has no fences. */
-  isFenced = false;
-  /** The link of the transaction that a locked call is asking the host for. */
-  wanted: Link | undefined;
-  /** The kind of database, once `clsTransactions()` has asked for it. */
-  family: SqlFamily | undefined;
-  /** What the database has answered about its kind and its default isolation. */
-  database: { readonly family: SqlFamily; readonly isolation: unknown } | undefined;
+  /** Set while its layer asks the host for a transaction. It gets the `tx` that the adapter begins, and the host's setter. */
+  wanted: ((tx: unknown, setTx: (tx: unknown) => void) => void) | undefined;
   /** The transaction of each `tx` whose queries pass the gate. */
   readonly transactions = new WeakMap<object, Transaction>();
-  /** The adapter's own `wrapWithTransaction`, once that is patched. */
-  beginNatively!: Adapter['wrapWithTransaction'];
-  private hasRoutingMembers = false;
+  /** Whether its client's `route` returns a new `tx`. Then a savepoint for which the adapter makes none can get one. */
+  routesCopy = false;
+  /** Those copies. */
+  readonly nestedTxs = new WeakMap<Level, unknown>();
 
   constructor(readonly host: TransactionHost) {
     super();
@@ -48,43 +37,19 @@ export class HostRecord extends TransactionSource implements ForeignContext {
     return adapterOf(this.host).getFallbackInstance();
   }
 
-  /** Its client, if the library can see that client's queries. */
-  get routableClient(): KnownClient | undefined {
-    return this.hasRoutingMembers && isKnown(this.client) ? this.client : undefined;
+  override get isSuspended(): boolean {
+    return !this.host.isTransactionActive();
   }
 
-  /** Recognises its client, and warns of what the client's missing private members cost. */
-  findClient(): void {
-    const client = (this.client = knownClientOf(this.fallback));
-    if (client === undefined) return;
-    const { name, privateMembers } = client;
-    this.pool.size = client.poolSize?.(this.fallback);
-    const missing = missingMembers(this.fallback, privateMembers.route);
-    this.hasRoutingMembers = missing.length === 0;
-    if (missing.length > 0) this.warnOfMissing(name, missing, `${UNSEEN_QUERIES} ${OLD_SNAPSHOT}`);
-    else this.warnOfMissing(name, missingMembers(this.fallback, [privateMembers.isMysql]), OLD_SNAPSHOT);
-  }
-
-  /** The `tx` whose queries pass the gate. Undefined if the client doesn't allow that. */
-  route(tx: unknown, gate: QueryGate<Handle>): unknown {
-    return this.routableClient?.route(tx as never, this.fallback, gate as never);
+  /** The application is about to get the `tx` of this link. */
+  noteTx({ isRouted, tx, transaction }: LayerLink): void {
+    if (isRouted) this.transactions.set(tx, transaction);
   }
 
   /** Whether the running code must not get this `tx` any more, because it was committed. Without a lock, that is the host's matter. */
   isCommitted(tx: object): boolean {
     const transaction = this.transactions.get(tx) ?? this.owner?.transactionOf(tx);
     return transaction?.isCommitted === true && transaction.hasRules();
-  }
-
-  /** Runs work in a transaction of the client that neither the host nor the library knows of. */
-  inPlainTransaction<T>(work: (tx: Handle) => Promise<T>): Promise<T> {
-    const adapter = adapterOf(this.host);
-    let begun: unknown;
-    return this.beginNatively(
-      { ...adapter.defaultTxOptions },
-      () => work(begun as Handle),
-      (tx) => (begun = tx),
-    ) as Promise<T>;
   }
 
   leave<T>(work: () => T): T {
@@ -98,12 +63,6 @@ export class HostRecord extends TransactionSource implements ForeignContext {
     return result as T;
   }
 }
-
-const UNSEEN_QUERIES =
-  "The library can't see its queries: await them all, run none beside a nested call, and send no COMMIT inside a lock.";
-
-const OLD_SNAPSHOT =
-  'On MySQL and MariaDB, a lock inside your own transaction can read an old snapshot: begin those with READ COMMITTED.';
 
 const records = sharedByCopies('hosts', () => new WeakMap<TransactionHost, HostRecord>());
 

@@ -22,6 +22,8 @@
  *
  * `private-members.ts` lists what is read beyond the package's documented API.
  */
+import { knownClientOf } from '../clients/clients.js';
+import { useClient } from './host-layer.js';
 import { currentTx, runFenceable, runObserved, runWithTransaction } from './host-methods.js';
 import { recordOf, type HostOwner, type HostRecord } from './host-record.js';
 import { adapterOf, missingOfHost, unfitHost, type TransactionHost } from './private-members.js';
@@ -54,7 +56,6 @@ function patchTransactions(record: HostRecord): void {
     wrapWithTransaction: adapter.wrapWithTransaction.bind(adapter),
     withTransaction: host.withTransaction.bind<TransactionHost['withTransaction']>(host),
   };
-  record.beginNatively = native.wrapWithTransaction;
 
   /**
    * Makes a lock inside a transaction last until its commit, and makes the commit wait for locked calls that were not awaited.
@@ -104,7 +105,8 @@ export function patchHost(host: TransactionHost): HostRecord {
   const record = withPatchedContext(host);
   if (record.patched.transactions) return record;
   record.patched.transactions = true;
-  record.findClient();
+  const client = knownClientOf(record.fallback);
+  if (client !== undefined) useClient(record, client);
   patchTransactions(record);
   return record;
 }

@@ -181,8 +181,13 @@ export function checkModuleOptions(
 function readIntegrations(given: Settings<LockIntegrations>, where: string): LockIntegrations {
   if (Array.isArray(given))
     throw new LockConfigurationError(`${where}: write an object such as { typeorm: false }, not an array.`);
-  checkKnownOptions(where, given, { typeorm: true, cls: true }, '');
-  const integrations = fromText<LockIntegrations>(given, { typeorm: 'boolean', cls: 'boolean' });
+  checkKnownOptions(where, given, { typeorm: true, cls: true, mikroOrm: true, sequelize: true }, '');
+  const integrations = fromText<LockIntegrations>(given, {
+    typeorm: 'boolean',
+    cls: 'boolean',
+    mikroOrm: 'boolean',
+    sequelize: 'boolean',
+  });
   for (const [name, value] of Object.entries<unknown>({ ...integrations })) {
     if (value === undefined || typeof value === 'boolean') continue;
     const got = typeof value === 'string' ? `'${value}'` : value === null ? 'null' : `a ${typeof value}`;

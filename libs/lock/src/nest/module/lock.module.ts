@@ -42,6 +42,7 @@ import {
   type OPTIONS_TYPE,
 } from './lock-module-options.js';
 import { prepareLockedMethods } from './locked-methods.js';
+import { watchOtherOrms } from './other-orms.js';
 import { checkJobs, claimTicks, OpenClaims, type JobApplication } from '../schedules/scheduled-jobs.js';
 
 /** The injection token of the options, checked. */
@@ -191,7 +192,7 @@ export class LockModule
   async onModuleInit(): Promise<void> {
     const { modules, host, strategies, options } = this;
     try {
-      const { warnings, fencedDataSources } = prepareLockedMethods({
+      const { methods, warnings, fencedDataSources } = prepareLockedMethods({
         modules,
         host,
         strategies,
@@ -203,9 +204,12 @@ export class LockModule
       this.watch.join();
       await strategies.connect();
       for (const dataSource of fencedDataSources) await this.transactions?.connect(dataSource);
+      const orms = watchOtherOrms(modules, options, methods);
       this.logger.log(this.summary());
       if (patched !== undefined) this.logger.log(patched);
-      for (const warning of [...this.scopeWarnings(), ...warnings, ...jobWarnings]) this.logger.warn(warning);
+      for (const note of orms.notes) this.logger.log(note);
+      for (const warning of [...this.scopeWarnings(), ...warnings, ...jobWarnings, ...orms.warnings])
+        this.logger.warn(warning);
     } catch (error) {
       // Nest calls no shutdown hook of an application that could not start.
       await strategies.close().catch(() => undefined);

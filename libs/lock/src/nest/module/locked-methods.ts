@@ -17,6 +17,7 @@ export interface LockedApplication {
 
 /** What the checks found. */
 export interface Findings {
+  readonly methods: readonly LockedMethod[];
   readonly warnings: readonly string[];
   /** Data sources in which locked methods have fenced transactions. Undefined is the default one. */
   readonly fencedDataSources: ReadonlySet<string | undefined>;
@@ -52,6 +53,7 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
   checkResources(application, methods);
   checkBatchScopes(application.modules);
   return {
+    methods,
     warnings: [...[...classes].flatMap(lostLocks), ...shortLeases(application, methods)],
     fencedDataSources: fencedDataSources(application, methods),
   };

@@ -127,6 +127,16 @@ function createTable({ path }: LockTable): string {
   return `CREATE TABLE IF NOT EXISTS ${path} (${LOCK_COLUMNS}) WITH (fillfactor = 50)`;
 }
 
+/** The table alone, which is all that fences need. One that exists stays as it is. */
+export function createFenceTable(table: LockTable): string {
+  return `DO $table$ DECLARE role_name text; BEGIN
+  IF to_regclass(${literal(table.path)}) IS NULL THEN
+    ${createTable(table)};
+    ${hideFromWeb(`TABLE ${table.path}`)};
+  END IF;
+END $table$`;
+}
+
 function becomeVersion2(table: LockTable): string {
   return `IF to_regproc(${literal(table.take)}) IS NULL THEN
       ${takeFunction(table)};

@@ -39,7 +39,7 @@ export interface TestRunner {
 }
 
 /** What Mocha passes to the body of `describe` as `this`. */
-interface MochaSuite {
+export interface MochaSuite {
   timeout?(limit: number): void;
 }
 
@@ -65,7 +65,10 @@ const LIMIT_PER_PATIENCE = 10;
  *
  * @publicApi
  */
-export function describeLockStrategy(subject: StrategyUnderTest, runner: TestRunner = globalRunner()): void {
+export function describeLockStrategy(
+  subject: StrategyUnderTest,
+  runner: TestRunner = globalRunner('describeLockStrategy'),
+): void {
   const arena = new Arena(subject);
   const limit = LIMIT_PER_PATIENCE * SCALE * arena.patience;
   runner.describe(`the contract of ${subject.name}`, function (this: MochaSuite | void): void {
@@ -91,12 +94,12 @@ async function runCase({ title, run }: ContractCase, arena: Arena, runner: TestR
   else process.emitWarning(`Not run for ${arena.subject.name}: "${title}". ${reason}`);
 }
 
-function globalRunner(): TestRunner {
+export function globalRunner(user: string): TestRunner {
   const globals = globalThis as Partial<TestRunner> & { readonly after?: TestRunner['afterAll'] };
   const { describe, it, afterEach, afterAll = globals.after, notRun } = globals;
   if (describe === undefined || it === undefined || afterEach === undefined || afterAll === undefined) {
     throw new Error(
-      'describeLockStrategy finds no describe, it, afterEach and afterAll (or after): pass them as its second argument.',
+      `${user} finds no describe, it, afterEach and afterAll (or after): pass them as its second argument.`,
     );
   }
   return { describe, it, afterEach, afterAll, notRun };

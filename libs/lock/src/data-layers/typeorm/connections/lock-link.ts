@@ -2,6 +2,7 @@ import { RunnerLink } from '../joining/runner-link.js';
 import type { SubscriberEvent } from '../private-members.js';
 import type { LeaseTransaction } from '../../../contracts/lock-strategy.js';
 import { errorText } from '../../../sql/failures.js';
+import { afterTheCommit } from '../../../transactions/failures.js';
 import { livingFrame, runAt, type Frame } from '../../../core/tree/frames.js';
 import { type PooledConnection, ROLLBACK_LIMIT_MS } from './connections.js';
 import type { Grant } from '../../../sql/dialect.js';
@@ -179,10 +180,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
 
 /** TypeORM passes the errors of subscribers on, too. The caller must not take this one for a rollback. */
 function throwAfterCommit(error: unknown): never {
-  const note = ' (in afterTransactionCommit: the transaction was committed)';
-  if (error instanceof Error && !error.message.endsWith(note))
-    Reflect.set(error, 'message', error.message + note);
-  throw error;
+  throw afterTheCommit(error, 'afterTransactionCommit');
 }
 
 /** Long, because a COMMIT may have to wait for a replica. */

@@ -1,5 +1,5 @@
 import { Readable } from 'node:stream';
-import type { Statement } from '../../../contracts/database-client.js';
+import type { Statement } from '../../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import type { SqlFamily } from '../../../sql/statements.js';
 import type { Level } from '../../../transactions/level.js';

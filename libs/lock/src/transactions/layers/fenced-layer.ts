@@ -1,10 +1,9 @@
 import { setTimeout as pause } from 'node:timers/promises';
-import { Logger } from '@nestjs/common';
-import type { DatabaseClient, RawQuery } from '../../contracts/database-client.js';
+import type { DataLayer } from '../../contracts/data-layer.js';
 import { LockConfigurationError, LockError, LockUnavailableError } from '../../contracts/lock-error.js';
 import { keysOf, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import { runAt } from '../../core/tree/frames.js';
-import { ASK_VERSION, databaseOfVersion } from '../../sql/databases.js';
+import { ASK_VERSION, databaseOfVersion, type DatabaseUser } from '../../sql/databases.js';
 import { failureOf, hasCode } from '../../sql/failures.js';
 import { blockedFence, type Fence, fenceWaitOf, lookAtFences, MIN_FENCE_ANSWER_MS } from '../../sql/fence.js';
 import { lockTableIn } from '../../sql/lock-table.js';
@@ -13,40 +12,29 @@ import { rowsOf } from '../../sql/rows.js';
 import { play, type ScriptSession, type StatementResult } from '../../sql/script.js';
 import type { SqlDatabase } from '../../sql/sql-database.js';
 import { TablePurge } from '../../sql/table-purge.js';
-import { joinFenced, writeFences } from '../../transactions/fences.js';
-import { LAST_QUERY_LIMIT_MS } from '../../transactions/transaction.js';
-import { clientOf, isKnown } from '../clients/clients.js';
-import { currentLinkOf, HostLink } from './host-link.js';
-import type { HostRecord } from './host-record.js';
-import { assertPatchable, patchHost } from './patches.js';
-import { adapterOf, type TransactionHost } from './private-members.js';
+import { joinFenced, writeFences } from '../fences.js';
+import { afterTheCommit, asLockError } from '../failures.js';
+import { LAST_QUERY_LIMIT_MS } from '../transaction.js';
+import { currentLinkOf, LayerLink } from './layer-link.js';
+import type { LayerSource } from './layer-source.js';
 
-/** One connection of `@nestjs-cls/transactional`, with transactions that a later holder of the lock can refuse. */
-export class FencedHost {
-  private readonly logger = new Logger('DistributedLock');
-  private readonly client: DatabaseClient;
+/** One data layer, with transactions that a later holder of the lock can refuse. */
+export class FencedLayer {
   /** Undefined until the version of the database is known. */
   private database: SqlDatabase | undefined;
-  private readonly record: HostRecord;
-  private hasWarned = false;
   /** Made with the first fence, when the database is known. */
   private purge: TablePurge | undefined;
 
+  /** @param user - the function that has made it, for messages */
   constructor(
-    host: TransactionHost,
+    private readonly source: LayerSource,
+    private readonly layer: DataLayer,
     private readonly waitTime: number,
-    query: RawQuery | undefined,
-  ) {
-    assertPatchable(host);
-    // Before the patches, so that a host with an unknown client is left alone.
-    this.client = clientOf(host.tx, query);
-    this.record = patchHost(host);
-    this.record.client = this.client;
-    this.record.isFenced = true;
-  }
+    private readonly user: DatabaseUser,
+  ) {}
 
   get isActive(): boolean {
-    return currentLinkOf(this.record)?.transaction.isOpen === true;
+    return currentLinkOf(this.source)?.transaction.isOpen === true;
   }
 
   /** @throws {LockConfigurationError} the database can't fence. An unreachable one is no reason, because it may come back. */
@@ -62,17 +50,32 @@ export class FencedHost {
       if (error instanceof LockConfigurationError) throw error;
       return;
     }
-    await this.client.query(this.record.fallback, lookAtFences(lockTableIn(database))).catch(refuseTable);
+    await this.layer.query(lookAtFences(lockTableIn(database))).catch(refuseTable);
   }
 
   async run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
-    const around = currentLinkOf(this.record);
-    if (around === undefined) return this.runInNew(request, work);
-    return joinFenced(around.transaction, request, {
-      fence: () => this.fence(around, request),
-      work,
+    const around = currentLinkOf(this.source);
+    const call = (): Promise<T> =>
+      around === undefined ? this.runInNew(request, work) : this.join(around, request, work);
+    return this.layer.aroundCall?.(call) ?? call();
+  }
+
+  private join<T>(link: LayerLink, request: TransactionRequest, work: () => Promise<T>): Promise<T> {
+    return joinFenced(link.transaction, request, {
+      fence: () => this.fence(link, request),
+      work: () => this.enter(link, work),
       afresh: () => this.run(request, work),
     });
+  }
+
+  private async enter<T>(link: LayerLink, work: () => Promise<T>): Promise<T> {
+    const { transaction } = link;
+    if (!link.isRouted) transaction.noteUnseenWrite();
+    try {
+      return await this.layer.enter(link.tx, work);
+    } catch (error) {
+      throw asLockError(error, transaction.failure);
+    }
   }
 
   /** The client has no time limit of its own for a query of the purge. */
@@ -82,7 +85,7 @@ export class FencedHost {
 
   private purgeOf(sql: SqlDatabase): TablePurge {
     const query = async (statement: string): Promise<StatementResult['rows']> => {
-      const answer = await runAt(undefined, () => this.client.query(this.record.fallback, statement));
+      const answer = await runAt(undefined, () => this.layer.query(statement));
       return statement.startsWith('SELECT') ? rowsOf(answer) : [];
     };
     return new TablePurge(() => ({ sql, table: lockTableIn(sql), query }));
@@ -91,6 +94,7 @@ export class FencedHost {
   private async runInNew<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
     const startedAt = performance.now();
     const call = { isFencing: false, hasBegun: false, isLate: false };
+    const begun = new LayerLink(this.source, keysOf(request));
     let timer: NodeJS.Timeout | undefined;
     const late = new Promise<never>((_resolve, reject) => {
       const giveUp = (): void => {
@@ -105,16 +109,19 @@ export class FencedHost {
     });
     const transaction = async (): Promise<T> => {
       const { readsTheOld } = await this.readDatabase();
-      const options = { ...this.waitOptions, ...(readsTheOld && this.client.readCommitted) };
-      const begun = new HostLink(this.record, keysOf(request));
-      return this.begin(begun, options, async () => {
+      const options = { isReadCommitted: readsTheOld, waitTime: this.waitTime };
+      const begin = (body: () => Promise<T>): Promise<T> =>
+        this.layer.transaction((tx) => {
+          begun.receive(tx);
+          return begun.runToEnd(body);
+        }, options);
+      return begun.transaction.within(begin, async () => {
         call.isFencing = true;
         await this.fence(begun, request, startedAt);
         if (call.isLate) throw new Error('The call has given up waiting.');
         call.hasBegun = true;
         clearTimeout(timer);
-        const result = await work();
-        if (!begun.isUsed) this.warnOfNoUse(request);
+        const result = await this.enter(begun, work);
         // After a loss the next holder may have read already, so nothing may be committed any more.
         request.signal.throwIfAborted();
         return result;
@@ -123,6 +130,7 @@ export class FencedHost {
     try {
       return await Promise.race([transaction(), late]);
     } catch (error) {
+      if (begun.transaction.isCommitted) throw afterTheCommit(error);
       if (call.hasBegun || error instanceof LockError) throw error;
       throw new LockUnavailableError(`the transaction could not begin: ${textOf(error)}`, {
         key: keysOf(request),
@@ -133,38 +141,20 @@ export class FencedHost {
     }
   }
 
-  /** Lets the client wait for a connection as long as `waitTime` promises, unless the adapter has a limit of the application. */
-  private get waitOptions(): object {
-    const { waitOption } = this.client;
-    if (waitOption === undefined || adapterOf(this.record.host).defaultTxOptions?.[waitOption] !== undefined)
-      return {};
-    return { [waitOption]: this.waitTime };
-  }
-
-  /** Asks the host for a new transaction. Its patched adapter takes the link from the record, before the call returns. */
-  private begin<T>(link: HostLink, options: object, work: () => Promise<T>): Promise<T> {
-    this.record.wanted = link;
-    try {
-      return this.record.host.withTransaction('REQUIRES_NEW', options, work);
-    } finally {
-      this.record.wanted = undefined;
-    }
-  }
-
   /** @param startedAt - when the call began to wait, by `performance.now()` */
   private async fence(
-    link: HostLink,
+    link: LayerLink,
     request: TransactionRequest,
     startedAt = performance.now(),
   ): Promise<void> {
     const send = (sql: string): Promise<unknown> => link.transaction.sendInTurn(() => link.send(sql));
     const database = await this.readDatabase(send);
     const aside: ScriptSession = {
-      run: (sql) => this.client.query(this.record.fallback, sql).then(resultsOf),
+      run: (sql) => this.layer.query(sql).then(resultsOf),
       runAside: (statements) => play(statements, aside),
     };
     const session: ScriptSession = { ...aside, run: (sql) => link.send(sql).then(resultsOf) };
-    const isReadCommitted = link.begunBy === 'lock' && isKnown(this.client);
+    const isReadCommitted = link.begunBy === 'lock' && link.isRouted;
     link.lockedIn = database.family;
     link.checkBeforeCommit = () => play(database.beforeCommit, session);
     const waited = (): number => performance.now() - startedAt;
@@ -178,7 +168,7 @@ export class FencedHost {
           throw blockedFence(failureOf(cause, database.failures), call) ?? cause;
         });
       const rows = results[0]?.rows ?? [];
-      link.abort = () => this.cancelQuery(link, database.cancelQuery(Number(rows[0]?.['session'])));
+      link.cancelQuery = () => this.cancelQuery(link, database.cancelQuery(Number(rows[0]?.['session'])));
       return rows;
     };
     await writeFences(request, {
@@ -190,10 +180,9 @@ export class FencedHost {
   }
 
   /** The rollback would wait for a running query, and the next holder for the fence. */
-  private cancelQuery(link: HostLink, cancel: string): void {
+  private cancelQuery(link: LayerLink, cancel: string): void {
     const { transaction } = link;
-    const cancelIfBusy = async (): Promise<unknown> =>
-      transaction.isBusy && this.client.query(this.record.fallback, cancel);
+    const cancelIfBusy = async (): Promise<unknown> => transaction.isBusy && this.layer.query(cancel);
     // The connection stays ours meanwhile, so that no query of its next user is cancelled.
     const cancelled = pause(LAST_QUERY_LIMIT_MS)
       .then(cancelIfBusy)
@@ -203,24 +192,15 @@ export class FencedHost {
   }
 
   private async readDatabase(
-    send = (sql: string): Promise<unknown> => this.client.query(this.record.fallback, sql),
+    send = (sql: string): Promise<unknown> => this.layer.query(sql),
   ): Promise<SqlDatabase> {
     if (this.database !== undefined) return this.database;
     const [row] = rowsOf(await send(ASK_VERSION));
-    const database = databaseOfVersion(String(row?.['version']), 'clsTransactions()');
-    if (database === MYSQL) await send('SAVEPOINT distributed_lock').catch(refusePrepared);
-    this.record.family = database.family;
+    const database = databaseOfVersion(String(row?.['version']), this.user);
+    if (database === MYSQL)
+      await send('SAVEPOINT distributed_lock').catch((cause: unknown) => refusePrepared(cause, this.user));
+    this.source.family = database.family;
     return (this.database = database);
-  }
-
-  /** Warns once if a method did not use `txHost.tx`: queries on the client itself are outside the transaction. */
-  private warnOfNoUse(request: TransactionRequest): void {
-    if (this.hasWarned) return;
-    this.hasWarned = true;
-    this.logger.warn(
-      `A method with transaction: true, on ${keysOf(request)}, did not use txHost.tx. Queries on the client itself are outside ` +
-        'the transaction, and are not undone when the lock is lost.',
-    );
   }
 }
 
@@ -236,10 +216,10 @@ function resultsOf(answer: unknown): readonly StatementResult[] {
   ];
 }
 
-function refusePrepared(cause: unknown): never {
+function refusePrepared(cause: unknown, user: DatabaseUser): never {
   if (!hasCode(cause, NOT_PREPARABLE)) throw cause;
   throw new LockConfigurationError(
-    "clsTransactions() needs savepoints, which MySQL can't run as prepared statements. Let the client send text. " +
+    `${user} needs savepoints, which MySQL can't run as prepared statements. Let the client send text. ` +
       'With Prisma: new PrismaMariaDb(url, { useTextProtocol: true }).',
     { cause },
   );
@@ -248,7 +228,7 @@ function refusePrepared(cause: unknown): never {
 function refuseTable(cause: unknown): never {
   throw new LockConfigurationError(
     `transaction: true needs the table distributed_lock, which is missing or can't be read (${textOf(cause)}). Create it: ` +
-      'docs/operations.md says how, and docs/prisma-drizzle-knex-kysely.md has it for Prisma and Drizzle.',
+      'docs/operations.md says how, and docs/data-layers.md leads to the migration of each ORM.',
     { cause },
   );
 }

@@ -1,0 +1,43 @@
+import type { NestedTransaction, QueryGate } from '../../contracts/data-layer.js';
+
+/** A savepoint that its client ends with a method, and not by leaving a callback. */
+export interface OpenSavepoint<Tx> {
+  readonly tx: Tx;
+  readonly gate: QueryGate<Tx>;
+  /** Rejects if it was rolled back instead. */
+  readonly keep: () => Promise<unknown>;
+  readonly undo: () => Promise<unknown>;
+}
+
+/** Resolves when the savepoint has begun, or to undefined if the transaction around it was committed first. */
+export function openSavepoint<Tx>(
+  gate: QueryGate<Tx>,
+  nested: Pick<NestedTransaction<Tx, void>, 'tx' | 'begin' | 'isManual'>,
+): Promise<OpenSavepoint<Tx> | undefined> {
+  return new Promise((opened, failed) => {
+    const work = (tx: Tx, inner: QueryGate<Tx>): Promise<void> =>
+      new Promise((resolve, reject) => {
+        const keep = (): Promise<void> => (resolve(), ended);
+        const undo = (): Promise<void> => {
+          reject(new Error('The nested transaction was rolled back.'));
+          return ended.catch(() => undefined);
+        };
+        opened({ tx, gate: inner, keep, undo });
+      });
+    const ended = gate.nested({ ...nested, work, outside: () => Promise.resolve(opened(undefined)) });
+    ended.catch(failed);
+  });
+}
+
+/** Runs a callback, and then ends a savepoint or transaction of the client: by `undo` if the callback has failed. */
+export async function endAfter<T>(
+  callback: () => Promise<T>,
+  { keep, undo }: Pick<OpenSavepoint<never>, 'keep' | 'undo'>,
+): Promise<T> {
+  const result = await callback().catch(async (error: unknown) => {
+    await undo();
+    throw error;
+  });
+  await keep();
+  return result;
+}

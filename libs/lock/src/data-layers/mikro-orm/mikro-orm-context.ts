@@ -1,0 +1,131 @@
+/** What the library reads of MikroORM, with and without its data layer. The package may be missing, so nothing of it is imported. */
+import { WatchedOrm } from '../../transactions/layers/watched-orm.js';
+
+export interface Manager {
+  getContext(validate: false): Manager;
+  getTransactionContext(): object | undefined;
+  resetTransactionContext(): void;
+  getEventManager(): { registerSubscriber(subscriber: object): void };
+  getConnection(): object;
+}
+
+export interface MikroOrm {
+  readonly em: Manager;
+}
+
+/** Asks the prototype, because a provider may be a proxy that answers every name. */
+function hasMethods(instance: unknown, ...names: readonly string[]): boolean {
+  const methods =
+    typeof instance === 'object' && instance !== null && (Object.getPrototypeOf(instance) as object | null);
+  return !!methods && names.every((name) => name in methods);
+}
+
+export function isMikroOrm(instance: unknown): instance is MikroOrm {
+  return (
+    hasMethods(instance, 'getMetadata', 'discoverEntity', 'isConnected') &&
+    isManager((instance as MikroOrm).em)
+  );
+}
+
+function isManager(instance: unknown): instance is Manager {
+  return hasMethods(instance, 'getContext', 'getTransactionContext', 'getEventManager', 'getConnection');
+}
+
+interface Event {
+  readonly em: Manager;
+  readonly transaction?: object;
+}
+
+/**
+ * A subscriber that finds the transactions of the application. Savepoints are none, and neither is the transaction that a `flush()`
+ * makes for itself: its entity manager shows that to all code of the request meanwhile.
+ */
+export class TransactionEvents {
+  /** The outermost transaction of each handle whose begin was seen. Undefined for that of a flush. */
+  private readonly roots = new WeakMap<object, object | undefined>();
+  private readonly flushing = new WeakSet<Manager>();
+  /** Per entity manager that is beginning one: the handle around it, if there is one. */
+  private readonly beginning = new WeakMap<Manager, object | 'flush' | undefined>();
+
+  constructor(
+    private readonly em: Manager,
+    private readonly listener: {
+      readonly beforeBegin?: (em: Manager) => void;
+      readonly begun?: (tx: object, em: Manager) => void;
+      readonly ended?: (tx: object, isCommitted: boolean) => unknown;
+    },
+  ) {
+    em.getEventManager().registerSubscriber(this);
+  }
+
+  /** The transaction or savepoint of an entity manager among the arguments, or else of the running code. */
+  current(args: readonly unknown[]): object | undefined {
+    const given = args.filter(isManager).filter((em) => em.getConnection() === this.em.getConnection());
+    const isOfFlush = (tx: object): boolean => this.roots.has(tx) && this.roots.get(tx) === undefined;
+    return [...given, this.em].map((em) => em.getTransactionContext()).find((tx) => tx && !isOfFlush(tx));
+  }
+
+  /** Undefined if its begin was not seen. MikroORM 6 has no events for savepoints, but their handles name their parent. */
+  rootOf(tx: object): object | undefined {
+    const { parentTransaction } = tx as { readonly parentTransaction?: object };
+    return parentTransaction === undefined ? this.roots.get(tx) : this.rootOf(parentTransaction);
+  }
+
+  onFlush({ em }: Event): void {
+    if (em.getTransactionContext() === undefined) this.flushing.add(em);
+  }
+
+  afterFlush({ em }: Event): void {
+    this.flushing.delete(em);
+  }
+
+  beforeTransactionStart({ em, transaction }: Event): void {
+    this.beginning.set(em, this.flushing.delete(em) ? 'flush' : transaction);
+    if (transaction === undefined) this.listener.beforeBegin?.(em);
+  }
+
+  afterTransactionStart({ em, transaction }: Event): void {
+    if (transaction === undefined || this.roots.has(transaction)) return;
+    const around = this.beginning.get(em);
+    this.roots.set(
+      transaction,
+      around === 'flush' ? undefined : around === undefined ? transaction : this.rootOf(around),
+    );
+    if (around === undefined) this.listener.begun?.(transaction, em);
+  }
+
+  afterTransactionCommit({ transaction }: Event): unknown {
+    return transaction && this.listener.ended?.(transaction, true);
+  }
+
+  /** Not after it, because a rollback that fails has no event. */
+  beforeTransactionRollback({ transaction }: Event): unknown {
+    return transaction && this.listener.ended?.(transaction, false);
+  }
+}
+
+/** Without a data layer: keeps a lock until the transaction around its call ends. */
+export function watchMikroOrm(orm: MikroOrm): void {
+  WatchedOrm.watch(orm, (watcher) => {
+    const outcomes = new WeakMap<object, boolean>();
+    const events = new TransactionEvents(orm.em, {
+      ended: (tx, isCommitted) => (outcomes.set(tx, isCommitted), watcher.end(tx, isCommitted)),
+    });
+    const rootOf = (args: readonly unknown[]): object | 'unseen' | undefined => {
+      const tx = events.current(args);
+      return tx && (events.rootOf(tx) ?? 'unseen');
+    };
+    return {
+      current(args) {
+        const root = rootOf(args);
+        return typeof root === 'object' && outcomes.has(root) ? undefined : root;
+      },
+      leave(work) {
+        // The entity manager of `transactional()` keeps its handle, which would reject the queries of `afterCommit()`.
+        const root = rootOf([]);
+        if (typeof root === 'object' && outcomes.get(root) === true) orm.em.resetTransactionContext();
+        return work();
+      },
+    };
+  });
+}

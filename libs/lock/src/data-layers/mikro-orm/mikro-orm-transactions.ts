@@ -1,0 +1,62 @@
+import { MikroORM } from '@mikro-orm/core';
+import { Logger } from '@nestjs/common';
+import { assertIntegration } from '../../contracts/integrations.js';
+import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
+import { unfitPackage } from '../../contracts/optional-packages.js';
+import type { Settings } from '../../contracts/settings.js';
+import { unsupportedDatabase } from '../../sql/databases.js';
+import { sourceOfOrm } from '../../transactions/layers/layer-observer.js';
+import {
+  LayerTransactions,
+  waitTimeOf,
+  type DataLayerOptions,
+} from '../../transactions/layers/layer-transactions.js';
+import { TABLE_NAME } from './lock-table.schema.js';
+import { MikroOrmLayer } from './mikro-orm-layer.js';
+
+/**
+ * `transaction: true` for MikroORM 6 and 7. It begins a transaction, writes the lock's fencing token into it, runs the method with an
+ * empty identity map, flushes, commits, and then releases the lock. Injected entity managers and repositories join.
+ * `transaction: 'reports'` uses the ORM with that `contextName`.
+ *
+ * Needs the table `distributed_lock` in PostgreSQL, MariaDB or MySQL: see {@link LockTableSchema}.
+ *
+ * @throws {LockConfigurationError} an option is unknown, or has a value that can't work.
+ *
+ * @publicApi
+ */
+export function mikroOrmTransactions(settings: Settings<DataLayerOptions> = {}): LockTransactionsFactory {
+  const waitTime = waitTimeOf(USER, settings);
+  return (nest) => {
+    assertIntegration(nest, 'mikroOrm', USER);
+    return new LayerTransactions(USER, waitTime, (name) =>
+      sourceOfOrm(nest.get<MikroORM>(name === undefined ? MikroORM : `${name}_MikroORM`), layerOf),
+    );
+  };
+}
+
+const USER = 'mikroOrmTransactions()';
+
+function layerOf(orm: MikroORM): MikroOrmLayer {
+  const { em, config } = orm;
+  if (!('getSubscribers' in em.getEventManager()))
+    throw unfitPackage(USER, '@mikro-orm/core', 'the installed one is older');
+  // MikroORM 6 has it on the connection, and 7 on the platform.
+  const owners: readonly { getDefaultClientUrl?: () => string | undefined }[] = [
+    em.getConnection(),
+    em.getPlatform() as object,
+  ];
+  const url = owners.map((owner) => owner.getDefaultClientUrl?.()).find(Boolean) ?? '';
+  const isMysql = /^(mysql|mariadb):/.test(url);
+  if (!isMysql && !url.startsWith('postgres'))
+    throw unsupportedDatabase(USER, `the driver ${em.getDriver().constructor.name.toLowerCase()}`);
+  const all = orm.getMetadata();
+  const isKnown = [...all].some(({ tableName }) => tableName === TABLE_NAME);
+  if (!isKnown && !String(config.get('schemaGenerator').skipTables).includes(TABLE_NAME))
+    new Logger('DistributedLock').warn(UNKNOWN_TABLE);
+  return new MikroOrmLayer(em, isMysql);
+}
+
+const UNKNOWN_TABLE =
+  `MikroORM has no entity for the table ${TABLE_NAME}, so its next migration would drop that with the fencing tokens. ` +
+  "Add LockTableSchema of 'nestjs-distributed-lock/mikro-orm' to its entities.";

@@ -1,0 +1,63 @@
+/** The transactions of MikroORM 6. It begins and ends those of Knex by hand, and awaits their `executionPromise`. */
+import type { QueryGate } from '../../contracts/data-layer.js';
+import { nativesOf, routeKnexQueries, type Knex } from '../clients/knex.js';
+import { endAfter, openSavepoint } from '../clients/open-savepoint.js';
+
+export interface KnexTx extends Knex {
+  executionPromise: Promise<unknown>;
+}
+
+/** @param afresh - begins a transaction in place of a savepoint that comes after the commit */
+export function routeKnexTx(
+  tx: KnexTx,
+  knex: Knex,
+  gate: QueryGate<Knex>,
+  afresh: () => Promise<unknown>,
+): void {
+  const { keep, undo } = endsOf(tx);
+  const route = (on: Knex, onGate: QueryGate<Knex>): void => {
+    routeKnexQueries(on, knex, onGate);
+    on.context.transaction = async () => {
+      const open = await openSavepoint(onGate, { tx: on, begin: nest });
+      if (open === undefined) return afresh();
+      route(open.tx, open.gate);
+      return endWith(open.tx as KnexTx, open.keep, open.undo);
+    };
+  };
+  route(tx, gate);
+  // Knex takes no more statements once it has asked for its COMMIT, so that one can't wait at the gate.
+  const { query } = tx.client;
+  const end = (word: string, native: () => Promise<unknown>): Promise<unknown> => {
+    const send = (): Promise<unknown> => {
+      tx.client.query = nativesOf(tx).query;
+      const ending = native();
+      tx.client.query = query;
+      return ending;
+    };
+    return gate.query(word, send, send);
+  };
+  // After a refused commit, only the rollback gives the connection back.
+  const commit = (): Promise<unknown> =>
+    end('commit', keep).catch((error: unknown) => end('rollback', undo).finally(() => Promise.reject(error)));
+  endWith(tx, commit, () => end('rollback', undo));
+}
+
+async function nest(on: Knex, callback: (inner: Knex) => Promise<unknown>): Promise<unknown> {
+  const inner = (await nativesOf(on).transaction()) as KnexTx;
+  return endAfter(() => callback(inner), endsOf(inner));
+}
+
+/** Knex's own two ends. Its `commit()` doesn't reject. */
+function endsOf({
+  commit,
+  rollback,
+  executionPromise,
+}: KnexTx): Record<'keep' | 'undo', () => Promise<unknown>> {
+  return { keep: () => commit(undefined).then(() => executionPromise), undo: () => rollback(undefined) };
+}
+
+function endWith(tx: KnexTx, keep: () => Promise<unknown>, undo: () => Promise<unknown>): KnexTx {
+  tx.commit = () => (tx.executionPromise = keep()).catch(() => undefined);
+  tx.rollback = undo;
+  return tx;
+}

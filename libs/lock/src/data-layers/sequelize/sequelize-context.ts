@@ -1,0 +1,98 @@
+/** What the library reads of Sequelize, with and without its data layer. The package may be missing, so nothing of it is imported. */
+import { WatchedOrm } from '../../transactions/layers/watched-orm.js';
+
+export interface Transaction {
+  readonly sequelize: object;
+  readonly parent?: Transaction | null;
+  readonly finished?: string;
+  commit: () => Promise<unknown>;
+  rollback: () => Promise<unknown>;
+  afterCommit: (hook: (tx: Transaction) => unknown) => void;
+}
+
+export interface Options extends Readonly<Record<string, unknown>> {
+  readonly transaction?: Transaction | null | undefined;
+}
+
+export type Work = (tx: Transaction) => unknown;
+
+export interface Sequelize {
+  readonly options: { readonly isolationLevel?: string | null; readonly pool?: { readonly max?: number } };
+  getDialect(): string;
+  addHook(name: 'afterQuery', hook: (options: Options, query: { readonly sql?: string }) => unknown): unknown;
+  query: (sql: string | { readonly query: string }, options?: Options) => Promise<unknown>;
+  transaction: (options?: Options | Work, work?: Work) => Promise<unknown>;
+}
+
+/** What `Sequelize.useCLS()` takes. */
+interface Namespace {
+  get(name: 'transaction'): Transaction | null | undefined;
+  set(name: 'transaction', value: null): unknown;
+  run(work: () => void): unknown;
+}
+
+/** Asks the prototype, because a provider may be a proxy that answers every name. */
+export function isSequelize(instance: unknown): instance is Sequelize {
+  const methods =
+    typeof instance === 'object' && instance !== null && (Object.getPrototypeOf(instance) as object | null);
+  return (
+    !!methods &&
+    ['getQueryInterface', 'getDialect', 'addHook', 'transaction'].every((name) => name in methods)
+  );
+}
+
+export function rootOf(tx: Transaction): Transaction {
+  return tx.parent ? rootOf(tx.parent) : tx;
+}
+
+/** The open transaction among the arguments of a method: one of them, or the `transaction` of an object with options. */
+export function transactionAmong(sequelize: Sequelize, args: readonly unknown[]): Transaction | undefined {
+  const own = (object: unknown, name: string): unknown =>
+    typeof object === 'object' && object !== null
+      ? Object.getOwnPropertyDescriptor(object, name)?.value
+      : undefined;
+  const isOpen = (value: unknown): value is Transaction =>
+    own(value, 'sequelize') === sequelize &&
+    own(value, 'savepoints') !== undefined &&
+    !rootOf(value as Transaction).finished;
+  return args.flatMap((arg) => [arg, own(arg, 'transaction')]).find(isOpen);
+}
+
+function namespaceOf(sequelize: Sequelize): Namespace | undefined {
+  return (sequelize.constructor as { readonly _cls?: Namespace })._cls;
+}
+
+/** The transaction of the running code, if the application has called `Sequelize.useCLS()`. */
+export function transactionOfCls(sequelize: Sequelize): Transaction | undefined {
+  const tx = namespaceOf(sequelize)?.get('transaction');
+  return tx?.sequelize === sequelize ? tx : undefined;
+}
+
+export function leaveCls<T>(sequelize: Sequelize, work: () => T): T {
+  const namespace = transactionOfCls(sequelize) && namespaceOf(sequelize);
+  if (namespace === undefined) return work();
+  let result!: T;
+  namespace.run(() => {
+    namespace.set('transaction', null);
+    result = work();
+  });
+  return result;
+}
+
+/** Without a data layer: keeps a lock until the COMMIT or ROLLBACK of a transaction that its call can see. */
+export function watchSequelize(sequelize: Sequelize): void {
+  WatchedOrm.watch(sequelize, (watcher) => {
+    sequelize.addHook('afterQuery', ({ transaction }, { sql }) =>
+      transaction && (sql === 'COMMIT;' || sql === 'ROLLBACK;')
+        ? watcher.end(transaction, sql === 'COMMIT;')
+        : undefined,
+    );
+    return {
+      current(args) {
+        const tx = transactionAmong(sequelize, args) ?? transactionOfCls(sequelize);
+        return tx === undefined || rootOf(tx).finished ? undefined : rootOf(tx);
+      },
+      leave: (work) => leaveCls(sequelize, work),
+    };
+  });
+}

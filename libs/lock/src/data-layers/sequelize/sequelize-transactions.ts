@@ -1,0 +1,68 @@
+import { ModulesContainer } from '@nestjs/core';
+import { assertIntegration } from '../../contracts/integrations.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { StrategyContext } from '../../contracts/lock-strategy.js';
+import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
+import { unfitPackage } from '../../contracts/optional-packages.js';
+import type { Settings } from '../../contracts/settings.js';
+import { unsupportedDatabase } from '../../sql/databases.js';
+import { sourceOfOrm } from '../../transactions/layers/layer-observer.js';
+import {
+  LayerTransactions,
+  waitTimeOf,
+  type DataLayerOptions,
+} from '../../transactions/layers/layer-transactions.js';
+import { isSequelize, type Sequelize } from './sequelize-context.js';
+import { SequelizeLayer } from './sequelize-layer.js';
+
+/**
+ * `transaction: true` for Sequelize 6. It begins a transaction, writes the lock's fencing token into it, runs the method, commits,
+ * and then releases the lock. The method's queries join without an argument. `transaction: 'reports'` uses the connection of that
+ * name.
+ *
+ * Needs the table `distributed_lock` in PostgreSQL, MariaDB or MySQL: see {@link lockTableMigration}.
+ *
+ * @throws {LockConfigurationError} an option is unknown, or has a value that can't work.
+ *
+ * @publicApi
+ */
+export function sequelizeTransactions(settings: Settings<DataLayerOptions> = {}): LockTransactionsFactory {
+  const waitTime = waitTimeOf(USER, settings);
+  return (nest) => {
+    assertIntegration(nest, 'sequelize', USER);
+    return new LayerTransactions(USER, waitTime, (name) =>
+      sourceOfOrm(
+        checked(name === undefined ? findDefault(nest) : nest.get(`${name}Connection`)),
+        (orm) => new SequelizeLayer(orm),
+      ),
+    );
+  };
+}
+
+const USER = 'sequelizeTransactions()';
+
+function checked(instance: unknown): Sequelize {
+  if (!isSequelize(instance)) throw unfitPackage(USER, 'sequelize', 'the connection is no instance of that');
+  const dialect = instance.getDialect();
+  if (!['postgres', 'mysql', 'mariadb'].includes(dialect))
+    throw unsupportedDatabase(USER, `the dialect "${dialect}"`);
+  return instance;
+}
+
+/** The one whose token is a class, as that of `SequelizeModule` is. Else the only one. */
+function findDefault(nest: StrategyContext): Sequelize {
+  const modules = [...nest.get<ModulesContainer>(ModulesContainer).values()];
+  const all = modules
+    .flatMap(({ providers }) => [...providers])
+    .filter(([, { instance }]) => isSequelize(instance));
+  const byClass = all.filter(([token]) => typeof token === 'function');
+  const found = new Set(
+    (byClass.length > 0 ? byClass : all).map(([, { instance }]) => instance as Sequelize),
+  );
+  const [only] = found;
+  if (only !== undefined && found.size === 1) return only;
+  throw new LockConfigurationError(
+    `${USER} needs one default instance of Sequelize among the providers, and found ${found.size}. Import SequelizeModule.forRoot(…), ` +
+      "or provide yours with the token Sequelize. For a connection with a name, write transaction: 'reports'.",
+  );
+}

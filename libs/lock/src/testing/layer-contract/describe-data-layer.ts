@@ -1,0 +1,58 @@
+import { within } from '../strategy-contract/checks.js';
+import {
+  globalRunner,
+  type MochaSuite,
+  type TestRunner,
+} from '../strategy-contract/describe-lock-strategy.js';
+import { LayerBench } from './layer-bench.js';
+import type { DataLayerUnderTest } from './layer-under-test.js';
+import { EVERY_LAYER, ROUTED_LAYERS, WATCHING_LAYERS } from './layer.cases.js';
+
+/** Milliseconds after which a case counts as hanging. */
+const PATIENCE = 60_000;
+
+/**
+ * Registers a test for each promise of a data layer. Run it on a throwaway PostgreSQL, MySQL or MariaDB. It makes and drops a table
+ * of its own, and creates `distributed_lock` if that is missing. It needs no Redis.
+ *
+ * @example
+ * ```ts
+ * describeDataLayer({
+ *   name: 'pg',
+ *   module: () => ({ imports: [DatabaseModule] }),
+ *   transactions: dataLayerTransactions((nest) => nest.get(Database)),
+ *   query: (sql, nest) => nest.get<Database>(Database).client.query(sql),
+ * });
+ * ```
+ *
+ * @param runner - registers the tests; the globals unless given
+ *
+ * @publicApi
+ */
+export function describeDataLayer(
+  subject: DataLayerUnderTest,
+  runner: TestRunner = globalRunner('describeDataLayer'),
+): void {
+  const bench = new LayerBench(subject);
+  const limit = 2 * PATIENCE;
+  const cases = {
+    ...EVERY_LAYER,
+    ...(subject.isRouted === true && ROUTED_LAYERS),
+    ...(subject.transaction !== undefined && WATCHING_LAYERS),
+  };
+  runner.describe(`the contract of the data layer ${subject.name}`, function (this: MochaSuite | void): void {
+    if (typeof this?.timeout === 'function') this.timeout(limit);
+    runner.afterAll(() => bench.close(), limit);
+    for (const [title, run] of Object.entries(cases))
+      runner.it(
+        title,
+        () =>
+          within(
+            'the case ends',
+            PATIENCE,
+            bench.prepare().then(() => run(bench)),
+          ),
+        limit,
+      );
+  });
+}

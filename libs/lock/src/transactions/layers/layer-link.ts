@@ -1,0 +1,328 @@
+import type { DataLayerTraits, Statement } from '../../contracts/data-layer.js';
+import { LockConfigurationError, LockLostError } from '../../contracts/lock-error.js';
+import { currentFrame, nodesOf } from '../../core/tree/frames.js';
+import { ASK_VERSION } from '../../sql/databases.js';
+import { hasCode } from '../../sql/failures.js';
+import { DEADLOCK, ENDS_TRANSACTION } from '../../sql/mysql-family/mysql-family.js';
+import { IN_FAILED_TRANSACTION } from '../../sql/postgres/postgres.js';
+import { rowsOf } from '../../sql/rows.js';
+import type { SqlFamily } from '../../sql/statements.js';
+import { carriers } from '../carriers.js';
+import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../isolation.js';
+import type { Level, SavepointMaker } from '../level.js';
+import type { Link } from '../link.js';
+import {
+  HandleGate,
+  newestHandleOf,
+  runAsOwn,
+  savepointOf,
+  type Handle,
+  type HandleLink,
+} from '../handle-gate.js';
+import { QueueingGate } from '../query-gate.js';
+import { Snapshot } from '../snapshot.js';
+import { levelAround, Transaction } from '../transaction.js';
+import type { LayerSource } from './layer-source.js';
+
+/** The link of one transaction of a data layer: one that a locked call has begun, or one of the application. */
+export class LayerLink implements HandleLink {
+  readonly kind = 'layer';
+  readonly begunBy: Link['begunBy'];
+  readonly transaction: Transaction;
+  readonly snapshot: Snapshot;
+  readonly gate: QueueingGate<Handle> = new QueueingGate(this);
+  readonly rootGate: HandleGate = new HandleGate(this);
+  lockedIn: SqlFamily | undefined;
+  /** The handle that the application gets. */
+  tx!: Handle;
+  /** Whether its queries pass all steps of the {@link gate}. */
+  isRouted = false;
+  /** Whether its queries pass its {@link snapshot} at least. */
+  showsReads = false;
+  /** Whether the application has asked for its `tx`. */
+  isUsed = false;
+  /** Set with its first fence. Fails if the server has ended the transaction, which the client's commit would not tell. */
+  checkBeforeCommit: (() => Promise<unknown>) | undefined;
+  /** Set with its first fence. Ends its running query. */
+  cancelQuery: (() => void) | undefined;
+  /** Settles when the cancelling of its running query is over. The rollback waits for that. */
+  cancelling: Promise<unknown> | undefined;
+  /** What the client has begun. */
+  rootHandle!: Handle;
+  private hasFailedQuery = false;
+  /** Settles when it may be committed. Undefined until that is asked for, and again after a later query. */
+  private preparing: Promise<void> | undefined;
+  /** Settles when the library has rolled back a transaction that the application has not ended yet. */
+  private aborting: Promise<unknown> | undefined;
+  /** Whether the client's COMMIT or ROLLBACK has come to the gate. */
+  private hasSeenEnd = false;
+
+  /** @param key - of the locked call that begins it. Undefined if the application does. */
+  constructor(
+    readonly source: LayerSource,
+    key: string | undefined,
+    private readonly isolation?: string,
+  ) {
+    this.begunBy = key === undefined ? 'application' : 'lock';
+    this.transaction = new Transaction(this, key);
+    this.snapshot = new Snapshot(this.transaction, this.traits.ignoresGivenText !== true);
+  }
+
+  private get traits(): DataLayerTraits {
+    return this.source.layer?.traits ?? {};
+  }
+
+  /** Whether its layer reports the application's transactions. Then their code has no frame, and the gate sees each end. */
+  get isWatched(): boolean {
+    return this.source.layer?.watch !== undefined;
+  }
+
+  get family(): SqlFamily | undefined {
+    if (!this.isRouted) return undefined;
+    return this.source.family ?? (this.traits.isMysql === true ? 'mysql' : 'postgres');
+  }
+
+  get sendsAfterEnd(): boolean {
+    return this.traits.refusesAfterEnd !== true;
+  }
+
+  get needsOrder(): boolean {
+    return this.traits.needsOrder === true;
+  }
+
+  get hidesOutsideQueries(): boolean {
+    return this.isRouted;
+  }
+
+  /** Takes the handle that the client has begun, and returns the one for the application. */
+  receive(tx: Handle): Handle {
+    const { source } = this;
+    this.rootHandle = tx;
+    const routed = source.isFenced ? source.layer?.route?.(tx, this.rootGate) : undefined;
+    this.showsReads = this.isRouted = routed !== undefined;
+    this.tx = routed ?? tx;
+    this.noteHandle(this.tx, undefined);
+    return this.tx;
+  }
+
+  noteHandle(handle: Handle, savepoint: Level | undefined): void {
+    if (this.isWatched) carriers.set(handle, { transaction: this.transaction, savepoint });
+  }
+
+  get currentSavepoint(): Level | undefined {
+    if (!this.isWatched || this.transaction.openSavepoints === 0) return undefined;
+    const handle = this.source.layer?.current?.([]);
+    const carried = handle && carriers.get(handle);
+    return carried?.transaction === this.transaction ? carried.savepoint : undefined;
+  }
+
+  nextSavepoint(): SavepointMaker | undefined {
+    const { layer } = this.source;
+    const nest = this.isRouted ? layer?.savepoint?.bind(layer) : undefined;
+    return nest && savepointOf(this, (_level, callback) => nest(newestHandleOf(this), callback));
+  }
+
+  /** Knex would not roll back a savepoint whose release PostgreSQL refuses. */
+  checkSavepoint(): Promise<unknown> | undefined {
+    return this.hasFailedQuery && this.family === 'postgres' ? this.send('SELECT 1') : undefined;
+  }
+
+  async readOnly<T>(read: (handle: Handle) => Promise<T>): Promise<T> {
+    const { layer } = this.source;
+    if (layer === undefined) throw this.transaction.refusal();
+    // MySQL can't change the transaction that the client has begun. The second begin ends that empty one.
+    const begin = this.family === 'mysql' ? 'START TRANSACTION READ ONLY' : 'SET TRANSACTION READ ONLY';
+    const work = async (tx: Handle): Promise<T> => {
+      await layer.query(begin, tx);
+      return read(tx);
+    };
+    return layer.transaction(work, { isReadCommitted: false, waitTime: DEFAULT_WAIT_TIME_MS });
+  }
+
+  /** If its queries can't be seen, each use of its handle counts as a write. */
+  noteUse(): void {
+    this.isUsed = true;
+    if (!this.isRouted && this.transaction.hasLocks) this.transaction.noteUnseenWrite();
+  }
+
+  watch<T>(_statement: Statement, send: () => Promise<T>): Promise<T> {
+    return send().catch((cause: unknown) => {
+      this.hasFailedQuery = true;
+      const { transaction, source } = this;
+      if (
+        (this.isWatched ? transaction.hasLocks && this.family : source.family) === 'mysql' &&
+        ENDS_TRANSACTION.some((code) => hasCode(cause, code))
+      ) {
+        const reason = hasCode(cause, DEADLOCK) ? 'a deadlock' : 'a failed query';
+        transaction.fail(
+          new LockLostError(`${reason} ended its transaction`, { key: transaction.firstKey, cause }),
+        );
+      }
+      throw cause;
+    });
+  }
+
+  /** Runs a body as the callback of the client's transaction. The commit waits for the work that has begun in it. */
+  async runToEnd<T>(body: () => Promise<T>): Promise<T> {
+    const result = await body().finally(() => Promise.all([this.transaction.drain(), this.cancelling]));
+    await (this.preparing = this.check());
+    return result;
+  }
+
+  /** Rejects if the COMMIT must not be sent. */
+  async beforeCommit(): Promise<void> {
+    const { transaction } = this;
+    if (transaction.frame?.joinsAllQueries === true) transaction.fail(transaction.misuse(ENDED_BY_METHOD));
+    if (transaction.root.isUndone) throw transaction.refusal();
+    await (this.preparing ??= this.settleAndCheck());
+  }
+
+  private async settleAndCheck(): Promise<void> {
+    const { transaction } = this;
+    if (transaction.isOpen) {
+      await transaction.settle();
+      transaction.seal();
+    }
+    await transaction.drain();
+    await this.check();
+  }
+
+  /** The last step before the client's COMMIT. */
+  private async check(): Promise<void> {
+    await (this.checkBeforeCommit?.() ?? this.noteAbort());
+  }
+
+  /** Whether the running code is a hook that the ORM awaits between the end of a locked method and its COMMIT. */
+  takesHookQuery(): boolean {
+    const { transaction } = this;
+    const isHook = this.begunBy === 'lock' && transaction.isEnding && transaction.frame === undefined;
+    if (!this.isWatched || !isHook || this.hasSeenEnd) return false;
+    this.preparing = undefined;
+    return true;
+  }
+
+  /** The application's code may hang, and no callback of the library is around a watched transaction. So this sends the ROLLBACK. */
+  abort(): void {
+    const { transaction } = this;
+    this.cancelQuery?.();
+    if (this.begunBy === 'lock' || !this.isWatched) return;
+    const rollBack = async (): Promise<void> => {
+      await Promise.all([transaction.drain(), this.cancelling]);
+      if (this.hasSeenEnd) return;
+      this.aborting = this.sendRollback().finally(() => transaction.end(false));
+    };
+    void rollBack();
+  }
+
+  private sendRollback(): Promise<unknown> {
+    return runAsOwn(async () => this.source.layer?.query('ROLLBACK', this.rootHandle)).catch(() => undefined);
+  }
+
+  /** Sends the client's COMMIT or ROLLBACK, and ends the transaction with it. */
+  async end<T>(isCommit: boolean, send: () => Promise<T>): Promise<T> {
+    const { transaction } = this;
+    if (transaction.hasEnded && this.aborting === undefined) return send();
+    this.hasSeenEnd = true;
+    if (!isCommit) return this.rollBack(send);
+    try {
+      await this.beforeCommit();
+    } catch (error) {
+      // The client would give the connection back to its pool with the transaction open.
+      await this.rollBack(() => this.sendRollback());
+      throw error;
+    }
+    const [answer] = await Promise.allSettled([send()]);
+    await transaction.end(answer.status === 'fulfilled');
+    if (answer.status === 'rejected') throw answer.reason;
+    return answer.value;
+  }
+
+  private async rollBack<T>(send: () => Promise<T>): Promise<T> {
+    const { transaction } = this;
+    if (transaction.frame?.joinsAllQueries === true) transaction.fail(transaction.misuse(ENDED_BY_METHOD));
+    transaction.abandon();
+    // Sequelize rolls back from inside a query that has met a deadlock.
+    const isInsideQuery = nodesOf(currentFrame()).some(({ kind, isOver }) => kind === 'step' && !isOver);
+    if (!isInsideQuery) await Promise.all([transaction.drain(), this.cancelling]);
+    await this.aborting;
+    return send().finally(() => transaction.end(false));
+  }
+
+  /** The error for a write of a locked call that is not inside this transaction, so that its lock would end before the commit. */
+  refusalOfStranger(): Error | undefined {
+    const { transaction, snapshot } = this;
+    if (!this.isWatched || !transaction.isOpen || transaction.frame !== undefined) return undefined;
+    const call = snapshot.laterHolders.find((each) => !each.isReleasedByCaller);
+    if (call === undefined) return undefined;
+    return new LockConfigurationError(
+      `${call.label} writes in a transaction that was begun before its lock, and would release the lock before the commit. ` +
+        'Pass the transaction or its entity manager as an argument of the locked method, or take the lock first.',
+      { key: call.keys[0] },
+    );
+  }
+
+  async send(sql: string): Promise<unknown> {
+    return runAsOwn(() => this.source.layer?.query(sql, newestHandleOf(this)));
+  }
+
+  async noteNewLock(label: string, key: string): Promise<void> {
+    const { snapshot, showsReads } = this;
+    const { isTaken } = snapshot;
+    if (this.begunBy === 'lock' || !(this.isUsed || isTaken) || this.source.layer === undefined) return;
+    const family = await this.familyWithSnapshot();
+    const isGuarded = family === 'mysql' && showsReads;
+    if (family === undefined || (isGuarded && !isTaken)) return;
+    warnOfSnapshot(this.source, label, isGuarded && this.traits.ignoresGivenText !== true);
+    if (isGuarded) await snapshot.noteLateLock(key);
+  }
+
+  /**
+   * Tells `afterCommit` if PostgreSQL will answer the COMMIT with a rollback, because a query has failed. The clients don't show
+   * that answer, so this asks the database.
+   */
+  private async noteAbort(): Promise<void> {
+    if (!this.hasFailedQuery || !this.transaction.root.ended.isAwaited) return;
+    await this.send('SELECT 1').catch((error: unknown) => {
+      if (hasCode(error, IN_FAILED_TRANSACTION)) this.transaction.abandon();
+    });
+  }
+
+  /** The kind of database, if this transaction reads from a snapshot there. Asks the database until it has answered once. */
+  private async familyWithSnapshot(): Promise<SqlFamily | undefined> {
+    const { source } = this;
+    const ask = async (sql: string): Promise<unknown> =>
+      rowsOf(await this.transaction.sendFirst(() => this.send(sql)));
+    try {
+      if (source.database === undefined) {
+        const family = /PostgreSQL|CockroachDB/.test(JSON.stringify(await ask(ASK_VERSION)))
+          ? 'postgres'
+          : 'mysql';
+        source.database = { family, isolation: await ask(ASK_ISOLATION[family]) };
+      }
+    } catch {
+      return undefined;
+    }
+    const { family, isolation } = source.database;
+    return keepsSnapshot(this.isolation ?? isolation, family) ? family : undefined;
+  }
+}
+
+export function isLayerLink(link: Link | undefined): link is LayerLink {
+  return link?.kind === 'layer';
+}
+
+/** The link of the transaction that a locked call joins here. */
+export function currentLinkOf(source: LayerSource): LayerLink | undefined {
+  const frame = levelAround(source);
+  if (frame === undefined) return undefined;
+  const { link } = frame.transaction;
+  // A client may forget a transaction at its end. After a rollback, its code must still find it, so that later writes are refused.
+  const isRefused = frame.transaction.refusesWrites(frame.node);
+  return isLayerLink(link) && (isRefused || !source.isSuspended) ? link : undefined;
+}
+
+/** How long a call waits for a connection, and for the open transaction of an earlier holder, unless an option says otherwise. */
+export const DEFAULT_WAIT_TIME_MS = 15_000;
+
+const ENDED_BY_METHOD =
+  'it was ended from inside a locked method, by a commit, a rollback or a deadlock. Return to commit, and throw to roll back';

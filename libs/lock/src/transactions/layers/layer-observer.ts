@@ -1,0 +1,96 @@
+/** The application's own transactions, as a data layer reports them. No frame is around their code, so the layer says where code is. */
+import type { DataLayer, TransactionObserver } from '../../contracts/data-layer.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { currentFrame, isCall, nodesOf } from '../../core/tree/frames.js';
+import { addContext, type ForeignContext } from '../../core/tree/ways-out.js';
+import { carriers, levelOf, placeIn } from '../carriers.js';
+import type { Handle } from '../handle-gate.js';
+import { levelAround, levelsAround } from '../transaction.js';
+import { isLayerLink, LayerLink } from './layer-link.js';
+import { LayerSource } from './layer-source.js';
+
+class LayerObserver implements TransactionObserver<Handle>, ForeignContext {
+  readonly source = new LayerSource();
+
+  constructor(private readonly layer: DataLayer) {
+    Object.assign(this.source, { layer, isFenced: true });
+    this.source.pool.size = layer.traits?.poolSize;
+  }
+
+  beforeBegin(): void {
+    const frame = levelAround(this.source);
+    if (frame?.joinsAllQueries !== true) return;
+    const { transaction } = frame;
+    if (transaction.refusesWrites()) throw transaction.refusal();
+    throw new LockConfigurationError(
+      `A second transaction was refused inside the ${transaction.name}, because the rollback of that one would not undo it. ` +
+        'Use the injected entity manager, without a fork or a new request context. Run work that must outlive a rollback with outsideLocks().',
+      { key: transaction.firstKey },
+    );
+  }
+
+  begun(tx: Handle, isolation?: string): void {
+    if (carriers.get(tx) === undefined) new LayerLink(this.source, undefined, isolation).receive(tx);
+  }
+
+  joined(around?: Handle): Handle | undefined {
+    const carried = around && carriers.get(around);
+    return (
+      this.ofCall() ??
+      (carried?.transaction.hasLocks === true && !levelOf(carried).isOver ? around : undefined)
+    );
+  }
+
+  private ofCall(): Handle | undefined {
+    const frame = levelAround(this.source);
+    const link = frame?.transaction.link;
+    if (frame === undefined || !isLayerLink(link)) return undefined;
+    if (frame.joinsAllQueries) return link.tx;
+    const entry = levelsAround(this.source).findLast(({ transaction }) => transaction === frame.transaction);
+    const outside = nodesOf(entry?.outer);
+    return nodesOf(currentFrame()).some((node) => isCall(node) && !outside.includes(node))
+      ? link.tx
+      : undefined;
+  }
+
+  leave<T>(work: () => T): T {
+    return this.layer.leave(work);
+  }
+
+  place(args: readonly unknown[]): ReturnType<NonNullable<ForeignContext['place']>> {
+    const handle = this.layer.watch && this.layer.current?.(args);
+    if (handle === undefined) return undefined;
+    const carried = carriers.get(handle);
+    if (carried === undefined) this.source.warnOnce(UNSEEN_BEGIN);
+    return carried && placeIn(carried);
+  }
+}
+
+export const UNSEEN_BEGIN =
+  'A lock is taken inside a transaction whose begin the library has not seen, so it is released before the commit. Begin ' +
+  'transactions after LockModule has started, and not on an entity manager with freshEventManager. Or take the lock first.';
+
+const observers = sharedByCopies('layers', () => new WeakMap<DataLayer, LayerObserver>());
+
+/** The ORMs that have a data layer. The applications of one process share it, because it hooks into the ORM. */
+export const ormsWithLayer = sharedByCopies('orms-with-layer', () => new WeakMap<object, DataLayer>());
+
+export function sourceOfOrm<Orm extends object, Tx extends object>(
+  orm: Orm,
+  layerOf: (orm: Orm) => DataLayer<Tx>,
+): LayerSource {
+  const layer = ormsWithLayer.get(orm) ?? (layerOf(orm) as unknown as DataLayer);
+  ormsWithLayer.set(orm, layer);
+  return sourceOf(layer);
+}
+
+/** The source of a layer. The first call makes the layer report its transactions. */
+export function sourceOf(layer: DataLayer): LayerSource {
+  let observer = observers.get(layer);
+  if (observer === undefined) {
+    observers.set(layer, (observer = addContext(new LayerObserver(layer))));
+    layer.watch?.(observer);
+  }
+  return observer.source;
+}

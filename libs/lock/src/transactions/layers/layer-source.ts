@@ -1,0 +1,30 @@
+/**
+ * This folder runs transactions on any `DataLayer`. TypeORM has none, because it owns its connection to renew locks and save round trips.
+ *
+ *     layer-transactions.ts    the `transactions` of LockModule: one FencedLayer per data source
+ *       fenced-layer.ts        begins or joins the transaction of a call, and fences it
+ *         layer-link.ts        connects one transaction to its handle and its gate
+ *           layer-source.ts    what is remembered of one layer
+ *     layer-observer.ts        finds the application's own transactions, if the layer reports them
+ *     watched-orm.ts           the same for an ORM without a layer, whose queries the library doesn't see
+ */
+import type { DataLayer } from '../../contracts/data-layer.js';
+import type { SqlFamily } from '../../sql/statements.js';
+import { TransactionSource } from '../transaction-source.js';
+
+/** All that the library remembers of one data layer. */
+export class LayerSource extends TransactionSource {
+  /** Undefined if the library can't send a statement through its client. */
+  layer: DataLayer | undefined;
+  /** Set once locked calls can begin transactions on it. Until then, its queries don't wait in the queue, and it has no fences. */
+  isFenced = false;
+  /** The kind of database, once a locked call or the check at the start has asked for it. */
+  family: SqlFamily | undefined;
+  /** What the database has answered about its kind and its default isolation. */
+  database: { readonly family: SqlFamily; readonly isolation: unknown } | undefined;
+
+  /** Whether the client shows the running code no transaction, though the code may be inside one. */
+  get isSuspended(): boolean {
+    return this.layer?.current !== undefined && this.layer.current([]) === undefined;
+  }
+}

@@ -1,0 +1,128 @@
+import type { DataLayer } from '../../contracts/data-layer.js';
+import { checkKnownOptions } from '../../contracts/known-options.js';
+import { checkDuration } from '../../contracts/lock-call-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { StrategyContext } from '../../contracts/lock-strategy.js';
+import {
+  LockTransactions,
+  type LockTransactionsFactory,
+  type TransactionRequest,
+} from '../../contracts/lock-transactions.js';
+import { fromText, type Settings } from '../../contracts/settings.js';
+import type { DatabaseUser } from '../../sql/databases.js';
+import { FencedLayer } from './fenced-layer.js';
+import { DEFAULT_WAIT_TIME_MS } from './layer-link.js';
+import { sourceOf } from './layer-observer.js';
+import type { LayerSource } from './layer-source.js';
+
+/**
+ * The options of the transactions of a data layer.
+ *
+ * @publicApi
+ */
+export interface DataLayerOptions {
+  /**
+   * Milliseconds that a call waits for a connection, and for the open transaction of an earlier holder that lost the lock.
+   *
+   * @defaultValue 15000
+   */
+  readonly waitTime?: number;
+}
+
+/**
+ * `transaction: true` for any ORM or database client. It begins a transaction, writes the lock's fencing token into it, runs the
+ * method, commits, and then releases the lock. Needs the table `distributed_lock` in PostgreSQL, MariaDB or MySQL.
+ *
+ * @param layerOf - makes the layer, once per data source. Its name is that of `transaction: 'reports'`, and undefined for
+ *   `transaction: true`. It must throw for a name that it doesn't know.
+ * @throws {LockConfigurationError} an option is unknown, or has a value that can't work.
+ *
+ * @publicApi
+ */
+export function dataLayerTransactions<Tx extends object>(
+  layerOf: (nest: StrategyContext, dataSource: string | undefined) => DataLayer<Tx>,
+  settings: Settings<DataLayerOptions> = {},
+): LockTransactionsFactory {
+  const user = 'dataLayerTransactions()';
+  if (typeof layerOf !== 'function') {
+    throw new LockConfigurationError(
+      `${user} takes a function that makes the layer, such as (nest) => new PgLayer(nest.get(Pool)), but got a value of type ${typeof layerOf}.`,
+    );
+  }
+  const waitTime = waitTimeOf(user, settings);
+  return (nest) => new LayerTransactions(user, waitTime, (name) => sourceOf(checked(layerOf(nest, name))));
+}
+
+/** @throws {LockConfigurationError} an option is unknown, or has a value that can't work. */
+export function waitTimeOf(
+  user: DatabaseUser,
+  settings: Settings<DataLayerOptions>,
+  others: object = {},
+): number {
+  const where = user.replace('()', '');
+  const options = fromText<DataLayerOptions>(settings, { waitTime: 'duration' });
+  checkKnownOptions(where, options, { waitTime: true, ...others }, '');
+  const { waitTime = DEFAULT_WAIT_TIME_MS } = options;
+  checkDuration(where, 'waitTime', waitTime, { least: 1 });
+  return Math.ceil(waitTime);
+}
+
+function checked<Tx extends object>(layer: DataLayer<Tx>): DataLayer {
+  const has = (name: keyof DataLayer): boolean =>
+    typeof (layer as DataLayer<Tx> | undefined)?.[name] === 'function';
+  const ofWatch = has('watch') ? (['current', 'route'] as const) : [];
+  const missing = (['transaction', 'query', 'enter', 'leave', ...ofWatch] as const).filter(
+    (name) => !has(name),
+  );
+  if (missing.length === 0) return layer as unknown as DataLayer;
+  throw new LockConfigurationError(
+    `dataLayerTransactions() got a layer without ${missing.join(', ')}. Its function must return the layer itself, not a promise. ` +
+      'docs/own-data-layer.md has an example.',
+  );
+}
+
+/** The transactions of one application, on one data layer per data source. */
+export class LayerTransactions extends LockTransactions {
+  private readonly layers = new Map<string | undefined, FencedLayer>();
+
+  /** @param find - throws if the application has no such data source */
+  constructor(
+    private readonly user: DatabaseUser,
+    private readonly waitTime: number,
+    private readonly find: (dataSource: string | undefined) => LayerSource,
+  ) {
+    super();
+    try {
+      // From now on its queries are routed, also in a transaction that a locked call joins later.
+      this.layerOf(undefined);
+    } catch {
+      // A call that wants a transaction there fails with the reason. The others don't need this data source.
+    }
+  }
+
+  override connect(dataSource?: string): Promise<void> {
+    return this.layerOf(dataSource).checkTable();
+  }
+
+  override run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
+    return this.layerOf(request.dataSource).run(request, work);
+  }
+
+  override async close(): Promise<void> {
+    await Promise.all([...this.layers.values()].map((layer) => layer.close()));
+  }
+
+  override isActive(dataSource?: string): boolean {
+    return this.layers.get(dataSource)?.isActive ?? false;
+  }
+
+  private layerOf(dataSource: string | undefined): FencedLayer {
+    let fenced = this.layers.get(dataSource);
+    if (fenced === undefined) {
+      const source = this.find(dataSource);
+      fenced = new FencedLayer(source, source.layer as DataLayer, this.waitTime, this.user);
+      this.layers.set(dataSource, fenced);
+    }
+    return fenced;
+  }
+}
