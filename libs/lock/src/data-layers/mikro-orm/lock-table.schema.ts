@@ -17,7 +17,7 @@ export const LockTableSchema: EntitySchema = new EntitySchema<Record<string, str
     token: { type: 'bigint', fieldName: 'token' },
     fencedBy: { type: 'string', fieldName: 'fenced_by', length: 16 },
     takenAt: { type: 'bigint', fieldName: 'taken_at' },
-    heldUntil: { type: 'bigint', fieldName: 'held_until', default: 0 },
-    caller: { type: 'bigint', fieldName: 'caller', default: 0 },
+    heldUntil: { type: 'bigint', fieldName: 'held_until', defaultRaw: '0' },
+    caller: { type: 'bigint', fieldName: 'caller', defaultRaw: '0' },
   },
 });

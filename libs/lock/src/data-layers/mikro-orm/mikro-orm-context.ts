@@ -111,19 +111,16 @@ export function watchMikroOrm(orm: MikroOrm): void {
     const events = new TransactionEvents(orm.em, {
       ended: (tx, isCommitted) => (outcomes.set(tx, isCommitted), watcher.end(tx, isCommitted)),
     });
-    const rootOf = (args: readonly unknown[]): object | 'unseen' | undefined => {
-      const tx = events.current(args);
-      return tx && (events.rootOf(tx) ?? 'unseen');
-    };
+    const outcomeOf = (tx: object | undefined): boolean | undefined =>
+      tx && outcomes.get(events.rootOf(tx) ?? tx);
     return {
       current(args) {
-        const root = rootOf(args);
-        return typeof root === 'object' && outcomes.has(root) ? undefined : root;
+        const tx = events.current(args);
+        return tx === undefined || outcomeOf(tx) !== undefined ? undefined : (events.rootOf(tx) ?? 'unseen');
       },
       leave(work) {
         // The entity manager of `transactional()` keeps its handle, which would reject the queries of `afterCommit()`.
-        const root = rootOf([]);
-        if (typeof root === 'object' && outcomes.get(root) === true) orm.em.resetTransactionContext();
+        if (outcomeOf(events.current([])) === true) orm.em.resetTransactionContext();
         return work();
       },
     };

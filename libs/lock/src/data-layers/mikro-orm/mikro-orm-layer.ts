@@ -1,7 +1,9 @@
 import {
   IsolationLevel,
+  RequestContext,
   TransactionContext,
   TransactionEventBroadcaster,
+  type CacheAdapter,
   type EntityManager,
 } from '@mikro-orm/core';
 import type {
@@ -11,10 +13,12 @@ import type {
   QueryGate,
   TransactionObserver,
 } from '../../contracts/data-layer.js';
+import { isInsideLock } from '../../transactions/transaction.js';
 import type { Knex } from '../clients/knex.js';
 import type { Kysely } from '../clients/kysely.js';
 import { endAfter } from '../clients/open-savepoint.js';
 import { CallEntities } from './call-entities.js';
+import { EntityCopies } from './entity-copies.js';
 import { TransactionEvents } from './mikro-orm-context.js';
 import { routeKnexTx, type KnexTx } from './route-knex.js';
 import { routeKyselyTx, type KyselyTx } from './route-kysely.js';
@@ -22,9 +26,10 @@ import { routeKyselyTx, type KyselyTx } from './route-kysely.js';
 /** The connection of an SQL driver has Knex in MikroORM 6, and Kysely in 7. */
 export type SqlConnection = { getKnex(): Knex } | { getClient(): Kysely };
 
-/** A handle is MikroORM's transaction context. The layer adds a subscriber, and wraps only the handles of transactions. */
+/** A handle is MikroORM's transaction context. The layer adds subscribers, and wraps the handles of transactions and the result cache. */
 export class MikroOrmLayer implements DataLayer {
   readonly traits: DataLayerTraits;
+  private readonly copies = new EntityCopies();
   private events: TransactionEvents | undefined;
   /** The calls that have not entered their transaction yet, by their entity manager. */
   private readonly starting = new WeakMap<object, CallEntities>();
@@ -48,14 +53,15 @@ export class MikroOrmLayer implements DataLayer {
     const around = this.current([]);
     // The call must see what its caller has changed in the same transaction.
     if (around !== undefined && !hasEnded(around)) await caller.flush();
-    const entities = new CallEntities(caller);
+    const entities = new CallEntities(caller, this.copies);
     if (around !== undefined) entities.em.setTransactionContext(around);
     this.starting.set(entities.em, entities);
-    const result = await TransactionContext.create(entities.em, call).finally(
-      () => (entities.isRunning = false),
-    );
-    entities.handOver();
-    if (around !== undefined && !hasEnded(around)) await entities.reloadCollections();
+    const result = await runWith(entities.em, call).finally(() => (entities.isRunning = false));
+    const stale = around === undefined || hasEnded(around) ? [] : entities.staleCollections();
+    entities.handOver(result);
+    // The caller may count them inside its own lock.
+    for (const { owner, property } of stale)
+      await caller.populate(owner, [property.name as never], { refresh: true });
     return result;
   }
 
@@ -87,17 +93,15 @@ export class MikroOrmLayer implements DataLayer {
     this.starting.delete(em);
     em.setTransactionContext(tx);
     const result = await method();
-    entities?.refuseOlderChanges();
     await em.flush();
+    entities?.refuseLosses();
     return result;
   }
 
   leave<T>(work: () => T): T {
     const tx = this.current([]);
     // After the end, the work may go on with the entities of the transaction.
-    return tx === undefined
-      ? work()
-      : TransactionContext.create(this.em.fork({ clear: !hasEnded(tx) }), work);
+    return tx === undefined ? work() : runWith(this.em.fork({ clear: !hasEnded(tx) }), work);
   }
 
   current(args: readonly unknown[]): object | undefined {
@@ -115,6 +119,8 @@ export class MikroOrmLayer implements DataLayer {
   }
 
   watch(observer: TransactionObserver<object>): void {
+    this.em.getEventManager().registerSubscriber(this.copies);
+    bypassCache(this.em.config.getResultCacheAdapter());
     // The events don't name the isolation level, so it may be one with a snapshot.
     const isolation = this.traits.isMysql === true ? 'repeatable read' : undefined;
     this.events = new TransactionEvents(this.em, {
@@ -122,6 +128,30 @@ export class MikroOrmLayer implements DataLayer {
       begun: (tx, em) => this.beginning.has(em) || observer.begun(tx, isolation),
     });
   }
+}
+
+/**
+ * Runs work with an entity manager. It also goes into a request context, because in MikroORM 6 the transaction context of one ORM hides
+ * that of every other.
+ */
+function runWith<T>(em: EntityManager, work: () => T): T {
+  const hidden = TransactionContext.currentTransactionContext()?.em;
+  const managers = [
+    ...(RequestContext.currentRequestContext()?.map.values() ?? []),
+    ...(hidden ? [hidden] : []),
+    em,
+  ];
+  return RequestContext.create([], () => {
+    for (const each of managers) RequestContext.currentRequestContext()?.map.set(each.name, each);
+    return TransactionContext.create(em, work);
+  });
+}
+
+/** A cached result may lack what the last holder has written, and a new one may be rolled back. MikroORM has no hook for that. */
+function bypassCache(cache: CacheAdapter): void {
+  const [get, set] = [cache.get.bind(cache), cache.set.bind(cache)];
+  cache.get = (...args) => (isInsideLock() ? undefined : get(...args));
+  cache.set = (...args) => (isInsideLock() ? undefined : set(...args));
 }
 
 function hasEnded(tx: object): boolean {

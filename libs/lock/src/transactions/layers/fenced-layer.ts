@@ -233,8 +233,14 @@ function refuseTable(cause: unknown): never {
   );
 }
 
-/** The message of the database. Prisma puts it on the last line, and Drizzle into the cause. */
+/** The message of the database. Prisma puts it on the last line, and the driver of MariaDB before the statement. Others wrap it. */
 function textOf(error: unknown): string {
   if (!(error instanceof Error)) return String(error);
-  return error.cause instanceof Error ? textOf(error.cause) : (error.message.trim().split('\n').pop() ?? '');
+  const {
+    original,
+    cause = original,
+    sqlMessage,
+  } = error as { original?: unknown; cause?: unknown; sqlMessage?: unknown };
+  if (cause instanceof Error) return textOf(cause);
+  return typeof sqlMessage === 'string' ? sqlMessage : (error.message.trim().split('\n').pop() ?? '');
 }

@@ -25,7 +25,7 @@ class LayerObserver implements TransactionObserver<Handle>, ForeignContext {
     if (transaction.refusesWrites()) throw transaction.refusal();
     throw new LockConfigurationError(
       `A second transaction was refused inside the ${transaction.name}, because the rollback of that one would not undo it. ` +
-        'Use the injected entity manager, without a fork or a new request context. Run work that must outlive a rollback with outsideLocks().',
+        'Stay in that transaction, or begin a nested one with a callback. Run work that must outlive a rollback with outsideLocks().',
       { key: transaction.firstKey },
     );
   }

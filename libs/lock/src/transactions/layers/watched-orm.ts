@@ -49,7 +49,7 @@ export class WatchedOrm implements ForeignContext {
   place(args: readonly unknown[]): Placement | undefined {
     const handle = ormsWithLayer.has(this.orm) ? undefined : this.context.current(args);
     if (handle === 'unseen') this.source.warnOnce(UNSEEN_BEGIN);
-    if (typeof handle !== 'object') return undefined;
+    if (handle === undefined || handle === 'unseen') return undefined;
     const transaction =
       this.transactions.get(handle) ?? new Transaction({ begunBy: 'application', source: this.source });
     this.transactions.set(handle, transaction);
