@@ -27,7 +27,7 @@ export interface Sequelize {
 /** What `Sequelize.useCLS()` takes. */
 interface Namespace {
   get(name: 'transaction'): Transaction | null | undefined;
-  set(name: 'transaction', value: null): unknown;
+  set(name: 'transaction', value: Transaction | null): unknown;
   run(work: () => void): unknown;
 }
 
@@ -68,12 +68,13 @@ export function transactionOfCls(sequelize: Sequelize): Transaction | undefined 
   return tx?.sequelize === sequelize ? tx : undefined;
 }
 
-export function leaveCls<T>(sequelize: Sequelize, work: () => T): T {
+/** Runs work with another transaction in that place, if the running code has one there. */
+export function withCls<T>(sequelize: Sequelize, tx: Transaction | null, work: () => T): T {
   const namespace = transactionOfCls(sequelize) && namespaceOf(sequelize);
   if (namespace === undefined) return work();
   let result!: T;
   namespace.run(() => {
-    namespace.set('transaction', null);
+    namespace.set('transaction', tx);
     result = work();
   });
   return result;
@@ -92,7 +93,7 @@ export function watchSequelize(sequelize: Sequelize): void {
         const tx = transactionAmong(sequelize, args) ?? transactionOfCls(sequelize);
         return tx === undefined || rootOf(tx).finished ? undefined : rootOf(tx);
       },
-      leave: (work) => leaveCls(sequelize, work),
+      leave: (work) => withCls(sequelize, null, work),
     };
   });
 }

@@ -8,9 +8,10 @@ import type {
 } from '../../contracts/data-layer.js';
 import { afterCommit } from '../../core/tree/ways-out.js';
 import { isInsideLock } from '../../transactions/transaction.js';
-import { endAfter, openSavepoint } from '../clients/open-savepoint.js';
+import { endAfter } from '../clients/open-savepoint.js';
+import { NestedTransactions, type Route } from './nested-transactions.js';
 import {
-  leaveCls,
+  withCls,
   rootOf,
   transactionAmong,
   transactionOfCls,
@@ -27,7 +28,8 @@ import {
 export class SequelizeLayer implements DataLayer<Transaction> {
   readonly traits: DataLayerTraits;
   private readonly native: Pick<Sequelize, 'query' | 'transaction'>;
-  private readonly gates = new WeakMap<Transaction, QueryGate<Transaction>>();
+  private readonly routes = new WeakMap<Transaction, Route>();
+  private readonly nested: NestedTransactions;
   /** The transaction whose callback is around the running code. */
   private readonly around = new AsyncLocalStorage<Transaction | undefined>();
   private observer: TransactionObserver<Transaction> | undefined;
@@ -37,6 +39,7 @@ export class SequelizeLayer implements DataLayer<Transaction> {
       query: sequelize.query.bind(sequelize),
       transaction: sequelize.transaction.bind(sequelize),
     };
+    this.nested = new NestedTransactions(this.native.transaction, this.routes);
     const isMysql = ['mysql', 'mariadb'].includes(sequelize.getDialect());
     this.traits = {
       isMysql,
@@ -45,11 +48,15 @@ export class SequelizeLayer implements DataLayer<Transaction> {
     };
   }
 
-  transaction<T>(work: (tx: Transaction) => Promise<T>, { isReadCommitted }: BeginOptions): Promise<T> {
-    return this.native.transaction(
+  /** Without a callback, because `useCLS()` would give the transaction of one to the models of every instance. */
+  async transaction<T>(work: (tx: Transaction) => Promise<T>, { isReadCommitted }: BeginOptions): Promise<T> {
+    const tx = (await this.native.transaction(
       isReadCommitted ? { isolationLevel: 'READ COMMITTED' } : {},
-      work,
-    ) as Promise<T>;
+    )) as Transaction;
+    return endAfter(() => work(tx), {
+      keep: () => tx.commit(),
+      undo: () => tx.rollback().catch(() => undefined),
+    });
   }
 
   query(sql: string, tx?: Transaction): Promise<unknown> {
@@ -63,23 +70,26 @@ export class SequelizeLayer implements DataLayer<Transaction> {
   }
 
   leave<T>(work: () => T): T {
-    return this.around.run(undefined, () => leaveCls(this.sequelize, work));
+    return this.around.run(undefined, () => withCls(this.sequelize, null, work));
   }
 
   current(args: readonly unknown[]): Transaction | undefined {
     const { sequelize } = this;
-    return (
+    const tx =
       transactionAmong(sequelize, args) ??
       this.observer?.joined() ??
       this.around.getStore() ??
-      transactionOfCls(sequelize)
-    );
+      transactionOfCls(sequelize);
+    return tx && (this.routes.get(tx)?.known ?? tx);
   }
 
   route(tx: Transaction, gate: QueryGate<Transaction>): Transaction {
-    this.gates.set(tx, gate);
-    const commit = tx.commit.bind(tx);
-    // Sequelize refuses queries from the start of its commit on, also those that wait for their turn.
+    this.routes.set(tx, { gate, known: tx });
+    const [commit, rollback, addHook] = [tx.commit.bind(tx), tx.rollback.bind(tx), tx.afterCommit.bind(tx)];
+    // The hook of a locked call is dropped if that call is undone.
+    tx.afterCommit = (hook) => (this.observer?.joined() === tx ? afterCommit(() => hook(tx)) : addHook(hook));
+    // Sequelize refuses queries from the start of its commit or rollback on, also those that wait for their turn.
+    tx.rollback = () => (tx.finished ? rollback() : gate.query('ROLLBACK', rollback, rollback));
     tx.commit = () =>
       tx.finished
         ? commit()
@@ -106,7 +116,7 @@ export class SequelizeLayer implements DataLayer<Transaction> {
     const tx =
       this.joinedBy(options) ??
       (options.transaction === undefined ? transactionOfCls(this.sequelize) : undefined);
-    const gate = tx && this.gates.get(tx);
+    const gate = tx && this.routes.get(tx)?.gate;
     // A replica may lack what the last holder has written.
     if (!tx || !gate) return query(sql, isInsideLock() ? { ...options, useMaster: true } : options);
     return gate.query(
@@ -122,74 +132,27 @@ export class SequelizeLayer implements DataLayer<Transaction> {
   }
 
   private async begin(options: Options, work?: Work): Promise<unknown> {
-    const parent = this.joinedBy(options);
-    if (parent === undefined) return this.beginOutermost(options, work);
-    const gate = this.gates.get(parent);
-    if (gate === undefined) return this.native.transaction(options, work);
-    // findOrCreate() never ends the savepoint that it asks for, so that can't have the connection to itself.
-    if (work === undefined && 'where' in options && !rootOf(parent).finished)
-      return this.beginSavepoint(parent, options, gate);
-    return this.beginNested(parent, gate, options, work);
+    const tx = this.joinedBy(options);
+    if (tx === undefined) return this.beginOutermost(options, work);
+    const parent = this.routes.get(tx);
+    if (parent === undefined) return this.native.transaction(options, work);
+    const isLocked = this.observer?.joined(parent.known) !== undefined;
+    const afresh = (): Promise<unknown> => this.beginOutermost({ ...options, transaction: undefined }, work);
+    const nesting = { parent, options, isLocked, afresh };
+    if (work === undefined) return this.nested.byHand(nesting);
+    return this.nested.withCallback(nesting, (inner) =>
+      withCls(this.sequelize, inner, () => this.around.run(inner, work, inner)),
+    );
   }
 
-  private async beginOutermost(options: Options, work?: Work): Promise<unknown> {
-    const begun = (tx: Transaction): Transaction => {
-      this.observer?.begun(
-        tx,
-        (options['isolationLevel'] as string | undefined) ??
-          this.sequelize.options.isolationLevel ??
-          undefined,
-      );
-      return tx;
-    };
+  private async beginOutermost(given: Options, work?: Work): Promise<unknown> {
+    // In Sequelize, `readOnly` only chooses a replica.
+    const options = isInsideLock() ? { ...given, readOnly: false } : given;
+    const isolation =
+      (given['isolationLevel'] as string | undefined) ?? this.sequelize.options.isolationLevel ?? undefined;
+    const begun = (tx: Transaction): Transaction => (this.observer?.begun(tx, isolation), tx);
     if (work === undefined) return begun((await this.native.transaction(options)) as Transaction);
     return this.native.transaction(options, (tx) => this.around.run(begun(tx), work, tx));
-  }
-
-  /** On the outermost transaction, because Sequelize gives a savepoint the name of one that begins inside it. */
-  private async beginSavepoint(
-    on: Transaction,
-    options: Options,
-    gate?: QueryGate<Transaction>,
-  ): Promise<Transaction> {
-    const tx = (await this.native.transaction({ ...options, transaction: rootOf(on) })) as Transaction;
-    if (gate !== undefined) this.gates.set(tx, gate);
-    return tx;
-  }
-
-  private async beginNested(
-    parent: Transaction,
-    gate: QueryGate<Transaction>,
-    options: Options,
-    work?: Work,
-  ): Promise<unknown> {
-    const hooks: (() => unknown)[] = [];
-    const afresh = (): Promise<unknown> => this.beginOutermost({ ...options, transaction: undefined }, work);
-    const begin = async (
-      on: Transaction,
-      callback: (inner: Transaction) => Promise<unknown>,
-    ): Promise<unknown> => {
-      const tx = await this.beginSavepoint(on, options);
-      const [keep, undo] = [tx.commit.bind(tx), tx.rollback.bind(tx)];
-      // Its code has asked for a transaction of its own, so its hooks expect the real commit.
-      if (!options.transaction) tx.afterCommit = (hook) => void hooks.push(() => hook(tx));
-      return endAfter(() => callback(tx), { keep, undo: async () => tx.finished ?? undo() });
-    };
-    const kept = <T>(result: T): T => {
-      for (const hook of hooks.splice(0)) afterCommit(hook);
-      return result;
-    };
-    if (work !== undefined) {
-      const inside = (tx: Transaction, inner: QueryGate<Transaction>): Promise<unknown> => {
-        this.gates.set(tx, inner);
-        return Promise.resolve(this.around.run(tx, work, tx));
-      };
-      return gate.nested({ tx: parent, begin, work: inside, outside: afresh }).then(kept);
-    }
-    const open = await openSavepoint(gate, { tx: parent, begin, isManual: true });
-    if (open === undefined) return afresh();
-    this.gates.set(open.tx, open.gate);
-    return Object.assign(open.tx, { commit: () => open.keep().then(kept), rollback: open.undo });
   }
 }
 

@@ -56,6 +56,7 @@ export class LayerLink implements HandleLink {
   private aborting: Promise<unknown> | undefined;
   /** Whether the client's COMMIT or ROLLBACK has come to the gate. */
   private hasSeenEnd = false;
+  private hasRolledBack = false;
 
   /** @param key - of the locked call that begins it. Undefined if the application does. */
   constructor(
@@ -173,7 +174,9 @@ export class LayerLink implements HandleLink {
   async beforeCommit(): Promise<void> {
     const { transaction } = this;
     if (transaction.frame?.joinsAllQueries === true) transaction.fail(transaction.misuse(ENDED_BY_METHOD));
-    if (transaction.root.isUndone) throw transaction.refusal();
+    // Its check may have found that PostgreSQL will roll it back. The client's COMMIT then ends as it does without the library.
+    if (transaction.root.isUndone && (this.preparing === undefined || this.hasRolledBack))
+      throw transaction.refusal();
     await (this.preparing ??= this.settleAndCheck());
   }
 
@@ -223,6 +226,7 @@ export class LayerLink implements HandleLink {
     const { transaction } = this;
     if (transaction.hasEnded && this.aborting === undefined) return send();
     this.hasSeenEnd = true;
+    this.hasRolledBack ||= !isCommit;
     if (!isCommit) return this.rollBack(send);
     try {
       await this.beforeCommit();
@@ -239,10 +243,12 @@ export class LayerLink implements HandleLink {
 
   private async rollBack<T>(send: () => Promise<T>): Promise<T> {
     const { transaction } = this;
-    if (transaction.frame?.joinsAllQueries === true) transaction.fail(transaction.misuse(ENDED_BY_METHOD));
-    transaction.abandon();
     // Sequelize rolls back from inside a query that has met a deadlock.
     const isInsideQuery = nodesOf(currentFrame()).some(({ kind, isOver }) => kind === 'step' && !isOver);
+    if (isInsideQuery && transaction.hasLocks)
+      transaction.fail(new LockLostError('a deadlock ended its transaction', { key: transaction.firstKey }));
+    if (transaction.frame?.joinsAllQueries === true) transaction.fail(transaction.misuse(ENDED_BY_METHOD));
+    transaction.abandon();
     if (!isInsideQuery) await Promise.all([transaction.drain(), this.cancelling]);
     await this.aborting;
     return send().finally(() => transaction.end(false));
@@ -325,4 +331,4 @@ export function currentLinkOf(source: LayerSource): LayerLink | undefined {
 export const DEFAULT_WAIT_TIME_MS = 15_000;
 
 const ENDED_BY_METHOD =
-  'it was ended from inside a locked method, by a commit, a rollback or a deadlock. Return to commit, and throw to roll back';
+  'it was ended from inside a locked method, by a commit or a rollback. Return to commit, and throw to roll back';
