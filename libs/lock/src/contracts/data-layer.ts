@@ -11,8 +11,8 @@
  */
 export interface DataLayer<Tx extends object = object> {
   /**
-   * Begins a transaction on a connection of its own, and runs the work. Commits if that resolves, and else rolls back and rejects with
-   * the same error.
+   * Begins a transaction on a connection of its own, and runs the work, awaits the commit, and gives the connection back. If the
+   * work or the commit fails, it rolls back and rejects with that error.
    */
   transaction<T>(work: (tx: Tx) => Promise<T>, options: BeginOptions): Promise<T>;
   /**
@@ -131,7 +131,7 @@ export interface QueryGate<Tx> {
    *
    * @param inside - sends the query in the transaction, with the text that it gets. For {@link Effects}, that text is empty. If a
    *   client keeps state per handle, it sends the query through `newest`, where that is given: the handle of the newest savepoint.
-   * @param outside - sends it after the end of the transaction: through `readOnly` if that is given, else on the client itself
+   * @param outside - sends it after the end of the transaction: through `readOnly` if that is given, else through the pool
    */
   query<T>(
     statement: Statement,

@@ -20,8 +20,8 @@ const PATIENCE = 60_000;
  * describeDataLayer({
  *   name: 'pg',
  *   module: () => ({ imports: [DatabaseModule] }),
- *   transactions: dataLayerTransactions((nest) => nest.get(Database)),
- *   query: (sql, nest) => nest.get<Database>(Database).client.query(sql),
+ *   transactions: dataLayerTransactions((nest) => nest.get<Database>(Database).layer),
+ *   query: (sql, nest) => nest.get<Database>(Database).query(sql),
  * });
  * ```
  *
@@ -43,16 +43,16 @@ export function describeDataLayer(
   runner.describe(`the contract of the data layer ${subject.name}`, function (this: MochaSuite | void): void {
     if (typeof this?.timeout === 'function') this.timeout(limit);
     runner.afterAll(() => bench.close(), limit);
-    for (const [title, run] of Object.entries(cases))
-      runner.it(
-        title,
-        () =>
-          within(
-            'the case ends',
-            PATIENCE,
-            bench.prepare().then(() => run(bench)),
-          ),
-        limit,
-      );
+    for (const [title, run] of Object.entries(cases)) {
+      const test = async (): Promise<void> => {
+        const reason = await within(
+          'the case ends. Is each connection given back',
+          PATIENCE,
+          bench.prepare().then(() => run(bench)),
+        );
+        if (reason !== undefined) runner.notRun?.(reason);
+      };
+      runner.it(title, test, limit);
+    }
   });
 }

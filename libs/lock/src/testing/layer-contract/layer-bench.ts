@@ -59,7 +59,8 @@ export class LayerBench {
   readonly strategy = new FencedMemory();
   /** The key of the running case. */
   key = '';
-  private readonly table = `lock_contract_${randomUUID().slice(0, 8)}`;
+  isPostgres = false;
+  readonly table = `lock_contract_${randomUUID().slice(0, 8)}`;
   private opening: Promise<void> | undefined;
   private app: INestApplicationContext | undefined;
   private readonly nest: StrategyContext = {
@@ -92,6 +93,9 @@ export class LayerBench {
     });
     await this.query(`CREATE TABLE IF NOT EXISTS distributed_lock (${LOCK_COLUMNS})`);
     await this.query(`CREATE TABLE ${this.table} (id int NOT NULL PRIMARY KEY)`);
+    this.isPostgres = JSON.stringify(rowsOf(await this.query('SELECT version() AS version'))).includes(
+      'PostgreSQL',
+    );
   }
 
   async close(): Promise<void> {

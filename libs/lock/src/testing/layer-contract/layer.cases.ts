@@ -2,8 +2,8 @@ import { afterCommit, outsideLocks } from '../../core/tree/ways-out.js';
 import { answerOf, gate, pause, promise, promiseEqual } from '../strategy-contract/checks.js';
 import type { LayerBench } from './layer-bench.js';
 
-/** The promises of a data layer, by the titles of their tests. */
-export type LayerCases = Readonly<Record<string, (bench: LayerBench) => Promise<void>>>;
+/** The promises of a data layer, by the titles of their tests. A case that can't run here resolves to the reason. */
+export type LayerCases = Readonly<Record<string, (bench: LayerBench) => Promise<string | void>>>;
 
 const FAILURE = new Error('The case makes this work fail.');
 
@@ -34,7 +34,7 @@ export const EVERY_LAYER: LayerCases = {
       'transaction() rejects with the same error',
       (await errorOf(bench.locked(failAfter(bench, 1)))) === FAILURE,
     );
-    promiseEqual('enter() makes the write join, and it is rolled back', await bench.stored(), []);
+    promiseEqual('enter() makes the write join, and transaction() rolls it back', await bench.stored(), []);
   },
 
   async 'shows its writes to the method, and not to outsideLocks()'(bench) {
@@ -116,6 +116,26 @@ export const EVERY_LAYER: LayerCases = {
     );
   },
 
+  async 'rejects a call whose COMMIT fails'(bench) {
+    if (!bench.isPostgres) return 'Only PostgreSQL has constraints that the commit checks.';
+    const call = bench.locked(async () => {
+      await bench.query(`CREATE TABLE ${bench.table}_late (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)`);
+      await bench.query(`INSERT INTO ${bench.table}_late VALUES (1), (1)`);
+    });
+    promise(
+      'transaction() awaits its COMMIT, and rejects with that error',
+      (await errorOf(call)) !== undefined,
+    );
+  },
+
+  async 'begins with READ COMMITTED'(bench) {
+    await bench.locked(async () => {
+      await bench.read();
+      await outsideLocks(() => bench.write(1));
+      promiseEqual('transaction() follows isReadCommitted', await bench.read(), [1]);
+    });
+  },
+
   async 'runs afterCommit() outside the transaction'(bench) {
     const ran = gate<unknown>();
     await bench.locked(() => afterCommit(() => errorOf(bench.write(1)).then(ran.open)));
@@ -141,9 +161,14 @@ export const ROUTED_LAYERS: LayerCases = {
   async 'runs work after the commit outside the transaction'(bench) {
     const later = gate();
     const [late] = await bench.locked(() => [later.passed.then(() => bench.write(1))]);
-    later.open();
-    await late;
-    promiseEqual('the gate sends it on the client itself', await bench.stored(), [1]);
+    // Most pools give the next call the connection that came back last.
+    const next = (): Promise<never> => (later.open(), late.then(() => Promise.reject(FAILURE)));
+    await errorOf(bench.locked(next));
+    promiseEqual(
+      'outside() sends it through the pool, and not on the old connection',
+      await bench.stored(),
+      [1],
+    );
   },
 
   async 'refuses a write after the rollback, and answers a read'(bench) {

@@ -46,7 +46,7 @@ export function dataLayerTransactions<Tx extends object>(
   const user = 'dataLayerTransactions()';
   if (typeof layerOf !== 'function') {
     throw new LockConfigurationError(
-      `${user} takes a function that makes the layer, such as (nest) => new PgLayer(nest.get(Pool)), but got a value of type ${typeof layerOf}.`,
+      `${user} takes a function that makes the layer, such as (nest) => nest.get(Database).layer, but got a value of type ${typeof layerOf}.`,
     );
   }
   const waitTime = waitTimeOf(user, settings);
