@@ -76,6 +76,7 @@ const EVERYTHING: Consumer = {
     ...NEST_12,
     ...{ '@nestjs/terminus': '^12.0.0', '@nestjs/typeorm': '^12.0.0', '@opentelemetry/api': '^1.9.0' },
     ...{ '@nestjs-cls/transactional': '^3.3.0', 'nestjs-cls': '^6.3.0' },
+    ...{ '@mikro-orm/core': '^6.5.0', sequelize: '^6.0.0' },
     ...{ ioredis: '^5.4.0', pg: '^8.0.0', redlock: '5.0.0-beta.2', typeorm: '^1.0.0' },
   },
   without: [],

@@ -12,7 +12,14 @@ const OPTIONS: BuildOptions = {
   target: 'node20',
   tsconfig: join(ROOT, 'tsconfig.json'),
   // They load further packages by name at run time, and most workers don't need them.
-  external: ['@nestjs/microservices', '@nestjs/platform-express', '@nestjs/websockets', 'typeorm'],
+  external: [
+    '@nestjs/microservices',
+    '@nestjs/platform-express',
+    '@nestjs/websockets',
+    'typeorm',
+    '@mikro-orm/*',
+    'sequelize',
+  ],
 };
 
 /**

@@ -15,10 +15,12 @@ import {
   memoryLock,
 } from 'nestjs-distributed-lock';
 import { LockDashboardModule } from 'nestjs-distributed-lock/dashboard';
+import { LockTableSchema, mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
 import { openTelemetry } from 'nestjs-distributed-lock/opentelemetry';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { quorumLock as aliasedQuorumLock } from 'nestjs-distributed-lock/redlock';
+import { lockTableMigration, sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { LockHealthIndicator } from 'nestjs-distributed-lock/terminus';
 import { CONTRACT_CASES, describeLockStrategy, withoutLocks } from 'nestjs-distributed-lock/testing';
@@ -114,6 +116,9 @@ export async function play(): Promise<void> {
       'rows',
       'sql',
     ]);
+    for (const made of [mikroOrmTransactions(), sequelizeTransactions(), lockTableMigration.up])
+      assert.equal(typeof made, 'function');
+    assert.equal(LockTableSchema.meta.tableName, 'distributed_lock');
     assert.equal(aliasedQuorumLock, quorumLock);
     assert.ok(CONTRACT_CASES.length > 10 && typeof describeLockStrategy === 'function');
     assert.equal(await withoutLocks(books).count('8'), '8');

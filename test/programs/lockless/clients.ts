@@ -11,6 +11,7 @@ import { LockModule } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
+import { isOrm, ORMS } from '../../support/orms/orms';
 import { openDataSource } from '../../support/typeorm/lock-data-source';
 import { LAYERS, RAW_QUERIES, type Setup } from '../applications';
 
@@ -32,6 +33,7 @@ export interface Client {
 
 /** @param hasLibrary - whether the application imports `LockModule`, with `transactions` */
 export function openClient(name: Setup['client'], url: string, hasLibrary: boolean): Promise<Client> {
+  if (isOrm(name)) return openOrm(name, url, hasLibrary);
   return name === 'TypeORM' ? openTypeorm(url, hasLibrary) : openHost(name, url, hasLibrary);
 }
 
@@ -54,6 +56,18 @@ async function openTypeorm(url: string, hasLibrary: boolean): Promise<Client> {
       (handle as EntityManager).query(isObject === true ? objectOf(sql) : sql),
     reset: () => dataSource.query('ROLLBACK'),
     close: () => module.close().then(() => dataSource.destroy()),
+  };
+}
+
+async function openOrm(name: keyof typeof ORMS, url: string, hasLibrary: boolean): Promise<Client> {
+  const orm = await ORMS[name](url);
+  const imports = hasLibrary ? [LockModule.forRoot({ transactions: orm.transactions() })] : [];
+  const module = await start({ imports, providers: [orm.provider] });
+  return {
+    transaction: (work) => orm.transaction(work),
+    nest: (handle, _by, work) => orm.transaction(work, handle),
+    query: (handle, sql) => orm.query(sql, handle),
+    close: () => module.close().then(() => orm.close()),
   };
 }
 

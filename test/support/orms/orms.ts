@@ -55,9 +55,9 @@ export const ORMS = {
       provider: { provide: MikroORM, useValue: orm },
       transactions: mikroOrmTransactions,
       request: (work) => RequestContext.create(em, work),
-      query: (sql) => em.execute(sql),
-      transaction: (work, _handle, isolation = 'read committed') =>
-        em.transactional(() => work(), { isolationLevel: isolation as never }),
+      query: (sql, handle = em) => (handle as EntityManager).execute(sql),
+      transaction: (work, handle = em, isolation = 'read committed') =>
+        (handle as EntityManager).transactional(work, { isolationLevel: isolation as never }),
       async add(amount, _handle, afterRead) {
         const stock = await em.findOneOrFail(StockSchema, 1);
         await afterRead?.();

@@ -1,0 +1,108 @@
+import { setTimeout as sleep } from 'node:timers/promises';
+import { Injectable } from '@nestjs/common';
+import { afterCommit, DistributedLock, type LockModuleOptions } from 'nestjs-distributed-lock';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import {
+  createStock,
+  quantityOf,
+  startWithOrm,
+  times,
+  type OrmApplication,
+} from '../support/orms/orm-application';
+import { ORM_NAMES, ORMS, type Orm } from '../support/orms/orms';
+import { describeOnDatabases } from '../support/typeorm/lock-bench';
+
+@Injectable()
+class Shop {
+  @DistributedLock('stock:1')
+  async sell(_handle: unknown, work: () => unknown): Promise<void> {
+    await work();
+  }
+
+  @DistributedLock('mail', { transaction: false })
+  async mail(): Promise<void> {}
+}
+
+describeOnDatabases('without a data layer', (bench) => {
+  describe.each(ORM_NAMES)('%s', (name) => {
+    const option = { MikroORM: 'mikroOrm', Sequelize: 'sequelize' }[name];
+    let orm: Orm;
+    let app: OrmApplication;
+    const start = async (options: LockModuleOptions = {}) => {
+      app = await startWithOrm(options, { providers: [orm.provider, Shop] });
+      return app.module.get(Shop);
+    };
+
+    beforeEach(async () => {
+      await createStock(bench);
+      orm = await ORMS[name](bench.server.url);
+    });
+    afterEach(() => app.module.close().then(() => orm.close()));
+
+    it('keeps a lock until the commit of the transaction around it, and runs a second call there', async () => {
+      const shop = await start();
+      await times(10, () =>
+        orm.transaction(async (handle) => {
+          await shop.sell(handle, () => orm.add(1, handle));
+          await orm.transaction((inner) => shop.sell(inner, () => orm.add(1, inner)), handle);
+          await sleep(5);
+        }),
+      );
+      expect(await quantityOf(bench)).toBe(20);
+    });
+
+    it('releases it with a rollback, and drops afterCommit()', async () => {
+      const shop = await start();
+      const hook = jest.fn();
+      const failing = orm.transaction(async (handle) => {
+        await shop.sell(handle, () => afterCommit(hook));
+        throw new Error(`held: ${app.isHeld('stock:1')}`);
+      });
+      await expect(failing).rejects.toThrow('held: true');
+      await shop.sell(undefined, () => sleep(1));
+      expect(hook).not.toHaveBeenCalled();
+    });
+
+    it('runs afterCommit() after that commit, with queries that work', async () => {
+      const shop = await start();
+      const added = gate<unknown>();
+      await orm.transaction((handle) =>
+        shop.sell(handle, async () => {
+          await orm.add(1, handle);
+          afterCommit(() => orm.add(1).then(added.open, added.open));
+        }),
+      );
+      expect([await added.passed, await quantityOf(bench)]).toEqual([true, 2]);
+    });
+
+    it('names the methods at risk and the mend in one line, and wraps nothing', async () => {
+      const instance = (orm.provider as { useValue: object }).useValue;
+      const before = { ...instance };
+      await start();
+      expect(app.warnings).toEqual([
+        expect.stringMatching(`^Shop.sell can lose updates with ${name}: .*${option}Transactions`),
+      ]);
+      expect({ ...instance }).toEqual(before);
+    });
+
+    it('is left alone if it is switched off', async () => {
+      const shop = await start({ integrations: { [option]: false } });
+      const isHeld = await orm.transaction((handle) =>
+        shop.sell(handle, () => undefined).then(() => app.isHeld('stock:1')),
+      );
+      expect([isHeld, app.warnings]).toEqual([false, []]);
+      const both = startWithOrm(
+        { integrations: { [option]: false }, transactions: orm.transactions() },
+        { providers: [orm.provider] },
+      );
+      await expect(both).rejects.toThrow(`integrations: { ${option}: false }`);
+    });
+
+    it('with its data layer, warns only of what is still at risk', async () => {
+      await start({ transactions: orm.transactions() });
+      const expected =
+        name === 'MikroORM' ? [expect.stringMatching(/^Shop.sell can lose.* Add transaction: true/)] : [];
+      expect(app.warnings).toEqual(expected);
+    });
+  });
+});
