@@ -8,7 +8,7 @@ import { LockConfigurationError } from './lock-error.js';
 
 /** The versions of each package that work, and what to install if the newest is another one. */
 export const OPTIONAL_PACKAGES = {
-  '@mikro-orm/core': { works: '6.5 or later' },
+  '@mikro-orm/core': { works: '6.4 or later' },
   '@nestjs-cls/transactional': { works: '2 or later' },
   '@nestjs/terminus': { works: '10 or later' },
   '@nestjs/typeorm': { works: '10 or later' },

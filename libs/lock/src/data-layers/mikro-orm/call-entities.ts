@@ -35,13 +35,13 @@ export class CallEntities {
   /** The entities that were read before any transactional call, as they were at the start of this one. */
   private readonly older: ReadonlyMap<object, Data>;
 
+  /** @param isNested - whether the caller is a transactional call, too */
   constructor(
     private readonly caller: EntityManager,
     private readonly copies: EntityCopies,
+    isNested: boolean,
   ) {
     this.em = caller.fork({ cloneEventManager: true, disableTransactions: false });
-    const subscribers = [...caller.getEventManager().getSubscribers()];
-    const isNested = subscribers.some((each) => each instanceof CallEntities && each.isRunning);
     const older = isNested ? [] : [...entitiesOf(caller), ...copies.of(caller).map(({ copy }) => copy)];
     this.older = new Map(older.map((entity) => [entity, dataOf(caller, entity)]));
     // Forks copy their subscribers, so this also hears of nested transactions.

@@ -1,13 +1,6 @@
 /** Reads and changes what MikroORM knows of an entity. Two entity managers have two objects for the same row. */
 import { isDeepStrictEqual } from 'node:util';
-import {
-  Collection,
-  ReferenceKind,
-  Utils,
-  wrap,
-  type EntityManager,
-  type EntityProperty,
-} from '@mikro-orm/core';
+import { Collection, Utils, wrap, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 
 /** The values of an entity as a flush would send them, by the names of its properties. */
 export type Data = Readonly<Record<string, unknown>>;
@@ -73,7 +66,7 @@ export function loadedOf(entity: object): readonly string[] {
     .map(({ name }) => name);
 }
 
-const TO_MANY: readonly unknown[] = [ReferenceKind.ONE_TO_MANY, ReferenceKind.MANY_TO_MANY];
+const TO_MANY: readonly unknown[] = ['1:m', 'm:n'];
 
 export function collectionsOf(entity: object): readonly Collection<object>[] {
   const values = wrap(entity, true).__meta.relations.map(({ name }): unknown => Reflect.get(entity, name));

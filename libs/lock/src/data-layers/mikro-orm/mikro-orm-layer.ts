@@ -1,3 +1,4 @@
+import { AsyncLocalStorage } from 'node:async_hooks';
 import {
   IsolationLevel,
   RequestContext,
@@ -30,6 +31,8 @@ export type SqlConnection = { getKnex(): Knex } | { getClient(): Kysely };
 export class MikroOrmLayer implements DataLayer {
   readonly traits: DataLayerTraits;
   private readonly copies = new EntityCopies();
+  /** The transactional call around the running code. */
+  private readonly calls = new AsyncLocalStorage<CallEntities | undefined>();
   private events: TransactionEvents | undefined;
   /** The calls that have not entered their transaction yet, by their entity manager. */
   private readonly starting = new WeakMap<object, CallEntities>();
@@ -53,10 +56,12 @@ export class MikroOrmLayer implements DataLayer {
     const around = this.current([]);
     // The call must see what its caller has changed in the same transaction.
     if (around !== undefined && !hasEnded(around)) await caller.flush();
-    const entities = new CallEntities(caller, this.copies);
+    const entities = new CallEntities(caller, this.copies, this.calls.getStore()?.isRunning === true);
     if (around !== undefined) entities.em.setTransactionContext(around);
     this.starting.set(entities.em, entities);
-    const result = await runWith(entities.em, call).finally(() => (entities.isRunning = false));
+    const result = await this.calls
+      .run(entities, () => runWith(entities.em, call))
+      .finally(() => (entities.isRunning = false));
     const stale = around === undefined || hasEnded(around) ? [] : entities.staleCollections();
     entities.handOver(result);
     // The caller may count them inside its own lock.
@@ -101,7 +106,9 @@ export class MikroOrmLayer implements DataLayer {
   leave<T>(work: () => T): T {
     const tx = this.current([]);
     // After the end, the work may go on with the entities of the transaction.
-    return tx === undefined ? work() : runWith(this.em.fork({ clear: !hasEnded(tx) }), work);
+    return this.calls.run(undefined, () =>
+      tx === undefined ? work() : runWith(this.em.fork({ clear: !hasEnded(tx) }), work),
+    );
   }
 
   current(args: readonly unknown[]): object | undefined {

@@ -1,4 +1,4 @@
-import { MikroORM } from '@mikro-orm/core';
+import { MikroORM, Utils } from '@mikro-orm/core';
 import { Logger } from '@nestjs/common';
 import { assertIntegration } from '../../contracts/integrations.js';
 import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
@@ -39,8 +39,9 @@ const USER = 'mikroOrmTransactions()';
 
 function layerOf(orm: MikroORM): MikroOrmLayer {
   const { em, config } = orm;
-  if (!('getSubscribers' in em.getEventManager()))
-    throw unfitPackage(USER, '@mikro-orm/core', 'the installed one is older');
+  const version = Utils.getORMVersion();
+  if (version.localeCompare('6.4', 'en', { numeric: true }) < 0)
+    throw unfitPackage(USER, '@mikro-orm/core', `the installed one is ${version}`);
   // MikroORM 6 has it on the connection, and 7 on the platform.
   const owners: readonly { getDefaultClientUrl?: () => string | undefined }[] = [
     em.getConnection(),
