@@ -96,6 +96,12 @@ describeOnDatabases(`mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench
     }
 
     @DistributedLock('show', { transaction: true })
+    @CreateRequestContext()
+    async aroundContext(): Promise<void> {
+      await sell();
+    }
+
+    @DistributedLock('show', { transaction: true })
     @Transactional()
     async aroundTransaction(): Promise<void> {
       await sell();
@@ -147,6 +153,9 @@ describeOnDatabases(`mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench
       expect(await sold()).toBe(10);
     },
   );
+
+  it('refuses a new request context below the lock, which it would not flush', () =>
+    expect(app.module.get(Office).aroundContext()).rejects.toThrow('Put @CreateRequestContext() above'));
 
   it('keeps a lock until the commit of em.begin(), also after a read there', async () => {
     await times(10, () =>
@@ -245,6 +254,57 @@ describeOnDatabases(`mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench
       expect([show.sold, show.seats.getIdentifiers().sort()]).toEqual([1, [2, 3]]);
     });
     expect(await seats()).toEqual([2, 3]);
+  });
+
+  it('hands over nothing that a nested call has flushed and undone', async () => {
+    await sql('INSERT INTO seats VALUES (1, 1)');
+    const undone = async () => {
+      await sell();
+      await em.remove(await em.findOneOrFail(Seat, 1)).flush();
+      await fails();
+    };
+    await locked(async () => {
+      const [show, seat] = [await read(), await em.findOneOrFail(Seat, 1)];
+      await locked(() => locked(undone).catch(() => undefined));
+      show.sold += 5;
+      expect(await em.findOne(Seat, 1)).toBe(seat);
+    });
+    expect([await sold(), await seats()]).toEqual([5, [1]]);
+  });
+
+  it('keeps a relation that the call has moved from a row that it deleted', async () => {
+    await sql('INSERT INTO seats VALUES (1, 1)');
+    await request(async () => {
+      await em.findOneOrFail(Seat, 1, { populate: ['show'] });
+      await locked(async () => {
+        (await em.findOneOrFail(Seat, 1)).show = Object.assign(new Show(), { id: 2 });
+        em.remove(await read());
+      });
+      await em.flush();
+    });
+    expect(await sql('SELECT show_id FROM seats')).toEqual([{ show_id: 2 }]);
+  });
+
+  it('lets the version refuse a change of the caller that a third has overtaken', async () => {
+    await request(async () => {
+      await sell();
+      await sql('UPDATE shows SET sold = 50, version = 2');
+      await locked(read);
+      await expect(em.flush()).rejects.toThrow('optimistic lock');
+    });
+    expect(await sold()).toBe(50);
+  });
+
+  it('stores no half of a refused call with a later flush', async () => {
+    await sql('INSERT INTO shows (id, sold) VALUES (2, 0)');
+    await request(async () => {
+      const shows = await em.find(Show, {});
+      await expect(locked(() => shows.forEach((show) => (show.sold += 1)))).rejects.toThrow(
+        'read before the lock',
+      );
+      await em.flush();
+    });
+    expect(await sql('SELECT DISTINCT sold FROM shows')).toEqual([{ sold: 0 }]);
   });
 
   it('passes the result cache', async () => {

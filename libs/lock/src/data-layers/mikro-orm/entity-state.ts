@@ -1,6 +1,6 @@
 /** Reads and changes what MikroORM knows of an entity. Two entity managers have two objects for the same row. */
 import { isDeepStrictEqual } from 'node:util';
-import { Collection, Utils, wrap, type EntityManager, type EntityProperty } from '@mikro-orm/core';
+import { Collection, Reference, Utils, wrap, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 
 /** The values of an entity as a flush would send them, by the names of its properties. */
 export type Data = Readonly<Record<string, unknown>>;
@@ -16,16 +16,21 @@ export function rowOf(entity: object): string {
   return JSON.stringify([className, wrapped.__schema ?? schema, wrapped.getSerializedPrimaryKey()]);
 }
 
+/** The entities of an entity manager, by {@link rowOf}. */
+export function rowsOf(em: EntityManager): ReadonlyMap<string, object> {
+  return new Map(entitiesOf(em).map((entity) => [rowOf(entity), entity]));
+}
+
 export function dataOf(em: EntityManager, entity: object): Data {
   return em.getComparator().prepareEntity(entity);
 }
 
-/** The properties that the next flush would write. */
-export function changesOf(em: EntityManager, entity: object): readonly string[] {
+/** The properties that the next flush would write, or else those in which `data` differs from what the entity has read. */
+export function changesOf(em: EntityManager, entity: object, data = dataOf(em, entity)): readonly string[] {
   const { __meta: meta, __originalEntityData: original } = wrap(entity, true);
   // MikroORM 6 finds an entity by the name of its class, and 7 by the class.
   const name = (HAS_CLASS_KEYS ? meta.class : meta.className) as string;
-  const changes = original && em.getComparator().diffEntities(name, original, dataOf(em, entity));
+  const changes = original && em.getComparator().diffEntities(name, original, data);
   return ownersOf(entity, Object.keys(changes ?? {}));
 }
 
@@ -81,4 +86,18 @@ export function markStored(em: EntityManager, entity: object, names: readonly st
   const data = dataOf(em, entity);
   for (const key of Object.keys({ ...original, ...data }))
     if (names.includes(ownerOf(entity, key))) original[key] = data[key];
+}
+
+/** The entity that a property refers to, if it is a relation. */
+export function targetOf(entity: object, name: string): object | undefined {
+  const value: unknown = Reflect.get(entity, name);
+  const isRelation = wrap(entity, true).__meta.relations.some((relation) => relation.name === name);
+  return isRelation && Utils.isEntity(value, true) ? Reference.unwrapReference(value) : undefined;
+}
+
+/** Lets a relation refer to an entity. Not through its setter, which would delete the old one as an orphan. */
+export function pointAt(entity: object, name: string, target: object | null | undefined): void {
+  const { __data: hidden, __meta: meta } = wrap(entity, true);
+  const value = target && Reference.wrapReference(target, meta.properties[name as never]);
+  Reflect.set(name in hidden ? hidden : entity, name, value);
 }

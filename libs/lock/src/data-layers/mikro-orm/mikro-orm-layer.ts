@@ -20,6 +20,7 @@ import type { Kysely } from '../clients/kysely.js';
 import { endAfter } from '../clients/open-savepoint.js';
 import { CallEntities } from './call-entities.js';
 import { EntityCopies } from './entity-copies.js';
+import { handOver, staleCollections } from './hand-over.js';
 import { TransactionEvents } from './mikro-orm-context.js';
 import { routeKnexTx, type KnexTx } from './route-knex.js';
 import { routeKyselyTx, type KyselyTx } from './route-kysely.js';
@@ -56,17 +57,16 @@ export class MikroOrmLayer implements DataLayer {
     const around = this.current([]);
     // The call must see what its caller has changed in the same transaction.
     if (around !== undefined && !hasEnded(around)) await caller.flush();
-    const entities = new CallEntities(caller, this.copies, this.calls.getStore()?.isRunning === true);
+    const entities = new CallEntities(caller, this.copies, this.calls);
     if (around !== undefined) entities.em.setTransactionContext(around);
     this.starting.set(entities.em, entities);
     const result = await this.calls
       .run(entities, () => runWith(entities.em, call))
       .finally(() => (entities.isRunning = false));
-    const stale = around === undefined || hasEnded(around) ? [] : entities.staleCollections();
-    entities.handOver(result);
-    // The caller may count them inside its own lock.
-    for (const { owner, property } of stale)
-      await caller.populate(owner, [property.name as never], { refresh: true });
+    // Inside a transaction, the caller may count them under its own lock.
+    const reload = around === undefined || hasEnded(around) ? undefined : staleCollections(entities, caller);
+    handOver(entities, caller, typeof result === 'object' ? this.copies : undefined);
+    await reload?.();
     return result;
   }
 
@@ -99,7 +99,7 @@ export class MikroOrmLayer implements DataLayer {
     em.setTransactionContext(tx);
     const result = await method();
     await em.flush();
-    entities?.refuseLosses();
+    await entities?.check();
     return result;
   }
 
