@@ -1,5 +1,6 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { Scope } from '@nestjs/common';
 import { DistributedLock, outsideLocks } from 'nestjs-distributed-lock';
 import { lockTableMigration, sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
 import { DataTypes, Sequelize, type Model, type ModelStatic, type Transaction } from 'sequelize';
@@ -170,6 +171,34 @@ describeOnDatabases('sequelizeTransactions', (bench) => {
     await add(2, second).then(() => second.rollback());
     await transaction.commit();
     expect(await seats()).toEqual([1]);
+  });
+
+  it('shows the end of a transaction at once, and rejects a query after its rollback', async () => {
+    const kept = await sequelize.transaction();
+    const ends: Promise<unknown>[] = [
+      sequelize.query('INSERT INTO seats VALUES (1)', { transaction: kept }),
+      kept.commit(),
+    ];
+    expect(kept).toMatchObject({ finished: 'commit' });
+    await Promise.allSettled(ends);
+    const undone = await sequelize.transaction();
+    const early = sequelize.query('INSERT INTO seats VALUES (2)', { transaction: undone });
+    const [, , late] = await Promise.allSettled([
+      early,
+      undone.rollback(),
+      sequelize.query('INSERT INTO seats VALUES (3)', { transaction: undone }),
+    ]);
+    expect([late.status, await seats()]).toEqual(['rejected', [1]]);
+  });
+
+  it('starts beside a Sequelize that is made per request', async () => {
+    class Tenant extends Sequelize {}
+    const { module, warnings } = await startWithOrm(
+      {},
+      { providers: [Office, { provide: Tenant, useClass: Tenant, scope: Scope.REQUEST }] },
+    );
+    await module.close();
+    expect(warnings).toEqual([]);
   });
 
   describe('with useCLS()', () => {

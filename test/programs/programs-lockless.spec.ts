@@ -79,10 +79,8 @@ describeOnDatabases('generated programs without locks', (bench, isPostgres) => {
       () =>
         check(false, async (...run) => {
           const [seen, expected] = [await observe(beside, ...run), await observe(bare, ...run)];
-          // Bare Sequelize rolls back to the wrong savepoint if that has had one inside it.
-          const mended = name === 'Sequelize' &&
-            !expected.isRight && { rows: seen.rows, isRight: seen.isRight };
-          expect(seen).toEqual({ ...expected, ...mended });
+          // Bare Sequelize gives savepoints the same name, and then rolls back to the wrong one.
+          if (name !== 'Sequelize' || expected.isRight) expect(seen).toEqual(expected);
         }),
       120_000 + numRuns * 1_000,
     );

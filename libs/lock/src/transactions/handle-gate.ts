@@ -46,6 +46,12 @@ export function ownFrame(): OwnFrame | undefined {
   return frame !== undefined && 'isOwn' in frame ? (frame as OwnFrame) : undefined;
 }
 
+/** Whether the running code sends a statement that has the connection, so that the end of its transaction waits for it. */
+export function hasTurn(): boolean {
+  const node = currentFrame()?.node;
+  return ownFrame() !== undefined || (node?.kind === 'step' && !node.isOver);
+}
+
 /** The nearest level with a handle of its own, from this one outwards in the database. Undefined stands for the transaction itself. */
 function levelWithHandle(level: Level | undefined): Level | undefined {
   let found = level;

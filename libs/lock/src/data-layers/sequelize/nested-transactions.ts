@@ -90,7 +90,8 @@ export class NestedTransactions {
  * connection to itself.
  */
 function standInFor(parent: Transaction): Transaction {
-  const end = (): Promise<void> => Promise.resolve();
-  const own = { parent, sequelize: parent.sequelize, savepoints: [], commit: end, rollback: end };
+  // Other code that passes a `where` may roll it back, and then all must be undone.
+  const ends = { commit: () => Promise.resolve(), rollback: () => rootOf(parent).rollback() };
+  const own = { parent, sequelize: parent.sequelize, savepoints: [], ...ends };
   return Object.assign(Object.create(parent) as Transaction, own);
 }

@@ -4,7 +4,7 @@ import { WatchedOrm } from '../../transactions/layers/watched-orm.js';
 export interface Transaction {
   readonly sequelize: object;
   readonly parent?: Transaction | null;
-  readonly finished?: string;
+  finished?: string | undefined;
   commit: () => Promise<unknown>;
   rollback: () => Promise<unknown>;
   afterCommit: (hook: (tx: Transaction) => unknown) => void;
@@ -19,7 +19,7 @@ export type Work = (tx: Transaction) => unknown;
 export interface Sequelize {
   readonly options: { readonly isolationLevel?: string | null; readonly pool?: { readonly max?: number } };
   getDialect(): string;
-  addHook(name: 'afterQuery', hook: (options: Options, query: { readonly sql?: string }) => unknown): unknown;
+  addHook(name: 'afterQuery', hook: (options: Options) => unknown): unknown;
   query: (sql: string | { readonly query: string }, options?: Options) => Promise<unknown>;
   transaction: (options?: Options | Work, work?: Work) => Promise<unknown>;
 }
@@ -31,12 +31,13 @@ interface Namespace {
   run(work: () => void): unknown;
 }
 
-/** Asks the prototype, because a provider may be a proxy that answers every name. */
+/** Asks the prototype, because a provider may be a proxy that answers every name. One that is made per request has no options yet. */
 export function isSequelize(instance: unknown): instance is Sequelize {
   const methods =
     typeof instance === 'object' && instance !== null && (Object.getPrototypeOf(instance) as object | null);
   return (
     !!methods &&
+    Object.hasOwn(instance, 'options') &&
     ['getQueryInterface', 'getDialect', 'addHook', 'transaction'].every((name) => name in methods)
   );
 }
@@ -83,9 +84,9 @@ export function withCls<T>(sequelize: Sequelize, tx: Transaction | null, work: (
 /** Without a data layer: keeps a lock until the COMMIT or ROLLBACK of a transaction that its call can see. */
 export function watchSequelize(sequelize: Sequelize): void {
   WatchedOrm.watch(sequelize, (watcher) => {
-    sequelize.addHook('afterQuery', ({ transaction }, { sql }) =>
-      transaction && (sql === 'COMMIT;' || sql === 'ROLLBACK;')
-        ? watcher.end(transaction, sql === 'COMMIT;')
+    sequelize.addHook('afterQuery', ({ transaction, completesTransaction }) =>
+      completesTransaction === true && transaction?.finished
+        ? watcher.end(transaction, transaction.finished === 'commit')
         : undefined,
     );
     return {

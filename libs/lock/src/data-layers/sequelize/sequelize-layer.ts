@@ -9,6 +9,7 @@ import type {
 import { afterCommit } from '../../core/tree/ways-out.js';
 import { isInsideLock } from '../../transactions/transaction.js';
 import { endAfter } from '../clients/open-savepoint.js';
+import { delayEnd, sendingIn } from './delayed-end.js';
 import { NestedTransactions, type Route } from './nested-transactions.js';
 import {
   withCls,
@@ -62,7 +63,11 @@ export class SequelizeLayer implements DataLayer<Transaction> {
   query(sql: string, tx?: Transaction): Promise<unknown> {
     // With version 3 of its driver, the dialect mariadb fails on the rows of a RAW query. This type leaves them as they are.
     const type = this.sequelize.getDialect() === 'mariadb' ? 'FOREIGNKEYS' : 'RAW';
-    return this.native.query(sql, { ...AS_IT_IS, type, transaction: tx === undefined ? null : rootOf(tx) });
+    return this.native.query(sql, {
+      ...AS_IT_IS,
+      type,
+      ...(tx === undefined ? { transaction: null } : sendingIn(rootOf(tx))),
+    });
   }
 
   enter<T>(tx: Transaction, method: () => Promise<T>): Promise<T> {
@@ -85,17 +90,10 @@ export class SequelizeLayer implements DataLayer<Transaction> {
 
   route(tx: Transaction, gate: QueryGate<Transaction>): Transaction {
     this.routes.set(tx, { gate, known: tx });
-    const [commit, rollback, addHook] = [tx.commit.bind(tx), tx.rollback.bind(tx), tx.afterCommit.bind(tx)];
+    const addHook = tx.afterCommit.bind(tx);
     // The hook of a locked call is dropped if that call is undone.
     tx.afterCommit = (hook) => (this.observer?.joined() === tx ? afterCommit(() => hook(tx)) : addHook(hook));
-    // Sequelize refuses queries from the start of its commit or rollback on, also those that wait for their turn.
-    tx.rollback = () => (tx.finished ? rollback() : gate.query('ROLLBACK', rollback, rollback));
-    tx.commit = () =>
-      tx.finished
-        ? commit()
-        : gate
-            .beforeCommit()
-            .then(commit, (error: unknown) => tx.rollback().finally(() => Promise.reject(error)));
+    delayEnd(tx, gate);
     return tx;
   }
 
@@ -125,7 +123,7 @@ export class SequelizeLayer implements DataLayer<Transaction> {
       (text, newest) =>
         query(typeof sql === 'string' ? text : { ...sql, query: text }, {
           ...options,
-          transaction: newest ? rootOf(tx) : tx,
+          ...sendingIn(newest ? rootOf(tx) : tx),
         }),
       (readOnly) => query(sql, { ...options, useMaster: true, transaction: readOnly ?? null }),
     );
