@@ -25,7 +25,7 @@ export interface TransactionRequest {
 
 /**
  * Runs a locked method in a database transaction that is committed before its lock is released.
- * `typeormTransactions()` and `clsTransactions()` build one.
+ * `typeormTransactions()` and the data layers of the other ORMs build one.
  *
  * @publicApi
  */

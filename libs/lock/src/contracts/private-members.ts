@@ -11,6 +11,13 @@ function memberOf(object: unknown, step: string): unknown {
   return typeof member === 'function' ? member.call(object) : undefined;
 }
 
+/** Whether an object's class has these methods. It asks the prototype, because a provider may be a proxy that answers every name. */
+export function hasMethods(instance: unknown, ...names: readonly string[]): instance is object {
+  if (typeof instance !== 'object' || instance === null) return false;
+  const prototype = Object(Object.getPrototypeOf(instance)) as object;
+  return names.every((name) => name in prototype);
+}
+
 /** @param loss - a sentence that says what doesn't work without these members */
 export function missingMembersText(packageName: string, missing: readonly string[], loss: string): string {
   return (

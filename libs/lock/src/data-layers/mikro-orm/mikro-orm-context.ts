@@ -1,8 +1,8 @@
 /** What the library reads of MikroORM, with and without its data layer. The package may be missing, so nothing of it is imported. */
+import { hasMethods } from '../../contracts/private-members.js';
 import { WatchedOrm } from '../../transactions/layers/watched-orm.js';
 
 export interface Manager {
-  getContext(validate: false): Manager;
   getTransactionContext(): object | undefined;
   resetTransactionContext(): void;
   getEventManager(): { registerSubscriber(subscriber: object): void };
@@ -11,13 +11,6 @@ export interface Manager {
 
 export interface MikroOrm {
   readonly em: Manager;
-}
-
-/** Asks the prototype, because a provider may be a proxy that answers every name. */
-function hasMethods(instance: unknown, ...names: readonly string[]): boolean {
-  const methods =
-    typeof instance === 'object' && instance !== null && (Object.getPrototypeOf(instance) as object | null);
-  return !!methods && names.every((name) => name in methods);
 }
 
 export function isMikroOrm(instance: unknown): instance is MikroOrm {
@@ -87,11 +80,12 @@ export class TransactionEvents {
   afterTransactionStart({ em, transaction }: Event): void {
     if (transaction === undefined || this.roots.has(transaction)) return;
     const around = this.beginning.get(em);
-    this.roots.set(
-      transaction,
-      around === 'flush' ? undefined : around === undefined ? transaction : this.rootOf(around),
-    );
-    if (around === undefined) this.listener.begun?.(transaction, em);
+    if (around === undefined) {
+      this.roots.set(transaction, transaction);
+      this.listener.begun?.(transaction, em);
+    } else {
+      this.roots.set(transaction, around === 'flush' ? undefined : this.rootOf(around));
+    }
   }
 
   afterTransactionCommit({ transaction }: Event): unknown {

@@ -26,7 +26,7 @@ import { routeKnexTx, type KnexTx } from './route-knex.js';
 import { routeKyselyTx, type KyselyTx } from './route-kysely.js';
 
 /** The connection of an SQL driver has Knex in MikroORM 6, and Kysely in 7. */
-export type SqlConnection = { getKnex(): Knex } | { getClient(): Kysely };
+type SqlConnection = { getKnex(): Knex } | { getClient(): Kysely };
 
 /** A handle is MikroORM's transaction context. The layer adds subscribers, and wraps the handles of transactions and the result cache. */
 export class MikroOrmLayer implements DataLayer {

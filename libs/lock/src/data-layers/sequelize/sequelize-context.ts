@@ -1,4 +1,5 @@
 /** What the library reads of Sequelize, with and without its data layer. The package may be missing, so nothing of it is imported. */
+import { hasMethods } from '../../contracts/private-members.js';
 import { WatchedOrm } from '../../transactions/layers/watched-orm.js';
 
 export interface Transaction {
@@ -31,14 +32,11 @@ interface Namespace {
   run(work: () => void): unknown;
 }
 
-/** Asks the prototype, because a provider may be a proxy that answers every name. One that is made per request has no options yet. */
+/** One that is made per request has no options yet. */
 export function isSequelize(instance: unknown): instance is Sequelize {
-  const methods =
-    typeof instance === 'object' && instance !== null && (Object.getPrototypeOf(instance) as object | null);
   return (
-    !!methods &&
-    Object.hasOwn(instance, 'options') &&
-    ['getQueryInterface', 'getDialect', 'addHook', 'transaction'].every((name) => name in methods)
+    hasMethods(instance, 'getQueryInterface', 'getDialect', 'addHook', 'transaction') &&
+    Object.hasOwn(instance, 'options')
   );
 }
 

@@ -19,7 +19,7 @@
 import type { EventEmitter } from 'node:events';
 import type { Readable } from 'node:stream';
 import { types } from 'node:util';
-import { missingMembers } from '../../contracts/private-members.js';
+import { hasMethods, missingMembers } from '../../contracts/private-members.js';
 import type { SqlFamily } from '../../sql/statements.js';
 
 /** A `DataSource`. */
@@ -136,11 +136,12 @@ function markOf(instance: unknown): unknown {
 
 /** Whether an object has the methods of a data source, with or without its mark. */
 export function looksLikeDataSource(instance: unknown): boolean {
-  if (typeof instance !== 'object' || instance === null || types.isProxy(instance)) return false;
-  const prototype = Object(Object.getPrototypeOf(instance)) as object;
-  const methods = ['createQueryRunner', 'createEntityManager', 'getMetadata'];
+  if (types.isProxy(instance)) return false;
   // Nest has an empty object in place of a provider that is made per request.
-  return methods.every((name) => name in prototype) && Object.hasOwn(instance, 'driver');
+  return (
+    hasMethods(instance, 'createQueryRunner', 'createEntityManager', 'getMetadata') &&
+    Object.hasOwn(instance, 'driver')
+  );
 }
 
 /** TypeORM doesn't export the classes of its query runners, so each prototype is found by an object. */

@@ -28,7 +28,7 @@ export interface LockModuleOptions {
    * `resources` option.
    */
   readonly strategies?: Readonly<Record<string, LockStrategyFactory>>;
-  /** Runs the methods with `transaction: true`: `typeormTransactions()` or `clsTransactions()`. */
+  /** Runs the methods with `transaction: true`: `typeormTransactions()`, or the data layer of another ORM. */
   readonly transactions?: LockTransactionsFactory;
   /** Leaves TypeORM or `@nestjs-cls/transactional` unpatched: `{ typeorm: false, cls: false }`. */
   readonly integrations?: LockIntegrations;
