@@ -1,5 +1,8 @@
 import type { StrategyContext } from 'nestjs-distributed-lock';
-import { InstallDistributedLock1798156800000 } from 'nestjs-distributed-lock/typeorm';
+import {
+  InstallDistributedLock1798156800000,
+  SpeedUpDistributedLock1798243200000,
+} from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { Order, Stock } from './stock.entity';
 
@@ -16,7 +19,7 @@ export async function openDataSource(url: string, options: LockDataSourceOptions
     type: typeOf(url),
     url,
     entities: [Stock, Order],
-    migrations: [InstallDistributedLock1798156800000],
+    migrations: [InstallDistributedLock1798156800000, SpeedUpDistributedLock1798243200000],
     poolSize: options.poolSize,
     ...options.more,
   });

@@ -28,6 +28,7 @@ export {
   CreateDistributedLock1767225600000,
   FinishDistributedLockUpgrade1798156800001,
   InstallDistributedLock1798156800000,
+  SpeedUpDistributedLock1798243200000,
 } from '../data-layers/typeorm/table/migrations.js';
 export { lockedRow, withLockedRows } from '../data-layers/typeorm/rows/locked-row.js';
 export type { RowId } from '../data-layers/typeorm/rows/locked-row.js';

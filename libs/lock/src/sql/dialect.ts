@@ -23,6 +23,8 @@ export abstract class Dialect {
   abstract readonly undoJoin: Statements;
   /** The version of the schema whose routines the statements call. The check of the lock table sets it. */
   schemaVersion = LATEST_SCHEMA_VERSION;
+  /** Whether the statements call the routines of version 4, where it has some. The check of the lock table sets it. */
+  usesVersion4 = false;
   /** Whether that check has found the routines. Transactions without fences don't wait for it. */
   isChecked = false;
 

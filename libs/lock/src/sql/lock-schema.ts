@@ -6,16 +6,17 @@ import type { Statements } from './script.js';
  *
  *     nothing, or a table for fences alone ──────── install ────────────┐
  *                                                                       ▼
- *     version 1 ─── install ───► version 2 ─── finish ───────────► version 3
+ *     version 1 ─── install ───► version 2 ─── finish ───────────► version 3 ─── addVersion4 ───► version 4
  *
  * - **Version 1** has no routines, and no column `caller`. Locks can't use it.
  * - **Version 2** has the routine `distributed_lock_take`, which executes a text. On PostgreSQL, all lock tables of a database
  *   share their advisory locks. Processes of the second release need both, so only an explicit step leaves this version.
  * - **Version 3** has `distributed_lock_wait` and `distributed_lock_grant`. The caller locks an entity's row between them.
  *   MySQL begins here, with routines of its own.
+ * - **Version 4** adds two procedures on MySQL, which save round trips. Processes that know only version 3 work beside them.
  *
- * A routine records the version, because ORMs offer to delete a table that they don't know. The version rises only when older
- * processes can't use the schema any more.
+ * A routine records the version, because ORMs offer to delete a table that they don't know. The recorded version rises only when
+ * older processes can't use the schema any more, so it stays 3 in version 4.
  *
  * Every step keeps all rows, and can run again, in several sessions at once, and beside running applications. The statements of
  * a step need one connection. A released step never changes.
@@ -29,7 +30,10 @@ export interface LockSchema {
   finish(table: LockTable): readonly string[];
   /** From version 3 back to version 2. */
   undoFinish(table: LockTable): readonly string[];
-  /** Gives a user the rights that locks need. Needs {@link install} before it. */
+  /** Needs {@link install} before it. Empty where version 4 adds nothing. */
+  addVersion4(table: LockTable): readonly string[];
+  dropVersion4(table: LockTable): readonly string[];
+  /** Gives a user the rights that locks need. Needs {@link addVersion4} before it. */
   grant(table: LockTable, user: string): readonly string[];
   /** Puts the statements of a step together, for one connection of a driver. */
   forDriver(statements: readonly string[]): Statements;
@@ -41,6 +45,7 @@ export interface LockSchema {
   check(table: LockTable, version: number): Statements;
 }
 
+/** The highest version that this release records. */
 export const LATEST_SCHEMA_VERSION = 3;
 
 /** What a database has of the schema. */
@@ -49,10 +54,18 @@ export interface SchemaState {
   readonly version: number | undefined;
   /** Whether a migration has recorded the version. Otherwise the columns tell it. */
   readonly isRecorded: boolean;
+  /** Whether version 4 has routines that are missing, or hidden from this user. */
+  readonly lacksVersion4: boolean;
 }
 
 export function schemaStateOf(row: Readonly<Record<string, unknown>> | undefined): SchemaState {
-  const { names, recorded } = row ?? {};
+  return { ...versionOf(row ?? {}), lacksVersion4: Number(row?.['lacking']) > 0 };
+}
+
+function versionOf({
+  names,
+  recorded,
+}: Readonly<Record<string, unknown>>): Omit<SchemaState, 'lacksVersion4'> {
   if (typeof names !== 'string') return { version: undefined, isRecorded: false };
   const columns = names.split(',');
   const version = Number(recorded);

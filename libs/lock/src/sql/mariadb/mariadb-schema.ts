@@ -63,6 +63,10 @@ export const MARIADB_SCHEMA: LockSchema = {
     ...[ifMissing(takeProcedure(table)), record(table, 2)].map(execute),
   ],
 
+  addVersion4: () => [],
+
+  dropVersion4: () => [],
+
   grant(table, user) {
     const account = accountOf(user);
     const allow = (procedure: string): string => `GRANT EXECUTE ON PROCEDURE ${procedure} TO ${account}`;

@@ -1,11 +1,14 @@
 import { setTimeout as pause } from 'node:timers/promises';
 import { OLDEST_MYSQL } from '../databases.js';
+import { errorText } from '../failures.js';
 import type { Fence } from '../fence.js';
 import { partOf, type LockIdentity } from '../lock-table.js';
 import { LOCK_NOWAIT, MIN_INSERT_MS, MYSQL, waitingSelect, WAITS, whileWaiting } from './mysql.js';
 import { countdown, literal, NOW, seconds, upsertLock } from '../mysql-family/mysql-family.js';
 import { createRowAside } from '../mysql-family/new-rows.js';
 import { creatorOf, limitSilence, markOf, RESTORE_SILENCE, type Way } from './mysql-routines.js';
+import { CLEAN_UP, OWN_SETTINGS } from './mysql-version-4.js';
+import { readable } from '../mysql-family/mysql-family-schema.js';
 import { MYSQL_SCHEMA } from './mysql-schema.js';
 import {
   hasRows,
@@ -14,7 +17,6 @@ import {
   type Script,
   type ScriptSession,
   type StatementResult,
-  type Statements,
   valueOf,
 } from '../script.js';
 import type { LockedRow, LockWish, RowQuery } from '../dialect.js';
@@ -27,16 +29,20 @@ import {
 import { MysqlOversight } from './mysql-oversight.js';
 
 /**
- * MySQL 8.0.29 and later. One CALL takes a free lock, and one commits. All else takes further round trips, because MySQL has no
- * compound statements, and limits a wait precisely only in a SELECT of its own:
+ * MySQL 8.0.29 and later. It has no compound statements, so only procedures save round trips. With version 3 of the schema, one CALL
+ * takes a free lock, and one commits:
  *
  *     CALL grant ── token ──► lock the entity's row, if any ──► write holdAtLeast, if any
  *      ▲     │ another session has the lock
  *      │     ▼
  *     SELECT … FOR UPDATE waits for the lock's row
  *
+ * With version 4, the CALL that begins a transaction also waits, and locks the entity's row if that is free. The server limits a
+ * wait precisely only in a SELECT of its own. So waits below a second keep that SELECT, and another connection cancels longer ones
+ * in time. The server's limit of whole seconds would end them up to a second late, or cost the waiter its position if it came early.
+ *
  * An application's transaction may have REPEATABLE READ, where a missing or undone row leaves a lock on its gap. So it waits in an
- * INSERT, which another connection cancels in time, and gets its token over another connection.
+ * INSERT, which is cancelled likewise, and gets its token over another connection.
  */
 export class MysqlDialect extends MysqlFamilyDialect {
   readonly sql = MYSQL;
@@ -52,15 +58,12 @@ export class MysqlDialect extends MysqlFamilyDialect {
     return timed(this.take({ ...wish, holdAtLeast: 0 }, isOpen ? 'again' : 'begin'), wish.ttl);
   }
 
-  commitAndTry(wish: LockWish): Statements {
-    const { row, read } = wish;
-    const call = this.callGrant(wish, 'commit and try');
-    if (row === undefined) return call;
+  commitAndTry(wish: LockWish): Script {
     return async (session) => {
-      const results = await session.run(call);
-      if (this.tokenOf(results) <= 0) return results;
-      const found = await tryRow(session, row, read);
-      return hasRows(found) ? [...results, ...found] : amended(results, TOKEN, 0);
+      const { results, hasTriedRow } = await this.ask(session, wish, 'commit and try', 0);
+      if (wish.row === undefined || this.tokenOf(results) <= 0) return results;
+      const all = hasTriedRow ? results : [...results, ...(await session.run(tryRow(wish.row, wish.read)))];
+      return hasEntityRow(all) ? all : amended(all, TOKEN, 0);
     };
   }
 
@@ -78,19 +81,29 @@ export class MysqlDialect extends MysqlFamilyDialect {
 
   beginFenced(fences: readonly Fence[], waitTime: number, ttl: number): Script {
     const begin = `CALL ${partOf(this.table, 'begin')}(${seconds(ttl)}, FALSE)`;
-    return timed(inOrder([begin, this.fence(fences, waitTime, true)]));
+    const left = countdown(waitTime);
+    const write =
+      (fence: Fence, index: number): Script =>
+      async (session) => {
+        const begins = index === 0;
+        const values = `'${fence.id}', ${literal(fence.name)}, ${fence.token}, ${begins ? seconds(ttl) : 'NULL'}, ${seconds(left()) + 1}`;
+        const results =
+          (await this.callVersion4(session, 'fence', values, left())) ??
+          (begins ? await session.run(begin) : []);
+        if (valueOf(results, 'seen') !== undefined) return results;
+        return [...results, ...(await play(MYSQL.fence(this.table, fence, left(), true), session))];
+      };
+    return timed(inOrder(fences.length === 0 ? [begin] : fences.map(write)));
   }
 
   needsProcedures(): boolean {
     return true;
   }
 
-  fence(fences: readonly Fence[], waitTime: number, isReadCommitted = false): Script {
+  fence(fences: readonly Fence[], waitTime: number): Script {
     const left = countdown(waitTime);
     return inOrder(
-      fences.map(
-        (fence) => (session) => play(MYSQL.fence(this.table, fence, left(), isReadCommitted), session),
-      ),
+      fences.map((fence) => (session) => play(MYSQL.fence(this.table, fence, left(), false), session)),
     );
   }
 
@@ -102,14 +115,16 @@ export class MysqlDialect extends MysqlFamilyDialect {
     const { lock, row, read, holdAtLeast, caller } = wish;
     return async (session) => {
       const left = countdown(wish.waitTime);
-      const results = await (way === 'adopted'
-        ? this.lockAdopted(session, wish)
-        : this.lock(session, wish, way, left));
+      const { results, hasTriedRow } =
+        way === 'adopted'
+          ? { results: await this.lockAdopted(session, wish), hasTriedRow: false }
+          : await this.lock(session, wish, way, left);
       if (this.tokenOf(results) < 0) return results;
-      const found = row === undefined ? [] : await tryRow(session, row, read);
+      const all =
+        row === undefined || hasTriedRow ? results : [...results, ...(await session.run(tryRow(row, read)))];
       if (
         row !== undefined &&
-        !hasRows(found) &&
+        !hasEntityRow(all) &&
         !(await waitFor(session, `1 ${fromLockedRow(row)}`, left()))
       ) {
         return amended(results, TOKEN, 0);
@@ -118,7 +133,7 @@ export class MysqlDialect extends MysqlFamilyDialect {
         await session.run(`UPDATE ${this.table.path}
           SET taken_at = ${NOW}, held_until = ${NOW} + ${Math.ceil(holdAtLeast)}, caller = ${caller} WHERE id = '${lock.id}'`);
       }
-      return [...results, ...found];
+      return all;
     };
   }
 
@@ -127,21 +142,58 @@ export class MysqlDialect extends MysqlFamilyDialect {
     wish: LockWish,
     first: Way,
     left: () => number,
-  ): Promise<readonly StatementResult[]> {
+  ): Promise<Answer> {
     const id = `'${wish.lock.id}'`;
     for (let way = first; ; way = first === 'join' ? first : 'again') {
-      // It waits only if it inserts the row into a gap that another transaction has locked.
-      const results = await session
-        .run(this.callGrant(wish, way), Math.max(left(), MIN_INSERT_MS))
-        .catch(async (error: unknown) => {
-          if (isRefusal(error)) await session.run(`DO RELEASE_LOCK(${creatorOf(id)})`);
-          throw error;
-        });
-      if (this.tokenOf(results) !== 0) return results;
+      const answer = await this.ask(session, wish, way, left()).catch(async (error: unknown) => {
+        if (isRefusal(error)) await session.run(`DO RELEASE_LOCK(${creatorOf(id)})`);
+        throw error;
+      });
+      if (this.tokenOf(answer.results) !== 0) return answer;
       if (left() === 0) throw new Busy('another session has the lock');
       // With the mark, because the process may be paused when its turn comes.
       const query = `held_until > ${NOW} OR GET_LOCK(${markOf(id)}, 0) AS marked FROM ${this.table.path} WHERE id = ${id} FOR UPDATE`;
       if (!(await waitFor(session, query, left()))) await pause(CREATION_PAUSE_MS);
+    }
+  }
+
+  /** One CALL for a lock. With version 3 it waits only if it inserts the row into a gap that another transaction has locked. */
+  private async ask(session: ScriptSession, wish: LockWish, way: Way, waitTime: number): Promise<Answer> {
+    const cancelAfter = way === 'commit and try' ? Infinity : waitTime;
+    if (way !== 'join') {
+      // A procedure looks for tables in its own database, which is the session's unless the table has a schema.
+      const row = this.table.schema === undefined ? wish.row : undefined;
+      const rowQuery = row === undefined ? 'NULL' : readable(tryRow(row, wish.read));
+      const patience = waitTime < MIN_WAIT_IN_CALL_MS ? 0 : seconds(waitTime);
+      const values = `${valuesOf(wish, way)}, ${patience}, ${rowQuery}, ${OWN_SETTINGS}`;
+      const results = await this.callVersion4(session, 'acquire', values, cancelAfter);
+      if (results !== undefined) return { results, hasTriedRow: row !== undefined };
+    }
+    const results = await session.run(this.callGrant(wish, way), Math.max(cancelAfter, MIN_INSERT_MS));
+    return { results, hasTriedRow: false };
+  }
+
+  /** Resolves to undefined, and has done nothing, without version 4. A migration may drop its procedures at any time. */
+  private async callVersion4(
+    session: ScriptSession,
+    procedure: 'acquire' | 'fence',
+    values: string,
+    cancelAfter: number,
+  ): Promise<readonly StatementResult[] | undefined> {
+    if (!this.usesVersion4) return undefined;
+    try {
+      return await session.run(
+        `CALL ${partOf(this.table, procedure)}(${values})`,
+        Math.max(cancelAfter, MIN_INSERT_MS),
+      );
+    } catch (error) {
+      if (this.failureOf(error) === 'schema' && errorText(error).includes(`distributed_lock_${procedure}`)) {
+        this.usesVersion4 = false;
+        return undefined;
+      }
+      // The end of the connection is told by the first error.
+      if (isRefusal(error)) for (const step of CLEAN_UP) await session.run(step).catch(() => undefined);
+      throw error;
     }
   }
 
@@ -159,14 +211,28 @@ export class MysqlDialect extends MysqlFamilyDialect {
     return this.tokenOf(results) > 0 ? amended(results, TOKEN, token) : results;
   }
 
-  private callGrant({ lock, ttl, caller }: LockWish, way: Way): string {
-    return `CALL ${partOf(this.table, 'grant')}('${lock.id}', ${literal(lock.name)}, '${way}', ${seconds(ttl)}, ${caller})`;
+  private callGrant(wish: LockWish, way: Way): string {
+    return `CALL ${partOf(this.table, 'grant')}(${valuesOf(wish, way)})`;
   }
 
   private tokenOf(results: readonly StatementResult[]): number {
     return this.grantOf(results, 0).token;
   }
 }
+
+/** What a CALL for a lock has answered, and whether it has tried to lock the entity's row. */
+interface Answer {
+  readonly results: readonly StatementResult[];
+  readonly hasTriedRow: boolean;
+}
+
+/** The first arguments of both procedures that take a lock. */
+function valuesOf({ lock, ttl, caller }: LockWish, way: Way): string {
+  return `'${lock.id}', ${literal(lock.name)}, '${way}', ${seconds(ttl)}, ${caller}`;
+}
+
+/** Shorter waits often run out, and the server ends those at less cost than another connection does. */
+const MIN_WAIT_IN_CALL_MS = 1_000;
 
 /** How long a waiter pauses while another session creates the lock's row. */
 const CREATION_PAUSE_MS = 5;
@@ -201,14 +267,14 @@ async function asCreator(
   }
 }
 
-/** Answers the row if it is free. */
-function tryRow(
-  session: ScriptSession,
-  row: LockedRow,
-  read: RowQuery | undefined,
-): Promise<readonly StatementResult[]> {
+/** A query that locks and answers the row if it is free. */
+function tryRow(row: LockedRow, read: RowQuery | undefined): string {
   const select = read === undefined ? `SELECT 1 ${fromLockedRow(row)}` : `${selectRow(row, read)} FOR UPDATE`;
-  return session.run(`${select} SKIP LOCKED`);
+  return `${select} SKIP LOCKED`;
+}
+
+function hasEntityRow(results: readonly StatementResult[]): boolean {
+  return results.some(({ rows: [row] }) => row !== undefined && !('taken' in row) && !('was_open' in row));
 }
 
 /** Resolves to whether the row exists. */

@@ -24,7 +24,7 @@ export function creatorOf(id: string): string {
 }
 
 /** The answer to a call: see `Dialect.grantOf`. */
-function answerOf(token: string): string {
+export function answerOf(token: string): string {
   return `SELECT CONCAT(${token}, ' ', CONNECTION_ID(), ' ', TIMESTAMPDIFF(MICROSECOND, begun, UTC_TIMESTAMP(6)) / 1000, ' ',
         @@innodb_rollback_on_timeout + 0) AS taken`;
 }
@@ -45,13 +45,13 @@ export const RESTORE_SILENCE = `SET SESSION wait_timeout = ${OWN_SILENCE}, @dist
 const BEGUN = 'SAVEPOINT distributed_lock_begun';
 
 /** READ COMMITTED: under the default level every query reads what the first one saw. */
-const BEGIN = `SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRANSACTION; ${BEGUN}`;
+export const BEGIN = `SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRANSACTION; ${BEGUN}`;
 
 /** Whatever the session's `completion_type` says. */
-const PLAINLY = 'AND NO CHAIN NO RELEASE';
+export const PLAINLY = 'AND NO CHAIN NO RELEASE';
 
 /** Sets `was_open`, and removes the marks while no other session can have their locks. */
-const BEFORE_END = `BEGIN
+export const BEFORE_END = `BEGIN
         DECLARE CONTINUE HANDLER FOR ${NO_SUCH_SAVEPOINT} SET was_open = FALSE;
         RELEASE ${BEGUN};
       END;
@@ -63,7 +63,7 @@ const BEFORE_END = `BEGIN
  *
  * Needs READ COMMITTED. Under REPEATABLE READ, the undone row would leave a lock on its gap, and all other calls would wait.
  */
-function drawToken({ sequence }: LockTable): string {
+export function drawToken({ sequence }: LockTable): string {
   return `BEGIN
         DECLARE own_id BIGINT UNSIGNED DEFAULT LAST_INSERT_ID();
         SAVEPOINT distributed_lock_token;
@@ -113,11 +113,32 @@ export function drawProcedure(table: LockTable): string {
 }
 
 /**
- * Takes a lock if it is free. Answers its token (1 with `adopted`), 0 if another session has it, and below 0 the milliseconds
- * that an earlier `holdAtLeast` lasts. Its comment is the version of the schema.
+ * Locks the row of `lock_id` if it is free. `read` selects it into `held`, which stays NULL otherwise.
  *
  * Sessions that wait in an INSERT deadlock when the row is rolled back. So one session at a time looks for a missing row, also an
  * uncommitted one, and inserts it. It commits the row at once where it can.
+ */
+export function tryOwnRow(table: LockTable, read: string): string {
+  return `${read} FOR UPDATE SKIP LOCKED;
+        IF held IS NULL AND way <> 'commit and try' THEN
+          IF GET_LOCK(${creatorOf('lock_id')}, 0) THEN
+            BEGIN
+              DECLARE EXIT HANDLER FOR ${LOCK_NOWAIT} SET held = NULL;
+              ${read} FOR UPDATE NOWAIT;
+              IF held IS NULL THEN
+                ${upsertLock(table, 'lock_id', 'lock_name', WAITS)};
+                IF way <> 'join' THEN COMMIT ${PLAINLY}; ${BEGIN}; END IF;
+                ${read} FOR UPDATE SKIP LOCKED;
+              END IF;
+            END;
+            DO RELEASE_LOCK(${creatorOf('lock_id')});
+          END IF;
+        END IF`;
+}
+
+/**
+ * Takes a lock if it is free. Answers its token (1 with `adopted`), 0 if another session has it, and below 0 the milliseconds
+ * that an earlier `holdAtLeast` lasts. Its comment is the version of the schema.
  *
  * An open transaction (`join`) keeps what it locks until its end. So it first looks whether an earlier `holdAtLeast` lasts.
  */
@@ -145,21 +166,7 @@ export function grantProcedure(table: LockTable): string {
           WHERE id = lock_id AND held_until > ${NOW} AND caller <> new_caller;
       END IF;
       IF taken IS NULL THEN
-        ${read} FOR UPDATE SKIP LOCKED;
-        IF held IS NULL AND way <> 'commit and try' THEN
-          IF GET_LOCK(${creatorOf('lock_id')}, 0) THEN
-            BEGIN
-              DECLARE EXIT HANDLER FOR ${LOCK_NOWAIT} SET held = NULL;
-              ${read} FOR UPDATE NOWAIT;
-              IF held IS NULL THEN
-                ${upsertLock(table, 'lock_id', 'lock_name', WAITS)};
-                IF way <> 'join' THEN COMMIT ${PLAINLY}; ${BEGIN}; END IF;
-                ${read} FOR UPDATE SKIP LOCKED;
-              END IF;
-            END;
-            DO RELEASE_LOCK(${creatorOf('lock_id')});
-          END IF;
-        END IF;
+        ${tryOwnRow(table, read)};
         SET taken = IF(${isKept}, ${NOW} - held, held IS NOT NULL);
       END IF;
       IF taken > 0 THEN

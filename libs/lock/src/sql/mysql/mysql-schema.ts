@@ -14,9 +14,10 @@ import {
   widenNames,
 } from '../mysql-family/mysql-family-schema.js';
 import { beginProcedure, drawProcedure, endProcedure, grantProcedure } from './mysql-routines.js';
+import { acquireProcedure, fenceProcedure } from './mysql-version-4.js';
 
 /**
- * No earlier release ran on MySQL, so every migration leads to version 3. It has no functions or triggers, because creating them
+ * No earlier release ran on MySQL, so its versions begin at 3. It has no functions or triggers, because creating them
  * needs SUPER while the binary log is on.
  */
 export const MYSQL_SCHEMA: LockSchema = {
@@ -33,11 +34,15 @@ export const MYSQL_SCHEMA: LockSchema = {
 
   undoFinish: () => [],
 
+  addVersion4: (table) => [fenceProcedure(table), acquireProcedure(table)],
+
+  dropVersion4: (table) => additionsOf(table).map((name) => `DROP PROCEDURE IF EXISTS ${name}`),
+
   grant: (table, user) =>
     [
       `SELECT, INSERT, UPDATE, DELETE ON ${table.path}`,
       `INSERT ON ${table.sequence}`,
-      ...proceduresOf(table).map((name) => `EXECUTE ON PROCEDURE ${name}`),
+      ...[...proceduresOf(table), ...additionsOf(table)].map((name) => `EXECUTE ON PROCEDURE ${name}`),
     ].map((right) => `GRANT ${right} TO ${accountOf(user)}`),
 
   forDriver: inOrder,
@@ -46,7 +51,10 @@ export const MYSQL_SCHEMA: LockSchema = {
   forConsole: (statement) =>
     statement.startsWith('CREATE PROCEDURE') ? `DELIMITER $$\n${statement}$$\nDELIMITER ;` : `${statement};`,
 
-  describe,
+  describe: (
+    table,
+  ) => `SELECT d.*, (SELECT 2 - COUNT(*) FROM information_schema.ROUTINES WHERE ROUTINE_SCHEMA = ${schemaOf(table)}
+    AND ROUTINE_NAME IN ('distributed_lock_acquire', 'distributed_lock_fence')) AS lacking FROM (${describe(table)}) d`,
 
   check: (table) =>
     inOrder([
@@ -86,6 +94,10 @@ function install(table: LockTable): readonly string[] {
 
 function proceduresOf(table: LockTable): readonly string[] {
   return [partOf(table, 'grant'), partOf(table, 'draw'), partOf(table, 'begin'), table.end];
+}
+
+function additionsOf(table: LockTable): readonly string[] {
+  return [partOf(table, 'acquire'), partOf(table, 'fence')];
 }
 
 function when(condition: string, statement: string): readonly string[] {

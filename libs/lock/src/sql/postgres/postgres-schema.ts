@@ -76,6 +76,10 @@ export const POSTGRES_SCHEMA: LockSchema = {
     );
   },
 
+  addVersion4: () => [],
+
+  dropVersion4: () => [],
+
   forDriver: (statements) => statements.join(';'),
 
   describe: (table) => `SELECT string_agg(attname, ',') AS names, ${recordedVersion(table)} AS recorded

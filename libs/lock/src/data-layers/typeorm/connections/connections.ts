@@ -110,7 +110,9 @@ export class PooledConnection {
       run: async (statement, cancelAfter = Infinity) => {
         const answer = this.send(statement, onResult);
         const timer =
-          cancelAfter > LONGEST_TIMER ? undefined : setTimeout(() => void this.cancel(answer), cancelAfter);
+          cancelAfter > LONGEST_TIMER
+            ? undefined
+            : setTimeout(() => void this.cancel(answer, undefined, ASIDE_POOL_LIMIT_MS), cancelAfter);
         try {
           const results = await answer;
           if (onResult !== undefined) results.forEach(onResult);
@@ -128,15 +130,21 @@ export class PooledConnection {
   /**
    * Cancels, over another connection, a wait for a lock that no call wants any more. Otherwise the server would take the
    * lock later, for a moment. The statement may not have arrived yet, so this repeats until it is answered.
+   *
+   * @param poolLimit - milliseconds to wait for a connection of the pool, before the spare one is opened
    */
-  async cancel(answer: Promise<unknown>, session = this.driver.session): Promise<boolean> {
+  async cancel(
+    answer: Promise<unknown>,
+    session = this.driver.session,
+    poolLimit?: number,
+  ): Promise<boolean> {
     const { database } = this;
     const wait = new WaitLimit(0, CANCEL_LIMIT_MS);
     let isAnswered = false;
     const settle = (): void => void (isAnswered = true);
     const settled = answer.then(settle, settle);
     while (!isAnswered && session !== undefined && wait.leftToReach > 0) {
-      const asked = database.ask(database.dialect.oversight.cancelWait(session), wait.leftToReach);
+      const asked = database.ask(database.dialect.oversight.cancelWait(session), wait.leftToReach, poolLimit);
       await (this.cancelling = Promise.allSettled([this.cancelling, asked]).then(() => undefined));
       await within(settled, POLL_INTERVAL_MS).catch(() => undefined);
     }

@@ -41,6 +41,24 @@ export class FinishDistributedLockUpgrade1798156800001 implements MigrationInter
 }
 
 /**
+ * Adds two procedures on MySQL, which save a locked call up to three round trips. It also does what
+ * {@link InstallDistributedLock1798156800000} does, and on other databases nothing else. Processes of earlier releases keep working.
+ *
+ * @publicApi
+ */
+export class SpeedUpDistributedLock1798243200000 implements MigrationInterface {
+  readonly name = 'SpeedUpDistributedLock1798243200000';
+
+  up(queryRunner: QueryRunner): Promise<void> {
+    return runSteps(queryRunner, 'install', 'addVersion4');
+  }
+
+  down(queryRunner: QueryRunner): Promise<void> {
+    return runSteps(queryRunner, 'dropVersion4');
+  }
+}
+
+/**
  * Creates version 2 of the lock table. Keep it in `migrations` where it has run.
  *
  * @deprecated New applications use {@link InstallDistributedLock1798156800000} alone.
@@ -58,7 +76,8 @@ export class CreateDistributedLock1767225600000 implements MigrationInterface {
   }
 }
 
-type Step = 'install' | 'finish' | 'undoFinish' | 'createVersion2' | 'dropVersion2';
+type Step =
+  'install' | 'addVersion4' | 'dropVersion4' | 'finish' | 'undoFinish' | 'createVersion2' | 'dropVersion2';
 
 async function runSteps(runner: QueryRunner, ...steps: readonly Step[]): Promise<void> {
   // The data source of a query runner is its `connection` in TypeORM 0.3, its `dataSource` since.

@@ -57,7 +57,15 @@ export class TableCheck {
     await this.check(new WaitLimit()).catch((error: unknown) => {
       if (error instanceof LockConfigurationError) throw error;
     });
-    if (!this.isFound || this.database.dialect.schemaVersion === LATEST_SCHEMA_VERSION) return;
+    if (!this.isFound) return;
+    const { schemaVersion, usesVersion4 } = this.database.dialect;
+    if (!usesVersion4) {
+      new Logger('DistributedLock').log(
+        'The table distributed_lock has version 3, or this user may not call the procedures of version 4. They save a locked call ' +
+          'up to three round trips. Add the migration SpeedUpDistributedLock1798243200000: see docs/upgrading.md.',
+      );
+    }
+    if (schemaVersion === LATEST_SCHEMA_VERSION) return;
     new Logger('DistributedLock').warn(
       'The table distributed_lock has version 2, whose routine distributed_lock_take executes a text. Once no process of an ' +
         'earlier release runs, add the migration FinishDistributedLockUpgrade1798156800001: see docs/upgrading.md.',
@@ -101,7 +109,7 @@ export class TableCheck {
     const state = await this.describe();
     // `synchronize` creates what is missing of the entities, and the lock table is none.
     const mayInstall = database.dataSource.options.synchronize === true;
-    if (state.isRecorded || !mayInstall) {
+    if ((state.isRecorded && !state.lacksVersion4) || !mayInstall) {
       try {
         return await this.accept(state);
       } catch (error) {
@@ -114,7 +122,7 @@ export class TableCheck {
     // A user who may not change the table can still use it.
     if (mayInstall)
       await database
-        .run(schema.forDriver(schema.install(table)))
+        .run(schema.forDriver([...schema.install(table), ...schema.addVersion4(table)]))
         .catch((error: unknown) => (failure = error));
     await this.accept(await this.describe()).catch((error: unknown) => {
       throw failure ?? error;
@@ -127,19 +135,20 @@ export class TableCheck {
     return schemaStateOf(described?.rows[0]);
   }
 
-  private async accept({ version }: SchemaState): Promise<void> {
+  private async accept({ version, lacksVersion4 }: SchemaState): Promise<void> {
     const { dialect, strategy } = this.database;
     if (version !== undefined && (version < 2 || version > LATEST_SCHEMA_VERSION)) {
       const problem =
         version < 2
           ? `${version === 1 ? 'version 1' : 'only the columns of clsTransactions()'}, and needs an upgrade, which keeps its rows. ${this.remedy}`
-          : `version ${version}, and this release knows none after ${LATEST_SCHEMA_VERSION}. Update nestjs-distributed-lock.`;
+          : `version ${version}, as a later release has recorded it. Update nestjs-distributed-lock.`;
       throw new LockConfigurationError(`The table distributed_lock has ${problem}`, { strategy });
     }
     // Without a table the server's own error says most: it tells a missing table from a missing right, or a wrong server.
     const expected = version ?? LATEST_SCHEMA_VERSION;
     await this.database.run(dialect.schema.check(dialect.table, expected));
     dialect.schemaVersion = expected;
+    dialect.usesVersion4 = !lacksVersion4;
     dialect.isChecked = true;
     this.isFound = true;
   }

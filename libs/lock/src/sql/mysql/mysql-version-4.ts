@@ -1,0 +1,133 @@
+/**
+ * The two procedures that version 4 adds. Each does in one round trip what takes several with those of version 3, and locks the same
+ * rows in the same order. Whatever it leaves undone, the caller does as with version 3.
+ */
+import { type LockTable, partOf } from '../lock-table.js';
+import { NOW } from '../mysql-family/mysql-family.js';
+import {
+  answerOf,
+  BEFORE_END,
+  BEGIN,
+  drawToken,
+  limitSilence,
+  markOf,
+  PLAINLY,
+  tryOwnRow,
+} from './mysql-routines.js';
+import { readable } from '../mysql-family/mysql-family-schema.js';
+import { LOCK_NOWAIT, WAITS } from './mysql.js';
+
+const TOO_MANY_PREPARED = 1461;
+
+/** The name of the prepared statement, and of the variable with its text. */
+const QUERY = 'distributed_lock_query';
+
+/** Runs the text in the variable, unless the server allows no further prepared statement. */
+const EXECUTE = `BEGIN
+          DECLARE EXIT HANDLER FOR ${TOO_MANY_PREPARED} BEGIN END;
+          PREPARE ${QUERY} FROM @${QUERY};
+          EXECUTE ${QUERY};
+          DEALLOCATE PREPARE ${QUERY};
+        END`;
+
+/** Replaces the session's own limit of a wait by `patience` seconds. */
+const BE_PATIENT =
+  'SET @distributed_lock_wait = @@innodb_lock_wait_timeout, SESSION innodb_lock_wait_timeout = patience';
+
+const RESTORE = `SET SESSION innodb_lock_wait_timeout = CAST(COALESCE(@distributed_lock_wait, @@innodb_lock_wait_timeout) AS UNSIGNED),
+          @distributed_lock_wait = NULL, @distributed_lock_held = NULL, @${QUERY} = NULL`;
+
+/** What gives the session back as it came after a failed call. No handler in a procedure catches a `KILL QUERY`. */
+export const CLEAN_UP: readonly string[] = [RESTORE, `DEALLOCATE PREPARE ${QUERY}`];
+
+/** The last arguments of {@link acquireProcedure}. A procedure would read a text with the settings of its creator. */
+export const OWN_SETTINGS = '@@sql_mode, @@character_set_client, @@collation_connection';
+
+/**
+ * Takes a lock in a transaction of its own (`begin`, `commit and try` or `again`), and answers like `distributed_lock_grant`. It waits
+ * for `patience` seconds, or up to a second longer. With the lock it runs `row_query`, which locks and reads an entity's row, with
+ * the rights of its caller.
+ *
+ * The wait is a prepared statement, because only then the list of processes shows which lock a session waits for.
+ */
+export function acquireProcedure(table: LockTable): string {
+  const read = `SELECT IF(caller = new_caller, 0, held_until) INTO held FROM ${table.path} WHERE id = lock_id`;
+  const from = readable(`, 0, held_until) INTO @distributed_lock_held FROM ${table.path} WHERE id = `);
+  return `CREATE PROCEDURE IF NOT EXISTS ${partOf(table, 'acquire')}(lock_id varchar(64) CHARACTER SET ascii,
+      lock_name varchar(1024) CHARACTER SET utf8mb4, way varchar(16) CHARACTER SET ascii, silence int, new_caller bigint,
+      patience int, row_query mediumtext CHARACTER SET utf8mb4, own_mode varchar(1024) CHARACTER SET ascii,
+      own_characters varchar(64) CHARACTER SET ascii, own_collation varchar(64) CHARACTER SET ascii)
+      SQL SECURITY INVOKER COMMENT '4'
+    BEGIN
+      DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6);
+      DECLARE held, taken BIGINT;
+      DECLARE was_open INT DEFAULT TRUE;
+      IF way = 'commit and try' THEN
+        ${BEFORE_END};
+        COMMIT ${PLAINLY};
+        SELECT was_open AS was_open;
+      END IF;
+      IF way <> 'again' THEN
+        ${limitSilence('silence')};
+        ${BEGIN};
+      END IF;
+      ${tryOwnRow(table, read)};
+      IF held IS NULL AND patience > 0 THEN
+        ${BE_PATIENT}, @distributed_lock_held = NULL,
+          @${QUERY} = CONCAT('SELECT IF(caller = ', new_caller, ${from}, QUOTE(lock_id), ' FOR UPDATE ${WAITS}');
+        ${EXECUTE};
+        SET held = @distributed_lock_held;
+        ${RESTORE};
+      END IF;
+      SET taken = IF(held > ${NOW}, ${NOW} - held, held IS NOT NULL);
+      IF taken > 0 THEN
+        DO GET_LOCK(${markOf('lock_id')}, 0);
+        ${drawToken(table)};
+        IF row_query IS NOT NULL THEN
+          SET @${QUERY} = row_query,
+            SESSION sql_mode = own_mode, character_set_client = own_characters, collation_connection = own_collation;
+          ${EXECUTE};
+          SET @${QUERY} = NULL;
+        END IF;
+      END IF;
+      ${answerOf('taken')};
+    END`;
+}
+
+/**
+ * Writes a fence unless its row is locked, and answers like `SqlDatabase.fence` then. With `silence` it first begins the transaction,
+ * and also answers like `distributed_lock_begin`. Needs READ COMMITTED.
+ *
+ * It waits only if it inserts the row while another transaction has locked its gap, or inserts it too.
+ */
+export function fenceProcedure(table: LockTable): string {
+  const { path } = table;
+  const read = `SELECT GREATEST(token, new_token), fenced_by INTO highest, origin FROM ${path} WHERE id = lock_id FOR UPDATE NOWAIT`;
+  return `CREATE PROCEDURE IF NOT EXISTS ${partOf(table, 'fence')}(lock_id varchar(64) CHARACTER SET ascii,
+      lock_name varchar(1024) CHARACTER SET utf8mb4, new_token bigint, silence int, patience int)
+      SQL SECURITY INVOKER COMMENT '4'
+    BEGIN
+      DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6);
+      DECLARE highest BIGINT;
+      DECLARE origin varchar(16) CHARACTER SET utf8mb4;
+      IF silence IS NOT NULL THEN
+        ${limitSilence('silence')};
+        ${BEGIN};
+      END IF;
+      BEGIN
+        DECLARE EXIT HANDLER FOR ${LOCK_NOWAIT} BEGIN END;
+        ${read};
+        IF highest IS NULL THEN
+          ${BE_PATIENT};
+          INSERT INTO ${path} (id, name, token, fenced_by, taken_at) VALUES (lock_id, lock_name, new_token, 'lease', ${NOW})
+            ON DUPLICATE KEY UPDATE ${WAITS} token = GREATEST(token, new_token), taken_at = ${NOW};
+          ${RESTORE};
+          ${read};
+        ELSE
+          UPDATE ${path} SET token = highest, taken_at = ${NOW} WHERE id = lock_id;
+        END IF;
+        SELECT highest AS seen, origin AS source, ${NOW} AS clock;
+      END;
+      IF silence IS NOT NULL THEN ${answerOf('0')}; END IF;
+    END`;
+}
