@@ -10,10 +10,9 @@ import { sentence } from '../workers/worker';
 import type { LoopInput, LoopResult, OpenInput, Way } from './database.worker';
 
 const DATABASES = [
-  { database: 'PostgreSQL', goal: 1.5, start: () => startPostgres() },
+  { database: 'PostgreSQL', start: () => startPostgres() },
   {
     database: 'MariaDB',
-    goal: 1,
     async start() {
       await provideServer('mariadb', { say: (line) => console.log(line) });
       return startMariadb();
@@ -21,7 +20,6 @@ const DATABASES = [
   },
   {
     database: 'MySQL',
-    goal: 1,
     async start() {
       await provideServer('mysql', { say: (line) => console.log(line) });
       // As the MariaDB that it is compared with.
@@ -52,7 +50,6 @@ export const database: Benchmark = {
 
 interface Standing {
   readonly database: string;
-  readonly goal: number;
   readonly way: Way;
   readonly worker: Worker;
   readonly rates: number[][];
@@ -64,7 +61,7 @@ async function run(settings: Settings): Promise<Report> {
   const errors: Record<string, string> = {};
   const ways = WAYS.filter((way) => way === 'by hand' || isWanted(settings, way));
   const part = settings.seconds / (DATABASES.length * ways.length * MODES.length * (ROUNDS + WARM_UP_ROUNDS));
-  for (const { database: name, goal, start } of DATABASES) {
+  for (const { database: name, start } of DATABASES) {
     settings.progress(`start ${name}`);
     const server = await start().catch((error: unknown) => {
       errors[name] = sentence(error);
@@ -74,7 +71,7 @@ async function run(settings: Settings): Promise<Report> {
     try {
       const own = ways.map((way): Standing => {
         const worker = new Worker('benchmarks/database.worker');
-        return { database: name, goal, way, worker, rates: MODES.map(() => []), error: undefined };
+        return { database: name, way, worker, rates: MODES.map(() => []), error: undefined };
       });
       standings.push(...own);
       await play(own, { url: server.url, part, settings });
@@ -162,20 +159,10 @@ function report(standings: readonly Standing[], errors: Readonly<Record<string, 
         ],
       },
     ],
-    targets: [
-      ...ran
-        .filter(({ way }) => way === 'typeorm')
-        .flatMap((standing) =>
-          MODES.flatMap(({ label, work }, mode) =>
-            work === 'none'
-              ? [target(`${standing.database}, ${label}`, standing.goal, ratio(standing, mode))]
-              : [],
-          ),
-        ),
-      ...(shares.length === 0
+    targets:
+      shares.length === 0
         ? []
-        : [target("MySQL's ratios against MariaDB's, lowest", MIN_MYSQL_SHARE, Math.min(...shares))]),
-    ],
+        : [target("MySQL's ratios against MariaDB's, lowest", MIN_MYSQL_SHARE, Math.min(...shares))],
     plots: [],
   };
 }

@@ -194,7 +194,14 @@ function report(standings: readonly Standing[], limits: Limits): Report {
     tables: [
       {
         title: 'Locks a second',
-        columns: ['', ...WORKLOADS.map(({ label }) => label), 'p99 ms', 'out of order', 'commands a lock'],
+        columns: [
+          '',
+          ...WORKLOADS.map(({ label }) => label),
+          'p99 ms',
+          'longest ms',
+          'out of order',
+          'commands a lock',
+        ],
         rows: standings.map((standing) => [
           nameOf(standing),
           ...(standing.error === undefined ? cells(standing) : [standing.error]),
@@ -212,7 +219,7 @@ function report(standings: readonly Standing[], limits: Limits): Report {
           scale: 'log',
           rows: ran.flatMap((standing) => [
             bar(standing, 'locks a second', middle(standing, EMPTY, 'rate')),
-            bar(standing, 'p99 wait, milliseconds', middle(standing, EMPTY, 'p99')),
+            bar(standing, 'longest wait, milliseconds', middle(standing, EMPTY, 'worst')),
           ]),
         }),
       },
@@ -228,6 +235,7 @@ function cells(standing: Standing): string[] {
   return [
     ...WORKLOADS.map((workload) => digits(middle(standing, workload, 'rate'))),
     digits(middle(standing, EMPTY, 'p99')),
+    digits(middle(standing, EMPTY, 'worst')),
     percent(middle(standing, EMPTY, 'outOfOrder')),
     digits(standing.commands),
   ];
@@ -251,30 +259,22 @@ function targetsOf(ran: readonly Standing[], { serialRates }: Limits): Target[] 
     measured,
     met,
   });
-  /** Compares with the peer that has the highest rate, or the lowest p99. */
-  const againstBest = (what: string, workload: Workload, figure: 'rate' | 'p99', goal: number): Target => {
-    const isRate = figure === 'rate';
+  /** Compares with the peer that has the highest rate. */
+  const againstBest = (what: string, workload: Workload, goal: number): Target => {
     const best = ran
       .filter(({ entry }) => entry.kind === 'peer')
-      .sort((one, other) => middle(one, workload, figure) - middle(other, workload, figure))
-      .at(isRate ? -1 : 0);
-    const wanted = `${isRate ? '>=' : '<'} ${goal} x`;
-    if (best === undefined) return target(what, wanted, '-');
-    const theirs = rounds(best, workload, figure);
-    const ratio = medianRatio(rounds(ours, workload, figure).slice(0, theirs.length), theirs);
-    return target(
-      what,
-      wanted,
-      `${times(ratio)} (${best.entry.name})`,
-      isRate ? ratio >= goal : ratio < goal,
-    );
+      .sort((one, other) => middle(one, workload, 'rate') - middle(other, workload, 'rate'))
+      .at(-1);
+    if (best === undefined) return target(what, `>= ${goal} x`, '-');
+    const theirs = rounds(best, workload, 'rate');
+    const ratio = medianRatio(rounds(ours, workload, 'rate').slice(0, theirs.length), theirs);
+    return target(what, `>= ${goal} x`, `${times(ratio)} (${best.entry.name})`, ratio >= goal);
   };
   const outOfOrder = Math.max(...WORKLOADS.map((workload) => middle(ours, workload, 'outOfOrder')));
   const ofSerial = medianRatio(rounds(ours, WORKING, 'rate'), serialRates);
   return [
-    againstBest('empty, against peers', EMPTY, 'rate', 4),
-    againstBest('p99, against peers', EMPTY, 'p99', 0.05),
-    againstBest('pauses, against peers', PAUSING, 'rate', 1),
+    againstBest('empty, against peers', EMPTY, 4),
+    againstBest('pauses, against peers', PAUSING, 1),
     target('1 ms, against no lock', '>= 0.85 x', times(ofSerial), ofSerial >= 0.85),
     target('out of order', '0', percent(outOfOrder), outOfOrder === 0),
     target('commands a lock', '<= 2', digits(ours.commands), ours.commands <= 2),

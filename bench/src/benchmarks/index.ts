@@ -1,4 +1,5 @@
 import type { Benchmark } from '../benchmark';
+import { cost } from './cost';
 import { database } from './database';
 import { decorator } from './decorator';
 import { herd } from './herd';
@@ -13,11 +14,14 @@ import { pool } from './pool';
 import { readers } from './readers';
 import { recovery } from './recovery';
 import { sale } from './sale';
+import { trips } from './trips';
 import { uncontended } from './uncontended';
 
 /** In the order of a whole run. */
 export const ALL_BENCHMARKS: readonly Benchmark[] = [
   sale,
+  trips,
+  cost,
   uncontended,
   hot,
   herd,

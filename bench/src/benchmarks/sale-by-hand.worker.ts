@@ -2,6 +2,7 @@ import type { DataSource, EntityManager } from 'typeorm';
 import { open as openRedlock } from '../contestants/redlock';
 import {
   BATCH,
+  lockRow,
   noteRun,
   openDataSource,
   sellFrom,
@@ -35,10 +36,6 @@ serveSales(async ({ database, redis }) => {
     'one statement': (buyer) => bySql(buyer).finally(() => noteRun(1)),
   };
 });
-
-function lockRow(manager: EntityManager): Promise<Stock> {
-  return manager.findOneOrFail(StockEntity, { where: { id: STOCK_ID }, lock: { mode: 'pessimistic_write' } });
-}
 
 /** One transaction at a time, for all buyers that wait when it has the row. It has no time limit, and no buyer can leave. */
 function batchByHand(dataSource: DataSource): Sell {

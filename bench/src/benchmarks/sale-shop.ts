@@ -1,5 +1,4 @@
-import { InstallDistributedLock1798156800000 } from 'nestjs-distributed-lock/typeorm';
-import { DataSource, EntitySchema, type EntityManager } from 'typeorm';
+import { DataSource, EntitySchema, type DataSourceOptions, type EntityManager } from 'typeorm';
 import { now } from '../measuring/clock';
 import { serve } from '../workers/worker';
 
@@ -14,7 +13,7 @@ export const StockEntity = new EntitySchema<Stock>({
   columns: { id: { type: 'int', primary: true }, quantity: { type: 'int' } },
 });
 
-const OrderEntity = new EntitySchema<{ id: number; buyer: string }>({
+export const OrderEntity = new EntitySchema<{ id: number; buyer: string }>({
   name: 'Order',
   tableName: 'stock_order',
   columns: { id: { type: 'int', primary: true, generated: true }, buyer: { type: 'varchar', length: 64 } },
@@ -22,8 +21,7 @@ const OrderEntity = new EntitySchema<{ id: number; buyer: string }>({
 
 export const STOCK_ID = 1;
 export const BATCH = 100;
-const FULL = 1_000_000_000;
-const POOL_SIZE = 10;
+export const POOL_SIZE = 10;
 
 /** The addresses of both stores, behind the network. */
 export interface Stores {
@@ -56,28 +54,32 @@ export interface TurnResult {
   readonly waits: readonly number[];
 }
 
-/** What the database has. */
-export interface Books {
-  readonly orders: number;
-  readonly sold: number;
-}
-
-let runs: SaleRun[] = [];
+/** Undefined before the first turn. */
+let runs: SaleRun[] | undefined;
 
 export function noteRun(sales: number): void {
-  runs.push({ at: now(), sales });
+  runs?.push({ at: now(), sales });
 }
 
-export function openDataSource(url: string): Promise<DataSource> {
+export function openDataSource(
+  url: string,
+  migrations: DataSourceOptions['migrations'] = [],
+): Promise<DataSource> {
+  const isPostgres = url.startsWith('postgres');
   return new DataSource({
-    type: url.startsWith('mysql') ? 'mysql' : 'postgres',
+    type: isPostgres ? 'postgres' : 'mysql',
     url,
     entities: [StockEntity, OrderEntity],
-    migrations: [InstallDistributedLock1798156800000],
+    migrations,
     poolSize: POOL_SIZE,
     // Connections stay open while other ways have their turns.
-    extra: url.startsWith('mysql') ? {} : { idleTimeoutMillis: 0 },
+    extra: isPostgres ? { idleTimeoutMillis: 0 } : {},
   }).initialize();
+}
+
+/** The yardstick's way to read the stock. */
+export function lockRow(manager: EntityManager, id = STOCK_ID): Promise<Stock> {
+  return manager.findOneOrFail(StockEntity, { where: { id }, lock: { mode: 'pessimistic_write' } });
 }
 
 /** The sale of all ways, once the stock is read and locked. A buyer who gets nothing has no result. */
@@ -95,22 +97,6 @@ export async function sellFrom(
   );
   noteRun(lucky.length);
   return buyers.map((_, index) => lucky[index]);
-}
-
-/** Makes the tables, and a stock that no turn sells out. */
-export async function prepare(dataSource: DataSource): Promise<void> {
-  await dataSource.runMigrations();
-  await dataSource.synchronize();
-  await dataSource.manager.insert(StockEntity, { id: STOCK_ID, quantity: FULL });
-}
-
-/** Reads the books, and begins new ones. */
-export async function closeBooks({ manager }: DataSource): Promise<Books> {
-  const { quantity } = await manager.findOneByOrFail(StockEntity, { id: STOCK_ID });
-  const books = { orders: await manager.count(OrderEntity), sold: FULL - quantity };
-  await manager.query('DELETE FROM stock_order');
-  await manager.update(StockEntity, STOCK_ID, { quantity: FULL });
-  return books;
 }
 
 /** Makes this process a server that sells in the given ways. */

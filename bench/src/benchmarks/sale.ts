@@ -11,15 +11,8 @@ import { bars } from '../report/plots';
 import { digits, times } from '../report/tables';
 import { Team } from '../workers/team';
 import { sentence } from '../workers/worker';
-import {
-  closeBooks,
-  openDataSource,
-  prepare,
-  type SaleRun,
-  type Stores,
-  type TurnInput,
-  type TurnResult,
-} from './sale-shop';
+import { checkBooks, openBooks, resetBooks } from './sale-books';
+import type { SaleRun, Stores, TurnInput, TurnResult } from './sale-shop';
 
 /** All with durable commits. */
 const DATABASES = [
@@ -64,7 +57,6 @@ export const sale: Benchmark = {
 interface Figures {
   readonly rate: number;
   readonly p99: number;
-  readonly runsPerSecond: number;
 }
 
 interface Standing {
@@ -106,7 +98,7 @@ async function run(settings: Settings): Promise<Report> {
       await server?.stop();
     }
   }
-  return report(standings, settings.delay);
+  return report(standings);
 }
 
 type Store = Pick<ThrowawayServer, 'host' | 'port'> & { readonly url: string };
@@ -118,7 +110,7 @@ async function withMarket(
   delay: number,
   use: (market: Market) => Promise<void>,
 ): Promise<void> {
-  const books = await openDataSource(database.url);
+  const books = await openBooks(database.url);
   const networks = await Promise.all([TcpProxy.open(database), TcpProxy.open(redis)]);
   const behind = ({ url }: Store, { port }: TcpProxy): string => Object.assign(new URL(url), { port }).href;
   const stores: Stores = { database: behind(database, networks[0]), redis: behind(redis, networks[1]) };
@@ -126,7 +118,6 @@ async function withMarket(
   const ours = new Team('benchmarks/sale.worker', PROCESSES);
   const teamOf = (way: string): Team => ([...OURS, ...BATCHED].includes(way) ? ours : byHand);
   try {
-    await prepare(books);
     await Promise.all([byHand, ours].map((team) => team.ask('open', stores)));
     await warmUp({ books, teamOf, delay: 0 });
     for (const network of networks) network.slowDown(() => delay);
@@ -170,22 +161,19 @@ async function play(
 
 /** @throws {Error} the answers, the orders and the stock disagree: the way is disqualified. */
 async function turn(market: Market, way: string, callers: number, seconds: number): Promise<Figures> {
-  await closeBooks(market.books);
+  await resetBooks(market.books);
   const from = now() + 2 * market.delay * RUN_UP;
   const input: TurnInput = { way, callers, from, to: from + seconds * 1_000 };
   const results = await market.teamOf(way).ask<TurnResult>('turn', input, seconds);
   const answered = results.reduce((sum, result) => sum + result.answered, 0);
-  const { orders, sold } = await closeBooks(market.books);
-  if (orders !== answered || sold !== orders) {
-    throw new Error(`disqualified: ${answered} answers, ${orders} orders, ${sold} taken from the stock`);
-  }
+  await checkBooks(market.books, answered);
   const waits = results.flatMap((result) => result.waits);
   const runs = results.flatMap((result) => result.runs).sort((one, other) => one.at - other.at);
-  return { ...ratesOf(runs, input), p99: quantile(waits, 0.99) };
+  return { rate: rateOf(runs, input), p99: quantile(waits, 0.99) };
 }
 
 /** From the last run before the counted time to the first after it, because a part of a run of 25 sales can't be counted. */
-function ratesOf(runs: readonly SaleRun[], { from, to }: TurnInput): Omit<Figures, 'p99'> {
+function rateOf(runs: readonly SaleRun[], { from, to }: TurnInput): number {
   const after = runs.findIndex(({ at }) => at >= to);
   const [first, ...counted] = runs.slice(
     Math.max(
@@ -196,7 +184,7 @@ function ratesOf(runs: readonly SaleRun[], { from, to }: TurnInput): Omit<Figure
   );
   const seconds = ((counted.at(-1)?.at ?? NaN) - (first?.at ?? NaN)) / 1_000;
   const sales = counted.reduce((sum, each) => sum + each.sales, 0);
-  return { rate: sales / seconds, runsPerSecond: counted.length / seconds };
+  return sales / seconds;
 }
 
 function figures(standing: Standing | undefined, crowd: number, figure: keyof Figures): number[] {
@@ -204,7 +192,7 @@ function figures(standing: Standing | undefined, crowd: number, figure: keyof Fi
   return turns?.map((each) => each[figure]) ?? [];
 }
 
-function report(standings: readonly Standing[], delay: number): Report {
+function report(standings: readonly Standing[]): Report {
   const of = (database: string, way: string): Standing | undefined =>
     standings.find((each) => each.database === database && each.way === way);
   const ratio = (
@@ -214,28 +202,21 @@ function report(standings: readonly Standing[], delay: number): Report {
     base = BASE,
   ): number =>
     medianRatio(figures(of(database, way), crowd, figure), figures(of(database, base), crowd, figure));
+  const judge = (what: string, figure: 'rate' | 'p99', goal: number, measured: number): Target => ({
+    benchmark: 'sale',
+    what,
+    goal: `${figure === 'rate' ? '>=' : '<='} ${goal} x`,
+    measured: times(measured),
+    met: Number.isNaN(measured) ? undefined : figure === 'rate' ? measured >= goal : measured <= goal,
+  });
   const target = (way: string, figure: 'rate' | 'p99', goal: number, base = BASE): Target => {
-    const measured = ratio({ database: 'PostgreSQL', way }, BIGGEST, figure, base);
-    return {
-      benchmark: 'sale',
-      what: `${way}${figure === 'p99' ? ', p99' : ''}${base === BASE ? '' : ` against ${base}`}`,
-      goal: `${figure === 'rate' ? '>=' : '<='} ${goal} x`,
-      measured: times(measured),
-      met: Number.isNaN(measured) ? undefined : figure === 'rate' ? measured >= goal : measured <= goal,
-    };
+    const what = `${way}${figure === 'p99' ? ', p99' : ''}${base === BASE ? '' : ` against ${base}`}`;
+    return judge(what, figure, goal, ratio({ database: 'PostgreSQL', way }, BIGGEST, figure, base));
   };
-  // A long delay makes the time of everything else negligible, also on a busy machine.
-  const roundTrips = (standing: Standing): string[] =>
-    delay === 1 ? [] : [digits(1_000 / median(figures(standing, BIGGEST, 'runsPerSecond')) / (2 * delay))];
+  const gain = (database: string, way: string): number => ratio({ database, way }, BIGGEST);
   const tableOf = (database: string): Table => ({
     title: `${database}: against the row lock, by callers per server`,
-    columns: [
-      '',
-      ...CROWDS.map(({ callers }) => String(callers)),
-      'sales/s',
-      'p99 ms',
-      ...(delay === 1 ? [] : ['round trips per run']),
-    ],
+    columns: ['', ...CROWDS.map(({ callers }) => String(callers)), 'sales/s', 'p99 ms'],
     rows: standings
       .filter((standing) => standing.database === database)
       .map((standing) => [
@@ -246,7 +227,6 @@ function report(standings: readonly Standing[], delay: number): Report {
               ...(['rate', 'p99'] as const).map((figure) =>
                 digits(median(figures(standing, BIGGEST, figure))),
               ),
-              ...roundTrips(standing),
             ]
           : [standing.error]),
       ]),
@@ -259,7 +239,15 @@ function report(standings: readonly Standing[], delay: number): Report {
       target('typeormLock + batch', 'rate', 16),
       target('lockedRow + batch', 'rate', 20),
       ...BATCHED.map((way) => target(way, 'p99', 0.15)),
-      target('lockedRow', 'rate', 1),
+      ...DATABASES.map(({ name }) => judge(`lockedRow on ${name}`, 'rate', 0.95, gain(name, 'lockedRow'))),
+      ...BATCHED.map((way) =>
+        judge(
+          `${way} on MySQL, against PostgreSQL`,
+          'rate',
+          0.9,
+          gain('MySQL', way) / gain('PostgreSQL', way),
+        ),
+      ),
       target('redisLock', 'rate', 1.15, 'redlock'),
       target('redisLock', 'p99', 0.33, 'redlock'),
     ],

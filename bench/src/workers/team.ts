@@ -17,10 +17,14 @@ export class Worker {
   private errors = '';
   private end: Error | undefined;
 
-  /** @param file the worker's file, relative to this benchmark's folder, without its ending. */
-  constructor(file: string, nodeOptions: readonly string[] = []) {
+  /**
+   * @param file the worker's file, relative to this benchmark's folder, without its ending.
+   * @param execPath the Node that runs it
+   */
+  constructor(file: string, nodeOptions: readonly string[] = [], execPath = process.execPath) {
     this.process = fork(join(__dirname, '..', `${file}.js`), [], {
       serialization: 'advanced',
+      execPath,
       execArgv: [...nodeOptions],
       env: { ...process.env, NODE_ENV: 'production', NODE_OPTIONS: '' },
       stdio: ['ignore', 'ignore', 'pipe', 'ipc'],

@@ -1,0 +1,105 @@
+import { join } from 'node:path';
+import { type NodeVersion, nodeVersions } from '../../../test/package/node-versions';
+import { startPostgres } from '../../../test/support/servers/postgres-server';
+import { isWanted, type Benchmark, type Report, type Settings } from '../benchmark';
+import { median, medianRatio } from '../measuring/statistics';
+import { digits, times } from '../report/tables';
+import { Worker } from '../workers/team';
+import type { MeasureInput, OpenInput, Way } from './one-sale.worker';
+import { checkBooks, openBooks, resetBooks } from './sale-books';
+import type { Stores } from './sale-shop';
+
+const BASE = 'row lock';
+/** The most processor time on {@link GOAL_NODE}, in multiples of that by hand. */
+const GOALS: readonly (readonly [Way, number])[] = [
+  ['lockedRow', 1.15],
+  ['typeormLock', 1.25],
+  ['mapped row', 1.35],
+  ['redisLock', 1.6],
+];
+const GOAL_NODE = 'Node 24';
+const TURN: MeasureInput = { keys: 64, salesPerKey: 8 };
+const SALES_PER_TURN = TURN.keys * TURN.salesPerKey;
+const WARM_UP_ROUNDS = Math.ceil(8_000 / SALES_PER_TURN);
+
+export const cost: Benchmark = {
+  name: 'cost',
+  subject: 'the processor time of a sale on 64 keys, against the row lock by hand, on PostgreSQL',
+  seconds: 90,
+  run,
+};
+
+/** Microseconds per sale, by way and round. */
+type Costs = ReadonlyMap<Way, readonly number[]>;
+
+async function run(settings: Settings): Promise<Report> {
+  const [own, ...others] = await nodeVersions(join(__dirname, '../../../../node_modules/.cache/nodes'));
+  const nodes = [own, ...others.filter(({ name }) => name === GOAL_NODE)];
+  const goals = GOALS.filter(([way]) => isWanted(settings, way));
+  const ways: readonly Way[] = [BASE, ...goals.map(([way]) => way)];
+  const redis = await settings.startRedis();
+  const server = await startPostgres();
+  const costs = new Map<string, Costs>();
+  try {
+    for (const node of nodes) {
+      settings.progress(node.name);
+      const stores = { database: await server.createDatabase(), redis: redis.url };
+      costs.set(node.name, await play(node, ways, stores, settings.seconds / nodes.length));
+    }
+  } finally {
+    await server.stop();
+  }
+  const of = (node: string, way: Way): readonly number[] => costs.get(node)?.get(way) ?? [];
+  const ratio = (node: string, way: Way): number => medianRatio(of(node, way), of(node, BASE));
+  return {
+    tables: [
+      {
+        title: 'Processor time per sale',
+        columns: ['', ...nodes.flatMap(({ name }) => [`${name}, µs`, 'ratio'])],
+        rows: ways.map((way) => [
+          way,
+          ...nodes.flatMap(({ name }) => [digits(median(of(name, way))), digits(ratio(name, way))]),
+        ]),
+      },
+    ],
+    targets: goals.map(([way, goal]) => ({
+      benchmark: 'cost',
+      what: `${way} on ${GOAL_NODE}`,
+      goal: `<= ${goal} x`,
+      measured: times(ratio(GOAL_NODE, way)),
+      met: ratio(GOAL_NODE, way) <= goal,
+    })),
+    plots: [],
+  };
+}
+
+/** Each way has a process of its own, and ten connections. */
+async function play(
+  node: NodeVersion,
+  ways: readonly Way[],
+  stores: Stores,
+  seconds: number,
+): Promise<Costs> {
+  const books = await openBooks(stores.database, TURN.keys);
+  const contestants = ways.map((way) => ({
+    way,
+    worker: new Worker('benchmarks/one-sale.worker', [], node.file),
+    costs: [] as number[],
+  }));
+  const round = async (): Promise<void> => {
+    await resetBooks(books);
+    for (const { worker, costs } of contestants) costs.push(await worker.ask<number>('measure', TURN));
+    await checkBooks(books, SALES_PER_TURN * ways.length);
+  };
+  try {
+    for (const { worker, way } of contestants)
+      await worker.ask('open', { ...stores, way } satisfies OpenInput);
+    for (let done = 0; done < WARM_UP_ROUNDS; done += 1) await round();
+    const until = performance.now() + seconds * 1_000;
+    do await round();
+    while (performance.now() < until);
+    return new Map(contestants.map(({ way, costs }) => [way, costs.slice(WARM_UP_ROUNDS)]));
+  } finally {
+    await Promise.all([books.destroy(), ...contestants.map(({ worker }) => worker.kill())]);
+  }
+}

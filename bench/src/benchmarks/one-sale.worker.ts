@@ -1,0 +1,67 @@
+import { processorTime, serve } from '../workers/worker';
+import type { LockedWay } from './locked-shop';
+import { lockRow, openDataSource, sellFrom, STOCK_ID, type Stores } from './sale-shop';
+
+export type Way = 'row lock' | LockedWay;
+
+export interface OpenInput extends Stores {
+  readonly way: Way;
+  /** Whether each sale stops inside its lock: from `begin` until `finish`. */
+  readonly stops?: boolean;
+}
+
+export interface MeasureInput {
+  readonly keys: number;
+  readonly salesPerKey: number;
+}
+
+let sell: (id: number, buyer: string) => Promise<unknown>;
+let running: Promise<unknown>;
+let tellInside: () => void;
+let goOn: () => void;
+
+function stop(): Promise<void> {
+  tellInside();
+  return new Promise((resolve) => (goOn = resolve));
+}
+
+serve({
+  async open({ way, stops, ...stores }: OpenInput) {
+    const pause = stops === true ? stop : undefined;
+    if (way !== 'row lock') {
+      // Only here, because the yardstick's process must never load the library.
+      const shop = await (await import('./locked-shop.js')).openLockedShop(way, stores, pause);
+      sell = (id, buyer) => shop.sell(id, buyer);
+      return;
+    }
+    const dataSource = await openDataSource(stores.database);
+    sell = (id, buyer) =>
+      dataSource.transaction(async (manager) => {
+        const stock = await lockRow(manager, id);
+        if (pause !== undefined) await pause();
+        return (await sellFrom(manager, stock, [buyer]))[0];
+      });
+  },
+
+  /** One caller per key. Resolves to the microseconds of processor time per sale. */
+  async measure({ keys, salesPerKey }: MeasureInput): Promise<number> {
+    const before = processorTime();
+    const caller = async (_: unknown, index: number): Promise<void> => {
+      for (let done = 0; done < salesPerKey; done += 1) await sell(index + 1, 'buyer');
+    };
+    await Promise.all(Array.from({ length: keys }, caller));
+    return ((processorTime() - before) / (keys * salesPerKey)) * 1_000;
+  },
+
+  /** Resolves when the sale is inside its lock. */
+  async begin() {
+    const inside = new Promise<void>((resolve) => (tellInside = resolve));
+    running = sell(STOCK_ID, 'buyer');
+    await Promise.race([inside, running]);
+  },
+
+  async finish() {
+    goOn();
+    await running;
+  },
+});
