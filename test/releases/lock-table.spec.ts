@@ -7,6 +7,7 @@ import {
   CreateDistributedLock1767225600000 as Create,
   FinishDistributedLockUpgrade1798156800001 as Finish,
   InstallDistributedLock1798156800000 as Install,
+  SpeedUpDistributedLock1798243200000 as SpeedUp,
 } from 'nestjs-distributed-lock/typeorm';
 import { type DataSource, EntitySchema, type MigrationInterface, type QueryRunner } from 'typeorm';
 import { runCommand } from '../../libs/lock/src/cli/command';
@@ -31,7 +32,7 @@ import {
   SUPPORT,
 } from './stored-data';
 
-/** As the documentation of the second release has it. */
+/** As the documentation of fa1cf2c has it. */
 const FIVE_COLUMNS = `CREATE TABLE distributed_lock (id varchar(64) NOT NULL PRIMARY KEY, name varchar(1024) NOT NULL,
   token bigint NOT NULL, fenced_by varchar(16) NOT NULL, taken_at bigint NOT NULL)`;
 
@@ -174,11 +175,27 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
 
   const ways: Record<string, () => Promise<unknown>> = {
     migration: () => migrate(new Install()),
+    'the migration to version 4': () => migrate(new SpeedUp()),
     synchronize: async () => (await strategyOn({ synchronize: true })).connect?.(),
     script: async () => (isMysql ? runInConsole : sql)(await script()),
   };
 
-  describe.each(Object.entries(ways))('by %s', (_way, install) => {
+  describe.each(Object.entries(ways))('by %s', (way, install) => {
+    if (isMysql && way !== 'migration') {
+      it('gets version 4, and still tells 062b516 that it has version 3', async () => {
+        await restore('062b516');
+        await install();
+        const recorded =
+          await sql(`SELECT ROUTINE_NAME AS name, ROUTINE_COMMENT AS version FROM information_schema.ROUTINES
+          WHERE ROUTINE_SCHEMA = DATABASE() AND ROUTINE_COMMENT <> '' AND SECURITY_TYPE = 'INVOKER' ORDER BY 1`);
+        expect(recorded).toEqual([
+          { name: 'distributed_lock_acquire', version: '4' },
+          { name: 'distributed_lock_fence', version: '4' },
+          { name: 'distributed_lock_grant', version: '3' },
+        ]);
+      });
+    }
+
     it.each([...releases, 'five columns'])(
       'keeps the tokens and holdAtLeast of %s through all steps',
       async (origin) => {

@@ -89,7 +89,7 @@ export interface OwnLease extends Omit<StrategyLease, 'key'> {
   readonly [member: string]: FilledKey;
 }
 
-/** A {@link LockState} as a strategy answers it. One of the first release leaves out `key` and `holders`. */
+/** A {@link LockState} as a strategy answers it. One of release 098ebc2 leaves out `key` and `holders`. */
 export interface LockInspection
   extends
     Omit<LockState, 'key' | 'holders'>,

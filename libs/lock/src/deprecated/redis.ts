@@ -9,7 +9,7 @@ export const OLD_REDIS_OPTIONS = ['token', 'shutdownTimeout'];
 
 const MAX_OLD_BYPASS = 10_000;
 
-/** `redisLock()` with an old option, or with a `bypass` that only the first release allowed. */
+/** `redisLock()` with an old option, or with a `bypass` that only release 098ebc2 allowed. */
 export function oldRedisLock(settings: RedisLockSettings): LockStrategyFactory {
   const current = {
     ...without(settings, OLD_REDIS_OPTIONS),
@@ -25,7 +25,7 @@ function clientTokenOf({ token, clientToken = token }: RedisLockSettings): Redis
   throw new LockConfigurationError('redisLock: token is the old name of clientToken. Give one of them.');
 }
 
-/** Lowers a `bypass` that the first release allowed. `redisLock()` refuses all other wrong values. */
+/** Lowers a `bypass` that release 098ebc2 allowed. `redisLock()` refuses all other wrong values. */
 function bypassOf(settings: RedisLockSettings): RedisLockSettings {
   const bypass = valueOf(settings.bypass, 'number') as number;
   if (!Number.isInteger(bypass) || bypass <= MAX_BYPASS || bypass > MAX_OLD_BYPASS) return {};

@@ -90,7 +90,7 @@ export function typeormTransactions(
   return (nest) => acceptOldFences(build(nest));
 }
 
-/** A program of the first release may call `run` itself, with fences of that release. */
+/** A program of release 098ebc2 may call `run` itself, with fences of that release. */
 function acceptOldFences(transactions: LockTransactions): LockTransactions {
   const run = transactions.run.bind(transactions);
   transactions.run = (request, work) =>

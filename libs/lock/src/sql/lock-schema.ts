@@ -10,7 +10,7 @@ import type { Statements } from './script.js';
  *
  * - **Version 1** has no routines, and no column `caller`. Locks can't use it.
  * - **Version 2** has the routine `distributed_lock_take`, which executes a text. On PostgreSQL, all lock tables of a database
- *   share their advisory locks. Processes of the second release need both, so only an explicit step leaves this version.
+ *   share their advisory locks. Processes of release fa1cf2c need both, so only an explicit step leaves this version.
  * - **Version 3** has `distributed_lock_wait` and `distributed_lock_grant`. The caller locks an entity's row between them.
  *   MySQL begins here, with routines of its own.
  * - **Version 4** adds two procedures on MySQL, which save round trips. Processes that know only version 3 work beside them.

@@ -1,4 +1,4 @@
-/* The options of the first release that today's interfaces still declare. Only `deprecated/typeorm` reads them. */
+/* The options of release 098ebc2 that today's interfaces still declare. Only `deprecated/typeorm` reads them. */
 import type { EntityManager, EntityTarget, ObjectLiteral } from 'typeorm';
 import type { DeprecatedStrategyOptions } from '../../contracts/old-members.js';
 

@@ -50,7 +50,7 @@ export function adaptTypeormTransactions(
   return transactions;
 }
 
-/** Translates fences of the first release, whose `name` is the key, and which may lack a token. */
+/** Translates fences of release 098ebc2, whose `name` is the key, and which may lack a token. */
 export function withCurrentFences(request: TransactionRequest): TransactionRequest {
   const fences = request.fences
     .filter(({ token }) => token !== undefined)

@@ -1,4 +1,4 @@
-/* What `new DistributedLockInterceptor(options)` of the first release throws. No other form of the interceptor runs this file. */
+/* What `new DistributedLockInterceptor(options)` of release 098ebc2 throws. No other form of the interceptor runs this file. */
 import { type ExecutionContext, HttpException, Logger } from '@nestjs/common';
 import { LockError, type LockErrorCode } from '../../contracts/lock-error.js';
 import { type HttpResponse, nodeResponse } from './http-response.js';
