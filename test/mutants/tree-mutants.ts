@@ -60,8 +60,8 @@ export const TREE_MUTANTS: readonly Mutant[] = [
     'lets work write after a rollback',
     [
       'transactions/transaction',
-      'if (isRefused()) throw this.refusal();',
-      "if (isRefused() && purpose !== 'write') throw this.refusal();",
+      'if (this.refuses(request, mayBeLate)) throw this.refusal();',
+      "if (this.refuses(request, mayBeLate) && purpose !== 'write') throw this.refusal();",
     ],
     'work after a rollback',
     OTHER_ROWS,

@@ -94,6 +94,15 @@ describeOnDatabases('the round trips of a sale', (bench, _isPostgres, isMysql) =
     expect(await count(() => Promise.all([sell(), sell(), sell()]))).toBe(5 + 4 + 4);
   });
 
+  it('need no new AbortSignal with typeormLock()', async () => {
+    const sell = await openShop(typeormLock(), find);
+    const signal = jest.spyOn(AbortController.prototype, 'signal', 'get');
+    const known = () => new Set(signal.mock.contexts).size;
+    const counts = [await sell().then(known), await sell().then(known)];
+    signal.mockRestore();
+    expect(counts[1]).toBe(counts[0]);
+  });
+
   it('are no more for a new key', async () => {
     const sell = await openShop(typeormLock(), find);
     expect(await count(() => sell('new key'))).toBe(6);

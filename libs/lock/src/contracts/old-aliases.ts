@@ -1,5 +1,5 @@
 /*
- * Aliases under the names of the first release, such as `name` for `key`. Nothing shows beforehand whether a program reads them, so
+ * Aliases under the names of release 098ebc2, such as `name` for `key`. Nothing shows beforehand whether a program reads them, so
  * they are added to what leaves the library. The library itself reads only today's names.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -47,13 +47,14 @@ export function withRequestName(request: MarkedRequest): MarkedRequest {
 
 /** Gives each fence its `name`. It is not enumerable, so that a copy with another key has no stale name. */
 export function withFenceNames(request: TransactionRequest): TransactionRequest {
+  if (request.fences.length === 0) return request;
   const fences = request.fences.map((fence) =>
     Object.defineProperty({ ...fence }, 'name', { value: fence.key }),
   );
   return { ...request, fences };
 }
 
-/** Adds the fields of the first release, which knew one holder. They are enumerable, because they are part of its JSON. */
+/** Adds the fields of release 098ebc2, which knew one holder. They are enumerable, because they are part of its JSON. */
 export function withOldFields(inspection: LockInspection): LockState {
   const { key, holders } = inspection;
   return { ...inspection, key, holders, ...oldFieldsOf(inspection) };
@@ -84,7 +85,7 @@ export function addAlias(object: object, member: string, value: unknown): void {
 const DRAIN_POLL_MS = 20;
 
 /**
- * Lets a user's strategy of the first release wrap one of the library: it calls `acquire` with a `name`, reads the old fields of
+ * Lets a user's strategy of release 098ebc2 wrap one of the library: it calls `acquire` with a `name`, reads the old fields of
  * `inspect`, and calls `drain`. The library's own requests have no `name`, and go straight through.
  */
 export function addOldMembers(strategy: LockStrategy, { strategy: name }: StrategyContext): LockStrategy {

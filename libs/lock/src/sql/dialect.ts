@@ -2,7 +2,7 @@ import { type DatabaseFailure, failureOf } from './failures.js';
 import type { Fence } from './fence.js';
 import type { LockIdentity, LockTable } from './lock-table.js';
 import { LATEST_SCHEMA_VERSION, type LockSchema } from './lock-schema.js';
-import { type StatementResult, type Statements, valueOf } from './script.js';
+import { rowWith, type StatementResult, type Statements, valueOf } from './script.js';
 import type { SqlDatabase } from './sql-database.js';
 import type { Oversight } from './oversight.js';
 
@@ -73,14 +73,13 @@ export abstract class Dialect {
   /** Reads the answer to all that takes a lock or begins a transaction: the numbers of a {@link Grant}, in one text. */
   grantOf(results: readonly StatementResult[], sentAt: number): Grant {
     const taken = valueOf(results, 'taken') ?? '';
-    const [token = 0, session = 0, elapsed = 0, rollsBack = 0] = (taken as string).split(' ').map(Number);
-    const row = results.find(({ rows: [first] }) => first !== undefined && ROW_MARK in first)?.rows[0];
+    const numbers = (taken as string).split(' ');
     return {
-      token,
-      session,
-      begunAt: sentAt + Math.max(0, elapsed),
-      rollsBackOnTimeout: rollsBack === 1,
-      row,
+      token: Number(numbers[0]),
+      session: Number(numbers[1] ?? 0),
+      begunAt: sentAt + Math.max(0, Number(numbers[2] ?? 0)),
+      rollsBackOnTimeout: numbers[3] === '1',
+      row: rowWith(results, ROW_MARK),
     };
   }
 

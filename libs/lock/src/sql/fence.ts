@@ -9,7 +9,7 @@ export interface Fence extends LockIdentity {
 }
 
 export function fenceOf({ key, token }: TransactionFence): Fence {
-  return { ...lockIdentity(key), token };
+  return { name: key, id: lockIdentity(key).id, token };
 }
 
 /** Fails unless the table has what a fence needs. The tables of all versions have it. */

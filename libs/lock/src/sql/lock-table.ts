@@ -1,4 +1,4 @@
-import { createHash } from 'node:crypto';
+import { hash } from 'node:crypto';
 
 /** Where the lock table is, and the quoted names of all that belongs to it. `schema/lock-schema.ts` explains the versions. */
 export interface LockTable {
@@ -47,7 +47,7 @@ export interface LockIdentity {
 
 /** A digest fits every index, and tells upper from lower case under every collation. */
 export function lockIdentity(name: string): LockIdentity {
-  return { name, id: createHash('sha256').update(name).digest('hex') };
+  return { name, id: hash('sha256', name) };
 }
 
 /** A lock's name for a column that can't store every character. Only people read it: the id tells locks apart. */

@@ -34,10 +34,17 @@ export interface StatementResult {
   readonly rows: readonly Readonly<Record<string, unknown>>[];
 }
 
+/** The first row of the last result with this column. */
+export function rowWith(
+  results: readonly StatementResult[],
+  column: string,
+): StatementResult['rows'][number] | undefined {
+  return results.findLast(({ rows }) => rows.length > 0 && column in rows[0])?.rows[0];
+}
+
 /** What the last result with this column answered; undefined if there is none, or NULL. */
 export function valueOf(results: readonly StatementResult[], column: string): unknown {
-  const last = results.findLast(({ rows: [row] }) => row !== undefined && column in row);
-  return last?.rows[0]?.[column] ?? undefined;
+  return rowWith(results, column)?.[column] ?? undefined;
 }
 
 export function hasRows(results: readonly StatementResult[]): boolean {

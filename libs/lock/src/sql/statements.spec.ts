@@ -79,6 +79,14 @@ describe('a statement', () => {
     }
   });
 
+  it.each([
+    ['SELECT "a"."id" AS "a_id" FROM "a" WHERE (("a"."id" = $1)) LIMIT 1', true],
+    ['SELECT `a`.`id` AS `a_id` FROM `a` WHERE ((`a`.`id` = ?)) FOR UPDATE', true],
+    ['SELECT "a"."id", "a"."n" INTO b FROM "a"', false],
+    ['SELECT "id" FROM "a"; DELETE FROM "a"', false],
+    ['SELECT "public".credit(7, 100)', false],
+  ])('%j is a read: %s', (sql, reads) => expect(isRead(sql)).toBe(reads));
+
   it('becomes a locking read unless it is one', () => {
     expect(withCurrentRows('SELECT n FROM a;')).toBe('SELECT n FROM a\nLOCK IN SHARE MODE;');
     expect(withCurrentRows('SELECT n FROM a FOR UPDATE')).toBe('SELECT n FROM a FOR UPDATE');

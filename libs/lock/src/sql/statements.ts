@@ -73,10 +73,14 @@ const CHANGE = /\b(?:INTO|DELETE|MERGE|(?<!\b(?:FOR|KEY)\s+)UPDATE)\b/i;
 const FUNCTION_CALL =
   /^SELECT\s+(?:\*\s+FROM\s+)?(?!(?:pg_\w+|current_\w+|now|version|sleep|exists|generate_series)\b)[\w.]+\s*\((?!.*\bFROM\b)/is;
 
+/** Begins as an ORM's query does, with `"Stock"."id"`, and so is no {@link FUNCTION_CALL}. */
+const SELECT_OF_COLUMNS = /^SELECT (["`])\w+\1(?:\.\1\w+\1)?(?:,| AS | FROM )/;
+const MAY_CHANGE = /;|\b(?:INTO|DELETE|MERGE|UPDATE)\b/i;
+
 export function isRead(sql: string): boolean {
   // The usual queries of an ORM are decided without a copy of their text.
   if (/^(?:INSERT|UPDATE|DELETE)\b/i.test(sql)) return false;
-  if (/^SELECT ["`][^;(]*$/i.test(sql) && !/\bINTO\b/i.test(sql)) return true;
+  if (SELECT_OF_COLUMNS.test(sql) && !MAY_CHANGE.test(sql)) return true;
   const statements = statementsOf(sql, sql.includes('`') ? 'mysql' : 'postgres');
   return (
     statements.length > 0 &&

@@ -60,8 +60,9 @@ export class ConnectionQueue {
   readonly root = new Level();
   /** The level that has the connection. */
   top = this.root;
-  /** These two are made at their first use, because most transactions without a lock have none. */
-  private slots: Set<Slot> | undefined;
+  /** The requests that have the connection. Not a `Set`, which would cost each query a microsecond. */
+  readonly running: Slot[] = [];
+  /** Made for the first request that has to wait. */
   private queued: Map<Level | 'first', Set<QueuedRequest>> | undefined;
   /**
    * Reads beside a savepoint that their call has begun by hand. They may belong to it, or to a method whose listener has begun it.
@@ -82,19 +83,16 @@ export class ConnectionQueue {
     private readonly onStuck: () => void,
   ) {}
 
-  get running(): Set<Slot> {
-    return (this.slots ??= new Set());
-  }
-
   private get waiters(): Map<Level | 'first', Set<QueuedRequest>> {
     return (this.queued ??= new Map<Level | 'first', Set<QueuedRequest>>());
   }
 
   get isBusy(): boolean {
-    return this.slots !== undefined && this.slots.size > 0;
+    return this.running.length > 0;
   }
 
   get hasWaitingWork(): boolean {
+    if (this.queued === undefined) return false;
     for (const waiters of this.waiters.values()) {
       for (const { request } of waiters) if (request.purpose !== 'first') return true;
     }
@@ -133,12 +131,12 @@ export class ConnectionQueue {
 
   leave(slot: Slot): void {
     slot.isOver = true;
-    this.running.delete(slot);
-    noteProgress(slot.around, -1);
+    if (this.running.at(-1) === slot) this.running.pop();
+    else this.running.splice(this.running.indexOf(slot), 1);
+    const now = noteProgress(slot.around, -1);
     // Guests don't count, or a loop of reads would keep a write out for ever.
     const { purpose } = slot.request;
-    if (purpose !== 'first' && (!isQuery(purpose) || this.hasRight(slot.request)))
-      this.idleSince = performance.now();
+    if (purpose !== 'first' && (!isQuery(purpose) || this.hasRight(slot.request))) this.idleSince = now;
     this.admitNext();
     this.onChange();
   }
@@ -222,7 +220,8 @@ export class ConnectionQueue {
 
   isInsideSlot({ purpose, frame }: ConnectionRequest): boolean {
     return (
-      purpose !== 'first' && nodesOf(frame).some((node) => node instanceof Slot && this.running.has(node))
+      purpose !== 'first' &&
+      nodesOf(frame).some((node) => node instanceof Slot && !node.isOver && this.running.includes(node))
     );
   }
 
@@ -244,7 +243,7 @@ export class ConnectionQueue {
 
   private occupy(request: ConnectionRequest): Slot {
     const slot = new Slot(request, nodesOf(request.frame));
-    this.running.add(slot);
+    this.running.push(slot);
     noteProgress(slot.around, 1);
     return slot;
   }

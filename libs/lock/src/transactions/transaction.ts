@@ -246,6 +246,16 @@ export class Transaction implements TransactionScope {
     return this.frame?.node ?? this.root;
   }
 
+  /** Whether it is open, and the innermost call around the running code has begun it. */
+  get isOfRunningCall(): boolean {
+    return (
+      this.isOpen &&
+      this.begunBy === 'lock' &&
+      this.root.call !== undefined &&
+      this.root.call === holderAround(currentFrame())
+    );
+  }
+
   /** Runs work in a level: by default in that of the running code. */
   enter<T>(work: () => T, joinsAllQueries = false, wanted?: Level): T {
     const around = this.frame;
@@ -358,18 +368,12 @@ export class Transaction implements TransactionScope {
     // Without a lock, the client runs queries and new savepoints after a rollback too. Decided before the wait, because a savepoint
     // that was asked for before the rollback belongs to the work that has failed.
     const mayBeLate = isQuery(purpose) || (level.isUndone && purpose !== 'release');
-    const isRefused = (): boolean =>
-      purpose !== 'read' && purpose !== 'undo' && (mayBeLate ? this.refusesWrites(level) : level.isUndone);
-    // The commit waits for a running query, and that may await one of its own, as an extension of Prisma does.
-    const isLive = (): boolean =>
-      (this.isOpen || (this.isEnding && isQuery(purpose) && this.queue.isInsideSlot(request))) &&
-      !isRefused();
-    if (isLive()) {
+    if (this.admits(request, mayBeLate)) {
       if (purpose !== 'first') this.waitForRunningCalls(purpose === 'write');
       const entering = this.queue.enter(request);
       const slot = entering instanceof Slot ? entering : await entering;
       try {
-        if (slot !== undefined && (slot.isFlushed || isLive())) {
+        if (slot !== undefined && (slot === entering || slot.isFlushed || this.admits(request, mayBeLate))) {
           return await runAt({ outer: frame, node: slot }, () => inside(slot));
         }
       } finally {
@@ -377,8 +381,21 @@ export class Transaction implements TransactionScope {
       }
     }
     if (this.isEnding) await this.decided();
-    if (isRefused()) throw this.refusal();
+    if (this.refuses(request, mayBeLate)) throw this.refusal();
     return late();
+  }
+
+  /** The commit waits for a running query, and that may await one of its own, as an extension of Prisma does. */
+  private admits(request: ConnectionRequest, mayBeLate: boolean): boolean {
+    const isInTime =
+      this.isOpen || (this.isEnding && isQuery(request.purpose) && this.queue.isInsideSlot(request));
+    return isInTime && !this.refuses(request, mayBeLate);
+  }
+
+  private refuses({ purpose, level }: ConnectionRequest, mayBeLate: boolean): boolean {
+    return (
+      purpose !== 'read' && purpose !== 'undo' && (mayBeLate ? this.refusesWrites(level) : level.isUndone)
+    );
   }
 
   /** Makes the commit wait for the nested calls around the running code. */
@@ -388,11 +405,11 @@ export class Transaction implements TransactionScope {
     let frame = currentFrame();
     for (; frame !== undefined; frame = frame.outer) {
       if (isLevelFrame(frame) && frame.transaction === this && frame.isEntry) break;
-      if (isCall(frame.node)) calls.push(frame.node);
+      if (isCall(frame.node) && frame.node !== this.root.call) calls.push(frame.node);
     }
     if (frame === undefined) return;
     for (const call of calls) {
-      if (call.isDone || call.isReleasedByCaller || call === this.root.call) continue;
+      if (call.isDone || call.isReleasedByCaller) continue;
       const members = (this.members ??= new Map());
       if (!members.has(call)) void call.done().then(() => members.delete(call) && this.wake());
       members.set(call, hasWritten || members.get(call) === true);
@@ -564,17 +581,28 @@ export class Transaction implements TransactionScope {
     (this.cleanUps ??= []).push(cleanUp);
   }
 
-  /** Waits for the work that has begun in it, until a turn of the event loop brings no more, or the time is over. */
-  async settle(ttl = 0): Promise<void> {
+  /**
+   * Waits for the work that has begun in it, until a turn of the event loop brings no more, or the time is over. Returns undefined
+   * if no work has begun since then.
+   */
+  settle(ttl = 0): Promise<void> | undefined {
+    // A locked method may commit the transaction that it was given.
+    if (this.hasMembers)
+      for (const call of nodesOf(currentFrame()).filter(isCall)) this.members?.delete(call);
+    return this.isSettled && this.queue.top === this.root ? undefined : this.untilSettled(ttl);
+  }
+
+  private get hasMembers(): boolean {
+    return this.members !== undefined && this.members.size > 0;
+  }
+
+  private async untilSettled(ttl: number): Promise<void> {
     const { queue } = this;
     this.settlingSince ??= performance.now();
-    // A locked method may commit the transaction that it was given.
-    if (this.members !== undefined)
-      for (const call of nodesOf(currentFrame()).filter(isCall)) this.members.delete(call);
     while (this.isOpen && !this.isSettled) {
       this.isSettled = true;
       await nextTurn();
-      const hasParts = (this.members?.size ?? 0) > 0 || queue.top !== queue.root;
+      const hasParts = this.hasMembers || queue.top !== queue.root;
       if (!hasParts) this.stopStreams(queue.root);
       const limit = hasParts || queue.hasWaitingWork ? Math.max(ttl, MAX_SETTLE_MS) : MAX_QUERY_LOOP_MS;
       const left = this.settlingSince + limit - performance.now();
@@ -602,7 +630,7 @@ export class Transaction implements TransactionScope {
     if (this.checks !== undefined) for (const check of this.checks) check();
     const { root, top } = this.queue;
     if (root.flaw !== undefined) this.fail(root.flaw);
-    if (this.members !== undefined || top !== root) this.cutOffParts();
+    if (this.hasMembers || top !== root) this.cutOffParts();
     if (!this.isOpen) throw this.failure ?? this.refusal();
     this.state = 'ending';
     this.queue.dismiss();

@@ -47,13 +47,23 @@ export class TransactionsOfCall implements CallTransactions {
   async runFenced<T>(work: () => Promise<T>): Promise<T> {
     const { call, configured } = this;
     if (configured === undefined) throw transactionsMissing(call.label);
-    const { options, keys, signal } = call;
-    const request = { dataSource: dataSourceOf(options), fences: fencesOf(call), keys, signal };
+    const { options, keys } = call;
+    const request = {
+      dataSource: dataSourceOf(options),
+      fences: fencesOf(call),
+      keys,
+      // A getter, because a lock that is the transaction needs no signal.
+      get signal(): AbortSignal {
+        return call.signal;
+      },
+    };
     let standIn: Transaction | undefined;
     let running: Promise<T> | undefined;
     let stopDepending: (() => void) | undefined;
     const runToCommit = async (transaction: Transaction): Promise<T> => {
-      stopDepending = transaction.dependOn(() => [call.signal]);
+      // For the transaction that its lock is, `runInLock` has seen to that.
+      if (transaction !== this.ofLock || transaction === this.standIn)
+        stopDepending = transaction.dependOn(() => [call.signal]);
       transaction.waitForRunningCalls();
       for (const hold of call.holds) hold.transaction = transaction;
       const result = await (running = this.runIn(transaction, work));
@@ -70,7 +80,7 @@ export class TransactionsOfCall implements CallTransactions {
         const begun = (standIn = this.newStandIn());
         return begun.complete(() => runToCommit(begun));
       });
-      await standIn?.end(true);
+      if (standIn !== undefined) await standIn.end(true);
       return result;
     } catch (error) {
       await standIn?.end(false);
@@ -131,11 +141,14 @@ export class TransactionsOfCall implements CallTransactions {
 
 /** The tokens to fence with. A lock that is a transaction needs none, and a token of one process means nothing to others. */
 function fencesOf({ holds }: HoldingCall): readonly TransactionFence[] {
-  return holds.flatMap(({ granted: { key, strategy, lease } }) => {
+  const fences: TransactionFence[] = [];
+  for (const { granted } of holds) {
+    const { key, strategy, lease } = granted;
     const { scope, fencing } = strategy.traits;
     const isFence = scope === 'shared' && fencing && lease.transaction === undefined;
-    return isFence && lease.token !== undefined ? [{ key, token: lease.token }] : [];
-  });
+    if (isFence && lease.token !== undefined) fences.push({ key, token: lease.token });
+  }
+  return fences;
 }
 
 /** The transaction that a built-in data layer has entered just before the running code. */

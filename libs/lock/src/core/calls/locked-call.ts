@@ -26,6 +26,8 @@ export class LockedCall implements Lender, LeasedCall {
   /** The frame of its caller. Cleared when it is done, for the garbage collector. */
   outer: Frame | undefined = livingFrame();
   readonly holds: Hold[] = [];
+  activeAt: number | undefined;
+  runningSteps: number | undefined;
   /** One hold per database transaction that this call must enter. `typeormLock()` puts several keys into one. */
   transactionHolds: readonly Hold[] = NO_HOLDS;
   /** Its holds by key. Undefined with one key, which needs no map. */
@@ -104,8 +106,9 @@ export class LockedCall implements Lender, LeasedCall {
 
   get signal(): AbortSignal {
     // Read each time: this is how a strategy notices that a lease is over, though its timer is late.
-    const [first = new AbortController().signal, ...others] = this.holds.flatMap(({ signals }) => signals);
-    return (this.combinedSignal ??= others.length === 0 ? first : AbortSignal.any([first, ...others]));
+    const { holds } = this;
+    const signals = holds.length === 1 ? holds[0].signals : holds.flatMap((hold) => hold.signals);
+    return (this.combinedSignal ??= signals.length === 1 ? signals[0] : AbortSignal.any([...signals]));
   }
 
   done(): Promise<unknown> {
@@ -195,7 +198,8 @@ export class LockedCall implements Lender, LeasedCall {
     this.running += 1;
     try {
       const result = await this.runJoined(work);
-      if (!this.isReleasedByCaller) await this.transactions.settle();
+      const settling = this.isReleasedByCaller ? undefined : this.transactions.settle();
+      if (settling !== undefined) await settling;
       // The lease may have ended meanwhile, or other work may have failed.
       const refusal = this.endsTransaction ? this.refusal() : undefined;
       if (refusal !== undefined) throw refusal;

@@ -83,7 +83,9 @@ export class Hold implements TurnTaker {
 
   /** The signals of which one aborts when the lock is lost. Reading them lets a strategy notice an expired lease whose timer is late. */
   get signals(): readonly AbortSignal[] {
-    return [this.granted.lease.signal, ...this.timeLimits.map(({ signal }) => signal)];
+    const signals = [this.granted.lease.signal];
+    for (const { signal } of this.timeLimits) signals.push(signal);
+    return signals;
   }
 
   /**
@@ -157,9 +159,9 @@ export class Hold implements TurnTaker {
 
   /** Ends it without waiting for its borrowers. It waits for commits that are under way, so that the next holder reads their writes. */
   end(): Promise<void> {
-    const commits = this.withBorrowers().flatMap(({ transaction }) =>
-      transaction?.isEnding === true ? [transaction.decided()] : [],
-    );
+    const commits: Promise<void>[] = [];
+    for (const { transaction } of this.withBorrowers())
+      if (transaction?.isEnding === true) commits.push(transaction.decided());
     return (this.ending ??=
       commits.length === 0 ? this.endNow() : Promise.all(commits).then(() => this.endNow()));
   }

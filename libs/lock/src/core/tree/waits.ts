@@ -22,13 +22,14 @@ export function isInCycle(wait: Wait): boolean {
   return false;
 }
 
-/** Notes that the code inside these nodes makes progress. `steps`: 1 when a step begins, -1 when it ends. */
-export function noteProgress(nodes: readonly TreeNode[], steps = 0): void {
+/** Notes that the code inside these nodes makes progress. `steps`: 1 when a step begins, -1 when it ends. Returns the time. */
+export function noteProgress(nodes: readonly TreeNode[], steps = 0): number {
   const now = performance.now();
   for (const node of nodes) {
     node.activeAt = now;
     node.runningSteps = (node.runningSteps ?? 0) + steps;
   }
+  return now;
 }
 
 /** Milliseconds for which the blockers of a wait have made no progress, counted from `since` at most. */
@@ -64,4 +65,18 @@ export class Latch<T> {
     this.value = value;
     this.resolve?.(value);
   }
+}
+
+/** `promise.finally(last)` for a function that returns nothing. It makes one promise instead of four. */
+export function andFinally<T>(promise: Promise<T>, last: () => void): Promise<T> {
+  return promise.then(
+    (value) => {
+      last();
+      return value;
+    },
+    (error: unknown) => {
+      last();
+      throw error;
+    },
+  );
 }

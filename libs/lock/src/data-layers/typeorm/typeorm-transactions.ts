@@ -57,7 +57,9 @@ export class TypeormTransactions extends LockTransactions {
   override async run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
     const database = this.databaseOf(request.dataSource);
     const around = levelAround(database.record)?.transaction;
-    if (around === undefined) return this.runInNew(request, database, work);
+    if (around === undefined) return await this.runInNew(request, database, work);
+    // The lock of `typeormLock()` has begun it, and keeps it alive.
+    if (request.fences.length === 0 && around.isOfRunningCall) return await around.runCall(work);
     return joinFenced(around, request, {
       fence: () => this.join(request, database, runnerLinkOf(around)),
       work,
@@ -156,7 +158,7 @@ export class TypeormTransactions extends LockTransactions {
       wait.throwIfAborted();
       database.assertInitialised(key);
       if (request.fences.length > 0) {
-        await database.table.check(wait, key);
+        if (!database.table.isFound) await database.table.check(wait, key);
       } else {
         const dialect = await database.identify((question) => database.ask(question, wait.leftToReach));
         if (dialect.needsProcedures(isJoining)) await database.table.checkProcedures(wait, key);
@@ -186,5 +188,5 @@ export class TypeormTransactions extends LockTransactions {
 const SLOW_POOL_MS = 2_000;
 
 function fenceRowsOf(results: readonly StatementResult[]): Rows {
-  return results.flatMap(({ rows: [row] }) => (row !== undefined && 'seen' in row ? [row] : []));
+  return results.filter(({ rows }) => rows.length > 0 && 'seen' in rows[0]).map(({ rows }) => rows[0]);
 }

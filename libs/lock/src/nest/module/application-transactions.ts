@@ -43,7 +43,7 @@ export class LazyTransactions extends LockTransactions {
     await this.build().connect?.(dataSource);
   }
 
-  override async run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
+  override run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
     return this.build().run(withFenceNames(request), work);
   }
 

@@ -38,7 +38,7 @@ export class PostgresDialect extends Dialect {
   readonly undoJoin = UNDO_SAVEPOINT.join(';');
 
   begin(wish: LockWish, isOpen: boolean): string {
-    const take = this.take({ ...wish, holdAtLeast: 0 });
+    const take = this.take(wish.holdAtLeast === 0 ? wish : { ...wish, holdAtLeast: 0 });
     return isOpen ? take : `${BEGIN};${take}`;
   }
 
@@ -85,6 +85,8 @@ export class PostgresDialect extends Dialect {
   }
 
   beginFenced(fences: readonly Fence[], waitTime: number, ttl: number): string {
+    if (this.hasSetters && fences.length > 0)
+      return `${BEGIN};${this.writeFences(fences, waitTime, milliseconds(ttl)).join(';')} AS taken`;
     return [BEGIN, ...this.writeFences(fences, waitTime), this.adopt(ttl)].join(';');
   }
 
@@ -102,15 +104,19 @@ export class PostgresDialect extends Dialect {
     return inSavepoint(this.writeFences(fences, waitTime)).join(';');
   }
 
-  /** The rows stay locked until the end of the transaction. */
-  private writeFences(fences: readonly Fence[], waitTime: number): readonly string[] {
+  /**
+   * The rows stay locked until the end of the transaction.
+   *
+   * @param silence - needs {@link hasSetters}. The last statement then also does what {@link adopt} does.
+   */
+  private writeFences(fences: readonly Fence[], waitTime: number, silence = 0): readonly string[] {
     if (fences.length === 0) return [];
     const { table } = this;
     const limit = milliseconds(waitTime);
     const [limited, restored] = this.hasSetters
       ? [
           `${partOf(table, 'wait')}(NULL, '', ${limit}, false, 0, true)`,
-          `${partOf(table, 'grant')}(0, '', '', 0, 0, 0, true)`,
+          `${partOf(table, 'grant')}(0, '', '', ${silence}, 0, 0, true)`,
         ]
       : [limitWaiting(`'${limit}'`), RESTORE_WAITING];
     return [`SELECT ${limited}`, ...fences.map((fence) => writeFence(table, fence)), `SELECT ${restored}`];

@@ -17,6 +17,9 @@ interface ConnectionDatabase {
   ask(statements: Statements, limit: number, poolLimit?: number): Promise<readonly StatementResult[]>;
 }
 
+/** Each connection is wrapped once, because `typeormTransactions()` takes one from the pool per call. */
+const wrapped = new WeakMap<object, DriverConnection>();
+
 /** A connection of the data source's pool while locks use it, one call after another. */
 export class PooledConnection {
   /** Why the connection has ended, if it has. */
@@ -43,7 +46,8 @@ export class PooledConnection {
     private readonly onFree: (usable: Promise<void>) => void,
     private readonly gate?: PoolGate,
   ) {
-    this.driver = database.driver.wrap(driverConnection);
+    this.driver = wrapped.get(driverConnection as object) ?? database.driver.wrap(driverConnection);
+    wrapped.set(driverConnection as object, this.driver);
     if (gate !== undefined) gate.connected += 1;
     for (const [emitter, event] of this.driver.endEvents) emitter.on(event, this.listener);
   }

@@ -123,7 +123,7 @@ export class LockDatabase {
     guardCheckouts(this.record.dataSource);
     const runner = this.record.createOwnRunner('master') as unknown as QueryRunner;
     this.used += 1;
-    const connecting = Promise.resolve().then(() => runner.connect() as Promise<unknown>);
+    const connecting = (async (): Promise<unknown> => await runner.connect())();
     try {
       const connected = await wait.until(connecting, wait.leftToReach);
       return new PooledConnection(
@@ -153,11 +153,11 @@ export class LockDatabase {
 
   /** Gives a connection back to the pool, as soon as the pool can take it. */
   private release(runner: QueryRunner, usable: Promise<unknown>, gate?: PoolGate): void {
-    const released = usable.then(() => runner.release()).catch(() => undefined);
-    void released.finally(() => {
+    const gone = (): void => {
       this.used -= 1;
       gate?.gone();
-    });
+    };
+    usable.then(() => runner.release()).then(gone, gone);
   }
 
   /** Runs statements on a connection of their own. */

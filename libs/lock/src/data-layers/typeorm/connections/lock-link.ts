@@ -68,7 +68,8 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   /** Commits. If it rejects, nothing was committed, unless the error says otherwise. */
   async commit(): Promise<void> {
     const { transaction, session } = this;
-    await transaction.settle(session.ttl);
+    const settling = transaction.settle(session.ttl);
+    if (settling !== undefined) await settling;
     if (this.hasSubscribers && transaction.isOpen) {
       await this.run(() => this.tell('BeforeTransactionCommit'));
       await transaction.settle(session.ttl);

@@ -14,11 +14,10 @@ export const PG: Driver = {
     if (client.connection?.listeners('readyForQuery').includes(readStatus) === false) {
       client.connection.on('readyForQuery', readStatus);
     }
+    const mayTimeOut = client.connectionParameters?.query_timeout !== false;
     return {
       session: sessionOf(client),
-      get missingMembers() {
-        return missingMembers(client, PRIVATE_MEMBERS);
-      },
+      missingMembers: missingMembers(client, PRIVATE_MEMBERS),
       hasNoTransaction() {
         return client.connection !== undefined && statuses.get(client.connection) === 'I';
       },
@@ -35,10 +34,8 @@ export const PG: Driver = {
           onResult && listenToCommands(client, (command) => onResult({ command, rows: [] }));
         try {
           // The user's `query_timeout` must not end a wait for a lock, which has limits of its own.
-          const answer = await client.query({
-            text: tagOf(client.processID) + statements,
-            query_timeout: LONGEST_TIMER,
-          });
+          const text = tagOf(client.processID) + statements;
+          const answer = await client.query(mayTimeOut ? { text, query_timeout: LONGEST_TIMER } : text);
           const results = Array.isArray(answer) ? answer : [answer];
           return results.map(({ command, rows }) => ({ command: command ?? '', rows: rows ?? [] }));
         } finally {
@@ -84,7 +81,8 @@ function readStatus(this: EventEmitter, { status }: { readonly status: string })
 
 /** What is used of a client of `pg`, so that its types are not needed to install the library. */
 interface PgClient extends EventEmitter {
-  query(query: object): Promise<PgResult | PgResult[]>;
+  readonly connectionParameters?: { readonly query_timeout?: number | false };
+  query(query: string | object): Promise<PgResult | PgResult[]>;
   end(): Promise<void>;
   readonly processID?: number | null;
   readonly readyForQuery?: boolean;

@@ -1,6 +1,6 @@
 import type { Readable } from 'node:stream';
 import { type QueryRunner, TransactionNotStartedError } from 'typeorm';
-import { currentFrame, nodesOf, runInside, type TreeNode } from '../../../core/tree/frames.js';
+import { currentFrame, runInside, type TreeNode } from '../../../core/tree/frames.js';
 import { isRead } from '../../../sql/statements.js';
 import { carriers, levelOf } from '../../../transactions/carriers.js';
 import type { Level } from '../../../transactions/level.js';
@@ -99,10 +99,14 @@ export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFacto
       this.ownManager = manager;
     }
 
-    override async connect(): Promise<unknown> {
-      // The application gets the driver's connection, whose queries are not seen here.
-      if (!this.isSending) this.link.uses = NaN;
-      if (this.isSending || (this.isInside && !this.level.isUndone)) return this.link.connect();
+    override connect(): Promise<unknown> {
+      return this.isSending ? this.link.connect() : this.lendConnection();
+    }
+
+    /** The application gets the driver's connection, whose queries are not seen here. */
+    private async lendConnection(): Promise<unknown> {
+      this.link.uses = NaN;
+      if (this.isInside && !this.level.isUndone) return this.link.connect();
       await this.mayWriteOutside();
       return (this.unjoined ??= createUnjoined()).connect();
     }
@@ -118,7 +122,7 @@ export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFacto
       if (this.main !== undefined && !this.isReleased) this.link.runners -= 1;
       this.isReleased = this.main !== undefined;
       if (this.isReleased) this.data = this.link.hiddenData ?? this.ownData;
-      await this.releaseUnjoined();
+      if (this.unjoined !== undefined) await this.releaseUnjoined();
     }
 
     sendNow(sql: string, ...more: unknown[]): Promise<unknown> {
@@ -134,10 +138,14 @@ export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFacto
         return runner.query(query, ...(more as [])).finally(() => isBorrowed || runner.release());
       };
       if (this.hasLeft) return outside();
-      const inside = async (text: string): Promise<unknown> => {
-        const answer = await this.sendNow(withQueryText(query, text), ...more);
-        if (!isRead(sql)) this.noteWrite();
-        return answer;
+      const inside = (text: string): Promise<unknown> => {
+        const answer = this.sendNow(withQueryText(query, text), ...more);
+        const saves = this.savesAround();
+        if (saves.length === 0 || isRead(sql)) return answer;
+        return answer.then((result) => {
+          for (const save of saves) save.hasWritten = true;
+          return result;
+        });
       };
       return this.link.query(sql, inside, outside, this.level);
     }
@@ -164,10 +172,13 @@ export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFacto
     }
 
     /** Subscribers write through the main runner, which without the lock would be that of their `save()`. */
-    private noteWrite(): void {
-      for (const save of nodesOf(currentFrame()).filter(isSave)) {
-        if (this.main === undefined || save.runner === this) save.hasWritten = true;
+    private savesAround(): readonly RunningSave[] {
+      const saves: RunningSave[] = [];
+      for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
+        const { node } = frame;
+        if (isSave(node) && (this.main === undefined || node.runner === this)) saves.push(node);
       }
+      return saves;
     }
 
     override stream(sql: string, ...more: unknown[]): Promise<Readable> {

@@ -2,7 +2,7 @@
 import { carriers, levelOf, type Carried } from '../../../transactions/carriers.js';
 import { levelAround, Transaction } from '../../../transactions/transaction.js';
 import { isJoined, recordOf, type DataSourceRecord } from '../data-source-record.js';
-import { sourceOf, type Manager, type ManagerMethod } from '../private-members.js';
+import { sourceOf, type Manager, type ManagerMethod, type Runner } from '../private-members.js';
 import { applicationLinkOf } from './application-link.js';
 import { runnerLinkOf } from './runner-link.js';
 import { aroundCallback } from './runner-methods.js';
@@ -79,5 +79,17 @@ export function runSave(manager: Manager, save: (manager: Manager) => Promise<un
     return save(manager);
   const runner = record.dataSource.createQueryRunner();
   const joined = Object.create(manager, { queryRunner: { value: runner } }) as Manager;
-  return runSave(joined, save).finally(() => runner.release());
+  return saveAndRelease(joined, runner, save);
+}
+
+async function saveAndRelease(
+  manager: Manager,
+  runner: Runner,
+  save: (manager: Manager) => Promise<unknown>,
+): Promise<unknown> {
+  try {
+    return await runSave(manager, save);
+  } finally {
+    await runner.release();
+  }
 }

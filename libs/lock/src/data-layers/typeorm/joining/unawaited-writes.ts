@@ -1,4 +1,5 @@
 import { callsAround } from '../../../core/calls/calls-around.js';
+import { andFinally } from '../../../core/tree/waits.js';
 
 /**
  * Keeps the locks around a write until it has ended, also if its method doesn't await it. Call it where the write is asked for,
@@ -7,8 +8,7 @@ import { callsAround } from '../../../core/calls/calls-around.js';
  * Returns another promise, so that Node still reports an error that the application doesn't handle.
  */
 export function keepingLocks<T>(write: Promise<T>): Promise<T> {
-  const calls = callsAround();
-  if (calls.length === 0) return write;
-  const ends = calls.flatMap((call) => (call.isHolding ? [call.beginWrite()] : []));
-  return ends.length === 0 ? write : write.finally(() => ends.forEach((end) => end()));
+  const ends: (() => void)[] = [];
+  for (const call of callsAround()) if (call.isHolding) ends.push(call.beginWrite());
+  return ends.length === 0 ? write : andFinally(write, () => ends.forEach((end) => end()));
 }
