@@ -3,7 +3,13 @@ import { defineConfig, type MarkdownRenderer } from 'vitepress';
 
 /** The pages by kind. `test/docs/links.spec.ts` fails when one is missing. */
 const GROUPS = {
-  Start: ['README', 'docs/choosing-a-strategy', 'docs/troubleshooting'],
+  Start: [
+    'README',
+    'docs/tutorial',
+    'docs/inside-a-lock',
+    'docs/choosing-a-strategy',
+    'docs/troubleshooting',
+  ],
   Guides: [
     'docs/jobs',
     'docs/sql-lock',
@@ -36,7 +42,6 @@ const GROUPS = {
   ],
   Concepts: [
     'docs/fenced-transactions',
-    'docs/inside-a-lock',
     'docs/integrations',
     'docs/redis-lock',
     'docs/architecture',

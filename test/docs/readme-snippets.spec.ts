@@ -6,7 +6,8 @@ import { ROOT, snippetsOf, type Snippet } from './page';
 const DOCUMENTS = [
   'README.md',
   ...readdirSync(join(ROOT, 'docs'))
-    .filter((file) => file.endsWith('.md'))
+    // The tutorial is a project of its own, which `tutorial.spec.ts` compiles.
+    .filter((file) => file.endsWith('.md') && file !== 'tutorial.md')
     .map((file) => `docs/${file}`),
 ];
 

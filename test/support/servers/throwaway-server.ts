@@ -32,6 +32,11 @@ export abstract class ThrowawayServer {
     return this.running().pid;
   }
 
+  /** The last lines that the server wrote. */
+  get output(): string {
+    return this.process?.output ?? '';
+  }
+
   /** Starts the server for the first time. If that fails, its folder is removed. */
   async start(): Promise<void> {
     try {
