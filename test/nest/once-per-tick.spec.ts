@@ -2,6 +2,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import {
   Injectable,
   Logger,
+  Module,
   type DynamicModule,
   type INestApplicationContext,
   type Provider,
@@ -13,6 +14,7 @@ import {
   DistributedLock,
   ExclusiveJob,
   LockEvents,
+  LockLostError,
   LockModule,
   LockService,
   LockUnavailableError,
@@ -20,6 +22,7 @@ import {
   type LockModuleSettings,
   type LockRequest,
   type LockStrategy,
+  type StrategyLease,
 } from 'nestjs-distributed-lock';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 
@@ -280,20 +283,6 @@ describe('a job with oncePerTick', () => {
     expect(runs.sort()).toEqual(['first', 'second']);
   });
 
-  it.each([
-    ['throw', 0],
-    ['run', 1],
-  ] as const)('obeys whenUnavailable: %s', async (whenUnavailable, times) => {
-    jest.spyOn(store, 'acquire').mockRejectedValue(new LockUnavailableError('down'));
-    const unavailable = jest.fn();
-    const app = await start([job(Interval(1_000))], { defaults: { whenUnavailable } });
-    app.get(LockEvents).on('unavailable', unavailable);
-    await pass(1_000);
-
-    expect(runs).toHaveLength(times);
-    expect(unavailable.mock.calls).toMatchObject([[{ key: 'job', running: times === 1 }]]);
-  });
-
   it.each([Timeout(5), () => undefined])('is refused without @Cron or @Interval', async (decorator) => {
     await expect(start([job(decorator)])).rejects.toThrow(
       /Job.run has oncePerTick, but no @Cron or @Interval/,
@@ -305,6 +294,263 @@ describe('a job with oncePerTick', () => {
       /oncePerTick must be true or false/,
     );
   });
+});
+
+describe('a job with oncePerTick, when the clocks change', () => {
+  const HOUR = 3_600_000;
+  const NIGHTS = {
+    'New York, forward': ['America/New_York', '2027-03-14T07:00Z'],
+    'New York, back': ['America/New_York', '2027-11-07T06:00Z'],
+    'Berlin, forward': ['Europe/Berlin', '2027-03-28T01:00Z'],
+    'Berlin, back': ['Europe/Berlin', '2027-10-31T01:00Z'],
+    'Lord Howe, forward': ['Australia/Lord_Howe', '2027-10-02T15:30Z'],
+    'Lord Howe, back': ['Australia/Lord_Howe', '2027-04-03T15:00Z'],
+    'Adelaide, forward': ['Australia/Adelaide', '2027-10-02T16:30Z'],
+    'Adelaide, back': ['Australia/Adelaide', '2027-04-03T16:30Z'],
+    'Santiago, back': ['America/Santiago', '2027-04-04T03:00Z'],
+  } as const;
+  type Night = keyof typeof NIGHTS;
+
+  /** The runs on the clocks of the zone. A star marks those after the change. */
+  function timesIn(night: Night): string {
+    const [timeZone, change] = NIGHTS[night];
+    const clock = new Intl.DateTimeFormat('en-GB', { timeZone, timeStyle: 'short' });
+    const dates = runs.map((time) => new Date(time));
+    return dates.map((date) => clock.format(date) + (date >= new Date(change) ? '*' : '')).join(' ');
+  }
+
+  it.each<[Night, string, string]>([
+    ['New York, back', '0 2 * * *', '02:00*'],
+    ['New York, back', '30 2 * * *', '02:30*'],
+    ['New York, back', '30 1 * * *', '01:30'],
+    ['New York, back', '0 1,2 * * *', '01:00 02:00*'],
+    ['New York, back', '0 */2 * * *', '00:00 02:00*'],
+    ['New York, back', '*/20 2 * * *', '02:00* 02:20* 02:40*'],
+    ['New York, back', '0 * * * *', '00:00 01:00 01:00* 02:00* 03:00*'],
+    ['New York, back', '*/30 1-2 * * *', '01:00 01:30 01:00* 01:30* 02:00* 02:30*'],
+    ['New York, forward', '0 2 * * *', '03:00*'],
+    ['New York, forward', '30 2 * * *', '03:00*'],
+    ['New York, forward', '30 1 * * *', '01:30'],
+    ['New York, forward', '0 * * * *', '00:00 01:00 03:00* 04:00* 05:00*'],
+    ['Berlin, back', '0 3 * * *', '03:00*'],
+    ['Berlin, back', '30 2 * * *', '02:30'],
+    ['Berlin, back', '0 * * * *', '01:00 02:00 02:00* 03:00* 04:00*'],
+    ['Berlin, forward', '30 2 * * *', '03:00*'],
+    ['Berlin, forward', '30 2,3 * * *', '03:00* 03:30*'],
+    ['Lord Howe, back', '0 2 * * *', '02:00*'],
+    ['Lord Howe, back', '30 2 * * *', '02:30*'],
+    ['Lord Howe, back', '45 1 * * *', '01:45'],
+    ['Lord Howe, back', '0 * * * *', '00:00 01:00 02:00* 03:00*'],
+    ['Lord Howe, forward', '0 2 * * *', '02:30*'],
+    ['Lord Howe, forward', '15 2 * * *', '02:45*'],
+    ['Lord Howe, forward', '30 2 * * *', '02:30*'],
+    ['Lord Howe, forward', '0 3 * * *', '03:00*'],
+    ['Lord Howe, forward', '0 * * * *', '00:00 01:00 02:30* 03:00* 04:00*'],
+    ['Adelaide, back', '30 3 * * *', '03:30*'],
+    ['Adelaide, forward', '30 2 * * *', '03:30*'],
+    ['Santiago, back', '0 0 * * *', '00:00*'],
+  ])('%s: runs "%s" at %s', async (night, expression, expected) => {
+    const [timeZone, change] = NIGHTS[night];
+    jest.setSystemTime(Date.parse(change) - 2.2 * HOUR);
+    await startThree(job(Cron(expression, { timeZone })));
+    await pass(4.4 * HOUR);
+
+    expect(timesIn(night)).toBe(expected);
+  });
+
+  it.each(Object.keys(NIGHTS) as Night[])('%s: runs every quarter of an hour', async (night) => {
+    const [timeZone, change] = NIGHTS[night];
+    jest.setSystemTime(Date.parse(change) - 2.1 * HOUR);
+    await startThree(job(Cron('*/15 * * * *', { timeZone })));
+    await pass(4.2 * HOUR);
+
+    const quarters = runs.map((time) => Math.floor((Date.parse(time) - Date.parse(change)) / (HOUR / 4)));
+    expect(quarters).toEqual(Array.from({ length: 17 }, (_, index) => index - 8));
+  });
+
+  it.each<[Night, string, string]>([
+    ['New York, back', '30 1 * * *', '01:30'],
+    ['Berlin, back', '30 2 * * *', '02:30'],
+    ['Berlin, back', '20,40 2 * * *', '02:20 02:40'],
+    ['Lord Howe, back', '45 1 * * *', '01:45'],
+  ])('%s: does not repeat "%s" on a server that starts then', async (night, expression, expected) => {
+    const [timeZone, change] = NIGHTS[night];
+    const Job = job(Cron(expression, { timeZone }));
+    jest.setSystemTime(Date.parse(change) - HOUR);
+    await start([Job]);
+    await pass(1.1 * HOUR);
+    await start([Job]);
+    await pass(2 * HOUR);
+
+    expect(timesIn(night)).toBe(expected);
+  });
+
+  it('ignores the change with a utcOffset', async () => {
+    jest.setSystemTime(Date.parse('2027-11-07T04:00Z'));
+    await startThree(job(Cron('0 2 * * *', { utcOffset: -240 })));
+    await pass(5 * HOUR);
+
+    expect(runs.map((time) => time.slice(11, 16))).toEqual(['06:00']);
+  });
+
+  it('claims the keys that earlier releases claim', async () => {
+    const acquire = jest.spyOn(store, 'acquire');
+    jest.setSystemTime(Date.parse('2027-11-06T05:00Z'));
+    await start([job(Cron('0 2 * * *', { timeZone: 'America/New_York' }))]);
+    await pass(27 * HOUR);
+
+    const claim = (at: string, until: string): string => `@tick:${Date.parse(at)}-${Date.parse(until)}:job`;
+    expect(acquire.mock.calls.map(([{ key }]: [LockRequest]) => key)).toEqual([
+      claim('2027-11-06T06:00Z', '2027-11-07T06:00Z'),
+      'job',
+      claim('2027-11-07T07:00Z', '2027-11-08T07:00Z'),
+      'job',
+    ]);
+  });
+});
+
+describe('a job with oncePerTick, while the store is unavailable', () => {
+  const HOURLY = Cron('1 0 * * * *');
+  let isDown: boolean;
+  /** The seconds of the tries, with the key of each. */
+  let tries: [second: number, key: string][];
+  let acquire: (request: LockRequest) => Promise<StrategyLease>;
+
+  beforeEach(() => {
+    [isDown, tries] = [true, []];
+    acquire = store.acquire.bind(store);
+    jest.spyOn(store, 'acquire').mockImplementation((request: LockRequest) => {
+      tries.push([(Date.now() % 3_600_000) / 1_000, request.key]);
+      return isDown ? Promise.reject(new LockUnavailableError('down')) : acquire(request);
+    });
+  });
+
+  function eventsOf(app: INestApplicationContext): string[] {
+    const names: string[] = [];
+    for (const name of ['skipped', 'unavailable'] as const)
+      app.get(LockEvents).on(name, () => names.push(name));
+    return names;
+  }
+
+  it.each([
+    ['@Cron', HOURLY],
+    ['@Cron with a date', Cron(new Date('2027-03-27T00:00:01Z'))],
+  ])('runs once when the store wakes after 8 seconds: %s', async (_name, schedule) => {
+    await startThree(job(schedule));
+    const events = apps.map(eventsOf);
+    await pass(9_000);
+    isDown = false;
+    await pass(60_000);
+
+    expect(runs).toHaveLength(1);
+    expect(events.flat()).toEqual(['skipped', 'skipped']);
+  });
+
+  it('gives up after a minute, and reports that once', async () => {
+    const events = eventsOf(await start([job(HOURLY)]));
+    await pass(600_000);
+
+    expect(Math.max(...tries.map(([second]) => second))).toBeCloseTo(60.5, 0);
+    expect(events).toEqual(['unavailable']);
+  });
+
+  it.each([Cron('*/5 * * * * *'), Interval(5_000)])('never tries into the next tick', async (schedule) => {
+    await start([job(schedule)]);
+    await pass(14_700);
+    isDown = false;
+    await pass(2_000);
+
+    const lastTry = tries.findLast(([, key]) => key === tries[0][1]);
+    expect(Math.floor(Number(lastTry?.[0]))).toBe(9);
+    expect(runs.map((time) => time.slice(17, 19))).toEqual(['15']);
+  });
+
+  it('does not try again after a pause beyond the next tick', async () => {
+    await start([job(HOURLY)]);
+    await pass(2_000);
+    isDown = false;
+    jest.setSystemTime(Date.now() + 3_600_000);
+    await pass(2_000);
+
+    expect(runs).toEqual([]);
+  });
+
+  it('runs when its own unanswered try has expired in the store', async () => {
+    await start([job(HOURLY)]);
+    await pass(950);
+    const unanswered = await acquire({ key: tries[0][1], waitTime: 0, ttl: 10_000, holdAtLeast: 10_000 });
+    await unanswered.release();
+    isDown = false;
+    await pass(20_000);
+
+    expect(runs).toHaveLength(1);
+  });
+
+  it('runs when the transaction of its first claim is lost', async () => {
+    isDown = false;
+    const transaction = { commit: () => Promise.reject(new LockLostError('the connection broke')) };
+    const lease = { transaction, release: () => Promise.resolve() };
+    jest.spyOn(store, 'acquire').mockResolvedValueOnce(lease as never);
+    await start([job(HOURLY)]);
+    await pass(2_000);
+
+    expect(runs).toHaveLength(1);
+  });
+
+  it('stops trying at the shut-down, and reports the tick', async () => {
+    const app = await start([job(HOURLY)]);
+    const events = eventsOf(app);
+    await pass(3_000);
+    const before = tries.length;
+    isDown = false;
+    // The fake timer of the pause never fires from here on.
+    jest.useRealTimers();
+    await app.close();
+
+    expect(before).toBeGreaterThan(1);
+    expect([tries.length, runs, events]).toEqual([before, [], ['unavailable']]);
+  });
+
+  it("runs at once with whenUnavailable: 'run'", async () => {
+    const app = await start([job(HOURLY)], { defaults: { whenUnavailable: 'run' } });
+    const unavailable = jest.fn();
+    app.get(LockEvents).on('unavailable', unavailable);
+    await pass(910);
+
+    expect(runs).toHaveLength(1);
+    expect(unavailable.mock.calls).toMatchObject([[{ key: 'job', running: true }]]);
+  });
+});
+
+describe('a server inside a slow onModuleDestroy', () => {
+  @Module({})
+  class Feature {}
+
+  it.each(['the root module', 'an imported module', 'a global module'])(
+    'of %s leaves ticks to another server, and runs manual calls',
+    async (place) => {
+      const [entered, leave] = [gate(), gate()];
+      const slow = { provide: 'SLOW', useValue: { onModuleDestroy: () => (entered.open(), leave.passed) } };
+      const feature = { module: Feature, providers: [slow], global: place === 'a global module' };
+      const named = (name: string) => job(Interval(1_000), async () => void runs.push(name));
+      const Leaving = named('leaving');
+      const leaving = await (place === 'the root module'
+        ? start([Leaving, slow])
+        : start([Leaving], {}, [feature]));
+      await pass(100);
+      await start([named('staying')]);
+      await pass(1_000);
+
+      const closing = leaving.close();
+      await entered.passed;
+      await pass(2_000);
+      await leaving.get(Leaving).run();
+      leave.open();
+      await closing;
+
+      expect(runs).toEqual(['leaving', 'staying', 'staying', 'leaving']);
+    },
+  );
 });
 
 describe('an application without ScheduleModule', () => {
@@ -353,6 +599,13 @@ describe('a scheduled job that can run twice in a tick', () => {
     expect(await warningsOf(Jobs)).toEqual([
       expect.stringMatching(/^Jobs.skipping is scheduled.*oncePerTick/),
       expect.stringMatching(/^Jobs.waiting is scheduled/),
+    ]);
+  });
+
+  it('is warned of with @Timeout, unless it has holdAtLeast', async () => {
+    expect(await warningsOf(job(Timeout(5), run, { holdAtLeast: 0 }))).toEqual([]);
+    expect(await warningsOf(job(Timeout(5), run, {}))).toEqual([
+      expect.stringMatching(/^Job.run has @Timeout, and can run once per server.*Set holdAtLeast/),
     ]);
   });
 

@@ -5,19 +5,17 @@
 import { randomUUID } from 'node:crypto';
 import type { ModulesContainer } from '@nestjs/core';
 import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
+import { tickOf, type CronJob, type Tick } from './cron-ticks.js';
 
 const CRON = 'SCHEDULE_CRON_OPTIONS';
 const INTERVAL = 'SCHEDULE_INTERVAL_OPTIONS';
+const TIMEOUT = 'SCHEDULE_TIMEOUT_OPTIONS';
 
-/** One moment of a schedule, which is the same on all servers. Both are milliseconds since 1970. */
-export interface Tick {
-  readonly at: number;
-  /** When the next tick is due. */
-  readonly until: number;
-}
-
-/** Resolves to the tick that the scheduler fires now. Undefined if the application has fired the job, by `fireOnTick()`. */
-export type TickNow = (modules: ModulesContainer) => Promise<Tick | undefined>;
+/**
+ * Resolves to the tick that the scheduler fires now. `manual`: the application has fired the job, by `fireOnTick()`. `no tick`: the
+ * scheduler has fired it by mistake, around a change of the clocks.
+ */
+export type TickNow = (modules: ModulesContainer) => Promise<Tick | 'manual' | 'no tick'>;
 
 /** Resolves to whether this process runs the method for this tick. `args` are the arguments of the scheduler's call. */
 export type TickFilter = (tickNow: TickNow, args: readonly unknown[]) => Promise<boolean>;
@@ -33,29 +31,19 @@ interface Registry {
   getCronJobs(): ReadonlyMap<string, CronJob>;
 }
 
-/** A job of the package `cron`. */
-interface CronJob {
-  readonly cronTime: {
-    /** True for a job that runs once, at the date in `source`. */
-    readonly realDate?: boolean;
-    readonly source: unknown;
-    getNextDateFrom(start: DateTime): DateTime;
-  };
-  /** When its timer fired last. */
-  lastDate(): Date | null | undefined;
-  nextDate(): DateTime;
-}
-
-/** Of the package `luxon`. It knows the job's time zone. */
-interface DateTime {
-  toMillis(): number;
-  plus(milliseconds: number): DateTime;
-}
-
 /** Whether a method has `@Cron` or `@Interval`. */
 export function isScheduled(instance: object, propertyKey: string | symbol): boolean {
+  return hasAny([CRON, INTERVAL], instance, propertyKey);
+}
+
+/** Whether a method has `@Timeout`. That has no ticks, because each server counts from its own start. */
+export function hasTimeout(instance: object, propertyKey: string | symbol): boolean {
+  return hasAny([TIMEOUT], instance, propertyKey);
+}
+
+function hasAny(metadata: readonly string[], instance: object, propertyKey: string | symbol): boolean {
   const method: unknown = (instance as Methods)[propertyKey];
-  return typeof method === 'function' && [CRON, INTERVAL].some((name) => Reflect.hasMetadata(name, method));
+  return typeof method === 'function' && metadata.some((name) => Reflect.hasMetadata(name, method));
 }
 
 /** Whether the application has a scheduler that looks for scheduled methods, as `ScheduleModule.forRoot()` adds one. */
@@ -154,25 +142,11 @@ function cronTicks(scheduled: Method): TickNow {
       .map((job) => ({ job, firing: job.lastDate() }))
       .flatMap(({ job, firing }) => (firing && !seen.has(firing) ? [{ job, firing }] : []))
       .sort((one, other) => other.firing.getTime() - one.firing.getTime());
-    if (fired === undefined) return undefined;
+    if (fired === undefined) return 'manual';
     // Later, because a job that has missed its next tick fires twice at once, with one date.
     queueMicrotask(() => seen.add(fired.firing));
-    return lastTick(fired.job, fired.firing.getTime());
+    return tickOf(fired.job, fired.firing.getTime()) ?? 'no tick';
   };
-}
-
-/** The last scheduled instant up to a time. A cron only tells the next one, so this looks back further and further. */
-function lastTick(job: CronJob, time: number): Tick {
-  const { cronTime } = job;
-  if (cronTime.realDate === true) return { at: Number(cronTime.source), until: Number(cronTime.source) };
-  const inZone = job.nextDate();
-  const after = (start: number): number =>
-    cronTime.getNextDateFrom(inZone.plus(start - inZone.toMillis())).toMillis();
-  let at = Infinity;
-  for (let back = 1_000; at > time; back *= 2) at = after(time - back);
-  let until = after(at);
-  while (until <= time && until > at) [at, until] = [until, after(until)];
-  return { at, until };
 }
 
 interface Provider {

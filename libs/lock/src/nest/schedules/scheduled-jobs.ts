@@ -1,36 +1,33 @@
 /**
- * `oncePerTick`. Before the scheduler calls such a job, its process claims the tick: it takes the lock `@tick:<at>-<until>:<key>`
- * with a long `holdAtLeast`, and releases it at once. Only the process that got it calls the method, which takes its ordinary key.
+ * `oncePerTick`. Before the scheduler calls such a job, its process claims the tick (`tick-claims.ts`). Only the process that
+ * got it calls the method, which takes its ordinary key. `nest-schedule.ts` and `cron-ticks.ts` tell which tick it is.
  *
  * - The claim is complete before the run, so a run that throws or crashes is not repeated.
  * - The claim comes before the key. Otherwise a server with an old tick could hold the key just when a new tick needs it.
  */
-import { createHash } from 'node:crypto';
-import { setImmediate as nextTurn } from 'node:timers/promises';
 import type { ModulesContainer } from '@nestjs/core';
 import { missingMembersText } from '../../contracts/private-members.js';
 import type { LockExecutor } from '../../core/calls/lock-executor.js';
-import { LONGEST_TIMER, resolveLockOptions, type LockDefaults } from '../../contracts/lock-call-options.js';
-import { LockBusyError, LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
+import { resolveLockOptions, type LockDefaults } from '../../contracts/lock-call-options.js';
+import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
 import { eventOf, type LockEvents } from '../../contracts/lock-events.js';
-import { checkKey, MAX_KEY_BYTES, withLowerCaseUuids } from '../../contracts/lock-key.js';
+import { checkKey, withLowerCaseUuids } from '../../contracts/lock-key.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
 import { isOverridden, tickKeyOf } from '../../core/method/exclusive-job.decorator.js';
 import { hostOf, type Host, type LockedMethod } from '../../core/method/lock-host.js';
 import { classOf, methodsOf, providedBy } from '../module/locked-methods.js';
+import type { Tick } from './cron-ticks.js';
 import {
   filterTicks,
   hasScheduler,
+  hasTimeout,
   hasUnknownScheduler,
   isScheduled,
   missingForTicks,
   type TickFilter,
-  type Tick,
 } from './nest-schedule.js';
-
-/** How long a tick stays claimed after the next one is due: the most by which a server's clock may be late. */
-const MAX_LATENESS_MS = 600_000;
+import { claimTick, type OpenClaims } from './tick-claims.js';
 
 /** The parts of an application that its jobs need. */
 export interface JobApplication {
@@ -43,33 +40,18 @@ export interface JobApplication {
   readonly claims: OpenClaims;
 }
 
-/** The claims that are under way. The shut-down waits for them, because no other server runs a tick that this one has claimed. */
-export class OpenClaims {
-  isClosed = false;
-  private readonly open = new Set<Promise<unknown>>();
-
-  track<T>(claiming: Promise<T>): Promise<T> {
-    const forget = (): boolean => this.open.delete(claiming);
-    this.open.add(claiming);
-    claiming.then(forget, forget);
-    return claiming;
-  }
-
-  /** Refuses further claims. Resolves when the methods of the last ones have been called. */
-  async close(): Promise<void> {
-    this.isClosed = true;
-    if (this.open.size === 0) return;
-    await Promise.allSettled(this.open);
-    await nextTurn();
-  }
-}
-
 const applications = sharedByAllVersions('job-applications', () => new WeakMap<Host, JobApplication>());
+const byModules = new WeakMap<ModulesContainer, JobApplication>();
 
 /** Must be called before the hooks `onModuleInit`, in which the scheduler finds its methods. */
 export function claimTicks(application: JobApplication): void {
   applications.set(application.host, application);
+  byModules.set(application.modules, application);
   filterTicks(application.modules, filterOf);
+}
+
+export function jobsOf(modules: ModulesContainer): JobApplication | undefined {
+  return byModules.get(modules);
 }
 
 /**
@@ -86,15 +68,17 @@ export function checkJobs({ modules, defaults }: JobApplication): readonly strin
     for (const { label, propertyKey, options } of methodsOf(classOf(instance))) {
       if (tickKeyOf(instance, propertyKey) !== undefined) {
         if (!isScheduled(instance, propertyKey) && !isOverridden(instance, propertyKey))
-          throw noSchedule(label);
+          throw hasTimeout(instance, propertyKey) ? timeoutHasNoTicks(label) : noSchedule(label);
         if (hasUnknownScheduler(modules)) throw unknownScheduler(label);
         if (!isScheduled(instance, propertyKey)) continue;
         tickJobs.add(label);
         const missing = hasScheduler(modules) ? missingForTicks(modules, instance, propertyKey) : [];
         if (missing.length > 0) warnings.add(missesTicks(label, missing));
-      } else if (isScheduled(instance, propertyKey)) {
+      } else {
         const isMeant = (options.holdAtLeast ?? defaults?.holdAtLeast) !== undefined;
-        if (!isMeant && resolveLockOptions(options).limit === undefined) warnings.add(mayRunTwice(label));
+        if (isMeant || resolveLockOptions(options).limit !== undefined) continue;
+        if (isScheduled(instance, propertyKey)) warnings.add(mayRunTwice(label));
+        else if (hasTimeout(instance, propertyKey)) warnings.add(runsAtEachStart(label));
       }
     }
   }
@@ -102,15 +86,18 @@ export function checkJobs({ modules, defaults }: JobApplication): readonly strin
   return [...warnings];
 }
 
-function filterOf(instance: object, propertyKey: string): TickFilter | undefined {
+/** What decides whether this process runs a tick of a method. Undefined without `oncePerTick`. */
+export function filterOf(instance: object, propertyKey: string): TickFilter | undefined {
   // The scheduler also looks at providers that are strings or numbers.
   const key = tickKeyOf(Object(instance) as object, propertyKey);
   const method = key && methodsOf(classOf(instance)).find((each) => each.propertyKey === propertyKey);
   if (key === undefined || method === undefined) return undefined;
   return async (tickNow, args) => {
     const application = applications.get(hostOf(instance, method.label));
-    const tick = application && (await tickNow(application.modules));
-    if (application === undefined || tick === undefined) return true;
+    if (application === undefined) return true;
+    const tick = await tickNow(application.modules);
+    if (tick === 'manual') return true;
+    if (tick === 'no tick') return false;
     const keys =
       (method.options.normalize && key.resolveNormal?.(instance, args)) || key.resolve(instance, args);
     // Another server can still run it.
@@ -121,10 +108,10 @@ function filterOf(instance: object, propertyKey: string): TickFilter | undefined
 
 /** Resolves to whether this process runs the tick. */
 async function claim(
-  { strategies, events, defaults, executor }: JobApplication,
+  { strategies, events, defaults, executor, claims }: JobApplication,
   job: LockedMethod & { readonly template: string | undefined },
   keys: readonly string[],
-  { at, until }: Tick,
+  tick: Tick,
 ): Promise<boolean> {
   const { strategy, ttl, whenUnavailable } = resolveLockOptions(job.options, defaults);
   const sorted = [...new Set(keys)].sort();
@@ -133,23 +120,21 @@ async function claim(
   // The call itself says what is wrong.
   if (first === undefined) return true;
   const event = eventOf(job, first, strategies.nameFor(first, strategy));
-  const key = tickKey(`${at}-${until}`, withLowerCaseUuids(sorted.join(' ')));
-  const holdAtLeast = Math.min(until - at + MAX_LATENESS_MS, LONGEST_TIMER);
   try {
-    const lease = await strategies.get(event.strategy).acquire({ key, waitTime: 0, ttl, holdAtLeast });
-    try {
-      await lease.transaction?.commit();
-    } finally {
-      // The claim stands without it.
-      await lease.release().catch(() => undefined);
-    }
-    return true;
+    const isClaimed = await claimTick({
+      strategy: strategies.get(event.strategy),
+      key: withLowerCaseUuids(sorted.join(' ')),
+      tick,
+      ttl,
+      // The application of an older copy of this package has no signal that would end them.
+      retries: whenUnavailable !== 'run' && 'signal' in claims,
+      signal: claims.signal,
+    });
+    if (isClaimed) return true;
+    executor.calls.ranElsewhere(event);
+    events.emit('skipped', event);
+    return false;
   } catch (error) {
-    if (error instanceof LockBusyError) {
-      executor.calls.ranElsewhere(event);
-      events.emit('skipped', event);
-      return false;
-    }
     if (!(error instanceof LockUnavailableError)) throw error;
     if (whenUnavailable === 'run') return true;
     events.emit('unavailable', { ...event, error, running: false });
@@ -157,17 +142,26 @@ async function claim(
   }
 }
 
-/** The span tells apart an hourly and a daily job of one key. A key that is too long with it is replaced by its digest. */
-function tickKey(span: string, key: string): string {
-  const whole = `@tick:${span}:${key}`;
-  if (Buffer.byteLength(whole) <= MAX_KEY_BYTES) return whole;
-  return `@tick:${span}:${createHash('sha256').update(key).digest('hex')}`;
-}
-
 function mayRunTwice(label: string): string {
   return (
     `${label} is scheduled, and can run once per server in each tick, because its lock is free again when a run ends. ` +
     'Use @ExclusiveJob(key, { oncePerTick: true }). If every server may run it, set holdAtLeast: 0.'
+  );
+}
+
+const HOLD_THROUGH_STARTS = 'Set holdAtLeast to more than the time between the starts of your servers';
+
+function runsAtEachStart(label: string): string {
+  return (
+    `${label} has @Timeout, and can run once per server, because each counts from its own start, and the lock is free again when ` +
+    `a run ends. ${HOLD_THROUGH_STARTS}. If every server may run it, set holdAtLeast: 0.`
+  );
+}
+
+function timeoutHasNoTicks(label: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} has oncePerTick, but no @Cron or @Interval to read its ticks from. @Timeout has none, because each server counts ` +
+      `from its own start. ${HOLD_THROUGH_STARTS}, and remove oncePerTick.`,
   );
 }
 

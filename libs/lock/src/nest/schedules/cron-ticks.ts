@@ -1,0 +1,112 @@
+/**
+ * The ticks of a job of the package `cron` 2.3 to 4. It decides by values only, and reads no clock itself.
+ *
+ * Around a change of the clocks, not every instant at which `cron` fires is a tick:
+ *
+ * - **An unnamed time** is none. Since version 4, `0 2 * * *` also fires at the second 01:00 of New York's autumn night.
+ * - **A skipped time** keeps its tick. `cron` fires it at the change, or as much later as the clocks were set forward.
+ * - **A repeated time** is one tick, the first. A server that starts between the two would fire the second. Exception: a job that
+ *   runs at least hourly goes on through the repeated hour.
+ *
+ * A **wall time** is what the clocks of the job's zone show, as the milliseconds of the UTC instant that shows the same.
+ */
+
+/** One moment of a schedule, which is the same on all servers. Both are milliseconds since 1970, and part of the claim's key. */
+export interface Tick {
+  readonly at: number;
+  /** When the scheduler fires next. The same as `at` for a job that runs once. */
+  readonly until: number;
+}
+
+/** A job of the package `cron`. */
+export interface CronJob {
+  readonly cronTime: {
+    /** True for a job that runs once, at the date in `source`. */
+    readonly realDate?: boolean;
+    readonly source: unknown;
+    /** Reads the expression in the zone of `start`. */
+    getNextDateFrom(start: DateTime): DateTime;
+  };
+  /** When its timer fired last. */
+  lastDate(): Date | null | undefined;
+  nextDate(): DateTime;
+}
+
+/** Of the package `luxon`. It knows the job's time zone. */
+interface DateTime {
+  /** Minutes by which its zone is ahead of UTC. */
+  readonly offset: number;
+  toMillis(): number;
+  toUTC(): DateTime;
+  plus(milliseconds: number): DateTime;
+}
+
+/** An expression in its time zone. All values are milliseconds. */
+interface Schedule {
+  /** The instant at which `cron` fires next. */
+  firingAfter(instant: number): number;
+  /** The next wall time that the expression names. */
+  namedAfter(wallTime: number): number;
+  offsetAt(instant: number): number;
+}
+
+const SECOND = 1_000;
+const MINUTE = 60_000;
+const HOUR = 3_600_000;
+
+/** How far from a change of the clocks `cron` can fire at a wrong time. The largest change is two hours. */
+const MAX_CHANGE_REACH_MS = 3 * HOUR;
+
+/** The tick for which a job has fired at a time. Undefined if that firing is no tick. */
+export function tickOf(job: CronJob, firedAt: number): Tick | undefined {
+  const { realDate, source } = job.cronTime;
+  if (realDate === true) return { at: Number(source), until: Number(source) };
+  const schedule = scheduleOf(job);
+  const firing = lastFiring(schedule, firedAt);
+  return isTick(schedule, firing.at) ? firing : undefined;
+}
+
+function scheduleOf(job: CronJob): Schedule {
+  const inZone = job.nextDate();
+  const moved = (date: DateTime, time: number): DateTime => date.plus(time - date.toMillis());
+  return {
+    firingAfter: (instant) => job.cronTime.getNextDateFrom(moved(inZone, instant)).toMillis(),
+    namedAfter: (wallTime) => job.cronTime.getNextDateFrom(moved(inZone.toUTC(), wallTime)).toMillis(),
+    offsetAt: (instant) => moved(inZone, instant).offset * MINUTE,
+  };
+}
+
+/** The last scheduled instant up to a time. A cron only tells the next one, so this looks back further and further. */
+function lastFiring(schedule: Schedule, time: number): Tick {
+  let at = Infinity;
+  for (let back = SECOND; at > time; back *= 2) at = schedule.firingAfter(time - back);
+  let until = schedule.firingAfter(at);
+  while (until <= time && until > at) [at, until] = [until, schedule.firingAfter(until)];
+  return { at, until };
+}
+
+function isTick(schedule: Schedule, at: number): boolean {
+  const offset = schedule.offsetAt(at);
+  // Positive after the clocks went forward, and negative after they went back.
+  const change = offset - schedule.offsetAt(at - MAX_CHANGE_REACH_MS);
+  if (change === 0 && schedule.offsetAt(at + MAX_CHANGE_REACH_MS) === offset) return true;
+
+  const wallTime = at + offset;
+  const isJustAfter = schedule.offsetAt(at - Math.abs(change)) !== offset;
+  if (!isJustAfter) return isNamed(schedule, wallTime);
+  if (change < 0) return isNamed(schedule, wallTime) && isAtLeastHourly(schedule, wallTime);
+
+  if (isNamed(schedule, wallTime) || isNamed(schedule, wallTime - change)) return true;
+  const isAtChange = schedule.offsetAt(at - SECOND) !== offset;
+  return isAtChange && schedule.namedAfter(wallTime - change - SECOND) < wallTime;
+}
+
+function isNamed(schedule: Schedule, wallTime: number): boolean {
+  return schedule.namedAfter(wallTime - SECOND) === wallTime;
+}
+
+/** Whether a named time is one of a series that goes on in the next hour. `0 1,2 * * *` is just two times of the day. */
+function isAtLeastHourly(schedule: Schedule, wallTime: number): boolean {
+  if (!isNamed(schedule, wallTime + HOUR)) return false;
+  return isNamed(schedule, wallTime - HOUR) || schedule.namedAfter(wallTime) < wallTime + HOUR;
+}

@@ -1,0 +1,157 @@
+/**
+ * The claim of a tick: the lock `@tick:<at>-<until>:<key>`, taken with a long `holdAtLeast` and released at once. Processes of
+ * all releases must agree on this key.
+ *
+ *     try ──granted──► run
+ *      │ ▲──── pause ◄──┬── unavailable
+ *      │                └── busy, within one `ttl` of the store's return
+ *      └──busy──► skip
+ *
+ * - A second try causes no second run, because the store grants a claim once, unless it has lost its data.
+ * - A try without an answer may have reached the store. Until that is undone or expires, the claim looks busy to all servers.
+ * - No try begins after `MAX_RETRY_MS`, once the next tick is due, or during the shut-down.
+ */
+import { createHash } from 'node:crypto';
+import { setMaxListeners } from 'node:events';
+import { setImmediate as nextTurn } from 'node:timers/promises';
+import { LONGEST_TIMER } from '../../contracts/lock-call-options.js';
+import { LockBusyError, LockLostError, LockUnavailableError } from '../../contracts/lock-error.js';
+import { MAX_KEY_BYTES } from '../../contracts/lock-key.js';
+import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
+import type { Tick } from './cron-ticks.js';
+
+/** How long a tick stays claimed after the next one is due: the most by which a server's clock may be late. */
+const MAX_LATENESS_MS = 600_000;
+
+/** For how long a claim is tried again. A suspended database needs seconds to wake. */
+const MAX_RETRY_MS = 60_000;
+
+/** The pauses between the tries. They double. */
+const MIN_PAUSE_MS = 100;
+const MAX_PAUSE_MS = 1_000;
+
+/** The claims that are under way. The shut-down waits for them, because no other server runs a tick that this one has claimed. */
+export class OpenClaims {
+  private readonly closing = new AbortController();
+  private readonly open = new Set<Promise<unknown>>();
+
+  constructor() {
+    // Every claim that pauses adds a listener, and Node warns of more than ten.
+    setMaxListeners(0, this.signal);
+  }
+
+  get isClosed(): boolean {
+    return this.signal.aborted;
+  }
+
+  /** Aborts when the shut-down begins. */
+  get signal(): AbortSignal {
+    return this.closing.signal;
+  }
+
+  track<T>(claiming: Promise<T>): Promise<T> {
+    const forget = (): boolean => this.open.delete(claiming);
+    this.open.add(claiming);
+    claiming.then(forget, forget);
+    return claiming;
+  }
+
+  /** Refuses further claims, and ends the retries. */
+  refuse(): void {
+    this.closing.abort();
+  }
+
+  /** The same, and resolves when the methods of the last claims have been called. */
+  async close(): Promise<void> {
+    this.refuse();
+    if (this.open.size === 0) return;
+    await Promise.allSettled(this.open);
+    await nextTurn();
+  }
+}
+
+/** One process's wish to run one tick. */
+export interface Claim {
+  readonly strategy: LockStrategy;
+  /** The job's keys, in one text. */
+  readonly key: string;
+  readonly tick: Tick;
+  readonly ttl: number;
+  /** Whether to try again while the store is unavailable. */
+  readonly retries: boolean;
+  /** Ends the retries. */
+  readonly signal: AbortSignal;
+}
+
+/**
+ * Resolves to whether this process has got the tick.
+ *
+ * @throws {LockUnavailableError} the store did not answer the last try.
+ */
+export async function claimTick({ strategy, key, tick, ttl, retries, signal }: Claim): Promise<boolean> {
+  const holdAtLeast = Math.min(tick.until - tick.at + MAX_LATENESS_MS, LONGEST_TIMER);
+  const request = { key: claimKey(tick, key), waitTime: 0, ttl, holdAtLeast };
+  const endsAt = performance.now() + MAX_RETRY_MS;
+  const nextTick = tick.until > tick.at ? tick.until : Infinity;
+  const mayTryIn = (delay: number): boolean =>
+    retries && !signal.aborted && performance.now() + delay < endsAt && Date.now() + delay < nextTick;
+  // Until when a busy claim may be an earlier try of this process. Undefined while the store is unavailable.
+  let doubtEndsAt: number | undefined = -Infinity;
+
+  for (let delay = MIN_PAUSE_MS; ; delay = Math.min(2 * delay, MAX_PAUSE_MS)) {
+    const sentAt = performance.now();
+    const refusal = await tryClaim(strategy, request);
+    if (refusal === undefined) return true;
+    const isBusy = refusal instanceof LockBusyError;
+    doubtEndsAt = isBusy ? (doubtEndsAt ?? performance.now() + ttl + MAX_PAUSE_MS) : undefined;
+    if (sentAt > (doubtEndsAt ?? Infinity)) return false;
+    if (mayTryIn(delay)) {
+      await pause(delay, signal);
+      // The process may have been paused for longer.
+      if (mayTryIn(0)) continue;
+    }
+    if (isBusy) return false;
+    throw refusal;
+  }
+}
+
+/** Resolves to undefined if the claim stands, or else to an error that a later try may not have. */
+async function tryClaim(strategy: LockStrategy, request: LockRequest): Promise<Error | undefined> {
+  try {
+    const lease = await strategy.acquire(request);
+    try {
+      await lease.transaction?.commit();
+    } finally {
+      // The claim stands without it.
+      await lease.release().catch(() => undefined);
+    }
+    return undefined;
+  } catch (error) {
+    if (error instanceof LockBusyError || error instanceof LockUnavailableError) return error;
+    if (!(error instanceof LockLostError)) throw error;
+    return new LockUnavailableError(`the claim of a tick was lost before its commit (${error.reason}).`, {
+      key: request.key,
+      cause: error,
+    });
+  }
+}
+
+/** The span tells apart an hourly and a daily job of one key. A key that is too long with it is replaced by its digest. */
+function claimKey({ at, until }: Tick, key: string): string {
+  const whole = `@tick:${at}-${until}:${key}`;
+  if (Buffer.byteLength(whole) <= MAX_KEY_BYTES) return whole;
+  return `@tick:${at}-${until}:${createHash('sha256').update(key).digest('hex')}`;
+}
+
+/** On the global timers, as the scheduler is, so that the fake timers of a test move both. */
+function pause(duration: number, signal: AbortSignal): Promise<void> {
+  return new Promise((resolve) => {
+    const end = (): void => {
+      clearTimeout(timer);
+      signal.removeEventListener('abort', end);
+      resolve();
+    };
+    const timer = setTimeout(end, duration);
+    signal.addEventListener('abort', end);
+  });
+}
