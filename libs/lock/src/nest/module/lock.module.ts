@@ -43,7 +43,9 @@ import {
 } from './lock-module-options.js';
 import { prepareLockedMethods } from './locked-methods.js';
 import { watchOtherOrms } from './other-orms.js';
-import { checkJobs, claimTicks, OpenClaims, type JobApplication } from '../schedules/scheduled-jobs.js';
+import { DESTROY_HOOKS } from '../schedules/destroy-hooks.js';
+import { checkJobs, claimTicks, type JobApplication } from '../schedules/scheduled-jobs.js';
+import { OpenClaims } from '../schedules/tick-claims.js';
 
 /** The injection token of the options, checked. */
 export const CHECKED_OPTIONS = Symbol.for('nestjs-distributed-lock:options');
@@ -119,6 +121,7 @@ const PROVIDERS: Provider[] = [
  * @publicApi
  */
 @Module({
+  imports: [...DESTROY_HOOKS],
   providers: PROVIDERS,
   exports: [
     LOCK_HOST,
