@@ -49,6 +49,9 @@ export abstract class LockTransactions {
   /** Called when the application ends, before its databases close. Waits for work in the background. */
   close?(): Promise<void>;
 
+  /** @internal TypeORM's data source of this name, if the application has it. Tests run the transactions on SQLite themselves. */
+  typeormSourceOf?(dataSource?: string): object | undefined;
+
   /** Whether a transaction is open in this async context: one of `run`, or one that was begun elsewhere. */
   abstract isActive(dataSource?: string): boolean;
 }

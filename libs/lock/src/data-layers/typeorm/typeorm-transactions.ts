@@ -9,7 +9,7 @@ import { blockedFence, type Fence, fenceWaitOf, MIN_FENCE_ANSWER_MS } from '../.
 import type { StatementResult } from '../../sql/script.js';
 import { levelAround } from '../../transactions/transaction.js';
 import type { DatabaseTuning } from './connections/database-tuning.js';
-import { LockDatabase } from './connections/lock-database.js';
+import { findDataSource, LockDatabase } from './connections/lock-database.js';
 import { LockSession } from './connections/lock-session.js';
 import { LockLink } from './connections/lock-link.js';
 import { WaitLimit } from './connections/wait-limit.js';
@@ -47,6 +47,15 @@ export class TypeormTransactions extends LockTransactions {
 
   override async close(): Promise<void> {
     await Promise.all([...this.databases.values()].map(({ purge }) => purge.stop()));
+  }
+
+  override typeormSourceOf(name?: string): object | undefined {
+    try {
+      return findDataSource(this.nest, name ?? this.options.dataSource);
+    } catch {
+      // `run` tells why.
+      return undefined;
+    }
   }
 
   override isActive(name?: string): boolean {

@@ -287,7 +287,7 @@ const CLOSE_LIMIT_MS = 11_000;
 /** Short, because a non-waiting call waits for the answer. */
 const SHORT_POOL_LIMIT_MS = 20;
 
-function findDataSource(nest: StrategyContext, name: string | undefined): DataSource {
+export function findDataSource(nest: StrategyContext, name: string | undefined): DataSource {
   try {
     return nest.get<DataSource>(nestTypeorm.getDataSourceToken(name));
   } catch (error) {
