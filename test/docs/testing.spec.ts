@@ -26,4 +26,6 @@ describe('the page about tests', () => {
   });
 
   describe('shows tests of', () => void load('./reports.spec'));
+
+  describe('shows a test of several servers, which', () => void load('./settlement.spec'));
 });

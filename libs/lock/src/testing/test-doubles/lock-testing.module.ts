@@ -5,22 +5,39 @@
  *     a testing module with StockService    LockTestingModule.forTest()   locks with TestLocks
  *     the whole AppModule                   replaceLocks(builder)         puts TestLocks in place of every strategy
  *
- * TestLocks lock in memory, and make a lock busy, unavailable or lost when the test says so.
+ * TestLocks lock in memory, and make a lock busy, unavailable or lost when the test says so. Applications that get the same
+ * TestLocks are like servers with one store, and `fireTick` fires a job on all of them.
  */
 import { Module, type DynamicModule } from '@nestjs/common';
-import { strategyFactories, type LockModuleOptions } from '../../nest/module/lock-module-options.js';
+import {
+  checkModuleOptions,
+  MODULE_OPTIONS_TOKEN,
+  strategyFactories,
+  type LockModuleOptions,
+} from '../../nest/module/lock-module-options.js';
 import { LockModule, CHECKED_OPTIONS } from '../../nest/module/lock.module.js';
 import { LockStrategies } from '../../core/lock-strategy.provider.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategy, StrategyContext } from '../../contracts/lock-strategy.js';
 import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import { setHost, UNLOCKED } from '../../core/method/lock-host.js';
+import { allowingSqlite } from './sqlite-transactions.js';
 import { SHUTDOWN_TIMEOUT, TestLocks } from './test-locks.js';
 
 /** Options of {@link LockTestingModule.forTest}. */
 export interface LockTestingOptions extends Omit<LockModuleOptions, 'strategy' | 'strategies'> {
   /** Names that methods use as their `strategy` option. All of them are the same {@link TestLocks}. */
   readonly strategies?: readonly string[];
+  /**
+   * Locks that this application shares with others.
+   *
+   * @defaultValue new ones per application
+   */
+  readonly locks?: TestLocks;
 }
+
+/** The injection token of the one strategy behind all names. */
+const TEST_STRATEGY = Symbol('nestjs-distributed-lock:test-strategy');
 
 /**
  * `LockModule` for tests of a part of an application. Everything is real except the store, which is a {@link TestLocks}.
@@ -40,21 +57,25 @@ export interface LockTestingOptions extends Omit<LockModuleOptions, 'strategy' |
 @Module({})
 export class LockTestingModule {
   /** Methods with `transaction: true` run without a transaction unless `transactions` is given. */
-  static forTest({ strategies = [], ...options }: LockTestingOptions = {}): DynamicModule {
-    const strategy = (nest: StrategyContext): LockStrategy => nest.get<TestLocks>(TestLocks).strategy;
+  static forTest({ strategies = [], locks, ...options }: LockTestingOptions = {}): DynamicModule {
+    if (locks !== undefined) checkLocks(locks, 'LockTestingModule.forTest({ locks })');
+    const strategy = (nest: StrategyContext): LockStrategy => nest.get<LockStrategy>(TEST_STRATEGY);
+    const { transactions } = withSqlite({ strategy, transactions: options.transactions });
     return {
       module: LockTestingModule,
       imports: [
         LockModule.forRoot({
           ...options,
-          transactions: options.transactions ?? (() => new NoTransactions()),
+          transactions: transactions ?? (() => new NoTransactions()),
           shutdownTimeout: options.shutdownTimeout ?? SHUTDOWN_TIMEOUT,
           strategy,
           strategies: Object.fromEntries(strategies.map((name) => [name, strategy])),
         }),
       ],
-      // A new one per application.
-      providers: [{ provide: TestLocks, useFactory: () => new TestLocks() }],
+      providers: [
+        { provide: TestLocks, useFactory: () => locks ?? new TestLocks() },
+        { provide: TEST_STRATEGY, useFactory: (own: TestLocks) => own.newStrategy(), inject: [TestLocks] },
+      ],
       exports: [TestLocks],
     };
   }
@@ -69,7 +90,7 @@ export interface ReplacesProviders {
 
 /**
  * Replaces every strategy of a whole application with one {@link TestLocks}, so it needs no Redis and no lock table. Call
- * it before `compile()`. `transactions` stay as configured.
+ * it before `compile()`. `transactions` stay as configured, and `typeormTransactions()` also works on SQLite.
  *
  * @example
  * ```ts
@@ -78,20 +99,39 @@ export interface ReplacesProviders {
  * const app = await builder.compile();
  * ```
  *
+ * @param locks - those of another application, to share them
  * @publicApi
  */
-export function replaceLocks(builder: ReplacesProviders): TestLocks {
-  const locks = new TestLocks();
+export function replaceLocks(builder: ReplacesProviders, locks: TestLocks = new TestLocks()): TestLocks {
+  checkLocks(locks, 'replaceLocks(builder, locks)');
   const factory = (options: LockModuleOptions): LockStrategies => {
     const names = Object.keys(strategyFactories(options));
+    const strategy = locks.newStrategy();
     return new LockStrategies({
-      factories: Object.fromEntries(names.map((name) => [name, () => locks.strategy])),
+      factories: Object.fromEntries(names.map((name) => [name, () => strategy])),
       resolve: () => undefined as never,
       shutdownTimeout: SHUTDOWN_TIMEOUT,
     });
   };
   builder.overrideProvider(LockStrategies).useFactory({ factory, inject: [CHECKED_OPTIONS] });
+  builder.overrideProvider(CHECKED_OPTIONS).useFactory({
+    factory: withSqlite,
+    inject: [MODULE_OPTIONS_TOKEN],
+  });
   return locks;
+}
+
+/** Checks the options, and lets their transactions work on SQLite. */
+function withSqlite(given: LockModuleOptions): LockModuleOptions {
+  const options = checkModuleOptions(given);
+  return { ...options, transactions: options.transactions && allowingSqlite(options.transactions) };
+}
+
+function checkLocks(locks: TestLocks, where: string): void {
+  if (typeof locks?.newStrategy === 'function') return;
+  throw new LockConfigurationError(
+    `${where}: locks must be a TestLocks. Make one with new TestLocks(), and give it to each application.`,
+  );
 }
 
 class NoTransactions extends LockTransactions {

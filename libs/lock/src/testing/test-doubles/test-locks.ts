@@ -1,11 +1,13 @@
 import {
+  isLost,
   LeaseAround,
   LockStrategy,
   type LockInspection,
   type LockRequest,
+  type LockTraits,
   type StrategyLease,
 } from '../../contracts/lock-strategy.js';
-import { LockBusyError, LockUnavailableError } from '../../contracts/lock-error.js';
+import { LockBusyError, LockUnavailableError, shutdownError } from '../../contracts/lock-error.js';
 import { DEFAULT_STRATEGY } from '../../core/lock-strategy.provider.js';
 import { MemoryLockStrategy } from '../../stores/memory/memory-lock.strategy.js';
 
@@ -45,7 +47,7 @@ abstract class DeprecatedTestLocks {
 
 /**
  * The locks of an application under test. They lock in memory, and fail when the test says so. {@link LockTestingModule}
- * provides them, {@link replaceLocks} returns them.
+ * provides them, {@link replaceLocks} returns them. Give both the same object, and several applications exclude each other.
  *
  * @example
  * ```ts
@@ -59,8 +61,7 @@ abstract class DeprecatedTestLocks {
 export class TestLocks extends DeprecatedTestLocks {
   private readonly recorded: TestLockEntry[] = [];
   private readonly troubles: Trouble[] = [];
-  /** @internal */
-  readonly strategy = new TestLockStrategy((key) => this.troubleWith(key), this.recorded);
+  private readonly store = new TestStore((key) => this.troubleWith(key), this.recorded);
 
   /** What happened to the locks so far, in order. */
   get log(): readonly TestLockEntry[] {
@@ -90,21 +91,26 @@ export class TestLocks extends DeprecatedTestLocks {
    * @throws {Error} no call holds it.
    */
   async makeLost(key: string): Promise<void> {
-    if (!this.strategy.isHeld(key)) {
+    if (!this.store.isHeld(key)) {
       throw new Error(`No call holds "${key}", so it can't be lost. Wait until the method has its lock.`);
     }
-    await this.strategy.forceRelease(key);
+    await this.store.forceRelease(key);
   }
 
   /** Whether a call holds the lock. */
   isHeld(key: string): Promise<boolean> {
-    return Promise.resolve(this.strategy.isHeld(key));
+    return Promise.resolve(this.store.isHeld(key));
   }
 
   /** Empties the log, and ends `makeBusy` and `makeUnavailable`. */
   reset(): void {
     this.makeFree();
     this.recorded.length = 0;
+  }
+
+  /** @internal Makes the strategy of one application. */
+  newStrategy(): LockStrategy {
+    return new TestLockStrategy(this.store);
   }
 
   /** The latest trouble of this lock, or of all. */
@@ -120,19 +126,34 @@ interface Trouble {
   readonly key: string | undefined;
 }
 
-/** The lock in memory, with the troubles of the test. */
-class TestLockStrategy extends LockStrategy {
-  private readonly memory = new MemoryLockStrategy(DEFAULT_STRATEGY, [], 0);
-  override readonly traits = this.memory.traits;
+/** The locks in memory, with the troubles and the log of the test. It stands for the store that all servers share. */
+class TestStore {
+  memory = newMemory();
+  /** The strategies of the applications that have not closed yet. */
+  private readonly users = new Set<LockStrategy>();
 
   constructor(
     private readonly troubleWith: (key: string) => Trouble['what'],
-    private readonly log: TestLockEntry[],
-  ) {
-    super();
+    readonly log: TestLockEntry[],
+  ) {}
+
+  join(user: LockStrategy): void {
+    this.users.add(user);
   }
 
-  override async acquire(request: LockRequest): Promise<StrategyLease> {
+  /** The last one empties the store, so that no timer of a `holdAtLeast` outlives the test. */
+  async leave(user: LockStrategy): Promise<void> {
+    if (!this.users.delete(user) || this.users.size > 0) return;
+    const { memory } = this;
+    this.memory = newMemory();
+    await memory.close();
+  }
+
+  get isShared(): boolean {
+    return this.users.size > 1;
+  }
+
+  async acquire(request: LockRequest): Promise<StrategyLease> {
     const { key, waitTime } = request;
     const trouble = this.troubleWith(key);
     if (trouble !== undefined) {
@@ -145,7 +166,7 @@ class TestLockStrategy extends LockStrategy {
     try {
       const lease = await this.memory.acquire(request);
       this.log.push({ what: 'acquired', key });
-      return new LoggedLease(lease, this.log);
+      return lease;
     } catch (error) {
       if (error instanceof LockBusyError) this.log.push({ what: 'busy', key });
       throw error;
@@ -156,21 +177,69 @@ class TestLockStrategy extends LockStrategy {
     return this.memory.isHeld(key);
   }
 
+  forceRelease(key: string, token?: number): Promise<boolean> {
+    if (this.isHeld(key)) this.log.push({ what: 'lost', key });
+    return this.memory.forceRelease(key, token);
+  }
+}
+
+function newMemory(): MemoryLockStrategy {
+  return new MemoryLockStrategy(DEFAULT_STRATEGY, [], 0);
+}
+
+/** One application's access to the store. Its shut-down ends only its own waiters and holders. */
+class TestLockStrategy extends LockStrategy {
+  override readonly traits: LockTraits;
+  /** The key of each waiter, by what ends its wait. */
+  private readonly waiters = new Map<AbortController, string>();
+  private readonly leases = new Set<StrategyLease>();
+  private isClosed = false;
+
+  constructor(private readonly store: TestStore) {
+    super();
+    this.traits = store.memory.traits;
+    store.join(this);
+  }
+
+  override async acquire(request: LockRequest): Promise<StrategyLease> {
+    const { key } = request;
+    if (this.isClosed) throw shutdownError(key, DEFAULT_STRATEGY);
+    const waiter = new AbortController();
+    const signal = request.signal ? AbortSignal.any([request.signal, waiter.signal]) : waiter.signal;
+    this.waiters.set(waiter, key);
+    try {
+      const lease = await this.store.acquire({ ...request, signal });
+      this.leases.add(lease);
+      const logged = new LoggedLease(lease, this.store.log, () => this.leases.delete(lease));
+      if (!this.isClosed) return logged;
+      await logged.releaseUnused();
+      throw shutdownError(key, DEFAULT_STRATEGY);
+    } finally {
+      this.waiters.delete(waiter);
+    }
+  }
+
   override inspect(key: string): Promise<LockInspection> {
-    return this.memory.inspect(key);
+    return this.store.memory.inspect(key);
   }
 
   override forceRelease(key: string): Promise<boolean> {
-    if (this.isHeld(key)) this.log.push({ what: 'lost', key });
-    return this.memory.forceRelease(key);
+    return this.store.forceRelease(key);
   }
 
   override rejectWaiters(): void {
-    this.memory.rejectWaiters();
+    // The last first, because a waiter that leaves may let those behind it in.
+    for (const [waiter, key] of [...this.waiters].reverse())
+      waiter.abort(shutdownError(key, DEFAULT_STRATEGY));
   }
 
-  override close(): Promise<void> {
-    return this.memory.close();
+  override async close(): Promise<void> {
+    if (this.isClosed) return;
+    this.isClosed = true;
+    this.rejectWaiters();
+    const held = this.store.isShared ? [...this.leases].filter((lease) => !isLost(lease)) : [];
+    const lost = held.map(({ key, token }) => this.store.forceRelease(key, token));
+    await Promise.all([...lost, this.store.leave(this)]);
   }
 }
 
@@ -183,17 +252,20 @@ class LoggedLease extends LeaseAround {
   constructor(
     lease: StrategyLease,
     private readonly log: TestLockEntry[],
+    private readonly onRelease: () => void,
   ) {
     super(lease);
   }
 
   override release(): Promise<void> {
     this.logEnd('released');
+    this.onRelease();
     return this.lease.release();
   }
 
   releaseUnused(): Promise<void> {
     this.logEnd('released');
+    this.onRelease();
     return this.lease.releaseUnused?.() ?? this.lease.release();
   }
 

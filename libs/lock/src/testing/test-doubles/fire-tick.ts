@@ -1,0 +1,58 @@
+import { randomInt } from 'node:crypto';
+import type { INestApplicationContext } from '@nestjs/common';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { Tick } from '../../nest/schedules/cron-ticks.js';
+import { hasTimeout, isScheduled } from '../../nest/schedules/nest-schedule.js';
+import { filterOf } from '../../nest/schedules/scheduled-jobs.js';
+
+/**
+ * Fires one new tick of a scheduled method on several applications, without waiting for the clock. They get it one after the other,
+ * as servers whose clocks differ. So a job runs once only if `oncePerTick` or `holdAtLeast` protects it.
+ *
+ * The applications must share their locks: one {@link TestLocks}, or a real store. The tick is none of the real schedule, and its
+ * claim is tried once.
+ *
+ * @example
+ * ```ts
+ * await fireTick([first, second], Settlement, 'settle');
+ * ```
+ *
+ * @param provider - the class that has the method, and is its injection token
+ * @returns when the job has ended everywhere.
+ * @throws the first error of a run or a claim, after all applications have got the tick.
+ * @throws {LockConfigurationError} there is no application, or the method is not scheduled.
+ * @publicApi
+ */
+export async function fireTick<Provider extends object>(
+  applications: readonly Pick<INestApplicationContext, 'get'>[],
+  provider: abstract new (...args: never[]) => Provider,
+  method: keyof Provider & string,
+): Promise<void> {
+  if (!Array.isArray(applications as unknown) || applications.length === 0) {
+    throw new LockConfigurationError(
+      "fireTick needs a list of at least one application: fireTick([first, second], Settlement, 'settle').",
+    );
+  }
+  const instances = applications.map((application) => application.get<Provider>(provider));
+  if (!instances.every((instance) => isScheduled(instance, method) || hasTimeout(instance, method))) {
+    throw new LockConfigurationError(
+      `fireTick can't fire ${provider.name}.${method}, because that is no method with @Cron, @Interval or @Timeout. ` +
+        'Check its name, and that the test has not replaced the provider.',
+    );
+  }
+  const tick = newTick();
+  const errors: unknown[] = [];
+  for (const instance of instances) await fire(instance, method, tick).catch((error) => errors.push(error));
+  if (errors.length > 0) throw errors[0];
+}
+
+async function fire(instance: object, method: string, tick: Tick): Promise<void> {
+  const runsHere = (await filterOf(instance, method)?.(() => Promise.resolve(tick), [])) ?? true;
+  if (runsHere) await (instance as Record<string, () => unknown>)[method]();
+}
+
+/** It lies before 1970, so it is no tick of a schedule, and is over by any clock. It is random, because a real store outlives a test. */
+function newTick(): Tick {
+  const until = -randomInt(1, 2 ** 47);
+  return { at: until - 1, until };
+}
