@@ -28,7 +28,8 @@ export async function fireTick<Provider extends object>(
   provider: abstract new (...args: never[]) => Provider,
   method: keyof Provider & string,
 ): Promise<void> {
-  if (!Array.isArray(applications as unknown) || applications.length === 0) {
+  const isList: boolean = Array.isArray(applications);
+  if (!isList || applications.length === 0) {
     throw new LockConfigurationError(
       "fireTick needs a list of at least one application: fireTick([first, second], Settlement, 'settle').",
     );

@@ -217,5 +217,5 @@ describe.each(Object.entries(APPLICATIONS))('the locks of %s', (_name, create) =
 describeLockStrategy({
   name: 'the locks of tests',
   traits: { scope: 'process', order: 'strict', fencing: true, limits: true },
-  create: () => () => new TestLocks().newStrategy(),
+  create: () => () => new TestLocks().strategy,
 });

@@ -74,7 +74,7 @@ export class LockTestingModule {
       ],
       providers: [
         { provide: TestLocks, useFactory: () => locks ?? new TestLocks() },
-        { provide: TEST_STRATEGY, useFactory: (own: TestLocks) => own.newStrategy(), inject: [TestLocks] },
+        { provide: TEST_STRATEGY, useFactory: (own: TestLocks) => own.nextStrategy(), inject: [TestLocks] },
       ],
       exports: [TestLocks],
     };
@@ -106,7 +106,7 @@ export function replaceLocks(builder: ReplacesProviders, locks: TestLocks = new 
   checkLocks(locks, 'replaceLocks(builder, locks)');
   const factory = (options: LockModuleOptions): LockStrategies => {
     const names = Object.keys(strategyFactories(options));
-    const strategy = locks.newStrategy();
+    const strategy = locks.nextStrategy();
     return new LockStrategies({
       factories: Object.fromEntries(names.map((name) => [name, () => strategy])),
       resolve: () => undefined as never,
@@ -128,7 +128,7 @@ function withSqlite(given: LockModuleOptions): LockModuleOptions {
 }
 
 function checkLocks(locks: TestLocks, where: string): void {
-  if (typeof locks?.newStrategy === 'function') return;
+  if (typeof locks?.nextStrategy === 'function') return;
   throw new LockConfigurationError(
     `${where}: locks must be a TestLocks. Make one with new TestLocks(), and give it to each application.`,
   );

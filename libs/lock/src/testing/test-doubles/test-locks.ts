@@ -62,6 +62,9 @@ export class TestLocks extends DeprecatedTestLocks {
   private readonly recorded: TestLockEntry[] = [];
   private readonly troubles: Trouble[] = [];
   private readonly store = new TestStore((key) => this.troubleWith(key), this.recorded);
+  /** @internal The strategy of the first application. */
+  readonly strategy = new TestLockStrategy(this.store);
+  private applications = 0;
 
   /** What happened to the locks so far, in order. */
   get log(): readonly TestLockEntry[] {
@@ -108,9 +111,10 @@ export class TestLocks extends DeprecatedTestLocks {
     this.recorded.length = 0;
   }
 
-  /** @internal Makes the strategy of one application. */
-  newStrategy(): LockStrategy {
-    return new TestLockStrategy(this.store);
+  /** @internal The strategy of one more application. */
+  nextStrategy(): LockStrategy {
+    this.applications += 1;
+    return this.applications === 1 ? this.strategy : new TestLockStrategy(this.store);
   }
 
   /** The latest trouble of this lock, or of all. */
