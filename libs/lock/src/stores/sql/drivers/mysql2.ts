@@ -1,5 +1,5 @@
 import type { Socket } from 'node:net';
-import type { Connection, ResultSetHeader, TypeCastField } from 'mysql2';
+import type { Connection, QueryError, ResultSetHeader, TypeCastField } from 'mysql2';
 import { FIND_MYSQL_SCHEMA, MysqlLeaseTable } from '../../../sql/mysql-family/mysql-lease-table.js';
 import { DEADLOCK, OLD_SNAPSHOT, seconds } from '../../../sql/mysql-family/mysql-family.js';
 import { type DriverSource, KEEP_ALIVE_MS, loaded, type SqlDriver, type SqlResult } from './driver.js';
@@ -13,13 +13,23 @@ interface Mysql2 {
 
 /** What is read of a pool with callbacks. One with promises has it in `pool`. */
 interface MysqlPool {
-  readonly config: { readonly connectionConfig: object };
+  readonly config: { readonly connectionConfig: ConnectionConfig };
   emit(event: 'connection', connection: Connection): unknown;
 }
 
+/** The options of a connection, as the package has read them. */
+interface ConnectionConfig {
+  readonly clientFlags: number;
+  readonly keepAliveInitialDelay?: number;
+}
+
+/** Numbers of the protocol: a capability of the client, and the collation `utf8mb4_unicode_ci`. */
+const MULTI_STATEMENTS = 0x1_0000;
+const UTF8MB4 = 224;
+
 /** Replaces the options that would change statements or their answers. */
 const PLAIN = {
-  typeCast: (field: TypeCastField) => field.string('ascii'),
+  typeCast: (field: TypeCastField) => field.string('utf8'),
   queryFormat: undefined,
   namedPlaceholders: false,
   rowsAsArray: false,
@@ -29,6 +39,14 @@ const PLAIN = {
 };
 
 const READ_ONLY = 1290;
+const SEVERAL_ROWS = 1242;
+
+/**
+ * Fails with {@link SEVERAL_ROWS} under `read_only`, which doesn't stop an administrator's account. Its locks on a replica or a former
+ * primary would exclude no other process. It is a statement of its own, because a replica would evaluate it again as part of a write.
+ */
+const CHECK_WRITABLE =
+  "SET @is_writable = IF(CONCAT(@@global.read_only) IN ('0', 'OFF'), 1, (SELECT 0 UNION ALL SELECT 0))";
 
 export function isMysqlPool(pool: object): boolean {
   return (
@@ -39,10 +57,10 @@ export function isMysqlPool(pool: object): boolean {
 /** @throws {LockConfigurationError} the package is not installed. */
 export function mysqlDriver({ url, options, pool }: DriverSource): SqlDriver {
   const mysql = loaded<Mysql2>('mysql2', loadMysql2);
-  const core = pool
-    ? corePool(pool)
-    : unusedPool(mysql, { ...options, ...(url !== undefined && { uri: url }) });
-  const given = core.config.connectionConfig;
+  // Read for each connection, because the password may be renewed.
+  const readSource = (): MysqlPool => (pool ? corePool(pool) : unusedPool(mysql, options, url));
+  // Refuses wrong options at the start.
+  readSource();
   return {
     name: 'MySQL or MariaDB',
     id: 'mysql',
@@ -51,19 +69,20 @@ export function mysqlDriver({ url, options, pool }: DriverSource): SqlDriver {
       conflict: [DEADLOCK, OLD_SNAPSHOT],
       'no table': [1146],
       schema: [1054, 1142, 1143], // no column or right
-      'read-only': [READ_ONLY, 1792, 1836],
+      'read-only': [READ_ONLY, 1036, 1792, 1836, 3989], // the server, table, transaction, engine or database
     },
     tableIn: (schema) => new MysqlLeaseTable(schema),
     open(timeout, onBreak) {
-      const copy = Object.create(
-        Object.getPrototypeOf(given) as object,
-        Object.getOwnPropertyDescriptors(given),
-      ) as object;
-      const connection = new mysql.Connection({ config: Object.assign(copy, { pool: undefined }) });
+      const core = readSource();
+      const config = ownConfig(core.config.connectionConfig);
+      const connection = new mysql.Connection({ config });
       connection.on('error', onBreak).on('end', onBreak);
+      // The first check keeps writes off a replica. The second covers a statement that waited while the setting changed.
       const run = (statement: string): Promise<SqlResult> =>
         new Promise((resolve, reject) => {
-          connection.query(statement, (error, result) => (error ? reject(error) : resolve(resultOf(result))));
+          connection.query(`${CHECK_WRITABLE};${statement};${CHECK_WRITABLE}`, (error, results) =>
+            error ? reject(explained(error)) : resolve(resultOf((results as unknown[])[1])),
+          );
         });
       const open = async (): Promise<void> => {
         await new Promise<void>((resolve, reject) =>
@@ -71,16 +90,12 @@ export function mysqlDriver({ url, options, pool }: DriverSource): SqlDriver {
         );
         // The application may choose its role or database there.
         core.emit('connection', connection);
-        Object.assign(copy, PLAIN);
+        Object.assign(config, PLAIN);
         const wait = seconds(timeout);
         await run(
-          `SET SESSION autocommit = 1, sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', sql_safe_updates = 0,
+          `SET NAMES utf8mb4, SESSION autocommit = 1, sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', sql_safe_updates = 0,
             sql_select_limit = ${Number.MAX_SAFE_INTEGER}, innodb_lock_wait_timeout = ${wait}, lock_wait_timeout = ${wait}`,
         );
-        // An administrator's account may write to a replica, where its locks would exclude no other process.
-        const { rows } = await run('SELECT @@global.read_only AS is_read_only');
-        if (['0', 'OFF'].includes(String(rows[0]?.['is_read_only']))) return;
-        throw Object.assign(new Error('The server runs with read_only'), { errno: READ_ONLY });
       };
       return {
         opened: open(),
@@ -98,10 +113,34 @@ export function mysqlDriver({ url, options, pool }: DriverSource): SqlDriver {
 }
 
 /** Only reads the options, as every version of the package can. It never connects. */
-function unusedPool(mysql: Mysql2, options: object): MysqlPool {
-  const pool = mysql.createPool({ keepAliveInitialDelay: KEEP_ALIVE_MS, ...options });
+function unusedPool(mysql: Mysql2, options: object | undefined, uri: string | undefined): MysqlPool {
+  const pool = mysql.createPool(
+    uri === undefined
+      ? { ...options }
+      : // Old versions don't decode the name.
+        { database: decodeURIComponent(new URL(uri).pathname.slice(1)), ...options, uri },
+  );
   pool.end();
   return pool;
+}
+
+/** A copy for a connection of the strategy. Its character set can spell the name of every database. */
+function ownConfig(given: ConnectionConfig): object {
+  const copy = Object.create(
+    Object.getPrototypeOf(given) as object,
+    Object.getOwnPropertyDescriptors(given),
+  ) as object;
+  return Object.assign(copy, {
+    pool: undefined,
+    charsetNumber: UTF8MB4,
+    clientFlags: given.clientFlags | MULTI_STATEMENTS,
+    keepAliveInitialDelay: given.keepAliveInitialDelay || KEEP_ALIVE_MS,
+  });
+}
+
+function explained(error: QueryError): Error {
+  if (error.errno !== SEVERAL_ROWS) return error;
+  return Object.assign(new Error('The server runs with read_only'), { errno: READ_ONLY });
 }
 
 function corePool(pool: object): MysqlPool {

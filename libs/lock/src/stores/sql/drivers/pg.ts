@@ -42,9 +42,9 @@ export function pgDriver(source: DriverSource): SqlDriver {
       const given: PgPool['options'] = pool?.options ?? source.options ?? {};
       const client = new PgClient({
         fallback_application_name: APPLICATION_NAME,
-        keepAlive: true,
-        keepAliveInitialDelayMillis: KEEP_ALIVE_MS,
         ...given,
+        keepAlive: given.keepAlive ?? true,
+        keepAliveInitialDelayMillis: given.keepAliveInitialDelayMillis || KEEP_ALIVE_MS,
         // A pool hides it from enumeration.
         password: given.password,
         ...(source.url !== undefined && { connectionString: source.url }),
