@@ -17,7 +17,10 @@ const ROWS_PER_TAKE = 4;
 export class LeasePurge {
   private after = randomBytes(4).toString('hex');
   private takes = 0;
+  /** Undefined until the start. */
+  private table: LeaseTable | undefined;
   private timer: NodeJS.Timeout | undefined;
+  private last = { beganAt: 0, ended: Promise.resolve() };
   private isStopped = false;
 
   constructor(private readonly connection: SerialConnection) {}
@@ -28,14 +31,36 @@ export class LeasePurge {
 
   /** Purges once a minute. Resolves after a first, short purge, which is all that a script has time for. */
   async start(table: LeaseTable): Promise<void> {
-    if (this.timer !== undefined || this.isStopped) return;
-    this.timer = setInterval(() => void this.run(table, Infinity), PURGE_INTERVAL_MS).unref();
-    await this.run(table, 2);
+    if (this.table !== undefined || this.isStopped) return;
+    this.table = table;
+    this.resume();
+    await this.begin(table, 2);
+  }
+
+  /** Stops the timer, and resolves when no purge runs. A due one runs first, because short uses may never reach the timer. */
+  pause(): Promise<void> {
+    const { table, last } = this;
+    clearInterval(this.timer);
+    this.timer = undefined;
+    const isDue = table !== undefined && performance.now() - last.beganAt >= PURGE_INTERVAL_MS;
+    return isDue ? this.begin(table, Infinity) : last.ended;
+  }
+
+  resume(): void {
+    const { table } = this;
+    if (table === undefined || this.isStopped) return;
+    this.timer ??= setInterval(() => void this.begin(table, Infinity), PURGE_INTERVAL_MS).unref();
   }
 
   stop(): void {
     this.isStopped = true;
     clearInterval(this.timer);
+  }
+
+  private begin(table: LeaseTable, maxSteps: number): Promise<void> {
+    const ended = this.last.ended.then(() => this.run(table, maxSteps));
+    this.last = { beganAt: performance.now(), ended };
+    return ended;
   }
 
   /** Goes on while it finds unused rows. After a failure, the next purge finds the same ones. */

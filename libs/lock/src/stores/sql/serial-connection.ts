@@ -10,6 +10,9 @@ const MAX_TRIES = 5;
 /** The most items of a batch. It keeps a statement below a megabyte. */
 const MAX_BATCH = 200;
 
+/** The first login after a rest may take this many timeouts, because the database may have paused meanwhile. */
+const TIMEOUTS_TO_WAKE = 3;
+
 interface Job {
   readonly work: (run: Run) => Promise<void>;
   readonly reject: (error: unknown) => void;
@@ -21,6 +24,8 @@ export class SerialConnection {
   private readonly jobs: Job[] = [];
   private isWorking = false;
   private isClosed = false;
+  /** True from a rest until the next login. */
+  private isResting = false;
   /** Ends the statement on its way. */
   private interrupt: ((error: Error) => void) | undefined;
 
@@ -65,6 +70,15 @@ export class SerialConnection {
       open = { items, done };
       return (await done.finally(seal))(item);
     };
+  }
+
+  /** Ends the connection after the jobs that wait for it. The next job opens another. */
+  rest(): void {
+    this.do(() => {
+      this.isResting ||= this.connection !== undefined;
+      this.drop();
+      return Promise.resolve();
+    }).catch(() => undefined);
   }
 
   close(): void {
@@ -114,15 +128,17 @@ export class SerialConnection {
       setImmediate(() => interrupt?.(new Error('the connection was closed')));
     });
     this.connection = connection;
-    await this.limited(connection.opened).catch((error: unknown) => {
+    const timeout = this.isResting ? TIMEOUTS_TO_WAKE * this.timeout : this.timeout;
+    this.isResting = false;
+    await this.limited(connection.opened, timeout).catch((error: unknown) => {
       this.drop();
       throw error;
     });
     return connection;
   }
 
-  private limited<T>(answer: Promise<T>): Promise<T> {
-    return within(this.timeout, answer, (interrupt) => (this.interrupt = interrupt));
+  private limited<T>(answer: Promise<T>, timeout = this.timeout): Promise<T> {
+    return within(timeout, answer, (interrupt) => (this.interrupt = interrupt));
   }
 
   private drop(): void {

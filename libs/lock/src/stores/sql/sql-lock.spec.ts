@@ -38,6 +38,7 @@ describe('sqlLock', () => {
     ['a switch that is none', { url, createTable: 'perhaps' }, /createTable must be true or false/],
     ['an empty schema', { url, schema: '' }, /schema must be a name/],
     ['a wrong duration', { url, timeout: 'soon' }, /timeout must be .* got 'soon'/],
+    ['an idleTimeout of 0', { url, idleTimeout: 0 }, /idleTimeout must be .* or Infinity/],
     ['resources that are no list', { url, resources: 7 }, /resources must be a list/],
   ])('rejects %s', (_, options, message) => {
     const build = (): unknown => sqlLock(options as SqlLockOptions);
@@ -66,6 +67,7 @@ describe('sqlLock', () => {
       resources: 'job, tick',
       retryDelay: '20',
       timeout: '3s',
+      idleTimeout: '5m',
       createTable: 'no',
     });
     expect(factory({ strategy: 'sql', get: <T>() => undefined as T }).resources).toEqual(['job', 'tick']);

@@ -1,4 +1,5 @@
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
 import { addOldMembers } from '../../contracts/old-aliases.js';
@@ -39,6 +40,13 @@ export interface SqlLockOptions extends LeaseLockOptions {
    * @defaultValue true
    */
   readonly createTable?: boolean;
+  /**
+   * How long the connections stay open while this process holds and awaits no lock. Shorter: a serverless database can pause sooner.
+   * Longer: fewer calls have to log in first. `Infinity` keeps them open.
+   *
+   * @defaultValue 30000
+   */
+  readonly idleTimeout?: number;
 }
 
 const OPTIONS: OptionNames<SqlLockOptions> = {
@@ -48,6 +56,7 @@ const OPTIONS: OptionNames<SqlLockOptions> = {
   pool: true,
   schema: true,
   createTable: true,
+  idleTimeout: true,
   ...LEASE_OPTIONS,
 };
 
@@ -68,9 +77,10 @@ const OPTIONS: OptionNames<SqlLockOptions> = {
 export function sqlLock(given: Settings<SqlLockOptions>): LockStrategyFactory {
   checkKnownOptions('sqlLock', given, OPTIONS);
   const { timeout, ...polling } = leaseSettingsOf('sqlLock', given);
-  const options = fromText<SqlLockOptions>(given, { createTable: 'boolean' });
-  const { createTable = true } = options;
+  const options = fromText<SqlLockOptions>(given, { createTable: 'boolean', idleTimeout: 'duration' });
+  const { createTable = true, idleTimeout = 30_000 } = options;
   if (typeof createTable !== 'boolean') throw wrong('createTable must be true or false');
+  checkDuration('sqlLock', 'idleTimeout', idleTimeout, { least: 1, infinite: true });
   const { driver, schemaOfUrl } = driverOf(options);
   const { schema = schemaOfUrl } = options;
   if (schema !== undefined && (typeof schema !== 'string' || !/^[^\0$]+$/.test(schema))) {
@@ -83,6 +93,7 @@ export function sqlLock(given: Settings<SqlLockOptions>): LockStrategyFactory {
       schema,
       createTable,
       timeout,
+      idleTimeout,
       maxPause: polling.maxPause,
     });
     return addOldMembers(new LeaseStrategy(strategy, store, polling), nest);

@@ -3,6 +3,8 @@
  *
  * **Two connections.** Renewals have their own, so that waiters can't delay them. All else shares the other.
  *
+ * **Both close while no lock is held or awaited**, so that a serverless database can pause. Each opens again at its next statement.
+ *
  * **A free lock** is one statement to take it, and one to release it.
  *
  * **No process starves.** A waiter that is refused *reserves* the row, unless one that has waited longer did. A reserved lock
@@ -25,6 +27,7 @@ import { leaseRowOf, type LeaseRow, type LeaseTable } from '../../sql/lease-tabl
 import { lockIdentity } from '../../sql/lock-table.js';
 import { failureIn, type SqlDriver } from './drivers/driver.js';
 import { SerialConnection } from './serial-connection.js';
+import { IdleTimer } from './idle-timer.js';
 import { LeasePurge } from './lease-purge.js';
 import { LeaseRows } from './lease-rows.js';
 import { setUpTable, type TableSettings } from './table-setup.js';
@@ -40,6 +43,7 @@ const LIST_PAGE = 1_000;
 /** The checked options of `sqlLock()`. All durations are milliseconds. */
 export interface SqlSettings extends TableSettings {
   readonly timeout: number;
+  readonly idleTimeout: number;
   /** The longest pause of a waiter. */
   readonly maxPause: number;
 }
@@ -58,6 +62,7 @@ export class SqlStore implements LeaseStore {
   private readonly connection: SerialConnection;
   private readonly renewalConnection: SerialConnection;
   private readonly purge: LeasePurge;
+  private readonly idle: IdleTimer;
   private ready: Promise<Ready> | undefined;
 
   constructor(
@@ -68,6 +73,9 @@ export class SqlStore implements LeaseStore {
     this.connection = new SerialConnection(driver, settings.timeout);
     this.renewalConnection = new SerialConnection(driver, settings.timeout);
     this.purge = new LeasePurge(this.connection);
+    // A waiter is no use between its tries, so its pauses must be shorter.
+    const delay = Math.max(settings.idleTimeout, 2 * settings.maxPause);
+    this.idle = new IdleTimer(delay, (isStillIdle) => void this.rest(isStillIdle));
   }
 
   /** @throws {LockConfigurationError} the table is missing, is another one, or may not be used. */
@@ -96,7 +104,10 @@ export class SqlStore implements LeaseStore {
       if (isOpenFor(owner, row)) {
         const token = await rows.take({ id, key, owner, duration });
         this.purge.noteTake();
-        if (token !== undefined) return { isTaken: true, token };
+        if (token !== undefined) {
+          this.idle.addHolder(owner);
+          return { isTaken: true, token };
+        }
         row = await rows.read(id);
       }
       if (row === undefined) return { isTaken: false, isNext: true, undecidedFor: 0 };
@@ -119,6 +130,7 @@ export class SqlStore implements LeaseStore {
   }
 
   release({ key, owner }: StoredLease, delay: number): Promise<void> {
+    this.idle.removeHolder(owner);
     return this.withTable(({ rows }) => rows.release({ id: lockIdentity(key).id, owner, duration: delay }));
   }
 
@@ -158,10 +170,19 @@ export class SqlStore implements LeaseStore {
   }
 
   close(): Promise<void> {
+    this.idle.stop();
     this.purge.stop();
     this.connection.close();
     this.renewalConnection.close();
     return Promise.resolve();
+  }
+
+  /** Sends nothing more until the next operation. */
+  private async rest(isStillIdle: () => boolean): Promise<void> {
+    await this.purge.pause();
+    if (!isStillIdle()) return;
+    this.connection.rest();
+    this.renewalConnection.rest();
   }
 
   /** Reserves the row for a call that waits, if none has waited longer. Resolves to whether it expects to be next. */
@@ -178,6 +199,8 @@ export class SqlStore implements LeaseStore {
 
   /** Sets the table up at the first use, and again after it has gone. */
   private async withTable<T>(work: (ready: Ready) => Promise<T>, mayRepeat = true): Promise<T> {
+    this.idle.beginOperation();
+    this.purge.resume();
     const ready = (this.ready ??= this.setUp());
     try {
       return await work(await ready);
@@ -186,12 +209,14 @@ export class SqlStore implements LeaseStore {
       const failure = failureIn(this.driver, error);
       if (mayRepeat && (failure === 'no table' || failure === 'schema')) {
         if (this.ready === ready) this.ready = undefined;
-        return this.withTable(work, false);
+        return await this.withTable(work, false);
       }
       if (failure !== 'read-only') throw error;
       throw new Error(`the database is read-only, but locks need the primary (${errorText(error)})`, {
         cause: error,
       });
+    } finally {
+      this.idle.endOperation();
     }
   }
 
