@@ -19,10 +19,12 @@ describeOnSql('the driver of sqlLock', (scene) => {
   const quote = (name: string): string => (isPostgres ? `"${name}"` : `\`${name}\``);
   const cleanUps: (() => unknown)[] = [];
 
-  afterEach(async () => {
+  async function cleanUp(): Promise<void> {
     jest.restoreAllMocks();
-    for (const cleanUp of cleanUps.splice(0).reverse()) await cleanUp();
-  });
+    for (const step of cleanUps.splice(0).reverse()) await step();
+  }
+
+  afterEach(cleanUp);
 
   /** Every way to name a database, each with these further options of the driver. */
   function waysTo(url: string, more: object = {}): readonly SqlLockOptions[] {
@@ -104,6 +106,9 @@ describeOnSql('the driver of sqlLock', (scene) => {
       await root.end();
     });
 
+    // Here, so that the server is writable before the test's database is dropped.
+    afterEach(cleanUp);
+
     async function setReadOnly(setting: string, value: 'on' | 'off'): Promise<void> {
       if (value === 'on') cleanUps.push(() => setReadOnly(isPostgres ? setting : 'read_only', 'off'));
       if (!isPostgres) return void (await query(scene.server.url, `SET GLOBAL ${setting} = ${value}`));
@@ -160,6 +165,15 @@ describeOnSql('the driver of sqlLock', (scene) => {
       await blocker.query('UNLOCK TABLES');
       expect(await taking).toMatch(READ_ONLY);
     });
+
+    if (id === 'mysql') {
+      it('calls a single read-only database so, too', async () => {
+        const lock = await locks.open({ url: scene.url });
+        cleanUps.push(() => query(scene.url, 'ALTER DATABASE READ ONLY = 0'));
+        await query(scene.url, 'ALTER DATABASE READ ONLY = 1');
+        await expect(lock.acquire(wish('job', ONCE))).rejects.toThrow(READ_ONLY);
+      });
+    }
 
     it('moves to the new primary behind the same address, without a failed call', async () => {
       const primary = await DATABASES.find(({ database }) => database.toLowerCase() === id)?.start();
