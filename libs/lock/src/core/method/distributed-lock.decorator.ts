@@ -140,7 +140,11 @@ const ASYNC_FUNCTION = Object.getPrototypeOf(async () => {}) as object;
 /** The classes of `function*` and `async function*`, which have no name of their own. */
 const GENERATORS = [function* () {}, async function* () {}].map(({ constructor }) => constructor);
 
-function lockableMethod(target: object, descriptor: PropertyDescriptor | undefined, label: string): Method {
+export function lockableMethod(
+  target: object,
+  descriptor: PropertyDescriptor | undefined,
+  label: string,
+): Method {
   if (typeof descriptor === 'undefined' && typeof target === 'function') {
     throw new LockConfigurationError(
       'A locked class was compiled with standard decorators, which Nest does not use. Set "experimentalDecorators": true in tsconfig.json.',
@@ -190,7 +194,7 @@ const OWN_TO_EACH = new Set<string | symbol>(['prototype', 'arguments', 'caller'
  * Copies name, length, own properties and Reflect metadata, so that `@Get`, `@Cron`, `@OnEvent` or guards below find what they
  * left on the method.
  */
-function copyFunctionMetadata(from: object, to: object): void {
+export function copyFunctionMetadata(from: object, to: object): void {
   for (const key of Reflect.ownKeys(from)) {
     const descriptor = Reflect.getOwnPropertyDescriptor(from, key);
     if (descriptor !== undefined && !OWN_TO_EACH.has(key)) Object.defineProperty(to, key, descriptor);
