@@ -9,6 +9,7 @@ export { createLocks, type CreateLocksOptions, type Locks } from './nest/module/
 
 export { DistributedLock } from './core/method/distributed-lock.decorator.js';
 export { ExclusiveJob, type ExclusiveJobOptions } from './core/method/exclusive-job.decorator.js';
+export { Leader, type LeaderDecorator, type LeaderOptions } from './core/method/leader.decorator.js';
 export type {
   BatchOption,
   BatchSize,

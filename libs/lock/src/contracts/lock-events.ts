@@ -42,6 +42,19 @@ export interface LockEventMap {
   readonly unavailable: LockEvent & { readonly error: unknown; readonly running: boolean };
   /** The release of a lock failed. The lock expires by itself. */
   readonly releaseFailed: LockEvent & { readonly error: unknown };
+  /** This process has become the leader, by `@Leader` or `LockService.lead`. Its work starts next. */
+  readonly leadershipGained: LockEvent & { readonly token: number | undefined };
+  /** The leader's signal has aborted, after `held` milliseconds. It comes once for each `leadershipGained`. */
+  readonly leadershipEnded: LockEvent & {
+    readonly held: number;
+    /**
+     * `lost`: the lock was lost. `failed`: the work threw. `stopped`: the application shuts down, or the `signal` of `lead` aborted.
+     * `finished`: the work of `lead` resolved.
+     */
+    readonly reason: 'lost' | 'failed' | 'stopped' | 'finished';
+    /** Present with `lost` and `failed`. */
+    readonly error?: unknown;
+  };
 }
 
 type EventName = keyof LockEventMap;
@@ -56,6 +69,8 @@ const CHANNELS: { readonly [Name in EventName]: Channel } = {
   lost: channel('nestjs-distributed-lock:lost'),
   unavailable: channel('nestjs-distributed-lock:unavailable'),
   releaseFailed: channel('nestjs-distributed-lock:releaseFailed'),
+  leadershipGained: channel('nestjs-distributed-lock:leadershipGained'),
+  leadershipEnded: channel('nestjs-distributed-lock:leadershipEnded'),
 };
 
 /**

@@ -43,6 +43,7 @@ describe('locks without the decorator', () => {
     locks = new LockService({
       executor,
       strategies,
+      events: new LockEvents(),
       list: () => Promise.resolve({ locks: [], more: 0, processes: 1 }),
     });
   }
@@ -269,8 +270,11 @@ describe('locks without the decorator', () => {
 
   describe('the election of a leader', () => {
     const log = jest.spyOn(Logger.prototype, 'error').mockImplementation();
+    const others = (['log', 'warn'] as const).map((level) =>
+      jest.spyOn(Logger.prototype, level).mockImplementation(),
+    );
     beforeEach(() => log.mockClear());
-    afterAll(() => log.mockRestore());
+    afterAll(() => [log, ...others].forEach((spy) => spy.mockRestore()));
 
     const untilAborted = (signal: AbortSignal): Promise<void> =>
       new Promise((resolve) => {

@@ -1,14 +1,14 @@
-import { setTimeout as sleep } from 'node:timers/promises';
-import { Logger } from '@nestjs/common';
 import { Observable, defer, type Subscriber } from 'rxjs';
 import { readDuration, readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
-import { LockBusyError, LockConfigurationError, LockShutdownError } from '../../contracts/lock-error.js';
+import { LockBusyError, LockConfigurationError } from '../../contracts/lock-error.js';
+import type { LockEvents } from '../../contracts/lock-events.js';
 import { checkKey } from '../../contracts/lock-key.js';
 import type { LockList, LockListOptions } from '../../contracts/lock-list.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
 import type { LockState, LockStrategy } from '../../contracts/lock-strategy.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
 import { withOldFields } from '../../contracts/old-aliases.js';
+import { Campaign, DEFAULT_RETRY_DELAY_MS } from './campaign.js';
 import type { Lease } from './lease.js';
 import type { LockCall } from './lock-call.js';
 import type { LockExecutor } from './lock-executor.js';
@@ -40,7 +40,7 @@ export interface LeadOptions {
    */
   readonly ttl?: number;
   /**
-   * How long to wait before applying again, after the work failed or the store could not be reached.
+   * How long to wait before applying again, after the work failed, the lock was lost or the store could not be reached.
    *
    * @defaultValue 1000
    */
@@ -53,6 +53,7 @@ export interface LeadOptions {
 export interface LockServiceParts {
   readonly executor: LockExecutor;
   readonly strategies: LockStrategyProvider;
+  readonly events: LockEvents;
   /** Lists the locks of all processes. */
   readonly list: (options: LockListOptions) => Promise<LockList>;
 }
@@ -63,8 +64,6 @@ export interface LockServiceParts {
  * @publicApi
  */
 export class LockService {
-  private readonly logger = new Logger('DistributedLock');
-
   constructor(private readonly app: LockServiceParts) {}
 
   /**
@@ -141,8 +140,11 @@ export class LockService {
   }
 
   /**
-   * Runs work in one process at a time, the leader. The work's signal aborts when the leadership is lost, at the latest
-   * when another process may lead. Resolves when the work is done, `signal` aborts or the application shuts down: after its hooks
+   * Runs work in one process at a time, the leader. The process leads until the work ends: for work that subscribes and
+   * returns, use `@Leader`. The work's signal aborts when the leadership ends, for whatever reason, and at the latest when another
+   * process may lead.
+   *
+   * Resolves when the work is done, `signal` aborts or the application shuts down: after its hooks
    * `onModuleDestroy`, so don't await it there. If the work fails, the process applies again. Use a strategy of scope 'shared' whose lock is no transaction, such as `redisLock()`.
    *
    * The `holdAtMost` and `holdAtLeast` of the module's `defaults` don't apply to a leader.
@@ -154,28 +156,12 @@ export class LockService {
     work: (signal: AbortSignal, lease: Lease) => Promise<void>,
     options: Settings<LeadOptions> = {},
   ): Promise<void> {
-    const { retryDelay: delay = 1_000, signal: own, ...lockOptions } = options;
-    const { signal: shutDown } = this.app.executor.shutDown;
-    const signal = own === undefined ? shutDown : AbortSignal.any([own, shutDown]);
+    const { retryDelay = DEFAULT_RETRY_DELAY_MS, signal, ...lockOptions } = options;
     checkKey(key);
-    const call = callOf('lead', key, { ...lockOptions, waitTime: Infinity, signal });
-    const retryDelay = readDuration('LockService.lead', 'retryDelay', delay);
-    let isFirst = true;
-    while (!signal.aborted) {
-      try {
-        const lease = await this.app.executor.acquireLeadership(call);
-        isFirst = false;
-        if (await leadOnce(lease, work, signal)) return;
-      } catch (error) {
-        if (signal.aborted || error instanceof LockShutdownError) return;
-        // Later, the options are right. The store may have restarted with a wrong configuration, which can be corrected.
-        if (isFirst && error instanceof LockConfigurationError) throw error;
-        isFirst = false;
-        this.logger.error(`Leading "${key}" failed; applying again in ${retryDelay} ms.`, error);
-      }
-      // If the signal aborts the sleep, the loop notices.
-      await sleep(retryDelay, undefined, { signal, ref: false }).catch(() => undefined);
-    }
+    const { label, options: checked } = callOf('lead', key, { ...lockOptions, waitTime: Infinity });
+    const delay = readDuration(label, 'retryDelay', retryDelay);
+    const candidate = { key, label, options: checked, retryDelay: delay, signal, hasCaller: true, work };
+    return new Campaign(this.app, candidate).run();
   }
 
   /**
@@ -315,21 +301,4 @@ function drain<T>(
     if (ending.aborted) end();
     else ending.addEventListener('abort', end, { once: true });
   });
-}
-
-/** Runs the work until it ends or the leadership is lost. Resolves to whether the work is done. */
-async function leadOnce(
-  lease: Lease,
-  work: (signal: AbortSignal, lease: Lease) => Promise<void>,
-  signal: AbortSignal,
-): Promise<boolean> {
-  await using held = lease;
-  const ending = AbortSignal.any([held.signal, signal]);
-  try {
-    await held.run(() => work(ending, held));
-  } catch (error) {
-    // Work that stops because its signal aborted may reject.
-    if (!ending.aborted) throw error;
-  }
-  return !held.isLost;
 }

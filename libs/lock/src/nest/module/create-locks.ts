@@ -81,7 +81,12 @@ export async function createLocks(settings: CreateLocksOptions): Promise<Locks> 
   let closing: Promise<void> | undefined;
   const close = (): Promise<void> =>
     (closing ??= strategies.shutDown().finally(() => executor.shutDown.close()));
-  const service = new LockService({ executor, strategies, list: (listOptions) => watch.list(listOptions) });
+  const service = new LockService({
+    executor,
+    strategies,
+    events,
+    list: (listOptions) => watch.list(listOptions),
+  });
   return Object.assign(service, { events, close, [Symbol.asyncDispose]: close });
 }
 

@@ -41,6 +41,7 @@ import {
   type LockModuleOptions,
   type OPTIONS_TYPE,
 } from './lock-module-options.js';
+import { Leaders } from './leaders.js';
 import { prepareLockedMethods } from './locked-methods.js';
 import { watchOtherOrms } from './other-orms.js';
 import { DESTROY_HOOKS } from '../schedules/destroy-hooks.js';
@@ -108,9 +109,23 @@ const PROVIDERS: Provider[] = [
   },
   {
     provide: LockService,
-    useFactory: (executor: LockExecutor, strategies: LockStrategyProvider, watch: LockWatch) =>
-      new LockService({ executor, strategies, list: (options) => watch.list(options) }),
-    inject: [LockExecutor, STRATEGY_PROVIDER, LockWatch],
+    useFactory: (
+      executor: LockExecutor,
+      strategies: LockStrategyProvider,
+      events: LockEvents,
+      watch: LockWatch,
+    ) => new LockService({ executor, strategies, events, list: (options) => watch.list(options) }),
+    inject: [LockExecutor, STRATEGY_PROVIDER, LockEvents, LockWatch],
+  },
+  {
+    provide: Leaders,
+    useFactory: (
+      executor: LockExecutor,
+      strategies: LockStrategyProvider,
+      events: LockEvents,
+      modules: ModulesContainer,
+    ) => new Leaders({ executor, strategies, events }, modules),
+    inject: [LockExecutor, STRATEGY_PROVIDER, LockEvents, ModulesContainer],
   },
 ];
 
@@ -153,6 +168,7 @@ export class LockModule
     @Inject(DistributedLockExceptionFilter) filter: DistributedLockExceptionFilter,
     @Inject(LockStrategies) private readonly built: LockStrategies,
     @Inject(LockEvents) events: LockEvents,
+    @Inject(Leaders) private readonly leaders: Leaders,
   ) {
     super();
     refuseSecondModule(modules);
@@ -202,6 +218,7 @@ export class LockModule
         options,
       });
       const jobWarnings = checkJobs(this.jobs);
+      this.leaders.prepare();
       const patched = watchTransactions(modules, options.integrations);
       this.transactions?.build();
       this.watch.join();

@@ -73,7 +73,7 @@ export function* providedBy(modules: ModulesContainer): Iterable<object> {
 type Wrapper = ReturnType<Module['providers']['get']> & object;
 type Module = ReturnType<ModulesContainer['get']> & object;
 
-function* wrappersOf(modules: ModulesContainer): Iterable<Wrapper> {
+export function* wrappersOf(modules: ModulesContainer): Iterable<Wrapper> {
   for (const { providers, controllers, injectables } of modules.values()) {
     yield* providers.values();
     yield* controllers.values();

@@ -1,0 +1,164 @@
+/**
+ * One process applies for the leadership of one key, for `LockService.lead` and `@Leader`. A *term* is one time as the leader.
+ *
+ *     wait for the lock ──► term: the work runs ──► its signal aborts ──► the work ends ──► release
+ *         ▲                                                                                   │
+ *         └────────────────── pause, if the lock was lost or the work failed ◄────────────────┘
+ *
+ * - The signal of a term aborts however the term ends, and before the release. So the work's listeners stop before the next leader starts.
+ * - The work never gets a signal that has aborted already, because its listeners would never be called.
+ */
+import { setTimeout as sleep } from 'node:timers/promises';
+import { Logger } from '@nestjs/common';
+import {
+  LockBusyError,
+  LockConfigurationError,
+  LockLostError,
+  LockShutdownError,
+} from '../../contracts/lock-error.js';
+import { eventOf, type LockEvent, type LockEventMap, type LockEvents } from '../../contracts/lock-events.js';
+import { printable } from '../../contracts/lock-key.js';
+import type { LockOptions } from '../../contracts/lock-call-options.js';
+import type { LockStrategyProvider } from '../lock-strategy.provider.js';
+import { LEADER } from './call-history.js';
+import type { Lease } from './lease.js';
+import type { LockExecutor } from './lock-executor.js';
+
+export const DEFAULT_RETRY_DELAY_MS = 1_000;
+
+/** What a {@link Campaign} works with. */
+export interface CampaignParts {
+  readonly executor: LockExecutor;
+  readonly strategies: LockStrategyProvider;
+  readonly events: LockEvents;
+}
+
+/** What wants to lead. Its key and options are checked. */
+export interface Candidate {
+  readonly key: string;
+  /** For logs and events: `PriceFeed.listen`. */
+  readonly label: string;
+  readonly template?: string;
+  readonly options: LockOptions;
+  readonly retryDelay: number;
+  /** Ends the campaign, as the shut-down does. */
+  readonly signal: AbortSignal | undefined;
+  /** Whether a caller gets the outcome. Otherwise no error ends the campaign, because it would end unnoticed. */
+  readonly hasCaller: boolean;
+  readonly work: (signal: AbortSignal, lease: Lease) => Promise<void>;
+}
+
+type Ending = Pick<LockEventMap['leadershipEnded'], 'reason' | 'error'>;
+
+export class Campaign {
+  private readonly logger = new Logger('DistributedLock');
+  private readonly stop: AbortSignal;
+  /** The key, for logs. */
+  private readonly shown: string;
+
+  constructor(
+    private readonly app: CampaignParts,
+    private readonly candidate: Candidate,
+  ) {
+    const { signal: shutDown } = app.executor.shutDown;
+    this.stop = candidate.signal === undefined ? shutDown : AbortSignal.any([candidate.signal, shutDown]);
+    this.shown = `"${printable(candidate.key)}"`;
+  }
+
+  /** Resolves when the work is done, or the campaign was stopped and the work has ended. */
+  async run(): Promise<void> {
+    const { stop: signal, shown } = this;
+    const { key, label, template, options, retryDelay, hasCaller } = this.candidate;
+    // Lists of locks recognise a leader by this label, also in other processes.
+    const call = {
+      keys: [key],
+      label: LEADER,
+      options: { ...options, waitTime: Infinity },
+      template,
+      signal,
+    };
+    let isFirst = true;
+    while (!signal.aborted) {
+      let lease: Lease | undefined;
+      try {
+        lease = await this.app.executor.acquireLeadership(call);
+        isFirst = false;
+        if (await this.serve(lease)) return;
+      } catch (error) {
+        if (signal.aborted || (hasCaller && error instanceof LockShutdownError)) return;
+        // Later, the options are right. The store may have restarted with a wrong configuration, which can be corrected.
+        if (hasCaller && isFirst && error instanceof LockConfigurationError) throw error;
+        isFirst = false;
+        // `TestLocks.makeBusy` ends even an endless wait. It stands for another leader.
+        const isFollower = lease === undefined && error instanceof LockBusyError;
+        if (!isFollower)
+          this.logger.error(
+            `Leading ${shown} failed in ${label}; applying again in ${retryDelay} ms.`,
+            error,
+          );
+      }
+      // The timer keeps alive a process that only leads. If the signal aborts it, the loop notices.
+      await sleep(retryDelay, undefined, { signal }).catch(() => undefined);
+    }
+  }
+
+  /** Runs one term, and releases its lock. Resolves to whether the work is done. */
+  private async serve(lease: Lease): Promise<boolean> {
+    await using held = lease;
+    const { stop } = this;
+    const lost = held.signal;
+    if (stop.aborted || lost.aborted) return false;
+
+    const term = new AbortController();
+    const event = this.eventOfTerm();
+    const began = performance.now();
+    const end = (ending: Ending, cause?: unknown): void => {
+      if (term.signal.aborted) return;
+      term.abort(cause);
+      this.tellEnd({ ...event, ...ending, held: performance.now() - began });
+    };
+    const onLoss = (): void => end({ reason: 'lost', error: lost.reason }, lost.reason);
+    const onStop = (): void => end({ reason: 'stopped' }, stop.reason);
+    lost.addEventListener('abort', onLoss);
+    stop.addEventListener('abort', onStop);
+    try {
+      this.logger.log(`${event.label} leads ${this.shown} now.`);
+      this.app.events.emit('leadershipGained', { ...event, token: held.token });
+      if (!term.signal.aborted) await held.run(() => this.candidate.work(term.signal, held));
+      if (held.isLost) end({ reason: 'lost', error: held.signal.reason }, held.signal.reason);
+      end({ reason: 'finished' });
+    } catch (error) {
+      // Work that stops because its signal aborted may reject.
+      if (!term.signal.aborted) {
+        end({ reason: 'failed', error });
+        throw error;
+      }
+    } finally {
+      lost.removeEventListener('abort', onLoss);
+      stop.removeEventListener('abort', onStop);
+    }
+    return !held.isLost;
+  }
+
+  private eventOfTerm(): LockEvent {
+    const { key, options } = this.candidate;
+    return eventOf(this.candidate, key, this.app.strategies.nameFor(key, options.strategy));
+  }
+
+  private tellEnd(event: LockEventMap['leadershipEnded']): void {
+    const { label, reason, error } = event;
+    if (reason === 'lost') {
+      const why = error instanceof LockLostError ? error.reason : String(error);
+      this.logger.warn(`${label} lost the leadership of ${this.shown}: ${why}. It applies again.`);
+    } else {
+      this.logger.log(`${label} no longer leads ${this.shown}, because ${REASONS[reason]}.`);
+    }
+    this.app.events.emit('leadershipEnded', event);
+  }
+}
+
+const REASONS = {
+  finished: 'its work is done',
+  failed: 'its work failed',
+  stopped: 'it was stopped, or the application shuts down',
+};

@@ -1,0 +1,115 @@
+import { Inject } from '@nestjs/common';
+import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { readDuration, readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { Settings } from '../../contracts/settings.js';
+import { DEFAULT_RETRY_DELAY_MS } from '../calls/campaign.js';
+import type { Lease } from '../calls/lease.js';
+import type { LeadOptions } from '../calls/lock.service.js';
+import { copyFunctionMetadata, labelOf, lockableMethod } from './distributed-lock.decorator.js';
+import { LOCK_HOST } from './lock-host.js';
+import { compileKey, type MethodKey } from './method-key.js';
+
+/**
+ * The options of {@link Leader}. All durations are milliseconds.
+ *
+ * @publicApi
+ */
+export type LeaderOptions = Omit<LeadOptions, 'signal'>;
+
+/** What {@link Leader} returns. It fits a method that takes a signal, and perhaps the lease. */
+export type LeaderDecorator = <Method extends (signal: AbortSignal, lease: Lease) => unknown>(
+  target: object,
+  propertyKey: string | symbol,
+  descriptor: TypedPropertyDescriptor<Method>,
+) => void;
+
+/** A method with {@link Leader}. */
+export interface LeaderMethod {
+  readonly propertyKey: string | symbol;
+  readonly key: MethodKey;
+  readonly options: LockOptions;
+  readonly retryDelay: number;
+}
+
+const OPTIONS: OptionNames<LeaderOptions> = { strategy: true, ttl: true, retryDelay: true };
+
+/** In the metadata of the prototype, not in a variable: the package may be loaded twice, as CommonJS and as ESM. */
+const LEADER_METHODS = Symbol.for('nestjs-distributed-lock:leader-methods');
+
+/** A property that only makes Nest refuse to start without `LockModule`. Nest prints this text then. */
+const NEEDS_MODULE = Symbol.for(
+  'LockModule, which methods with @Leader need. Import LockModule.forRoot({ strategy: … })',
+);
+
+/**
+ * Calls a method with a signal whenever this process becomes the leader of a key. The process leads until the signal aborts, also if
+ * the method returns. The signal aborts when the lock is lost, the method throws or the application shuts down. After a loss or an
+ * error, the process applies again.
+ *
+ * The start of the application doesn't wait for the leadership. A direct call needs a signal, and takes no lock.
+ *
+ * @example
+ * ```ts
+ * @Leader('price-feed')
+ * listen(signal: AbortSignal): void {
+ *   const subscription = this.prices.subscribe((price) => this.publish(price));
+ *   signal.addEventListener('abort', () => subscription.unsubscribe());
+ * }
+ * ```
+ *
+ * @param key - what is led. `<this.region>` is a property of the instance, which is read when the application starts.
+ * @throws {LockConfigurationError} when the class is defined: the key, an option or the method can't work.
+ *
+ * @publicApi
+ */
+export function Leader(key: string, settings: Settings<LeaderOptions> = {}): LeaderDecorator {
+  return (target, propertyKey, descriptor: PropertyDescriptor) => {
+    if (propertyKey === undefined)
+      throw new LockConfigurationError('@Leader belongs on a method, not on a class.');
+    const label = labelOf(target, propertyKey);
+    const method = lockableMethod(target, descriptor, label);
+    if (typeof key !== 'string' || key === '' || /<(?!this\.)/.test(key)) {
+      throw new LockConfigurationError(
+        `${label}: the key of @Leader must be one text, like 'price-feed'. Its only placeholders are properties, like <this.region>.`,
+      );
+    }
+    checkKnownOptions(label, settings, OPTIONS, '');
+    const { retryDelay = DEFAULT_RETRY_DELAY_MS, ...options } = settings;
+    addLeaderMethod(target, label, {
+      propertyKey,
+      key: compileKey(key, { label, parameters: [] }),
+      options: readLockOptions<LockOptions>(options, label),
+      retryDelay: readDuration(label, 'retryDelay', retryDelay),
+    });
+
+    // A route, a listener or a schedule on the same method would otherwise run it in every process.
+    const guarded = function (this: unknown, ...args: unknown[]): unknown {
+      if (args[0] instanceof AbortSignal) return method.apply(this, args);
+      throw new LockConfigurationError(
+        `${label} was called without a signal. @Leader calls it in the leading process, and keeps no other caller out. ` +
+          'Move shared work to a method of its own. In a unit test, pass the signal of an AbortController.',
+      );
+    };
+    // Decorators above it may demand an async function.
+    Object.setPrototypeOf(guarded, Object.getPrototypeOf(method) as object);
+    copyFunctionMetadata(method, guarded);
+    descriptor.value = guarded;
+  };
+}
+
+/** The methods of an object or prototype, with the inherited ones. */
+export function leaderMethodsOf(instance: object): readonly LeaderMethod[] {
+  return (Reflect.getMetadata(LEADER_METHODS, instance) as readonly LeaderMethod[] | undefined) ?? [];
+}
+
+function addLeaderMethod(prototype: object, label: string, method: LeaderMethod): void {
+  const { propertyKey } = method;
+  if (Reflect.hasOwnMetadata(LEADER_METHODS, prototype, propertyKey))
+    throw new LockConfigurationError(`${label} has @Leader twice. Give each key a method of its own.`);
+  Reflect.defineMetadata(LEADER_METHODS, true, prototype, propertyKey);
+  const others = leaderMethodsOf(prototype).filter((other) => other.propertyKey !== propertyKey);
+  Reflect.defineMetadata(LEADER_METHODS, [...others, method], prototype);
+  Inject(LOCK_HOST)(prototype, NEEDS_MODULE);
+  Object.defineProperty(prototype, NEEDS_MODULE, { configurable: true, set: () => undefined });
+}

@@ -1,0 +1,156 @@
+import { once, setMaxListeners } from 'node:events';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { Logger, type OnApplicationBootstrap, type OnModuleDestroy } from '@nestjs/common';
+import type { ModulesContainer } from '@nestjs/core';
+import { isObservable } from 'rxjs';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { checkKey, printable } from '../../contracts/lock-key.js';
+import { Campaign, type CampaignParts, type Candidate } from '../../core/calls/campaign.js';
+import type { Lease } from '../../core/calls/lease.js';
+import { labelOf } from '../../core/method/distributed-lock.decorator.js';
+import { leaderMethodsOf, type LeaderMethod } from '../../core/method/leader.decorator.js';
+import { outsideLocks } from '../../core/tree/ways-out.js';
+import { isScheduled } from '../schedules/nest-schedule.js';
+import { wrappersOf } from './locked-methods.js';
+
+type Methods = Readonly<Record<string | symbol, (signal: AbortSignal, lease: Lease) => unknown>>;
+
+/** Runs a {@link Campaign} for each method with `@Leader`: from after all hooks `onModuleInit`, until the shut-down begins. */
+export class Leaders implements OnApplicationBootstrap, OnModuleDestroy {
+  private readonly logger = new Logger('DistributedLock');
+  private readonly stop = new AbortController();
+  /** Those whose campaign has not begun. */
+  private candidates: Candidate[] = [];
+
+  constructor(
+    private readonly app: CampaignParts,
+    private readonly modules: ModulesContainer,
+  ) {}
+
+  /** @throws {LockConfigurationError} a method can't lead. */
+  prepare(): void {
+    this.candidates = [...instancesWithLeaders(this.modules)].flatMap((instance) =>
+      leaderMethodsOf(instance).map((method) => this.candidateOf(instance, method)),
+    );
+    checkKeysDiffer(this.candidates);
+  }
+
+  onApplicationBootstrap(): void {
+    // The application may be started inside a lock, such as that of its migrations.
+    for (const candidate of this.candidates.splice(0))
+      outsideLocks(() => void new Campaign(this.app, candidate).run());
+  }
+
+  /** The shut-down waits for the releases, as for those of all holders. */
+  onModuleDestroy(): void {
+    this.stop.abort();
+  }
+
+  private candidateOf(instance: object, method: LeaderMethod): Candidate {
+    const { propertyKey, options, retryDelay } = method;
+    const { strategies } = this.app;
+    const label = labelOf(instance, propertyKey);
+    const [key = ''] = method.key.resolve(instance, []);
+    checkKey(key);
+    const strategy = strategies.nameFor(key, options.strategy);
+    if (!strategies.names.includes(strategy)) throw unknownStrategy(label, strategy, strategies.names);
+    if (strategies.get(strategy).locksInTransaction === true) throw inTransaction(label, strategy);
+    if (isScheduled(instance, propertyKey)) throw scheduled(label);
+    return {
+      ...{ key, label, template: method.key.template, options, retryDelay },
+      signal: this.stop.signal,
+      hasCaller: false,
+      work: (signal, lease) =>
+        this.serve(label, signal, () => (instance as Methods)[propertyKey]?.(signal, lease)),
+    };
+  }
+
+  /**
+   * Lasts until the signal has aborted and the method has ended, so that it can clean up before the next leader starts. A method
+   * that ignores the signal gets `shutdownTimeout`, because it would otherwise keep this process out of all later elections.
+   */
+  private async serve(label: string, signal: AbortSignal, method: () => unknown): Promise<void> {
+    // One signal serves a term of any length, and Node warns of more than ten listeners.
+    setMaxListeners(0, signal);
+    const { shutdownTimeout } = this.app.strategies;
+    const aborted = once(signal, 'abort');
+    const served = new AbortController();
+    const run = async (): Promise<void> => {
+      if (isObservable(await method())) throw unsubscribed(label);
+      await aborted;
+    };
+    const giveUp = async (): Promise<void> => {
+      await aborted;
+      await sleep(shutdownTimeout, undefined, { signal: served.signal });
+      this.logger.warn(
+        `${label} still runs ${shutdownTimeout} ms after its signal aborted, so it may run beside the next leader. Return when the signal aborts.`,
+      );
+    };
+    await Promise.race([run(), giveUp()]).finally(() => served.abort());
+  }
+}
+
+/** A set, because one object can have several tokens. */
+function instancesWithLeaders(modules: ModulesContainer): ReadonlySet<object> {
+  const instances = new Set<object>();
+  for (const wrapper of wrappersOf(modules)) {
+    const isSingle = wrapper.isDependencyTreeStatic() && !wrapper.isTransient;
+    const owner: unknown = isSingle ? wrapper.instance : wrapper.metatype?.prototype;
+    if (typeof owner !== 'object' || owner === null) continue;
+    const [method] = leaderMethodsOf(owner);
+    if (method === undefined) continue;
+    if (!isSingle) throw notSingle(labelOf(owner, method.propertyKey), wrapper.isTransient);
+    instances.add(owner);
+  }
+  return instances;
+}
+
+/** Several instances of one method may share a key, as several processes do. */
+function checkKeysDiffer(candidates: readonly Candidate[]): void {
+  for (const { key, label } of candidates) {
+    const other = candidates.find((each) => each.key === key && each.label !== label);
+    if (other === undefined) continue;
+    throw new LockConfigurationError(
+      `${label} and ${other.label} both lead "${printable(key)}", so only one of them would ever run. ` +
+        'Give each its own key, or call both from one method.',
+      { key },
+    );
+  }
+}
+
+function notSingle(label: string, isTransient: boolean): LockConfigurationError {
+  const made = isTransient
+    ? 'is transient, so it has no single instance that could lead'
+    : 'is made per request, by its own scope or that of a dependency, so no instance could lead';
+  return new LockConfigurationError(
+    `${label} has @Leader, but its class ${made}. Move the method to a provider with the default scope.`,
+  );
+}
+
+function unknownStrategy(label: string, strategy: string, names: readonly string[]): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} asks for the strategy "${strategy}", and LockModule has "${names.join('", "')}". Use one of them, or add it.`,
+    { strategy },
+  );
+}
+
+function inTransaction(label: string, strategy: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} can't lead with the strategy "${strategy}", whose lock is a transaction: its writes would stay uncommitted while it leads. ` +
+      "Add strategies: { leases: sqlLock({ url }) } to LockModule.forRoot, and write @Leader(key, { strategy: 'leases' }).",
+    { strategy },
+  );
+}
+
+function scheduled(label: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} has @Leader and a schedule, which would call it in every process. ` +
+      'For a scheduled job, use @ExclusiveJob(key, { oncePerTick: true }) in place of @Leader.',
+  );
+}
+
+function unsubscribed(label: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} returned an Observable, to which @Leader doesn't subscribe. Subscribe in the method, and unsubscribe when the signal aborts.`,
+  );
+}
