@@ -12,6 +12,7 @@ const GROUPS = {
   ],
   Guides: [
     'docs/jobs',
+    'docs/leaders',
     'docs/sql-lock',
     'docs/http',
     'docs/idempotent-orders',
