@@ -70,7 +70,8 @@ export function databaseOf(url: string): Database {
 /** Finds the statement that created the lease table in what a client has sent, and removes its schema. */
 export function creationIn(sent: readonly string[]): string {
   const [statement = ''] = /(?:DO \$|CREATE TABLE)[^\0]*/.exec(sent.join('\0')) ?? [];
-  return statement.replace(/["`]\w+["`]\./g, '');
+  // On MySQL and MariaDB, the check of read_only follows in the same message.
+  return statement.replace(/;SET @is_writable [^;]*$/, '').replace(/["`]\w+["`]\./g, '');
 }
 
 /** Runs a script in one message, on a new connection. Resolves to the rows of a single query. */
