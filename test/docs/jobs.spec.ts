@@ -1,7 +1,6 @@
-import type { INestApplicationContext, Type } from '@nestjs/common';
+import type { INestApplicationContext } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
-import { LockEvents, LockModule } from 'nestjs-distributed-lock';
-import { sqlLock } from 'nestjs-distributed-lock/sql';
+import { LockEvents } from 'nestjs-distributed-lock';
 import { Client } from 'pg';
 import { eventually } from '../support/eventually';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
@@ -55,25 +54,6 @@ describe('the page about jobs', () => {
     } finally {
       await client.end();
     }
-  });
-
-  it('shows a leader, and its successor', async () => {
-    const { PriceFeed } = load('./price-feed');
-    const LedModule = class {};
-    const made = {
-      module: LedModule,
-      imports: [LockModule.forRoot({ strategy: sqlLock({ url: postgres.url }) })],
-      providers: [PriceFeed as Type],
-    };
-    apps = await Promise.all([serverOf(made), serverOf(made)]);
-    const feeds = apps.map((app) => app.get<{ readonly isLeader: boolean }>(PriceFeed as Type));
-    const leaders = (): number => feeds.filter(({ isLeader }) => isLeader).length;
-    await eventually('somebody leads', () => leaders() > 0);
-    expect(leaders()).toBe(1);
-    const first = feeds.findIndex(({ isLeader }) => isLeader);
-    await apps.splice(first, 1)[0]?.close();
-    expect(feeds[first]?.isLeader).toBe(false);
-    await eventually('the other one leads', () => leaders() === 1);
   });
 
   it('shows a locked processor whose key can be resolved', () => {

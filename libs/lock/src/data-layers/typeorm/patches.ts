@@ -32,9 +32,10 @@
  *
  * `private-members.ts` lists what is used beyond TypeORM's documented API. `../cls/patches.ts` is the twin of this file.
  *
- * Outside the data layers, `LockModule` changes three things in Nest. It adds a global filter for its own errors. It wraps the
- * factories of request-scoped and transient providers, to connect their objects (`nest/module/locked-methods.ts`). And for
- * `oncePerTick`, it wraps `lookupSchedulers` of `@nestjs/schedule` (`nest/schedules/nest-schedule.ts`).
+ * Outside the data layers, `LockModule` changes four things in Nest. It adds a global filter for its own errors. It wraps the
+ * factories of request-scoped and transient providers, to connect their objects (`nest/module/locked-methods.ts`). For
+ * `oncePerTick`, it wraps `lookupSchedulers` of `@nestjs/schedule` (`nest/schedules/nest-schedule.ts`), and sets the `distance` of two
+ * modules of its own (`nest/schedules/destroy-hooks.ts`).
  */
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import { prepareMarks } from '../../core/tree/manual-transactions.js';

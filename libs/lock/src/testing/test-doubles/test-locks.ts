@@ -17,7 +17,7 @@ export interface TestLockEntry {
   readonly key: string;
 }
 
-/** Aliases of the methods of `TestLocks`, under their names of the first release. */
+/** Aliases of the methods of `TestLocks`, under their names of release 098ebc2. */
 abstract class DeprecatedTestLocks {
   abstract makeBusy(key?: string): void;
   abstract makeUnavailable(key?: string): void;
