@@ -20,12 +20,13 @@ const GOALS: readonly (readonly [Way, number])[] = [
 const GOAL_NODE = 'Node 24';
 const TURN: MeasureInput = { keys: 64, salesPerKey: 8 };
 const SALES_PER_TURN = TURN.keys * TURN.salesPerKey;
-const WARM_UP_ROUNDS = Math.ceil(8_000 / SALES_PER_TURN);
+/** After 8,000 sales, Node 24 still spends a tenth of its time on compiling. */
+const WARM_UP_ROUNDS = Math.ceil(24_000 / SALES_PER_TURN);
 
 export const cost: Benchmark = {
   name: 'cost',
   subject: 'the processor time of a sale on 64 keys, against the row lock by hand, on PostgreSQL',
-  seconds: 90,
+  seconds: 60,
   run,
 };
 

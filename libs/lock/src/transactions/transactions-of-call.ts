@@ -3,6 +3,7 @@ import {
   ADD_TRANSACTIONS,
   type LockTransactions,
   type TransactionFence,
+  type TransactionRequest,
 } from '../contracts/lock-transactions.js';
 import type { HoldingCall } from '../core/calls/calls-around.js';
 import { dataSourceOf, type CallTransactions } from '../core/calls/coordinator.js';
@@ -47,16 +48,8 @@ export class TransactionsOfCall implements CallTransactions {
   async runFenced<T>(work: () => Promise<T>): Promise<T> {
     const { call, configured } = this;
     if (configured === undefined) throw transactionsMissing(call.label);
-    const { options, keys } = call;
-    const request = {
-      dataSource: dataSourceOf(options),
-      fences: fencesOf(call),
-      keys,
-      // A getter, because a lock that is the transaction needs no signal.
-      get signal(): AbortSignal {
-        return call.signal;
-      },
-    };
+    const { options } = call;
+    const request = new RequestOfCall(call);
     let standIn: Transaction | undefined;
     let running: Promise<T> | undefined;
     let stopDepending: (() => void) | undefined;
@@ -136,6 +129,32 @@ export class TransactionsOfCall implements CallTransactions {
 
   private newStandIn(): Transaction {
     return new Transaction({ begunBy: 'lock' }, this.call.keys[0] ?? '');
+  }
+}
+
+/** Makes its signal on demand, because a lock that is the transaction needs none. */
+class RequestOfCall implements TransactionRequest {
+  /** An own property, so that a copy of the request has it. */
+  static readonly #SIGNAL: PropertyDescriptor = {
+    enumerable: true,
+    configurable: true,
+    get(this: RequestOfCall) {
+      return this.#call.signal;
+    },
+  };
+
+  readonly dataSource: string | undefined;
+  readonly fences: readonly TransactionFence[];
+  readonly keys: readonly string[];
+  declare readonly signal: AbortSignal;
+  readonly #call: HoldingCall;
+
+  constructor(call: HoldingCall) {
+    this.#call = call;
+    this.dataSource = dataSourceOf(call.options);
+    this.fences = fencesOf(call);
+    this.keys = call.keys;
+    Object.defineProperty(this, 'signal', RequestOfCall.#SIGNAL);
   }
 }
 
