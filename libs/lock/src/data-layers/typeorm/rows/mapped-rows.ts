@@ -62,7 +62,7 @@ export interface MappedRow extends LockedRow {
 
 type RowSource = Omit<MappedRow, 'value'>;
 
-/** Member by member, because a spread costs each call 4 microseconds. */
+/** Member by member, because every call comes here, and a spread is slower. */
 function rowOf(
   { property, tablePath, column, isNumber, blocksReferences, read, reader }: RowSource,
   value: string,
