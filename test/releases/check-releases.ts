@@ -73,7 +73,7 @@ async function main(): Promise<void> {
     ) {
       writeFileSync(storedDataFile(commit), `${JSON.stringify(stored, undefined, 2)}\n`);
     }
-    // The first release has to be stopped before an upgrade.
+    // 098ebc2 has to be stopped before an upgrade.
     if (commit !== RELEASES[0]) await checkSideBySide(release, commit, databases, redis);
   }
   console.log(`${counts.passed} passed, ${counts.failed} failed`);

@@ -152,7 +152,7 @@ describe('the command', () => {
       ]);
       const { printed: json } = await run(['inspect', 'stock:42', '--json']);
       expect((JSON.parse(json) as LockInspection).holders).toMatchObject([{ limit: 2 }, { shared: true }]);
-      // The fields of the first release.
+      // The fields of 098ebc2.
       const [{ name, token, since, heldFor, remaining }] = (JSON.parse(json) as LockInspection).holders;
       expect(JSON.parse(json)).toMatchObject({
         name: 'stock:42',
