@@ -43,7 +43,10 @@ export class PostgresDialect extends Dialect {
   }
 
   commitAndTry(wish: LockWish): string {
-    return `COMMIT;${BEGIN};${this.take(wish, NO_WAIT)}`;
+    // The server answers the COMMIT only with the rest, and SKIP LOCKED would still wait for the table: behind an ALTER TABLE, for example.
+    const open =
+      wish.row === undefined ? '' : `LOCK TABLE ONLY ${wish.row.tablePath} IN ROW SHARE MODE NOWAIT;`;
+    return `COMMIT;${BEGIN};${open}${this.take(wish, NO_WAIT)}`;
   }
 
   join(wish: LockWish): string {

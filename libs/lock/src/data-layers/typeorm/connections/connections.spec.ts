@@ -5,7 +5,7 @@ import { inOrder } from '../../../sql/script.js';
 import { ConnectionGate } from './connection-gate.js';
 import type { PoolGate } from './connections.js';
 import { LockDatabase } from './lock-database.js';
-import { WaitLimit } from './wait-limit.js';
+import { WaitLimit, within } from './wait-limit.js';
 import { notRun } from 'test/support/not-run';
 
 const never = new AbortController().signal;
@@ -88,6 +88,27 @@ describeOnDatabases('a connection that locks share', (bench, isPostgres) => {
     await dataSource.query("INSERT INTO stock (id, sku, quantity) VALUES (1, 'one', 10)");
     expect(await bench.dataSource.query('SELECT quantity FROM stock')).toEqual([{ quantity: 10 }]);
   });
+
+  it('confirms a commit while the next call’s table is locked', async () => {
+    const database = new LockDatabase(contextOf(bench.dataSource));
+    const gate: PoolGate = new ConnectionGate(1, (...request) => database.connect(...request));
+    await database.table.checkAtStart();
+    const wait = new WaitLimit(0, 60_000);
+    const connection = await gate.connect(wait, 'done');
+    const row = { tablePath: 'stock', column: 'id', value: '1', isNumber: true };
+    const wish = { lock: lockIdentity('stock:1'), row, waitTime: 0, ttl: 10_000, holdAtLeast: 0, caller: 0 };
+    await connection.run(database.dialect.begin({ ...wish, row: undefined }, false), 60_000);
+    const next = gate.connect(wait, 'stock:1', wish);
+    const migration = bench.dataSource.createQueryRunner();
+    await migration.query(isPostgres ? 'BEGIN; LOCK TABLE stock' : 'LOCK TABLES stock WRITE');
+    const committed = await outcome(within(connection.commit(60_000), 20_000));
+    await migration.query(isPostgres ? 'COMMIT' : 'UNLOCK TABLES');
+    await migration.release();
+    await (await next).undo();
+    expect(committed).toBe('fine');
+    await database.close();
+    expect(database.isIdle).toBe(true);
+  }, 60_000);
 
   it('knows on MariaDB that it has committed while the next call’s statement hangs', async () => {
     if (isPostgres) notRun('Applies to MariaDB only.'); // It sends the answer only with the next one.

@@ -157,18 +157,29 @@ export class PooledConnection {
 
   /**
    * Commits, and passes the connection to the next call. That call's transaction begins in the same message, which
-   * saves a round trip. A failure after the commit does not count as a failed commit.
+   * saves a round trip. A failure after the commit does not count as a failed commit, and a delay after it doesn't delay the answer.
    *
    * @returns what the server answered to the commit.
    */
-  async commit(limit: number): Promise<StatementResult> {
+  commit(limit: number): Promise<StatementResult> {
+    return new Promise((resolve, reject) => void this.commitAndPass(limit, resolve).then(resolve, reject));
+  }
+
+  /** @param onCommit - gets the answer to the commit, in case the next call's part still runs then */
+  private async commitAndPass(
+    limit: number,
+    onCommit: (answer: StatementResult) => void,
+  ): Promise<StatementResult> {
     const { dialect } = this.database;
     const next = await this.gate?.choose();
     // Otherwise a failure of the next call's part would look like that of the commit.
     const wish = next?.wish !== undefined && this.missingMembers.length === 0 ? next.wish : undefined;
     let answer: StatementResult | undefined;
     const keepAnswer = (result: StatementResult): void => {
-      if (dialect.answersCommit(result)) answer ??= result;
+      if (answer !== undefined || !dialect.answersCommit(result)) return;
+      answer = result;
+      // Not at once: if the rest has arrived too, the next call comes first, because it has its lock.
+      if (wish !== undefined) setImmediate(onCommit, result);
     };
     try {
       const sentAt = performance.now();

@@ -28,7 +28,10 @@ export const MYSQL2: Driver = {
         const answered = new Promise<Parameters<Callback>>(
           (resolve) => (query = client.query(statements, (...answer) => resolve(answer))),
         );
-        tellResults = () => query?._rows?.forEach((rows) => onResult?.(resultOf(rows)));
+        const tell = (): void => query?._rows?.forEach((rows) => onResult?.(resultOf(rows)));
+        tellResults = tell;
+        // The first result may come long before the last. Its rows follow its fields.
+        if (onResult !== undefined) query?.once('fields', () => setImmediate(tell));
         // The answer comes behind a stream that is read slowly. Its rest, which the server has sent, is read into memory.
         if (stream.isPaused()) {
           client.pause = () => undefined;
@@ -37,7 +40,7 @@ export const MYSQL2: Driver = {
         }
         const [error, rows, fields] = await answered;
         if (error !== null) {
-          tellResults();
+          tell();
           throw error;
         }
         hasRows = query?._rows !== undefined;
@@ -84,7 +87,10 @@ interface Mysql2Connection extends EventEmitter {
    * Returns the command, whose private `_rows` has the results so far. A closed connection returns nothing, and calls back at
    * once.
    */
-  query(sql: string, callback: Callback): { readonly _rows?: readonly unknown[] } | undefined;
+  query(
+    sql: string,
+    callback: Callback,
+  ): (EventEmitter & { readonly _rows?: readonly unknown[] }) | undefined;
   destroy(): void;
   /** Called when a stream of rows is full. */
   pause?(): void;
