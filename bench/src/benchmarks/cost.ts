@@ -1,9 +1,9 @@
-import { join } from 'node:path';
-import { type NodeVersion, nodeVersions } from '../../../test/package/node-versions';
+import type { NodeVersion } from '../../../test/package/node-versions';
 import { startPostgres } from '../../../test/support/servers/postgres-server';
 import { isWanted, type Benchmark, type Report, type Settings } from '../benchmark';
 import { median, medianRatio } from '../measuring/statistics';
 import { digits, times } from '../report/tables';
+import { GOAL_NODE, measuredNodes } from '../workers/nodes';
 import { Worker } from '../workers/team';
 import type { MeasureInput, OpenInput, Way } from './one-sale.worker';
 import { checkBooks, openBooks, resetBooks } from './sale-books';
@@ -17,7 +17,8 @@ const GOALS: readonly (readonly [Way, number])[] = [
   ['mapped row', 1.35],
   ['redisLock', 1.6],
 ];
-const GOAL_NODE = 'Node 24';
+/** How often each way gets a new process on {@link GOAL_NODE}. The ratios of two processes can differ by a third. */
+const GOAL_RUNS = 3;
 const TURN: MeasureInput = { keys: 64, salesPerKey: 8 };
 const SALES_PER_TURN = TURN.keys * TURN.salesPerKey;
 /** After 8,000 sales, Node 24 still spends a tenth of its time on compiling. */
@@ -26,7 +27,7 @@ const WARM_UP_ROUNDS = Math.ceil(24_000 / SALES_PER_TURN);
 export const cost: Benchmark = {
   name: 'cost',
   subject: 'the processor time of a sale on 64 keys, against the row lock by hand, on PostgreSQL',
-  seconds: 60,
+  seconds: 120,
   run,
 };
 
@@ -34,32 +35,45 @@ export const cost: Benchmark = {
 type Costs = ReadonlyMap<Way, readonly number[]>;
 
 async function run(settings: Settings): Promise<Report> {
-  const [own, ...others] = await nodeVersions(join(__dirname, '../../../../node_modules/.cache/nodes'));
-  const nodes = [own, ...others.filter(({ name }) => name === GOAL_NODE)];
+  const nodes = await measuredNodes();
+  const runs = nodes.flatMap((node) =>
+    Array<NodeVersion>(node.name === GOAL_NODE ? GOAL_RUNS : 1).fill(node),
+  );
   const goals = GOALS.filter(([way]) => isWanted(settings, way));
   const ways: readonly Way[] = [BASE, ...goals.map(([way]) => way)];
   const redis = await settings.startRedis();
   const server = await startPostgres();
-  const costs = new Map<string, Costs>();
+  const costs = new Map<string, Costs[]>(nodes.map(({ name }) => [name, []]));
   try {
-    for (const node of nodes) {
+    for (const node of runs) {
       settings.progress(node.name);
       const stores = { database: await server.createDatabase(), redis: redis.url };
-      costs.set(node.name, await play(node, ways, stores, settings.seconds / nodes.length));
+      costs.get(node.name)?.push(await play(node, ways, stores, settings.seconds / runs.length));
     }
   } finally {
     await server.stop();
   }
-  const of = (node: string, way: Way): readonly number[] => costs.get(node)?.get(way) ?? [];
-  const ratio = (node: string, way: Way): number => medianRatio(of(node, way), of(node, BASE));
+  const runsOn = (node: string): readonly Costs[] => costs.get(node) ?? [];
+  const micros = (node: string, way: Way): number =>
+    median(runsOn(node).flatMap((each) => each.get(way) ?? []));
+  const ratios = (node: string, way: Way): readonly number[] =>
+    runsOn(node).map((each) => medianRatio(each.get(way) ?? [], each.get(BASE) ?? []));
+  const ratio = (node: string, way: Way): number => median(ratios(node, way));
   return {
     tables: [
       {
         title: 'Processor time per sale',
-        columns: ['', ...nodes.flatMap(({ name }) => [`${name}, µs`, 'ratio'])],
+        columns: [
+          '',
+          ...nodes.flatMap(({ name }) => [`${name}, µs`, 'ratio']),
+          `ratios of the runs on ${GOAL_NODE}`,
+        ],
         rows: ways.map((way) => [
           way,
-          ...nodes.flatMap(({ name }) => [digits(median(of(name, way))), digits(ratio(name, way))]),
+          ...nodes.flatMap(({ name }) => [digits(micros(name, way)), digits(ratio(name, way))]),
+          ratios(GOAL_NODE, way)
+            .map((each) => digits(each))
+            .join(', '),
         ]),
       },
     ],

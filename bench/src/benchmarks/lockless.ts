@@ -1,7 +1,9 @@
+import type { NodeVersion } from '../../../test/package/node-versions';
 import { startPostgres } from '../../../test/support/servers/postgres-server';
 import type { Benchmark, Report, Settings } from '../benchmark';
 import { median, medianRatio } from '../measuring/statistics';
 import { digits, times } from '../report/tables';
+import { GOAL_NODE, measuredNodes } from '../workers/nodes';
 import { Worker } from '../workers/team';
 import type { LocklessInput } from './lockless.worker';
 
@@ -12,23 +14,67 @@ const GOAL = 1.1;
 export const lockless: Benchmark = {
   name: 'lockless',
   subject: 'an empty dataSource.transaction() without a lock, with and without LockModule, on PostgreSQL',
-  seconds: 30,
+  seconds: 60,
   run,
 };
 
-/** Each contestant has a process of its own, because the library patches TypeORM's classes. */
+/** The microseconds per transaction on one Node, and the median ratio of the rounds. */
+interface Costs {
+  readonly node: string;
+  readonly bare: number;
+  readonly beside: number;
+  readonly ratio: number;
+}
+
 async function run({ seconds, progress }: Settings): Promise<Report> {
+  const nodes = await measuredNodes();
   const server = await startPostgres();
+  const costs: Costs[] = [];
+  try {
+    for (const node of nodes) {
+      progress(`${node.name}: rounds of ${digits(TRANSACTIONS)} transactions each`);
+      costs.push(await play(node, server.url, seconds / nodes.length));
+    }
+  } finally {
+    await server.stop();
+  }
+  return {
+    tables: [
+      {
+        title: 'An empty transaction: microseconds of processor time',
+        columns: ['', 'TypeORM alone', 'with LockModule', 'ratio'],
+        rows: costs.map(({ node, bare, beside, ratio }) => [
+          node,
+          digits(bare),
+          digits(beside),
+          digits(ratio),
+        ]),
+      },
+    ],
+    targets: costs
+      .filter(({ node }) => node === GOAL_NODE)
+      .map(({ ratio }) => ({
+        benchmark: 'lockless',
+        what: 'an empty transaction, against TypeORM alone',
+        goal: `<= ${GOAL} x on ${GOAL_NODE}`,
+        measured: times(ratio),
+        met: ratio <= GOAL,
+      })),
+    plots: [],
+  };
+}
+
+/** Each contestant has a process of its own, because the library patches TypeORM's classes. */
+async function play(node: NodeVersion, url: string, seconds: number): Promise<Costs> {
   const contestants = [false, true].map((hasLibrary) => ({
-    input: { url: server.url, hasLibrary } satisfies LocklessInput,
-    worker: new Worker('benchmarks/lockless.worker'),
+    input: { url, hasLibrary } satisfies LocklessInput,
+    worker: new Worker('benchmarks/lockless.worker', [], node.file),
     costs: [] as number[],
   }));
   try {
     for (const { worker, input } of contestants) await worker.ask('open', input);
     for (let round = 0; round < WARM_UP_ROUNDS; round += 1)
       for (const { worker } of contestants) await worker.ask('measure', TRANSACTIONS);
-    progress(`rounds of ${digits(TRANSACTIONS)} transactions each`);
     const until = performance.now() + seconds * 1_000;
     do {
       for (const { worker, costs } of contestants)
@@ -36,29 +82,7 @@ async function run({ seconds, progress }: Settings): Promise<Report> {
     } while (performance.now() < until);
   } finally {
     for (const { worker } of contestants) await worker.kill();
-    await server.stop();
   }
   const [bare = [], beside = []] = contestants.map(({ costs }) => costs);
-  const ratio = medianRatio(beside, bare);
-  // Before Node 24, any AsyncLocalStorage slows down all promises of the process.
-  const hasGoal = Number.parseInt(process.versions.node) >= 24;
-  return {
-    tables: [
-      {
-        title: `An empty transaction on Node ${Number.parseInt(process.versions.node)}: microseconds of processor time`,
-        columns: ['TypeORM alone', 'with LockModule', 'ratio'],
-        rows: [[digits(median(bare)), digits(median(beside)), digits(ratio)]],
-      },
-    ],
-    targets: [
-      {
-        benchmark: 'lockless',
-        what: 'an empty transaction, against TypeORM alone',
-        goal: `<= ${GOAL} x on Node 24`,
-        measured: times(ratio),
-        met: hasGoal ? ratio <= GOAL : undefined,
-      },
-    ],
-    plots: [],
-  };
+  return { node: node.name, bare: median(bare), beside: median(beside), ratio: medianRatio(beside, bare) };
 }
