@@ -13,18 +13,20 @@ import { provideServer } from '../support/servers/provide-servers';
 import { startRedis } from '../support/servers/redis-server';
 import { startTlsRedis } from '../support/servers/tls-redis';
 import { InstalledRelease, type ReleaseProcess } from './installed-release';
-import { leaveLeases, leaveLocks, leaveTable } from './leave-data';
+import { leaveFences, leaveLeases, leaveLocks, leaveTable } from './leave-data';
 import type { Store } from './release.worker';
 import type { SceneDatabase, Servers } from './scene';
 import {
   type Database,
   databaseOf,
+  type Orm,
   type Release,
   RELEASES,
   rowsOf,
   runScript,
   type StoredData,
   storedDataFile,
+  type StoredFences,
   type StoredLeases,
   type StoredTable,
   SUPPORT,
@@ -86,7 +88,7 @@ async function checkStoredData(
   databases: Databases,
   redis: readonly string[],
 ): Promise<Partial<StoredData>> {
-  const { databases: kinds, lockTable, leaseTable } = SUPPORT[commit];
+  const { databases: kinds, lockTable, leaseTable, orms = [] } = SUPPORT[commit];
   let stored: Partial<StoredData> = {};
   await check(`the locks of ${commit} open in Redis`, async () => {
     stored = { redis: await openLocks(release, redis[0]) };
@@ -104,6 +106,14 @@ async function checkStoredData(
       };
     });
   }
+  for (const kind of kinds) {
+    for (const orm of orms) {
+      await check(`the lock table of ${commit} for ${orm} opens in ${kind}`, async () => {
+        const fences = await openFences(release, orm, await databases[kind](), redis[1]);
+        stored = { ...stored, fences: { ...stored.fences, [`${orm} in ${kind}`]: fences } };
+      });
+    }
+  }
   return stored;
 }
 
@@ -114,7 +124,7 @@ async function checkSideBySide(
   databases: Databases,
   redis: readonly string[],
 ): Promise<void> {
-  const { databases: kinds, lockTable, leaseTable } = SUPPORT[commit];
+  const { databases: kinds, lockTable, leaseTable, orms = [] } = SUPPORT[commit];
   await check(`${commit} takes turns in Redis`, async () =>
     takeTurns(await pair(release, { redis: redis[0] })),
   );
@@ -139,6 +149,15 @@ async function checkSideBySide(
       await check(`${commit} takes turns with sqlLock in ${kind}`, async () =>
         shareLeases(release, await databases[kind](), await databases[kind]()),
       );
+    }
+    for (const orm of orms) {
+      await check(`${commit} takes turns with the fences of ${orm} in ${kind}`, async () => {
+        const database = await databases[kind]();
+        await leaveFences(release, orm, database, redis[2]);
+        return takeTurns(await pair(release, { database, redis: redis[2], orm }), 'fenced', {
+          transaction: true,
+        });
+      });
     }
   }
   if (lockTable < 3) {
@@ -215,6 +234,23 @@ async function openTable(
     assert.ok((await application.ask('run', 'other', {})) > table.token);
   }
   return table;
+}
+
+async function openFences(
+  release: InstalledRelease,
+  orm: Orm,
+  database: string,
+  redis: string,
+): Promise<StoredFences> {
+  const fences = await leaveFences(release, orm, database, redis);
+  const application = await current.start({ database, redis, orm });
+  const token = await application.ask('run', 'fenced', { transaction: true });
+  assert.ok(token > Number(fences.rows[0].token));
+  assert.deepEqual(
+    (await rowsOf(database)).map((row) => [row.id, Number(row.token)]),
+    [[fences.rows[0].id, token]],
+  );
+  return fences;
 }
 
 async function openLeases(release: InstalledRelease, database: string): Promise<StoredLeases> {

@@ -7,8 +7,11 @@ import type { Store } from './release.worker';
 import {
   creationIn,
   leaseRowsOf,
+  type Orm,
   rowsOf,
   runMigration,
+  runScript,
+  type StoredFences,
   type StoredLeases,
   type StoredLocks,
   type StoredTable,
@@ -17,6 +20,7 @@ import {
 const CREATE = 'CreateDistributedLock1767225600000';
 const INSTALL = 'InstallDistributedLock1798156800000';
 const FINISH = 'FinishDistributedLockUpgrade1798156800001';
+const SPEED_UP = 'SpeedUpDistributedLock1798243200000';
 
 /** Lets a release create its table and use it, and kills its processes. */
 export async function leaveTable(
@@ -26,7 +30,12 @@ export async function leaveTable(
   redis: string,
 ): Promise<StoredTable> {
   const locking = await release.start();
-  const migration = await locking.ask('migration', database, version < 3 ? CREATE : INSTALL);
+  const migration = await locking.ask(
+    'migration',
+    database,
+    version < 3 ? CREATE : version < 4 ? INSTALL : SPEED_UP,
+  );
+  const revert = version < 4 ? undefined : await locking.ask('migration', database, SPEED_UP, 'down');
   const finish =
     version < 3
       ? undefined
@@ -37,12 +46,29 @@ export async function leaveTable(
   await runMigration(database, migration);
   await locking.ask('start', { database });
   const token = await locking.ask('run', 'job', { holdAtLeast: 3_600_000 });
-  const fencing = await release.start({ database, redis });
+  await fence(release, { database, redis });
+  return { migration, finish, revert, rows: await rowsOf(database), token };
+}
+
+/** Lets a release create the lock table with an ORM and write a fence, and kills its processes. */
+export async function leaveFences(
+  release: InstalledRelease,
+  orm: Orm,
+  database: string,
+  redis: string,
+): Promise<StoredFences> {
+  const creation = await (await release.start()).ask('creation', database, orm);
+  await runScript(database, creation);
+  await fence(release, { database, redis, orm });
+  return { creation, rows: await rowsOf(database) };
+}
+
+async function fence(release: InstalledRelease, store: Store): Promise<void> {
+  const fencing = await release.start(store);
   await fencing.ask('run', 'fenced', { transaction: true });
   // A call returns before Redis has its release. The answer to a later call shows that it has, so the kill leaves no lock.
   await fencing.ask('run', `after:${randomUUID()}`, {});
   await release.kill();
-  return { migration, finish, rows: await rowsOf(database), token };
 }
 
 /** Lets a release take locks in Redis, and kills its processes. The locks end after `ttl` milliseconds. */

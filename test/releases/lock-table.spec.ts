@@ -3,12 +3,14 @@ import { randomBytes } from 'node:crypto';
 import { promisify } from 'node:util';
 import { Logger } from '@nestjs/common';
 import type { LockRequest, LockStrategy } from 'nestjs-distributed-lock';
+import { lockTableMigration } from 'nestjs-distributed-lock/sequelize';
 import {
   CreateDistributedLock1767225600000 as Create,
   FinishDistributedLockUpgrade1798156800001 as Finish,
   InstallDistributedLock1798156800000 as Install,
   SpeedUpDistributedLock1798243200000 as SpeedUp,
 } from 'nestjs-distributed-lock/typeorm';
+import { Sequelize } from 'sequelize';
 import { type DataSource, EntitySchema, type MigrationInterface, type QueryRunner } from 'typeorm';
 import { runCommand } from '../../libs/lock/src/cli/command';
 import { fenceOf } from '../../libs/lock/src/sql/fence';
@@ -22,12 +24,14 @@ import { requireServer } from '../support/servers/server-package';
 import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
 import {
   insertRow,
+  type Orm,
   RELEASES,
   type Row,
   rowsOf,
   runMigration,
   runScript,
   storedDataOf,
+  type StoredFences,
   type StoredTable,
   SUPPORT,
 } from './stored-data';
@@ -52,6 +56,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
   /** Their tables have the routine that executes a text, until the last step. */
   const unfinished: readonly string[] = RELEASES.filter((release) => SUPPORT[release].lockTable < 3);
   const tableOf = (release: string) => storedDataOf(release)[word] as StoredTable;
+  const fencesOf = (orm: Orm) => storedDataOf('c32f39a').fences?.[`${orm} in ${word}`] as StoredFences;
   const existing = (...origins: string[]) =>
     origins.filter((origin) => ['nothing', 'five columns', ...releases].includes(origin));
   let url: string;
@@ -246,7 +251,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     );
   });
 
-  it.each(existing('nothing', 'fa1cf2c', '062b516'))(
+  it.each(existing('nothing', 'fa1cf2c', '062b516', 'c32f39a'))(
     'locks mapped rows with any characters, installed on %s',
     async (origin) => {
       await restore(origin);
@@ -335,9 +340,31 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     expect(await statementsOf(new Finish(), 'down')).toEqual(finish?.down);
   });
 
-  it('works as 062b516 has left it, without a migration', async () => {
-    await restore('062b516');
-    await expectIntact('062b516', await rowsOf(url));
+  it('keeps the migration SpeedUp as it was released', async () => {
+    const { migration, revert } = tableOf('c32f39a');
+    expect(await statementsOf(new SpeedUp())).toEqual(migration);
+    expect(await statementsOf(new SpeedUp(), 'down')).toEqual(revert);
+  });
+
+  it('keeps the migration for Sequelize as it was released', async () => {
+    const sequelize = new Sequelize(url);
+    const query = jest.spyOn(sequelize, 'query').mockResolvedValue([[], 0]);
+    await lockTableMigration.up(sequelize);
+    expect(query.mock.calls).toEqual([[fencesOf('sequelize').creation]]);
+  });
+
+  it.each(['062b516', 'c32f39a'])('works as %s has left it, without a migration', async (origin) => {
+    await restore(origin);
+    await expectIntact(origin, await rowsOf(url));
+  });
+
+  it.each(['mikro-orm', 'sequelize'] as const)('keeps the fences that c32f39a wrote with %s', async (orm) => {
+    const { creation, rows } = fencesOf(orm);
+    await sql(creation);
+    for (const row of rows) await insertRow(url, 'distributed_lock', row);
+    await migrate(new SpeedUp());
+    expect(await rowsOf(url)).toMatchObject(rows);
+    expect(await fence(await open(), 'fenced', Number(rows[0].token) - 1)).toBe('LOCK_STALE');
   });
 
   if (isMysql) return;

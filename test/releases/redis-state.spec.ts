@@ -35,7 +35,7 @@ async function restore({ state, queue }: { state: string; queue: string[] }, res
   return ends;
 }
 
-const [first, second, third] = RELEASES.map((release) => storedDataOf(release).redis);
+const [first, second, third, fourth] = RELEASES.map((release) => storedDataOf(release).redis);
 const closedBy = (holder: string) => ({
   state: `${'0'.repeat(16)}-${'0'.repeat(29)}${holder.repeat(32)};;`,
   queue: [],
@@ -50,6 +50,7 @@ describe.each<readonly [string, { state: string; queue: string[] }]>([
     [`"${key}" of format 1`, first[key]] as const,
     [`"${key}" of format 2`, second[key]] as const,
     [`"${key}" of format 2, by 062b516`, third[key]] as const,
+    [`"${key}" of format 2, by c32f39a`, fourth[key]] as const,
   ]),
   ['a batch with bypass and a suspect, of format 1', batch],
   ['a released holdAtLeast of format 1', closedBy('.')],

@@ -4,24 +4,36 @@ import { createRequire, syncBuiltinESMExports } from 'node:module';
 import os from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
+import type { MikroORM } from '@mikro-orm/core';
+import type { DynamicModule } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { TypeOrmModule } from '@nestjs/typeorm';
-import { LockModule, type LockOptions, LockService, type LockStrategyFactory } from 'nestjs-distributed-lock';
+import {
+  LockModule,
+  type LockOptions,
+  LockService,
+  type LockStrategyFactory,
+  type LockTransactionsFactory,
+} from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import * as typeorm from 'nestjs-distributed-lock/typeorm';
+import type { Sequelize } from 'sequelize';
 import { DataSource, EntitySchema, type QueryRunner } from 'typeorm';
+import type { Orm } from './stored-data';
 
 /** Beside `redis` or `leases`, which lock, the database fences. */
 export interface Store {
   readonly redis?: string;
   readonly database?: string;
+  /** The client of `database`, if it is not TypeORM. */
+  readonly orm?: Orm;
   readonly synchronize?: boolean;
   readonly masters?: readonly string[];
   /** The database of `sqlLock()`. */
   readonly leases?: string;
 }
 
-type Migration = Extract<keyof typeof typeorm, `${'Create' | 'Install' | 'Finish'}${string}`>;
+type Migration = Extract<keyof typeof typeorm, `${'Create' | 'Install' | 'Finish' | 'SpeedUp'}${string}`>;
 
 export type Actions = typeof actions;
 
@@ -45,12 +57,19 @@ const actions = {
     return statements;
   },
 
+  /** The statements with which an ORM creates the lock table. */
+  async creation(url: string, orm: Orm): Promise<string> {
+    if (orm === 'mikro-orm') return (await openMikroOrm(url)).schema.getCreateSchemaSQL({ wrap: false });
+    const statements: string[] = [];
+    const printer = Object.assign(openSequelize(url), { query: (sql: string) => statements.push(sql) });
+    await sequelizeEntry().lockTableMigration.up(printer);
+    return statements.join(';\n');
+  },
+
   async start(store: Store): Promise<void> {
-    const { database: url, synchronize } = store;
-    const transactions = url === undefined ? undefined : typeorm.typeormTransactions();
+    const { module, transactions } = await clientOf(store);
     const imports = [LockModule.forRoot({ strategy: strategyOf(store), transactions })];
-    if (url !== undefined)
-      imports.push(TypeOrmModule.forRoot({ type: typeOf(url), url, synchronize, entities: [Item] }));
+    if (module !== undefined) imports.push(module);
     const options = { logger: false, abortOnError: false } as const;
     locks = (await NestFactory.createApplicationContext({ module: class Root {}, imports }, options)).get(
       LockService,
@@ -99,6 +118,43 @@ const actions = {
     return most;
   },
 };
+
+const mikroOrmEntry = () =>
+  load('nestjs-distributed-lock/mikro-orm') as typeof import('nestjs-distributed-lock/mikro-orm');
+const sequelizeEntry = () =>
+  load('nestjs-distributed-lock/sequelize') as typeof import('nestjs-distributed-lock/sequelize');
+
+function openMikroOrm(url: string): Promise<MikroORM> {
+  const driver = load(`@mikro-orm/${typeOf(url).replace('postgres', 'postgresql')}`) as {
+    MikroORM: typeof MikroORM;
+  };
+  return driver.MikroORM.init({ clientUrl: url, entities: [mikroOrmEntry().LockTableSchema] });
+}
+
+function openSequelize(url: string): Sequelize {
+  return new (load('sequelize') as typeof import('sequelize')).Sequelize(url, { logging: false });
+}
+
+async function clientOf({
+  database: url,
+  orm,
+  synchronize,
+}: Store): Promise<{ module?: DynamicModule; transactions?: LockTransactionsFactory }> {
+  if (url === undefined) return {};
+  if (orm === undefined) {
+    const module = TypeOrmModule.forRoot({ type: typeOf(url), url, synchronize, entities: [Item] });
+    return { module, transactions: typeorm.typeormTransactions() };
+  }
+  const [provide, useValue, transactions] =
+    orm === 'mikro-orm'
+      ? [
+          (load('@mikro-orm/core') as typeof import('@mikro-orm/core')).MikroORM,
+          await openMikroOrm(url),
+          mikroOrmEntry().mikroOrmTransactions(),
+        ]
+      : ['SEQUELIZE', openSequelize(url), sequelizeEntry().sequelizeTransactions()];
+  return { module: { module: class Client {}, providers: [{ provide, useValue }] }, transactions };
+}
 
 function strategyOf({ redis, masters, leases }: Store): LockStrategyFactory {
   if (leases !== undefined) {

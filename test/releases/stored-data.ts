@@ -4,11 +4,14 @@ import { createConnection } from 'mysql2/promise';
 import { Client } from 'pg';
 
 /** The commits of all releases, the oldest first. Each has a folder here. */
-export const RELEASES = ['098ebc2', 'fa1cf2c', '062b516'] as const;
+export const RELEASES = ['098ebc2', 'fa1cf2c', '062b516', 'c32f39a'] as const;
 
 export type Release = (typeof RELEASES)[number];
 
 export type Database = 'postgres' | 'mariadb' | 'mysql';
+
+/** The ORMs whose data layers create a lock table of their own, without routines. */
+export type Orm = 'mikro-orm' | 'sequelize';
 
 interface Support {
   readonly databases: readonly Database[];
@@ -16,6 +19,7 @@ interface Support {
   readonly lockTable: number;
   /** The version of the table of `sqlLock()`. Absent if it has no `sqlLock()`. */
   readonly leaseTable?: number;
+  readonly orms?: readonly Orm[];
 }
 
 /** What each release runs on, and which tables it has there. */
@@ -23,12 +27,19 @@ export const SUPPORT: Readonly<Record<Release, Support>> = {
   '098ebc2': { databases: ['postgres', 'mariadb'], lockTable: 1 },
   fa1cf2c: { databases: ['postgres', 'mariadb'], lockTable: 2 },
   '062b516': { databases: ['postgres', 'mariadb', 'mysql'], lockTable: 3, leaseTable: 1 },
+  c32f39a: {
+    databases: ['postgres', 'mariadb', 'mysql'],
+    lockTable: 4,
+    leaseTable: 1,
+    orms: ['mikro-orm', 'sequelize'],
+  },
 };
 
 /** What a release has left in its stores. `npm run check:releases -- --record` writes it for a release that has none. */
 export interface StoredData extends Partial<Record<Database, StoredTable>> {
   readonly redis: StoredLocks;
   readonly leases?: Partial<Record<Database, StoredLeases>>;
+  readonly fences?: Partial<Record<`${Orm} in ${Database}`, StoredFences>>;
 }
 
 /** With the rows `job`, which `holdAtLeast` keeps closed, and `fenced`. */
@@ -37,6 +48,8 @@ export interface StoredTable {
   readonly migration: readonly string[];
   /** The statements of the last step of an upgrade, since version 3. */
   readonly finish?: { readonly up: readonly string[]; readonly down: readonly string[] };
+  /** The statements that undo version 4. */
+  readonly revert?: readonly string[];
   readonly rows: readonly Row[];
   /** The last token of `typeormLock()`. */
   readonly token: number;
@@ -45,6 +58,12 @@ export interface StoredTable {
 /** The table of `sqlLock()`, with the same keys as {@link StoredLocks}. */
 export interface StoredLeases {
   /** The statement that created it, without the schema. */
+  readonly creation: string;
+  readonly rows: readonly Row[];
+}
+
+/** The lock table as an {@link Orm} creates it, with the row `fenced`. */
+export interface StoredFences {
   readonly creation: string;
   readonly rows: readonly Row[];
 }
