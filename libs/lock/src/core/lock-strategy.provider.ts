@@ -7,6 +7,7 @@ import {
   type LockStrategyFactory,
 } from '../contracts/lock-strategy.js';
 import { oldShutdownTimeouts, usedShutdownTimeouts } from '../contracts/old-aliases.js';
+import { isTableError } from '../contracts/table-errors.js';
 import { completeStrategy, isDrainedAtShutDown } from './own-strategy.js';
 
 /** The name of the strategy that `forRoot({ strategy })` configures. */
@@ -43,6 +44,8 @@ export class LockStrategyProvider {
   private readonly built = new Map<string, LockStrategy>();
   /** The names of strategies by the first segments that they claim. */
   private claims: ReadonlyMap<string, string> | undefined;
+  /** The errors of the strategies that have missed a table in the last {@link connect}, by name. */
+  private readonly withoutTable = new Map<string, unknown>();
 
   /** Given another provider, it has the strategies of that one. So a subclass changes only the choice among them. */
   constructor(options: LockStrategyProviderOptions | LockStrategies) {
@@ -96,9 +99,22 @@ export class LockStrategyProvider {
     return isOverridden ? requested : this.nameFor(resource, requested);
   }
 
-  /** Builds and connects all of them. */
+  /** Builds and connects all of them. If some have missed a table, the next call connects only those. */
   async connect(): Promise<void> {
-    await Promise.all(this.names.map(async (name) => this.get(name).connect?.()));
+    const { withoutTable } = this;
+    const names = withoutTable.size > 0 ? [...withoutTable.keys()] : this.names;
+    withoutTable.clear();
+    const connectOne = async (name: string): Promise<void> => {
+      try {
+        await this.get(name).connect?.();
+      } catch (error) {
+        // It must not hide the error of another strategy, which no migration mends.
+        if (!isTableError(error)) throw error;
+        withoutTable.set(name, error);
+      }
+    };
+    await Promise.all(names.map(connectOne));
+    if (withoutTable.size > 0) throw [...withoutTable.values()][0];
   }
 
   rejectWaiters(): void {

@@ -35,7 +35,7 @@
  * Outside the data layers, `LockModule` changes four things in Nest. It adds a global filter for its own errors. It wraps the
  * factories of request-scoped and transient providers, to connect their objects (`nest/module/locked-methods.ts`). For
  * `oncePerTick`, it wraps `lookupSchedulers` of `@nestjs/schedule` (`nest/schedules/nest-schedule.ts`), and sets the `distance` of two
- * modules of its own (`nest/schedules/destroy-hooks.ts`).
+ * modules of its own (`nest/module/first-hooks.ts`).
  */
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import { prepareMarks } from '../../core/tree/manual-transactions.js';

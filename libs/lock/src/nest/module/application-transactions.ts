@@ -18,6 +18,7 @@ import {
   type Source,
 } from '../../data-layers/typeorm/private-members.js';
 import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
+import { isTableError } from '../../contracts/table-errors.js';
 import { withFenceNames } from '../../contracts/old-aliases.js';
 import { Logger } from '@nestjs/common';
 import { EARLY_RELEASE, missingMembersText } from '../../contracts/private-members.js';
@@ -29,6 +30,8 @@ import {
 /** The `transactions` of `LockModule.forRoot`, built at their first use, because earlier their providers may not exist. */
 export class LazyTransactions extends LockTransactions {
   private built: LockTransactions | undefined;
+  /** The data sources whose last check has missed the lock table. */
+  private readonly withoutTable = new Set<string | undefined>();
 
   constructor(private readonly factory: () => LockTransactions) {
     super();
@@ -40,11 +43,32 @@ export class LazyTransactions extends LockTransactions {
   }
 
   override async connect(dataSource?: string): Promise<void> {
-    await this.build().connect?.(dataSource);
+    try {
+      await this.build().connect?.(dataSource);
+      this.withoutTable.delete(dataSource);
+    } catch (error) {
+      if (isTableError(error)) this.withoutTable.add(dataSource);
+      throw error;
+    }
   }
 
   override run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
+    if (this.withoutTable.has(request.dataSource)) return this.runBeforeTable(request, work);
     return this.build().run(withFenceNames(request), work);
+  }
+
+  /** For a call in `onModuleInit`. If it comes before the migration, it fails with the error of the check, which names the remedy. */
+  private async runBeforeTable<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
+    const call = { hasBegun: false };
+    try {
+      return await this.build().run(withFenceNames(request), () => {
+        call.hasBegun = true;
+        return work();
+      });
+    } catch (error) {
+      if (!call.hasBegun) await this.connect(request.dataSource);
+      throw error;
+    }
   }
 
   override async close(): Promise<void> {

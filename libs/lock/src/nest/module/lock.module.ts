@@ -41,10 +41,11 @@ import {
   type LockModuleOptions,
   type OPTIONS_TYPE,
 } from './lock-module-options.js';
+import { HOOK_MODULES, setFirstHooks } from './first-hooks.js';
 import { Leaders } from './leaders.js';
 import { prepareLockedMethods } from './locked-methods.js';
 import { watchOtherOrms } from './other-orms.js';
-import { DESTROY_HOOKS } from '../schedules/destroy-hooks.js';
+import { TableChecks } from './table-checks.js';
 import { checkJobs, claimTicks, type JobApplication } from '../schedules/scheduled-jobs.js';
 import { OpenClaims } from '../schedules/tick-claims.js';
 
@@ -136,7 +137,7 @@ const PROVIDERS: Provider[] = [
  * @publicApi
  */
 @Module({
-  imports: [...DESTROY_HOOKS],
+  imports: [...HOOK_MODULES],
   providers: PROVIDERS,
   exports: [
     LOCK_HOST,
@@ -155,6 +156,7 @@ export class LockModule
 {
   private readonly logger = new Logger('DistributedLock');
   private readonly jobs: JobApplication;
+  private readonly tableChecks = new TableChecks();
 
   constructor(
     @Inject(CHECKED_OPTIONS) private readonly options: LockModuleOptions,
@@ -183,6 +185,11 @@ export class LockModule
       claims: new OpenClaims(),
     };
     claimTicks(this.jobs);
+    setFirstHooks(modules, {
+      beforeBootstrap: () => this.tableChecks.repeatFailed().catch((error: unknown) => this.failStart(error)),
+      // Otherwise a server that has closed what its job needs could claim a tick and fail it.
+      beforeDestroy: () => this.jobs.claims.refuse(),
+    });
     built.finishCalls = () => executor.shutDown.finishCalls();
     // Nest asks the last filter first. Filters of the application are added later than this one, so they win.
     application.addGlobalFilter(filter);
@@ -209,7 +216,7 @@ export class LockModule
   }
 
   async onModuleInit(): Promise<void> {
-    const { modules, host, strategies, options } = this;
+    const { modules, host, strategies, options, transactions, tableChecks } = this;
     try {
       const { methods, warnings, fencedDataSources } = prepareLockedMethods({
         modules,
@@ -220,10 +227,11 @@ export class LockModule
       const jobWarnings = checkJobs(this.jobs);
       this.leaders.prepare();
       const patched = watchTransactions(modules, options.integrations);
-      this.transactions?.build();
+      transactions?.build();
       this.watch.join();
-      await strategies.connect();
-      for (const dataSource of fencedDataSources) await this.transactions?.connect(dataSource);
+      await tableChecks.attempt(() => strategies.connect());
+      for (const dataSource of fencedDataSources)
+        await tableChecks.attempt(async () => transactions?.connect(dataSource));
       const orms = watchOtherOrms(modules, options, methods);
       this.logger.log(this.summary());
       if (patched !== undefined) this.logger.log(patched);
@@ -231,9 +239,7 @@ export class LockModule
       for (const warning of [...this.scopeWarnings(), ...warnings, ...jobWarnings, ...orms.warnings])
         this.logger.warn(warning);
     } catch (error) {
-      // Nest calls no shutdown hook of an application that could not start.
-      await strategies.close().catch(() => undefined);
-      throw error;
+      await this.failStart(error);
     }
   }
 
@@ -245,6 +251,12 @@ export class LockModule
 
   async onApplicationShutdown(): Promise<void> {
     await this.executor.shutDown.close().finally(() => this.transactions?.close());
+  }
+
+  /** Nest calls no shutdown hook of an application that could not start. */
+  private async failStart(error: unknown): Promise<never> {
+    await this.strategies.close().catch(() => undefined);
+    throw error;
   }
 
   private summary(): string {

@@ -41,17 +41,11 @@ export interface JobApplication {
 }
 
 const applications = sharedByAllVersions('job-applications', () => new WeakMap<Host, JobApplication>());
-const byModules = new WeakMap<ModulesContainer, JobApplication>();
 
 /** Must be called before the hooks `onModuleInit`, in which the scheduler finds its methods. */
 export function claimTicks(application: JobApplication): void {
   applications.set(application.host, application);
-  byModules.set(application.modules, application);
   filterTicks(application.modules, filterOf);
-}
-
-export function jobsOf(modules: ModulesContainer): JobApplication | undefined {
-  return byModules.get(modules);
 }
 
 /**

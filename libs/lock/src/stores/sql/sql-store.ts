@@ -22,6 +22,7 @@ import { HELD_AT_LEAST, type LockHolder, type LockState } from '../../contracts/
 import { maskSecrets } from '../../contracts/secrets.js';
 import type { LeaseAnswer, LeaseClaim, LeaseStore, StoredLease } from '../leases/lease-store.js';
 import { processOf } from '../leases/owners.js';
+import { isTableError } from '../../contracts/table-errors.js';
 import { errorText } from '../../sql/failures.js';
 import { leaseRowOf, type LeaseRow, type LeaseTable } from '../../sql/lease-table.js';
 import { lockIdentity } from '../../sql/lock-table.js';
@@ -86,7 +87,8 @@ export class SqlStore implements LeaseStore {
       await this.withTable(() => spare);
     } catch (error) {
       if (error instanceof LockConfigurationError) {
-        await this.close();
+        // After a migration it is connected again.
+        await (isTableError(error) ? this.rest(() => true) : this.close());
         throw error;
       }
       new Logger('DistributedLock').warn(

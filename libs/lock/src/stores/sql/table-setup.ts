@@ -1,4 +1,5 @@
 import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { asTableError } from '../../contracts/table-errors.js';
 import { errorText } from '../../sql/failures.js';
 import { LEASE_TABLE, type LeaseTable } from '../../sql/lease-table.js';
 import { failureIn, type SqlDriver } from './drivers/driver.js';
@@ -21,7 +22,7 @@ export async function setUpTable(driver: SqlDriver, settings: TableSettings, run
   const schema = settings.schema ?? (await run(driver.findSchema)).rows[0]?.['home'];
   if (typeof schema !== 'string') {
     const message = `sqlLock has no place for its table ${LEASE_TABLE}. Name a database in the url, and a schema that exists in the option schema.`;
-    throw new LockConfigurationError(message, { strategy });
+    throw asTableError(new LockConfigurationError(message, { strategy }));
   }
   const table = driver.tableIn(schema);
   const unusable = (problem: string, cause: unknown): LockConfigurationError =>
@@ -36,7 +37,7 @@ export async function setUpTable(driver: SqlDriver, settings: TableSettings, run
   };
   const explain = (error: unknown, problem: string): never => {
     const failure = failureIn(driver, error);
-    throw failure === 'schema' || failure === 'no table' ? unusable(problem, error) : error;
+    throw failure === 'schema' || failure === 'no table' ? asTableError(unusable(problem, error)) : error;
   };
 
   try {

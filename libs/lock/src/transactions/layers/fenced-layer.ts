@@ -2,6 +2,7 @@ import { setTimeout as pause } from 'node:timers/promises';
 import type { DataLayer } from '../../contracts/data-layer.js';
 import { LockConfigurationError, LockError, LockUnavailableError } from '../../contracts/lock-error.js';
 import { keysOf, type TransactionRequest } from '../../contracts/lock-transactions.js';
+import { asTableError } from '../../contracts/table-errors.js';
 import { runAt } from '../../core/tree/frames.js';
 import { ASK_VERSION, databaseOfVersion, type DatabaseUser } from '../../sql/databases.js';
 import { failureOf, hasCode } from '../../sql/failures.js';
@@ -226,11 +227,12 @@ function refusePrepared(cause: unknown, user: DatabaseUser): never {
 }
 
 function refuseTable(cause: unknown): never {
-  throw new LockConfigurationError(
+  const error = new LockConfigurationError(
     `transaction: true needs the table distributed_lock, which is missing or can't be read (${textOf(cause)}). Create it: ` +
       'docs/operations.md says how, and docs/data-layers.md leads to the migration of each ORM.',
     { cause },
   );
+  throw asTableError(error);
 }
 
 /** The message of the database. Prisma puts it on the last line, and the driver of MariaDB before the statement. Others wrap it. */

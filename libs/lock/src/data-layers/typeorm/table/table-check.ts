@@ -1,5 +1,6 @@
 import { Logger } from '@nestjs/common';
 import { LockConfigurationError, LockUnavailableError } from '../../../contracts/lock-error.js';
+import { asTableError } from '../../../contracts/table-errors.js';
 import { errorText } from '../../../sql/failures.js';
 import { LATEST_SCHEMA_VERSION, type SchemaState, schemaStateOf } from '../../../sql/lock-schema.js';
 import { LimitOver, WaitLimit } from '../connections/wait-limit.js';
@@ -89,10 +90,11 @@ export class TableCheck {
       this.database.dialect.sql.id === 'mariadb' && text.includes('distributed_lock_take')
         ? ' If the upgrade is finished, grant this user EXECUTE on the procedures distributed_lock_wait and distributed_lock_grant.'
         : '';
-    return new LockConfigurationError(
+    const error = new LockConfigurationError(
       `A table is missing or inaccessible (${text}).${upgraded} If its name begins with distributed_lock: ${this.remedy}`,
       { key, strategy: this.database.strategy, cause },
     );
+    return asTableError(error);
   }
 
   private get remedy(): string {
@@ -142,7 +144,8 @@ export class TableCheck {
         version < 2
           ? `${version === 1 ? 'version 1' : 'only the columns of clsTransactions()'}, and needs an upgrade, which keeps its rows. ${this.remedy}`
           : `version ${version}, as a later release has recorded it. Update nestjs-distributed-lock.`;
-      throw new LockConfigurationError(`The table distributed_lock has ${problem}`, { strategy });
+      const error = new LockConfigurationError(`The table distributed_lock has ${problem}`, { strategy });
+      throw version < 2 ? asTableError(error) : error;
     }
     // Without a table the server's own error says most: it tells a missing table from a missing right, or a wrong server.
     const expected = version ?? LATEST_SCHEMA_VERSION;

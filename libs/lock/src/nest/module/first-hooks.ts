@@ -1,0 +1,43 @@
+/**
+ * Runs two steps of `LockModule` before all hooks of their kind in the application.
+ *
+ * Nest has no hook for that. It orders modules by their `distance` from the root, and the direction depends on the hook and on its
+ * version. So one empty module stands at each end, and both take each step.
+ */
+import { Inject, Module, type OnApplicationBootstrap, type OnModuleDestroy, type Type } from '@nestjs/common';
+import { ModulesContainer } from '@nestjs/core';
+
+/** Each step must do nothing the second time. */
+export interface FirstHooks {
+  /** After all `onModuleInit`, and before leaders, scheduled jobs and requests begin. */
+  beforeBootstrap(): Promise<void>;
+  /** Before the application closes anything in `onModuleDestroy`. */
+  beforeDestroy(): void;
+}
+
+const applications = new WeakMap<ModulesContainer, FirstHooks>();
+
+export function setFirstHooks(modules: ModulesContainer, hooks: FirstHooks): void {
+  applications.set(modules, hooks);
+}
+
+function moduleAt(distance: number): Type {
+  @Module({})
+  class LockHooksModule implements OnApplicationBootstrap, OnModuleDestroy {
+    constructor(@Inject(ModulesContainer) private readonly modules: ModulesContainer) {
+      for (const each of modules.values()) if (each.metatype === LockHooksModule) each.distance = distance;
+    }
+
+    async onApplicationBootstrap(): Promise<void> {
+      await applications.get(this.modules)?.beforeBootstrap();
+    }
+
+    onModuleDestroy(): void {
+      applications.get(this.modules)?.beforeDestroy();
+    }
+  }
+  return LockHooksModule;
+}
+
+/** For the imports of `LockModule`. */
+export const HOOK_MODULES: readonly Type[] = [moduleAt(-1), moduleAt(Infinity)];
