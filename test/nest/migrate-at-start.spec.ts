@@ -99,7 +99,7 @@ const SET_UPS = {
     const knex = client as Knex;
     const transactions = dataLayerTransactions<Knex>(() => ({
       transaction: (work) => knex.transaction(work, { isolationLevel: 'read committed' }),
-      query: async (sql, tx = knex) => tx.raw<unknown>(sql),
+      query: async (sql, tx = knex): Promise<unknown> => tx.raw(sql),
       enter: (_tx, method) => method(),
       leave: (work) => work(),
     }));
