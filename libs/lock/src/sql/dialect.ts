@@ -37,7 +37,10 @@ export abstract class Dialect {
 
   /** Begins a transaction and takes the lock in it. `isOpen`: {@link commitAndTry} has begun the transaction already. */
   abstract begin(wish: LockWish, isOpen: boolean): Statements;
-  /** Commits, begins the next call's transaction, and takes its lock if that is free. */
+  /**
+   * Commits, begins the next call's transaction, and takes its lock if that is free. The server refuses the whole message, with the
+   * commit, if it can't parse a part. So the wish may have only a `row` and a `read` that the server has accepted before.
+   */
   abstract commitAndTry(wish: LockWish): Statements;
   /** Takes the lock in an open transaction. `isAdopted`: the application began it, with any isolation level. */
   abstract join(wish: LockWish, isAdopted: boolean): Statements;

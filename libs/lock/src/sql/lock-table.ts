@@ -61,4 +61,4 @@ export function isAscii(text: string): boolean {
   return /^[ -~]*$/.test(text);
 }
 
-const MAX_NAME_LENGTH = 1_024;
+export const MAX_NAME_LENGTH = 1_024;

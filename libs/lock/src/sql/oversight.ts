@@ -11,6 +11,11 @@ export interface Oversight {
   forceRelease(lock: LockIdentity): Statements;
   /** Ends the statement by which a session waits for a lock; does nothing if the session does anything else. */
   cancelWait(session: number): Statements;
+  /**
+   * Ends the try of `Dialect.commitAndTry`, and never its commit. Absent where the server answers the commit without waiting for
+   * the try.
+   */
+  cancelTry?(session: number): Statements;
   /** Answers a row if the server runs a query in the session's transaction, which began at least `age` ms ago. */
   lookAtWork(session: number, age: number): Statements;
   /** Ends the session if {@link lookAtWork} finds that it works. */

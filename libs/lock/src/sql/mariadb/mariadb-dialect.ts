@@ -8,6 +8,7 @@ import {
   MIN_WAIT_MS,
   QUERY_KILLED,
   seconds,
+  storedName,
   upsertLock,
 } from '../mysql-family/mysql-family.js';
 import { createRowAside } from '../mysql-family/new-rows.js';
@@ -46,7 +47,7 @@ export class MariadbDialect extends MysqlFamilyDialect {
   join(wish: LockWish, isAdopted: boolean): Script {
     const { lock, waitTime } = wish;
     const id = `'${lock.id}'`;
-    const upsert = upsertLock(this.table, id, literal(lock.name), WAITS);
+    const upsert = upsertLock(this.table, id, storedName(lock), WAITS);
     const take = this.take(wish, 'join');
     const asCreator = [upsert, `DO RELEASE_LOCK(${CREATOR})`, take];
     const tryAsCreator = `SET ${CREATOR} = ${creatorOf(id)};
@@ -90,7 +91,7 @@ export class MariadbDialect extends MysqlFamilyDialect {
         ? ''
         : `SELECT 1 INTO ${STATE} ${fromLockedRow(row)}${way === TRY ? ' SKIP LOCKED' : ''}`;
     const hold = Math.ceil(holdAtLeast);
-    const wish = `'${lock.id}', ${literal(lock.name)}, '${way}', ${seconds(ttl)}, ${hold}, ${caller}`;
+    const wish = `'${lock.id}', ${storedName(lock)}, '${way}', ${seconds(ttl)}, ${hold}, ${caller}`;
     const select = row === undefined || read === undefined ? [] : [selectRow(row, read)];
     if (this.schemaVersion === 2) {
       const take = `CALL ${table.take}(${wish}, ${literal(rowQuery)})`;

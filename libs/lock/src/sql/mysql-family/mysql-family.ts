@@ -1,6 +1,6 @@
 /** The SQL that MariaDB and MySQL have in common. */
 import type { Fence } from '../fence.js';
-import { asciiName, isAscii, type LockTable } from '../lock-table.js';
+import { asciiName, isAscii, type LockIdentity, type LockTable, MAX_NAME_LENGTH } from '../lock-table.js';
 
 export const LOCK_WAIT_TIMEOUT = 1205; // on MariaDB also NOWAIT
 export const DEADLOCK = 1213;
@@ -34,6 +34,11 @@ export function seconds(duration: number): number {
  */
 export function literal(text: string): string {
   return text === '' ? "''" : `_utf8mb4 x'${Buffer.from(text).toString('hex')}'`;
+}
+
+/** A lock's name, as far as its column holds it. A transformer can make the name of a mapped row longer than its key. */
+export function storedName({ name }: LockIdentity): string {
+  return literal(name.slice(0, MAX_NAME_LENGTH));
 }
 
 export function quote(name: string): string {

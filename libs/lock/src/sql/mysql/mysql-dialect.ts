@@ -4,7 +4,7 @@ import { errorText } from '../failures.js';
 import type { Fence } from '../fence.js';
 import { partOf, type LockIdentity } from '../lock-table.js';
 import { LOCK_NOWAIT, MIN_INSERT_MS, MYSQL, waitingSelect, WAITS, whileWaiting } from './mysql.js';
-import { countdown, literal, NOW, seconds, upsertLock } from '../mysql-family/mysql-family.js';
+import { countdown, literal, NOW, seconds, storedName, upsertLock } from '../mysql-family/mysql-family.js';
 import { createRowAside } from '../mysql-family/new-rows.js';
 import { creatorOf, limitSilence, markOf, RESTORE_SILENCE, type Way } from './mysql-routines.js';
 import { CLEAN_UP, OWN_SETTINGS } from './mysql-version-4.js';
@@ -200,7 +200,7 @@ export class MysqlDialect extends MysqlFamilyDialect {
   private async lockAdopted(session: ScriptSession, wish: LockWish): Promise<readonly StatementResult[]> {
     const { lock, waitTime } = wish;
     const left = countdown(waitTime);
-    const upsert = upsertLock(this.table, `'${lock.id}'`, literal(lock.name), WAITS);
+    const upsert = upsertLock(this.table, `'${lock.id}'`, storedName(lock), WAITS);
     const insert = (): Promise<unknown> =>
       whileWaiting(session, waitTime, () => session.run(upsert, Math.max(left(), MIN_INSERT_MS)));
     if (await createRowAside(session, this.table, lock, withoutWait)) await insert();
@@ -228,7 +228,7 @@ interface Answer {
 
 /** The first arguments of both procedures that take a lock. */
 function valuesOf({ lock, ttl, caller }: LockWish, way: Way): string {
-  return `'${lock.id}', ${literal(lock.name)}, '${way}', ${seconds(ttl)}, ${caller}`;
+  return `'${lock.id}', ${storedName(lock)}, '${way}', ${seconds(ttl)}, ${caller}`;
 }
 
 /** Shorter waits often run out, and the server ends those at less cost than another connection does. */

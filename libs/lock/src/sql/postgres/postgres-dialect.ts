@@ -42,11 +42,13 @@ export class PostgresDialect extends Dialect {
     return isOpen ? take : `${BEGIN};${take}`;
   }
 
+  /**
+   * The server answers the COMMIT only with the rest. SKIP LOCKED would still wait for a table, a partition, an index or the sequence:
+   * behind a REINDEX, for example. So the try fails after the shortest `lock_timeout`, and ends by restoring the user's.
+   */
   commitAndTry(wish: LockWish): string {
-    // The server answers the COMMIT only with the rest, and SKIP LOCKED would still wait for the table: behind an ALTER TABLE, for example.
-    const open =
-      wish.row === undefined ? '' : `LOCK TABLE ONLY ${wish.row.tablePath} IN ROW SHARE MODE NOWAIT;`;
-    return `COMMIT;${BEGIN};${open}${this.take(wish, NO_WAIT)}`;
+    const [limited, restored] = this.limitWaits(1);
+    return `COMMIT;${BEGIN};SELECT ${limited};${this.take(wish, NO_WAIT)};SELECT ${restored}`;
   }
 
   join(wish: LockWish): string {
@@ -81,10 +83,16 @@ export class PostgresDialect extends Dialect {
       const take = `SELECT ${table.take}(${parameters.join()}) AS taken`;
       return wait === NO_WAIT ? take : `${take};SELECT ${noteGrant(id)} WHERE ${IS_LATE}`;
     }
-    const locked = `${partOf(table, 'wait')}(${[advisoryKey(lock.id), id, wait, ttl === 0, caller, row !== undefined].join()})`;
+    // The functions would take the limit of a try for the user's `lock_timeout`. So a try passes its state on by itself.
+    const keepsState = row !== undefined && wait !== NO_WAIT;
+    const locked = `${partOf(table, 'wait')}(${[advisoryKey(lock.id), id, wait, ttl === 0, caller, keepsState].join()})`;
     const grant = (state: string): string =>
-      `SELECT ${partOf(table, 'grant')}(${[state, id, name, silence, hold, caller, row !== undefined].join()}) AS taken`;
-    return row === undefined ? grant(locked) : `SELECT ${locked};${grantWithRow(row, wait, grant)}`;
+      `SELECT ${partOf(table, 'grant')}(${[state, id, name, silence, hold, caller, keepsState].join()}) AS taken`;
+    if (row === undefined) return grant(locked);
+    // The row takes a statement of its own after a wait, whose snapshot has a row that the last holder inserted.
+    if (keepsState)
+      return `SELECT ${locked};${grantWithRow(row, wait, `current_setting(${STATE}) = '1'`, grant)}`;
+    return grantWithRow(row, wait, `(SELECT ${locked}) = 1`, (found) => grant(`coalesce(${found}, 0)`));
   }
 
   beginFenced(fences: readonly Fence[], waitTime: number, ttl: number): string {
@@ -114,15 +122,18 @@ export class PostgresDialect extends Dialect {
    */
   private writeFences(fences: readonly Fence[], waitTime: number, silence = 0): readonly string[] {
     if (fences.length === 0) return [];
-    const { table } = this;
-    const limit = milliseconds(waitTime);
-    const [limited, restored] = this.hasSetters
-      ? [
-          `${partOf(table, 'wait')}(NULL, '', ${limit}, false, 0, true)`,
-          `${partOf(table, 'grant')}(0, '', '', ${silence}, 0, 0, true)`,
-        ]
-      : [limitWaiting(`'${limit}'`), RESTORE_WAITING];
-    return [`SELECT ${limited}`, ...fences.map((fence) => writeFence(table, fence)), `SELECT ${restored}`];
+    const [limited, restored] = this.limitWaits(milliseconds(waitTime), silence);
+    const writes = fences.map((fence) => writeFence(this.table, fence));
+    return [`SELECT ${limited}`, ...writes, `SELECT ${restored}`];
+  }
+
+  /** Two expressions. Between them, each wait for a lock ends after `limit` milliseconds. */
+  private limitWaits(limit: number, silence = 0): readonly [limited: string, restored: string] {
+    if (!this.hasSetters) return [limitWaiting(`'${limit}'`), RESTORE_WAITING];
+    return [
+      `${partOf(this.table, 'wait')}(NULL, '', ${limit}, false, 0, true)`,
+      `${partOf(this.table, 'grant')}(0, '', '', ${silence}, 0, 0, true)`,
+    ];
   }
 
   /** Whether functions can change the settings. RDS Proxy pins a connection that sends `set_config` itself. */
@@ -182,12 +193,14 @@ function lockRow(
   return `SELECT 1 FROM ${tablePath} WHERE ${column} = ${literal(value)}${condition} FOR ${strength}${wait === NO_WAIT ? ' SKIP LOCKED' : ''}`;
 }
 
-/**
- * Locks an entity's row between the wait for a lock and its grant. That takes a statement of its own, whose snapshot has a row
- * that the last holder inserted.
- */
-function grantWithRow(row: LockedRow, wait: number, grant: (found: string) => string): string {
-  const found = `(${lockRow(row, wait, ` AND current_setting(${STATE}) = '1'`)} LIMIT 1)`;
+/** Locks an entity's row if the condition `hasLock` holds, and then asks for the grant. */
+function grantWithRow(
+  row: LockedRow,
+  wait: number,
+  hasLock: string,
+  grant: (found: string) => string,
+): string {
+  const found = `(${lockRow(row, wait, ` AND ${hasLock}`)} LIMIT 1)`;
   if (isAscii(found)) return grant(found);
   // The database may lack a character of the value: see `freeText`.
   const keep = `SELECT set_config('distributed_lock.found', coalesce(${found}, 0)::text, true)`;

@@ -37,6 +37,12 @@ export class PostgresOversight implements Oversight {
       WHERE (pid = ${session} OR strpos(query, '${tagOf(session)}') > 0) AND wait_event_type = 'Lock' AND query ~ 'distributed_lock_(take|wait)'`;
   }
 
+  // A transaction has the time of the message that began it. So the one that commits is older than the message.
+  cancelTry(session: number): string {
+    return `SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid()
+      AND strpos(query, '${tagOf(session)}COMMIT;') > 0 AND state = 'active' AND xact_start >= query_start`;
+  }
+
   // With the age, because behind PgBouncer the session may be in a later transaction of another call. There is room for
   // clocks that differ.
   lookAtWork(session: number, age: number): string {

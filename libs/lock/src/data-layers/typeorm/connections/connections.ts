@@ -184,7 +184,10 @@ export class PooledConnection {
     try {
       const sentAt = performance.now();
       const statements = wish === undefined ? dialect.commit : dialect.commitAndTry(wish);
-      const results = await this.run(statements, limit, undefined, keepAnswer);
+      const answered = this.run(statements, limit, undefined, keepAnswer);
+      const cancelTry = wish?.row && dialect.oversight.cancelTry?.(this.driver.session ?? 0);
+      if (cancelTry !== undefined) await this.cancelIfSlow(answered, cancelTry);
+      const results = await answered;
       answer = results.find((result) => dialect.answersCommit(result));
       if (answer === undefined) throw new Error('the driver gave no result for it');
       if (wish !== undefined) this.begun = dialect.grantOf(results, sentAt);
@@ -198,6 +201,23 @@ export class PooledConnection {
       return committed;
     } finally {
       this.giveBack(next);
+    }
+  }
+
+  /**
+   * Cancels the next call's try, over another connection, if it holds back the answer to the commit. It reads the user's table, and
+   * a view, a policy or a computed column can take any time. The commit itself may be what is slow, so this repeats.
+   *
+   * Resolves when the message is answered, and no cancellation can hit a later one.
+   */
+  private async cancelIfSlow(answer: Promise<unknown>, cancelTry: Statements): Promise<void> {
+    for (let limit = MAX_TRY_MS; ; limit *= 2) {
+      try {
+        return void (await within(answer, limit));
+      } catch (error) {
+        if (!(error instanceof LimitOver) || this.endReason !== undefined) return;
+        await this.database.ask(cancelTry, CANCEL_LIMIT_MS, POLL_INTERVAL_MS).catch(() => undefined);
+      }
     }
   }
 
@@ -254,6 +274,9 @@ export const CANCEL_LIMIT_MS = 1_000;
 
 /** Limit for a ROLLBACK. After it the connection is ended, with the same result. */
 export const ROLLBACK_LIMIT_MS = 5_000;
+
+/** How long a committed call waits for the next call's try. Far above the usual, because asking takes another connection. */
+const MAX_TRY_MS = 250;
 
 const ASIDE_LIMIT_MS = 5_000;
 

@@ -30,8 +30,14 @@ export const MYSQL2: Driver = {
         );
         const tell = (): void => query?._rows?.forEach((rows) => onResult?.(resultOf(rows)));
         tellResults = tell;
-        // The first result may come long before the last. Its rows follow its fields.
-        if (onResult !== undefined) query?.once('fields', () => setImmediate(tell));
+        let isAnswered = false;
+        const tellUntilAnswered = (): void => {
+          if (isAnswered) return;
+          tell();
+          setTimeout(tellUntilAnswered, ROWS_POLL_MS).unref();
+        };
+        // The first result may come long before the last. Its rows follow its fields, perhaps in another packet, and have no event.
+        if (onResult !== undefined) query?.once('fields', () => setImmediate(tellUntilAnswered));
         // The answer comes behind a stream that is read slowly. Its rest, which the server has sent, is read into memory.
         if (stream.isPaused()) {
           client.pause = () => undefined;
@@ -39,6 +45,7 @@ export const MYSQL2: Driver = {
           client.resume();
         }
         const [error, rows, fields] = await answered;
+        isAnswered = true;
         if (error !== null) {
           tell();
           throw error;
@@ -61,6 +68,8 @@ export const MYSQL2: Driver = {
     };
   },
 };
+
+const ROWS_POLL_MS = 20;
 
 /** The server's status comes with the answer to a write or a procedure, which TypeORM may wrap. Its first bit: a transaction is open. */
 function hasNoTransaction(answer: unknown): boolean {

@@ -189,8 +189,7 @@ export class Acquisition {
     const { key } = this.request;
     gate.advance(lock.name, 'connecting');
     try {
-      // A call with `holdAtLeast` can't begin with the last commit: it writes a reservation first.
-      const connection = await gate.connect(this.wait, key, this.caller === 0 ? this.wish() : undefined);
+      const connection = await gate.connect(this.wait, key, this.wishBehindCommit());
       gate.advance(lock.name, 'asking');
       return connection;
     } catch (error) {
@@ -234,6 +233,7 @@ export class Acquisition {
 
   private rowOf(session: LockSession, { row: raw }: Grant, uses: number): HeldRow | undefined {
     const { row } = this.target;
+    row?.reader.noteAnswer(raw);
     return row && new HeldRow(this.request.key, row, session, raw && { raw, uses });
   }
 
@@ -258,6 +258,14 @@ export class Acquisition {
     const { lock, row } = this.target;
     const { ttl, holdAtLeast } = this.request;
     return { lock, row, read: this.read, waitTime: this.wait.left, ttl, holdAtLeast, caller: this.caller };
+  }
+
+  /** What this call may ask in the message that commits the last call. Nothing in it may make the server refuse that message. */
+  private wishBehindCommit(): LockWish | undefined {
+    const accepted = this.target.row?.reader.accepted;
+    // A call with `holdAtLeast` writes a reservation first.
+    if (this.caller !== 0 || accepted === 'nothing') return undefined;
+    return accepted === 'lock' ? { ...this.wish(), read: undefined } : this.wish();
   }
 
   private busy(cause?: unknown): LockBusyError {

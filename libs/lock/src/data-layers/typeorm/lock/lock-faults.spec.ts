@@ -3,6 +3,7 @@ import type { Readable } from 'node:stream';
 import { Arena } from 'nestjs-distributed-lock/testing';
 import { type DataSource, EntitySchema, type TransactionCommitEvent } from 'typeorm';
 import { eventually } from 'test/support/eventually';
+import { notRun } from 'test/support/not-run';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
 import { Order, Stock } from 'test/support/typeorm/stock.entity';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../../contracts/lock-strategy.js';
@@ -632,10 +633,12 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
   it('commits, though the next call fails in the same message', async () => {
     const dataSource = await bench.openDataSource({ more: { entities: [Order, Stock, NoTable] } });
     const strategy = bench.strategy({ maxConnections: 1, resources: { none: NoTable } }, dataSource);
-    // The lock table of MariaDB knows it, so that only the row behind it is missing.
-    const known = await bench.strategy().acquire(wish('none:1'));
+    // Only statements that have worked before share the message of a commit.
+    await dataSource.query('CREATE TABLE no_table AS SELECT 1 AS id');
+    const known = await strategy.acquire(wish('none:1'));
     await known.transaction?.commit();
     await known.release();
+    await dataSource.query('DROP TABLE no_table');
     const lease = await strategy.acquire(wish('done'));
     await lease.transaction?.run(() => dataSource.getRepository(Order).insert({ buyer: 'a' }));
     const next = outcome(strategy.acquire(wish('none:1')));
@@ -672,6 +675,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
   }
 
   it('keeps a committed lock when its connection ends in the next call', async () => {
+    if (isPostgres) notRun('Applies to MariaDB and MySQL only.'); // On PostgreSQL the try waits for no table.
     const dataSource = await bench.openDataSource();
     const strategy = bench.strategy({ maxConnections: 1 }, dataSource);
     const lease = await strategy.acquire(wish('done'));
@@ -680,7 +684,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     const { unlockTable } = await lockTable();
     await untilAwaited('LOCK TABLE');
     const committed = outcome(lease.transaction?.commit() ?? Promise.resolve());
-    await untilAwaited(isPostgres ? 'COMMIT;BEGIN' : 'SKIP LOCKED');
+    await untilAwaited('SKIP LOCKED');
     await endSession(session);
     expect(await committed).toBe('fine');
     await unlockTable();
