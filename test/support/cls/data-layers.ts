@@ -126,8 +126,8 @@ function openDrizzle(url: string): DataLayer {
   const pool = isPostgres(url) ? postgresPool(url) : createPool(url).promise();
   // What is called here is the same for both databases.
   const client = isPostgres(url)
-    ? drizzle(pool as Pool)
-    : (drizzleMysql(pool as never) as unknown as NodePgDatabase);
+    ? drizzle({ client: pool as Pool })
+    : (drizzleMysql({ client: pool as never }) as unknown as NodePgDatabase);
   const stock = isPostgres(url)
     ? pgTable('Stock', { id: integer().primaryKey(), quantity: integer().notNull() })
     : (mysqlTable('Stock', { id: int().primaryKey(), quantity: int().notNull() }) as never);

@@ -43,7 +43,7 @@ export interface KnownClient extends DatabaseClient {
   /** The most connections of its pool, if it shows that. */
   readonly poolSize?: (client: never) => number | undefined;
   /** The private members that `isMysql` and `route` use, as paths from the client. They are checked at the start. */
-  readonly privateMembers: { readonly isMysql: string; readonly route: readonly string[] };
+  readonly privateMembers: { readonly isMysql?: string; readonly route: readonly string[] };
 }
 
 /** A client's compiled query, with the text that the gate has given. */

@@ -26,35 +26,77 @@ interface Prepared {
   joinsNotNullableMap?: unknown;
 }
 
-interface Session {
-  prepareQuery: (query: { readonly sql: string }, ...more: unknown[]) => Prepared;
-  /** Drizzle's own `prepareQuery`, once that is wrapped. */
-  [PREPARE]?: Session['prepareQuery'];
+type Prepare = (query: { readonly sql: string }, ...more: unknown[]) => Prepared;
+type Method = (...args: unknown[]) => unknown;
+
+interface Session extends Record<string, unknown> {
+  /** Drizzle's own methods, once they are wrapped. */
+  [NATIVE]?: Readonly<Record<string, unknown>>;
 }
 
-const PREPARE = Symbol('prepareQuery');
+const NATIVE = Symbol('native methods');
+
+/** The methods of a session that every query passes. Some previews of 1.0 prepare `tx.query.…` with the second. */
+const PREPARING = ['prepareQuery', 'prepareRelationalQuery'];
+
+/** The methods of a session that write without showing their SQL. Only Drizzle's own driver for PostgreSQL has them. */
+const BULK_WRITES = ['bulkInsert', 'bulkUpdate'];
 
 type Work = (tx: Drizzle) => Promise<unknown>;
 
 interface Drizzle {
-  readonly session: Session;
+  session: Session;
   transaction: (work: Work, ...more: unknown[]) => Promise<unknown>;
 }
 
+/** Per routed handle: Drizzle's own `transaction`. In some previews of 1.0 it is bound to the handle, and not on its class. */
+const nativeTransactions = new WeakMap<Drizzle, Drizzle['transaction']>();
+
 /** Drizzle's own nested transaction. Most drivers would give it the same session, which could not tell its queries from others. */
 function nest(tx: Drizzle, work: Work, ...more: unknown[]): Promise<unknown> {
-  const { transaction } = Object.getPrototypeOf(tx) as Drizzle;
-  const session = Object.create(tx.session) as Session;
-  return transaction.call(Object.create(tx, { session: { value: session } }), work, ...more);
+  const { session } = tx;
+  // It reads the session before its first `await`.
+  tx.session = Object.create(session) as Session;
+  try {
+    return (nativeTransactions.get(tx) ?? tx.transaction).call(tx, work, ...more);
+  } finally {
+    tx.session = session;
+  }
+}
+
+function callNative({ session }: Drizzle, name: string, ...args: unknown[]): unknown {
+  return ((session[NATIVE] ?? session)[name] as Method).apply(session, args);
 }
 
 /** Wraps the session and the `transaction()` of this one transaction or savepoint. */
 function routeDrizzle(tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>): Drizzle {
   const { session } = tx;
-  session[PREPARE] ??= session.prepareQuery;
-  session.prepareQuery = (query, ...more) => {
-    const prepareOn = ({ session: other }: Drizzle, sql: string): Prepared =>
-      (other[PREPARE] ?? other.prepareQuery).call(other, withText(query, sql), ...more);
+  const has = (name: string): boolean => typeof session[name] === 'function';
+  session[NATIVE] ??= Object.fromEntries([...PREPARING, ...BULK_WRITES].map((name) => [name, session[name]]));
+  for (const name of PREPARING.filter(has)) session[name] = routePrepare(name, tx, client, gate);
+  for (const name of BULK_WRITES.filter(has)) {
+    session[name] = (...args: unknown[]) =>
+      gate.query(
+        { reads: [], writes: 'unknown' },
+        async (_sql, newest = tx) => await callNative(newest, name, ...args),
+        async (readOnly = client) => await callNative(readOnly, name, ...args),
+      );
+  }
+  if (!nativeTransactions.has(tx)) nativeTransactions.set(tx, tx.transaction);
+  tx.transaction = (work, ...more) =>
+    gate.nested({
+      tx,
+      begin: (on, callback) => nest(on, callback, ...more),
+      work: (inner, innerGate) => work(routeDrizzle(inner, client, innerGate)),
+      outside: () => client.transaction(work, ...more),
+    });
+  return tx;
+}
+
+function routePrepare(name: string, tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>): Prepare {
+  return (query, ...more) => {
+    const prepareOn = (on: Drizzle, sql: string): Prepared =>
+      callNative(on, name, withText(query, sql), ...more) as Prepared;
     const prepared = prepareOn(tx, query.sql);
     const execute = prepared.execute.bind(prepared);
     const again = (on: Drizzle, sql: string): Prepared =>
@@ -73,12 +115,4 @@ function routeDrizzle(tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>): D
     }
     return prepared;
   };
-  tx.transaction = (work, ...more) =>
-    gate.nested({
-      tx,
-      begin: (on, callback) => nest(on, callback, ...more),
-      work: (inner, innerGate) => work(routeDrizzle(inner, client, innerGate)),
-      outside: () => client.transaction(work, ...more),
-    });
-  return tx;
 }

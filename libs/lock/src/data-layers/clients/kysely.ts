@@ -10,16 +10,20 @@ export const KYSELY: KnownClient = {
       .executeQuery({ sql, parameters: [], query: { kind: 'RawNode' }, queryId: { queryId: 'fence' } }),
   readCommitted: { isolationLevel: 'read committed' },
   sendsGivenText: true,
-  isMysql: (client: { getExecutor?: () => { adapter?: object } }) =>
-    /Mysql/.test(client.getExecutor?.().adapter?.constructor.name ?? ''),
+  // By how it quotes a name, because a minifier renames the classes of its dialect.
+  isMysql: (client: Compiler) =>
+    client.withoutPlugins().selectFrom('a').selectAll().compile().sql.includes('`a`'),
   route: routeKysely,
   privateMembers: {
-    isMysql: 'getExecutor().adapter',
     route: ['executeQuery', 'stream', 'plugins', 'withPlugins', 'withoutPlugins'].map(
       (name) => `getExecutor().${name}`,
     ),
   },
 };
+
+interface Compiler {
+  withoutPlugins(): { selectFrom(table: string): { selectAll(): { compile(): { readonly sql: string } } } };
+}
 
 interface KyselyExecutor extends Record<string, unknown> {
   executeQuery: (query: { readonly sql: string }, ...more: unknown[]) => Promise<unknown>;

@@ -18,7 +18,8 @@ export function useClient(record: HostRecord, client: DatabaseClient): void {
 function hasMembers(record: HostRecord, { name, privateMembers }: KnownClient): boolean {
   const missing = missingMembers(record.fallback, privateMembers.route);
   if (missing.length > 0) record.warnOfMissing(name, missing, `${UNSEEN_QUERIES} ${OLD_SNAPSHOT}`);
-  else record.warnOfMissing(name, missingMembers(record.fallback, [privateMembers.isMysql]), OLD_SNAPSHOT);
+  else if (privateMembers.isMysql !== undefined)
+    record.warnOfMissing(name, missingMembers(record.fallback, [privateMembers.isMysql]), OLD_SNAPSHOT);
   return missing.length === 0;
 }
 

@@ -18,7 +18,7 @@
  * | Prisma  | nothing. The application gets a proxy of the `tx`                                             |
  * | Kysely  | the methods that begin, end or copy it, or make savepoints. Of its executor: `executeQuery`, `stream`, and the methods that copy it |
  * | Knex    | `commit`, `rollback` and `transaction`. Of its client: `query` and `stream`                   |
- * | Drizzle | `transaction`, and `prepareQuery` of its session, with `execute` and `iterator` of the result |
+ * | Drizzle | `transaction`. Of its session: each `prepare…Query`, with `execute` and `iterator` of the result, and `bulkInsert` and `bulkUpdate` |
  *
  * `private-members.ts` lists what is read beyond the package's documented API.
  */

@@ -10,7 +10,7 @@ import { withoutSecrets } from '../../contracts/secrets.js';
 import { EvictionWatch, fieldsOf } from '../redis-server/evictions.js';
 import { checkCommandTimeout, newRedis } from '../redis-server/ioredis.js';
 import { addressOf, followLogin, type CurrentOptions } from '../redis-server/redis-address.js';
-import { MissingRights, refusedIn, tryCommands } from '../redis-server/refusals.js';
+import { isErrorReply, MissingRights, refusedIn, tryCommands } from '../redis-server/refusals.js';
 
 /** One master. */
 export interface QuorumNode {
@@ -263,7 +263,7 @@ export class Quorum {
       this.evictions.see(addressOf(client.options), info);
       return info.get('run_id');
     } catch (error) {
-      if ((error as Error).name === 'ReplyError') this.informative.delete(client);
+      if (isErrorReply(error as Error)) this.informative.delete(client);
       return undefined;
     }
   }

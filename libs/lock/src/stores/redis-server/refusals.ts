@@ -72,10 +72,18 @@ export async function tryCommands(
   ]);
 }
 
+/**
+ * Whether the server has answered with this error. Before ioredis 6, its name is that of its class, which a minifier changes. But
+ * only one other error has a `command`: that of a pipeline whose connection has closed.
+ */
+export function isErrorReply(error: Error): boolean {
+  return error.name === 'ReplyError' || ('command' in error && !error.message.startsWith('Command aborted'));
+}
+
 /** The reply, or the text of an error reply. Rejects when the connection breaks. */
 export function answerTo(command: Promise<unknown>): Promise<unknown> {
   return command.catch((error: Error) => {
-    if (error.name !== 'ReplyError') throw error;
+    if (!isErrorReply(error)) throw error;
     return error.message;
   });
 }

@@ -74,8 +74,15 @@ const ROWS_POLL_MS = 20;
 /** The server's status comes with the answer to a write or a procedure, which TypeORM may wrap. Its first bit: a transaction is open. */
 function hasNoTransaction(answer: unknown): boolean {
   const { raw = answer } = (answer ?? {}) as { readonly raw?: unknown };
-  const last = (Array.isArray(raw) ? raw.at(-1) : raw) as { readonly serverStatus?: number } | undefined;
-  return last?.constructor?.name === 'ResultSetHeader' && ((last.serverStatus ?? 1) & 1) === 0;
+  const last: unknown = Array.isArray(raw) ? raw.at(-1) : raw;
+  return isHeader(last) && ((last.serverStatus ?? 1) & 1) === 0;
+}
+
+/** Whether it is a `ResultSetHeader`, whose class a minifier may rename. A row can have the same fields, but is a plain object. */
+function isHeader(result: unknown): result is { readonly serverStatus?: number } {
+  if (typeof result !== 'object' || result === null) return false;
+  const hasClass = Object.getPrototypeOf(Object.getPrototypeOf(result) ?? Object.prototype) !== null;
+  return hasClass && ['fieldCount', 'affectedRows', 'warningStatus'].every((field) => field in result);
 }
 
 type Callback = (error: Error | null, rows?: unknown, fields?: readonly unknown[]) => void;

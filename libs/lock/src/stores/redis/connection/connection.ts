@@ -1,4 +1,5 @@
 import { Command, type Redis } from 'ioredis';
+import { isErrorReply } from '../../redis-server/refusals.js';
 import { RedisClock } from '../core/redis-clock.js';
 import { SCRIPTS } from '../core/scripts/scripts.generated.js';
 import type { LocalClock } from '../local-clock.js';
@@ -226,5 +227,5 @@ export function disconnect(socket: Redis): void {
  * the error of a command behind that of its script: `ERR Error running script … -READONLY …`.
  */
 function isFatal(error: Error): boolean {
-  return error.name !== 'ReplyError' || /(^| -)(READONLY|LOADING|MASTERDOWN|NOAUTH)/.test(error.message);
+  return !isErrorReply(error) || /(^| -)(READONLY|LOADING|MASTERDOWN|NOAUTH)/.test(error.message);
 }

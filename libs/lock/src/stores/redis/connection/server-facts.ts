@@ -1,7 +1,7 @@
 import type { Redis } from 'ioredis';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { fieldsOf, type ServerInfo } from '../../redis-server/evictions.js';
-import { refusedBy } from '../../redis-server/refusals.js';
+import { isErrorReply, refusedBy } from '../../redis-server/refusals.js';
 
 /** What a server says about itself at the handshake. */
 export interface ServerFacts {
@@ -66,7 +66,7 @@ export async function askServer(connection: Redis): Promise<ServerFacts> {
 /** Error replies only say that we may not ask; a broken connection has to fail the handshake. */
 function orElse<T>(instead: T): (error: Error) => T {
   return (error) => {
-    if (error.name !== 'ReplyError' || /^(LOADING|NOAUTH|MASTERDOWN)/.test(error.message)) throw error;
+    if (!isErrorReply(error) || /^(LOADING|NOAUTH|MASTERDOWN)/.test(error.message)) throw error;
     return instead;
   };
 }
