@@ -172,7 +172,15 @@ export class TypeormTransactions extends LockTransactions {
         const dialect = await database.identify((question) => database.ask(question, wait.leftToReach));
         if (dialect.needsProcedures(isJoining)) await database.table.checkProcedures(wait, key);
       }
-      return await write(wait, key);
+      const { installs } = database.table;
+      return await write(wait, key).catch(async (error: unknown) => {
+        if (isJoining || error instanceof LockError || database.dialect.failureOf(error) !== 'schema')
+          throw error;
+        // `synchronize(true)` drops the table, and the check installs it again.
+        await database.table.wasMigratedFrom(database.dialect.schemaVersion, wait, key);
+        if (database.table.installs === installs) throw error;
+        return write(wait, key);
+      });
     } catch (error) {
       request.signal.throwIfAborted();
       if (error instanceof LockError) throw error;

@@ -41,6 +41,7 @@ export class Acquisition {
   private readonly caller: number;
   /** How often the database has refused it without a holder. */
   private doubts = 0;
+  private hasMetNewTable = false;
   /** The query that reads the entity's row with its lock. */
   private read: RowQuery | undefined;
 
@@ -129,6 +130,7 @@ export class Acquisition {
     const { database } = this.target;
     for (let retries = 0; ;) {
       const { schemaVersion } = database.dialect;
+      const { installs } = database.table;
       try {
         return await tryOnce();
       } catch (error) {
@@ -147,6 +149,16 @@ export class Acquisition {
           failure === 'schema' &&
           (await database.table.wasMigratedFrom(schemaVersion, wait, this.request.key))
         ) {
+          continue;
+        }
+        // `synchronize(true)` drops the table, and the check above has installed it again.
+        if (
+          failure === 'schema' &&
+          !isJoined &&
+          !this.hasMetNewTable &&
+          database.table.installs !== installs
+        ) {
+          this.hasMetNewTable = true;
           continue;
         }
         if (failure !== 'busy' && failure !== 'deadlock') {

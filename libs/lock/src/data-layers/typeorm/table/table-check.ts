@@ -10,6 +10,8 @@ import type { TableDatabase } from './table-database.js';
 export class TableCheck {
   /** Whether {@link check} has found the lock table. */
   isFound = false;
+  /** How often `synchronize` has installed it. A call that missed the table can try again if this has risen. */
+  installs = 0;
   private hasProcedures = false;
   private checking: Promise<void> | undefined;
 
@@ -125,6 +127,7 @@ export class TableCheck {
     if (mayInstall)
       await database
         .run(schema.forDriver([...schema.install(table), ...schema.addVersion4(table)]))
+        .then(() => (this.installs += 1))
         .catch((error: unknown) => (failure = error));
     await this.accept(await this.describe()).catch((error: unknown) => {
       throw failure ?? error;
