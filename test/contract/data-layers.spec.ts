@@ -1,50 +1,70 @@
-import { Module } from '@nestjs/common';
-import { ClsPluginTransactional, TransactionHost } from '@nestjs-cls/transactional';
-import { ClsModule } from 'nestjs-cls';
-import { clsTransactions } from 'nestjs-distributed-lock/cls';
-import { mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
-import { sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
-import { describeDataLayer } from 'nestjs-distributed-lock/testing';
-import { RAW_QUERIES } from '../programs/applications';
-import { DATA_LAYERS } from '../support/cls/data-layers';
-import { ORM_NAMES, ORMS, type Orm } from '../support/orms/orms';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+/**
+ * The one suite of `transaction: true`: what the manual promises of a transaction. Each case runs on `typeormLock()`,
+ * `typeormTransactions()` and every data layer, on each database. A test of one ORM's own methods belongs in that ORM's file.
+ *
+ * The first cases are those of `describeDataLayer`. The others, in `transactions/`, need more than a user's layer must offer.
+ */
+import { Logger } from '@nestjs/common';
+import {
+  EVERY_LAYER,
+  ROUTED_LAYERS,
+  WATCHING_LAYERS,
+} from '../../libs/lock/src/testing/layer-contract/layer.cases';
+import { ORM_SETUPS, setupsOn } from '../programs/applications';
+import { notRun } from '../support/not-run';
+import { createStock } from '../support/orms/orm-application';
+import { startMariadb } from '../support/servers/mariadb-server';
+import { startMysql } from '../support/servers/mysql-server';
+import { isInstalled } from '../support/servers/server-package';
+import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
+import { anyMariadb, anyMysql, anyPostgres, LockBench } from '../support/typeorm/lock-bench';
+import { ApplicationBench } from './transactions/application-bench';
+import { brokenConnectionCases, endingCases } from './transactions/ending.cases';
+import { functionCases, insideCases } from './transactions/inside.cases';
 
-const closing = (close: () => Promise<unknown>) => ({
-  provide: 'CLOSING',
-  useValue: { onApplicationShutdown: close },
+/** The harder setting: a lock wait that times out ends the whole transaction. */
+const args = ['--innodb-rollback-on-timeout'];
+
+const DATABASES = [
+  { name: 'PostgreSQL', start: anyPostgres },
+  { name: 'MariaDB', start: () => (isInstalled('mariadb') ? startMariadb({ args }) : anyMariadb()) },
+  { name: 'MySQL', start: () => (isInstalled('mysql') ? startMysql({ args }) : anyMysql()) },
+];
+
+let redis: SharedServer;
+beforeAll(async () => {
+  Logger.overrideLogger(false);
+  redis = await sharedRedis();
 });
+afterAll(() => redis.stop());
 
-describeOnDatabases('data layers', (bench) => {
-  for (const name of ORM_NAMES) {
-    let orm: Orm;
-    describeDataLayer({
-      name,
-      module: async () => {
-        orm = await ORMS[name](bench.server.url);
-        return { providers: [orm.provider, closing(() => orm.close())] };
-      },
-      transactions: { MikroORM: mikroOrmTransactions, Sequelize: sequelizeTransactions }[name](),
-      query: (sql) => orm.query(sql),
-      transaction: (work) => orm.transaction(work),
-      isRouted: true,
-    });
-  }
+describe.each(DATABASES)('a transaction on $name', ({ name, start }) => {
+  const database = new LockBench();
+  const setups = [...setupsOn(name === 'PostgreSQL'), ...ORM_SETUPS];
 
-  for (const name of ['Prisma', 'Drizzle', 'Knex', 'Kysely'] as const) {
-    describeDataLayer({
-      name,
-      module: () => {
-        const layer = DATA_LAYERS[name](bench.server.url);
-        @Module({ providers: [{ provide: 'CLIENT', useValue: layer.client }], exports: ['CLIENT'] })
-        class ClientModule {}
-        const plugins = [new ClsPluginTransactional({ imports: [ClientModule], adapter: layer.adapter })];
-        return { imports: [ClsModule.forRoot({ plugins })], providers: [closing(() => layer.close())] };
-      },
-      transactions: clsTransactions(),
-      query: (sql, nest) => RAW_QUERIES[name](nest.get<TransactionHost>(TransactionHost).tx, sql),
-      transaction: (work, nest) => nest.get<TransactionHost>(TransactionHost).withTransaction(work),
-      isRouted: true,
-    });
-  }
+  beforeAll(() => database.open(start).then(() => createStock(database)));
+  afterAll(() => database.close());
+
+  describe.each(setups.filter(({ strategy }) => strategy !== 'memoryLock'))(
+    'with $strategy and $client',
+    (setup) => {
+      const bench = new ApplicationBench(setup, database, () => redis.url);
+
+      beforeEach(() => bench.prepare());
+      afterEach(() => jest.restoreAllMocks());
+      afterAll(() => bench.close());
+
+      it.each(Object.entries({ ...EVERY_LAYER, ...ROUTED_LAYERS, ...WATCHING_LAYERS }))(
+        '%s',
+        async (_title, run) => {
+          const reason = await run(bench);
+          if (reason !== undefined) notRun(reason);
+        },
+      );
+      insideCases(bench);
+      functionCases(bench);
+      endingCases(bench, name);
+      brokenConnectionCases(bench, name);
+    },
+  );
 });

@@ -16,8 +16,8 @@ function without(
       replace,
     })),
     caughtBy: {
-      file: 'test/programs/inside-a-lock.spec.ts',
-      within: 'PostgreSQL redisLock and TypeORM',
+      file: 'test/contract/data-layers.spec.ts',
+      within: 'PostgreSQL with redisLock and TypeORM',
       title,
       because,
     },

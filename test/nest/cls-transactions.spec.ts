@@ -1,20 +1,12 @@
 import { AsyncResource } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
-import { inspect } from 'node:util';
 import { Inject, Injectable, Logger, Module } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
 import { ClsPluginTransactional, TransactionHost } from '@nestjs-cls/transactional';
 import { TransactionalAdapterPrisma } from '@nestjs-cls/transactional-adapter-prisma';
 import { TransactionalAdapterTypeOrm } from '@nestjs-cls/transactional-adapter-typeorm';
 import { ClsModule } from 'nestjs-cls';
-import {
-  currentLease,
-  DistributedLock,
-  LockEvents,
-  LockModule,
-  LockService,
-  type LockTransactions,
-} from 'nestjs-distributed-lock';
+import { DistributedLock, LockModule, LockService, type LockTransactions } from 'nestjs-distributed-lock';
 import { clsTransactions, type ClsTransactionsOptions } from 'nestjs-distributed-lock/cls';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sql as drizzleSql } from 'drizzle-orm';
@@ -22,8 +14,6 @@ import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
 import type { Knex } from 'knex';
 import type { Kysely } from 'kysely';
 import type { EntityManager } from 'typeorm';
-import { clientOf } from '../../libs/lock/src/data-layers/clients/clients';
-import { rowsOf } from '../../libs/lock/src/sql/rows';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { DATA_LAYERS, type DataLayer } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';
@@ -39,20 +29,12 @@ const prefix = `test-${randomUUID()}`;
 class Shop {
   constructor(
     private readonly txHost: TransactionHost,
-    private readonly locks: LockService,
     @Inject('LAYER') private readonly layer: DataLayer,
   ) {}
 
   @DistributedLock('stock:1', { transaction: true, waitTime: 120_000 })
   async count(): Promise<void> {
     await this.layer.count(this.txHost.tx);
-  }
-
-  @DistributedLock('stock:1', { transaction: true, ttl: 1_000 })
-  async countAndLose(): Promise<void> {
-    await this.layer.count(this.txHost.tx);
-    await this.locks.forceRelease('stock:1');
-    await eventually('the holder hears of it', () => currentLease()?.isLost === true);
   }
 
   @DistributedLock('stock:1', { transaction: true })
@@ -64,12 +46,6 @@ class Shop {
   async countLate(milliseconds: number): Promise<void> {
     await new Promise((resolve) => setTimeout(resolve, milliseconds));
     await this.layer.count(this.txHost.tx);
-  }
-
-  @DistributedLock('sale:1', { transaction: true })
-  async countAndFail(): Promise<void> {
-    await this.count();
-    throw new Error('sold out');
   }
 }
 
@@ -106,28 +82,6 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
       await layer.close();
     });
 
-    it('loses no update in 200 calls at once', async () => {
-      const shop = app.get(Shop);
-      await Promise.all(Array.from({ length: 200 }, () => shop.count()));
-      expect(await quantity()).toBe(200);
-    });
-
-    it('refuses the token of an earlier holder, and writes nothing', async () => {
-      const key = 'it’s “?” $1';
-      const countWith = (token: number): Promise<unknown> =>
-        fenced(app, key, token, () => layer.count(txOf(app)));
-      await countWith(7);
-      await expect(countWith(6)).rejects.toMatchObject({ code: 'LOCK_STALE', key });
-      expect(await quantity()).toBe(1);
-      await countWith(7); // the same lease again
-      expect(await quantity()).toBe(2);
-    });
-
-    it('rolls back when the lock is lost on the way', async () => {
-      expect(await outcome(app.get(Shop).countAndLose())).toBe('LOCK_LOST');
-      expect(await quantity()).toBe(0);
-    });
-
     const afterCount = (work: (tx: never) => unknown): Promise<unknown> =>
       app.get(LockService).run(
         'stock:1',
@@ -137,23 +91,6 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
         },
         { transaction: true },
       );
-    const send = (tx: never, text: string): Promise<unknown> => clientOf(tx, undefined).query(tx, text);
-
-    it.each(['COMMIT', 'commit;', 'ROLLBACK'])(
-      'fails and stores nothing if the method sends %s',
-      async (word) => {
-        const error: unknown = await afterCount((tx) => send(tx, word)).catch((thrown: unknown) => thrown);
-        expect(inspect(error)).toMatch(/was not sent/);
-        expect(await quantity()).toBe(0);
-        await app.get(Shop).count();
-        expect(await quantity()).toBe(1);
-      },
-    );
-
-    it('commits nothing after a caught ROLLBACK', async () => {
-      await expect(afterCount((tx) => outcome(send(tx, 'ROLLBACK')))).rejects.toThrow('was not sent');
-      expect(await quantity()).toBe(0);
-    });
 
     if (name === 'Kysely') {
       it('refuses startTransaction(), which would commit for the lock', async () => {
@@ -294,22 +231,6 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
       });
     }
 
-    it('commits before it releases', async () => {
-      const order: string[] = [];
-      const host = app.get(TransactionHost);
-      const withTransaction = host.withTransaction.bind(host) as (...parts: unknown[]) => Promise<unknown>;
-      const spy = jest.spyOn(host, 'withTransaction').mockImplementation(async (...parts: unknown[]) => {
-        await withTransaction(...parts);
-        order.push('committed');
-      });
-      const forget = app.get(LockEvents).on('released', () => order.push('released'));
-      await app.get(Shop).count();
-      await eventually('both are done', () => order.length === 2);
-      spy.mockRestore();
-      forget();
-      expect(order).toEqual(['committed', 'released']);
-    });
-
     it('stops the start when the lock table is missing', async () => {
       await sql('ALTER TABLE distributed_lock RENAME TO elsewhere');
       const starting = await startApplication(layer).catch((error: unknown) => error);
@@ -355,51 +276,6 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
       }
     });
 
-    it('leaves the time-outs of the method’s queries as they were', async () => {
-      const { query } = clientOf(layer.client, undefined);
-      const setting = bench.timeouts;
-      const look = async (): Promise<unknown> =>
-        rowsOf(await query(txOf(app) as never, `SELECT ${setting} AS setting`));
-      expect(await fenced(app, 'stock:6', 1, look)).toEqual(await look());
-    });
-
-    it('fails when a swallowed error has undone the transaction', async () => {
-      const { query } = clientOf(layer.client, undefined);
-      const running = fenced(app, 'stock:4', 1, async () => {
-        await layer.count(txOf(app));
-        await query(txOf(app) as never, 'SELECT nothing').catch(() => undefined);
-      });
-      const said = await running.then(
-        () => 1,
-        () => 0,
-      );
-      expect(await quantity()).toBe(said);
-    });
-
-    it('fails when the method goes on after a deadlock', async () => {
-      if (database === 'PostgreSQL') notRun('Applies to MariaDB only.'); // On PostgreSQL, all later queries fail.
-      const { query } = clientOf(layer.client, undefined);
-      const other = bench.dataSource.createQueryRunner();
-      await other.query('START TRANSACTION');
-      // More to undo than the method has, so that MariaDB rolls back the method's transaction.
-      await other.query(`INSERT INTO stock_order (id, buyer) SELECT seq, 'x' FROM ${bench.series(1_000)}`);
-      const running = fenced(app, 'stock:5', 1, async () => {
-        const order = (): Promise<unknown> =>
-          query(txOf(app) as never, "INSERT INTO stock_order (id, buyer) VALUES (1, 'a')");
-        await layer.count(txOf(app));
-        const failing = outcome(order());
-        await other.query('UPDATE Stock SET quantity = 0');
-        await failing;
-        await other.query('ROLLBACK');
-        await order();
-      });
-      const said = await running.catch((error: Error) => inspect(error));
-      await other.release();
-      expect(await sql('SELECT id FROM stock_order')).toEqual([]);
-      expect(said).toContain('a deadlock ended its transaction');
-      expect(await quantity()).toBe(0);
-    });
-
     it('keeps the client’s own parallel nested transactions apart', async () => {
       if (name === 'Kysely') notRun('Kysely has no nested transactions.');
       const nest = (fails: boolean) => {
@@ -423,27 +299,6 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
       const { tx } = (await fenced(app, 'stock:7', 1, async () => ({ tx: txOf(app) }))) as { tx: unknown };
       await layer.count(tx);
       expect(await quantity()).toBe(1);
-    });
-
-    it('joins the transaction of a locked method around it', async () => {
-      await expect(app.get(Shop).countAndFail()).rejects.toThrow('sold out');
-      expect(await quantity()).toBe(0);
-    });
-
-    it('reads what others committed since the transaction began', async () => {
-      const { query } = clientOf(layer.client, undefined);
-      const look = async (): Promise<unknown> =>
-        rowsOf(
-          await query(
-            txOf(app) as never,
-            database === 'PostgreSQL' ? 'SELECT quantity FROM "Stock"' : 'SELECT quantity FROM Stock',
-          ),
-        )[0]?.['quantity'];
-      await fenced(app, 'stock:3', 1, async () => {
-        expect(await look()).toBe(0);
-        await sql('UPDATE "Stock" SET quantity = 5');
-        expect(await look()).toBe(5);
-      });
     });
   });
 

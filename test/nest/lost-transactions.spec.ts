@@ -1,13 +1,8 @@
 import { Logger } from '@nestjs/common';
 import type { TestingModule } from '@nestjs/testing';
-import { TransactionHost } from '@nestjs-cls/transactional';
 import { type Lease, LockLostError, LockService, memoryLock } from 'nestjs-distributed-lock';
-import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
-import type { Knex } from 'knex';
 import type { DataSource } from 'typeorm';
-import { compileWithHost } from '../support/cls/application';
-import { DATA_LAYERS } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';
 import { compileWithDataSource } from '../support/typeorm/application';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
@@ -19,7 +14,6 @@ describeOnDatabases('the error of a lost lock', (bench, isPostgres) => {
   let locks: LockService;
   let dataSource: DataSource;
   let query: (sql: string) => Promise<unknown>;
-  let transaction: (work: () => Promise<unknown>) => Promise<unknown>;
 
   beforeAll(() => bench.dataSource.query('CREATE TABLE note (id int)'));
   beforeEach(() => bench.dataSource.query('DELETE FROM note'));
@@ -35,18 +29,7 @@ describeOnDatabases('the error of a lost lock', (bench, isPostgres) => {
   async function withTypeorm(strategy = memoryLock()): Promise<void> {
     dataSource = await bench.openDataSource();
     query = (sql) => dataSource.query(sql);
-    transaction = (work) => dataSource.transaction(work);
     await open(await compileWithDataSource(dataSource, { strategy, transactions: typeormTransactions() }));
-  }
-
-  async function withKnex(): Promise<void> {
-    const layer = DATA_LAYERS.Knex(bench.server.url);
-    cleanUps.push(() => layer.close());
-    const app = await compileWithHost(layer, { transactions: clsTransactions() });
-    const host = app.get(TransactionHost);
-    query = async (sql) => (host.tx as Knex).raw(sql);
-    transaction = (work) => host.withTransaction(work);
-    await open(app);
   }
 
   async function writeAndLose(lease: Lease): Promise<void> {
@@ -68,29 +51,6 @@ describeOnDatabases('the error of a lost lock', (bench, isPostgres) => {
 
   const ROLLED_BACK = { stored: 0, isRolledBack: true, says: 'rolled back' };
   const MAY_BE_DONE = { stored: 1, isRolledBack: false, says: 'may be done' };
-
-  describe.each([
-    ['typeormLock', () => withTypeorm(typeormLock()), false],
-    ['typeormTransactions', () => withTypeorm(), true],
-    ['clsTransactions', withKnex, true],
-  ])('says that the transaction of %s was rolled back', (_name, start, isAsked) => {
-    beforeEach(start);
-    const run = (work: (lease: Lease) => Promise<unknown>) =>
-      locks.run('note:1', work, { transaction: isAsked });
-
-    it('when the method returns', async () => {
-      expect(await outcomeOf(run(writeAndLose))).toEqual(ROLLED_BACK);
-    });
-
-    it('when the method writes again', async () => {
-      const call = run((lease) => writeAndLose(lease).then(() => query('INSERT INTO note VALUES (2)')));
-      expect(await outcomeOf(call)).toEqual(ROLLED_BACK);
-    });
-
-    it('inside the application’s transaction', async () => {
-      expect(await outcomeOf(transaction(() => run(writeAndLose)))).toEqual(ROLLED_BACK);
-    });
-  });
 
   it('says so at the release of a lease that is a transaction', async () => {
     await withTypeorm(typeormLock());

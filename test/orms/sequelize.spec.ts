@@ -109,17 +109,22 @@ describeOnDatabases('sequelizeTransactions', (bench) => {
     expect(await seats()).toEqual([]);
   });
 
-  it('rolls back the transaction around a lost lock at once, and refuses its commit', async () => {
-    const [written, mayEnd] = [gate(), gate()];
-    const hung = outcome(
-      sequelize.transaction(() =>
-        locked(() => add(1).then(() => (written.open(), mayEnd.passed))).catch(() => undefined),
-      ),
-    );
-    await written.passed;
-    await app.lose('seats');
-    await locked(() => add(1)).finally(mayEnd.open);
-    expect([await hung, await seats()]).toEqual(['LOCK_LOST', [1]]);
+  it('refuses SERIALIZABLE where a lock makes the transaction a savepoint, and only there', async () => {
+    const isolationLevel = 'SERIALIZABLE' as Transaction.ISOLATION_LEVELS;
+    const plain = (work: () => Promise<unknown>) => app.module.get(Office).book(undefined, work);
+    const strict = (transaction?: Transaction) =>
+      sequelize.transaction({ isolationLevel, transaction }, (inner) => addNext(inner));
+    const calls = [
+      () => locked(() => sequelize.transaction({ isolationLevel })),
+      () => sequelize.transaction(() => plain(() => strict())),
+      () => sequelize.transaction((outer) => plain(() => strict(outer))),
+      () => sequelize.transaction({ isolationLevel }, () => locked(() => strict())),
+      () => plain(() => strict()),
+    ];
+    const outcomes = [];
+    for (const call of calls) outcomes.push(await outcome(call()));
+    expect(outcomes).toEqual(['LOCK_CONFIGURATION', 'LOCK_CONFIGURATION', 'fine', 'fine', 'fine']);
+    expect(await seats()).toEqual([1, 2, 3]);
   });
 
   it('ties a lock to the transaction around findOrCreate(), whose hook passes its own', async () => {

@@ -11,7 +11,14 @@ import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
 import type { Knex } from 'knex';
 import { CompiledQuery, type Kysely } from 'kysely';
 import { ClsModule } from 'nestjs-cls';
-import { DistributedLock, LockModule, LockService, memoryLock } from 'nestjs-distributed-lock';
+import {
+  DistributedLock,
+  LockModule,
+  LockService,
+  memoryLock,
+  type LockStrategy,
+  type StrategyContext,
+} from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
@@ -116,6 +123,7 @@ export interface Application {
   transaction<T>(work: (manager?: EntityManager) => Promise<T>, manager?: EntityManager): Promise<T>;
   /** An outermost transaction with REPEATABLE READ. */
   repeatableRead<T>(work: (manager?: EntityManager) => Promise<T>): Promise<T>;
+  serializable<T>(work: () => Promise<T>): Promise<T>;
   close(): Promise<unknown>;
 }
 
@@ -161,12 +169,19 @@ export async function startApplication(
   setup: Setup,
   servers: Servers,
   limits: Limits = { lock: { waitTime: 20_000 } },
+  watch?: (strategy: LockStrategy) => void,
 ): Promise<Application> {
-  const strategy = {
+  const make = {
     typeormLock: () => typeormLock({ resources: { counter: Counter } }),
     memoryLock,
     redisLock: () => redisLock({ url: servers.redis, prefix }),
   }[setup.strategy]();
+  const watched = (nest: StrategyContext) => {
+    const made = make(nest);
+    watch?.(made);
+    return made;
+  };
+  const strategy = watch === undefined ? make : watched;
   const options = { strategy, shutdownTimeout: 100, defaults: limits.lock };
   if (setup.client === 'TypeORM') {
     const more = { entities: [Counter, Note, Line] };
@@ -189,6 +204,7 @@ export async function startApplication(
       locks: module.get(LockService),
       transaction: (work, manager = dataSource.manager) => manager.transaction(work),
       repeatableRead: (work) => dataSource.transaction('REPEATABLE READ', work),
+      serializable: (work) => dataSource.transaction('SERIALIZABLE', work),
       close: () => module.close().then(() => dataSource.destroy()),
     };
   }
@@ -208,6 +224,7 @@ export async function startApplication(
       count: (handle) => orm.add(1, handle),
       transaction: (work, handle) => orm.transaction(work as never, handle),
       repeatableRead: (work) => orm.transaction(work as never, undefined, 'repeatable read'),
+      serializable: (work) => orm.transaction(work, undefined, 'serializable'),
       close: () => module.close().then(() => orm.close()),
     };
   }
@@ -251,6 +268,7 @@ export async function startApplication(
     count: () => layer.count(host.tx),
     transaction: transactionWith('read committed', 'ReadCommitted'),
     repeatableRead: transactionWith('repeatable read', 'RepeatableRead'),
+    serializable: transactionWith('serializable', 'Serializable'),
     close: () => module.close().then(() => layer.close()),
   };
 }

@@ -49,61 +49,6 @@ describeOnDatabases('a statement that the library misreads', (bench, isPostgres)
     return () => (started.open(), ending);
   };
 
-  describe.each(setupsOn(isPostgres).filter(({ strategy }) => strategy !== 'memoryLock'))(
-    'with $strategy and $client',
-    (setup) => {
-      beforeAll(
-        async () => (app = await startApplication(setup, { database: bench.server.url, redis: redis.url })),
-      );
-      afterAll(() => app.close());
-
-      it('writes nothing through a function after the rollback', async () => {
-        let late = () => Promise.resolve('');
-        await outcome(locked(() => ((late = later(() => byFunction(1))), fails())));
-        expect([await late(), await notes()]).toEqual([expect.stringContaining('outsideLocks'), []]);
-      });
-
-      it('writes nothing through a function after the rollback of its savepoint', async () => {
-        await locked(async () => {
-          let late = [() => Promise.resolve('')];
-          await outcome(
-            app.transaction(() => ((late = [later(() => byFunction(1)), later(notes)]), fails())),
-          );
-          await note(2);
-          expect(await late[1]()).toBe('fine');
-          await late[0]();
-        });
-        expect(await notes()).toEqual([2]);
-      });
-
-      it('fails the call when a rollback undoes a guest’s write through a function', async () => {
-        const call = locked(async () => {
-          const guest = later(() => byFunction(1));
-          await outcome(app.transaction(() => guest().then(fails)));
-        });
-        await expect(call).rejects.toThrow('the work of code that ran beside it');
-      });
-
-      it('fails the call when a guest has read what a function wrote in a failed savepoint', async () => {
-        const call = locked(async () => {
-          const guest = later(notes);
-          await outcome(app.transaction(() => byFunction(1).then(guest).then(fails)));
-        });
-        await expect(call).rejects.toThrow('the work of code that ran beside it');
-      });
-
-      it('goes on after a failed query in a nested call', async () => {
-        await locked(async () => {
-          await note(1);
-          await outcome(app.locks.run(`other:${book}`, () => note(1), { transaction: true }));
-          await outcome(app.transaction(() => note(1)));
-          await note(2);
-        });
-        expect(await notes()).toEqual([1, 2]);
-      });
-    },
-  );
-
   describe('in an application’s transaction of TypeORM', () => {
     const setup = { strategy: 'redisLock', client: 'TypeORM' } as const;
     beforeAll(

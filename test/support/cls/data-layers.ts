@@ -199,7 +199,9 @@ function isPostgres(url: string): boolean {
   return url.startsWith('postgres');
 }
 
-/** `end()` resolves before its connections have closed, so a server that stops next can still send them an error. */
+/** `end()` resolves before its connections have closed, so a server that stops next can still send them an error. The second listener is for a connection in use. */
 function postgresPool(url: string): Pool {
-  return new Pool({ connectionString: url }).on('error', () => undefined);
+  return new Pool({ connectionString: url })
+    .on('error', () => undefined)
+    .on('connect', (client) => client.on('error', () => undefined));
 }

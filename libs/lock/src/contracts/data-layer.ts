@@ -127,7 +127,7 @@ export type Statement = string | Effects;
  */
 export interface QueryGate<Tx> {
   /**
-   * Runs a query when it has its turn, or rejects if it is refused.
+   * Runs a query when the connection is free, or rejects if it is refused.
    *
    * @param inside - sends the query in the transaction, with the text that it gets. For {@link Effects}, that text is empty. If a
    *   client keeps state per handle, it sends the query through `newest`, where that is given: the handle of the newest savepoint.
@@ -138,9 +138,9 @@ export interface QueryGate<Tx> {
     inside: (sql: string, newest?: Tx) => Promise<T>,
     outside: (readOnly?: Tx) => Promise<T>,
   ): Promise<T>;
-  /** Resolves to the text to send for a statement that can't wait for its turn, such as a stream. Rejects if it is refused. */
+  /** Resolves to the text to send for a statement that can't wait for the connection, such as a stream. Rejects if it is refused. */
   admit(sql: string): Promise<string>;
-  /** Runs a nested transaction in a savepoint, when that has its turn. */
+  /** Runs a nested transaction in a savepoint, when the connection is free. */
   nested<T>(transaction: NestedTransaction<Tx, T>): Promise<T>;
   /**
    * With `watch`: waits for the work that has begun in the transaction, and rejects if it must be rolled back instead. A COMMIT that

@@ -43,14 +43,14 @@ export abstract class LockError extends Error {
   /** Also true for the errors of another copy of this package, such as its ES module build. */
   static override [Symbol.hasInstance](error: unknown): boolean {
     if (super[Symbol.hasInstance](error)) return true;
-    if (!(error instanceof Error && MARK in error && 'code' in error)) return false;
+    if (!(error instanceof Error && BRAND in error && 'code' in error)) return false;
     return this === LockError || this === CLASSES[error.code as LockErrorCode];
   }
 }
 
-/** Marks the errors of all copies. Other errors may have the same `code`. */
-const MARK = Symbol.for('nestjs-distributed-lock:error');
-Object.defineProperty(LockError.prototype, MARK, { value: true });
+/** The errors of all copies have it. Other errors may have the same `code`. */
+const BRAND = Symbol.for('nestjs-distributed-lock:error');
+Object.defineProperty(LockError.prototype, BRAND, { value: true });
 
 /** The facts of a {@link LockBusyError}. */
 export interface LockBusyDetails extends LockErrorContext {
@@ -123,16 +123,27 @@ export class LockLostError extends LockError {
   readonly result: unknown;
   /** Whether it is certain that the call's transaction was rolled back. */
   readonly isRolledBack: boolean;
+  /** What to do, where a plain retry is not the answer. The message ends with it. */
+  readonly remedy: string | undefined;
 
   constructor(
     reason: string,
-    context: LockErrorContext & { readonly result?: unknown; readonly isRolledBack?: boolean } = {},
+    context: LockErrorContext & {
+      readonly result?: unknown;
+      readonly isRolledBack?: boolean;
+      readonly remedy?: string | undefined;
+    } = {},
   ) {
-    const { key, isRolledBack = false } = context;
-    const advice = isRolledBack
-      ? 'Its transaction was rolled back, so you can retry what the call did in it.'
-      : "The work may be done, wholly or in part, so don't retry blindly: check first, or use fenced transactions.";
+    const { key, isRolledBack = false, remedy } = context;
+    const [outcome, usualAdvice] = isRolledBack
+      ? ['Its transaction was rolled back', 'so you can retry what the call did in it.']
+      : [
+          'The work may be done, wholly or in part',
+          "so don't retry blindly: check first, or use fenced transactions.",
+        ];
+    const advice = remedy === undefined ? `${outcome}, ${usualAdvice}` : `${outcome}. ${remedy}`;
     super(`The lock on "${key}" was lost: ${reason}. ${advice}`, context);
+    this.remedy = remedy;
     this.isRolledBack = isRolledBack;
     this.reason = maskSecrets(reason);
     this.result = context.result;

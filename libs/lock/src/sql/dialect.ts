@@ -60,8 +60,6 @@ export abstract class Dialect {
   abstract answersCommit(result: StatementResult): boolean;
   /** Why the answer to a commit means that nothing was committed; undefined if everything was. */
   abstract commitProblem(answer: StatementResult): string | undefined;
-  /** Whether the transaction, and with it the lock, is gone after this error. `depth`: 1 outside of nested transactions. */
-  abstract endsTransaction(error: unknown, depth: number, grant: Grant): boolean;
 
   /** Whether the server rejected a statement and goes on, so that it certainly wasn't done. */
   abstract isRefusal(error: unknown): boolean;

@@ -20,14 +20,18 @@ export function hasCode(error: unknown, code: number | string): boolean {
   return codesOf(error).includes(String(code));
 }
 
-/** The codes of an error and of those inside it: Drizzle has the driver's error in `cause`, Prisma in `meta`, and Sequelize in `original`. */
-function codesOf(error: unknown, depth = 0): readonly string[] {
+function codesOf(error: unknown): readonly string[] {
+  return wrappedErrorsOf(error).flatMap(({ originalCode, errno, code }) =>
+    [originalCode, errno, code].map(String),
+  );
+}
+
+/** An error and those inside it: Drizzle has the driver's error in `cause`, Prisma in `meta`, and Sequelize in `original`. */
+export function wrappedErrorsOf(error: unknown, depth = 0): readonly Readonly<Record<string, unknown>>[] {
   if (typeof error !== 'object' || error === null || depth > MAX_WRAPPERS) return [];
-  const { code, errno, originalCode, cause, meta, driverAdapterError, original } = unwrapped(error);
-  return [
-    ...[originalCode, errno, code].map(String),
-    ...codesOf(meta ?? driverAdapterError ?? original ?? cause, depth + 1),
-  ];
+  const own = unwrapped(error);
+  const { cause, meta, driverAdapterError, original } = own;
+  return [own, ...wrappedErrorsOf(meta ?? driverAdapterError ?? original ?? cause, depth + 1)];
 }
 
 const MAX_WRAPPERS = 4;

@@ -184,7 +184,7 @@ export class ConnectionQueue {
       this.top.noteRead(request.level.living, request.statement ?? '');
   }
 
-  /** Whether a write goes to a table in which code that goes on has read what a query runner has rolled back since. */
+  /** Whether a write goes to a table in which code that goes on has read what a manual savepoint has rolled back since. */
   hasReadUndone(statement: Statement): boolean {
     return this.doubtfulReads.some(
       ([reader, { merged }]) => merged.isUndone && !reader.isUndone && merged.showsWritesTo(statement),

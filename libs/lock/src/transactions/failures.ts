@@ -1,6 +1,98 @@
-/** What the caller of a transactional call is told, where the ORM's own error would mislead. */
+/** What the error of a statement means for its transaction, and how the library says that. The same for every ORM and client. */
+import { LockError, LockLostError } from '../contracts/lock-error.js';
+import { errorText, hasCode, wrappedErrorsOf } from '../sql/failures.js';
+import { DEADLOCK, ENDED_EARLY, ENDS_TRANSACTION } from '../sql/mysql-family/mysql-family.js';
+import type { SqlFamily } from '../sql/statements.js';
 
-/** Marks the error of a hook that ran after the COMMIT. A caller that retries would else do its work twice. */
+/**
+ * What the server has rolled back after a statement has failed:
+ *
+ * - `transaction`: all of it. MySQL and MariaDB then store each later write by itself.
+ * - `level`: the newest savepoint, or without one the transaction. PostgreSQL refuses each statement until that is rolled back.
+ * - `unknown`: the error doesn't tell. It may be the client's own, or that of a procedure which has rolled back.
+ */
+export type Damage = 'transaction' | 'level' | 'unknown';
+
+export function damageOf(error: unknown, family: SqlFamily): Damage {
+  if (family === 'postgres') return wrappedErrorsOf(error).some(isRefusalOfPostgres) ? 'level' : 'unknown';
+  return ENDS_TRANSACTION.some((code) => hasCode(error, code)) ? 'transaction' : 'unknown';
+}
+
+/** Whether the server has rejected a statement, and keeps the session. Prisma has the server's code in `originalCode`. */
+function isRefusalOfPostgres({ severity, code, originalCode }: Readonly<Record<string, unknown>>): boolean {
+  const state = severity === undefined ? originalCode : code;
+  return (
+    typeof state === 'string' && !/^(?:FATAL|PANIC)$/.test(String(severity)) && !SESSION_ENDED.test(state)
+  );
+}
+
+/** The codes after which PostgreSQL ends the session. The severity alone won't do, because the server translates it. */
+const SESSION_ENDED = /^(?:57P|25P0[34])/;
+
+/** Why the server no longer has a transaction. It becomes a `LockLostError`. */
+export interface Loss {
+  readonly reason: string;
+  /** What helps, where a retry doesn't. */
+  readonly remedy?: string | undefined;
+  /** Whether the database may have its writes all the same. */
+  readonly mayBeStored?: boolean;
+  readonly cause?: unknown;
+}
+
+/** The server has rolled back after this error of a query. Undefined stands for a query that the library has not seen. */
+export function failedQuery(error: unknown, family: SqlFamily): Loss {
+  const text = error === undefined ? '' : ` (${databaseTextOf(error)})`;
+  const reason = `a query failed in its transaction${text}, which ended it`;
+  if (hasCode(error, DEADLOCK)) return { ...DEADLOCKED, cause: error };
+  if (family === 'mysql' || CONFLICTS.some((code) => hasCode(error, code))) return { reason, cause: error };
+  // No `cause`, because it has the query's values, and the method has got that error already.
+  return { reason, remedy: RULE_4 };
+}
+
+/** The codes of PostgreSQL for a deadlock and for a serialization failure. A retry helps with these. */
+const CONFLICTS = ['40P01', '40001'];
+
+const RULE_4 =
+  'PostgreSQL does that even if the error is caught. Let the error through, or put that query into a nested transaction, which ' +
+  'undoes only itself: see rule 4 in docs/inside-a-lock.md.';
+
+export const DEADLOCKED: Loss = { reason: 'a deadlock ended its transaction' };
+
+export const ENDED_BY_STATEMENT: Loss = {
+  reason: 'a statement ended its transaction, such as a procedure with COMMIT, ROLLBACK or DDL',
+  remedy: 'Check what is stored, and run such statements outside transactional calls.',
+  mayBeStored: true,
+};
+
+export function unconfirmedCommit(error: unknown): Loss {
+  return {
+    reason: `the COMMIT was not confirmed (${databaseTextOf(error)}), so it is unknown whether it was done`,
+    remedy: 'Check what is stored before you repeat the call.',
+    mayBeStored: true,
+    cause: error,
+  };
+}
+
+export function unusableConnection(error: unknown): Loss {
+  return { reason: `its transaction takes no more statements (${databaseTextOf(error)})`, cause: error };
+}
+
+/** Whether this is how MySQL or MariaDB answers `SqlDatabase.beforeCommit` outside a transaction. */
+export function isOutsideTransaction(error: unknown): boolean {
+  // Some clients add the statement to each message, and it has that text in quotes.
+  const texts = wrappedErrorsOf(error).map(({ message }) =>
+    String(message).replaceAll(`'${ENDED_EARLY}`, ''),
+  );
+  return texts.some((text) => text.includes(ENDED_EARLY));
+}
+
+/** The same loss, in an error which says that the transaction was rolled back. */
+export function rolledBack(error: LockLostError): LockLostError {
+  const { reason, remedy, key, strategy } = error;
+  return new LockLostError(reason, { key, strategy, remedy, cause: error, isRolledBack: true });
+}
+
+/** Adds to the error of a hook that it ran after the COMMIT. A caller that retries would else do its work twice. */
 export function afterTheCommit(error: unknown, hook = 'a hook after the commit'): unknown {
   const note = ` (in ${hook}: the transaction was committed)`;
   if (error instanceof Error && !error.message.endsWith(note))
@@ -10,7 +102,24 @@ export function afterTheCommit(error: unknown, hook = 'a hook after the commit')
 
 /** The failure of a transaction, if the error is an ORM's copy of it. MikroORM wraps all that a query throws in a class of its own. */
 export function asLockError(error: unknown, failure: Error | undefined): unknown {
-  return failure !== undefined && error instanceof Error && error.message.includes(failure.message)
-    ? failure
-    : error;
+  if (failure === undefined || !(error instanceof Error)) return error;
+  return isCopyOfLoss(error) || error.message.includes(failure.message) ? failure : error;
+}
+
+/** Whether it is such a copy of a `LockLostError`, which has all its properties. */
+export function isCopyOfLoss(error: unknown): boolean {
+  const isForeign = error instanceof Error && !(error instanceof LockError);
+  return isForeign && 'isRolledBack' in error && 'code' in error && error.code === 'LOCK_LOST';
+}
+
+/** The message of the database. Prisma puts it on the last line, and the driver of MariaDB before the statement. Others wrap it. */
+export function databaseTextOf(error: unknown): string {
+  if (!(error instanceof Error)) return String(error);
+  const {
+    original,
+    cause = original,
+    sqlMessage,
+  } = error as { original?: unknown; cause?: unknown; sqlMessage?: unknown };
+  if (cause instanceof Error) return databaseTextOf(cause);
+  return typeof sqlMessage === 'string' ? sqlMessage : (errorText(error).trim().split('\n').pop() ?? '');
 }

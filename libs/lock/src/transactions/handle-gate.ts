@@ -30,7 +30,7 @@ export interface HandleLink extends GatedLink<Handle> {
   refusalOfStranger(): Error | undefined;
 }
 
-/** The place of statements that have their turn already: those of the library, and those that begin and end a savepoint. */
+/** The place of statements that have the connection already: those of the library, and those that begin and end a savepoint. */
 interface OwnFrame extends Frame {
   readonly isOwn: true;
   readonly savepoint: Level | undefined;
@@ -47,7 +47,7 @@ export function ownFrame(): OwnFrame | undefined {
 }
 
 /** Whether the running code sends a statement that has the connection, so that the end of its transaction waits for it. */
-export function hasTurn(): boolean {
+export function hasConnection(): boolean {
   const node = currentFrame()?.node;
   return ownFrame() !== undefined || (node?.kind === 'step' && !node.isOver);
 }

@@ -1,3 +1,4 @@
+import { LockConfigurationError } from '../contracts/lock-error.js';
 import type { SqlFamily } from '../sql/statements.js';
 import type { TransactionSource } from './transaction-source.js';
 
@@ -13,6 +14,29 @@ export function keepsSnapshot(isolation: unknown, family: SqlFamily): boolean {
   return (family === 'postgres' ? /repeatable|serializable/i : /repeatable/i).test(
     JSON.stringify(isolation) ?? '',
   );
+}
+
+/**
+ * A savepoint has the level of its transaction. Code that asks for a stricter one relies on it, so it must not run without.
+ *
+ * @param wanted - the level of a nested transaction, in any client's spelling
+ * @param actual - that of the transaction around it. Undefined counts as READ COMMITTED.
+ * @throws {LockConfigurationError} the wanted level is REPEATABLE READ or SERIALIZABLE, and stricter than the actual one.
+ */
+export function refuseStricterIsolation(wanted: unknown, actual: unknown): void {
+  const rank = rankOf(wanted);
+  if (rank <= rankOf(actual)) return;
+  throw new LockConfigurationError(
+    `A transaction can't be ${LEVELS[rank]} inside the lock's transaction, which is ${LEVELS[rankOf(actual)]}. It was not begun. ` +
+      'Run it before or after the locked method, or on another data source.',
+  );
+}
+
+const LEVELS = ['READ COMMITTED', 'REPEATABLE READ', 'SERIALIZABLE'];
+
+function rankOf(isolation: unknown): number {
+  if (typeof isolation !== 'string') return 0;
+  return /serializable/i.test(isolation) ? 2 : Number(/repeatable/i.test(isolation));
 }
 
 /** @param locksReads - whether the reads of the call get `LOCK IN SHARE MODE` */

@@ -1,9 +1,32 @@
+import type { LockLostError } from '../contracts/lock-error.js';
 import type { SqlFamily } from '../sql/statements.js';
 import type { SavepointMaker } from './level.js';
 import type { TransactionSource } from './transaction-source.js';
 
+/** What `Ending` needs of a link. One whose client sends all statements by itself has none of it. */
+interface EndingSteps {
+  /** The kind of database, once the transaction has a lock or fence there. From then on, no statement may end it. */
+  readonly lockedIn?: SqlFamily | undefined;
+  /** For errors. */
+  readonly strategy?: string | undefined;
+  /** Whether its COMMIT waits for no work, because its queries pass no queue. */
+  readonly commitsAtOnce?: boolean;
+  /** Whether the locks that were taken inside are released before its ROLLBACK is answered. */
+  readonly releasesBeforeRollback?: boolean;
+  /** Resolves when no query runs any more. It may end one by force. By default, or after undefined, `Ending` waits for the query. */
+  drain?(isCommit: boolean): Promise<unknown> | undefined;
+  /** Asks the database whether the transaction is open, and rejects if not. Its caller has the connection. */
+  checkOpen?(): Promise<unknown> | undefined;
+  /** The same as the last step before the COMMIT, if the client doesn't show the answer to that. */
+  checkBeforeCommit?(): Promise<unknown> | undefined;
+  /** Rolls back now, though the work still runs. */
+  abort?(cause: Error): void;
+  /** Tells the locks that the transaction is, or has in the database, of their loss. */
+  tellLoss?(loss: LockLostError): void;
+}
+
 /** Connects one `Transaction` to the data layer that has its connection. */
-export interface Link {
+export interface Link extends EndingSteps {
   /** Tells the links of the data layers apart, because `instanceof` fails between copies of this package. */
   readonly kind?: string;
   readonly begunBy: 'lock' | 'application';
@@ -17,8 +40,6 @@ export interface Link {
   readonly needsOrder?: boolean;
   /** Sends a statement of the library at once. Its caller has the connection. */
   send?(sql: string): Promise<unknown>;
-  /** Rolls back now, though the work still runs. */
-  abort?(cause: Error): void;
   /** Called before a savepoint begins. Returns how to make it, unless the library's own statements will do. */
   nextSavepoint?(): SavepointMaker | undefined;
   /** Rejects if the database would refuse to release the newest savepoint. */

@@ -1,6 +1,6 @@
 /**
  * Counts the open transactions of one pool that have asked for a lock. Each keeps its connection while it waits. When they have all
- * connections, the holder gets none for its queries, and no waiter's turn ever comes.
+ * connections, the holder gets none for its queries, and no waiter ever gets the lock.
  */
 export class PoolWatch {
   /** The most connections that the pool opens. Undefined if its client doesn't say. */

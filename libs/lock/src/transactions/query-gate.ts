@@ -3,7 +3,7 @@ import type { Effects, Statement } from '../contracts/data-layer.js';
 import { LockConfigurationError, LockNotOwnedError } from '../contracts/lock-error.js';
 import { hasCode } from '../sql/failures.js';
 import { rejectsLockingClause, withAcceptedLocks } from '../sql/mysql-family/locking-reads.js';
-import { endingStatementOf, type SqlFamily } from '../sql/statements.js';
+import { endingStatementOf } from '../sql/statements.js';
 import type { Slot } from './connection-queue.js';
 import type { Level } from './level.js';
 import type { Link } from './link.js';
@@ -15,14 +15,12 @@ export interface GatedLink<Handle> extends Link {
   readonly transaction: Transaction;
   /** Absent if the transaction is known to be READ COMMITTED. */
   readonly snapshot?: Snapshot;
-  /** The kind of database, once the transaction has a lock or fence there. From then on, no statement may end it. */
-  readonly lockedIn: SqlFamily | undefined;
   send(sql: string): Promise<unknown>;
   /** Runs a read after the rollback, in a transaction in which the database refuses writes. */
   readOnly<T>(read: (handle: Handle) => Promise<T>): Promise<T>;
   /** The application asks for a query. */
   noteUse(): void;
-  /** Sends an admitted statement. Fails the transaction if the answer shows that the server has ended it. */
+  /** Sends an admitted statement. If it fails, `Ending.judge` gets the error. */
   watch<T>(statement: Statement, send: () => Promise<T>): Promise<T>;
   /** The same for an open stream. */
   watchStream?(stream: Readable): void;
@@ -57,8 +55,13 @@ export class QueueingGate<Handle> {
     link.noteUse();
     const refusal = this.refusalOf(statement);
     if (refusal !== undefined) return Promise.reject(refusal);
-    const send = (): Promise<T> => this.refusingWrites(level, this.sendNow(statement, inside));
-    return link.transaction.query(statement, send, () => this.sendLate(statement, outside, level), level);
+    const { transaction } = link;
+    const send = (): Promise<T> =>
+      // A query that was waiting when its work failed is still sent before the rollback, unless the transaction is gone by then.
+      transaction.isLost
+        ? Promise.reject(transaction.refusal())
+        : this.refusingWrites(level, this.sendNow(statement, inside));
+    return transaction.query(statement, send, () => this.sendLate(statement, outside, level), level);
   }
 
   private sendLate<T>(
@@ -197,7 +200,7 @@ function closeStream(stream: Readable, { failure, firstKey: key }: Transaction):
 function endingRefused(word: string, key: string | undefined): LockConfigurationError {
   return new LockConfigurationError(
     `${word} was not sent, because it would end the transaction of the lock on "${key}" and let the next holder in. ` +
-      'Use DELETE instead of clear() or TRUNCATE, and throw to roll back. Run other such statements with afterCommit(), or ' +
+      'Empty a table with DELETE, and throw to roll back. Run other such statements with afterCommit(), or ' +
       'under a lock without a transaction.',
     { key },
   );

@@ -5,12 +5,14 @@ import type { ConnectionQueue } from './connection-queue.js';
 import { Level, type SavepointMaker } from './level.js';
 import type { Link } from './link.js';
 import { savepointBySql } from './savepoint.js';
+import type { Wording } from './transaction-source.js';
 
 /** What a {@link SavepointStack} needs of its transaction. */
 interface Owner {
   readonly link: Link;
   /** For messages. */
   readonly name: string;
+  readonly wording: Wording;
   fail(cause: Error): void;
   refusal(): Error;
   misuse(reason: string): Error;
@@ -66,7 +68,7 @@ export class SavepointStack {
     const undone = savepoints.slice(0, savepoints.indexOf(level) + 1);
     if (undone.length === 0) return;
     try {
-      if (undone.some((each) => !each.isUndone || each.harmsOthers)) throw owner.misuse(UNDID_OTHERS);
+      if (undone.some((each) => !each.isUndone || each.harmsOthers)) throw undidOthers(owner);
       for (const { savepoint } of undone.slice(0, -1)) {
         if (savepoint?.isOfClient === true) await savepoint.rollBack(owner.refusal());
       }
@@ -74,8 +76,8 @@ export class SavepointStack {
       for (const each of undone) this.pop(each);
       const reads = undone.flatMap((each) => each.doubtfulReads);
       const functions = reads.length === 0 ? [] : await this.askFunctions();
-      if (reads.some((sql) => mayCall(sql, functions))) throw owner.misuse(UNDID_OTHERS);
-      if (queue.wasReadBeside(level)) warnOfRead(owner.name);
+      if (reads.some((sql) => mayCall(sql, functions))) throw undidOthers(owner);
+      if (queue.wasReadBeside(level)) warnOfRead(owner);
       owner.link.savepointUndone?.();
     } catch (failure) {
       owner.fail(failure as Error);
@@ -134,13 +136,15 @@ export class SavepointStack {
   }
 }
 
-const UNDID_OTHERS =
-  'a nested transaction was rolled back, and with it the work of code that ran beside it. Await the nested transaction first, or ' +
-  'send that work through its manager';
+function undidOthers(owner: Owner): Error {
+  return owner.misuse(
+    'a nested transaction was rolled back, and with it the work of code that ran beside it. Await the nested transaction first, or ' +
+      `send that work through ${owner.wording.handle}`,
+  );
+}
 
-function warnOfRead(transaction: string): void {
+function warnOfRead({ name, wording: { manual, useCallback, handle } }: Owner): void {
   new Logger('DistributedLock').warn(
-    `In the ${transaction}, a query runner has rolled back changes that a read beside it may have seen. Use ` +
-      "dataSource.transaction(…) in place of startTransaction(), or read through the runner's manager.",
+    `In the ${name}, ${manual} has rolled back changes that a read beside it may have seen. ${useCallback}, or read through ${handle}.`,
   );
 }

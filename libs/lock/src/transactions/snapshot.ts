@@ -105,7 +105,11 @@ export class Snapshot {
     if (holders.length === 0) return sql;
     const current = withCurrentRows(sql);
     if (/\bSELECT\b/i.test(sql)) this.checkViews(holders, sql);
-    if (current !== sql && !this.showsSql) this.refuseIfOvertaken(holders, 'through Prisma');
+    if (current !== sql && !this.showsSql)
+      this.refuseIfOvertaken(
+        holders,
+        'through this client, whose reads the library cannot make lock their rows',
+      );
     return current;
   }
 
@@ -116,7 +120,10 @@ export class Snapshot {
     if (!this.isOld) return;
     const holders = this.laterHolders;
     this.checkViews(holders, effects);
-    this.refuseIfOvertaken(holders, 'through Prisma');
+    this.refuseIfOvertaken(
+      holders,
+      'through this client, whose reads the library cannot make lock their rows',
+    );
   }
 
   private checkViews(holders: readonly HoldingCall[], read: Statement): void {

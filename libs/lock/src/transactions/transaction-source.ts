@@ -2,6 +2,22 @@ import { Logger } from '@nestjs/common';
 import { missingMembersText } from '../contracts/private-members.js';
 import { PoolWatch } from './pool-watch.js';
 
+/** The words of one ORM in messages that all ORMs share, so that none gets the advice of another. */
+export interface Wording {
+  /** What a query is sent through to run in a certain transaction. */
+  readonly handle: string;
+  /** A manual nested transaction. */
+  readonly manual: string;
+  /** The advice to give such a transaction a callback. */
+  readonly useCallback: string;
+}
+
+export const PLAIN_WORDING: Wording = {
+  handle: 'the object of that transaction',
+  manual: 'a nested transaction without a callback',
+  useCallback: 'Give that transaction a callback',
+};
+
 /** What the library remembers of one data source or transaction host. Each data layer adds its own members. */
 export class TransactionSource {
   /** The views that a locking read can't get current rows from. Undefined until `Snapshot` has asked the database. */
@@ -9,6 +25,7 @@ export class TransactionSource {
   /** The functions that may write. Undefined until the database was asked. */
   functions: readonly string[] | undefined;
   readonly pool = new PoolWatch();
+  wording = PLAIN_WORDING;
   /** Warnings name methods, never keys, so there are few. */
   private readonly warnings = new Set<string>();
 

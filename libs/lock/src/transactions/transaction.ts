@@ -8,6 +8,7 @@
  * - A **link** connects a transaction to the data layer that has its connection (`link.ts`). Its **source** is the data source or
  *   transaction host that it was begun on (`transaction-source.ts`).
  * - Each query of the application passes the **gate** of its transaction (`query-gate.ts`).
+ * - Its **ending** commits it or rolls it back, and decides what a failed statement means (`ending.ts`, `failures.ts`).
  * - A **fence** is a lock's token in the lock table. It makes the database refuse a holder that has lost its lock (`fences.ts`).
  * - `coordinator.ts` and `transactions-of-call.ts` begin and end transactions for the calls of `core/`.
  */
@@ -32,14 +33,15 @@ import { isHoldingCall, type HoldingCall } from '../core/calls/calls-around.js';
 import type { Hold } from '../core/tree/hold.js';
 import type { Outcome, ScopeFrame, TransactionScope } from '../core/tree/transaction-scope.js';
 import { onlyReads } from './effects.js';
+import { Ending } from './ending.js';
 import type { Level, SavepointMaker } from './level.js';
 import type { Link } from './link.js';
 import { SavepointStack } from './savepoint-stack.js';
-import type { TransactionSource } from './transaction-source.js';
+import { PLAIN_WORDING, type TransactionSource, type Wording } from './transaction-source.js';
 import { Latch } from '../core/tree/waits.js';
 
 /** Read at load, so that the fake timers of a test don't stop every commit. */
-const nextTurn = setImmediate;
+const nextImmediate = setImmediate;
 
 const DONE = Promise.resolve();
 
@@ -113,8 +115,6 @@ export class Transaction implements TransactionScope {
   firstKey: string | undefined;
   /** The cause of {@link fail}, such as a lost lock. Undefined if its own work has thrown. */
   failure: Error | undefined;
-  /** Whether the database may have its writes though it has failed: a statement has committed, or its COMMIT got no answer. */
-  mayBeStored = false;
   /** The calls of `acquire()` that have a lock in it. Their code runs outside their frames. */
   readonly acquiredCalls = new Set<HoldingCall>();
   private state: 'open' | 'ending' | 'committed' | 'undone' = 'open';
@@ -133,7 +133,8 @@ export class Transaction implements TransactionScope {
   private askingFunctions: Promise<readonly string[]> | undefined;
   /** Whether it has a level that `isOrphan`. */
   private hasOrphans = false;
-  private ending: Promise<void> | undefined;
+  private ownEnding: Ending | undefined;
+  private cleaningUp: Promise<void> | undefined;
   private readonly isBegunInLock = holderAround(currentFrame()) !== undefined;
 
   constructor(
@@ -150,6 +151,16 @@ export class Transaction implements TransactionScope {
 
   private get stack(): SavepointStack {
     return (this.savepointStack ??= new SavepointStack(this, this.queue));
+  }
+
+  /** Made on demand, because most transactions without a lock need none. */
+  get ending(): Ending {
+    return (this.ownEnding ??= new Ending(this));
+  }
+
+  /** Whether the server has ended it, unasked. */
+  get isLost(): boolean {
+    return this.ownEnding?.loss !== undefined;
   }
 
   get begunBy(): Link['begunBy'] {
@@ -203,7 +214,7 @@ export class Transaction implements TransactionScope {
 
   /** Whether its client has finished its commit or rollback. */
   get hasEnded(): boolean {
-    return this.ending !== undefined;
+    return this.cleaningUp !== undefined;
   }
 
   get stalledFor(): number | undefined {
@@ -295,10 +306,10 @@ export class Transaction implements TransactionScope {
       if (typeof statement === 'string' && this.refusesWrites(level))
         return this.stack.withoutWrites(() => inside(slot));
       if (purpose === 'write' && this.queue.hasReadUndone(statement)) {
+        const { manual, useCallback, handle } = this.wording;
         this.fail(
           this.misuse(
-            'it read a table whose changes a query runner then rolled back, and wrote there. Use dataSource.transaction(…) in place of ' +
-              "startTransaction(), or read through the runner's manager",
+            `it read a table whose changes ${manual} then rolled back, and wrote there. ${useCallback}, or read through ${handle}`,
           ),
         );
         throw this.refusal();
@@ -343,7 +354,7 @@ export class Transaction implements TransactionScope {
   }
 
   /** Sends statements of the library, such as those that take a lock, like a query of the running code. */
-  sendInTurn<T>(send: () => Promise<T>): Promise<T> {
+  sendQueued<T>(send: () => Promise<T>): Promise<T> {
     const request: ConnectionRequest = { purpose: 'lock', level: this.level, frame: currentFrame() };
     return this.serve(request, send, () => Promise.reject(this.refusal()));
   }
@@ -381,6 +392,8 @@ export class Transaction implements TransactionScope {
       }
     }
     if (this.isEnding) await this.decided();
+    // The error of the query that has ended the transaction must come first, also in a `Promise.all`.
+    if (this.isLost) await nextImmediate();
     if (this.refuses(request, mayBeLate)) throw this.refusal();
     return late();
   }
@@ -433,16 +446,18 @@ export class Transaction implements TransactionScope {
       level,
       frame: currentFrame(),
     };
-    return this.serve<Level | undefined>(
-      request,
-      () => this.stack.begin(level.living, isManual, make),
-      () => Promise.resolve(undefined),
-    );
+    const isInCall = this.frame?.joinsAllQueries === true;
+    const begin = async (): Promise<Level> => {
+      const begun = await this.stack.begin(level.living, isManual, make);
+      if (isManual && isInCall) this.ending.noteManual(begun);
+      return begun;
+    };
+    return this.serve<Level | undefined>(request, begin, () => Promise.resolve(undefined));
   }
 
   /** Releases a savepoint, after the queries and savepoints that have begun in it. */
   async release(level: Level, result?: unknown): Promise<void> {
-    await nextTurn();
+    await nextImmediate();
     this.stopStreams(level);
     const release = async (): Promise<void> => {
       if (level.flaw !== undefined) throw level.flaw;
@@ -450,7 +465,12 @@ export class Transaction implements TransactionScope {
       await this.stack.release(level, result);
     };
     const request: ConnectionRequest = { purpose: 'release', level, frame: currentFrame() };
-    await this.serve(request, release, () => Promise.reject(this.refusal()));
+    try {
+      await this.serve(request, release, () => Promise.reject(this.refusal()));
+    } catch (error) {
+      this.ending.noteRefusal(error);
+      throw error;
+    }
   }
 
   /**
@@ -552,7 +572,11 @@ export class Transaction implements TransactionScope {
       levels.map(({ ended }) => ended.promise),
     );
     if (!isKept || !isCommitted) return 'undone';
-    return areManualKept.includes(false) ? { doubt: RUNNER_ROLLED_BACK } : 'stored';
+    if (!areManualKept.includes(false)) return 'stored';
+    const { wording } = this;
+    return {
+      doubt: `${wording.manual} was open meanwhile and then rolled back. ${wording.useCallback}, which tells its work from that beside it.`,
+    };
   }
 
   /** Fails the transaction when one of the signals aborts, until the returned function is called. */
@@ -582,7 +606,7 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Waits for the work that has begun in it, until a turn of the event loop brings no more, or the time is over. Returns undefined
+   * Waits for the work that has begun in it, until a pass of the event loop brings no more, or the time is over. Returns undefined
    * if no work has begun since then.
    */
   settle(ttl = 0): Promise<void> | undefined {
@@ -601,7 +625,7 @@ export class Transaction implements TransactionScope {
     this.settlingSince ??= performance.now();
     while (this.isOpen && !this.isSettled) {
       this.isSettled = true;
-      await nextTurn();
+      await nextImmediate();
       const hasParts = this.hasMembers || queue.top !== queue.root;
       if (!hasParts) this.stopStreams(queue.root);
       const limit = hasParts || queue.hasWaitingWork ? Math.max(ttl, MAX_SETTLE_MS) : MAX_QUERY_LOOP_MS;
@@ -674,26 +698,7 @@ export class Transaction implements TransactionScope {
     }
   }
 
-  /** Runs work in a transaction that a library begins and ends around a callback. The work's own error wins. */
-  async within<T, Args extends unknown[]>(
-    begin: (callback: (...args: Args) => Promise<T>) => Promise<T>,
-    work: (...args: Args) => Promise<T>,
-  ): Promise<T> {
-    let running: Promise<T> | undefined;
-    try {
-      const result = await begin((...args) =>
-        this.complete(() => (running = Promise.resolve(work(...args)))),
-      );
-      await this.end(true);
-      return result;
-    } catch (error) {
-      await this.end(false);
-      if (this.failure !== undefined) await running;
-      throw error;
-    }
-  }
-
-  /** Marks it as undone, because its work has failed. The caller sends the rollback. */
+  /** Takes no more work, because its work has failed. The caller sends the rollback. */
   abandon(): void {
     if (this.isOpen || this.isEnding) this.decide('undone');
   }
@@ -709,7 +714,7 @@ export class Transaction implements TransactionScope {
   /** The database has committed or rolled back. Resolves when the locks that were taken inside are released. */
   end(isCommitted: boolean): Promise<void> {
     if (this.isOpen || this.isEnding) this.decide(isCommitted ? 'committed' : 'undone');
-    return (this.ending ??= this.cleanUp());
+    return (this.cleaningUp ??= this.cleanUp());
   }
 
   private cleanUp(): Promise<void> {
@@ -723,6 +728,7 @@ export class Transaction implements TransactionScope {
   private tellEnd(): void {
     for (let level = this.queue.top; level.host !== undefined; level = level.host) level.ended.set(false);
     this.root.ended.set(this.state === 'committed');
+    this.ownEnding?.warnOfUndoneCommits();
   }
 
   private decide(state: 'committed' | 'undone'): void {
@@ -739,10 +745,12 @@ export class Transaction implements TransactionScope {
 
   /** The error of work that comes too late. */
   refusal(): Error {
-    const { failure, firstKey: key } = this;
+    const { failure = this.ownEnding?.loss, firstKey: key } = this;
     const advice = 'Await it, or start work that must outlive the call, such as a retry, with outsideLocks()';
     if (failure instanceof LockLostError) {
-      const context = { key: failure.key, strategy: failure.strategy, cause: failure };
+      const isRolledBack = this.frame?.joinsAllQueries === true && this.ending.isUndone(this.root);
+      const { strategy, remedy } = failure;
+      const context = { key: failure.key, strategy, remedy, isRolledBack, cause: failure };
       return new LockLostError(
         `${failure.reason}. A later write was refused: only work in outsideLocks() outlives a lock`,
         context,
@@ -762,6 +770,10 @@ export class Transaction implements TransactionScope {
   /** For messages. */
   get name(): string {
     return this.hasLocks ? `transaction of the lock on "${this.firstKey}"` : 'transaction';
+  }
+
+  get wording(): Wording {
+    return this.link.source?.wording ?? PLAIN_WORDING;
   }
 
   /** An unread stream would never end. */
@@ -785,10 +797,6 @@ export class Transaction implements TransactionScope {
 function isLevel(node: TreeNode): node is Level {
   return node.kind === 'transaction';
 }
-
-const RUNNER_ROLLED_BACK =
-  'a query runner was open meanwhile and then rolled back. Use dataSource.transaction(…) in place of startTransaction(), which ' +
-  'tells its work from that beside it.';
 
 /** How long a commit waits for nested calls and savepoints, unless the `ttl` is longer. */
 const MAX_SETTLE_MS = 10_000;

@@ -1,4 +1,4 @@
-import { LockConfigurationError } from '../contracts/lock-error.js';
+import { LockConfigurationError, LockLostError } from '../contracts/lock-error.js';
 import {
   ADD_TRANSACTIONS,
   type LockTransactions,
@@ -9,6 +9,7 @@ import type { HoldingCall } from '../core/calls/calls-around.js';
 import { dataSourceOf, type CallTransactions } from '../core/calls/coordinator.js';
 import { currentFrame } from '../core/tree/frames.js';
 import type { Hold } from '../core/tree/hold.js';
+import { isCopyOfLoss, rolledBack } from './failures.js';
 import type { Level } from './level.js';
 import { isLevelFrame, levelAround, Transaction } from './transaction.js';
 
@@ -34,15 +35,26 @@ export class TransactionsOfCall implements CallTransactions {
     return this.ofLock?.failure;
   }
 
-  get isRolledBack(): boolean {
+  explain(error: unknown): unknown {
+    if (error instanceof LockLostError)
+      return error.isRolledBack || !this.isRolledBack ? error : rolledBack(error);
+    for (const [{ ending, failure }, level] of this.levels) {
+      if (failure instanceof LockLostError && isCopyOfLoss(error)) return this.explain(failure);
+      const loss = ending.isUndone(level) ? ending.explainRefusal(error, this.call.keys[0]) : undefined;
+      if (loss !== undefined) return loss;
+    }
+    return error;
+  }
+
+  /** Whether a loss has rolled back all its work for certain. */
+  private get isRolledBack(): boolean {
     const { call } = this;
     const levels = [...this.levels];
     if (levels.length === 0) return call.isLost && call.options.transaction !== false;
-    // What became of the transaction behind a stand-in is unknown.
-    const isUndone = levels.every(
-      ([{ link, mayBeStored }, level]) => link.source !== undefined && !mayBeStored && level.isUndone,
+    const isUndone = levels.every(([{ ending }, level]) => ending.isUndone(level));
+    return (
+      isUndone && (call.isLost || levels.some(([{ failure, isLost }]) => isLost || failure !== undefined))
     );
-    return isUndone && (call.isLost || levels.some(([{ failure }]) => failure !== undefined));
   }
 
   async runFenced<T>(work: () => Promise<T>): Promise<T> {

@@ -154,7 +154,7 @@ describe('a transaction', () => {
       );
     const commitAfter = (start: () => unknown) =>
       inVirtualTime(
-        transaction.within(
+        transaction.ending.around(
           (work: () => Promise<void>) => work(),
           async () => void start(),
         ),

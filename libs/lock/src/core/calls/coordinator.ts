@@ -39,8 +39,8 @@ export interface CallTransactions {
   end(): Promise<void> | undefined;
   /** Why the transaction that its lock is has failed, if it has. */
   readonly failure: Error | undefined;
-  /** Whether a loss has rolled back all its work for certain. */
-  readonly isRolledBack: boolean;
+  /** The error for the call's caller. That of a lost lock says so if all its work was rolled back for certain. */
+  explain(error: unknown): unknown;
 }
 
 /** The name of the data source of `transaction`. Undefined for the default one. */

@@ -229,10 +229,7 @@ export class LockedCall implements Lender, LeasedCall {
 
   /** The error for its caller. The error of a lost lock says so if the call's work was rolled back for certain. */
   explain(error: unknown): unknown {
-    if (!(error instanceof LockLostError) || error.isRolledBack || !this.transactions.isRolledBack)
-      return error;
-    const { reason, key, strategy } = error;
-    return new LockLostError(reason, { key, strategy, cause: error, isRolledBack: true });
+    return this.transactions.explain(error);
   }
 
   assertHeld(): void {

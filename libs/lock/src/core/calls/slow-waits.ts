@@ -49,11 +49,12 @@ export class SlowWaits {
     });
     this.holding?.forEach((call) => {
       const { request } = call.facts;
-      const stalledFor = (call.hold?.transaction ?? call.hold?.lender?.transaction)?.stalledFor;
+      const transaction = call.hold?.transaction ?? call.hold?.lender?.transaction;
+      const stalledFor = transaction?.stalledFor;
       if (call.isStallLogged || stalledFor === undefined || !isWorthWatching(request)) return;
       isNeeded = true;
       call.isStallLogged = stalledFor >= request.waitTime / 2;
-      if (call.isStallLogged) this.warnOfStall(call, stalledFor);
+      if (call.isStallLogged) this.warnOfStall(call, stalledFor, transaction?.wording?.handle);
     });
     if (isNeeded) return;
     clearInterval(this.timer);
@@ -76,12 +77,16 @@ export class SlowWaits {
     );
   }
 
-  private warnOfStall({ facts: { event } }: RunningCall, stalledFor: number): void {
+  private warnOfStall(
+    { facts: { event } }: RunningCall,
+    stalledFor: number,
+    handle = 'that transaction',
+  ): void {
     if (this.stalledMethods.has(event.label)) return;
     this.stalledMethods.add(event.label);
     this.logger.warn(
       `${event.label} holds ${event.template ?? event.key}, and its transaction has had no query for ` +
-        `${(stalledFor / 1_000).toFixed(1)} s. If it hangs, ${OWN_ROW}. Send that query through txHost.tx.`,
+        `${(stalledFor / 1_000).toFixed(1)} s. If it hangs, ${OWN_ROW}. Send that query through ${handle}.`,
     );
   }
 }

@@ -22,6 +22,8 @@ export interface PendingCommit {
   decided(): Promise<void>;
   /** Milliseconds since its last query, while its code may be waiting for a query that the library can't see. Else undefined. */
   readonly stalledFor?: number | undefined;
+  /** For messages: what its ORM sends a query through to run in it. */
+  readonly wording?: { readonly handle: string };
 }
 
 export interface HoldListener {

@@ -2,6 +2,7 @@
 import { isPromise } from 'node:util/types';
 import type { ClientGate } from '../../contracts/database-client.js';
 import { hasUnnotedSavepoint, ownFrame, runAsOwn, type Handle } from '../../transactions/handle-gate.js';
+import { refuseStricterIsolation } from '../../transactions/isolation.js';
 import { currentLinkOf, LayerLink } from '../../transactions/layers/layer-link.js';
 import type { Level } from '../../transactions/level.js';
 import { textOf } from '../../transactions/query-gate.js';
@@ -34,9 +35,7 @@ export function runFenceable(
     setTx(link.receive(tx as Handle));
     record.noteTx(link);
   };
-  const begin = (body: () => Promise<unknown>): Promise<unknown> =>
-    native(options, () => link.runToEnd(body), receive);
-  return link.transaction.within(begin, work);
+  return link.transaction.ending.around((body) => native(options, () => body(), receive), work);
 }
 
 /**
@@ -116,6 +115,11 @@ export function runWithTransaction<T>(
   const isJoining = propagation === 'REQUIRED' && transaction.frame?.joinsAllQueries !== true;
   if (isJoining || !record.isFenced) return natively();
   const work = request.findLast((each) => typeof each === 'function') as () => Promise<T>;
+  try {
+    if (transaction.frame?.joinsAllQueries === true) checkIsolation(record, link, request);
+  } catch (error) {
+    return Promise.reject(error);
+  }
   const canNest = link.isRouted && typeof adapterOf(record.host).wrapWithNestedTransaction === 'function';
   const tx = runAsOwn((): Handle => record.host.tx);
   // Knex would make it wait for that savepoint, whose code may await it.
@@ -139,6 +143,19 @@ export function runWithTransaction<T>(
     },
     outside: natively,
   });
+}
+
+/** The adapters ignore the level of a savepoint. Without the lock, this one would have been a transaction with that level. */
+function checkIsolation(record: HostRecord, link: LayerLink, request: readonly unknown[]): void {
+  const given = request.find((each) => typeof each === 'object') as Parameters<Begin>[0] | null;
+  const byDefault = adapterOf(record.host).defaultTxOptions?.['isolationLevel'];
+  // On MySQL and MariaDB, a locked call overrides the adapter's default.
+  const isOverridden = link.begunBy === 'lock' && link.lockedIn === 'mysql';
+  const isDefaultWanted = /serializable/i.test(JSON.stringify(byDefault ?? ''));
+  refuseStricterIsolation(
+    given?.isolationLevel ?? (isDefaultWanted ? byDefault : undefined),
+    link.isolation ?? (isOverridden ? undefined : byDefault),
+  );
 }
 
 /** @param native - reads the host's own `tx` */

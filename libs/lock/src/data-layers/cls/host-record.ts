@@ -3,6 +3,7 @@ import { addContext, type ForeignContext } from '../../core/tree/ways-out.js';
 import type { LayerLink } from '../../transactions/layers/layer-link.js';
 import { LayerSource } from '../../transactions/layers/layer-source.js';
 import type { Level } from '../../transactions/level.js';
+import { PLAIN_WORDING } from '../../transactions/transaction-source.js';
 import type { Transaction } from '../../transactions/transaction.js';
 import { adapterOf, type TransactionHost } from './private-members.js';
 
@@ -15,6 +16,7 @@ export interface HostOwner {
 
 /** All that the library remembers of one transaction host. */
 export class HostRecord extends LayerSource implements ForeignContext {
+  override wording = { ...PLAIN_WORDING, handle: 'the tx of that transaction, such as txHost.tx' };
   /** Which parts of the table in `patches.ts` it has got. */
   readonly patched = { context: false, transactions: false };
   /** Set if its adapter is that for TypeORM. */

@@ -1,5 +1,5 @@
 import type { QueryGate } from '../../contracts/data-layer.js';
-import { hasTurn } from '../../transactions/handle-gate.js';
+import { hasConnection } from '../../transactions/handle-gate.js';
 import type { Transaction } from './sequelize-context.js';
 
 /** The transactions that show the application their end, but have not told Sequelize yet. */
@@ -10,13 +10,13 @@ export function sendingIn(tx: Transaction): {
   readonly transaction: Transaction;
   readonly completesTransaction?: true;
 } {
-  const isAwaited = !tx.parent && (!tx.finished || ending.has(tx)) && hasTurn();
+  const isAwaited = !tx.parent && (!tx.finished || ending.has(tx)) && hasConnection();
   return isAwaited ? { transaction: tx, completesTransaction: true } : { transaction: tx };
 }
 
 /**
  * Makes `commit()` and `rollback()` wait at the gate, because Sequelize refuses queries from their start on, also those that wait for
- * their turn. `finished` is still set at once.
+ * the connection. `finished` is still set at once.
  */
 export function delayEnd(tx: Transaction, gate: QueryGate<Transaction>): void {
   const [commit, rollback] = [tx.commit.bind(tx), tx.rollback.bind(tx)];

@@ -5,6 +5,7 @@ import { WatchedOrm } from '../../transactions/layers/watched-orm.js';
 export interface Transaction {
   readonly sequelize: object;
   readonly parent?: Transaction | null;
+  readonly options?: { readonly isolationLevel?: string | null };
   finished?: string | undefined;
   commit: () => Promise<unknown>;
   rollback: () => Promise<unknown>;

@@ -7,7 +7,8 @@ import type {
   TransactionObserver,
 } from '../../contracts/data-layer.js';
 import { afterCommit } from '../../core/tree/ways-out.js';
-import { isInsideLock } from '../../transactions/transaction.js';
+import { refuseStricterIsolation } from '../../transactions/isolation.js';
+import { isInsideLock, levelAround } from '../../transactions/transaction.js';
 import { endAfter } from '../clients/open-savepoint.js';
 import { delayEnd, sendingIn } from './delayed-end.js';
 import { NestedTransactions, type Route } from './nested-transactions.js';
@@ -135,12 +136,23 @@ export class SequelizeLayer implements DataLayer<Transaction> {
     const parent = this.routes.get(tx);
     if (parent === undefined) return this.native.transaction(options, work);
     const isLocked = this.observer?.joined(parent.known) !== undefined;
+    if (isLocked) this.checkIsolation(rootOf(tx), options);
     const afresh = (): Promise<unknown> => this.beginOutermost({ ...options, transaction: undefined }, work);
     const nesting = { parent, options, isLocked, afresh };
     if (work === undefined) return this.nested.byHand(nesting);
     return this.nested.withCallback(nesting, (inner) =>
       withCls(this.sequelize, inner, () => this.around.run(inner, work, inner)),
     );
+  }
+
+  /** Sequelize ignores the level of a savepoint. Without the lock, this one would have been a transaction with that level. */
+  private checkIsolation(root: Transaction, options: Options): void {
+    const isSavepointAnyway = Boolean(options.transaction) && levelAround()?.joinsAllQueries !== true;
+    if (root.finished || isSavepointAnyway) return;
+    // REPEATABLE READ is the default of MySQL anyway, and `findOrCreate()`, which passes its `where`, needs no level.
+    const isDefaultWanted = this.sequelize.options.isolationLevel === 'SERIALIZABLE' && !('where' in options);
+    const wanted = options['isolationLevel'] ?? (isDefaultWanted ? 'SERIALIZABLE' : undefined);
+    refuseStricterIsolation(wanted, root.options?.isolationLevel);
   }
 
   private async beginOutermost(given: Options, work?: Work): Promise<unknown> {

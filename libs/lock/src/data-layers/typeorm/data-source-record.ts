@@ -1,6 +1,6 @@
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import type { SqlFamily } from '../../sql/statements.js';
-import { TransactionSource } from '../../transactions/transaction-source.js';
+import { TransactionSource, type Wording } from '../../transactions/transaction-source.js';
 import type { Transaction } from '../../transactions/transaction.js';
 import { familyOf, poolSizeOf, type Runner, type Source } from './private-members.js';
 
@@ -26,8 +26,15 @@ export function isJoined(runner: Runner | undefined): runner is JoinedRunner {
 /** @param isMain - whether it is the one runner of a lock's transaction that subscribers see */
 export type JoinedRunnerFactory = (transaction: Transaction, isMain?: boolean) => JoinedRunner;
 
+const TYPEORM_WORDING: Wording = {
+  handle: 'the manager of that transaction',
+  manual: 'a query runner',
+  useCallback: 'Use dataSource.transaction(…) in place of startTransaction()',
+};
+
 /** All that the library remembers of one data source. */
 export class DataSourceRecord extends TransactionSource {
+  override wording = TYPEORM_WORDING;
   readonly family: SqlFamily | undefined;
   /** Whether `patches.ts` has changed it. The patches of shared classes leave other data sources alone. */
   isPatched = false;

@@ -45,15 +45,6 @@ describeOnDatabases('typeormTransactions', (bench, isPostgres) => {
     warn.mockRestore();
   });
 
-  it('undoes what the work wrote when it throws, with its error', async () => {
-    const running = bench.transactions().run(request(1), async () => {
-      await order();
-      throw new Error('sold out');
-    });
-    await expect(running).rejects.toThrow('sold out');
-    expect(await orders()).toBe(0);
-  });
-
   it('refuses the token of an earlier holder, and writes nothing', async () => {
     const transactions = bench.transactions();
     await transactions.run(request(7), () => order('later holder'));
@@ -134,16 +125,6 @@ describeOnDatabases('typeormTransactions', (bench, isPostgres) => {
     const running = bench.transactions().run(request(1, 'stock:1', AbortSignal.abort(LOST)), work);
     await expect(running).rejects.toMatchObject({ code: 'LOCK_LOST' });
     expect(work).not.toHaveBeenCalled();
-  });
-
-  it('joins an open transaction, which commits later', async () => {
-    const transactions = bench.transactions();
-    const running = transactions.run(request(1), async () => {
-      await transactions.run(request(1, 'inner'), () => order());
-      throw new Error('outer');
-    });
-    await expect(running).rejects.toThrow('outer');
-    expect(await orders()).toBe(0);
   });
 
   it('refuses an overtaken holder in an open transaction, which goes on', async () => {

@@ -40,7 +40,7 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
   /** @returns the answer for GraphQL and microservices. HTTP and gateways get theirs here. */
   catch(error: Error, host: ArgumentsHost): unknown {
     if (!(error instanceof LockError)) throw error;
-    const answer = answerTo(error.code, this.options);
+    const answer = answerTo(error, this.options);
     switch (host.getType<string>()) {
       case 'http':
         return this.reply(error, answer, host.switchToHttp().getResponse<HttpResponse>());
@@ -92,7 +92,7 @@ function graphqlError(error: LockError, { message, retryAfter }: LockHttpAnswer)
 
 /** The error of an `@Sse()` route whose status was sent already. Nest logs it, and sends the message because of `expose`. */
 export function eventError(error: LockError): Error {
-  const { message } = answerTo(error.code, {});
+  const { message } = answerTo(error, {});
   return Object.assign(new Error(message, { cause: error }), { expose: true, status: 500, statusCode: 500 });
 }
 

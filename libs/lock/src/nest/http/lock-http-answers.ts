@@ -1,5 +1,10 @@
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
-import { LockConfigurationError, type LockErrorCode } from '../../contracts/lock-error.js';
+import {
+  LockConfigurationError,
+  LockLostError,
+  type LockError,
+  type LockErrorCode,
+} from '../../contracts/lock-error.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
 
 /**
@@ -15,7 +20,7 @@ export interface LockHttpOptions {
    */
   readonly busy?: number;
   /**
-   * The status when the lock was lost while the handler ran: its work may be done.
+   * The status when the lock was lost while the handler ran. The answer says whether its transaction was rolled back.
    *
    * @defaultValue 409
    */
@@ -66,9 +71,12 @@ const ANSWERS: Readonly<Record<LockErrorCode, Answer>> = {
   LOCK_NOT_OWNED: INTERNAL,
 };
 
-export function answerTo(code: LockErrorCode, options: LockHttpOptions): LockHttpAnswer {
+const ROLLED_BACK: Answer = ['lost', 'The lock was lost, and its transaction was rolled back.', 'warn'];
+
+export function answerTo(error: LockError, options: LockHttpOptions): LockHttpAnswer {
   const { busy = 423, lost = 409, unavailable = 503, retryAfter = 1 } = options;
-  const [status, message, level] = ANSWERS[code];
+  const [status, message, level] =
+    error instanceof LockLostError && error.isRolledBack ? ROLLED_BACK : ANSWERS[error.code];
   return {
     status: typeof status === 'number' ? status : { busy, lost, unavailable }[status],
     message,

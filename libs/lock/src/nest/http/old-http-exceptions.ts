@@ -51,8 +51,8 @@ export function httpExceptionOf(
 ): Error {
   const { code, key } = error;
   const type = context.getType<string>();
-  if (answerTo(code, {}).status === 500 || (type !== 'http' && type !== 'graphql')) return error;
-  const { status: statusCode, message, retryAfter, level } = answerTo(code, options);
+  if (answerTo(error, {}).status === 500 || (type !== 'http' && type !== 'graphql')) return error;
+  const { status: statusCode, message, retryAfter, level } = answerTo(error, options);
   if (level !== undefined) new Logger('DistributedLock')[level](error);
   const exception = new LockHttpException({ statusCode, code, key, message }, retryAfter, error);
   if (type === 'graphql') return new LockGraphqlException(exception);

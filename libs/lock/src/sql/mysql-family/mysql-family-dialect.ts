@@ -1,8 +1,8 @@
 import { unwrapped } from '../failures.js';
 import type { LockTable } from '../lock-table.js';
-import { ENDS_TRANSACTION, literal, LOCK_WAIT_TIMEOUT, NOW } from './mysql-family.js';
+import { literal, NOW } from './mysql-family.js';
 import type { StatementResult } from '../script.js';
-import { Dialect, type Grant, type LockedRow, type RowQuery } from '../dialect.js';
+import { Dialect, type LockedRow, type RowQuery } from '../dialect.js';
 
 /** What MariaDB and MySQL have in common. The lock's row in the lock table is the lock. The row of an entity is locked after it. */
 export abstract class MysqlFamilyDialect extends Dialect {
@@ -18,12 +18,6 @@ export abstract class MysqlFamilyDialect extends Dialect {
       'a statement in it had ended the transaction (DDL such as CREATE, ALTER and TRUNCATE does), and with it the lock. ' +
       'Everything before and after that statement is committed. Run such statements outside locked methods'
     );
-  }
-
-  endsTransaction(error: unknown, _depth: number, { rollsBackOnTimeout }: Grant): boolean {
-    const { errno } = unwrapped(error);
-    if (errno === LOCK_WAIT_TIMEOUT) return rollsBackOnTimeout;
-    return ENDS_TRANSACTION.some((code) => code === errno);
   }
 
   isRefusal(error: unknown): boolean {

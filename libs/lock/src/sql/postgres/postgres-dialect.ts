@@ -162,12 +162,6 @@ export class PostgresDialect extends Dialect {
     );
   }
 
-  // PostgreSQL frees the locks of a transaction when a statement fails in it, not when it is rolled back. In a savepoint,
-  // only those that were taken since.
-  endsTransaction(error: unknown, depth: number): boolean {
-    return depth === 1 && this.isRefusal(error);
-  }
-
   isRefusal(error: unknown): boolean {
     const { severity, code } = unwrapped(error) as { readonly severity?: string; readonly code?: string };
     return severity !== undefined && !SESSION_ENDED.test([severity, code].join(' '));

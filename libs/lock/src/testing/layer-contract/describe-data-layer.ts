@@ -7,9 +7,7 @@ import {
 import { LayerBench } from './layer-bench.js';
 import type { DataLayerUnderTest } from './layer-under-test.js';
 import { EVERY_LAYER, ROUTED_LAYERS, WATCHING_LAYERS } from './layer.cases.js';
-
-/** Milliseconds after which a case counts as hanging. */
-const PATIENCE = 60_000;
+import { PATIENCE } from './transaction-bench.js';
 
 /**
  * Registers a test for each promise of a data layer. Run it on a throwaway PostgreSQL, MySQL or MariaDB. It makes and drops a table

@@ -1,14 +1,14 @@
 import { afterCommit, outsideLocks } from '../../core/tree/ways-out.js';
-import { answerOf, gate, pause, promise, promiseEqual } from '../strategy-contract/checks.js';
-import type { LayerBench } from './layer-bench.js';
+import { answerOf, eventually, gate, pause, promise, promiseEqual } from '../strategy-contract/checks.js';
+import { PATIENCE, type TransactionBench } from './transaction-bench.js';
 
-/** The promises of a data layer, by the titles of their tests. A case that can't run here resolves to the reason. */
-export type LayerCases = Readonly<Record<string, (bench: LayerBench) => Promise<string | void>>>;
+/** The promises of a transaction that `describeDataLayer` checks, by the titles of their tests. A case that can't run here resolves to the reason. */
+export type LayerCases = Readonly<Record<string, (bench: TransactionBench) => Promise<string | void>>>;
 
 const FAILURE = new Error('The case makes this work fail.');
 
 /** Writes a note, and then throws. */
-function failAfter(bench: LayerBench, id: number): () => Promise<never> {
+function failAfter(bench: TransactionBench, id: number): () => Promise<never> {
   return () => bench.write(id).then(() => Promise.reject(FAILURE));
 }
 
@@ -49,8 +49,10 @@ export const EVERY_LAYER: LayerCases = {
 
   async 'commits before the release'(bench) {
     let seen: readonly number[] | undefined;
-    bench.strategy.beforeRelease = async () => (seen = await bench.stored());
+    bench.beforeRelease = async () => (seen = await bench.stored());
     await bench.locked(() => bench.write(1));
+    // A strategy may release in the background.
+    await eventually('the lock is released', PATIENCE, () => seen !== undefined);
     promiseEqual('transaction() resolves only after its COMMIT', seen, [1]);
   },
 
@@ -76,8 +78,9 @@ export const EVERY_LAYER: LayerCases = {
   },
 
   async 'refuses a holder that a later one has overtaken'(bench) {
+    if (!bench.isFenced) return 'A lock that is the transaction needs no fence.';
     await bench.locked(() => bench.write(1));
-    bench.strategy.token -= 10;
+    await bench.overtake();
     promiseEqual(
       'query() returns the rows of the fence',
       await answerOf(bench.locked(() => bench.write(2))),
@@ -87,7 +90,7 @@ export const EVERY_LAYER: LayerCases = {
   },
 
   async 'stores nothing of a holder that loses its lock'(bench) {
-    const call = bench.locked(() => bench.write(1).then(() => bench.strategy.memory.forceRelease(bench.key)));
+    const call = bench.locked(() => bench.write(1).then(() => bench.loseLock()));
     promiseEqual('the call fails', await answerOf(call), 'LOCK_LOST');
     promiseEqual('its write is rolled back', await bench.stored(), []);
   },
@@ -216,8 +219,8 @@ export const ROUTED_LAYERS: LayerCases = {
 export const WATCHING_LAYERS: LayerCases = {
   async "keeps a lock until the application's transaction ends"(bench) {
     await bench.inOwnTransaction(async () => {
-      await bench.locked(() => bench.write(1), bench.key, false);
-      promise('the lock outlasts its call', bench.strategy.memory.isHeld(bench.key));
+      await bench.locked(() => bench.write(1), bench.key, { transaction: false });
+      promise('the lock outlasts its call', await bench.isHeld());
       promiseEqual('a second call reuses it', await bench.locked(() => bench.read()), [1]);
     });
     await outsideLocks(() => bench.locked(() => bench.write(2)));

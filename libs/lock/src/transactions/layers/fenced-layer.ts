@@ -1,11 +1,17 @@
 import { setTimeout as pause } from 'node:timers/promises';
 import type { DataLayer } from '../../contracts/data-layer.js';
-import { LockConfigurationError, LockError, LockUnavailableError } from '../../contracts/lock-error.js';
+import {
+  LockConfigurationError,
+  LockError,
+  LockUnavailableError,
+  replaceAdvice,
+  type LockBusyError,
+} from '../../contracts/lock-error.js';
 import { keysOf, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import { asTableError } from '../../contracts/table-errors.js';
 import { runAt } from '../../core/tree/frames.js';
 import { ASK_VERSION, databaseOfVersion, type DatabaseUser } from '../../sql/databases.js';
-import { failureOf, hasCode } from '../../sql/failures.js';
+import { failureOf, hasCode, wrappedErrorsOf } from '../../sql/failures.js';
 import { blockedFence, type Fence, fenceWaitOf, lookAtFences, MIN_FENCE_ANSWER_MS } from '../../sql/fence.js';
 import { lockTableIn } from '../../sql/lock-table.js';
 import { MYSQL, NOT_PREPARABLE } from '../../sql/mysql/mysql.js';
@@ -14,7 +20,7 @@ import { play, type ScriptSession, type StatementResult } from '../../sql/script
 import type { SqlDatabase } from '../../sql/sql-database.js';
 import { TablePurge } from '../../sql/table-purge.js';
 import { joinFenced, writeFences } from '../fences.js';
-import { afterTheCommit, asLockError } from '../failures.js';
+import { afterTheCommit, asLockError, databaseTextOf } from '../failures.js';
 import { LAST_QUERY_LIMIT_MS } from '../transaction.js';
 import { currentLinkOf, LayerLink } from './layer-link.js';
 import type { LayerSource } from './layer-source.js';
@@ -56,9 +62,18 @@ export class FencedLayer {
 
   async run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
     const around = currentLinkOf(this.source);
-    const call = (): Promise<T> =>
-      around === undefined ? this.runInNew(request, work) : this.join(around, request, work);
-    return this.layer.aroundCall?.(call) ?? call();
+    let isCommitted = false;
+    const call = async (): Promise<T> => {
+      if (around !== undefined) return this.join(around, request, work);
+      const result = await this.runInNew(request, work);
+      isCommitted = true;
+      return result;
+    };
+    try {
+      return await (this.layer.aroundCall?.(call) ?? call());
+    } catch (error) {
+      throw isCommitted ? afterTheCommit(error) : error;
+    }
   }
 
   private join<T>(link: LayerLink, request: TransactionRequest, work: () => Promise<T>): Promise<T> {
@@ -114,9 +129,9 @@ export class FencedLayer {
       const begin = (body: () => Promise<T>): Promise<T> =>
         this.layer.transaction((tx) => {
           begun.receive(tx);
-          return begun.runToEnd(body);
+          return body();
         }, options);
-      return begun.transaction.within(begin, async () => {
+      return begun.transaction.ending.around(begin, async () => {
         call.isFencing = true;
         await this.fence(begun, request, startedAt);
         if (call.isLate) throw new Error('The call has given up waiting.');
@@ -131,9 +146,8 @@ export class FencedLayer {
     try {
       return await Promise.race([transaction(), late]);
     } catch (error) {
-      if (begun.transaction.isCommitted) throw afterTheCommit(error);
       if (call.hasBegun || error instanceof LockError) throw error;
-      throw new LockUnavailableError(`the transaction could not begin: ${textOf(error)}`, {
+      throw new LockUnavailableError(`the transaction could not begin: ${databaseTextOf(error)}`, {
         key: keysOf(request),
         cause: error,
       });
@@ -148,7 +162,7 @@ export class FencedLayer {
     request: TransactionRequest,
     startedAt = performance.now(),
   ): Promise<void> {
-    const send = (sql: string): Promise<unknown> => link.transaction.sendInTurn(() => link.send(sql));
+    const send = (sql: string): Promise<unknown> => link.transaction.sendQueued(() => link.send(sql));
     const database = await this.readDatabase(send);
     const aside: ScriptSession = {
       run: (sql) => this.layer.query(sql).then(resultsOf),
@@ -157,17 +171,19 @@ export class FencedLayer {
     const session: ScriptSession = { ...aside, run: (sql) => link.send(sql).then(resultsOf) };
     const isReadCommitted = link.begunBy === 'lock' && link.isRouted;
     link.lockedIn = database.family;
-    link.checkBeforeCommit = () => play(database.beforeCommit, session);
+    link.checkOpen = () => play(database.beforeCommit, session);
     const waited = (): number => performance.now() - startedAt;
     const table = lockTableIn(database);
     const writeOne = async (fence: Fence): Promise<StatementResult['rows']> => {
       const statements = database.fence(table, fence, fenceWaitOf(this.waitTime, waited()), isReadCommitted);
-      const results = await link.transaction
-        .sendInTurn(() => play(statements, session))
-        .catch((cause: unknown) => {
+      const write = (): Promise<readonly StatementResult[]> =>
+        play(statements, session).catch(async (cause: unknown) => {
           const call = { key: fence.name, waited: waited(), cause };
-          throw blockedFence(failureOf(cause, database.failures), call) ?? cause;
+          // The transaction around a nested call may be gone, too.
+          if (link.transaction.openSavepoints > 0) await link.judge(cause);
+          throw explainBlock(blockedFence(failureOf(cause, database.failures), call), database) ?? cause;
         });
+      const results = await link.transaction.sendQueued(write);
       const rows = results[0]?.rows ?? [];
       link.cancelQuery = () => this.cancelQuery(link, database.cancelQuery(Number(rows[0]?.['session'])));
       return rows;
@@ -217,32 +233,39 @@ function resultsOf(answer: unknown): readonly StatementResult[] {
   ];
 }
 
+/** No data layer limits the silence of its transactions, as TypeORM's `ttl` does, because some clients crash when a session ends. */
+function explainBlock(error: LockBusyError | undefined, { id }: SqlDatabase): LockBusyError | undefined {
+  if (error === undefined) return undefined;
+  replaceAdvice(
+    error,
+    "The method did not run. If this goes on, that holder's process is paused or its machine is gone, and the key stays blocked " +
+      `until the database ends its session. Set ${IDLE_LIMITS[id]} in the database: see docs/guarantees.md.`,
+  );
+  return error;
+}
+
+/** The setting by which each database ends a transaction that has sent nothing for some time. */
+const IDLE_LIMITS: Readonly<Record<string, string>> = {
+  postgres: 'idle_in_transaction_session_timeout',
+  mariadb: 'idle_transaction_timeout',
+  mysql: 'wait_timeout',
+};
+
 function refusePrepared(cause: unknown, user: DatabaseUser): never {
   if (!hasCode(cause, NOT_PREPARABLE)) throw cause;
+  const isPrisma = wrappedErrorsOf(cause).some((error) => 'originalCode' in error);
+  const option = isPrisma ? ': new PrismaMariaDb(url, { useTextProtocol: true })' : '';
   throw new LockConfigurationError(
-    `${user} needs savepoints, which MySQL can't run as prepared statements. Let the client send text. ` +
-      'With Prisma: new PrismaMariaDb(url, { useTextProtocol: true }).',
+    `${user} needs savepoints, which MySQL can't run as prepared statements. Let the client send text${option}.`,
     { cause },
   );
 }
 
 function refuseTable(cause: unknown): never {
   const error = new LockConfigurationError(
-    `transaction: true needs the table distributed_lock, which is missing or can't be read (${textOf(cause)}). Create it: ` +
+    `transaction: true needs the table distributed_lock, which is missing or can't be read (${databaseTextOf(cause)}). Create it: ` +
       'docs/operations.md says how, and docs/data-layers.md leads to the migration of each ORM.',
     { cause },
   );
   throw asTableError(error);
-}
-
-/** The message of the database. Prisma puts it on the last line, and the driver of MariaDB before the statement. Others wrap it. */
-function textOf(error: unknown): string {
-  if (!(error instanceof Error)) return String(error);
-  const {
-    original,
-    cause = original,
-    sqlMessage,
-  } = error as { original?: unknown; cause?: unknown; sqlMessage?: unknown };
-  if (cause instanceof Error) return textOf(cause);
-  return typeof sqlMessage === 'string' ? sqlMessage : (error.message.trim().split('\n').pop() ?? '');
 }

@@ -1,13 +1,11 @@
 import type { DataLayerTraits, Statement } from '../../contracts/data-layer.js';
-import { LockConfigurationError, LockLostError } from '../../contracts/lock-error.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { currentFrame, nodesOf } from '../../core/tree/frames.js';
 import { ASK_VERSION } from '../../sql/databases.js';
-import { hasCode } from '../../sql/failures.js';
-import { DEADLOCK, ENDS_TRANSACTION } from '../../sql/mysql-family/mysql-family.js';
-import { IN_FAILED_TRANSACTION } from '../../sql/postgres/postgres.js';
 import { rowsOf } from '../../sql/rows.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import { carriers } from '../carriers.js';
+import { DEADLOCKED } from '../failures.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../isolation.js';
 import type { Level, SavepointMaker } from '../level.js';
 import type { Link } from '../link.js';
@@ -19,7 +17,7 @@ import {
   type Handle,
   type HandleLink,
 } from '../handle-gate.js';
-import { QueueingGate } from '../query-gate.js';
+import { QueueingGate, textOf } from '../query-gate.js';
 import { Snapshot } from '../snapshot.js';
 import { levelAround, Transaction } from '../transaction.js';
 import type { LayerSource } from './layer-source.js';
@@ -41,8 +39,8 @@ export class LayerLink implements HandleLink {
   showsReads = false;
   /** Whether the application has asked for its `tx`. */
   isUsed = false;
-  /** Set with its first fence. Fails if the server has ended the transaction, which the client's commit would not tell. */
-  checkBeforeCommit: (() => Promise<unknown>) | undefined;
+  /** Set with its first fence. */
+  checkOpen: (() => Promise<unknown>) | undefined;
   /** Set with its first fence. Ends its running query. */
   cancelQuery: (() => void) | undefined;
   /** Settles when the cancelling of its running query is over. The rollback waits for that. */
@@ -50,19 +48,18 @@ export class LayerLink implements HandleLink {
   /** What the client has begun. */
   rootHandle!: Handle;
   private hasFailedQuery = false;
-  /** Settles when it may be committed. Undefined until that is asked for, and again after a later query. */
-  private preparing: Promise<void> | undefined;
+  /** Whether the application has sent a savepoint of its own, which has no level. */
+  private hasRawSavepoints = false;
   /** Settles when the library has rolled back a transaction that the application has not ended yet. */
   private aborting: Promise<unknown> | undefined;
   /** Whether the client's COMMIT or ROLLBACK has come to the gate. */
   private hasSeenEnd = false;
-  private hasRolledBack = false;
 
   /** @param key - of the locked call that begins it. Undefined if the application does. */
   constructor(
     readonly source: LayerSource,
     key: string | undefined,
-    private readonly isolation?: string,
+    readonly isolation?: string,
   ) {
     this.begunBy = key === undefined ? 'application' : 'lock';
     this.transaction = new Transaction(this, key);
@@ -146,53 +143,46 @@ export class LayerLink implements HandleLink {
     if (!this.isRouted && this.transaction.hasLocks) this.transaction.noteUnseenWrite();
   }
 
-  watch<T>(_statement: Statement, send: () => Promise<T>): Promise<T> {
-    return send().catch((cause: unknown) => {
-      this.hasFailedQuery = true;
-      const { transaction, source } = this;
-      if (
-        (this.isWatched ? transaction.hasLocks && this.family : source.family) === 'mysql' &&
-        ENDS_TRANSACTION.some((code) => hasCode(cause, code))
-      ) {
-        const reason = hasCode(cause, DEADLOCK) ? 'a deadlock' : 'a failed query';
-        transaction.fail(
-          new LockLostError(`${reason} ended its transaction`, { key: transaction.firstKey, cause }),
-        );
-      }
-      throw cause;
+  watch<T>(statement: Statement, send: () => Promise<T>): Promise<T> {
+    this.hasRawSavepoints ||= /\bSAVEPOINT\b/i.test(textOf(statement));
+    return send().catch(async (error: unknown) => {
+      await this.judge(error);
+      throw error;
     });
   }
 
-  /** Runs a body as the callback of the client's transaction. The commit waits for the work that has begun in it. */
-  async runToEnd<T>(body: () => Promise<T>): Promise<T> {
-    const result = await body().finally(() => Promise.all([this.transaction.drain(), this.cancelling]));
-    await (this.preparing = this.check());
-    return result;
+  /** Passes the error of a statement to the ending. Its caller has the connection. */
+  async judge(error: unknown): Promise<void> {
+    const { transaction, source } = this;
+    this.hasFailedQuery = true;
+    // Without a fence only MySQL's rollbacks count, after which later writes would be stored by themselves.
+    const isMysql = (this.isWatched ? transaction.hasLocks && this.family : source.family) === 'mysql';
+    const family = this.lockedIn ?? (isMysql ? 'mysql' : undefined);
+    // The client may have begun a savepoint in the application's transaction before its first lock.
+    const mayBeInSavepoint =
+      transaction.openSavepoints > 0 || this.hasRawSavepoints || this.begunBy === 'application';
+    if (family !== undefined) await transaction.ending.judge(error, family, { mayBeInSavepoint });
+  }
+
+  drain(): Promise<unknown> {
+    return Promise.all([this.transaction.drain(), this.cancelling]);
+  }
+
+  /** Without a fence, only `afterCommit` needs to know whether PostgreSQL will answer the COMMIT with a rollback. */
+  checkBeforeCommit(): Promise<unknown> | undefined {
+    const mayBeAborted = this.hasFailedQuery && this.transaction.root.ended.isAwaited;
+    return this.checkOpen?.() ?? (mayBeAborted ? this.send('SELECT 1') : undefined);
   }
 
   /** Rejects if the COMMIT must not be sent. */
-  async beforeCommit(): Promise<void> {
+  beforeCommit(): Promise<void> {
+    this.failIfEndedByMethod();
+    return this.transaction.ending.prepare();
+  }
+
+  private failIfEndedByMethod(): void {
     const { transaction } = this;
     if (transaction.frame?.joinsAllQueries === true) transaction.fail(transaction.misuse(ENDED_BY_METHOD));
-    // Its check may have found that PostgreSQL will roll it back. The client's COMMIT then ends as it does without the library.
-    if (transaction.root.isUndone && (this.preparing === undefined || this.hasRolledBack))
-      throw transaction.refusal();
-    await (this.preparing ??= this.settleAndCheck());
-  }
-
-  private async settleAndCheck(): Promise<void> {
-    const { transaction } = this;
-    if (transaction.isOpen) {
-      await transaction.settle();
-      transaction.seal();
-    }
-    await transaction.drain();
-    await this.check();
-  }
-
-  /** The last step before the client's COMMIT. */
-  private async check(): Promise<void> {
-    await (this.checkBeforeCommit?.() ?? this.noteAbort());
   }
 
   /** Whether the running code is a hook that the ORM awaits between the end of a locked method and its COMMIT. */
@@ -200,7 +190,7 @@ export class LayerLink implements HandleLink {
     const { transaction } = this;
     const isHook = this.begunBy === 'lock' && transaction.isEnding && transaction.frame === undefined;
     if (!this.isWatched || !isHook || this.hasSeenEnd) return false;
-    this.preparing = undefined;
+    transaction.ending.prepareAgain();
     return true;
   }
 
@@ -210,9 +200,8 @@ export class LayerLink implements HandleLink {
     this.cancelQuery?.();
     if (this.begunBy === 'lock' || !this.isWatched) return;
     const rollBack = async (): Promise<void> => {
-      await Promise.all([transaction.drain(), this.cancelling]);
-      if (this.hasSeenEnd) return;
-      this.aborting = this.sendRollback().finally(() => transaction.end(false));
+      await this.drain();
+      if (!this.hasSeenEnd) this.aborting = transaction.ending.rollBack(() => this.sendRollback());
     };
     void rollBack();
   }
@@ -226,7 +215,6 @@ export class LayerLink implements HandleLink {
     const { transaction } = this;
     if (transaction.hasEnded && this.aborting === undefined) return send();
     this.hasSeenEnd = true;
-    this.hasRolledBack ||= !isCommit;
     if (!isCommit) return this.rollBack(send);
     try {
       await this.beforeCommit();
@@ -235,23 +223,16 @@ export class LayerLink implements HandleLink {
       await this.rollBack(() => this.sendRollback());
       throw error;
     }
-    const [answer] = await Promise.allSettled([send()]);
-    await transaction.end(answer.status === 'fulfilled');
-    if (answer.status === 'rejected') throw answer.reason;
-    return answer.value;
+    return transaction.ending.commit(send);
   }
 
-  private async rollBack<T>(send: () => Promise<T>): Promise<T> {
-    const { transaction } = this;
+  private rollBack<T>(send: () => Promise<T>): Promise<T> {
+    const { ending, hasLocks } = this.transaction;
     // Sequelize rolls back from inside a query that has met a deadlock.
     const isInsideQuery = nodesOf(currentFrame()).some(({ kind, isOver }) => kind === 'step' && !isOver);
-    if (isInsideQuery && transaction.hasLocks)
-      transaction.fail(new LockLostError('a deadlock ended its transaction', { key: transaction.firstKey }));
-    if (transaction.frame?.joinsAllQueries === true) transaction.fail(transaction.misuse(ENDED_BY_METHOD));
-    transaction.abandon();
-    if (!isInsideQuery) await Promise.all([transaction.drain(), this.cancelling]);
-    await this.aborting;
-    return send().finally(() => transaction.end(false));
+    if (isInsideQuery && hasLocks) ending.lose(DEADLOCKED);
+    this.failIfEndedByMethod();
+    return ending.rollBack(() => this.aborting?.then(send) ?? send(), isInsideQuery);
   }
 
   /** The error for a write of a locked call that is not inside this transaction, so that its lock would end before the commit. */
@@ -262,7 +243,7 @@ export class LayerLink implements HandleLink {
     if (call === undefined) return undefined;
     return new LockConfigurationError(
       `${call.label} writes in a transaction that was begun before its lock, and would release the lock before the commit. ` +
-        'Pass the transaction or its entity manager as an argument of the locked method, or take the lock first.',
+        `The write was refused. Pass ${this.source.wording.handle} as an argument of the locked method, or take the lock first.`,
       { key: call.keys[0] },
     );
   }
@@ -280,17 +261,6 @@ export class LayerLink implements HandleLink {
     if (family === undefined || (isGuarded && !isTaken)) return;
     warnOfSnapshot(this.source, label, isGuarded && this.traits.ignoresGivenText !== true);
     if (isGuarded) await snapshot.noteLateLock(key);
-  }
-
-  /**
-   * Tells `afterCommit` if PostgreSQL will answer the COMMIT with a rollback, because a query has failed. The clients don't show
-   * that answer, so this asks the database.
-   */
-  private async noteAbort(): Promise<void> {
-    if (!this.hasFailedQuery || !this.transaction.root.ended.isAwaited) return;
-    await this.send('SELECT 1').catch((error: unknown) => {
-      if (hasCode(error, IN_FAILED_TRANSACTION)) this.transaction.abandon();
-    });
   }
 
   /** The kind of database, if this transaction reads from a snapshot there. Asks the database until it has answered once. */

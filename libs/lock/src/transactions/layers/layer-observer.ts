@@ -69,7 +69,7 @@ class LayerObserver implements TransactionObserver<Handle>, ForeignContext {
 
 export const UNSEEN_BEGIN =
   'A lock is taken inside a transaction whose begin the library has not seen, so it is released before the commit. Begin ' +
-  'transactions after LockModule has started, and not on an entity manager with freshEventManager. Or take the lock first.';
+  'transactions after LockModule has started, and not on a copy of the client that lacks its hooks or subscribers. Or take the lock first.';
 
 const observers = sharedByCopies('layers', () => new WeakMap<DataLayer, LayerObserver>());
 

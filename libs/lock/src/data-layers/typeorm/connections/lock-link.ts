@@ -1,7 +1,7 @@
 import { RunnerLink } from '../joining/runner-link.js';
 import type { SubscriberEvent } from '../private-members.js';
 import type { LeaseTransaction } from '../../../contracts/lock-strategy.js';
-import { errorText } from '../../../sql/failures.js';
+import type { StatementResult } from '../../../sql/script.js';
 import { afterTheCommit } from '../../../transactions/failures.js';
 import { livingFrame, runAt, type Frame } from '../../../core/tree/frames.js';
 import { type PooledConnection, ROLLBACK_LIMIT_MS } from './connections.js';
@@ -74,15 +74,14 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
       await this.run(() => this.tell('BeforeTransactionCommit'));
       await transaction.settle(session.ttl);
     }
-    transaction.seal();
     try {
-      await this.sendCommit(Math.max(session.ttl, MIN_COMMIT_LIMIT_MS));
+      await transaction.ending.prepare();
+      await this.sendCommit();
     } catch (error) {
       await this.rollback();
       throw error;
     }
     this.outer = undefined;
-    await transaction.end(true);
     if (this.hasSubscribers) await this.tell('AfterTransactionCommit').catch(throwAfterCommit);
   }
 
@@ -100,69 +99,75 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     return this.runner.sendNow(sql);
   }
 
-  private async sendCommit(limit: number): Promise<void> {
+  drain(isCommit: boolean): Promise<unknown> | undefined {
     const { transaction, session } = this;
-    const { dialect } = this.database;
-    if (transaction.isBusy) {
-      await within(transaction.drain(), limit).catch(() =>
-        session.cut('a query that was not awaited was still running at the commit'),
-      );
-    }
+    if (!isCommit) return session.stop();
+    if (!transaction.isBusy) return undefined;
+    return within(transaction.drain(), this.commitLimit).catch(() =>
+      session.cut('a query that was not awaited was still running at the commit'),
+    );
+  }
+
+  private get commitLimit(): number {
+    return Math.max(this.session.ttl, MIN_COMMIT_LIMIT_MS);
+  }
+
+  private async sendCommit(): Promise<void> {
+    const { transaction, session } = this;
+    const { ending } = transaction;
     // The answer to the COMMIT decides, because the connection may end while it takes the next call's lock.
-    const connection = session.lossReason === undefined ? session.detach() : undefined;
+    const connection = ending.loss === undefined ? session.detach() : undefined;
     if (connection === undefined) throw session.loss();
     let decide: () => void = () => undefined;
     this.rollingBack = new Promise((resolve) => (decide = resolve));
     this.onEnding?.();
-    try {
-      const problem = dialect.commitProblem(
-        await connection.commit(limit).catch((error: unknown) => this.failCommit(error)),
-      );
+    let isAnswered = false;
+    const isStored = (answer: StatementResult): boolean => {
+      isAnswered = true;
+      const problem = this.database.dialect.commitProblem(answer);
       if (problem !== undefined) throw transaction.misuse(problem);
+      return true;
+    };
+    try {
+      await ending.commit(() => connection.commit(this.commitLimit), isStored);
     } catch (error) {
-      await transaction.end(false);
+      // Subscribers get neither event if the outcome is unknown.
+      if (ending.mayBeStored) this.endFailure = (error as Error).cause as Error;
+      else if (!isAnswered) await this.tellRollback(false);
       throw error;
     } finally {
       decide();
     }
   }
 
-  private async failCommit(error: unknown): Promise<never> {
-    const { session } = this;
-    // A deferred constraint, for example.
-    if (this.database.dialect.endsTransaction(error, 1, session.grant)) {
-      await this.transaction.end(false);
-      await this.tellOutside('BeforeTransactionRollback');
-      await this.tellOutside('AfterTransactionRollback');
-      throw error;
-    }
-    // Subscribers get neither event, because the outcome is unknown.
-    this.endFailure = error as Error;
-    this.transaction.mayBeStored = true;
-    session.lose(`the COMMIT was not confirmed (${errorText(error)}), so it is unknown whether it was done`);
-    throw session.loss();
-  }
-
   private async undo(): Promise<void> {
-    const { transaction, session, hasSubscribers } = this;
+    const { transaction, hasSubscribers } = this;
     const wasOpen = transaction.isOpen;
     if (hasSubscribers && wasOpen) {
       const told = transaction.enter(() => this.tell('BeforeTransactionRollback'), true, transaction.root);
       await within(told, ROLLBACK_LIMIT_MS).catch(() => undefined);
     }
-    // Nothing of it can be committed any more, so the locks that were taken inside needn't wait for the answer.
-    const released = transaction.end(false);
-    await session.stop();
+    const hasSent = await transaction.ending.rollBack(() => this.sendRollback());
+    if (hasSubscribers && hasSent) await this.tellRollback(wasOpen);
+  }
+
+  /** Resolves to false if the connection was given back before. */
+  private async sendRollback(): Promise<boolean> {
+    const { session } = this;
     const connection = session.detach();
-    if (connection === undefined) return;
+    if (connection === undefined) return false;
     if (connection.endReason === undefined) this.endFailure = await connection.rollback();
     // Begun first, because the next call could take the pool's last connection. That call doesn't wait for it.
     const ended = connection.endReason === undefined ? undefined : session.endWork();
     connection.giveBack();
     this.onEnding?.();
-    await Promise.all([ended, released]);
-    if (hasSubscribers && !wasOpen) await this.tellOutside('BeforeTransactionRollback');
-    if (hasSubscribers) await this.tellOutside('AfterTransactionRollback');
+    await ended;
+    return true;
+  }
+
+  private async tellRollback(hasToldBefore: boolean): Promise<void> {
+    if (!hasToldBefore) await this.tellOutside('BeforeTransactionRollback');
+    await this.tellOutside('AfterTransactionRollback');
   }
 
   private get hasSubscribers(): boolean {

@@ -3,6 +3,7 @@ import { runnerLinkOf, type ConnectionGuard, type RunnerLink } from '../joining/
 import { LockConfigurationError, LockLostError } from '../../../contracts/lock-error.js';
 import { errorText } from '../../../sql/failures.js';
 import type { StatementResult, Statements } from '../../../sql/script.js';
+import { ENDED_BY_STATEMENT, type Loss } from '../../../transactions/failures.js';
 import type { Level } from '../../../transactions/level.js';
 import { LAST_QUERY_LIMIT_MS, levelsAround, type Transaction } from '../../../transactions/transaction.js';
 import { CANCEL_LIMIT_MS, type PooledConnection, ROLLBACK_LIMIT_MS } from './connections.js';
@@ -12,6 +13,8 @@ import { LimitOver, type WaitLimit, within } from './wait-limit.js';
 
 /** Per transaction: the locks and fences that transactions inside it have claimed, on other connections. */
 const claimsInside = new WeakMap<Transaction, Map<string, Transaction>>();
+
+type LossListener = (reason: string, remedy?: string) => void;
 
 /** Where a lock was taken: the level that had the connection, and the level of its call. */
 export interface LockPlace {
@@ -36,7 +39,7 @@ export class LockSession implements ConnectionGuard {
    */
   private connection: PooledConnection | undefined;
   /** One for each lock that is held in the transaction. */
-  private readonly lossListeners = new Map<(reason: string) => void, LockPlace | undefined>();
+  private readonly lossListeners = new Map<LossListener, LockPlace | undefined>();
   /** When the server's answer to the begin had arrived, by `performance.now()`. */
   private readonly knownAt = performance.now();
   /** A moment at which the server still held the transaction: just before the last successful query was sent. */
@@ -83,7 +86,7 @@ export class LockSession implements ConnectionGuard {
         });
       new LockSession(link, database, connection, database.dialect.grantOf(results, sentAt), ttl).start();
     };
-    if (link.guard === undefined) await link.transaction.sendInTurn(adopt);
+    if (link.guard === undefined) await link.transaction.sendQueued(adopt);
     if (!isSession(link.guard)) throw link.transaction.refusal();
     return link.guard;
   }
@@ -102,6 +105,10 @@ export class LockSession implements ConnectionGuard {
     return this.connection;
   }
 
+  get strategy(): string | undefined {
+    return this.database.strategy;
+  }
+
   get uses(): number {
     return this.link.uses;
   }
@@ -112,7 +119,7 @@ export class LockSession implements ConnectionGuard {
   }
 
   /** Calls the listener once if its lock is lost. Returns a function that removes the listener. */
-  onLost(listener: (reason: string) => void, place?: LockPlace): () => void {
+  onLost(listener: LossListener, place?: LockPlace): () => void {
     if (this.lossReason !== undefined) listener(this.lossReason);
     else this.lossListeners.set(listener, place);
     return () => this.lossListeners.delete(listener);
@@ -166,7 +173,7 @@ export class LockSession implements ConnectionGuard {
   async exclusively(statements: () => Statements, wait: WaitLimit): Promise<readonly StatementResult[]> {
     const connection = this.openConnection;
     let isSent = false;
-    const results = this.transaction.sendInTurn(async () => {
+    const results = this.transaction.sendQueued(async () => {
       wait.throwIfAborted();
       isSent = true;
       try {
@@ -181,7 +188,7 @@ export class LockSession implements ConnectionGuard {
     try {
       return await wait.until(results, Infinity);
     } catch (error) {
-      // The connection must stay, because it has the transaction around this call. Before its turn, the session waits for the
+      // The connection must stay, because it has the transaction around this call. Before it is sent, the session waits for the
       // lock of a parallel call.
       if (wait.reason !== undefined && isSent) await connection.cancel(results, this.grant.session);
       throw error;
@@ -211,12 +218,8 @@ export class LockSession implements ConnectionGuard {
     try {
       const answer = await query();
       this.heard(sentAt);
-      if (this.connection?.hasNoTransaction(answer) === true) {
-        this.transaction.mayBeStored = true;
-        this.lose(
-          'a statement ended its transaction, such as a procedure with COMMIT or DDL. What was written before is stored',
-        );
-      }
+      if (this.connection?.hasNoTransaction(answer) === true)
+        this.transaction.ending.lose(ENDED_BY_STATEMENT);
       return answer;
     } catch (error) {
       if (this.database.dialect.isRefusal(error)) this.heard(sentAt);
@@ -247,14 +250,14 @@ export class LockSession implements ConnectionGuard {
         'a nested transaction was rolled back, and with it a lock that a parallel call had taken',
       );
     }
-    this.loseLocks((level) => level.isUndone, 'the nested transaction around it was rolled back');
+    this.loseLocks((level) => level.isUndone, { reason: 'the nested transaction around it was rolled back' });
     if (this.isLimitNested) this.renewSoon();
   }
 
   async stop(): Promise<void> {
     const { failure } = this.transaction;
     if (failure !== undefined)
-      this.tellLoss(failure instanceof LockLostError ? failure.reason : failure.message);
+      this.tellLoss(failure instanceof LockLostError ? failure : { reason: failure.message });
     if (!this.transaction.isBusy) return;
     // An un-awaited query may run for ever. After a loss, the next holder waits for it.
     const limit = failure === undefined ? ROLLBACK_LIMIT_MS : LAST_QUERY_LIMIT_MS;
@@ -289,45 +292,42 @@ export class LockSession implements ConnectionGuard {
   }
 
   lose(seen: string): void {
-    const reason = this.expectedLoss ?? (this.isBehindStream ? `${seen}. ${BEHIND_STREAM}` : seen);
-    if (this.transaction.isOpen)
-      this.transaction.fail(
-        new LockLostError(reason, { key: this.transaction.firstKey, strategy: this.database.strategy }),
-      );
-    else if (!this.transaction.isEnding) return;
-    this.tellLoss(reason);
+    const { ending, isOpen, isEnding } = this.transaction;
+    const remedy = this.expectedLoss === undefined && this.isBehindStream ? BEHIND_STREAM : undefined;
+    if (isOpen || isEnding) ending.lose({ reason: this.expectedLoss ?? seen, remedy });
   }
 
   loss(): LockLostError {
-    return new LockLostError(this.lossReason ?? 'its connection ended', {
-      key: this.transaction.firstKey,
-      strategy: this.database.strategy,
-    });
+    const { ending, firstKey: key } = this.transaction;
+    return (
+      ending.loss ??
+      new LockLostError(this.lossReason ?? 'its connection ended', { key, strategy: this.strategy })
+    );
   }
 
-  private tellLoss(reason: string): void {
+  tellLoss({ reason, remedy }: Loss): void {
     if (this.lossReason !== undefined) return;
     this.lossReason = reason;
-    for (const listener of this.lossListeners.keys()) listener(reason);
+    for (const listener of this.lossListeners.keys()) listener(reason, remedy);
   }
 
-  private loseLocks(isGone: (takenIn: Level) => boolean, reason: string): void {
+  private loseLocks(isGone: (takenIn: Level) => boolean, { reason, remedy }: Loss): void {
     for (const [listener, place] of this.lossListeners) {
       if (place === undefined || !isGone(place.takenIn.merged)) continue;
       this.lossListeners.delete(listener);
-      listener(reason);
+      listener(reason, remedy);
     }
   }
 
   private judge(error: unknown, isInOwnSavepoint = false): void {
-    const { dialect } = this.database;
-    const { newestLevel: top, root } = this.transaction;
-    const reason = `a query failed in its transaction (${errorText(error)}), which ended it`;
-    if (dialect.endsTransaction(error, this.link.depth + Number(isInOwnSavepoint), this.grant))
-      return this.lose(reason);
-    // Only the savepoint has ended, and the locks that were taken in it.
-    if (!isInOwnSavepoint && top !== root && dialect.endsTransaction(error, 1, this.grant))
-      this.loseLocks((level) => level === top, reason);
+    const { ending, newestLevel: top, root } = this.transaction;
+    const { depth, family } = this.link;
+    const { rollsBackOnTimeout } = this.grant;
+    const mayBeInSavepoint = isInOwnSavepoint || depth > 1;
+    const damage = ending.noteFailure(error, family, { mayBeInSavepoint, rollsBackOnTimeout });
+    // PostgreSQL frees the locks that were taken in a savepoint when a statement fails in it, not when it is rolled back.
+    if (damage === 'level' && !isInOwnSavepoint && top !== root)
+      this.loseLocks((level) => level === top, ending.lossOfLevel);
   }
 
   /**
@@ -411,7 +411,7 @@ export class LockSession implements ConnectionGuard {
 
 const BEHIND_STREAM =
   'A query was waiting for a stream, which has the connection until it is read to its end. Read the rows first or in pages, ' +
-  'or open the stream in outsideLocks()';
+  'or open the stream in outsideLocks().';
 
 function isSession(guard: ConnectionGuard | undefined): guard is LockSession {
   return guard !== undefined && 'claim' in guard;

@@ -3,7 +3,12 @@ import { currentFrame } from '../../../core/tree/frames.js';
 import { plainEndOf } from '../../../sql/statements.js';
 import { carriers } from '../../../transactions/carriers.js';
 import type { Link } from '../../../transactions/link.js';
-import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../../../transactions/isolation.js';
+import {
+  ASK_ISOLATION,
+  keepsSnapshot,
+  refuseStricterIsolation,
+  warnOfSnapshot,
+} from '../../../transactions/isolation.js';
 import type { SavepointMaker } from '../../../transactions/level.js';
 import { savepointBySql } from '../../../transactions/savepoint.js';
 import { Snapshot } from '../../../transactions/snapshot.js';
@@ -197,6 +202,14 @@ export class ApplicationLink extends RunnerLink {
     this.rollingBack = this.undo().catch(() => undefined);
   }
 
+  get commitsAtOnce(): boolean {
+    return !this.usesQueue;
+  }
+
+  drain(isCommit: boolean): Promise<unknown> | undefined {
+    return isCommit ? undefined : this.guard?.stop();
+  }
+
   /** Called when the runner goes back to the pool. Returns a promise if the transaction is still open. */
   released(): Promise<unknown> | undefined {
     if (this.isEndedByApplication) return undefined;
@@ -212,7 +225,7 @@ export class ApplicationLink extends RunnerLink {
     if (!this.transaction.hasLocks) return send();
     const keys = this.laterKeys;
     if (keys.length > 0) (this.lockedWrites ??= new LockedWrites()).note(sql, keys);
-    return this.watchAnswer(send);
+    return super.watch(sql, send);
   }
 
   protected override async watchAnswer<T>(send: () => Promise<T>): Promise<T> {
@@ -229,8 +242,7 @@ export class ApplicationLink extends RunnerLink {
 
   /** TypeORM ignores the level of a nested transaction. A locked method that asks for a stricter one must learn of that. */
   protected override checkIsolation(isolation: unknown): void {
-    if (this.transaction.frame?.joinsAllQueries === true && isolation !== this.isolation)
-      super.checkIsolation(isolation);
+    if (this.transaction.frame?.joinsAllQueries === true) refuseStricterIsolation(isolation, this.isolation);
   }
 
   private commit(): Promise<unknown> {
@@ -250,23 +262,15 @@ export class ApplicationLink extends RunnerLink {
   }
 
   private async commitWatched(): Promise<unknown> {
-    const { transaction } = this;
-    if (this.usesQueue) await transaction.settle();
-    transaction.seal();
-    let isCommitted = false;
-    let stopListening: (() => void) | undefined;
-    try {
-      await transaction.drain();
+    const { ending } = this.transaction;
+    await ending.prepare();
+    const send = async (): Promise<unknown> => {
       await this.guard?.leave();
-      if (this.family === 'postgres') stopListening = await this.listenToCommit();
+      const stopListening = this.family === 'postgres' ? await this.listenToCommit() : undefined;
       this.isEndedByApplication = true;
-      const answer = await this.sendNow('COMMIT');
-      isCommitted = !this.isAborted;
-      return answer;
-    } finally {
-      stopListening?.();
-      await transaction.end(isCommitted);
-    }
+      return this.sendNow('COMMIT').finally(stopListening);
+    };
+    return ending.commit(send, () => !this.isAborted);
   }
 
   /** TypeORM doesn't pass on what the server has answered to a COMMIT. */
@@ -282,20 +286,14 @@ export class ApplicationLink extends RunnerLink {
     if (this.isEndedByApplication) return this.sendNow('ROLLBACK');
     this.isEndedByApplication = true;
     forgetUsersAround(this.transaction);
-    this.transaction.abandon();
     return this.rollingBack ?? this.undo();
   }
 
-  private async undo(): Promise<unknown> {
-    // Nothing of it can be committed any more, so its locks needn't wait for the answer.
-    const released = this.transaction.end(false);
-    try {
-      await (this.guard?.stop() ?? this.transaction.drain());
+  private undo(): Promise<unknown> {
+    return this.transaction.ending.rollBack(async () => {
       await this.guard?.leave().catch(() => undefined);
-      return await this.sendNow('ROLLBACK');
-    } finally {
-      await released;
-    }
+      return this.sendNow('ROLLBACK');
+    });
   }
 
   /** Returns a promise if the running code's query must wait until this transaction keeps that code's locks. */

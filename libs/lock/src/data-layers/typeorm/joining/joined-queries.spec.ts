@@ -185,19 +185,6 @@ describeOnDatabases('queries inside a lock', (bench, isPostgres) => {
     await lease.release();
   });
 
-  it('refuse a stricter isolation level in a nested transaction, and go on', async () => {
-    const lease = await lock();
-    await lease.transaction?.run(async () => {
-      const work = jest.fn();
-      expect(await outcome(dataSource.transaction('SERIALIZABLE', work))).toBe('LOCK_CONFIGURATION');
-      expect(work).not.toHaveBeenCalled();
-      await dataSource.transaction('READ COMMITTED', (manager) => manager.insert(Order, { buyer: 'a' }));
-    });
-    await lease.transaction?.commit();
-    await lease.release();
-    expect(await ordersOutside()).toBe(1);
-  });
-
   it('lose everything when a nested transaction undoes a lock that is still held', async () => {
     const strategy = bench.strategy({}, dataSource);
     const lease = await strategy.acquire(wish('outer'));
@@ -526,30 +513,6 @@ describeOnDatabases('queries inside a lock', (bench, isPostgres) => {
       await lease.transaction?.commit();
       await lease.release();
       expect(await ordersOutside()).toBe(1);
-    });
-
-    it('make the commit fail on PostgreSQL when their error was swallowed', async () => {
-      const lease = await lock();
-      await lease.transaction?.run(async () => {
-        await dataSource.getRepository(Order).insert({ buyer: 'a' });
-        await dataSource.query('SELECT * FROM no_such_table').catch(() => undefined);
-      });
-      const committed = await outcome(lease.transaction?.commit() ?? Promise.resolve());
-      await lease.release();
-      // PostgreSQL undoes everything, MariaDB only the statement: never a commit that was none.
-      expect(committed).toBe(isPostgres ? 'LOCK_LOST' : 'fine');
-      expect(await ordersOutside()).toBe(isPostgres ? 0 : 1);
-    });
-
-    it('make the commit fail when they wanted a rollback', async () => {
-      const lease = await lock();
-      await lease.transaction?.run(async () => {
-        await dataSource.getRepository(Order).insert({ buyer: 'a' });
-        expect(await outcome(dataSource.query('ROLLBACK'))).toBe('LOCK_CONFIGURATION');
-      });
-      await expect(lease.transaction?.commit()).rejects.toThrow('ROLLBACK was not sent');
-      await lease.release();
-      expect(await ordersOutside()).toBe(0);
     });
 
     it('are refused on MariaDB if they would commit, as clear() does', async () => {

@@ -248,7 +248,7 @@ export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFacto
       return this.main === undefined && !joined.isOpen && !joined.isEnding && joined.frame === undefined;
     }
 
-    /** Marks a call of TypeORM's own method, which asks `connect()` for the connection before its first `await`. */
+    /** Runs TypeORM's own method, which asks `connect()` for the connection before its first `await`. */
     private sending<T>(send: () => T): T {
       this.isSending = true;
       try {

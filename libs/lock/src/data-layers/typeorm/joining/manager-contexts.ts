@@ -7,14 +7,16 @@ import type { DataSourceRecord, ManagerContext } from '../data-source-record.js'
 import type { Manager, Source } from '../private-members.js';
 
 /** Where `typeorm-transactional` notes the name of a data source. It may do so after the start. */
-const MARK = '@transactional/data-source';
+const NAME_PROPERTY = '@transactional/data-source';
 
 const NONE: readonly ManagerContext[] = [];
 
 export function managerContextsOf(record: DataSourceRecord): readonly ManagerContext[] {
   const { dataSource } = record;
-  if (MARK in dataSource)
-    record.transactionalContext ??= addContext(typeormTransactional(dataSource, String(dataSource[MARK])));
+  if (NAME_PROPERTY in dataSource)
+    record.transactionalContext ??= addContext(
+      typeormTransactional(dataSource, String(dataSource[NAME_PROPERTY])),
+    );
   if (record.hostContext === undefined && record.transactionalContext === undefined) return NONE;
   return [record.hostContext, record.transactionalContext].filter((context) => context !== undefined);
 }
@@ -23,10 +25,14 @@ export function transactionOfManager(manager: object): Transaction | undefined {
   return carriers.get((manager as Manager).queryRunner ?? manager)?.transaction;
 }
 
-/** Warns of a package that takes the manager from an async context, but lacks the mark of `typeorm-transactional`. */
+/** Warns of a package that takes the manager from an async context, but lacks the property of `typeorm-transactional`. */
 export function warnOfUnknownContext(record: DataSourceRecord): void {
   const { dataSource } = record;
-  if (MARK in dataSource || Object.getOwnPropertyDescriptor(dataSource, 'manager')?.get === undefined) return;
+  if (
+    NAME_PROPERTY in dataSource ||
+    Object.getOwnPropertyDescriptor(dataSource, 'manager')?.get === undefined
+  )
+    return;
   record.warnOnce(
     'A package has replaced the manager of a data source, and it is no version of typeorm-transactional that nestjs-distributed-lock ' +
       "knows. outsideLocks() and afterCommit() can't leave its transactions, so their queries may still run in one.",
@@ -42,7 +48,7 @@ interface Namespace {
 
 function typeormTransactional(source: Source, name: string): ManagerContext & ForeignContext {
   const storage = storageReadBy(() => source.manager);
-  const key = `${MARK}/${name}`;
+  const key = `${NAME_PROPERTY}/${name}`;
   const namespaceOf = (): Namespace | undefined =>
     (process as { readonly namespaces?: Record<string, Namespace> }).namespaces?.['@transactional/namespace'];
   return {

@@ -28,7 +28,7 @@ export function runTransaction(
     );
   // The query runners of other databases are not patched, so the callback is all that shows the transaction.
   if (record.family === undefined)
-    return new Transaction({ source: record, begunBy: 'application' }).within(begin, work);
+    return new Transaction({ source: record, begunBy: 'application' }).ending.around(begin, work);
   const afresh = (): Promise<unknown> =>
     begin((own) => applicationLinkOf(own.queryRunner)?.run(() => work(own)) ?? work(own));
   const around = transactionAround(manager, record);

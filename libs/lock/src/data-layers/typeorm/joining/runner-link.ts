@@ -1,7 +1,9 @@
 import { Readable } from 'node:stream';
 import type { Statement } from '../../../contracts/data-layer.js';
-import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import type { LockLostError } from '../../../contracts/lock-error.js';
+import { isRefusal } from '../../../sql/mysql-family/mysql-family-dialect.js';
 import type { SqlFamily } from '../../../sql/statements.js';
+import { refuseStricterIsolation } from '../../../transactions/isolation.js';
 import type { Level } from '../../../transactions/level.js';
 import { Transaction } from '../../../transactions/transaction.js';
 import type { Link } from '../../../transactions/link.js';
@@ -12,6 +14,10 @@ import { checkIsolationName, type Runner } from '../private-members.js';
 
 /** Watches the connection of a transaction that has locks or fences in the database. */
 export interface ConnectionGuard {
+  /** For errors. */
+  readonly strategy: string | undefined;
+  /** Tells its locks that they are lost. */
+  tellLoss(loss: LockLostError): void;
   /** Sends a query. Its answer shows whether the server still holds the transaction. */
   send<T>(query: () => Promise<T>): Promise<T>;
   watch(stream: Readable): void;
@@ -26,6 +32,7 @@ export interface ConnectionGuard {
 /** The link of a transaction on a TypeORM query runner: one of a lock, or one that the application began. */
 export abstract class RunnerLink implements GatedLink<Runner> {
   readonly kind = 'runner';
+  readonly releasesBeforeRollback = true;
   readonly transaction: Transaction;
   readonly gate: QueueingGate<Runner> = new QueueingGate(this);
   abstract readonly begunBy: Link['begunBy'];
@@ -54,7 +61,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     this.family = source.family ?? 'postgres';
   }
 
-  /** Sends a query on its connection, without waiting for a turn. */
+  /** Sends a query on its connection, without waiting in the queue. */
   protected abstract sendNow(sql: string): Promise<unknown>;
 
   /** The driver's connection. */
@@ -67,6 +74,19 @@ export abstract class RunnerLink implements GatedLink<Runner> {
 
   get lockedIn(): SqlFamily | undefined {
     return this.guard && this.family;
+  }
+
+  get strategy(): string | undefined {
+    return this.guard?.strategy;
+  }
+
+  tellLoss(loss: LockLostError): void {
+    this.guard?.tellLoss(loss);
+  }
+
+  /** The guard reads the server's status in the answer. */
+  checkOpen(): Promise<unknown> {
+    return this.send('DO 0');
   }
 
   send(sql: string): Promise<unknown> {
@@ -111,7 +131,14 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   watch<T>(_statement: Statement, send: () => Promise<T>): Promise<T> {
-    return this.watchAnswer(send);
+    const answer = this.watchAnswer(send);
+    // The guard has passed the error to the ending. It tells all on PostgreSQL, and so does the end of the connection.
+    if (this.lockedIn !== 'mysql') return answer;
+    return answer.catch(async (error: unknown) => {
+      if (isRefusal(error))
+        await this.transaction.ending.judge(error, 'mysql', { mayBeInSavepoint: this.depth > 1 });
+      throw error;
+    });
   }
 
   protected watchAnswer<T>(send: () => Promise<T>): Promise<T> {
@@ -160,11 +187,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   protected checkIsolation(isolation: unknown): void {
-    if (isolation !== 'REPEATABLE READ' && isolation !== 'SERIALIZABLE') return;
-    throw new LockConfigurationError(
-      `A transaction can't be ${isolation} inside the lock's transaction, which is READ COMMITTED. Run it before or after the ` +
-        'locked method, or on another data source.',
-    );
+    refuseStricterIsolation(isolation, undefined);
   }
 }
 

@@ -28,8 +28,8 @@ export class TypeormLease implements StrategyLease {
       run: (work) => session.transaction.enter(work, true),
       commit: () => Promise.resolve(),
     };
-    this.stopListening = session.onLost((reason) => {
-      this.loss = new LockLostError(reason, { key, strategy });
+    this.stopListening = session.onLost((reason, remedy) => {
+      this.loss = new LockLostError(reason, { key, strategy, remedy });
       this.controller.abort(this.loss);
     }, place);
   }

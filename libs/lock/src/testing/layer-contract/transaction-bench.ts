@@ -1,0 +1,84 @@
+import { randomUUID } from 'node:crypto';
+import { currentLease } from '../../core/calls/lease.js';
+import type { LockRunOptions, LockService } from '../../core/calls/lock.service.js';
+import { outsideLocks } from '../../core/tree/ways-out.js';
+import { rowsOf } from '../../sql/rows.js';
+import { answerOf, eventually } from '../strategy-contract/checks.js';
+
+/** Milliseconds after which a case counts as hanging. */
+export const PATIENCE = 60_000;
+
+export type CallOptions = Pick<LockRunOptions, 'transaction' | 'waitTime' | 'ttl' | 'holdAtMost'>;
+
+/** What the cases see of an application with `transaction: true`, whatever its ORM and strategy. It has a table of numbered notes. */
+export abstract class TransactionBench {
+  /** The key of the running case. */
+  key = '';
+  isPostgres = false;
+  /** False if the lock is the transaction. */
+  isFenced = true;
+  /** Awaited before each release. */
+  beforeRelease: (() => Promise<unknown>) | undefined;
+  readonly table = `lock_contract_${randomUUID().slice(0, 8)}`;
+  private opening: Promise<void> | undefined;
+
+  abstract get locks(): LockService;
+
+  /** Sends a statement as the application's services do. */
+  abstract query(sql: string): Promise<unknown>;
+
+  abstract inOwnTransaction(work: () => Promise<unknown>): Promise<unknown>;
+
+  /** Starts the application. */
+  protected abstract start(): Promise<void>;
+
+  /** Gives the next case a new key and an empty table. */
+  async prepare(): Promise<void> {
+    await (this.opening ??= this.open());
+    this.key = `contract:${randomUUID()}`;
+    this.beforeRelease = undefined;
+    await this.query(`DELETE FROM ${this.table}`);
+  }
+
+  private async open(): Promise<void> {
+    await this.start();
+    await this.query(`CREATE TABLE ${this.table} (id int NOT NULL PRIMARY KEY)`);
+    const version = rowsOf(await this.query('SELECT version() AS version'));
+    this.isPostgres = JSON.stringify(version).includes('PostgreSQL');
+  }
+
+  locked<T>(work: () => Promise<T> | T, key = this.key, options: CallOptions = {}): Promise<T> {
+    return this.locks.run(key, () => work(), { transaction: true, waitTime: PATIENCE, ...options });
+  }
+
+  /** Takes the lock away from the running call, and resolves when that knows it. */
+  async loseLock(): Promise<void> {
+    const lease = currentLease();
+    await this.locks.forceRelease(this.key);
+    await eventually('the holder learns of its loss', PATIENCE, () => lease?.isLost === true);
+  }
+
+  async isHeld(): Promise<boolean> {
+    const other = outsideLocks(() => this.locked(() => true, this.key, { transaction: false, waitTime: 0 }));
+    return (await answerOf(other)) === 'LOCK_BUSY';
+  }
+
+  /** Raises the fence of the key, as a holder does that comes after the next one. */
+  overtake(): Promise<unknown> {
+    return this.query(`UPDATE distributed_lock SET token = token * 2 WHERE name = '${this.key}'`);
+  }
+
+  write(id: number): Promise<unknown> {
+    return this.query(`INSERT INTO ${this.table} (id) VALUES (${id})`);
+  }
+
+  /** The notes that the running code sees. */
+  async read(): Promise<readonly number[]> {
+    return rowsOf(await this.query(`SELECT id FROM ${this.table} ORDER BY id`)).map(({ id }) => Number(id));
+  }
+
+  /** The notes that are committed. */
+  stored(): Promise<readonly number[]> {
+    return outsideLocks(() => this.read());
+  }
+}
