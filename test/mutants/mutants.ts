@@ -21,6 +21,8 @@ export interface NamedTest {
   readonly title: string;
   /** The reason that the failure must give. A test that fails for another reason has not noticed the mutant. */
   readonly because: RegExp;
+  /** Whether it runs with every ORM on the database of `within`, and must fail with each. */
+  readonly isOfEveryOrm?: boolean;
 }
 
 const LOCK = 'libs/lock/src';

@@ -32,6 +32,7 @@ interface JestResults {
     readonly message: string;
     readonly assertionResults: readonly {
       readonly title: string;
+      readonly fullName: string;
       readonly status: string;
       readonly failureMessages: readonly string[];
     }[];
@@ -81,7 +82,10 @@ export class Workshop {
       [
         test.file,
         '--testNamePattern',
-        escape(`${test.within ?? ''} ${test.title}`.trim()),
+        [test.within ?? '', test.title]
+          .map(escape)
+          .join(test.isOfEveryOrm === true ? ' .* ' : ' ')
+          .trim(),
         '--json',
         '--outputFile',
         report,
@@ -100,7 +104,10 @@ export class Workshop {
       .filter(({ title, status }) => title.startsWith(test.title) && ['passed', 'failed'].includes(status));
     if (ran.length === 0) return { passed: 'did not run', output };
     const messages = ran.flatMap(({ failureMessages }) => failureMessages.map(said)).join('\n');
-    return ran.every(({ status }) => status === 'passed') ? { passed: true } : { passed: false, messages };
+    const passed = ran.filter(({ status }) => status === 'passed');
+    if (passed.length === ran.length) return { passed: true };
+    if (test.isOfEveryOrm !== true || passed.length === 0) return { passed: false, messages };
+    return { passed: false, messages: `It passes in: ${passed.map(({ fullName }) => fullName).join(', ')}` };
   }
 
   close(): void {

@@ -1,0 +1,48 @@
+import type { Mutant } from './mutants';
+
+/** Breaks the ending that all ORMs share. Its test must fail with each of them. */
+function endingThat(
+  name: string,
+  [file, find, replace]: readonly [string, string, string],
+  [within, title]: readonly [database: string, title: string],
+): Mutant {
+  return {
+    name: `ending: ${name}`,
+    edits: [{ file: `libs/lock/src/transactions/${file}.ts`, find, replace }],
+    caughtBy: {
+      file: 'test/contract/data-layers.spec.ts',
+      within,
+      title,
+      because: /deep equality|number of calls/,
+      isOfEveryOrm: true,
+    },
+  };
+}
+
+export const ENDING_MUTANTS: readonly Mutant[] = [
+  endingThat(
+    'goes on after the server has rolled back',
+    ['ending', "if (damage === 'transaction') this.lose(failedQuery(error, family));", ''],
+    ['MariaDB', 'stores no write after a caught deadlock'],
+  ),
+  endingThat(
+    'does not ask the database after a failed statement',
+    ['ending', 'await transaction.link.checkOpen?.()?.catch(', 'await Promise.resolve().catch('],
+    ['MariaDB', 'stores no write after a procedure that has rolled back'],
+  ),
+  endingThat(
+    'takes an unanswered COMMIT for a refused one',
+    ['ending', "if (damageOf(error, lockedIn) !== 'unknown') return error;", 'return error;'],
+    ['MariaDB', 'does not say "rolled back" when the answer to its COMMIT is lost'],
+  ),
+  endingThat(
+    'says "rolled back" of what is stored',
+    ['ending', 'this.mayBeStored ||= mayBeStored;', ''],
+    ['MariaDB', 'stores no write after a procedure that has rolled back'],
+  ),
+  endingThat(
+    'advises a retry after a caught duplicate key',
+    ['failures', 'return { reason, remedy: RULE_4 };', 'return { reason };'],
+    ['PostgreSQL', 'follows rule 4 when a method catches a duplicate key and returns'],
+  ),
+];
