@@ -22,8 +22,8 @@ function endingThat(
 export const ENDING_MUTANTS: readonly Mutant[] = [
   endingThat(
     'goes on after the server has rolled back',
-    ['ending', "if (damage === 'transaction') this.lose(failedQuery(error, family));", ''],
-    ['MariaDB', 'stores no write after a caught deadlock'],
+    ['ending', 'transaction.fail(loss);', 'this.loss = undefined;'],
+    ['MariaDB', 'stores no credit after a caught lock time-out'],
   ),
   endingThat(
     'does not ask the database after a failed statement',

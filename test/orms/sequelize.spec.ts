@@ -5,7 +5,6 @@ import { DistributedLock, outsideLocks } from 'nestjs-distributed-lock';
 import { lockTableMigration, sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
 import { DataTypes, Sequelize, type Model, type ModelStatic, type Transaction } from 'sequelize';
 import { memoryStorage, Umzug } from 'umzug';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { startWithOrm, times, type OrmApplication } from '../support/orms/orm-application';
 import { openSequelize } from '../support/orms/orms';

@@ -4,11 +4,10 @@ import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
 import { DataSource, type EntityManager } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { notRun } from '../support/not-run';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
-import { CREATE_ENTRIES, setupsOn, startApplication, type Application } from './applications';
+import { CREATE_ENTRIES, startApplication, type Application } from './applications';
 import { Note } from './entities';
 import { createSpellings, statementsOf } from './spellings';
 
@@ -41,13 +40,6 @@ describeOnDatabases('a statement that the library misreads', (bench, isPostgres)
   const idsIn = async (table: string) =>
     (await app.rows(`SELECT id FROM ${table} WHERE book = '${book}' ORDER BY id`)).map(({ id }) => id);
   const notes = () => idsIn('notes');
-
-  /** Starts work in the running context, which waits for the returned function. That resolves to its error. */
-  const later = (work: () => Promise<unknown>) => {
-    const started = gate();
-    const ending = started.passed.then(work).then(() => 'fine', String);
-    return () => (started.open(), ending);
-  };
 
   describe('in an application’s transaction of TypeORM', () => {
     const setup = { strategy: 'redisLock', client: 'TypeORM' } as const;

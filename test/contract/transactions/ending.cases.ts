@@ -25,9 +25,10 @@ const errorOf = (call: Promise<unknown>) =>
 /** How a call has ended: its error, the advice in that, and the notes that are stored. */
 async function endOf(bench: ApplicationBench, call: Promise<unknown>) {
   const error = await errorOf(call);
+  const isLoss = (error as unknown) instanceof LockLostError;
   const rows = await bench.direct<{ id: number }>(`SELECT id FROM ${bench.table} ORDER BY id`);
   return {
-    code: error instanceof LockLostError ? error.code : (error?.message ?? 'fine'),
+    code: isLoss ? 'LOCK_LOST' : (error?.message ?? 'fine'),
     isRolledBack: error?.isRolledBack,
     says: error?.message.match(/you can retry|rule 4|Check what is stored|retry blindly/g)?.join(),
     stored: rows.map(({ id }) => id),

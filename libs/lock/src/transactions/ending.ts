@@ -31,7 +31,29 @@ import {
   type Loss,
 } from './failures.js';
 import type { Level } from './level.js';
-import type { Transaction } from './transaction.js';
+import type { Link } from './link.js';
+
+/** What an {@link Ending} needs of its `Transaction`, which keeps the state and the work that has begun. */
+interface Owner {
+  readonly link: Link;
+  readonly begunBy: Link['begunBy'];
+  readonly root: Level;
+  readonly firstKey: string | undefined;
+  readonly failure: Error | undefined;
+  readonly hasLocks: boolean;
+  readonly isOpen: boolean;
+  readonly isEnding: boolean;
+  readonly isCommitted: boolean;
+  readonly isBusy: boolean;
+  complete<T>(work: () => Promise<T>): Promise<T>;
+  settle(): Promise<void> | undefined;
+  seal(): void;
+  drain(): Promise<void>;
+  abandon(): void;
+  fail(cause: Error): void;
+  end(isCommitted: boolean): Promise<void>;
+  refusal(): Error;
+}
 
 /** What a link knows of a failed statement, beside its error. */
 interface FailureFacts {
@@ -56,7 +78,7 @@ export class Ending {
   /** The savepoints that transactional calls have begun by hand. */
   private manualLevels: Level[] | undefined;
 
-  constructor(private readonly transaction: Transaction) {}
+  constructor(private readonly transaction: Owner) {}
 
   /** Whether it is certain that nothing of it is stored. What became of the transaction behind a stand-in is unknown. */
   isUndone(level: Level): boolean {
