@@ -77,36 +77,36 @@ export function insideCases(bench: ApplicationBench): void {
   });
 
   /** Runs a failing savepoint that waits for work which was begun outside it, as with a DataLoader. */
-  const failAfter = (loader: () => Promise<unknown>) =>
+  const failAfter = (loader: () => Promise<unknown>, key = 'stock', id = 1) =>
     locked(async () => {
       const wanted = gate();
       const loaded = wanted.passed.then(() => loader());
       await outcome(
         bench.app.transaction(() =>
-          note(1)
+          note(id)
             .then(() => wanted.open())
             .then(() => loaded)
             .then(fails),
         ),
       );
       await note(3);
-    });
+    }, key);
 
   it('a savepoint can wait for a read from outside it', async () => {
     await failAfter(counter);
     expect(await notes()).toEqual([3]);
   });
 
-  it('the call fails when a rollback undoes the write of a guest', async () => {
-    const call = failAfter(() => note(2));
-    await expect(call).rejects.toThrow('the work of code that ran beside it');
+  // Side by side, because each guest waits for a second.
+  it('the call fails when a rollback undoes the write of a guest, or what one has read', async () => {
+    const calls = [failAfter(() => note(2)), failAfter(notes, 'reader', 4)];
+    await Promise.allSettled(calls);
+    for (const call of calls) await expect(call).rejects.toThrow('the work of code that ran beside it');
     // No error gives the advice of another ORM.
-    await expect(call).rejects.not.toThrow(bench.setup.client === 'TypeORM' ? /txHost/ : /manager|runner/);
+    await expect(calls[0]).rejects.not.toThrow(
+      bench.setup.client === 'TypeORM' ? /txHost/ : /manager|runner/,
+    );
     expect(await notes()).toEqual([]);
-  });
-
-  it('the call fails when a rollback undoes what a guest has read', async () => {
-    await expect(failAfter(notes)).rejects.toThrow('the work of code that ran beside it');
   });
 
   it.each(['stock', 'account'])('a nested call on %s is undone when its caller catches', async (key) => {
@@ -277,20 +277,19 @@ export function functionCases(bench: ApplicationBench): void {
     expect(await notes()).toEqual([2]);
   });
 
-  it('fails the call when a rollback undoes a guest’s write through a function', async () => {
-    const call = locked(async () => {
-      const guest = later(() => byFunction(1));
-      await outcome(bench.app.transaction(() => guest().then(fails)));
-    });
-    await expect(call).rejects.toThrow('the work of code that ran beside it');
-  });
-
-  it('fails the call when a guest has read what a function wrote in a failed savepoint', async () => {
-    const call = locked(async () => {
-      const guest = later(notes);
-      await outcome(bench.app.transaction(() => byFunction(1).then(guest).then(fails)));
-    });
-    await expect(call).rejects.toThrow('the work of code that ran beside it');
+  it('fails the call when a rollback undoes a function’s write that a guest made or read', async () => {
+    const calls = [
+      locked(async () => {
+        const guest = later(() => byFunction(1));
+        await outcome(bench.app.transaction(() => guest().then(fails)));
+      }),
+      locked(async () => {
+        const guest = later(notes);
+        await outcome(bench.app.transaction(() => byFunction(2).then(guest).then(fails)));
+      }, 'reader'),
+    ];
+    await Promise.allSettled(calls);
+    for (const call of calls) await expect(call).rejects.toThrow('the work of code that ran beside it');
   });
 
   it('goes on after a failed query in a nested call', async () => {
