@@ -7,6 +7,7 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import {
   lockedRow,
   SpeedUpDistributedLock1798243200000 as SpeedUp,
+  SpeedUpDistributedLockRows1798329600000 as SpeedUpRows,
   typeormLock,
   typeormTransactions,
 } from 'nestjs-distributed-lock/typeorm';
@@ -116,11 +117,19 @@ describeOnDatabases('the round trips of a sale', (bench, _isPostgres, isMysql) =
 
   if (!isMysql) return;
 
-  describe('on the table of 062b516', () => {
-    const migrate = (way: 'up' | 'down') =>
-      bench.dataSource.transaction((manager) => new SpeedUp()[way](manager.queryRunner as QueryRunner));
+  const revert = (migration: SpeedUp | SpeedUpRows) =>
+    bench.dataSource.transaction((manager) => migration.down(manager.queryRunner as QueryRunner));
 
-    beforeAll(() => migrate('down'));
+  describe('on the table of c32f39a', () => {
+    beforeAll(() => revert(new SpeedUpRows()));
+
+    it.each(WAYS)('are those of version 3 only for a mapped row, with $way', async (way) => {
+      expect(await tripsOf(way)).toEqual(way.options === MAPPED ? way.mysql3 : way.trips);
+    });
+  });
+
+  describe('on the table of 062b516', () => {
+    beforeAll(() => revert(new SpeedUp()));
 
     it.each(WAYS)('are $mysql3 with $way', async (way) => {
       expect(await tripsOf(way)).toEqual(way.mysql3);

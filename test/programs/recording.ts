@@ -145,7 +145,7 @@ function textOf(entries: readonly Entry[]): string {
       .replace(/\s+/g, ' ')
       .trim()
       .replace(/\btrx\d+|\bsavepoint_[\da-f_]{36}/, (name) => `<savepoint ${savepointOf(name)}>`)
-      .replace(/(?<=\/\* session )\d+/g, (id) => `<id ${sessionOf(id)}>`)
+      .replace(/(?<=(?:\/\*|distributed_lock) session )\d+/g, (id) => `<id ${sessionOf(id)}>`)
       .replace(/\b\d+(?:\.\d+)?\b/g, numberOf);
     return `${connectionOf(connection)}: ${stable}`;
   };

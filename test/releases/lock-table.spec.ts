@@ -9,6 +9,7 @@ import {
   FinishDistributedLockUpgrade1798156800001 as Finish,
   InstallDistributedLock1798156800000 as Install,
   SpeedUpDistributedLock1798243200000 as SpeedUp,
+  SpeedUpDistributedLockRows1798329600000 as SpeedUpRows,
 } from 'nestjs-distributed-lock/typeorm';
 import { Sequelize } from 'sequelize';
 import { type DataSource, EntitySchema, type MigrationInterface, type QueryRunner } from 'typeorm';
@@ -180,14 +181,14 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
 
   const ways: Record<string, () => Promise<unknown>> = {
     migration: () => migrate(new Install()),
-    'the migration to version 4': () => migrate(new SpeedUp()),
+    'the migration to version 5': () => migrate(new SpeedUpRows()),
     synchronize: async () => (await strategyOn({ synchronize: true })).connect?.(),
     script: async () => (isMysql ? runInConsole : sql)(await script()),
   };
 
   describe.each(Object.entries(ways))('by %s', (way, install) => {
     if (isMysql && way !== 'migration') {
-      it('gets version 4, and still tells 062b516 that it has version 3', async () => {
+      it('gets version 5, and still tells 062b516 that it has version 3', async () => {
         await restore('062b516');
         await install();
         const recorded =
@@ -195,6 +196,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
           WHERE ROUTINE_SCHEMA = DATABASE() AND ROUTINE_COMMENT <> '' AND SECURITY_TYPE = 'INVOKER' ORDER BY 1`);
         expect(recorded).toEqual([
           { name: 'distributed_lock_acquire', version: '4' },
+          { name: 'distributed_lock_acquire_v5', version: '5' },
           { name: 'distributed_lock_fence', version: '4' },
           { name: 'distributed_lock_grant', version: '3' },
         ]);

@@ -1,7 +1,12 @@
 import { type DatabaseFailure, failureOf } from './failures.js';
 import type { Fence } from './fence.js';
 import type { LockIdentity, LockTable } from './lock-table.js';
-import { LATEST_SCHEMA_VERSION, type LockSchema } from './lock-schema.js';
+import {
+  LATEST_SCHEMA_VERSION,
+  type LockSchema,
+  OPTIONAL_PROCEDURES,
+  type OptionalProcedure,
+} from './lock-schema.js';
 import { rowWith, type StatementResult, type Statements, valueOf } from './script.js';
 import type { SqlDatabase } from './sql-database.js';
 import type { Oversight } from './oversight.js';
@@ -23,8 +28,8 @@ export abstract class Dialect {
   abstract readonly undoJoin: Statements;
   /** The version of the schema whose routines the statements call. The check of the lock table sets it. */
   schemaVersion = LATEST_SCHEMA_VERSION;
-  /** Whether the statements call the routines of version 4, where it has some. The check of the lock table sets it. */
-  usesVersion4 = false;
+  /** The procedures of versions 4 and 5 that the statements can't call. The check of the lock table sets it. */
+  lacking: readonly OptionalProcedure[] = OPTIONAL_PROCEDURES;
   /** Whether that check has found the routines. Transactions without fences don't wait for it. */
   isChecked = false;
 
@@ -46,8 +51,12 @@ export abstract class Dialect {
   abstract join(wish: LockWish, isAdopted: boolean): Statements;
   /** Makes the server end an application's open transaction if it is silent for `ttl`. Answers a {@link Grant}. */
   abstract adopt(ttl: number): Statements;
-  /** Undoes what {@link adopt} and {@link join} did to the session, unless the end of the transaction does. */
-  abstract readonly restore: Statements | undefined;
+  /**
+   * Undoes what {@link adopt} and {@link join} did to the session, unless the end of the transaction does.
+   *
+   * @param joined - the lock of each {@link join} that was sent
+   */
+  abstract restore(joined: readonly LockIdentity[]): Statements | undefined;
   /** Writes `holdAtLeast` in a separate transaction, so that it outlasts a crash or rollback of the holder. */
   abstract reserve(wish: LockWish): Statements;
   /** Begins a transaction without a lock, and writes fencing tokens in it. Answers the highest `token` that was `seen` of each, and its `source`. */
@@ -65,6 +74,11 @@ export abstract class Dialect {
   abstract isRefusal(error: unknown): boolean;
   /** Whether a transaction without fences calls procedures of the lock table. `isAdopted`: the application has begun it. */
   abstract needsProcedures(isAdopted: boolean): boolean;
+
+  /** Reads the answer to {@link commitAndTry}. */
+  grantOfTry(results: readonly StatementResult[], sentAt: number, _wish: LockWish): Grant {
+    return this.grantOf(results, sentAt);
+  }
 
   /** Restarts the server's idle time of `ttl`, which it has already. */
   renew(ttl: number): string {
@@ -112,6 +126,8 @@ export interface Grant {
   readonly rollsBackOnTimeout: boolean;
   /** The answer to {@link LockWish.read}, if it could be asked without a further round trip. */
   readonly row?: StatementResult['rows'][number];
+  /** Set if the session doesn't show its tag in this transaction. It is known by its number, and as the holder of this lock. */
+  readonly heldWithoutTag?: LockIdentity;
 }
 
 const SAVEPOINT = 'distributed_lock';

@@ -6,7 +6,7 @@ import type { Statements } from './script.js';
  *
  *     nothing, or a table for fences alone ──────── install ────────────┐
  *                                                                       ▼
- *     version 1 ─── install ───► version 2 ─── finish ───────────► version 3 ─── addVersion4 ───► version 4
+ *     version 1 ─── install ───► version 2 ─── finish ───────────► version 3 ─── addVersion4 ───► version 4 ─── addVersion5 ───► version 5
  *
  * - **Version 1** has no routines, and no column `caller`. Locks can't use it.
  * - **Version 2** has the routine `distributed_lock_take`, which executes a text. On PostgreSQL, all lock tables of a database
@@ -14,9 +14,10 @@ import type { Statements } from './script.js';
  * - **Version 3** has `distributed_lock_wait` and `distributed_lock_grant`. The caller locks an entity's row between them.
  *   MySQL begins here, with routines of its own.
  * - **Version 4** adds two procedures on MySQL, which save round trips. Processes that know only version 3 work beside them.
+ * - **Version 5** adds a successor to one of them, which harms the application's pool when it locks an entity's row.
  *
  * A routine records the version, because ORMs offer to delete a table that they don't know. The recorded version rises only when
- * older processes can't use the schema any more, so it stays 3 in version 4.
+ * older processes can't use the schema any more, so it stays 3 in versions 4 and 5.
  *
  * Every step keeps all rows, and can run again, in several sessions at once, and beside running applications. The statements of
  * a step need one connection. A released step never changes.
@@ -33,7 +34,10 @@ export interface LockSchema {
   /** Needs {@link install} before it. Empty where version 4 adds nothing. */
   addVersion4(table: LockTable): readonly string[];
   dropVersion4(table: LockTable): readonly string[];
-  /** Gives a user the rights that locks need. Needs {@link addVersion4} before it. */
+  /** Needs {@link addVersion4} before it. Empty where version 5 adds nothing. */
+  addVersion5(table: LockTable): readonly string[];
+  dropVersion5(table: LockTable): readonly string[];
+  /** Gives a user the rights that locks need. Needs {@link addVersion5} before it. */
   grant(table: LockTable, user: string): readonly string[];
   /** Puts the statements of a step together, for one connection of a driver. */
   forDriver(statements: readonly string[]): Statements;
@@ -48,24 +52,28 @@ export interface LockSchema {
 /** The highest version that this release records. */
 export const LATEST_SCHEMA_VERSION = 3;
 
+/** The procedures of versions 4 and 5, without their prefix. Each saves round trips, and locks work without it. */
+export const OPTIONAL_PROCEDURES = ['acquire', 'fence', 'acquire_v5'] as const;
+export type OptionalProcedure = (typeof OPTIONAL_PROCEDURES)[number];
+
 /** What a database has of the schema. */
 export interface SchemaState {
   /** 0 for a table that can only fence. Undefined without a table. */
   readonly version: number | undefined;
   /** Whether a migration has recorded the version. Otherwise the columns tell it. */
   readonly isRecorded: boolean;
-  /** Whether version 4 has routines that are missing, or hidden from this user. */
-  readonly lacksVersion4: boolean;
+  /** What is missing, or hidden from this user. Empty where the database has no such procedures. */
+  readonly lacking: readonly OptionalProcedure[];
 }
 
 export function schemaStateOf(row: Readonly<Record<string, unknown>> | undefined): SchemaState {
-  return { ...versionOf(row ?? {}), lacksVersion4: Number(row?.['lacking']) > 0 };
+  const found = row?.['procedures'];
+  const isLacking = (name: string): boolean =>
+    typeof found === 'string' && !found.split(',').includes(`distributed_lock_${name}`);
+  return { ...versionOf(row ?? {}), lacking: OPTIONAL_PROCEDURES.filter(isLacking) };
 }
 
-function versionOf({
-  names,
-  recorded,
-}: Readonly<Record<string, unknown>>): Omit<SchemaState, 'lacksVersion4'> {
+function versionOf({ names, recorded }: Readonly<Record<string, unknown>>): Omit<SchemaState, 'lacking'> {
   if (typeof names !== 'string') return { version: undefined, isRecorded: false };
   const columns = names.split(',');
   const version = Number(recorded);

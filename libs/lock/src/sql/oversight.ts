@@ -1,7 +1,16 @@
+import { randomBytes } from 'node:crypto';
+import type { Grant } from './dialect.js';
 import type { LockIdentity } from './lock-table.js';
 import type { Statements } from './script.js';
 
-/** The statements about the locks and sessions of others. They run on a connection that has no transaction. */
+/**
+ * The statements about the locks and sessions of others. They run on a connection that has no transaction.
+ *
+ * A number alone never says which session to interrupt. A proxy greets its clients with numbers of its own, and passes a server's
+ * session on to other clients. After a failover, another server gives the same numbers to others. So each connection has a random
+ * **tag**, which the server shows: on PostgreSQL in a comment before each statement, on MariaDB and MySQL as a named lock that each
+ * transaction takes.
+ */
 export interface Oversight {
   /** The database's view of the lock: its sessions, the holder first, and then the rest of a `holdAtLeast`. */
   inspect(lock: LockIdentity): Statements;
@@ -10,14 +19,19 @@ export interface Oversight {
   /** Ends the holder's connection and its `holdAtLeast`. Answers a row for each, with the ended `session`. */
   forceRelease(lock: LockIdentity): Statements;
   /** Ends the statement by which a session waits for a lock; does nothing if the session does anything else. */
-  cancelWait(session: number): Statements;
+  cancelWait(tag: string): Statements;
   /**
    * Ends the try of `Dialect.commitAndTry`, and never its commit. Absent where the server answers the commit without waiting for
    * the try.
    */
-  cancelTry?(session: number): Statements;
+  cancelTry?(tag: string): Statements;
   /** Answers a row if the server runs a query in the session's transaction, which began at least `age` ms ago. */
   lookAtWork(session: number, age: number): Statements;
-  /** Ends the session if {@link lookAtWork} finds that it works. */
-  endWork(session: number, age: number): Statements;
+  /** Ends the session if it still has the transaction of this grant, and {@link lookAtWork} finds that it works. */
+  endWork(grant: Grant, tag: string, age: number): Statements;
+}
+
+/** Digits that no other connection has, in any process. */
+export function newTag(): string {
+  return randomBytes(8).readBigUInt64BE().toString();
 }

@@ -6,6 +6,8 @@ export type Script = (session: ScriptSession) => Promise<readonly StatementResul
 
 /** What a script can do with its connection. */
 export interface ScriptSession {
+  /** By which other connections find this one: see `oversight.ts`. Absent if none of them cancels its statements. */
+  readonly tag?: string;
   /**
    * @param cancelAfter - milliseconds after which another connection ends the statement, if it waits for a lock. For waits that
    *   the server can limit only in whole seconds. A session that can't cancel leaves it at that limit.

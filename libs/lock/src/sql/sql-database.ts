@@ -26,13 +26,13 @@ export interface SqlDatabase {
   readonly now: string;
   /** One statement that deletes the rows with a condition on their ids, except those that are locked. */
   deleteUnlocked(table: LockTable, condition: string): string;
-  /** Ends the running query of a session. */
-  cancelQuery(session: number): string;
+  /** Ends the running query of the session whose {@link fence} has answered this row. On another server it ends nothing, and may fail. */
+  cancelQuery(fenceRow: Readonly<Record<string, unknown>>): string;
   /** Quotes an identifier. */
   quote(name: string): string;
   /**
    * Stores the token unless a higher one is stored. Answers one row: the highest token that was `seen`, its `source`, the
-   * database's `clock`, and the server's number of the `session`. The row stays locked until the end of the transaction.
+   * database's `clock`, and what {@link cancelQuery} needs. The row stays locked until the end of the transaction.
    *
    * @param waitTime - milliseconds after which the database ends the wait for the row. Later statements keep the session's
    *   own limit.

@@ -1,5 +1,5 @@
 import type { Fence } from '../fence.js';
-import { partOf } from '../lock-table.js';
+import { type LockIdentity, partOf } from '../lock-table.js';
 import { compound, limitWaiting, MARIADB, writeFence } from './mariadb.js';
 import {
   countdown,
@@ -9,15 +9,22 @@ import {
   QUERY_KILLED,
   seconds,
   storedName,
+  tagLock,
   upsertLock,
 } from '../mysql-family/mysql-family.js';
 import { createRowAside } from '../mysql-family/new-rows.js';
-import { valueOf, type Script, type ScriptSession } from '../script.js';
-import { answerOf, beginSilently, markOf, STATE, TRY, type Way } from './mariadb-routines.js';
+import { schemaOf } from '../mysql-family/mysql-family-schema.js';
+import { inOrder, valueOf, type Script, type ScriptSession } from '../script.js';
+import { answerOf, beginSilently, holderLock, STATE, TRY, type Way } from './mariadb-routines.js';
 import { MARIADB_SCHEMA } from './mariadb-schema.js';
 import { inSavepoint, type LockWish, UNDO_SAVEPOINT } from '../dialect.js';
 import { MariadbOversight } from './mariadb-oversight.js';
-import { fromLockedRow, MysqlFamilyDialect, selectRow } from '../mysql-family/mysql-family-dialect.js';
+import {
+  fromLockedRow,
+  MysqlFamilyDialect,
+  releaseLocks,
+  selectRow,
+} from '../mysql-family/mysql-family-dialect.js';
 
 /** MariaDB 10.6 and later. Its row locks keep the order of their waiters, and each job is one compound statement. */
 export class MariadbDialect extends MysqlFamilyDialect {
@@ -27,21 +34,20 @@ export class MariadbDialect extends MysqlFamilyDialect {
   readonly servers = 'MariaDB 10.6 or later.';
   // Without a limit, because the user's `max_statement_time` could interrupt it after the COMMIT.
   readonly commit = `${limitWaiting(0)} FOR CALL ${this.table.end}(TRUE)`;
-  readonly restore = compound([
-    'DO RELEASE_ALL_LOCKS()',
-    'SET SESSION idle_transaction_timeout = @distributed_lock_idle, @distributed_lock_idle = NULL',
-  ]);
   readonly undoJoin = compound([`DO RELEASE_LOCK(${CREATOR})`, ...UNDO_SAVEPOINT]);
 
-  begin(wish: LockWish): string {
-    return `${limitWaiting(wish.waitTime)} FOR ${this.take({ ...wish, holdAtLeast: 0 }, 'begin')}`;
+  begin(wish: LockWish): Script {
+    const take = this.take({ ...wish, holdAtLeast: 0 }, 'begin');
+    return (session) => session.run(compound([showTag(session), take], wish.waitTime));
   }
 
-  commitAndTry(wish: LockWish): string {
+  commitAndTry(wish: LockWish): Script {
     const take = this.take(wish, TRY);
-    if (this.schemaVersion > 2) return `${limitWaiting(0)} FOR ${take}`;
     // A migration may have dropped the procedure, and the right to call it, while the lock was held. The commit must not fail.
-    return compound([`DECLARE EXIT HANDLER FOR 1305, 1370 CALL ${this.table.end}(TRUE)`, take], 0);
+    const handler =
+      this.schemaVersion > 2 ? [] : [`DECLARE EXIT HANDLER FOR 1305, 1370 CALL ${this.table.end}(TRUE)`];
+    // The tag comes last, because the commit releases it.
+    return (session) => session.run(compound([...handler, take, showTag(session)], 0));
   }
 
   join(wish: LockWish, isAdopted: boolean): Script {
@@ -71,17 +77,32 @@ export class MariadbDialect extends MysqlFamilyDialect {
     };
   }
 
-  adopt(ttl: number): string {
-    return compound([
-      'DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6)',
-      'IF @distributed_lock_idle IS NULL THEN SET @distributed_lock_idle = @@idle_transaction_timeout; END IF',
-      this.limitSilence(ttl),
-      `SELECT ${answerOf('0')} AS taken`,
-    ]);
+  adopt(ttl: number): Script {
+    return (session) =>
+      session.run(
+        compound([
+          'DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6)',
+          'IF @distributed_lock_idle IS NULL THEN SET @distributed_lock_idle = @@idle_transaction_timeout; END IF',
+          this.limitSilence(ttl),
+          showTag(session),
+          `SELECT ${answerOf('0')} AS taken`,
+        ]),
+      );
   }
 
-  reserve(wish: LockWish): string {
-    return compound([this.take({ ...wish, read: undefined }, 'begin'), this.commit], wish.waitTime);
+  restore(joined: readonly LockIdentity[]): Script {
+    const held = joined.map(({ id }) => holderLock(`'${id}'`, schemaOf(this.table)));
+    return (session) => {
+      const [first, ...more] = releaseLocks([tagLock(session.tag), ...held]);
+      const timeout =
+        'SET SESSION idle_transaction_timeout = @distributed_lock_idle, @distributed_lock_idle = NULL';
+      return inOrder([compound([first, timeout]), ...more])(session);
+    };
+  }
+
+  reserve(wish: LockWish): Script {
+    const take = this.take({ ...wish, read: undefined }, 'begin');
+    return (session) => session.run(compound([showTag(session), take, this.commit], wish.waitTime));
   }
 
   private take({ lock, row, read, ttl, holdAtLeast, caller }: LockWish, way: Way): string {
@@ -107,10 +128,11 @@ export class MariadbDialect extends MysqlFamilyDialect {
     ]);
   }
 
-  beginFenced(fences: readonly Fence[], waitTime: number, ttl: number): string {
+  beginFenced(fences: readonly Fence[], waitTime: number, ttl: number): Script {
     const begin = ['DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6)', beginSilently(seconds(ttl))];
     const write = fences.map((fence) => writeFence(this.table, fence));
-    return compound([...begin, ...write, `SELECT ${answerOf('0')} AS taken`], waitTime);
+    const answer = `SELECT ${answerOf('0')} AS taken`;
+    return (session) => session.run(compound([...begin, showTag(session), ...write, answer], waitTime));
   }
 
   needsProcedures(isAdopted: boolean): boolean {
@@ -127,6 +149,10 @@ export class MariadbDialect extends MysqlFamilyDialect {
   }
 }
 
+function showTag({ tag }: ScriptSession): string {
+  return `DO GET_LOCK(${tagLock(tag)}, 0)`;
+}
+
 /** Lets `inspect` and `cancelWait` find a waiting statement. */
 const WAITS = '/* distributed_lock FOR UPDATE */';
 
@@ -134,7 +160,7 @@ const WAITS = '/* distributed_lock FOR UPDATE */';
 const CREATOR = '@distributed_lock_creator';
 
 function creatorOf(id: string): string {
-  return markOf(`${id}, ' new'`);
+  return holderLock(`${id}, ' new'`);
 }
 
 /** A statement of its own, because `max_statement_time` has no effect on the next wait if it ends during this one. */

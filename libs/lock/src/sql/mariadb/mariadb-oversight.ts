@@ -1,6 +1,9 @@
 import type { LockIdentity, LockTable } from '../lock-table.js';
+import type { Grant } from '../dialect.js';
+import { tagLock } from '../mysql-family/mysql-family.js';
+import { schemaOf } from '../mysql-family/mysql-family-schema.js';
 import { compound } from './mariadb.js';
-import { markOf } from './mariadb-routines.js';
+import { holderLock } from './mariadb-routines.js';
 import { selectKept, selectSessions } from '../mysql-family/mysql-family-dialect.js';
 import type { Oversight } from '../oversight.js';
 
@@ -9,7 +12,7 @@ export class MariadbOversight implements Oversight {
 
   inspect({ id }: LockIdentity): string {
     return compound([
-      `DECLARE holder BIGINT DEFAULT IS_USED_LOCK(${markOf(`'${id}'`)})`,
+      `DECLARE holder BIGINT DEFAULT IS_USED_LOCK(${holderLock(`'${id}'`, schemaOf(this.table))})`,
       selectSessions('holder', `%${id}%FOR UPDATE%`),
       'SET TRANSACTION ISOLATION LEVEL READ COMMITTED',
       selectKept(this.table, id),
@@ -17,13 +20,13 @@ export class MariadbOversight implements Oversight {
   }
 
   lookForHolder({ id }: LockIdentity): string {
-    return `SELECT 1 AS held FROM DUAL WHERE IS_USED_LOCK(${markOf(`'${id}'`)}) IS NOT NULL`;
+    return `SELECT 1 AS held FROM DUAL WHERE IS_USED_LOCK(${holderLock(`'${id}'`, schemaOf(this.table))}) IS NOT NULL`;
   }
 
   forceRelease({ id }: LockIdentity): string {
     const { path } = this.table;
     return compound([
-      `DECLARE holder BIGINT DEFAULT IS_USED_LOCK(${markOf(`'${id}'`)})`,
+      `DECLARE holder BIGINT DEFAULT IS_USED_LOCK(${holderLock(`'${id}'`, schemaOf(this.table))})`,
       `IF holder IS NOT NULL THEN KILL CONNECTION holder; SELECT TRUE AS ended, holder AS session; END IF`,
       // The holder's own lock on the row ends only with its transaction.
       `FOR kept IN (${selectKept(this.table, id)}) DO
@@ -31,10 +34,13 @@ export class MariadbOversight implements Oversight {
     ]);
   }
 
-  cancelWait(session: number): string {
+  cancelWait(tag: string): string {
     const waits = `SELECT 1 FROM information_schema.PROCESSLIST
-      WHERE ID = ${session} AND INFO LIKE '%distributed_lock%FOR UPDATE%'`;
-    return compound([`IF EXISTS (${waits}) THEN KILL QUERY ${session}; END IF`]);
+      WHERE ID = waiter AND INFO LIKE '%distributed_lock%FOR UPDATE%'`;
+    return compound([
+      `DECLARE waiter BIGINT DEFAULT IS_USED_LOCK(${tagLock(tag)})`,
+      `IF EXISTS (${waits}) THEN KILL QUERY waiter; END IF`,
+    ]);
   }
 
   // A server that was restarted since gives the same numbers to others. It counts its uptime in whole seconds.
@@ -44,7 +50,8 @@ export class MariadbOversight implements Oversight {
         AND u.VARIABLE_NAME = 'UPTIME' AND u.VARIABLE_VALUE >= ${Math.floor(age / 1_000)}`;
   }
 
-  endWork(session: number, age: number): string {
-    return compound([`IF EXISTS (${this.lookAtWork(session, age)}) THEN KILL CONNECTION ${session}; END IF`]);
+  endWork({ session }: Grant, tag: string, age: number): string {
+    const isAtWork = `EXISTS (${this.lookAtWork(session, age)}) AND IS_USED_LOCK(${tagLock(tag)}) = ${session}`;
+    return compound([`IF ${isAtWork} THEN KILL CONNECTION ${session}; END IF`]);
   }
 }

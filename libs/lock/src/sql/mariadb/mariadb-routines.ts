@@ -26,9 +26,11 @@ export function beginSilently(silence: number | string): string {
 
 /**
  * A named lock that shows which session holds a lock, because nothing is written that could be read. No call waits for it.
+ *
+ * @param database - that of the lock table. Inside a procedure it is the current one.
  */
-export function markOf(id: string): string {
-  return `SHA1(CONCAT(DATABASE(), ${id}))`;
+export function holderLock(id: string, database = 'DATABASE()'): string {
+  return `SHA1(CONCAT(${database}, ${id}))`;
 }
 
 /**
@@ -113,7 +115,7 @@ export function grantProcedure(table: LockTable): string {
           SET @distributed_lock_lifted = TRUE;
         END IF;
         SET taken = NEXTVAL(${sequence});
-        DO GET_LOCK(${markOf('lock_id')}, 0);
+        DO GET_LOCK(${holderLock('lock_id')}, 0);
         IF hold > 0 THEN
           UPDATE ${path} SET taken_at = ${NOW}, held_until = ${NOW} + hold, caller = new_caller WHERE id = lock_id;
         END IF;

@@ -67,6 +67,10 @@ export const MARIADB_SCHEMA: LockSchema = {
 
   dropVersion4: () => [],
 
+  addVersion5: () => [],
+
+  dropVersion5: () => [],
+
   grant(table, user) {
     const account = accountOf(user);
     const allow = (procedure: string): string => `GRANT EXECUTE ON PROCEDURE ${procedure} TO ${account}`;

@@ -1,6 +1,6 @@
 import type { LockTable } from '../lock-table.js';
 import { literal, MICROSECONDS, NOW } from '../mysql-family/mysql-family.js';
-import { answerOf, lockOwnRow, markOf, TRY } from './mariadb-routines.js';
+import { answerOf, lockOwnRow, holderLock, TRY } from './mariadb-routines.js';
 
 /** Waits for a lock, locks an entity's row by `row_query`, and gives a token. Released: a test compares it letter by letter. */
 export function takeProcedure(table: LockTable): string {
@@ -29,7 +29,7 @@ export function takeProcedure(table: LockTable): string {
             SET @distributed_lock_lifted = TRUE;
           END IF;
           SET taken = NEXTVAL(${sequence});
-          DO GET_LOCK(${markOf('lock_id')}, 0);
+          DO GET_LOCK(${holderLock('lock_id')}, 0);
           IF hold > 0 THEN
             UPDATE ${path} SET taken_at = ${NOW}, held_until = ${NOW} + hold, caller = new_caller WHERE id = lock_id;
           END IF;

@@ -1,6 +1,7 @@
 import type { Fence } from '../fence.js';
 import type { LockTable } from '../lock-table.js';
 import {
+  cancelQuery,
   DEADLOCK,
   deleteUnlocked,
   ENDED_EARLY,
@@ -9,6 +10,7 @@ import {
   MIN_WAIT_MS,
   NOW,
   OLD_SNAPSHOT,
+  OWN_SESSION,
   QUERY_KILLED,
   quote,
   upsertFence,
@@ -30,12 +32,12 @@ export const MARIADB: SqlDatabase = {
   family: 'mysql',
   now: NOW,
   deleteUnlocked,
-  cancelQuery: (session) => `KILL QUERY ${session}`,
+  cancelQuery,
   readsTheOld: true,
   beforeCommit: `IF @@in_transaction = 0 THEN SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = '${ENDED_EARLY}'; END IF`,
   quote,
   fence: (table, fence, waitTime) =>
-    `${limitWaiting(Math.max(waitTime, MIN_WAIT_MS))} FOR ${writeFence(table, fence)}, CONNECTION_ID() AS session`,
+    `${limitWaiting(Math.max(waitTime, MIN_WAIT_MS))} FOR ${writeFence(table, fence)}, ${OWN_SESSION}`,
 };
 
 /** The statements around it limit its wait. */

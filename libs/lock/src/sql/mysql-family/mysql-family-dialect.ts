@@ -25,6 +25,19 @@ export abstract class MysqlFamilyDialect extends Dialect {
   }
 }
 
+/**
+ * Statements that release these named locks, once per entry. `RELEASE_ALL_LOCKS()` would also release those of the application.
+ * Several statements, because the size of one is limited.
+ */
+export function releaseLocks(names: readonly string[]): readonly string[] {
+  return Array.from({ length: Math.ceil(names.length / MAX_RELEASES) }, (_, index) => {
+    const some = names.slice(index * MAX_RELEASES, (index + 1) * MAX_RELEASES);
+    return `DO ${some.map((name) => `RELEASE_LOCK(${name})`).join(', ')}`;
+  });
+}
+
+const MAX_RELEASES = 1_000;
+
 /** See {@link Dialect.isRefusal}. */
 export function isRefusal(error: unknown): boolean {
   const { fatal, sqlState, errno } = unwrapped(error);

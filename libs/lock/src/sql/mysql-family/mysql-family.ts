@@ -45,6 +45,21 @@ export function quote(name: string): string {
   return `\`${name.replaceAll('`', '``')}\``;
 }
 
+/** The named lock that shows a connection's tag. A transaction takes it at its begin, and releases it at its end. */
+export function tagLock(tag = ''): string {
+  return `'distributed_lock session ${tag}'`;
+}
+
+/** Tells servers apart, because each of them numbers its sessions from 1. */
+const SERVER = "CRC32(CONCAT_WS(' ', @@hostname, @@port, @@server_id))";
+
+/** The columns that {@link cancelQuery} reads. */
+export const OWN_SESSION = `CONNECTION_ID() AS session, ${SERVER} AS server`;
+
+export function cancelQuery({ session, server }: Readonly<Record<string, unknown>>): string {
+  return `KILL QUERY IF(${SERVER} = ${Number(server)}, ${Number(session)}, 0)`;
+}
+
 /** Stores a token unless a higher one is stored. */
 export function upsertFence({ path }: LockTable, { id, name, token }: Fence): string {
   // A table that an ORM has made has the character set of its database.

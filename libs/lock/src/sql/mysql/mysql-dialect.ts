@@ -2,13 +2,23 @@ import { setTimeout as pause } from 'node:timers/promises';
 import { OLDEST_MYSQL } from '../databases.js';
 import { errorText } from '../failures.js';
 import type { Fence } from '../fence.js';
-import { partOf, type LockIdentity } from '../lock-table.js';
+import type { OptionalProcedure } from '../lock-schema.js';
+import { isAscii, partOf, type LockIdentity } from '../lock-table.js';
 import { LOCK_NOWAIT, MIN_INSERT_MS, MYSQL, waitingSelect, WAITS, whileWaiting } from './mysql.js';
-import { countdown, literal, NOW, seconds, storedName, upsertLock } from '../mysql-family/mysql-family.js';
+import {
+  countdown,
+  literal,
+  NOW,
+  seconds,
+  storedName,
+  tagLock,
+  upsertLock,
+} from '../mysql-family/mysql-family.js';
 import { createRowAside } from '../mysql-family/new-rows.js';
-import { creatorOf, limitSilence, markOf, RESTORE_SILENCE, type Way } from './mysql-routines.js';
+import { creatorOf, holderLock, limitSilence, RESTORE_SILENCE, type Way } from './mysql-routines.js';
 import { CLEAN_UP, OWN_SETTINGS } from './mysql-version-4.js';
-import { readable } from '../mysql-family/mysql-family-schema.js';
+import { OWN_SETTINGS_V5 } from './mysql-version-5.js';
+import { readable, schemaOf } from '../mysql-family/mysql-family-schema.js';
 import { MYSQL_SCHEMA } from './mysql-schema.js';
 import {
   hasRows,
@@ -19,11 +29,12 @@ import {
   type StatementResult,
   valueOf,
 } from '../script.js';
-import type { LockedRow, LockWish, RowQuery } from '../dialect.js';
+import type { Grant, LockedRow, LockWish, RowQuery } from '../dialect.js';
 import {
   fromLockedRow,
   isRefusal,
   MysqlFamilyDialect,
+  releaseLocks,
   selectRow,
 } from '../mysql-family/mysql-family-dialect.js';
 import { MysqlOversight } from './mysql-oversight.js';
@@ -37,8 +48,9 @@ import { MysqlOversight } from './mysql-oversight.js';
  *      │     ▼
  *     SELECT … FOR UPDATE waits for the lock's row
  *
- * With version 4, the CALL that begins a transaction also waits, and locks the entity's row if that is free. The server limits a
- * wait precisely only in a SELECT of its own. So waits below a second keep that SELECT, and another connection cancels longer ones
+ * With version 5, the CALL that begins a transaction also waits, and locks the entity's row if that is free. Version 4 does so for
+ * keys without a row. The server limits a wait precisely only in a SELECT of its own.
+ * So waits below a second keep that SELECT, and another connection cancels longer ones
  * in time. The server's limit of whole seconds would end them up to a second late, or cost the waiter its position if it came early.
  *
  * An application's transaction may have REPEATABLE READ, where a missing or undone row leaves a lock on its gap. So it waits in an
@@ -50,7 +62,6 @@ export class MysqlDialect extends MysqlFamilyDialect {
   readonly oversight = new MysqlOversight(this.table);
   readonly servers = `MySQL ${OLDEST_MYSQL} or later.`;
   readonly commit = `CALL ${this.table.end}(TRUE)`;
-  readonly restore = inOrder(['DO RELEASE_ALL_LOCKS()', RESTORE_SILENCE]);
   // A failed statement undoes itself, and a savepoint would free no row.
   readonly undoJoin = inOrder([]);
 
@@ -71,8 +82,19 @@ export class MysqlDialect extends MysqlFamilyDialect {
     return this.take(wish, isAdopted ? 'adopted' : 'join');
   }
 
-  adopt(ttl: number): string {
-    return `CALL ${partOf(this.table, 'begin')}(${seconds(ttl)}, TRUE)`;
+  adopt(ttl: number): Script {
+    return (session) => session.run(`CALL ${partOf(this.table, 'begin')}(${showingTag(session, ttl)}, TRUE)`);
+  }
+
+  restore(joined: readonly LockIdentity[]): Script {
+    const held = joined.map(({ id }) => holderLock(`'${id}'`, this.databaseName));
+    return (session) => inOrder([...releaseLocks([tagLock(session.tag), ...held]), RESTORE_SILENCE])(session);
+  }
+
+  // The procedures before version 5 release the tag with the commit, and can't take it again.
+  override grantOfTry(results: readonly StatementResult[], sentAt: number, { lock }: LockWish): Grant {
+    const grant = this.grantOf(results, sentAt);
+    return this.lacking.includes('acquire_v5') ? { ...grant, heldWithoutTag: lock } : grant;
   }
 
   reserve(wish: LockWish): Script {
@@ -80,16 +102,16 @@ export class MysqlDialect extends MysqlFamilyDialect {
   }
 
   beginFenced(fences: readonly Fence[], waitTime: number, ttl: number): Script {
-    const begin = `CALL ${partOf(this.table, 'begin')}(${seconds(ttl)}, FALSE)`;
+    const begin: Script = (session) =>
+      session.run(`CALL ${partOf(this.table, 'begin')}(${showingTag(session, ttl)}, FALSE)`);
     const left = countdown(waitTime);
     const write =
       (fence: Fence, index: number): Script =>
       async (session) => {
         const begins = index === 0;
-        const values = `'${fence.id}', ${literal(fence.name)}, ${fence.token}, ${begins ? seconds(ttl) : 'NULL'}, ${seconds(left()) + 1}`;
+        const values = `'${fence.id}', ${literal(fence.name)}, ${fence.token}, ${begins ? showingTag(session, ttl) : 'NULL'}, ${seconds(left()) + 1}`;
         const results =
-          (await this.callVersion4(session, 'fence', values, left())) ??
-          (begins ? await session.run(begin) : []);
+          (await this.callOptional(session, 'fence', values, left())) ?? (begins ? await begin(session) : []);
         if (valueOf(results, 'seen') !== undefined) return results;
         return [...results, ...(await play(MYSQL.fence(this.table, fence, left(), true), session))];
       };
@@ -146,13 +168,13 @@ export class MysqlDialect extends MysqlFamilyDialect {
     const id = `'${wish.lock.id}'`;
     for (let way = first; ; way = first === 'join' ? first : 'again') {
       const answer = await this.ask(session, wish, way, left()).catch(async (error: unknown) => {
-        if (isRefusal(error)) await session.run(`DO RELEASE_LOCK(${creatorOf(id)})`);
+        if (isRefusal(error)) await session.run(`DO RELEASE_LOCK(${creatorOf(id, this.databaseName)})`);
         throw error;
       });
       if (this.tokenOf(answer.results) !== 0) return answer;
       if (left() === 0) throw new Busy('another session has the lock');
-      // With the mark, because the process may be paused when its turn comes.
-      const query = `held_until > ${NOW} OR GET_LOCK(${markOf(id)}, 0) AS marked FROM ${this.table.path} WHERE id = ${id} FOR UPDATE`;
+      // It shows the holder at once, because the process may be paused when it gets the row.
+      const query = `held_until > ${NOW} OR GET_LOCK(${holderLock(id, this.databaseName)}, 0) AS shown FROM ${this.table.path} WHERE id = ${id} FOR UPDATE`;
       if (!(await waitFor(session, query, left()))) await pause(CREATION_PAUSE_MS);
     }
   }
@@ -160,27 +182,37 @@ export class MysqlDialect extends MysqlFamilyDialect {
   /** One CALL for a lock. With version 3 it waits only if it inserts the row into a gap that another transaction has locked. */
   private async ask(session: ScriptSession, wish: LockWish, way: Way, waitTime: number): Promise<Answer> {
     const cancelAfter = way === 'commit and try' ? Infinity : waitTime;
-    if (way !== 'join') {
+    const patience = waitTime < MIN_WAIT_IN_CALL_MS ? 0 : seconds(waitTime);
+    if (way !== 'join' && !this.lacking.includes('acquire_v5')) {
       // A procedure looks for tables in its own database, which is the session's unless the table has a schema.
       const row = this.table.schema === undefined ? wish.row : undefined;
       const rowQuery = row === undefined ? 'NULL' : readable(tryRow(row, wish.read));
-      const patience = waitTime < MIN_WAIT_IN_CALL_MS ? 0 : seconds(waitTime);
-      const values = `${valuesOf(wish, way)}, ${patience}, ${rowQuery}, ${OWN_SETTINGS}`;
-      const results = await this.callVersion4(session, 'acquire', values, cancelAfter);
-      if (results !== undefined) return { results, hasTriedRow: row !== undefined };
+      const values = `${valuesOf(wish, way, seconds(wish.ttl))}, ${patience}, ${rowQuery}, ${OWN_SETTINGS_V5}, ${tagLock(session.tag)}`;
+      const results = await this.callOptional(session, 'acquire_v5', values, cancelAfter);
+      // The procedure may have left a text that isn't ASCII to its caller.
+      if (results !== undefined)
+        return { results, hasTriedRow: row !== undefined && (isAscii(rowQuery) || hasEntityRow(results)) };
     }
-    const results = await session.run(this.callGrant(wish, way), Math.max(cancelAfter, MIN_INSERT_MS));
+    if (way !== 'join' && wish.row === undefined) {
+      const values = `${valuesOf(wish, way, showingTag(session, wish.ttl))}, ${patience}, NULL, ${OWN_SETTINGS}`;
+      const results = await this.callOptional(session, 'acquire', values, cancelAfter);
+      if (results !== undefined) return { results, hasTriedRow: false };
+    }
+    const results = await session.run(
+      this.callGrant(session, wish, way),
+      Math.max(cancelAfter, MIN_INSERT_MS),
+    );
     return { results, hasTriedRow: false };
   }
 
-  /** Resolves to undefined, and has done nothing, without version 4. A migration may drop its procedures at any time. */
-  private async callVersion4(
+  /** Resolves to undefined, and has done nothing, without the procedure. A migration may drop it at any time. */
+  private async callOptional(
     session: ScriptSession,
-    procedure: 'acquire' | 'fence',
+    procedure: OptionalProcedure,
     values: string,
     cancelAfter: number,
   ): Promise<readonly StatementResult[] | undefined> {
-    if (!this.usesVersion4) return undefined;
+    if (this.lacking.includes(procedure)) return undefined;
     try {
       return await session.run(
         `CALL ${partOf(this.table, procedure)}(${values})`,
@@ -188,7 +220,7 @@ export class MysqlDialect extends MysqlFamilyDialect {
       );
     } catch (error) {
       if (this.failureOf(error) === 'schema' && errorText(error).includes(`distributed_lock_${procedure}`)) {
-        this.usesVersion4 = false;
+        this.lacking = [...this.lacking, procedure];
         return undefined;
       }
       // The end of the connection is told by the first error.
@@ -204,15 +236,22 @@ export class MysqlDialect extends MysqlFamilyDialect {
     const insert = (): Promise<unknown> =>
       whileWaiting(session, waitTime, () => session.run(upsert, Math.max(left(), MIN_INSERT_MS)));
     if (await createRowAside(session, this.table, lock, withoutWait)) await insert();
-    else await asCreator(session, lock, left(), insert);
+    else await asCreator(session, creatorOf(`'${lock.id}'`, this.databaseName), left(), insert);
     const token = this.tokenOf(await session.runAside(`CALL ${partOf(this.table, 'draw')}()`));
     // Its answer proves that the session still had the lock when the token was drawn.
-    const results = await session.run(this.callGrant(wish, 'adopted'));
+    const results = await session.run(this.callGrant(session, wish, 'adopted'));
     return this.tokenOf(results) > 0 ? amended(results, TOKEN, token) : results;
   }
 
-  private callGrant(wish: LockWish, way: Way): string {
-    return `CALL ${partOf(this.table, 'grant')}(${valuesOf(wish, way)})`;
+  private callGrant(session: ScriptSession, wish: LockWish, way: Way): string {
+    // An application's transaction has the tag already, and releases it only once.
+    const silence = way === 'adopted' ? seconds(wish.ttl) : showingTag(session, wish.ttl);
+    return `CALL ${partOf(this.table, 'grant')}(${valuesOf(wish, way, silence)})`;
+  }
+
+  /** SQL for the name of the lock table's database. */
+  private get databaseName(): string {
+    return schemaOf(this.table);
   }
 
   private tokenOf(results: readonly StatementResult[]): number {
@@ -226,9 +265,14 @@ interface Answer {
   readonly hasTriedRow: boolean;
 }
 
-/** The first arguments of both procedures that take a lock. */
-function valuesOf({ lock, ttl, caller }: LockWish, way: Way): string {
-  return `'${lock.id}', ${storedName(lock)}, '${way}', ${seconds(ttl)}, ${caller}`;
+/** The first arguments of all procedures that take a lock. */
+function valuesOf({ lock, caller }: LockWish, way: Way, silence: number | string): string {
+  return `'${lock.id}', ${storedName(lock)}, '${way}', ${silence}, ${caller}`;
+}
+
+/** The argument `silence`, which also takes the tag's named lock. The released procedures don't, and a statement costs a round trip. */
+function showingTag({ tag }: ScriptSession, ttl: number): string {
+  return `${seconds(ttl)} + 0 * GET_LOCK(${tagLock(tag)}, 0)`;
 }
 
 /** Shorter waits often run out, and the server ends those at less cost than another connection does. */
@@ -248,14 +292,13 @@ function withoutWait(insert: string): Script {
   return (session) => whileWaiting(session, 0, () => session.run(`${insert} ${WAITS}`, MIN_INSERT_MS));
 }
 
-/** Runs an INSERT of a lock's row while no other session does. */
+/** Runs an INSERT of a lock's row while no other session does. `creator`: the named lock for that. */
 async function asCreator(
   session: ScriptSession,
-  { id }: LockIdentity,
+  creator: string,
   waitTime: number,
   insert: () => Promise<unknown>,
 ): Promise<void> {
-  const creator = creatorOf(`'${id}'`);
   try {
     const wait = `SELECT GET_LOCK(${creator}, ${waitTime > 0 ? seconds(waitTime) : 0}) AS got ${WAITS}`;
     const got = valueOf(await session.run(wait, Math.max(waitTime, MIN_INSERT_MS)), 'got');
@@ -300,7 +343,7 @@ function amended(
  * Makes the answer tell the time of the whole script, because the server's idle time begins after its last statement.
  *
  * @param ttl - the server ends the session of a process that pauses this long between two statements. The call has missed its
- *   turn then, and the database is still available.
+ *   grant then, and the database is still available.
  */
 function timed(script: Script, ttl: number = Infinity): Script {
   return async (session) => {
@@ -310,7 +353,7 @@ function timed(script: Script, ttl: number = Infinity): Script {
       const sentAfter = performance.now() - startedAt;
       const results = await session.run(...statement).catch((cause: unknown) => {
         const wasPaused = sentAfter - elapsed >= ttl && !isRefusal(cause);
-        throw wasPaused ? new Busy('this process was paused in its turn', { cause }) : cause;
+        throw wasPaused ? new Busy('this process was paused while it got the lock', { cause }) : cause;
       });
       elapsed =
         sentAfter +

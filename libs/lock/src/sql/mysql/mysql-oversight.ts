@@ -1,36 +1,41 @@
+import type { Grant } from '../dialect.js';
 import { hasCode } from '../failures.js';
 import type { LockIdentity, LockTable } from '../lock-table.js';
+import { tagLock } from '../mysql-family/mysql-family.js';
+import { schemaOf } from '../mysql-family/mysql-family-schema.js';
 import { WAITS } from './mysql.js';
-import { markOf } from './mysql-routines.js';
+import { holderLock } from './mysql-routines.js';
 import { hasRows, inOrder, type Script, valueOf } from '../script.js';
 import { selectKept, selectSessions } from '../mysql-family/mysql-family-dialect.js';
 import type { Oversight } from '../oversight.js';
 
+/** Each KILL has an expression, which the server evaluates. ProxySQL would take a plain number for that of one of its clients. */
 export class MysqlOversight implements Oversight {
   constructor(private readonly table: LockTable) {}
 
   inspect({ id }: LockIdentity): Script {
-    return inOrder([selectSessions(holderOf(id), `%${id}${WAITING}`), selectKept(this.table, id)]);
+    return inOrder([selectSessions(this.holderOf(id), `%${id}${WAITING}`), selectKept(this.table, id)]);
   }
 
   lookForHolder({ id }: LockIdentity): string {
-    return `SELECT 1 AS held FROM DUAL WHERE ${holderOf(id)} IS NOT NULL`;
+    return `SELECT 1 AS held FROM DUAL WHERE ${this.holderOf(id)} IS NOT NULL`;
   }
 
   forceRelease({ id }: LockIdentity): Script {
     const endHolder: Script = async (session) => {
-      const found = await session.run(`SELECT ${holderOf(id)} AS session`);
+      const found = await session.run(`SELECT ${this.holderOf(id)} AS session`);
       const holder = Number(valueOf(found, 'session') ?? 0);
       // By now the session may have released the lock, and do other work.
-      const kill = `KILL CONNECTION IF(${holderOf(id)} = ${holder}, ${holder}, 0)`;
+      const kill = `KILL CONNECTION IF(${this.holderOf(id)} = ${holder}, ${holder}, 0)`;
       return holder === 0 ? [] : session.run(kill).then(() => found, ignoreEnded);
     };
     const unreserve = `UPDATE ${this.table.path} SET held_until = 0 WHERE id = '${id}'`;
     return inOrder([endHolder, ifFound(selectKept(this.table, id), unreserve)]);
   }
 
-  cancelWait(session: number): Script {
-    return ifFound(selectSession(session, `INFO LIKE '${WAITING}'`), `KILL QUERY ${session}`);
+  cancelWait(tag: string): Script {
+    const waiter = `COALESCE(IS_USED_LOCK(${tagLock(tag)}), 0)`;
+    return ifFound(selectSession(waiter, `INFO LIKE '${WAITING}'`), `KILL QUERY ${waiter}`);
   }
 
   // A server that was restarted since gives the same numbers to others. It counts its uptime in whole seconds.
@@ -43,19 +48,21 @@ export class MysqlOversight implements Oversight {
     );
   }
 
-  endWork(session: number, age: number): Script {
-    return ifFound(this.lookAtWork(session, age), `KILL CONNECTION ${session}`);
+  endWork({ session, heldWithoutTag }: Grant, tag: string, age: number): Script {
+    const owner =
+      heldWithoutTag === undefined ? `IS_USED_LOCK(${tagLock(tag)})` : this.holderOf(heldWithoutTag.id);
+    return ifFound(this.lookAtWork(session, age), `KILL CONNECTION IF(${owner} = ${session}, ${session}, 0)`);
+  }
+
+  private holderOf(id: string): string {
+    return `IS_USED_LOCK(${holderLock(`'${id}'`, schemaOf(this.table))})`;
   }
 }
 
 /** The pattern of a waiting statement. With a wildcard inside, it doesn't match the statements that look for it. */
 const WAITING = `%${WAITS.replace(' ', '_')}%`;
 
-function holderOf(id: string): string {
-  return `IS_USED_LOCK(${markOf(`'${id}'`)})`;
-}
-
-function selectSession(session: number, condition: string): string {
+function selectSession(session: number | string, condition: string): string {
   return `SELECT 1 AS found FROM information_schema.PROCESSLIST WHERE ID = ${session} AND ID <> CONNECTION_ID() AND ${condition}`;
 }
 

@@ -13,14 +13,18 @@ import { MICROSECONDS, NOW, upsertLock } from '../mysql-family/mysql-family.js';
  */
 export type Way = 'begin' | 'commit and try' | 'again' | 'join' | 'adopted';
 
-/** A named lock that shows which session holds a lock. No call waits for it. */
-export function markOf(id: string): string {
-  return `SHA2(CONCAT(DATABASE(), ${id}), 256)`;
+/**
+ * A named lock that shows which session holds a lock. No call waits for it.
+ *
+ * @param database - that of the lock table. Inside a procedure it is the current one.
+ */
+export function holderLock(id: string, database = 'DATABASE()'): string {
+  return `SHA2(CONCAT(${database}, ${id}), 256)`;
 }
 
 /** A named lock that a session has while it creates the row of a lock. */
-export function creatorOf(id: string): string {
-  return markOf(`${id}, ' new'`);
+export function creatorOf(id: string, database?: string): string {
+  return holderLock(`${id}, ' new'`, database);
 }
 
 /** The answer to a call: see `Dialect.grantOf`. */
@@ -50,7 +54,7 @@ export const BEGIN = `SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRAN
 /** Whatever the session's `completion_type` says. */
 export const PLAINLY = 'AND NO CHAIN NO RELEASE';
 
-/** Sets `was_open`, and removes the marks while no other session can have their locks. */
+/** Sets `was_open`, and releases the named locks while no other session can have the rows. */
 export const BEFORE_END = `BEGIN
         DECLARE CONTINUE HANDLER FOR ${NO_SUCH_SAVEPOINT} SET was_open = FALSE;
         RELEASE ${BEGUN};
@@ -170,7 +174,7 @@ export function grantProcedure(table: LockTable): string {
         SET taken = IF(${isKept}, ${NOW} - held, held IS NOT NULL);
       END IF;
       IF taken > 0 THEN
-        DO GET_LOCK(${markOf('lock_id')}, 0);
+        DO GET_LOCK(${holderLock('lock_id')}, 0);
         IF way <> 'adopted' THEN ${drawToken(table)}; END IF;
       END IF;
       ${answerOf('taken')};

@@ -1,7 +1,7 @@
 import { type LockTable, partOf } from '../lock-table.js';
 import { quote } from '../mysql-family/mysql-family.js';
 import { inOrder } from '../script.js';
-import type { LockSchema } from '../lock-schema.js';
+import { type LockSchema, OPTIONAL_PROCEDURES } from '../lock-schema.js';
 import {
   accountOf,
   createLockTable,
@@ -15,6 +15,7 @@ import {
 } from '../mysql-family/mysql-family-schema.js';
 import { beginProcedure, drawProcedure, endProcedure, grantProcedure } from './mysql-routines.js';
 import { acquireProcedure, fenceProcedure } from './mysql-version-4.js';
+import { acquireV5Procedure } from './mysql-version-5.js';
 
 /**
  * No earlier release ran on MySQL, so its versions begin at 3. It has no functions or triggers, because creating them
@@ -38,11 +39,17 @@ export const MYSQL_SCHEMA: LockSchema = {
 
   dropVersion4: (table) => additionsOf(table).map((name) => `DROP PROCEDURE IF EXISTS ${name}`),
 
+  addVersion5: (table) => [acquireV5Procedure(table)],
+
+  dropVersion5: (table) => [`DROP PROCEDURE IF EXISTS ${partOf(table, 'acquire_v5')}`],
+
   grant: (table, user) =>
     [
       `SELECT, INSERT, UPDATE, DELETE ON ${table.path}`,
       `INSERT ON ${table.sequence}`,
-      ...[...proceduresOf(table), ...additionsOf(table)].map((name) => `EXECUTE ON PROCEDURE ${name}`),
+      ...[...proceduresOf(table), ...OPTIONAL_PROCEDURES.map((name) => partOf(table, name))].map(
+        (name) => `EXECUTE ON PROCEDURE ${name}`,
+      ),
     ].map((right) => `GRANT ${right} TO ${accountOf(user)}`),
 
   forDriver: inOrder,
@@ -51,10 +58,11 @@ export const MYSQL_SCHEMA: LockSchema = {
   forConsole: (statement) =>
     statement.startsWith('CREATE PROCEDURE') ? `DELIMITER $$\n${statement}$$\nDELIMITER ;` : `${statement};`,
 
-  describe: (
-    table,
-  ) => `SELECT d.*, (SELECT 2 - COUNT(*) FROM information_schema.ROUTINES WHERE ROUTINE_SCHEMA = ${schemaOf(table)}
-    AND ROUTINE_NAME IN ('distributed_lock_acquire', 'distributed_lock_fence')) AS lacking FROM (${describe(table)}) d`,
+  describe(table) {
+    const names = OPTIONAL_PROCEDURES.map((name) => `'distributed_lock_${name}'`).join();
+    return `SELECT d.*, (SELECT COALESCE(GROUP_CONCAT(ROUTINE_NAME), '') FROM information_schema.ROUTINES
+      WHERE ROUTINE_SCHEMA = ${schemaOf(table)} AND ROUTINE_NAME IN (${names})) AS procedures FROM (${describe(table)}) d`;
+  },
 
   check: (table) =>
     inOrder([

@@ -3,6 +3,7 @@ import { LockService, type LockStrategy } from 'nestjs-distributed-lock';
 import {
   lockedRow,
   SpeedUpDistributedLock1798243200000 as SpeedUp,
+  SpeedUpDistributedLockRows1798329600000 as SpeedUpRows,
   typeormLock,
 } from 'nestjs-distributed-lock/typeorm';
 import { type DataSource, EntitySchema, type QueryRunner } from 'typeorm';
@@ -43,13 +44,16 @@ function benchOf(...args: string[]) {
 }
 
 // With these settings, a wait that the server's own limit ends would cost the waiter its position.
-describe('version 4 on a MySQL that rolls back after waiting a second', () => {
+describe('versions 4 and 5 on a MySQL that rolls back after waiting a second', () => {
   const { bench, untilWaiting, fence } = benchOf(
     '--innodb-rollback-on-timeout=ON',
     '--innodb-lock-wait-timeout=1',
   );
   const migrate = (way: 'up' | 'down') =>
-    bench.dataSource.transaction((manager) => new SpeedUp()[way](manager.queryRunner as QueryRunner));
+    bench.dataSource.transaction(async (manager) => {
+      for (const migration of [new SpeedUpRows(), new SpeedUp()])
+        await migration[way](manager.queryRunner as QueryRunner);
+    });
 
   afterEach(() => migrate('up'));
 
@@ -155,7 +159,7 @@ describe('version 4 on a MySQL that rolls back after waiting a second', () => {
   });
 
   it('locks no row that its caller may not read', async () => {
-    const { strategy } = await createUser('new_app', ['acquire', 'fence']);
+    const { strategy } = await createUser('new_app', ['acquire', 'fence', 'acquire_v5']);
     await expect(tokenOf(strategy, 'stock:1')).rejects.toThrow(/denied to user 'new_app'.*stock/);
   });
 
@@ -203,7 +207,7 @@ describe('version 4 on a MySQL that rolls back after waiting a second', () => {
   });
 });
 
-describe('version 4 on a MySQL that allows no further prepared statement', () => {
+describe('versions 4 and 5 on a MySQL that allows no further prepared statement', () => {
   const { bench, untilWaiting } = benchOf('--max-prepared-stmt-count=16');
 
   it('waits for a lock, and locks its row', async () => {

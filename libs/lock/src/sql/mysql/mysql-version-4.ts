@@ -1,6 +1,7 @@
 /**
  * The two procedures that version 4 adds. Each does in one round trip what takes several with those of version 3, and locks the same
- * rows in the same order. Whatever it leaves undone, the caller does as with version 3.
+ * rows in the same order. Whatever it leaves undone, the caller does as with version 3. Released: a test compares them letter
+ * by letter.
  */
 import { type LockTable, partOf } from '../lock-table.js';
 import { NOW } from '../mysql-family/mysql-family.js';
@@ -10,7 +11,7 @@ import {
   BEGIN,
   drawToken,
   limitSilence,
-  markOf,
+  holderLock,
   PLAINLY,
   tryOwnRow,
 } from './mysql-routines.js';
@@ -20,10 +21,10 @@ import { LOCK_NOWAIT, WAITS } from './mysql.js';
 const TOO_MANY_PREPARED = 1461;
 
 /** The name of the prepared statement, and of the variable with its text. */
-const QUERY = 'distributed_lock_query';
+export const QUERY = 'distributed_lock_query';
 
 /** Runs the text in the variable, unless the server allows no further prepared statement. */
-const EXECUTE = `BEGIN
+export const EXECUTE = `BEGIN
           DECLARE EXIT HANDLER FOR ${TOO_MANY_PREPARED} BEGIN END;
           PREPARE ${QUERY} FROM @${QUERY};
           EXECUTE ${QUERY};
@@ -45,43 +46,19 @@ export const OWN_SETTINGS = '@@sql_mode, @@character_set_client, @@collation_con
 
 /**
  * Takes a lock in a transaction of its own (`begin`, `commit and try` or `again`), and answers like `distributed_lock_grant`. It waits
- * for `patience` seconds, or up to a second longer. With the lock it runs `row_query`, which locks and reads an entity's row, with
- * the rights of its caller.
+ * for `patience` seconds, or up to a second longer.
  *
- * The wait is a prepared statement, because only then the list of processes shows which lock a session waits for.
+ * `row_query` must be NULL. To run it, the procedure sets `character_set_client`. The server reports that, and mysql2 up to 3.22 then
+ * gives the new connections of its pool another collation. `mysql-version-5.ts` has its successor.
  */
 export function acquireProcedure(table: LockTable): string {
-  const read = `SELECT IF(caller = new_caller, 0, held_until) INTO held FROM ${table.path} WHERE id = lock_id`;
-  const from = readable(`, 0, held_until) INTO @distributed_lock_held FROM ${table.path} WHERE id = `);
-  return `CREATE PROCEDURE IF NOT EXISTS ${partOf(table, 'acquire')}(lock_id varchar(64) CHARACTER SET ascii,
-      lock_name varchar(1024) CHARACTER SET utf8mb4, way varchar(16) CHARACTER SET ascii, silence int, new_caller bigint,
-      patience int, row_query mediumtext CHARACTER SET utf8mb4, own_mode varchar(1024) CHARACTER SET ascii,
-      own_characters varchar(64) CHARACTER SET ascii, own_collation varchar(64) CHARACTER SET ascii)
+  return `CREATE PROCEDURE IF NOT EXISTS ${partOf(table, 'acquire')}(${ACQUIRE_PARAMETERS})
       SQL SECURITY INVOKER COMMENT '4'
     BEGIN
-      DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6);
-      DECLARE held, taken BIGINT;
-      DECLARE was_open INT DEFAULT TRUE;
-      IF way = 'commit and try' THEN
-        ${BEFORE_END};
-        COMMIT ${PLAINLY};
-        SELECT was_open AS was_open;
-      END IF;
-      IF way <> 'again' THEN
-        ${limitSilence('silence')};
-        ${BEGIN};
-      END IF;
-      ${tryOwnRow(table, read)};
-      IF held IS NULL AND patience > 0 THEN
-        ${BE_PATIENT}, @distributed_lock_held = NULL,
-          @${QUERY} = CONCAT('SELECT IF(caller = ', new_caller, ${from}, QUOTE(lock_id), ' FOR UPDATE ${WAITS}');
-        ${EXECUTE};
-        SET held = @distributed_lock_held;
-        ${RESTORE};
-      END IF;
-      SET taken = IF(held > ${NOW}, ${NOW} - held, held IS NOT NULL);
+      ${BEGIN_ACQUIRING};
+      ${waitForOwnRow(table)};
       IF taken > 0 THEN
-        DO GET_LOCK(${markOf('lock_id')}, 0);
+        DO GET_LOCK(${holderLock('lock_id')}, 0);
         ${drawToken(table)};
         IF row_query IS NOT NULL THEN
           SET @${QUERY} = row_query,
@@ -92,6 +69,44 @@ export function acquireProcedure(table: LockTable): string {
       END IF;
       ${answerOf('taken')};
     END`;
+}
+
+export const ACQUIRE_PARAMETERS = `lock_id varchar(64) CHARACTER SET ascii,
+      lock_name varchar(1024) CHARACTER SET utf8mb4, way varchar(16) CHARACTER SET ascii, silence int, new_caller bigint,
+      patience int, row_query mediumtext CHARACTER SET utf8mb4, own_mode varchar(1024) CHARACTER SET ascii,
+      own_characters varchar(64) CHARACTER SET ascii, own_collation varchar(64) CHARACTER SET ascii`;
+
+/** Declares the variables, and commits and begins as `way` says. */
+export const BEGIN_ACQUIRING = `DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6);
+      DECLARE held, taken BIGINT;
+      DECLARE was_open INT DEFAULT TRUE;
+      IF way = 'commit and try' THEN
+        ${BEFORE_END};
+        COMMIT ${PLAINLY};
+        SELECT was_open AS was_open;
+      END IF;
+      IF way <> 'again' THEN
+        ${limitSilence('silence')};
+        ${BEGIN};
+      END IF`;
+
+/**
+ * Locks the row of `lock_id`, and sets `taken` above 0 if the call may have the lock.
+ *
+ * The wait is a prepared statement, because only then the list of processes shows which lock a session waits for.
+ */
+export function waitForOwnRow(table: LockTable): string {
+  const read = `SELECT IF(caller = new_caller, 0, held_until) INTO held FROM ${table.path} WHERE id = lock_id`;
+  const from = readable(`, 0, held_until) INTO @distributed_lock_held FROM ${table.path} WHERE id = `);
+  return `${tryOwnRow(table, read)};
+      IF held IS NULL AND patience > 0 THEN
+        ${BE_PATIENT}, @distributed_lock_held = NULL,
+          @${QUERY} = CONCAT('SELECT IF(caller = ', new_caller, ${from}, QUOTE(lock_id), ' FOR UPDATE ${WAITS}');
+        ${EXECUTE};
+        SET held = @distributed_lock_held;
+        ${RESTORE};
+      END IF;
+      SET taken = IF(held > ${NOW}, ${NOW} - held, held IS NOT NULL)`;
 }
 
 /**

@@ -1,5 +1,6 @@
 import { hasCode } from '../failures.js';
 import {
+  cancelQuery,
   countdown,
   DEADLOCK,
   deleteUnlocked,
@@ -7,9 +8,11 @@ import {
   LOCK_WAIT_TIMEOUT,
   MIN_WAIT_MS,
   NOW,
+  OWN_SESSION,
   QUERY_KILLED,
   quote,
   seconds,
+  tagLock,
   upsertFence,
 } from '../mysql-family/mysql-family.js';
 import { hasRows, type ScriptSession } from '../script.js';
@@ -35,7 +38,7 @@ export const MYSQL: SqlDatabase = {
   family: 'mysql',
   now: NOW,
   deleteUnlocked,
-  cancelQuery: (session) => `KILL QUERY ${session}`,
+  cancelQuery,
   readsTheOld: true,
   // Outside a transaction, a savepoint ends with its own statement.
   async beforeCommit(session) {
@@ -47,7 +50,7 @@ export const MYSQL: SqlDatabase = {
   quote,
   fence: (table, fence, waitTime, isReadCommitted) => async (session) => {
     const read = `GREATEST(token, ${fence.token}) AS seen, fenced_by AS source, ${NOW} AS clock,
-      CONNECTION_ID() AS session
+      ${OWN_SESSION}
       FROM ${table.path} WHERE id = '${fence.id}' FOR UPDATE`;
     const write = upsertFence(table, fence);
     // Under REPEATABLE READ, a SELECT locks the gap of a missing row, and the inserts of two new keys deadlock.
@@ -81,18 +84,22 @@ export function waitingSelect(query: string, waitTime: number): string {
 
 /**
  * Moves the session's own limit behind `waitTime` for these statements. It would cost a waiter its position, and with
- * `innodb_rollback_on_timeout` its transaction.
+ * `innodb_rollback_on_timeout` its transaction. Meanwhile the session shows its tag, also outside of a transaction.
  */
 export async function whileWaiting<T>(
   session: ScriptSession,
   waitTime: number,
   wait: () => Promise<T>,
 ): Promise<T> {
+  const tag = session.tag === undefined ? undefined : tagLock(session.tag);
+  const [take, release] =
+    tag === undefined
+      ? ['', '']
+      : [`, @distributed_lock_tag = GET_LOCK(${tag}, 0)`, `, @distributed_lock_tag = RELEASE_LOCK(${tag})`];
   await session.run(
-    `SET @distributed_lock_wait = @@innodb_lock_wait_timeout, SESSION innodb_lock_wait_timeout = ${seconds(waitTime) + 1}`,
+    `SET @distributed_lock_wait = @@innodb_lock_wait_timeout, SESSION innodb_lock_wait_timeout = ${seconds(waitTime) + 1}${take}`,
   );
-  const restore =
-    'SET SESSION innodb_lock_wait_timeout = @distributed_lock_wait, @distributed_lock_wait = NULL';
+  const restore = `SET SESSION innodb_lock_wait_timeout = @distributed_lock_wait, @distributed_lock_wait = NULL${release}`;
   const result = await wait().catch(async (error: unknown) => {
     // The end of the connection is told by the first error.
     await session.run(restore).catch(() => undefined);

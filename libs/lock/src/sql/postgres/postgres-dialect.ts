@@ -34,7 +34,6 @@ export class PostgresDialect extends Dialect {
     'PostgreSQL 12 or later. Databases that only speak its protocol may lack its advisory locks.';
   readonly commit = 'COMMIT';
   readonly rollback = 'ROLLBACK';
-  readonly restore = undefined;
   readonly undoJoin = UNDO_SAVEPOINT.join(';');
 
   begin(wish: LockWish, isOpen: boolean): string {
@@ -105,6 +104,10 @@ export class PostgresDialect extends Dialect {
     if (this.hasSetters)
       return `SELECT ${partOf(this.table, 'grant')}(0, '', '', ${milliseconds(ttl)}, 0, 0, false) AS taken`;
     return `${this.limitSilence(ttl)};SELECT ${answerOf('0')} AS taken`;
+  }
+
+  restore(): undefined {
+    return undefined;
   }
 
   needsProcedures(): boolean {

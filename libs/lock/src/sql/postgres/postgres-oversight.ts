@@ -1,5 +1,6 @@
+import type { Grant } from '../dialect.js';
 import type { LockIdentity, LockTable } from '../lock-table.js';
-import { literal, NOW, tagOf } from './postgres.js';
+import { literal, NOW, tagComment } from './postgres.js';
 import { grantKey } from './postgres-routines.js';
 import { currentAdvisoryKey } from './postgres-schema.js';
 import type { Oversight } from '../oversight.js';
@@ -32,15 +33,15 @@ export class PostgresOversight implements Oversight {
   }
 
   // The tag may stand anywhere, because a tracer can put its own comment first.
-  cancelWait(session: number): string {
+  cancelWait(tag: string): string {
     return `SELECT pg_cancel_backend(pid) FROM pg_stat_activity
-      WHERE (pid = ${session} OR strpos(query, '${tagOf(session)}') > 0) AND wait_event_type = 'Lock' AND query ~ 'distributed_lock_(take|wait)'`;
+      WHERE strpos(query, '${tagComment(tag)}') > 0 AND wait_event_type = 'Lock' AND query ~ 'distributed_lock_(take|wait)'`;
   }
 
   // A transaction has the time of the message that began it. So the one that commits is older than the message.
-  cancelTry(session: number): string {
+  cancelTry(tag: string): string {
     return `SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid()
-      AND strpos(query, '${tagOf(session)}COMMIT;') > 0 AND state = 'active' AND xact_start >= query_start`;
+      AND strpos(query, '${tagComment(tag)}COMMIT;') > 0 AND state = 'active' AND xact_start >= query_start`;
   }
 
   // With the age, because behind PgBouncer the session may be in a later transaction of another call. There is room for
@@ -50,9 +51,18 @@ export class PostgresOversight implements Oversight {
       AND xact_start <= clock_timestamp() - interval '${Math.floor(age * 0.99)} ms'`;
   }
 
-  endWork(session: number, age: number): string {
+  // The user's queries have no tag. The age tells this transaction from a later one of a session with the same number.
+  endWork({ session }: Grant, _tag: string, age: number): string {
     return `SELECT pg_terminate_backend(${session}) WHERE EXISTS (${this.lookAtWork(session, age)})`;
   }
+}
+
+/**
+ * Cancels the query of a session if the session that runs this blocks it, and answers a row then. Both numbers are from the logins.
+ * Behind a proxy they are not the server's, and it cancels nothing.
+ */
+export function cancelIfBlockedBy(own: number, blocked: number): string {
+  return `SELECT pg_cancel_backend(${blocked}) WHERE pg_backend_pid() = ${own} AND ${own} = ANY(pg_blocking_pids(${blocked}))`;
 }
 
 /** PostgreSQL shows the key of an advisory lock as two halves. */

@@ -80,6 +80,10 @@ export const POSTGRES_SCHEMA: LockSchema = {
 
   dropVersion4: () => [],
 
+  addVersion5: () => [],
+
+  dropVersion5: () => [],
+
   forDriver: (statements) => statements.join(';'),
 
   describe: (table) => `SELECT string_agg(attname, ',') AS names, ${recordedVersion(table)} AS recorded

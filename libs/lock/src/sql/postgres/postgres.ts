@@ -24,7 +24,9 @@ export const POSTGRES: SqlDatabase = {
   now: NOW,
   deleteUnlocked: ({ path }, condition) =>
     `DELETE FROM ${path} WHERE id IN (SELECT id FROM ${path} WHERE ${condition} FOR UPDATE SKIP LOCKED)`,
-  cancelQuery: (session) => `SELECT pg_cancel_backend(${session})`,
+  // The transaction is older than its fence. One of another session with this number, as after a failover, is not.
+  cancelQuery: ({ session, clock }) => `SELECT pg_cancel_backend(pid) FROM pg_stat_activity
+    WHERE pid = ${Number(session)} AND extract(epoch FROM xact_start) * 1000 <= ${Number(clock) + 1}`,
   readsTheOld: false,
   beforeCommit: 'SELECT 1',
   quote: (name) => `"${name.replaceAll('"', '""')}"`,
@@ -36,9 +38,9 @@ export const POSTGRES: SqlDatabase = {
   },
 };
 
-/** Marks the lock's statements. Behind PgBouncer, the driver's number of a session is not the server's, so only this finds them. */
-export function tagOf(session: number | null | undefined): string {
-  return `/* session ${session} */`;
+/** The comment that shows a connection's tag in the list of sessions. It stands before each of the lock's statements. */
+export function tagComment(tag: string): string {
+  return `/* session ${tag} */`;
 }
 
 /** The statements around it limit its wait. */

@@ -185,7 +185,7 @@ export class FencedLayer {
         });
       const results = await link.transaction.sendQueued(write);
       const rows = results[0]?.rows ?? [];
-      link.cancelQuery = () => this.cancelQuery(link, database.cancelQuery(Number(rows[0]?.['session'])));
+      link.cancelQuery = () => this.cancelQuery(link, database.cancelQuery(rows[0] ?? {}));
       return rows;
     };
     await writeFences(request, {

@@ -52,6 +52,10 @@ export class PooledConnection {
     for (const [emitter, event] of this.driver.endEvents) emitter.on(event, this.listener);
   }
 
+  get tag(): string {
+    return this.driver.tag;
+  }
+
   get missingMembers(): readonly string[] {
     return this.driver.missingMembers;
   }
@@ -104,6 +108,7 @@ export class PooledConnection {
 
   private play(script: Script, onResult?: ResultListener): Promise<readonly StatementResult[]> {
     return script({
+      tag: this.tag,
       runAside: (statements) => {
         // This connection has no statement meanwhile, so it can't be the one that is silent.
         this.answeredAt = performance.now() + ASIDE_LIMIT_MS;
@@ -116,7 +121,7 @@ export class PooledConnection {
         const timer =
           cancelAfter > LONGEST_TIMER
             ? undefined
-            : setTimeout(() => void this.cancel(answer, undefined, ASIDE_POOL_LIMIT_MS), cancelAfter);
+            : setTimeout(() => void this.cancel(answer, ASIDE_POOL_LIMIT_MS), cancelAfter);
         try {
           const results = await answer;
           if (onResult !== undefined) results.forEach(onResult);
@@ -137,18 +142,18 @@ export class PooledConnection {
    *
    * @param poolLimit - milliseconds to wait for a connection of the pool, before the spare one is opened
    */
-  async cancel(
-    answer: Promise<unknown>,
-    session = this.driver.session,
-    poolLimit?: number,
-  ): Promise<boolean> {
+  async cancel(answer: Promise<unknown>, poolLimit?: number): Promise<boolean> {
     const { database } = this;
     const wait = new WaitLimit(0, CANCEL_LIMIT_MS);
     let isAnswered = false;
     const settle = (): void => void (isAnswered = true);
     const settled = answer.then(settle, settle);
-    while (!isAnswered && session !== undefined && wait.leftToReach > 0) {
-      const asked = database.ask(database.dialect.oversight.cancelWait(session), wait.leftToReach, poolLimit);
+    while (!isAnswered && wait.leftToReach > 0) {
+      const asked = database.ask(
+        database.dialect.oversight.cancelWait(this.tag),
+        wait.leftToReach,
+        poolLimit,
+      );
       await (this.cancelling = Promise.allSettled([this.cancelling, asked]).then(() => undefined));
       await within(settled, POLL_INTERVAL_MS).catch(() => undefined);
     }
@@ -185,12 +190,12 @@ export class PooledConnection {
       const sentAt = performance.now();
       const statements = wish === undefined ? dialect.commit : dialect.commitAndTry(wish);
       const answered = this.run(statements, limit, undefined, keepAnswer);
-      const cancelTry = wish?.row && dialect.oversight.cancelTry?.(this.driver.session ?? 0);
+      const cancelTry = wish?.row && dialect.oversight.cancelTry?.(this.tag);
       if (cancelTry !== undefined) await this.cancelIfSlow(answered, cancelTry);
       const results = await answered;
       answer = results.find((result) => dialect.answersCommit(result));
       if (answer === undefined) throw new Error('the driver gave no result for it');
-      if (wish !== undefined) this.begun = dialect.grantOf(results, sentAt);
+      if (wish !== undefined) this.begun = dialect.grantOfTry(results, sentAt, wish);
       return answer;
     } catch (error) {
       // Read now, because an unanswered message would take the result of the ROLLBACK for its own.

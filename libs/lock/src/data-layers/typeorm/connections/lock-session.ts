@@ -2,6 +2,7 @@ import type { Readable } from 'node:stream';
 import { runnerLinkOf, type ConnectionGuard, type RunnerLink } from '../joining/runner-link.js';
 import { LockConfigurationError, LockLostError } from '../../../contracts/lock-error.js';
 import { errorText } from '../../../sql/failures.js';
+import type { LockIdentity } from '../../../sql/lock-table.js';
 import type { StatementResult, Statements } from '../../../sql/script.js';
 import { ENDED_BY_STATEMENT, type Loss } from '../../../transactions/failures.js';
 import type { Level } from '../../../transactions/level.js';
@@ -33,6 +34,9 @@ export class LockSession implements ConnectionGuard {
   expectedLoss: string | undefined;
   /** The names of the locks and fences that calls have taken in an application's transaction. */
   readonly names = new Set<string>();
+  /** The lock of each statement by which a call has joined an application's transaction. */
+  readonly joined: LockIdentity[] = [];
+  private readonly tag: string;
   /**
    * Cleared at the end, for the garbage collector. Calls that waited long have become old objects, and each small
    * collection copies what they still refer to. With hundreds of calls that pauses the process.
@@ -62,6 +66,7 @@ export class LockSession implements ConnectionGuard {
   ) {
     this.transaction = link.transaction;
     this.connection = connection;
+    this.tag = connection.tag;
     this.heardAt = grant.begunAt;
     this.renewalInterval = ttl / 3;
     this.isLimitNested = link.depth > 1;
@@ -190,7 +195,7 @@ export class LockSession implements ConnectionGuard {
     } catch (error) {
       // The connection must stay, because it has the transaction around this call. Before it is sent, the session waits for the
       // lock of a parallel call.
-      if (wait.reason !== undefined && isSent) await connection.cancel(results, this.grant.session);
+      if (wait.reason !== undefined && isSent) await connection.cancel(results);
       throw error;
     }
   }
@@ -267,7 +272,7 @@ export class LockSession implements ConnectionGuard {
   async leave(): Promise<void> {
     const connection = this.detach();
     if (connection === undefined) return;
-    const { restore } = this.database.dialect;
+    const restore = this.database.dialect.restore(this.joined);
     try {
       if (connection.endReason !== undefined) await this.endWork();
       else if (restore !== undefined) await connection.run(restore, ROLLBACK_LIMIT_MS);
@@ -287,7 +292,11 @@ export class LockSession implements ConnectionGuard {
 
   /** Ends the session in the server. After the end of its connection, PostgreSQL would first finish a running query. */
   async endWork(): Promise<void> {
-    const end = this.database.dialect.oversight.endWork(this.grant.session, performance.now() - this.knownAt);
+    const end = this.database.dialect.oversight.endWork(
+      this.grant,
+      this.tag,
+      performance.now() - this.knownAt,
+    );
     await this.database.ask(end, CANCEL_LIMIT_MS).catch(() => undefined);
   }
 

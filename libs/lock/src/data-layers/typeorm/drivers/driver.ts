@@ -12,8 +12,8 @@ export type ResultListener = (result: StatementResult) => void;
 
 /** The driver's side of one connection, which TypeORM doesn't see. */
 export interface DriverConnection {
-  /** The server's number of the connection, if the driver knows it. */
-  readonly session: number | undefined;
+  /** By which other connections find its session: see `sql/oversight.ts`. */
+  readonly tag: string;
   /** Whether the server has said, with this answer to its last query, that no transaction is open. */
   hasNoTransaction(answer: unknown): boolean;
   /**

@@ -1,5 +1,6 @@
 import type { EventEmitter } from 'node:events';
 import type { Socket } from 'node:net';
+import { newTag } from '../../../sql/oversight.js';
 import type { StatementResult } from '../../../sql/script.js';
 import { type Driver, type DriverConnection, KEEP_ALIVE_DELAY } from './driver.js';
 
@@ -16,7 +17,7 @@ export const MYSQL2: Driver = {
       get missingMembers() {
         return hasRows ? [] : ['_rows'];
       },
-      session: client.threadId ?? undefined,
+      tag: newTag(),
       hasNoTransaction,
       // A connection that ends while a query waits tells that query only; its stream ends in any case.
       endEvents: [
@@ -111,6 +112,5 @@ interface Mysql2Connection extends EventEmitter {
   /** Called when a stream of rows is full. */
   pause?(): void;
   resume(): void;
-  readonly threadId?: number | null;
   readonly stream: Socket;
 }

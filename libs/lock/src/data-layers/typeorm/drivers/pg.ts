@@ -2,7 +2,8 @@ import { type EventEmitter, once } from 'node:events';
 import type { Socket } from 'node:net';
 import { missingMembers } from '../../../contracts/private-members.js';
 import { LONGEST_TIMER } from '../../../contracts/lock-call-options.js';
-import { tagOf } from '../../../sql/postgres/postgres.js';
+import { newTag } from '../../../sql/oversight.js';
+import { tagComment } from '../../../sql/postgres/postgres.js';
 import { type Driver, type DriverConnection, KEEP_ALIVE_DELAY } from './driver.js';
 
 export const PG: Driver = {
@@ -15,8 +16,9 @@ export const PG: Driver = {
       client.connection.on('readyForQuery', readStatus);
     }
     const mayTimeOut = client.connectionParameters?.query_timeout !== false;
+    const tag = newTag();
     return {
-      session: sessionOf(client),
+      tag,
       missingMembers: missingMembers(client, PRIVATE_MEMBERS),
       hasNoTransaction() {
         return client.connection !== undefined && statuses.get(client.connection) === 'I';
@@ -34,7 +36,7 @@ export const PG: Driver = {
           onResult && listenToCommands(client, (command) => onResult({ command, rows: [] }));
         try {
           // The user's `query_timeout` must not end a wait for a lock, which has limits of its own.
-          const text = tagOf(client.processID) + statements;
+          const text = tagComment(tag) + statements;
           const answer = await client.query(mayTimeOut ? { text, query_timeout: LONGEST_TIMER } : text);
           const results = Array.isArray(answer) ? answer : [answer];
           return results.map(({ command, rows }) => ({ command: command ?? '', rows: rows ?? [] }));
@@ -64,9 +66,9 @@ export function listenToCommands(client: unknown, listener: (tag: string) => voi
   return () => connection?.off('commandComplete', onComplete);
 }
 
-/** The server's number of a client's connection. */
-export function sessionOf(client: unknown): number | undefined {
-  return (client as PgClient).processID ?? undefined;
+/** The number that a client was given at its login, or 0. It is the server's number of the session, except behind a proxy. */
+export function sessionOf(client: unknown): number {
+  return (client as PgClient).processID ?? 0;
 }
 
 /** The native client lacks some of them. */

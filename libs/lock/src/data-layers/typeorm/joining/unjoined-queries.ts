@@ -6,6 +6,7 @@ import { askFunctions, mayCall, mayCallAny } from '../../../sql/functions.js';
 import { isRead, tableWrittenBy } from '../../../sql/statements.js';
 import { levelsAround, type LevelFrame, type Transaction } from '../../../transactions/transaction.js';
 import { isJoined, recordOf, type DataSourceRecord } from '../data-source-record.js';
+import { cancelIfBlockedBy } from '../../../sql/postgres/postgres-oversight.js';
 import { sessionOf } from '../drivers/pg.js';
 import { sourceOf, type Runner, type Source } from '../private-members.js';
 import { isApplicationLink, type ApplicationLink, type SendOn } from './application-link.js';
@@ -208,8 +209,7 @@ async function failIfBlocked<T>({ runner, send }: UnjoinedQuery<T>, around: Appl
   let isAnswered = false;
   let cancelling: Promise<unknown> | undefined;
   const cancel = async (): Promise<unknown> => {
-    const session = sessionOf(await runner.connect()) ?? 0;
-    const sql = `SELECT pg_cancel_backend(${session}) WHERE pg_backend_pid() = ANY(pg_blocking_pids(${session}))`;
+    const sql = cancelIfBlockedBy(sessionOf(await around.connect()), sessionOf(await runner.connect()));
     return transaction.sendFirst(async () => (isAnswered ? [] : around.send(sql)));
   };
   const timer = setInterval(() => {

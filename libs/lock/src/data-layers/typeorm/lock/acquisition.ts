@@ -102,14 +102,16 @@ export class Acquisition {
     const { level } = transaction;
     transaction.noteKey(this.request.key);
     // The application may have any isolation level, and may use its connection in ways that are not counted.
-    if (transaction.link.begunBy !== 'application') this.read = row?.reader.nextQuery();
+    const isAdopted = transaction.link.begunBy === 'application';
+    if (!isAdopted) this.read = row?.reader.nextQuery();
     return this.untilTaken(async () => {
       const session = await LockSession.of(link, database, this.request.ttl, this.wait);
       session.claim(lock.name);
       let [takenIn, uses] = [level, 0];
       const results = await session.exclusively(() => {
         [takenIn, uses] = [transaction.newestLevel, session.uses];
-        return database.dialect.join(this.wish(), transaction.link.begunBy === 'application');
+        if (isAdopted) session.joined.push(lock);
+        return database.dialect.join(this.wish(), isAdopted);
       }, this.wait);
       const grant = database.dialect.grantOf(results, 0);
       const token = this.tokenOf(grant);

@@ -85,7 +85,7 @@ export class TypeormLockStrategy extends LockStrategy {
   override async connect(): Promise<void> {
     const { database } = this.open();
     if (database.dataSource.isInitialized) this.mappedRows(database);
-    await database.table.checkAtStart();
+    await database.table.checkAtStart(this.resources.length > 0);
   }
 
   override async acquire(request: LockRequest): Promise<StrategyLease> {

@@ -59,6 +59,24 @@ export class SpeedUpDistributedLock1798243200000 implements MigrationInterface {
 }
 
 /**
+ * Adds a procedure on MySQL, which saves a call for a mapped row up to three round trips. It also does what
+ * {@link SpeedUpDistributedLock1798243200000} does. Processes of earlier releases keep working.
+ *
+ * @publicApi
+ */
+export class SpeedUpDistributedLockRows1798329600000 implements MigrationInterface {
+  readonly name = 'SpeedUpDistributedLockRows1798329600000';
+
+  up(queryRunner: QueryRunner): Promise<void> {
+    return runSteps(queryRunner, 'install', 'addVersion4', 'addVersion5');
+  }
+
+  down(queryRunner: QueryRunner): Promise<void> {
+    return runSteps(queryRunner, 'dropVersion5');
+  }
+}
+
+/**
  * Creates version 2 of the lock table. Keep it in `migrations` where it has run.
  *
  * @deprecated New applications use {@link InstallDistributedLock1798156800000} alone.
@@ -77,7 +95,15 @@ export class CreateDistributedLock1767225600000 implements MigrationInterface {
 }
 
 type Step =
-  'install' | 'addVersion4' | 'dropVersion4' | 'finish' | 'undoFinish' | 'createVersion2' | 'dropVersion2';
+  | 'install'
+  | 'addVersion4'
+  | 'dropVersion4'
+  | 'addVersion5'
+  | 'dropVersion5'
+  | 'finish'
+  | 'undoFinish'
+  | 'createVersion2'
+  | 'dropVersion2';
 
 async function runSteps(runner: QueryRunner, ...steps: readonly Step[]): Promise<void> {
   // The data source of a query runner is its `connection` in TypeORM 0.3, its `dataSource` since.

@@ -55,17 +55,17 @@ export class TableCheck {
    *
    * @throws {LockConfigurationError} the table is missing, or is another one.
    */
-  async checkAtStart(): Promise<void> {
+  async checkAtStart(hasMappedRows = false): Promise<void> {
     if (!this.database.dataSource.isInitialized) return;
     await this.check(new WaitLimit()).catch((error: unknown) => {
       if (error instanceof LockConfigurationError) throw error;
     });
     if (!this.isFound) return;
-    const { schemaVersion, usesVersion4 } = this.database.dialect;
-    if (!usesVersion4) {
+    const { schemaVersion, lacking } = this.database.dialect;
+    if (lacking.includes('fence') || (hasMappedRows && lacking.includes('acquire_v5'))) {
       new Logger('DistributedLock').log(
-        'The table distributed_lock has version 3, or this user may not call the procedures of version 4. They save a locked call ' +
-          'up to three round trips. Add the migration SpeedUpDistributedLock1798243200000: see docs/upgrading.md.',
+        'The table distributed_lock lacks the procedures of version 5, or this user may not call them. They save a locked call ' +
+          'up to three round trips. Add the migration SpeedUpDistributedLockRows1798329600000: see docs/upgrading.md.',
       );
     }
     if (schemaVersion === LATEST_SCHEMA_VERSION) return;
@@ -113,7 +113,7 @@ export class TableCheck {
     const state = await this.describe();
     // `synchronize` creates what is missing of the entities, and the lock table is none.
     const mayInstall = database.dataSource.options.synchronize === true;
-    if ((state.isRecorded && !state.lacksVersion4) || !mayInstall) {
+    if ((state.isRecorded && state.lacking.length === 0) || !mayInstall) {
       try {
         return await this.accept(state);
       } catch (error) {
@@ -126,7 +126,13 @@ export class TableCheck {
     // A user who may not change the table can still use it.
     if (mayInstall)
       await database
-        .run(schema.forDriver([...schema.install(table), ...schema.addVersion4(table)]))
+        .run(
+          schema.forDriver([
+            ...schema.install(table),
+            ...schema.addVersion4(table),
+            ...schema.addVersion5(table),
+          ]),
+        )
         .then(() => (this.installs += 1))
         .catch((error: unknown) => (failure = error));
     await this.accept(await this.describe()).catch((error: unknown) => {
@@ -140,7 +146,7 @@ export class TableCheck {
     return schemaStateOf(described?.rows[0]);
   }
 
-  private async accept({ version, lacksVersion4 }: SchemaState): Promise<void> {
+  private async accept({ version, lacking }: SchemaState): Promise<void> {
     const { dialect, strategy } = this.database;
     if (version !== undefined && (version < 2 || version > LATEST_SCHEMA_VERSION)) {
       const problem =
@@ -154,7 +160,7 @@ export class TableCheck {
     const expected = version ?? LATEST_SCHEMA_VERSION;
     await this.database.run(dialect.schema.check(dialect.table, expected));
     dialect.schemaVersion = expected;
-    dialect.usesVersion4 = !lacksVersion4;
+    dialect.lacking = lacking;
     dialect.isChecked = true;
     this.isFound = true;
   }
