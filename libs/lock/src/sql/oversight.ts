@@ -1,5 +1,4 @@
 import { randomBytes } from 'node:crypto';
-import type { Grant } from './dialect.js';
 import type { LockIdentity } from './lock-table.js';
 import type { Statements } from './script.js';
 
@@ -28,7 +27,11 @@ export interface Oversight {
   /** Answers a row if the server runs a query in the session's transaction, which began at least `age` ms ago. */
   lookAtWork(session: number, age: number): Statements;
   /** Ends the session if it still has the transaction of this grant, and {@link lookAtWork} finds that it works. */
-  endWork(grant: Grant, tag: string, age: number): Statements;
+  endWork(
+    grant: { readonly session: number; readonly heldWithoutTag?: LockIdentity },
+    tag: string,
+    age: number,
+  ): Statements;
 }
 
 /** Digits that no other connection has, in any process. */
