@@ -14,7 +14,10 @@ import { Lease, type LeasedCall } from './lease.js';
 /**
  * The life of one call. `Lease` is what its method sees of it.
  *
- *     taking ──► holding ──► done: its work has ended ──► released, by itself or by its last borrower
+ *     taking ──► holding ──► releasing: it commits and leaves its holds. The last borrower of a lock releases that.
+ *
+ * A call is **done** when its work has ended, or when its caller has released it. Its locks may last longer. Like every node of the
+ * tree, it is **over** when code that it has started no longer runs inside it.
  *
  * - A lock is released after the commit, never before it: the next holder must read what was written.
  * - A call inside a transaction gets its keys, then joins the transaction, then waits for its turns. In another order, parallel
@@ -36,7 +39,7 @@ export class LockedCall implements Lender, LeasedCall {
   private normalKeys: ReadonlyMap<string, string | undefined> | undefined;
   private ownLease: Lease | undefined;
   private ownTransactions: CallTransactions | undefined;
-  private state: 'taking' | 'holding' | 'done' = 'taking';
+  private state: 'taking' | 'holding' | 'releasing' = 'taking';
   /** How its work has ended. That decides between commit and rollback. */
   private result: 'none' | 'succeeded' | 'failed' = 'none';
   /** Whether one of its locks is a transaction that the release ends. */
@@ -51,8 +54,9 @@ export class LockedCall implements Lender, LeasedCall {
   private timeLimit: TimeLimit | undefined;
   private combinedSignal: AbortSignal | undefined;
   private releasing: Promise<void> | undefined;
-  private isFinished = false;
-  private finished: Latch<void> | undefined;
+  /** True once its work has ended, or its caller has released it. Its locks may still be held. */
+  isDone = false;
+  private whenDone: Latch<void> | undefined;
 
   /**
    * @param keys - as the caller has typed them
@@ -86,14 +90,9 @@ export class LockedCall implements Lender, LeasedCall {
     return this.state === 'holding' && !this.holds.some(isEnded);
   }
 
-  /** True once its work has ended, or its caller has released it. Its locks may still be held. */
-  get isDone(): boolean {
-    return this.isFinished;
-  }
-
   /** A call that has lost its lock is never over, because code that it started must still learn of the loss. */
   get isOver(): boolean {
-    return this.state === 'done' && this.isFinished && this.afterWrites === undefined && !this.isLost;
+    return this.state === 'releasing' && this.isDone && this.afterWrites === undefined && !this.isLost;
   }
 
   get hasFailed(): boolean {
@@ -112,7 +111,7 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   done(): Promise<unknown> {
-    return this.isFinished ? Promise.resolve() : (this.finished ??= new Latch()).promise;
+    return this.isDone ? Promise.resolve() : (this.whenDone ??= new Latch()).promise;
   }
 
   async outcome(): Promise<boolean> {
@@ -246,14 +245,14 @@ export class LockedCall implements Lender, LeasedCall {
   finish(hasSucceeded: boolean): Promise<void> {
     if (!hasSucceeded) this.result = 'failed';
     const released = this.release();
-    this.becomeFinished();
+    this.becomeDone();
     return !this.endsTransaction && this.holds.every(releasesInBackground) ? Promise.resolve() : released;
   }
 
   /** Rejects only if the lock is a transaction that could not be committed although its work succeeded. */
   release(): Promise<void> {
-    this.state = 'done';
-    if (this.isReleasedByCaller) this.becomeFinished();
+    this.state = 'releasing';
+    if (this.isReleasedByCaller) this.becomeDone();
     return (this.releasing ??= this.endsTransaction
       ? this.commitAndRelease().catch((error: unknown) => Promise.reject(this.explain(error)))
       : this.leaveAfterWrites());
@@ -271,10 +270,10 @@ export class LockedCall implements Lender, LeasedCall {
     return Promise.resolve();
   }
 
-  private becomeFinished(): void {
-    this.isFinished = true;
+  private becomeDone(): void {
+    this.isDone = true;
     this.outer = undefined;
-    this.finished?.set();
+    this.whenDone?.set();
   }
 
   private leaveHolds(): Promise<void> {

@@ -48,8 +48,9 @@ export class Hold implements TurnTaker {
   turns: Turns | undefined;
   /** The queue for exclusive calls that are nested in its shared borrowers. */
   private upgrades: Turns | undefined;
-  /** The queue in which it waits for its own turn, and what it waits for until it has asked. */
+  /** The queue in which this hold waits for its own turn. */
   private queue: Turns | undefined;
+  /** How this hold will wait in that queue. Set until it has asked for its turn. */
   private wish: TurnWish | undefined;
   private borrowers: Set<Hold> | undefined;
   /** The hold that the store has granted: itself, or the outermost lender. */

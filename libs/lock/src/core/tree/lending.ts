@@ -1,3 +1,24 @@
+/**
+ * Decides where a nested call gets its key: from a caller, from a transaction around it, or from the store. An example:
+ *
+ *     checkout()                     locks cart:7
+ *     └─ transaction
+ *        ├─ addItem()                wants cart:7
+ *        ├─ reserve()                wants stock:42
+ *        └─ reserve(), in parallel   wants stock:42
+ *
+ * For each key, {@link obtain} walks from the call outwards, frame by frame.
+ *
+ * 1. `addItem` meets the transaction first. The transaction borrows `cart:7` from `checkout`, and **lends** it on to `addItem`. The
+ *    store is not asked.
+ * 2. The first `reserve` meets the transaction too, but no caller has `stock:42`. So the store grants it. The transaction **keeps**
+ *    that hold until its end, because the next holder must read what `reserve` has written.
+ * 3. The second `reserve` borrows the kept hold. It waits for its **turn**, which comes when the first `reserve` is done.
+ * 4. The transaction commits. That releases `stock:42`, and leaves `cart:7` to `checkout`.
+ *
+ * A manual transaction, begun by `startTransaction()`, has no callback and so no frame. Its **mark** stands in the frames instead, and
+ * the calls under the mark **share** one hold per key. A lock of `typeormLock()` lives in the transaction, so the database keeps it.
+ */
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import type { CallNode, Frame, TreeNode } from './frames.js';
@@ -181,7 +202,10 @@ async function takeShared(
   }
 }
 
-/** Gets a key from outside a transaction, for that transaction. Its own mark lends it, even if the call is not under that. */
+/**
+ * Gets a key for a transaction, from the frames around that transaction. A manual transaction shares the key with the calls under its
+ * mark. It does so even if the asking call runs outside of the mark, such as a call that was passed the query runner.
+ */
 function obtainFor({ transaction, outer }: ScopeFrame, wish: KeyWish, owner: TreeNode): Promise<Hold> {
   const mark = wish.turn.isLent ? undefined : markOf(transaction);
   const take = (): Promise<Hold> => obtain(outer, { ...wish, askedBy: transaction }, owner);

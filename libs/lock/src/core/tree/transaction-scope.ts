@@ -20,7 +20,7 @@ export interface TransactionScope extends PendingCommit {
   expectLock(call: CallNode, key: string): void;
   /** Tells it that a call inside it asks the store for a lock, while it keeps its connection. */
   noteWait(): void;
-  /** The cause and remedy of such a wait since this time, if transactions like it may have filled the pool. */
+  /** Cause and remedy for the error of a call that has waited since `time`, if transactions that wait for locks may have filled the pool. */
   adviceSince(time: number): string | undefined;
   /** Tells it that a call inside it has got a lock that another call may have held since its begin. What it has read may be old. */
   noteNewLock(label: string, key: string): Promise<void> | undefined;
