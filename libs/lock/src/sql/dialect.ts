@@ -94,7 +94,7 @@ export abstract class Dialect {
       session: Number(numbers[1] ?? 0),
       begunAt: sentAt + Math.max(0, Number(numbers[2] ?? 0)),
       rollsBackOnTimeout: numbers[3] === '1',
-      row: rowWith(results, ROW_MARK),
+      row: rowWith(results, ROW_FLAG),
     };
   }
 
@@ -154,7 +154,7 @@ export interface RowQuery {
 }
 
 /** A column that tells the answer to a {@link RowQuery} from others. */
-export const ROW_MARK = 'distributed_lock_row';
+export const ROW_FLAG = 'distributed_lock_row';
 
 /** What a call wants. All durations are milliseconds. */
 export interface LockWish {

@@ -3,12 +3,12 @@ import { Latch } from '../../../core/tree/waits.js';
 import type { LockWish } from '../../../sql/dialect.js';
 import { LimitOver, type WaitLimit } from './wait-limit.js';
 
-/** How far the call whose turn it is has come. */
-export type TurnStage = 'connecting' | 'asking' | 'holding';
+/** How far the first call of a queue has come. */
+export type Stage = 'connecting' | 'asking' | 'holding';
 
 /** The calls of this process for one lock. */
 class LockQueue extends FifoMutex {
-  stage: TurnStage = 'connecting';
+  stage: Stage = 'connecting';
   changed: Latch<void> | undefined;
 }
 
@@ -28,7 +28,7 @@ export interface Borrower<Connection> {
  * queries always find one. While calls wait, a connection goes from one to the next instead of back to the pool.
  */
 export class ConnectionGate<Connection> {
-  private readonly turns = new Map<string, LockQueue>();
+  private readonly queues = new Map<string, LockQueue>();
   private borrowers = new Set<Borrower<Connection>>();
   private used = 0;
   /** How many connections the pool has given. */
@@ -47,61 +47,61 @@ export class ConnectionGate<Connection> {
     private readonly connectionWaitTime = 0,
   ) {}
 
-  /** How many calls wait behind the one whose turn it is. */
+  /** How many calls wait behind the first one. */
   waiting(name: string): number {
-    return this.turns.get(name)?.queueLength ?? 0;
+    return this.queues.get(name)?.queueLength ?? 0;
   }
 
   /**
-   * Waits for the call's turn. Hundreds of calls may wait here, and the garbage collector copies what they refer to again
+   * Waits until the call is first in its queue. Hundreds of calls may wait here, and the garbage collector copies what they refer to again
    * and again, so they should refer to little.
    *
-   * @returns true when it is the call's turn, which must end with {@link leave}; false after the wait time, or after
+   * @returns true when the call is first, which must end with {@link leave}; false after the wait time, or after
    *   {@link dismissWaiters}.
    * @throws the signal's reason when it aborts first.
    */
   enter(name: string, request: TurnRequest): Promise<boolean> {
-    return this.turnsOf(name).enter(request);
+    return this.queueOf(name).enter(request);
   }
 
-  /** Notes how far the call whose turn it is has come. */
-  advance(name: string, stage: TurnStage): void {
-    const turns = this.turns.get(name);
-    if (turns === undefined) return;
-    turns.stage = stage;
-    turns.changed?.set();
-    turns.changed = undefined;
+  /** Notes how far the first call of a queue has come. */
+  advance(name: string, stage: Stage): void {
+    const queue = this.queues.get(name);
+    if (queue === undefined) return;
+    queue.stage = stage;
+    queue.changed?.set();
+    queue.changed = undefined;
   }
 
   /**
    * For a call whose wait time is over. The call before it may have no connection yet, and may never get the lock. So this waits
-   * until that call has a connection, and resolves to its stage. It resolves to undefined if the turn has become the caller's.
+   * until that call has a connection, and resolves to its stage. It resolves to undefined if the caller has become the first.
    *
    * @throws {LimitOver} no connection came in time.
    */
-  async outwait(name: string, wait: WaitLimit): Promise<TurnStage | undefined> {
+  async outwait(name: string, wait: WaitLimit): Promise<Stage | undefined> {
     for (;;) {
-      const turns = this.turnsOf(name);
-      if (turns.tryEnter()) {
+      const queue = this.queueOf(name);
+      if (queue.tryEnter()) {
         wait.reachAnew();
         return undefined;
       }
-      if (turns.stage !== 'connecting') return turns.stage;
-      await this.untilConnected((turns.changed ??= new Latch()).promise, wait);
+      if (queue.stage !== 'connecting') return queue.stage;
+      await this.untilConnected((queue.changed ??= new Latch()).promise, wait);
     }
   }
 
   leave(name: string): void {
-    const turns = this.turns.get(name);
+    const queue = this.queues.get(name);
     this.advance(name, 'connecting');
-    turns?.leave();
+    queue?.leave();
     // The map would grow with every key that was ever locked.
-    if (turns?.isTaken === false) this.turns.delete(name);
+    if (queue?.isTaken === false) this.queues.delete(name);
   }
 
-  /** Ends the wait of all calls that don't have their turn yet. */
+  /** Ends the wait of all calls that are not first yet. */
   dismissWaiters(): void {
-    for (const turns of this.turns.values()) turns.dismissWaiters();
+    for (const queue of this.queues.values()) queue.dismissWaiters();
   }
 
   /**
@@ -163,14 +163,14 @@ export class ConnectionGate<Connection> {
     );
   }
 
-  private turnsOf(name: string): LockQueue {
-    let turns = this.turns.get(name);
-    if (turns === undefined) this.turns.set(name, (turns = new LockQueue()));
-    return turns;
+  private queueOf(name: string): LockQueue {
+    let queue = this.queues.get(name);
+    if (queue === undefined) this.queues.set(name, (queue = new LockQueue()));
+    return queue;
   }
 
   /**
-   * Picks the next call for a connection that is about to commit. It waits one tick, because calls whose turn begins with
+   * Picks the next call for a connection that is about to commit. It waits one tick, because calls that become first with
    * this commit need that long to arrive here.
    */
   async choose(): Promise<Borrower<Connection> | undefined> {

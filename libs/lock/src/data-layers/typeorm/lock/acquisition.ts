@@ -53,11 +53,11 @@ export class Acquisition {
     this.caller = request.holdAtLeast > 0 ? 1 + Math.floor(Math.random() * Number.MAX_SAFE_INTEGER) : 0;
   }
 
-  /** Takes the lock in a new transaction, after waiting for the call's turn in this process. */
+  /** Takes the lock in a new transaction, after waiting in the queue of this process. */
   async begin(): Promise<Taken> {
     const { gate, lock, row } = this.target;
     if (!(await gate.enter(lock.name, { waitTime: this.wait.left, signal: this.request.signal }))) {
-      await this.takeLateTurn();
+      await this.enterLate();
     }
     this.read = row?.reader.nextQuery();
     try {
@@ -77,7 +77,7 @@ export class Acquisition {
   }
 
   /** Busy means that another call holds the lock. The call before this one may only wait for a connection, or for a silent server. */
-  private async takeLateTurn(): Promise<void> {
+  private async enterLate(): Promise<void> {
     const { wait } = this;
     const { database, gate, lock } = this.target;
     try {
@@ -93,8 +93,8 @@ export class Acquisition {
   }
 
   /**
-   * Takes the lock in an open transaction, on its connection. The call doesn't wait for a turn, because two processes that
-   * wait for each other's turns would wait for ever. The database finds such a deadlock.
+   * Takes the lock in an open transaction, on its connection. The call doesn't wait in the queue of its process, because two processes that
+   * wait in each other's queues would wait for ever. The database finds such a deadlock.
    */
   join(link: RunnerLink): Promise<Taken> {
     const { database, lock, row } = this.target;
@@ -184,7 +184,7 @@ export class Acquisition {
 
   /**
    * Whether to try again after the wait time. On MySQL and MariaDB, a purge, a commit or a slow server can refuse a call, too.
-   * A transaction that keeps a row locked for longer is a holder, though it shows no mark.
+   * A transaction that keeps a row locked for longer is a holder, though no named lock shows it.
    */
   private async mayBeFree(): Promise<boolean> {
     const { wait } = this;

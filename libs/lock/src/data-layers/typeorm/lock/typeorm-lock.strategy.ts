@@ -36,13 +36,13 @@ export interface ResolvedTypeormLockOptions {
 /**
  * A pessimistic lock in the database: a transaction that takes the lock, and holds it until its end.
  *
- *     turn ─────────► connection ────► BEGIN, take ───────► method ───────► COMMIT + BEGIN, take of the next call
+ *     queue ────────► connection ────► BEGIN, take ───────► method ───────► COMMIT + BEGIN, take of the next call
  *     one call per    at most          waits only for       its queries     the connection goes on with it;
  *     key at once     maxConnections   other processes      join            no call waits: back to the pool
  *
  * What a call passes through, and the file that decides there:
  *
- * - **Turn** and **connection** are queues in this process, so waiting uses no connection (`../connections/connection-gate.ts`).
+ * - A call waits for its **key** and its **connection** in this process, so waiting uses no connection (`../connections/connection-gate.ts`).
  * - A **connection** belongs to the pool or to one call, or has ended. A call commits on it, and the next call's transaction
  *   begins in the same message.
  * - A **grant** is the database's answer: the fencing token, or why there is none. `acquisition.ts` decides whether to try
@@ -53,15 +53,15 @@ export interface ResolvedTypeormLockOptions {
  * What always holds:
  *
  * 1. The lock ends with its transaction, never before. So the next holder reads what this one committed.
- * 2. The database decides which call holds a lock. Turns only save connections.
- * 3. A call inside a transaction takes no turn and no second connection, so it can't wait for itself.
+ * 2. The database decides which call holds a lock. The queues only save connections.
+ * 3. A call inside a transaction enters no queue and takes no second connection, so it can't wait for itself.
  * 4. A connection in an unknown state is ended, never reused. The server then rolls back what was open on it.
  * 5. Fencing tokens rise through crashes and a clock that is set back. They come from a sequence, which each new session of
  *    the server first lifts above the clock.
  * 6. Busy means that another call holds the lock. A call that gets no connection or no answer is unavailable.
  */
 export class TypeormLockStrategy extends LockStrategy {
-  // Each process keeps the order of its calls, and processes take turns. Only one call per process waits for a lock in
+  // Each process keeps the order of its calls, and processes alternate. Only one call per process waits for a lock in
   // the database, because more of them would use up the pool.
   override readonly traits: LockTraits = { scope: 'shared', order: 'process', fencing: true };
   override readonly resources: readonly string[];

@@ -1,5 +1,5 @@
 import type { DataSource, EntityMetadata, ObjectLiteral, SelectQueryBuilder } from 'typeorm';
-import { type LockedRow, ROW_MARK, type RowQuery } from '../../../sql/dialect.js';
+import { type LockedRow, ROW_FLAG, type RowQuery } from '../../../sql/dialect.js';
 import { recordOf } from '../data-source-record.js';
 import { missingOfBuilder, withRawRows, type Source } from '../private-members.js';
 
@@ -26,7 +26,7 @@ export class RowReader {
     readonly metadata: EntityMetadata,
   ) {
     const [text, parameters] = this.builder()
-      .addSelect('1', ROW_MARK)
+      .addSelect('1', ROW_FLAG)
       .where(CONDITION)
       .getQueryAndParameters();
     const [before = '', after = ''] = text.split(CONDITION);
