@@ -1,4 +1,5 @@
 import { Logger } from '@nestjs/common';
+import { factsOf, withFacts } from '../contracts/factory-facts.js';
 import { checkDuration, LONGEST_TIMER } from '../contracts/lock-call-options.js';
 import type { LockStrategyFactory } from '../contracts/lock-strategy.js';
 import { oldShutdownTimeouts, usedShutdownTimeouts } from '../contracts/old-aliases.js';
@@ -34,7 +35,7 @@ export function withShutdownTimeout(
     return strategy;
   };
   oldShutdownTimeouts.set(factory, timeout);
-  return factory;
+  return withFacts(factsOf(build), factory);
 }
 
 /** It is unused if another strategy has a longer one, or if a function around the factory hides it from the provider. */

@@ -29,6 +29,8 @@ import type { ShutDown } from './shut-down.js';
 /** What a {@link LockExecutor} works with. */
 export interface LockExecutorParts extends LockAcquirerParts {
   readonly defaults?: LockDefaults;
+  /** For `replaceLocks`: the `transaction` of a call whose lock is a transaction in production. */
+  readonly implicitTransaction?: (call: LockCall, options: ResolvedLockOptions) => string | undefined;
 }
 
 /**
@@ -101,7 +103,7 @@ export class LockExecutor {
   }
 
   private async takeAndRun<T>(call: LockCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {
-    const options = resolve(call, this.app.defaults);
+    const options = this.optionsOf(call);
     let locked: LockedCall;
     try {
       locked = await this.acquirer.take(call, options, false);
@@ -117,8 +119,14 @@ export class LockExecutor {
    * because that would cost each waiting call several promises.
    */
   runBatched(call: LockCall, batch: BatchPart, work: () => Promise<unknown>): Promise<unknown> {
-    const options = resolve(call, this.app.defaults);
+    const options = this.optionsOf(call);
     return this.isOutermost(call, options) ? this.batches.run(call, batch, options) : this.run(call, work);
+  }
+
+  private optionsOf(call: LockCall): ResolvedLockOptions {
+    const options = resolve(call, this.app.defaults);
+    const transaction = this.app.implicitTransaction?.(call, options);
+    return transaction === undefined ? options : { ...options, transaction };
   }
 
   /** Whether a call is inside no lock and no transaction. */
@@ -146,7 +154,9 @@ export class LockExecutor {
   }
 
   private async runAndRelease<T>(locked: LockedCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {
-    const { transaction, whenLost } = locked.options;
+    const { whenLost } = locked.options;
+    // A call that runs without its lock has no implicit transaction.
+    const transaction = locked.holds.length > 0 && locked.options.transaction;
     const method = async (): Promise<T> => {
       if (locked.needsTurns) await locked.takeTurns();
       return finished(await work(locked.lease), locked.label);

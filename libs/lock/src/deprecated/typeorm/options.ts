@@ -1,4 +1,5 @@
 import type { EntityTarget, ObjectLiteral } from 'typeorm';
+import { factsOf, withFacts } from '../../contracts/factory-facts.js';
 import { checkKnownOptions } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import {
@@ -41,9 +42,8 @@ export function oldTypeormLock(settings: TypeormLockSettings): LockStrategyFacto
     tuningOf('typeormLock', old),
     rowMappingOf,
   );
-  return withShutdownTimeout('typeormLock', settings, (nest) =>
-    adaptTypeormLock(build(nest), old.currentManager),
-  );
+  const adapted = withFacts(factsOf(build), (nest) => adaptTypeormLock(build(nest), old.currentManager));
+  return withShutdownTimeout('typeormLock', settings, adapted);
 }
 
 /** `typeormTransactions()` with an old option. */

@@ -9,7 +9,7 @@ import {
   type Provider,
 } from '@nestjs/common';
 import { ApplicationConfig, ModuleRef, ModulesContainer } from '@nestjs/core';
-import { LockExecutor } from '../../core/calls/lock-executor.js';
+import { LockExecutor, type LockExecutorParts } from '../../core/calls/lock-executor.js';
 import { LockOrderCheck } from '../../core/calls/lock-order.js';
 import { LockService } from '../../core/calls/lock.service.js';
 import {
@@ -53,12 +53,12 @@ import { OpenClaims } from '../schedules/tick-claims.js';
 export const CHECKED_OPTIONS = Symbol.for('nestjs-distributed-lock:options');
 
 /** `LockTransactions` where `forRoot` has them, else undefined. */
-const TRANSACTIONS = Symbol.for('nestjs-distributed-lock:transactions');
+export const TRANSACTIONS = Symbol.for('nestjs-distributed-lock:transactions');
 
 type Get = StrategyContext['get'];
 
 /** Finds providers of the application, for strategies and transactions. */
-const INSTANCES = Symbol.for('nestjs-distributed-lock:instances');
+export const INSTANCES = Symbol.for('nestjs-distributed-lock:instances');
 
 const PROVIDERS: Provider[] = [
   { provide: CHECKED_OPTIONS, useFactory: checkModuleOptions, inject: [MODULE_OPTIONS_TOKEN] },
@@ -290,10 +290,19 @@ export function executorOf(
   events: LockEvents,
   { defaults, instrumentation }: LockModuleOptions,
   transactions?: LockTransactions,
+  implicitTransaction?: LockExecutorParts['implicitTransaction'],
 ): LockExecutor {
   const order = isProduction() ? undefined : new LockOrderCheck();
   const coordinator = new TransactionCoordinator(transactions);
-  return new LockExecutor({ strategies, events, defaults, coordinator, instrumentation, order });
+  return new LockExecutor({
+    strategies,
+    events,
+    defaults,
+    coordinator,
+    instrumentation,
+    order,
+    implicitTransaction,
+  });
 }
 
 /** What an application provides in place of {@link LockStrategyProvider} may have nothing but the old method `select`. */

@@ -1,3 +1,4 @@
+import { withFacts } from '../../contracts/factory-facts.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -55,14 +56,14 @@ export function leaseLock(
   checkKnownOptions('leaseLock', options, LEASE_OPTIONS);
   const settings = leaseSettingsOf('leaseLock', options);
   if (typeof createStore !== 'function') throw noStore();
-  return (nest) => {
+  return withFacts({ resources: settings.resources }, (nest) => {
     const store: Partial<LeaseStore> | undefined = createStore(nest);
     const missing = (['take', 'renew', 'release'] as const).find(
       (name) => typeof store?.[name] !== 'function',
     );
     if (missing !== undefined) throw noStore(`, but its store has no ${missing}()`);
     return new LeaseStrategy(nest.strategy, store as LeaseStore, settings);
-  };
+  });
 }
 
 /** @throws {LockConfigurationError} an option has a wrong value. */

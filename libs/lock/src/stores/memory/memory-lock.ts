@@ -1,3 +1,4 @@
+import { withFacts } from '../../contracts/factory-facts.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
@@ -22,7 +23,9 @@ export function memoryLock(settings: Settings<MemoryLockOptions> = {}): LockStra
       `memoryLock: resources must be a list of first segments of keys, got ${String(resources)}.`,
     );
   }
-  return (nest) => addOldMembers(new MemoryLockStrategy(nest.strategy, resources), nest);
+  return withFacts({ resources }, (nest) =>
+    addOldMembers(new MemoryLockStrategy(nest.strategy, resources), nest),
+  );
 }
 
 type CurrentOptions = Omit<MemoryLockOptions, keyof DeprecatedStrategyOptions>;

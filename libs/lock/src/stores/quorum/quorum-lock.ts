@@ -1,5 +1,6 @@
 import type { Abstract, Type } from '@nestjs/common';
 import type { RedisOptions } from 'ioredis';
+import { withFacts } from '../../contracts/factory-facts.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -120,7 +121,7 @@ export function quorumLock(
     drift: 0.01,
     ...tune?.(retryDelay),
   };
-  return (nest) => {
+  return withFacts({ resources }, (nest) => {
     const masters = nodes.map((node, index) =>
       readNode(isNodeToken(node) ? (clientOfToken(node, nest) ?? null) : node, index, options),
     );
@@ -132,7 +133,7 @@ export function quorumLock(
       ...tuning,
     });
     return addOldMembers(built, nest);
-  };
+  });
 }
 
 type CurrentOptions = Omit<QuorumLockOptions, keyof DeprecatedQuorumOptions>;

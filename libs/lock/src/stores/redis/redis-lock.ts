@@ -1,4 +1,5 @@
 import type { RedisOptions } from 'ioredis';
+import { withFacts } from '../../contracts/factory-facts.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-strategy.js';
@@ -134,7 +135,7 @@ export function redisLock(settings: RedisLockSettings): LockStrategyFactory {
     resources,
   } = options;
   const address = addressIn(options);
-  return (nest) => {
+  return withFacts({ resources }, (nest) => {
     const redis: RedisSource =
       address === undefined
         ? clientIn(options, nest)
@@ -159,7 +160,7 @@ export function redisLock(settings: RedisLockSettings): LockStrategyFactory {
       eviction,
     });
     return addOldMembers(built, nest);
-  };
+  });
 }
 
 function check(options: Omit<RedisLockOptions, keyof DeprecatedRedisOptions>): void {

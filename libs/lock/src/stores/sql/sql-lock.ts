@@ -1,3 +1,4 @@
+import { withFacts } from '../../contracts/factory-facts.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -86,7 +87,7 @@ export function sqlLock(given: Settings<SqlLockOptions>): LockStrategyFactory {
   if (schema !== undefined && (typeof schema !== 'string' || !/^[^\0$]+$/.test(schema))) {
     throw wrong("schema must be a name without $, like 'public'");
   }
-  return (nest) => {
+  return withFacts({ resources: polling.resources }, (nest) => {
     const { strategy } = nest;
     const store = new SqlStore(driver, {
       strategy,
@@ -97,7 +98,7 @@ export function sqlLock(given: Settings<SqlLockOptions>): LockStrategyFactory {
       maxPause: polling.maxPause,
     });
     return addOldMembers(new LeaseStrategy(strategy, store, polling), nest);
-  };
+  });
 }
 
 const KINDS = new Map<string, 'postgres' | 'mysql'>([

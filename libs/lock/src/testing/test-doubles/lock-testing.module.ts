@@ -15,12 +15,25 @@ import {
   strategyFactories,
   type LockModuleOptions,
 } from '../../nest/module/lock-module-options.js';
-import { LockModule, CHECKED_OPTIONS } from '../../nest/module/lock.module.js';
-import { LockStrategies } from '../../core/lock-strategy.provider.js';
+import {
+  LockModule,
+  CHECKED_OPTIONS,
+  executorOf,
+  INSTANCES,
+  TRANSACTIONS,
+} from '../../nest/module/lock.module.js';
+import { LockExecutor } from '../../core/calls/lock-executor.js';
+import {
+  LockStrategies,
+  STRATEGY_PROVIDER,
+  type LockStrategyProvider,
+} from '../../core/lock-strategy.provider.js';
+import { LockEvents } from '../../contracts/lock-events.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategy, StrategyContext } from '../../contracts/lock-strategy.js';
 import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import { setHost, UNLOCKED } from '../../core/method/lock-host.js';
+import { ImplicitTransactions } from './implicit-transactions.js';
 import { allowingSqlite } from './sqlite-transactions.js';
 import { SHUTDOWN_TIMEOUT, TestLocks } from './test-locks.js';
 
@@ -90,7 +103,8 @@ export interface ReplacesProviders {
 
 /**
  * Replaces every strategy of a whole application with one {@link TestLocks}, so it needs no Redis and no lock table. Call
- * it before `compile()`. `transactions` stay as configured, and `typeormTransactions()` also works on SQLite.
+ * it before `compile()`. `transactions` stay as configured, and `typeormTransactions()` also works on SQLite. A call of
+ * `typeormLock()` keeps its transaction.
  *
  * @example
  * ```ts
@@ -118,7 +132,28 @@ export function replaceLocks(builder: ReplacesProviders, locks: TestLocks = new 
     factory: withSqlite,
     inject: [MODULE_OPTIONS_TOKEN],
   });
+  builder.overrideProvider(LockExecutor).useFactory({
+    factory: withImplicitTransactions,
+    inject: [STRATEGY_PROVIDER, LockEvents, CHECKED_OPTIONS, TRANSACTIONS, INSTANCES],
+  });
   return locks;
+}
+
+function withImplicitTransactions(
+  strategies: LockStrategyProvider,
+  events: LockEvents,
+  options: LockModuleOptions,
+  configured: LockTransactions | undefined,
+  get: StrategyContext['get'],
+): LockExecutor {
+  const all = new ImplicitTransactions({
+    factories: strategyFactories(options),
+    strategies,
+    configured,
+    get,
+  });
+  if (!all.isNeeded) return executorOf(strategies, events, options, configured);
+  return executorOf(strategies, events, options, all, (call, resolved) => all.routeOf(call, resolved));
 }
 
 /** Checks the options, and lets their transactions work on SQLite. */

@@ -6,6 +6,7 @@
  * **turns**: one transaction at a time, and inside it one savepoint at a time. Otherwise a rollback would undo another call's writes.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
+import { Logger } from '@nestjs/common';
 import { FifoMutex } from '../../contracts/fifo-mutex.js';
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import {
@@ -26,10 +27,13 @@ interface SqliteSource {
   };
 }
 
-const SQLITE_TYPES: readonly string[] = ['sqlite', 'better-sqlite3', 'sqljs'];
+export const SQLITE_TYPES: readonly string[] = ['sqlite', 'better-sqlite3', 'sqljs'];
 
 /** How long a call waits for its turn. The default `waitTime` of `typeormTransactions()`. */
 const MAX_WAIT_MS = 15_000;
+
+/** How long a call of `typeormLock()` waits for one other transaction. Well below the time limit of a test. */
+const PATIENCE_MS = 1_000;
 
 /** The connection, or a transaction or savepoint on it. */
 interface Level {
@@ -38,11 +42,13 @@ interface Level {
   /** Undefined for the connection. */
   readonly outer?: Level;
   isOver: boolean;
+  /** How many transactions or savepoints have begun directly inside it. */
+  begun: number;
 }
 
 /** The one connection of a data source. */
 class SqliteConnection {
-  private readonly root: Level = { turns: new FifoMutex(), isOver: false };
+  private readonly root: Level = { turns: new FifoMutex(), isOver: false, begun: 0 };
   private readonly current = new AsyncLocalStorage<Level>();
   /** Makes a call from `outsideLocks` wait for a transaction of its own. It works only while it has this reference. */
   readonly context = addContext({ leave: (work) => this.current.run(this.root, work) });
@@ -60,11 +66,19 @@ class SqliteConnection {
     return level ?? this.root;
   }
 
-  async run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
+  /** @param isLenient - whether the work runs without a transaction of its own if another one doesn't end */
+  async run<T>(request: TransactionRequest, work: () => Promise<T>, isLenient: boolean): Promise<T> {
     const outer = this.level;
-    if (!(await outer.turns.enter({ waitTime: MAX_WAIT_MS, signal: request.signal }))) throw noTurn(request);
+    const { begun } = outer;
+    const waitTime = isLenient ? PATIENCE_MS : MAX_WAIT_MS;
+    if (!(await outer.turns.enter({ waitTime, signal: request.signal }))) {
+      if (!isLenient) throw noTurn(request);
+      if (outer.begun !== begun) return this.run(request, work, isLenient);
+      warnOfNoTurn(request);
+      return work();
+    }
     try {
-      return await (outer.isOver ? this.run(request, work) : this.runIn(outer, request, work));
+      return await (outer.isOver ? this.run(request, work, isLenient) : this.runIn(outer, request, work));
     } finally {
       outer.turns.leave();
     }
@@ -73,7 +87,8 @@ class SqliteConnection {
   /** TypeORM makes a savepoint if a transaction is open. */
   private async runIn<T>(outer: Level, { signal }: TransactionRequest, work: () => Promise<T>): Promise<T> {
     const runner = this.source.createQueryRunner();
-    const level: Level = { turns: new FifoMutex(), outer, isOver: false };
+    const level: Level = { turns: new FifoMutex(), outer, isOver: false, begun: 0 };
+    outer.begun += 1;
     await runner.startTransaction();
     try {
       const result = await this.current.run(level, work).finally(() => closeLevel(level));
@@ -103,17 +118,30 @@ function noTurn(request: TransactionRequest): LockUnavailableError {
   );
 }
 
+function warnOfNoTurn(request: TransactionRequest): void {
+  new Logger('DistributedLock').warn(
+    `The call of "${keysOf(request)}" runs without a transaction of its own, because SQLite runs one at a time, and that of ` +
+      `another call did not end within ${PATIENCE_MS} ms. Its writes are committed or rolled back with that one.`,
+  );
+}
+
 /** By data source, because several applications of a test may have the same. */
 const connections = new WeakMap<SqliteSource, SqliteConnection>();
 
 /** The configured transactions, except on SQLite. */
 class SqliteTransactions extends LockTransactions {
-  constructor(private readonly configured: LockTransactions) {
+  constructor(
+    private readonly configured: LockTransactions,
+    private readonly isLenient = false,
+  ) {
     super();
   }
 
   override run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
-    return (this.sqliteOf(request.dataSource) ?? this.configured).run(request, work);
+    return (
+      this.sqliteOf(request.dataSource)?.run(request, work, this.isLenient) ??
+      this.configured.run(request, work)
+    );
   }
 
   override isActive(dataSource?: string): boolean {
@@ -134,6 +162,11 @@ class SqliteTransactions extends LockTransactions {
     if (!connections.has(source)) connections.set(source, new SqliteConnection(source));
     return connections.get(source);
   }
+}
+
+/** Lets the transactions of `typeormLock()` work on SQLite. Its calls of different keys must not block each other for good. */
+export function lenientOnSqlite(transactions: LockTransactions): LockTransactions {
+  return new SqliteTransactions(transactions, true);
 }
 
 /** Lets the `transactions` of an application work on SQLite, if they are TypeORM's. */

@@ -2,6 +2,7 @@ import { inspect } from 'node:util';
 import * as nestTypeorm from '@nestjs/typeorm';
 import * as typeorm from 'typeorm';
 import type { EntityTarget, ObjectLiteral } from 'typeorm';
+import { withFacts } from '../../../contracts/factory-facts.js';
 import { checkKnownOptions, type OptionNames } from '../../../contracts/known-options.js';
 import { checkDuration } from '../../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
@@ -12,6 +13,7 @@ import { fromText, type SettingKinds, type Settings } from '../../../contracts/s
 import { type DatabaseTuning, DEFAULT_TUNING } from '../connections/database-tuning.js';
 import type { DeprecatedTypeormOptions, MappedResource } from '../old-options.js';
 import type { RowMapping } from '../rows/mapped-rows.js';
+import { LocklessTransactions } from './lockless-transactions.js';
 import { TypeormLockStrategy } from './typeorm-lock.strategy.js';
 
 /**
@@ -46,7 +48,13 @@ export function typeormLock(
     connectionWaitTime,
     tuning,
   };
-  return (nest) => addOldMembers(new TypeormLockStrategy(nest, resolved), nest);
+  return withFacts(
+    {
+      resources: Object.keys(resources),
+      transactions: (nest) => new LocklessTransactions(nest, options.dataSource),
+    },
+    (nest) => addOldMembers(new TypeormLockStrategy(nest, resolved), nest),
+  );
 }
 
 /** @throws {LockConfigurationError} a package is from before TypeORM 0.3, which brought data sources. */

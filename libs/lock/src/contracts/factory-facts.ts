@@ -1,0 +1,24 @@
+import type { LockStrategyFactory } from './lock-strategy.js';
+import type { LockTransactionsFactory } from './lock-transactions.js';
+import { sharedByCopies } from './shared-by-copies.js';
+
+/** What `replaceLocks` must know of a strategy. It can't build one, because that may connect to the store. */
+export interface FactoryFacts {
+  /** The `resources` of the strategy. */
+  readonly resources?: readonly string[] | undefined;
+  /** Only where the lock is a transaction: the same transactions without a lock. */
+  readonly transactions?: LockTransactionsFactory;
+}
+
+const facts = sharedByCopies('factory-facts', () => new WeakMap<LockStrategyFactory, FactoryFacts>());
+
+/** Notes the facts of a factory, and returns the factory. */
+export function withFacts(given: FactoryFacts, factory: LockStrategyFactory): LockStrategyFactory {
+  facts.set(factory, given);
+  return factory;
+}
+
+/** Empty for a factory of the application's own. */
+export function factsOf(factory: LockStrategyFactory): FactoryFacts {
+  return facts.get(factory) ?? {};
+}

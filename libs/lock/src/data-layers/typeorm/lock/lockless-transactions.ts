@@ -1,0 +1,64 @@
+import * as nestTypeorm from '@nestjs/typeorm';
+import type { DataSource } from 'typeorm';
+import { assertIntegration } from '../../../contracts/integrations.js';
+import type { StrategyContext } from '../../../contracts/lock-strategy.js';
+import { LockTransactions, type TransactionRequest } from '../../../contracts/lock-transactions.js';
+import { joinFenced } from '../../../transactions/fences.js';
+import { levelAround } from '../../../transactions/transaction.js';
+import { findDataSource } from '../connections/lock-database.js';
+import type { DataSourceRecord } from '../data-source-record.js';
+import { joinedRunnerFactory } from '../joining/joined-runner.js';
+import { patchDataSource } from '../patches.js';
+import { isDataSource, type Source } from '../private-members.js';
+
+/**
+ * The transactions of `typeormLock()` without its lock, for `replaceLocks`. TypeORM begins and ends them, so they need no lock table
+ * and no procedures. Every query of the work joins them.
+ */
+export class LocklessTransactions extends LockTransactions {
+  constructor(
+    private readonly nest: StrategyContext,
+    private readonly name: string | undefined,
+  ) {
+    super();
+  }
+
+  /** Undefined if the data source is missing, a mock or not initialised, or if its patches are switched off. */
+  override typeormSourceOf(): DataSource | undefined {
+    try {
+      assertIntegration(this.nest, 'typeorm', 'typeormLock()');
+      const source = findDataSource(this.nest, this.name);
+      return source.isInitialized && isDataSource(source) ? source : undefined;
+    } catch {
+      return undefined;
+    }
+  }
+
+  override isActive(): boolean {
+    return levelAround(this.record)?.transaction.isOpen === true;
+  }
+
+  override run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
+    const { record } = this;
+    const join = (): Promise<T> | undefined => {
+      const around = levelAround(record)?.transaction;
+      const steps = { fence: () => Promise.resolve(), work, afresh: () => this.run(request, work) };
+      return around && joinFenced(around, request, steps);
+    };
+    return (
+      join() ??
+      findDataSource(this.nest, this.name).transaction('READ COMMITTED', async () => {
+        const result = await (join() ?? work());
+        request.signal.throwIfAborted();
+        return result;
+      })
+    );
+  }
+
+  private get record(): DataSourceRecord {
+    const record = patchDataSource(findDataSource(this.nest, this.name) as unknown as Source);
+    record.token = nestTypeorm.getDataSourceToken(this.name);
+    record.createJoinedRunner ??= joinedRunnerFactory(record);
+    return record;
+  }
+}
