@@ -34,6 +34,11 @@ export interface DataLayer<Tx extends object = object> {
   /** Runs a whole call with `transaction: true`, from before its transaction or savepoint until after it. For an ORM with an identity map. */
   aroundCall?<T>(call: () => Promise<T>): Promise<T>;
   /**
+   * Runs inside {@link DataLayer.enter}, just before the locked method. Read cached rows again here, because a nested call may still
+   * wait for its key when `enter` begins.
+   */
+  beforeMethod?(): Promise<void>;
+  /**
    * The handle that the ORM gives the running code, if there is one. With {@link DataLayer.watch}, a lock there lasts until that
    * transaction ends. So does the lock of a method that gets a handle as an argument.
    *

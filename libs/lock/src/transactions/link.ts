@@ -1,4 +1,5 @@
 import type { LockLostError } from '../contracts/lock-error.js';
+import type { MethodHooks } from '../core/calls/coordinator.js';
 import type { SqlFamily } from '../sql/statements.js';
 import type { SavepointMaker } from './level.js';
 import type { TransactionSource } from './transaction-source.js';
@@ -26,7 +27,7 @@ interface EndingSteps {
 }
 
 /** Connects one `Transaction` to the data layer that has its connection. */
-export interface Link extends EndingSteps {
+export interface Link extends EndingSteps, MethodHooks {
   /** Tells the links of the data layers apart, because `instanceof` fails between copies of this package. */
   readonly kind?: string;
   readonly begunBy: 'lock' | 'application';

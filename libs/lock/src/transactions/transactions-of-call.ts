@@ -6,7 +6,7 @@ import {
   type TransactionRequest,
 } from '../contracts/lock-transactions.js';
 import type { HoldingCall } from '../core/calls/calls-around.js';
-import { dataSourceOf, type CallTransactions } from '../core/calls/coordinator.js';
+import { dataSourceOf, type CallTransactions, type MethodHooks } from '../core/calls/coordinator.js';
 import { currentFrame } from '../core/tree/frames.js';
 import type { Hold } from '../core/tree/hold.js';
 import { isCopyOfLoss, rolledBack } from './failures.js';
@@ -57,7 +57,7 @@ export class TransactionsOfCall implements CallTransactions {
     );
   }
 
-  async runFenced<T>(work: () => Promise<T>): Promise<T> {
+  async runFenced<T>(work: (layer?: MethodHooks) => Promise<T>): Promise<T> {
     const { call, configured } = this;
     if (configured === undefined) throw transactionsMissing(call.label);
     const { options } = call;
@@ -71,7 +71,7 @@ export class TransactionsOfCall implements CallTransactions {
         stopDepending = transaction.dependOn(() => [call.signal]);
       transaction.waitForRunningCalls();
       for (const hold of call.holds) hold.transaction = transaction;
-      const result = await (running = this.runIn(transaction, work));
+      const result = await (running = this.runIn(transaction, () => work(transaction.link)));
       if (transaction.root.call === call) await transaction.settle(options.ttl);
       // Otherwise the next holder may have read already.
       call.assertHeld();

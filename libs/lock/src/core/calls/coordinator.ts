@@ -23,10 +23,16 @@ export interface Coordinator {
   transactionsOf(call: HoldingCall): CallTransactions;
 }
 
+/** What the data layer of a transaction does for the method that runs in it. */
+export interface MethodHooks {
+  /** Called when the call has its fences and its turns, just before its method. */
+  beforeMethod?(): Promise<void> | undefined;
+}
+
 /** The transactions of one call. */
 export interface CallTransactions {
   /** `transaction: true`: begins or joins a transaction, fences it, runs the work, and commits what it has begun. */
-  runFenced<T>(work: () => Promise<T>): Promise<T>;
+  runFenced<T>(work: (layer?: MethodHooks) => Promise<T>): Promise<T>;
   /** Runs work in the transaction that a lock is. Call it inside the `run` of that lease's transaction. */
   runInLock<T>(hold: Hold, work: () => Promise<T>): Promise<T>;
   /** Called when the call has got its turns. Makes a later failure undo only what is written from now on, not what others wrote while it waited. */

@@ -18,7 +18,7 @@ import { livingFrame, nodesOf, type TreeNode } from '../tree/frames.js';
 import { isMark } from '../tree/manual-transactions.js';
 import { foreignPlacement } from '../tree/ways-out.js';
 import { Batches } from './batches/batches.js';
-import { dataSourceOf } from './coordinator.js';
+import { dataSourceOf, type MethodHooks } from './coordinator.js';
 import type { Lease } from './lease.js';
 import { LockAcquirer, type LockAcquirerParts } from './lock-acquirer.js';
 import type { BatchPart, LockCall } from './lock-call.js';
@@ -157,8 +157,10 @@ export class LockExecutor {
     const { whenLost } = locked.options;
     // A call that runs without its lock has no implicit transaction.
     const transaction = locked.holds.length > 0 && locked.options.transaction;
-    const method = async (): Promise<T> => {
+    const method = async (layer?: MethodHooks): Promise<T> => {
       if (locked.needsTurns) await locked.takeTurns();
+      const preparing = layer?.beforeMethod?.();
+      if (preparing !== undefined) await preparing;
       return finished(await work(locked.lease), locked.label);
     };
     let result: T;

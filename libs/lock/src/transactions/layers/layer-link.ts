@@ -114,6 +114,10 @@ export class LayerLink implements HandleLink {
     return carried?.transaction === this.transaction ? carried.savepoint : undefined;
   }
 
+  beforeMethod(): Promise<void> | undefined {
+    return this.source.layer?.beforeMethod?.();
+  }
+
   nextSavepoint(): SavepointMaker | undefined {
     const { layer } = this.source;
     const nest = this.isRouted ? layer?.savepoint?.bind(layer) : undefined;
