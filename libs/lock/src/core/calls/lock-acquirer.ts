@@ -14,6 +14,7 @@ import { heldKeys, runAt, runInside, type Frame } from '../tree/frames.js';
 import { Hold, type Granted } from '../tree/hold.js';
 import { lenderOf, obtain } from '../tree/lending.js';
 import { scopeAround } from '../tree/transaction-scope.js';
+import { noteWait } from '../tree/waits.js';
 import { keysToTake, typedKeys, type CallKey } from './call-keys.js';
 import { dataSourceOf, type Coordinator } from './coordinator.js';
 import type { CallFacts, LockCall } from './lock-call.js';
@@ -250,11 +251,18 @@ export class LockAcquirer {
       },
       askStore: async () => {
         const left = Math.max(0, waitTime - Math.floor(performance.now() - askedAt));
-        for (const transaction of transactionsAround(locked.outer)) transaction.noteWait();
-        return grantedOf(
-          facts,
-          await this.askStore({ ...facts, request: { ...request, waitTime: left } }, report),
-        );
+        const transactions = transactionsAround(locked.outer);
+        for (const transaction of transactions) transaction.noteWait();
+        const forget =
+          transactions.length === 0
+            ? undefined
+            : noteWait(locked.outer, { blockers: () => [], atStore: { key, askedAt, waitTime } });
+        try {
+          const lease = await this.askStore({ ...facts, request: { ...request, waitTime: left } }, report);
+          return grantedOf(facts, lease);
+        } finally {
+          forget?.();
+        }
       },
     });
   }

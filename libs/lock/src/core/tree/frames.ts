@@ -25,6 +25,8 @@ export interface Frame {
 export interface Wait {
   /** The nodes that have to end first. */
   blockers(): readonly TreeNode[];
+  /** Set if a call inside a transaction waits for a key at the store. The tree doesn't know its holder, so it has no blockers. */
+  readonly atStore?: { readonly key: string; readonly askedAt: number; readonly waitTime: number };
 }
 
 /** Something that code runs inside. */
