@@ -17,7 +17,7 @@ const FOLDERS = {
     packages: ['@nestjs-cls/transactional'],
   },
   'data-layers/mikro-orm': {
-    imports: ['transactions', 'sql', 'data-layers/clients'],
+    imports: ['transactions', 'core', 'sql', 'data-layers/clients'],
     packages: ['@mikro-orm/core'],
   },
   'data-layers/sequelize': { imports: ['transactions', 'core', 'sql', 'data-layers/clients'] },

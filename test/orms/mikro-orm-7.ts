@@ -12,22 +12,17 @@ import { run } from '../package/program.js';
 
 const ROOT = join(__dirname, '../..');
 const FOLDER = join(ROOT, 'node_modules/.cache/mikro-orm-7');
-const SPECS = [
-  'test/orms',
-  'test/contract/data-layers',
-  'test/programs/inside-a-lock',
-  'test/programs/programs.spec',
-];
+const SPECS = ['test/orms', 'test/contract/data-layers', 'test/programs/programs.spec'];
 
 async function main(): Promise<void> {
-  const packages = ['core', 'decorators', 'postgresql', 'mysql', 'mariadb'].map(
+  const packages = ['core', 'decorators', 'nestjs', 'postgresql', 'mysql', 'mariadb'].map(
     (name) => `@mikro-orm/${name}@7`,
   );
   mkdirSync(FOLDER, { recursive: true });
   writeFileSync(join(FOLDER, 'package.json'), '{ "private": true }');
   await run({
     file: 'npm',
-    args: ['install', '--no-audit', '--no-fund', ...packages],
+    args: ['install', '--no-audit', '--no-fund', '--legacy-peer-deps', ...packages],
     cwd: FOLDER,
     limit: 300_000,
   });

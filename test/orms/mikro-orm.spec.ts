@@ -7,7 +7,9 @@ import {
   TransactionPropagation,
   Utils,
 } from '@mikro-orm/core';
+import { MikroOrmModule } from '@mikro-orm/nestjs';
 import type { EntityManager } from '@mikro-orm/postgresql';
+import { Scope } from '@nestjs/common';
 import { afterCommit, DistributedLock, outsideLocks } from 'nestjs-distributed-lock';
 import { LockTableSchema, mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
@@ -212,34 +214,14 @@ describeOnDatabases(`mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench
     expect(await sql('SELECT free FROM quotas')).toEqual([{ free: 80 }]);
   });
 
-  it('merges changes to other properties of a row, and refuses those to the same', async () => {
+  it('gives a nested call and its caller one object per row', async () => {
     await locked(async () => {
-      const show = await read();
-      await locked(() => sell().then(() => (show.note = 'outer')));
-      show.sold += 1;
-    });
-    const clash = locked(async () => {
       const show = await read();
       await locked(() => sell().then(() => (show.sold += 10)));
+      (await locked(() => sell().then(read))).sold += 100;
+      expect(await locked(read)).toBe(show);
     });
-    await expect(clash).rejects.toThrow('Show.sold has changed in two objects');
-    expect(await sql('SELECT sold, note FROM shows')).toEqual([{ sold: 2, note: 'outer' }]);
-  });
-
-  it('stores what the caller changes in a returned entity of a row that it had', async () => {
-    await locked(async () => {
-      await read();
-      (await locked(() => sell().then(read))).sold += 1;
-    });
-    await request(async () => {
-      const [own, returned] = [await read(), await locked(read)];
-      returned.sold += 1;
-      await em.flush();
-      own.sold += 1;
-      returned.sold += 1;
-      await expect(em.flush()).rejects.toThrow('two objects');
-    });
-    expect(await sold()).toBe(3);
+    expect(await sold()).toBe(112);
   });
 
   it('reads a collection again from which a nested call has deleted, and follows one that clears', async () => {
@@ -289,22 +271,10 @@ describeOnDatabases(`mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench
     await request(async () => {
       await sell();
       await sql('UPDATE shows SET sold = 50, version = 2');
-      await locked(read);
+      await expect(locked(read)).rejects.toThrow('optimistic lock');
       await expect(em.flush()).rejects.toThrow('optimistic lock');
     });
     expect(await sold()).toBe(50);
-  });
-
-  it('stores no half of a refused call with a later flush', async () => {
-    await sql('INSERT INTO shows (id, sold) VALUES (2, 0)');
-    await request(async () => {
-      const shows = await em.find(Show, {});
-      await expect(locked(() => shows.forEach((show) => (show.sold += 1)))).rejects.toThrow(
-        'read before the lock',
-      );
-      await em.flush();
-    });
-    expect(await sql('SELECT DISTINCT sold FROM shows')).toEqual([{ sold: 0 }]);
   });
 
   it('passes the result cache', async () => {
@@ -360,22 +330,6 @@ describeOnDatabases(`mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench
     });
     expect([await sold(), await seats()]).toEqual([3, [1]]);
   });
-
-  it.each([false, true])(
-    'refuses a change of an entity from before the lock (persisted: %s)',
-    async (isPersisted) => {
-      const call = request(async () => {
-        const show = await read();
-        await locked(async () => {
-          em.create(Seat, { id: 1, show: em.getReference(Show, 1) });
-          show.sold += 1;
-          if (isPersisted) await em.persist(show).flush();
-        }).finally(() => em.flush());
-      });
-      await expect(call).rejects.toThrow('A Show that was read before the lock has changed');
-      expect([await sold(), await seats()]).toEqual([0, []]);
-    },
-  );
 
   it.each([
     [
@@ -443,6 +397,33 @@ describeOnDatabases(`mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench
       'the transaction was committed',
     );
     expect([await sold(), await seats()]).toEqual([1, [9]]);
+  });
+
+  describe('the set-up', () => {
+    const warningsWith = async (metadata: Parameters<typeof startWithOrm>[1]) => {
+      const { module, warnings } = await startWithOrm({ transactions: mikroOrmTransactions() }, metadata);
+      await module.close();
+      return warnings;
+    };
+    const withScope = (scope: Scope) => ({
+      imports: [
+        MikroOrmModule.forRoot({
+          ...mikroOrmOptions(bench.server.url),
+          scope,
+          registerRequestContext: false,
+        }),
+      ],
+    });
+
+    it('is warned of if it has a scope and no request context', async () => {
+      expect(await warningsWith(withScope(Scope.DEFAULT))).toEqual([]);
+      expect(await warningsWith(withScope(Scope.REQUEST))).toEqual([expect.stringContaining('Remove scope')]);
+    });
+
+    it('is warned of if a provider is a fork', async () => {
+      const providers = [...provide(orm).providers, { provide: 'em', useValue: em.fork() }];
+      expect(await warningsWith({ providers })).toEqual([expect.stringContaining('useContext: true')]);
+    });
   });
 
   describe('the lock table', () => {

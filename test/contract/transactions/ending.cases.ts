@@ -185,17 +185,15 @@ export function endingCases(bench: ApplicationBench, database: string): void {
     });
   }
 
-  if (client !== 'MikroORM') {
-    it('refuses a SERIALIZABLE transaction inside a call, and goes on', async () => {
-      const work = jest.fn(() => note(2));
-      await locked(async () => {
-        await expect(bench.app.serializable(work)).rejects.toThrow("can't be SERIALIZABLE");
-        await bench.app.transaction(() => note(1));
-      });
-      await bench.app.serializable(() => locked(() => bench.app.serializable(() => note(3))));
-      expect([work.mock.calls.length, await notes()]).toEqual([0, [1, 3]]);
+  it('refuses a SERIALIZABLE transaction inside a call, and goes on', async () => {
+    const work = jest.fn(() => note(2));
+    await locked(async () => {
+      await expect(bench.app.serializable(work)).rejects.toThrow("can't be SERIALIZABLE");
+      await bench.app.transaction(() => note(1));
     });
-  }
+    await bench.app.serializable(() => locked(() => bench.app.serializable(() => note(3))));
+    expect([work.mock.calls.length, await notes()]).toEqual([0, [1, 3]]);
+  });
 
   const commitByHand = BY_HAND[client];
   if (commitByHand !== undefined) {

@@ -20,7 +20,7 @@ export function isMikroOrm(instance: unknown): instance is MikroOrm {
   );
 }
 
-function isManager(instance: unknown): instance is Manager {
+export function isManager(instance: unknown): instance is Manager {
   return hasMethods(instance, 'getContext', 'getTransactionContext', 'getEventManager', 'getConnection');
 }
 

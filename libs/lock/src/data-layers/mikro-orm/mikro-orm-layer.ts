@@ -1,10 +1,10 @@
-import { AsyncLocalStorage } from 'node:async_hooks';
 import {
   IsolationLevel,
   RequestContext,
   TransactionContext,
   TransactionEventBroadcaster,
   type CacheAdapter,
+  type Connection,
   type EntityManager,
 } from '@mikro-orm/core';
 import type {
@@ -14,13 +14,14 @@ import type {
   QueryGate,
   TransactionObserver,
 } from '../../contracts/data-layer.js';
-import { isInsideLock } from '../../transactions/transaction.js';
+import { carriers } from '../../transactions/carriers.js';
+import { refuseStricterIsolation } from '../../transactions/isolation.js';
+import { isLayerLink } from '../../transactions/layers/layer-link.js';
+import { isInsideLock, levelAround } from '../../transactions/transaction.js';
 import type { Knex } from '../clients/knex.js';
 import type { Kysely } from '../clients/kysely.js';
 import { endAfter } from '../clients/open-savepoint.js';
-import { CallEntities } from './call-entities.js';
-import { EntityCopies } from './entity-copies.js';
-import { handOver, staleCollections } from './hand-over.js';
+import { SharedEntities } from './entities/shared-entities.js';
 import { TransactionEvents } from './mikro-orm-context.js';
 import { routeKnexTx, type KnexTx } from './route-knex.js';
 import { routeKyselyTx, type KyselyTx } from './route-kysely.js';
@@ -28,15 +29,16 @@ import { routeKyselyTx, type KyselyTx } from './route-kysely.js';
 /** The connection of an SQL driver has Knex in MikroORM 6, and Kysely in 7. */
 type SqlConnection = { getKnex(): Knex } | { getClient(): Kysely };
 
-/** A handle is MikroORM's transaction context. The layer adds subscribers, and wraps the handles of transactions and the result cache. */
+/**
+ * A handle is MikroORM's transaction context. The layer adds subscribers, and wraps the handles of transactions, their begin and the
+ * result cache. `entities/shared-entities.ts` has the rules for entities.
+ */
 export class MikroOrmLayer implements DataLayer {
   readonly traits: DataLayerTraits;
-  private readonly copies = new EntityCopies();
-  /** The transactional call around the running code. */
-  private readonly calls = new AsyncLocalStorage<CallEntities | undefined>();
+  private readonly entities = new SharedEntities();
   private events: TransactionEvents | undefined;
-  /** The calls that have not entered their transaction yet, by their entity manager. */
-  private readonly starting = new WeakMap<object, CallEntities>();
+  /** The entity managers of the calls that have not entered their transaction yet. */
+  private readonly starting = new WeakSet<object>();
   /** The entity managers on which the library is beginning a transaction. */
   private readonly beginning = new WeakSet<object>();
 
@@ -52,22 +54,18 @@ export class MikroOrmLayer implements DataLayer {
     };
   }
 
-  async aroundCall<T>(call: () => Promise<T>): Promise<T> {
-    const caller = this.em.getContext(false);
+  aroundCall<T>(call: () => Promise<T>): Promise<T> {
     const around = this.current([]);
-    // The call must see what its caller has changed in the same transaction.
-    if (around !== undefined && !hasEnded(around)) await caller.flush();
-    const entities = new CallEntities(caller, this.copies, this.calls);
-    if (around !== undefined) entities.em.setTransactionContext(around);
-    this.starting.set(entities.em, entities);
-    const result = await this.calls
-      .run(entities, () => runWith(entities.em, call))
-      .finally(() => (entities.isRunning = false));
-    // Inside a transaction, the caller may count them under its own lock.
-    const reload = around === undefined || hasEnded(around) ? undefined : staleCollections(entities, caller);
-    handOver(entities, caller, typeof result === 'object' ? this.copies : undefined);
-    await reload?.();
-    return result;
+    const link =
+      around === undefined || hasEnded(around) ? undefined : carriers.get(around)?.transaction.link;
+    const joined = isLayerLink(link)
+      ? { transaction: link.transaction, locksReads: link.snapshot.isOld }
+      : undefined;
+    return this.entities.run(this.em.getContext(false), joined, ({ em }) => {
+      if (around !== undefined) em.setTransactionContext(around);
+      this.starting.add(em);
+      return runWith(em, call);
+    });
   }
 
   async transaction<T>(work: (tx: object) => Promise<T>, { isReadCommitted }: BeginOptions): Promise<T> {
@@ -94,19 +92,24 @@ export class MikroOrmLayer implements DataLayer {
 
   async enter<T>(tx: object, method: () => Promise<T>): Promise<T> {
     const em = this.em.getContext(false);
-    const entities = this.starting.get(em);
+    const call = this.entities.current();
     this.starting.delete(em);
     em.setTransactionContext(tx);
+    if (call?.em === em) call.transaction = carriers.get(tx)?.transaction;
     const result = await method();
     await em.flush();
-    await entities?.check();
+    if (call?.em === em) await call.beforeCommit();
     return result;
+  }
+
+  async beforeMethod(): Promise<void> {
+    await this.entities.current()?.beforeMethod();
   }
 
   leave<T>(work: () => T): T {
     const tx = this.current([]);
     // After the end, the work may go on with the entities of the transaction.
-    return this.calls.run(undefined, () =>
+    return this.entities.leave(() =>
       tx === undefined ? work() : runWith(this.em.fork({ clear: !hasEnded(tx) }), work),
     );
   }
@@ -126,7 +129,8 @@ export class MikroOrmLayer implements DataLayer {
   }
 
   watch(observer: TransactionObserver<object>): void {
-    this.em.getEventManager().registerSubscriber(this.copies);
+    this.em.getEventManager().registerSubscriber(this.entities);
+    checkIsolation(this.em.getConnection('write'));
     bypassCache(this.em.config.getResultCacheAdapter());
     // The events don't name the isolation level, so it may be one with a snapshot.
     const isolation = this.traits.isMysql === true ? 'repeatable read' : undefined;
@@ -152,6 +156,20 @@ function runWith<T>(em: EntityManager, work: () => T): T {
     for (const each of managers) RequestContext.currentRequestContext()?.map.set(each.name, each);
     return TransactionContext.create(em, work);
   });
+}
+
+/** MikroORM drops the isolation level of a nested transaction, and inside a locked call each is nested. No event names the level. */
+function checkIsolation(connection: Connection): void {
+  const begin = connection.begin.bind(connection);
+  const levels = new WeakMap<object, unknown>();
+  connection.begin = async (options) => {
+    const around = options?.ctx as object | undefined;
+    if (around !== undefined && !hasEnded(around) && levelAround()?.joinsAllQueries === true)
+      refuseStricterIsolation(options?.isolationLevel, levels.get(around));
+    const tx = (await begin(options)) as object;
+    levels.set(tx, around === undefined ? options?.isolationLevel : levels.get(around));
+    return tx;
+  };
 }
 
 /** A cached result may lack what the last holder has written, and a new one may be rolled back. MikroORM has no hook for that. */

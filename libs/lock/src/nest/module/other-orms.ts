@@ -5,6 +5,7 @@ import { isMikroOrm, watchMikroOrm } from '../../data-layers/mikro-orm/mikro-orm
 import { isSequelize, watchSequelize } from '../../data-layers/sequelize/sequelize-context.js';
 import { ormsWithLayer } from '../../transactions/layers/layer-observer.js';
 import type { LockModuleOptions } from './lock-module-options.js';
+import { warningOfSetUp } from './mikro-orm-set-up.js';
 
 /** The log lines of the start. */
 export interface OrmFindings {
@@ -40,6 +41,7 @@ export function watchOtherOrms(
     mikroOrms.some(hasLayer)
       ? warningOf(plain, STALE_ENTITY, '')
       : mikroOrms.length > 0 && warningOf(all, STALE_ENTITY, 'mikroOrm'),
+    ...new Set(mikroOrms.filter(hasLayer).map((orm) => warningOfSetUp(modules, orm))),
     sequelizes.length > 0 && !sequelizes.some(hasLayer) && warningOf(all, EARLY_RELEASE, 'sequelize'),
   ];
   return {

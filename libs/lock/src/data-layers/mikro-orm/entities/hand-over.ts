@@ -1,0 +1,189 @@
+/**
+ * After a commit, the caller gets the entities that the call has loaded or created, as after `em.transactional()`. It may have another
+ * object for one of those rows: the call had objects of its own, or other code has loaded the row meanwhile. Then the caller's object
+ * takes the new values, and the call's object becomes an alias of it, so that a change to either is flushed.
+ */
+import { wrap, type ChangeSet, type EntityManager, type EntityProperty } from '@mikro-orm/core';
+import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import {
+  changesOf,
+  differences,
+  entitiesOf,
+  fill,
+  isCollection,
+  isLoaded,
+  isNew,
+  isPartial,
+  ownerOf,
+  pointAt,
+  propertiesOf,
+  rowOf,
+  rowsOf,
+  storedOf,
+  targetOf,
+  versionsOf,
+} from './entity-state.js';
+import { Merge } from './merge.js';
+
+/** Runs work when no other call uses these entities. */
+export type WhenFree = (entities: readonly object[], work: () => void) => void;
+
+export class HandOver {
+  private readonly deleted = new Set<object>();
+  /** The properties that the call has updated, per entity. */
+  private readonly updated = new WeakMap<object, Set<string>>();
+  /** Those entities whose rows the caller had. The method may clear its identity map. */
+  private readonly known = new Set<object>();
+  private rows: ReadonlyMap<string, object> | undefined;
+
+  constructor(
+    private readonly em: EntityManager,
+    private readonly caller: EntityManager,
+  ) {}
+
+  note({ type, entity, payload }: ChangeSet<object>): void {
+    if (type.startsWith('delete')) return void this.deleted.add(entity);
+    if (!type.startsWith('update')) return;
+    const names = Object.keys(payload).map((key) => ownerOf(entity, key));
+    this.noteUpdate(entity, names);
+  }
+
+  private noteUpdate(entity: object, names: Iterable<string>): void {
+    this.updated.set(entity, new Set([...(this.updated.get(entity) ?? []), ...names]));
+    if ((this.rows ??= rowsOf(entitiesOf(this.caller))).has(rowOf(entity))) this.known.add(entity);
+  }
+
+  /** Takes over the notes of a nested call that has succeeded. */
+  include(nested: HandOver): void {
+    for (const entity of nested.deleted) this.deleted.add(entity);
+    for (const entity of nested.entities) {
+      const names = nested.updated.get(entity);
+      if (names !== undefined) this.noteUpdate(entity, names);
+    }
+  }
+
+  private get entities(): readonly object[] {
+    return [...new Set([...this.known, ...entitiesOf(this.em)])].filter((entity) => !isNew(entity));
+  }
+
+  /** @throws {LockConfigurationError} the caller's next flush would overwrite what the call has written through another object. */
+  check(): void {
+    const updated = this.entities.filter((entity) => this.updated.has(entity));
+    const rows = rowsOf(updated.length === 0 ? [] : entitiesOf(this.caller));
+    for (const entity of updated) {
+      const own = rows.get(rowOf(entity)) ?? entity;
+      const name =
+        own === entity
+          ? undefined
+          : changesOf(this.em, own).find((each) => this.updated.get(entity)?.has(each));
+      if (name === undefined) continue;
+      throw new LockConfigurationError(
+        `${wrap(own, true).__meta.className}.${name} has changed in two objects of the same row: that of a locked method, and that of ` +
+          'its caller. One change would be lost, so nothing was stored. Make both changes inside the locked method.',
+      );
+    }
+  }
+
+  /** @param gone - the caller's entities whose rows were deleted before the lock */
+  run(gone: Iterable<object>, whenFree: WhenFree): void {
+    const { caller, entities } = this;
+    const unit = caller.getUnitOfWork(false);
+    const [ours, theirs] = [rowsOf(entities), rowsOf(entitiesOf(caller))];
+    for (const entity of gone) if (ours.has(rowOf(entity))) unit.getIdentityMap().delete(entity);
+    // Those that are managed again were inserted again, or their deletion was rolled back.
+    const deleted = [...this.deleted].filter((entity) => !wrap(entity, true).__managed);
+    const ownDeleted = deleted.flatMap((entity) => theirs.get(rowOf(entity)) ?? []);
+    for (const own of ownDeleted) unit.getIdentityMap().delete(own);
+    const merge = new Merge(
+      caller,
+      (item) => unit.getRemoveStack().has(item) || unit.getOrphanRemoveStack().has(item),
+    );
+    const adopted = merge.adopt(entities);
+    const twins = entities.filter((entity) => merge.ownOf(entity) !== entity);
+    const before = new Map(twins.map((twin) => [twin, { ...storedOf(merge.ownOf(twin)) }]));
+    const join = (): void => {
+      for (const entity of twins.length === 0 ? [] : adopted) {
+        merge.relate(entity);
+        for (const property of propertiesOf(entity)) relateBack(entity, property);
+      }
+      for (const twin of twins) {
+        const own = merge.ownOf(twin);
+        // A call that had the entity meanwhile may have newer values.
+        if (isLoaded(twin))
+          this.takeValues(merge, twin, differences(own, before.get(twin) ?? {}, storedOf(own)));
+      }
+      for (const twin of twins) takeCollections(merge, twin);
+      for (const twin of twins) makeAlias(twin, merge.ownOf(twin));
+      // Last, because it also clears the relations that still refer to the entity.
+      for (const own of ownDeleted) {
+        const successor = merge.ownOf(own);
+        unit.unsetIdentity(own);
+        if (successor !== own) unit.getIdentityMap().store(successor);
+      }
+    };
+    whenFree([...twins.map((twin) => merge.ownOf(twin)), ...ownDeleted], join);
+  }
+
+  private takeValues(merge: Merge, twin: object, newer: readonly string[]): void {
+    const own = merge.ownOf(twin);
+    const updated = this.updated.get(twin);
+    const news = merge.newsOf(own, twin).filter(({ name }) => !newer.includes(name));
+    const isVersion = ({ name }: EntityProperty): boolean => versionsOf(own).includes(name);
+    const isOvertaken = news.some((each) => !isVersion(each) && updated?.has(each.name) !== true);
+    // The old version makes the caller's flush fail, if another writer has changed the row.
+    const keepsVersion =
+      isLoaded(own) && (updated === undefined || (isOvertaken && merge.changesOf(own).length > 0));
+    const taken = keepsVersion ? news.filter((each) => !isVersion(each)) : news;
+    const targets = taken.map(({ name }) => targetOf(Reflect.get(own, name)));
+    merge.takeValues(own, twin, taken);
+    taken.forEach((property, index) => relateBack(own, property, targets[index]));
+  }
+}
+
+/** Brings the inverse side up to a relation that has referred to `old` before. */
+function relateBack(entity: object, { name, inversedBy, targetMeta }: EntityProperty, old?: object): void {
+  const target = targetOf(Reflect.get(entity, name));
+  if (!inversedBy || target === old) return;
+  const [left, joined] = [old, target].map((each): unknown => each && Reflect.get(each, inversedBy));
+  const others = (items: readonly object[] = []): object[] => items.filter((item) => item !== entity);
+  if (isCollection(left))
+    fill(left, others(left.getItems(false)), others(left.getSnapshot()), left.isDirty());
+  if (isCollection(joined)) {
+    if (!joined.isInitialized() || isPartial(joined) || joined.contains(entity)) return;
+    fill(joined, [...joined, entity], [...others(joined.getSnapshot()), entity], joined.isDirty());
+  } else if (target !== undefined && joined !== undefined && targetMeta !== undefined) {
+    pointAt(target, targetMeta.properties[inversedBy], entity);
+  }
+}
+
+function takeCollections(merge: Merge, twin: object): void {
+  for (const { name } of wrap(twin, true).__meta.relations) {
+    const [mine, theirs] = [merge.ownOf(twin), twin].map((each): unknown => Reflect.get(each, name));
+    if (!isCollection(mine) || !isCollection(theirs)) continue;
+    const items = theirs.getItems(false).map((item) => merge.ownOf(item));
+    if (!mine.isInitialized() && theirs.isInitialized()) {
+      const added = mine.getItems(false);
+      mine.hydrate([], false, isPartial(theirs));
+      fill(mine, added, [], added.length > 0);
+    }
+    if (!mine.isInitialized()) continue;
+    // One that is not loaded, or only in part, shows what was added at least.
+    const isWhole = theirs.isInitialized() && !isPartial(theirs);
+    const kept = String(mine.property.kind) === '1:m' ? mine.getItems(false) : (mine.getSnapshot() ?? []);
+    merge.takeItems(mine, isWhole ? items : [...new Set([...kept, ...items])]);
+  }
+}
+
+/** From now on, the properties of the twin are those of the own entity. */
+function makeAlias(twin: object, own: object): void {
+  const forward = (from: object, to: object, name: string, enumerable: boolean): boolean =>
+    Reflect.defineProperty(from, name, {
+      get: (): unknown => Reflect.get(to, name),
+      set: (value: unknown) => void Reflect.set(to, name, value),
+      enumerable,
+      configurable: true,
+    });
+  for (const { name } of propertiesOf(own)) forward(twin, own, name, Reflect.get(own, name) !== undefined);
+  for (const name of ['__em', '__initialized', '__originalEntityData'])
+    forward(wrap(twin, true), wrap(own, true), name, true);
+}

@@ -1,0 +1,305 @@
+/**
+ * MikroORM's collections, cascades and `===` need one object per row. So a call with `transaction: true` has the objects of its caller,
+ * as in `em.transactional()`, and three rules make that safe:
+ *
+ * 1. **After the fence, they are read again** (`refresh.ts`).
+ * 2. **After a rollback, they lose the call's changes** (`saved-entity.ts`), or the next flush would store those without a lock. They
+ *    keep what other tasks have changed meanwhile (`accessors.ts`, and {@link SharedEntities.settle}).
+ * 3. **One call at a time uses them.** Other calls and flushes wait (`waiting.ts`), or they would store its changes.
+ *
+ * Where sharing would do harm, a call is **alone**: it begins with an empty identity map, and may not change its caller's objects.
+ * {@link ALONE} lists those cases. Either way, the caller gets the call's other entities afterwards (`hand-over.ts`).
+ */
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { wrap, type EntityManager, type EntityProperty, type FlushEventArgs } from '@mikro-orm/core';
+import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import type { Transaction } from '../../../transactions/transaction.js';
+import { reportUses } from './accessors.js';
+import { CallEntities, type CallSurroundings } from './call-entities.js';
+import { changesOf, isCollection, isLoaded, isNew, neighboursOf } from './entity-state.js';
+import { SavedEntity, SavedProperty } from './saved-entity.js';
+import { waitForCall, waitForFlushes } from './waiting.js';
+
+/** Why a call is alone, and what its user can do. */
+const ALONE = {
+  global:
+    'the global entity manager has it, which all requests share. Pass its id, or run the caller in a request context',
+  snapshot:
+    'its transaction has read before the lock, and MySQL and MariaDB could read it again only by locking all loaded rows. ' +
+    'Pass its id, or take the lock before the transaction reads',
+  busy: 'a parallel call, transaction or flush uses the entities of this request, and may be waiting for this call. Pass its id, or await one call after the other',
+} as const;
+
+/** The transaction that a call joins. */
+export interface Joined {
+  readonly transaction: Transaction;
+  /** Whether each read of a locked call locks its rows. */
+  readonly locksReads: boolean;
+}
+
+/** One use of a property by code that may have changed it since. */
+interface Use {
+  readonly before: SavedProperty;
+  readonly wasLoaded: boolean;
+  isEdit: boolean;
+}
+
+/** The calls of one ORM, and which entities each uses. As a subscriber of that ORM, it makes flushes wait. */
+export class SharedEntities implements CallSurroundings {
+  private readonly calls = new AsyncLocalStorage<CallEntities | undefined>();
+  /** The calls that have shared an entity. Some may have ended. */
+  private readonly users = new WeakMap<object, readonly CallEntities[]>();
+  /** Number of running calls that share entities. While it is 0, a flush pays nothing. */
+  private sharing = 0;
+  /** The uses that are not settled yet. All are by one call, or by code outside every call. */
+  private readonly uses = new Map<object, Map<EntityProperty, Use>>();
+  private usesBy: CallEntities | undefined;
+  private isQuiet = false;
+
+  current(): CallEntities | undefined {
+    let call = this.calls.getStore();
+    while (call?.state === 'kept') call = call.parent;
+    return call;
+  }
+
+  /** Runs work as code of no call. */
+  leave<T>(work: () => T): T {
+    return this.calls.run(undefined, work);
+  }
+
+  /** Runs a whole call, from before its transaction or savepoint until after it. */
+  async run<T>(
+    caller: EntityManager,
+    joined: Joined | undefined,
+    work: (call: CallEntities) => Promise<T>,
+  ): Promise<T> {
+    const call = await this.admit(caller, joined);
+    let isKept = false;
+    try {
+      const result = await this.calls.run(call, async () => {
+        // The call must see what its caller has changed in the same transaction.
+        if (joined !== undefined && this.holderOf(membersOf(caller), call) === undefined)
+          await caller.flush();
+        this.begin(call, caller);
+        return work(call);
+      });
+      isKept = true;
+      return result;
+    } finally {
+      // A subscriber may throw after the commit.
+      this.end(call, isKept || (joined === undefined && call.transaction?.isCommitted === true));
+    }
+  }
+
+  /** Waits until the entities of a caller are free, and makes their call. */
+  private async admit(caller: EntityManager, joined: Joined | undefined): Promise<CallEntities> {
+    const parent = this.current();
+    const alone = (why: string): CallEntities => new CallEntities(caller, parent, why, this);
+    for (;;) {
+      if (caller.global || [...membersOf(caller)].some(isGlobal)) return alone(ALONE.global);
+      if (joined?.locksReads === true && parent?.transaction !== joined.transaction)
+        return alone(ALONE.snapshot);
+      const holder = this.holderOf(membersOf(caller), parent);
+      if (holder === undefined) break;
+      if (!(await waitForCall(holder, 'call'))) return alone(ALONE.busy);
+    }
+    const entities = this.quietly(() => entitiesFrom(caller));
+    // The objects show what that transaction has not committed yet. A wait could deadlock with its row locks.
+    const isKeptBy = ({ transaction }: CallEntities): boolean =>
+      transaction?.isOpen === true && transaction !== joined?.transaction;
+    if (entities.some((entity) => this.users.get(entity)?.some(isKeptBy))) return alone(ALONE.busy);
+    const call = new CallEntities(caller, parent, undefined, this);
+    if (entities.length === 0) return call;
+    this.sharing += 1;
+    call.afterEnd.push(() => (this.sharing -= 1));
+    this.claim(call, entities);
+    if (await waitForFlushes(caller, entities)) return call;
+    call.end('kept');
+    return alone(ALONE.busy);
+  }
+
+  private claim(call: CallEntities, entities: readonly object[]): void {
+    for (const entity of entities) {
+      const others =
+        this.users.get(entity)?.filter((each) => each.state === 'running' && each !== call) ?? [];
+      this.users.set(entity, [...others, call]);
+    }
+  }
+
+  /** A running call that uses one of these entities, and is not around the given one. */
+  private holderOf(entities: Iterable<object>, call: CallEntities | undefined): CallEntities | undefined {
+    for (const entity of this.sharing === 0 ? [] : entities) {
+      const [holder] = this.holdersOf(entity, call);
+      if (holder !== undefined) return holder;
+    }
+    return undefined;
+  }
+
+  private holdersOf(entity: object, call: CallEntities | undefined): readonly CallEntities[] {
+    return (
+      this.users.get(entity)?.filter((each) => each.state === 'running' && call?.isInside(each) !== true) ??
+      []
+    );
+  }
+
+  private begin(call: CallEntities, caller: EntityManager): void {
+    this.quietly(() => {
+      const entities = entitiesFrom(caller);
+      if (call.whyAlone === undefined) this.claim(call, entities);
+      call.begin(entities);
+      for (const entity of entities) reportUses(entity, this.noteUse);
+    });
+  }
+
+  private end(call: CallEntities, isKept: boolean): void {
+    const whenFree = (entities: readonly object[], work: () => void): void => {
+      const holder = this.holderOf(entities, call);
+      if (holder === undefined) work();
+      else holder.afterEnd.push(() => whenFree(entities, work));
+    };
+    this.quietly(() => {
+      const entities = [...call.saved.keys()];
+      // The rollback of a call around this one has put the entities back already.
+      const isOrphan = call.parent?.state === 'undone';
+      try {
+        if (!isOrphan && isKept) call.keep(whenFree);
+        else if (!isOrphan) call.undo();
+        // The method may have left work behind, and MikroORM has replaced the accessors of each entity that it has loaded.
+        if (!isKept) for (const entity of entities) reportUses(entity, this.noteUse);
+      } finally {
+        call.end(isKept ? 'kept' : 'undone');
+      }
+    });
+  }
+
+  /** @throws {LockConfigurationError} the flush would wait for ever. */
+  beforeFlush({ em }: FlushEventArgs): Promise<void> | undefined {
+    return this.sharing === 0 ? undefined : this.waitToFlush(em);
+  }
+
+  private async waitToFlush(em: EntityManager): Promise<void> {
+    for (;;) {
+      const holder = this.holderOf(membersOf(em), this.current());
+      if (holder === undefined) return;
+      if (await waitForCall(holder, 'flush')) continue;
+      throw new LockConfigurationError(
+        `A flush was refused, because it would store the changes of ${holder.node?.label ?? 'a locked call'} outside its transaction. ` +
+          'That call uses the same entities, and seems to wait for the code that flushes. Await one after the other, or give each ' +
+          'a request context of its own.',
+      );
+    }
+  }
+
+  quietly<T>(work: () => T): T {
+    if (this.isQuiet) return work();
+    this.isQuiet = true;
+    try {
+      this.settle();
+      return work();
+    } finally {
+      this.isQuiet = false;
+    }
+  }
+
+  /** Saves a property before code uses it that is not free to change it. */
+  private readonly noteUse = (entity: object, property: EntityProperty, isEdit: boolean): void => {
+    if (this.isQuiet) return;
+    const call = this.current();
+    if (this.uses.size > 0 && this.usesBy !== call) this.quietly(() => undefined);
+    const isFree = call?.guardOf(entity) === undefined && this.holderOf([entity], call) === undefined;
+    if (isFree) return call?.noteUse(entity, property);
+    if (this.uses.size === 0) queueMicrotask(() => this.quietly(() => undefined));
+    this.usesBy = call;
+    const uses = this.uses.get(entity) ?? new Map<EntityProperty, Use>();
+    this.isQuiet = true;
+    try {
+      const use = uses.get(property) ?? {
+        before: new SavedProperty(entity, property),
+        wasLoaded: isLoaded(entity),
+        isEdit,
+      };
+      use.isEdit ||= isEdit;
+      this.uses.set(entity, uses.set(property, use));
+    } finally {
+      this.isQuiet = false;
+    }
+  };
+
+  /**
+   * Decides what becomes of the changes that came with the noted uses. It runs before other code uses an entity, and at the latest in
+   * the next microtask.
+   *
+   * | the change was made by                       | it is                                                        |
+   * | -------------------------------------------- | ------------------------------------------------------------ |
+   * | a call that is alone, or was rolled back     | undone, and the next flush of that call is refused           |
+   * | a query beside the call that uses the entity | undone, because it may have read before the call's own write |
+   * | other code beside that call                  | kept, also after that call's rollback                        |
+   */
+  private settle(): void {
+    const { usesBy: call } = this;
+    for (const [entity, uses] of this.uses) {
+      const [guard, holders] = [call?.guardOf(entity), this.holdersOf(entity, call)];
+      if (
+        [...uses.values()].some(({ wasLoaded }) => !wasLoaded) &&
+        isLoaded(entity) &&
+        guard?.state !== 'undone'
+      ) {
+        for (const { saved } of holders) if (saved.has(entity)) saved.set(entity, new SavedEntity(entity));
+        reportUses(entity, this.noteUse);
+        continue;
+      }
+      for (const { before, isEdit } of uses.values()) {
+        const isRead = before.wasSynced;
+        if (!isRead && !before.hasChanged) continue;
+        if (guard !== undefined && (!isRead || guard.state === 'undone')) {
+          if (!isRead && isMeant(guard.em, before, isEdit)) guard.refusal ??= refusalOf(guard, before);
+          before.restore();
+        } else if (isRead && !before.isEmpty && holders.length > 0) {
+          before.restore();
+        } else {
+          for (const { saved } of holders) saved.get(entity)?.keep(before);
+        }
+      }
+    }
+    this.uses.clear();
+    this.usesBy = undefined;
+  }
+}
+
+/** Whether a change would be flushed, and is more than the other side of a relation. */
+function isMeant(em: EntityManager, { entity, property }: SavedProperty, isEdit: boolean): boolean {
+  if (!isCollection(Reflect.get(entity, property.name))) return changesOf(em, entity).includes(property.name);
+  return isEdit;
+}
+
+function refusalOf(
+  { whyAlone, state, transaction }: CallEntities,
+  { entity, property }: SavedProperty,
+): Error | undefined {
+  if (state === 'undone') return transaction?.refusal();
+  return new LockConfigurationError(
+    `The locked method has changed ${wrap(entity, true).__meta.className}.${property.name} of an entity from before the lock, so ` +
+      `nothing was stored. That entity was not read again, because ${whyAlone}.`,
+  );
+}
+
+function isGlobal(entity: object): boolean {
+  const em: { readonly global: boolean } | undefined = wrap(entity, true).__em;
+  return em?.global === true;
+}
+
+/** The entities from which a flush of an entity manager starts. */
+function* membersOf(em: EntityManager): Generator<object> {
+  const unit = em.getUnitOfWork(false);
+  yield* unit.getIdentityMap();
+  yield* unit.getPersistStack();
+}
+
+/** Those, and the new entities that its flush would find through their relations. */
+function entitiesFrom(em: EntityManager): readonly object[] {
+  const entities = new Set(membersOf(em));
+  // The loop also visits the entities that it adds.
+  for (const entity of entities)
+    for (const other of neighboursOf(entity)) if (isNew(other)) entities.add(other);
+  return [...entities];
+}

@@ -1,0 +1,44 @@
+/** Finds the set-ups in which a locked call can't reach the entity manager that a service has, and so doesn't flush its changes. */
+import { Scope } from '@nestjs/common';
+import { HttpAdapterHost, type ModulesContainer } from '@nestjs/core';
+import { isManager, type MikroOrm } from '../../data-layers/mikro-orm/mikro-orm-context.js';
+
+/** The options of `MikroOrmModule`. */
+interface ModuleOptions {
+  readonly registerRequestContext?: boolean;
+  readonly forkOptions?: { readonly useContext?: boolean };
+}
+
+/** @param orm - one with a data layer */
+export function warningOfSetUp(modules: ModulesContainer, orm: MikroOrm): string | false {
+  const providers = [...modules.values()].map((module) => [...module.providers.values()]);
+  const instances = providers.flat().map(({ instance }): unknown => instance);
+  // `MikroOrmModule` has the ORM, its entity managers and its options in one module.
+  const beside = providers.find((each) => each.some(({ instance }) => instance === orm)) ?? [];
+  const options = beside.find(({ token }) => String(token) === OPTIONS_TOKEN)?.instance as
+    ModuleOptions | undefined;
+  const isScoped =
+    options !== undefined && beside.some(({ scope = Scope.DEFAULT }) => scope !== Scope.DEFAULT);
+  const isHttp = instances.some((each) => each instanceof HttpAdapterHost && Boolean(each.httpAdapter));
+  if ((isScoped && options.forkOptions?.useContext === false) || instances.some((each) => isFork(each, orm)))
+    return FIXED_FORK;
+  return isScoped && (options.registerRequestContext === false || !isHttp) && NO_CONTEXT;
+}
+
+/** Whether it is an entity manager of the ORM that doesn't follow the context. */
+function isFork(instance: unknown, { em }: MikroOrm): boolean {
+  if (!isManager(instance) || instance === em || instance.getConnection() !== em.getConnection())
+    return false;
+  // MikroORM 7 keeps it private. A fork of the ORM's own entity manager doesn't follow the context by default.
+  return Reflect.get(instance, 'useContext') !== true;
+}
+
+const OPTIONS_TOKEN = 'Symbol(mikro-orm-module-options)';
+
+const NO_CONTEXT =
+  "MikroOrmModule has a scope, and nothing shows a request context. Without one, a call with transaction: true can't find its caller's " +
+  'entity manager, so changes to its arguments and results are lost. Remove scope, or run each request in RequestContext.create().';
+
+const FIXED_FORK =
+  'A provider is a fork of the entity manager of MikroORM. Unless it has useContext: true, it is outside the transaction of a locked ' +
+  'call, which neither flushes nor rolls back its changes. Inject the entity manager of the ORM, or fork it with useContext: true.';
