@@ -65,7 +65,8 @@ export async function leaveFences(
 
 async function fence(release: InstalledRelease, store: Store): Promise<void> {
   const fencing = await release.start(store);
-  await fencing.ask('run', 'fenced', { transaction: true });
+  // The killed processes of an earlier check may hold the key until its lease expires.
+  await fencing.ask('run', 'fenced', { transaction: true, waitTime: 60_000 });
   // A call returns before Redis has its release. The answer to a later call shows that it has, so the kill leaves no lock.
   await fencing.ask('run', `after:${randomUUID()}`, {});
   await release.kill();
