@@ -36,10 +36,17 @@ export function isNew(entity: object): boolean {
 
 /** The properties that can have a value, without pure getters and the columns of embeddables. */
 export function propertiesOf(entity: object): readonly EntityProperty[] {
-  return wrap(entity, true).__meta.props.filter(
-    ({ embedded, getter, setter }) => !embedded && (!getter || setter === true),
-  );
+  const { props } = wrap(entity, true).__meta;
+  let properties = propertiesByKind.get(props);
+  if (properties === undefined) {
+    properties = props.filter(({ embedded, getter, setter }) => !embedded && (!getter || setter === true));
+    propertiesByKind.set(props, properties);
+  }
+  return properties;
 }
+
+/** Each call asks several times per loaded entity. */
+const propertiesByKind = new WeakMap<object, readonly EntityProperty[]>();
 
 /** The properties that a flush compares with the row, to notice another writer. */
 export function versionsOf(entity: object): readonly string[] {
@@ -83,8 +90,8 @@ export function ownerOf(entity: object, key: string): string {
 }
 
 /** The keys of {@link Data} that belong to a property. */
-export function keysOf({ name, embeddedProps = {} }: EntityProperty): readonly string[] {
-  return [name, ...Object.values(embeddedProps).flatMap(keysOf)];
+export function keysOf({ name, embeddedProps }: EntityProperty): readonly string[] {
+  return embeddedProps === undefined ? [name] : [name, ...Object.values(embeddedProps).flatMap(keysOf)];
 }
 
 /** Takes the values of a property in `data` as those of the row. */

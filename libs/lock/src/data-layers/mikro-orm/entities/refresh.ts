@@ -154,11 +154,12 @@ export class Refresh {
     // A read by id then asks the database, which applies the filters.
     if (this.hidden.has(own)) wrapped.__loadedProperties.delete(wrapped.__meta.primaryKeys[0]);
     const news = merge.newsOf(own, twin).filter((each) => !isLoaded(own) || isWanted(own, twin, each));
+    if (news.length === 0 && isLoaded(own)) return [];
     const changes = merge.changesOf(own);
     const versions = news.filter(({ name }) => isLoaded(own) && versionsOf(own).includes(name));
     const clashes = news.filter(({ name }) => changes.includes(name)).map(({ name }) => name);
     const relations = news.filter(({ name }) => isLoadedTwin(targetOf(Reflect.get(own, name)) ?? own));
-    if (news.length > 0 && isLoaded(own)) this.overtaken.add(own);
+    if (isLoaded(own)) this.overtaken.add(own);
     if (clashes.length > 0) this.frozen.set(own, { names: clashes, data: dataOf(this.em, own) });
     const before = versions.map((property) => new SavedProperty(own, property));
     // With its old version, the flush of the caller's changes fails as it must.

@@ -95,10 +95,10 @@ export class SharedEntities implements CallSurroundings {
   private async admit(caller: EntityManager, joined: Joined | undefined): Promise<CallEntities> {
     const parent = this.current();
     const alone = (why: string): CallEntities => new CallEntities(caller, parent, why, this);
+    if (caller.global || [...membersOf(caller)].some(isGlobal)) return alone(ALONE.global);
+    if (joined?.locksReads === true && parent?.transaction !== joined.transaction)
+      return alone(ALONE.snapshot);
     for (;;) {
-      if (caller.global || [...membersOf(caller)].some(isGlobal)) return alone(ALONE.global);
-      if (joined?.locksReads === true && parent?.transaction !== joined.transaction)
-        return alone(ALONE.snapshot);
       const holder = this.holderOf(membersOf(caller), parent);
       if (holder === undefined) break;
       if (!(await waitForCall(holder, 'call'))) return alone(ALONE.busy);
