@@ -132,7 +132,7 @@ export class LockAcquirer {
           hasPutOffTurn ||= hold.needsTurn;
         } else if (hasPutOffTurn) {
           // The transaction has ended meanwhile. A parallel call may now have that turn and wait for this key, so start again.
-          await Promise.all([locked.finish(false), locked.release()]);
+          await Promise.all([locked.setDone(false), locked.release()]);
           return await runAt(outer, () => this.take(call, options, locked.isReleasedByCaller));
         } else if (hold.needsTurn) {
           await hold.takeTurn();
@@ -140,7 +140,7 @@ export class LockAcquirer {
       }
       if (locked.needsTurns && !this.joinsTransaction(locked)) await locked.takeTurns();
     } catch (error) {
-      await Promise.all([locked.finish(false), locked.release()]);
+      await Promise.all([locked.setDone(false), locked.release()]);
       throw error;
     }
     if (!isReported) return locked;

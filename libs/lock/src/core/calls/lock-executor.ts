@@ -170,10 +170,10 @@ export class LockExecutor {
       if (transaction === false && whenLost === 'throw' && locked.isLost)
         throw lostAfterwards(locked.signal.reason, result);
     } catch (error) {
-      await locked.finish(false).catch(() => undefined);
+      await locked.setDone(false).catch(() => undefined);
       throw locked.explain(error);
     }
-    await locked.finish(true);
+    await locked.setDone(true);
     return result;
   }
 

@@ -114,7 +114,7 @@ export class LockedCall implements Lender, LeasedCall {
     return this.isDone ? Promise.resolve() : (this.whenDone ??= new Latch()).promise;
   }
 
-  async outcome(): Promise<boolean> {
+  async succeeded(): Promise<boolean> {
     await this.done();
     await this.releasing?.catch(() => (this.result = 'failed'));
     await Promise.all(this.holds.map((hold) => hold.ended()));
@@ -241,8 +241,8 @@ export class LockedCall implements Lender, LeasedCall {
     if (loss !== undefined) throw loss;
   }
 
-  /** Releases the locks after the method. It doesn't wait for a strategy that releases in the background, which saves a round trip. */
-  finish(hasSucceeded: boolean): Promise<void> {
+  /** The work has ended, so this releases the locks. It doesn't wait for a strategy that releases in the background, which saves a round trip. */
+  setDone(hasSucceeded: boolean): Promise<void> {
     if (!hasSucceeded) this.result = 'failed';
     const released = this.release();
     this.becomeDone();

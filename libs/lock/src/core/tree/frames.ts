@@ -64,7 +64,7 @@ export interface CallNode extends TreeNode {
   /** Resolves when its work has ended. */
   done(): Promise<unknown>;
   /** Resolves after its release, to whether it succeeded. */
-  outcome(): Promise<boolean>;
+  succeeded(): Promise<boolean>;
 }
 
 const frames = sharedByCopies('tree', () => new AsyncLocalStorage<Frame | undefined>());

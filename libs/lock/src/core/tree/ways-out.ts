@@ -104,7 +104,8 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
       deciding = pending.push(frame.transaction.outcomeOf(node, holder));
     } else if (isCall(node)) {
       // A leader may hold its lease for days, so the calls inside it don't wait for that.
-      if (!node.isReleasedByCaller || pending.length === 0) pending.push(node.outcome().then(outcomeOfCall));
+      if (!node.isReleasedByCaller || pending.length === 0)
+        pending.push(node.succeeded().then(outcomeOfCall));
     } else if (node.isOver && node.hasFailed === true && pending.length === 0) {
       return;
     }

@@ -12,7 +12,7 @@
  *   connection first: other queries of its outer transaction wait until it ends or is idle. The commit waits for it too, for 10
  *   seconds, and then fails if it has written. Its rollback fails the outer transaction if that undoes a write of other code. Exception: if it
  *   outlives the transaction around it, its later writes are refused. On databases other than PostgreSQL, MySQL and MariaDB, each commit
- *   waits for one turn of the event loop.
+ *   waits for one pass of the event loop.
  *
  * A **transactional call** is a call with `transaction: true` or `typeormLock()`. A query **joins** a transaction when it is sent on
  * that transaction's connection, though its code asked for another one.
@@ -113,7 +113,7 @@ const patchOfSave = (native: ManagerMethod): ManagerMethod =>
 const MANAGER_PATCHES: Patches<Manager> = {
   /**
    * Makes a lock inside the callback last until the commit. Inside another transaction on the same connection, it becomes a
-   * savepoint that waits for its turn, so that parallel ones don't undo each other. It keeps the locks around it, even if it is not awaited.
+   * savepoint that waits for the connection, so that parallel ones don't undo each other. It keeps the locks around it, even if it is not awaited.
    * In a transactional call, an isolation level that is stricter than that of the call's transaction is refused.
    */
   transaction: (native) =>

@@ -71,7 +71,7 @@ export class StoreAccess {
       repeat();
     }
     this.repeats.clear();
-    await within(patience, Promise.allSettled(this.releasing)).catch(() => undefined);
+    await within(Promise.allSettled(this.releasing), patience).catch(() => undefined);
     await this.store.close?.();
   }
 
@@ -80,7 +80,7 @@ export class StoreAccess {
     try {
       return await (this.timeout === undefined
         ? operation()
-        : within(this.timeout, Promise.resolve(operation())));
+        : within(Promise.resolve(operation()), this.timeout));
     } catch (cause) {
       if (cause instanceof LockError) throw cause;
       throw this.unavailable(key, (cause instanceof Error && cause.message) || String(cause), cause);
@@ -108,8 +108,8 @@ export class StoreAccess {
  * @param onWait - gets a function that ends the wait sooner
  */
 export function within<T>(
-  timeout: number,
   answer: Promise<T>,
+  timeout: number,
   onWait?: (interrupt: (error: Error) => void) => void,
 ): Promise<T> {
   return new Promise((resolve, reject) => {

@@ -138,7 +138,7 @@ export class SerialConnection {
   }
 
   private limited<T>(answer: Promise<T>, timeout = this.timeout): Promise<T> {
-    return within(timeout, answer, (interrupt) => (this.interrupt = interrupt));
+    return within(answer, timeout, (interrupt) => (this.interrupt = interrupt));
   }
 
   private drop(): void {

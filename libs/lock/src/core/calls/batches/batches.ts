@@ -124,7 +124,7 @@ class Line {
       if (!this.isClosed) this.refused(request, error);
       return;
     }
-    if (this.isClosed) await locked.finish(false).catch(() => undefined);
+    if (this.isClosed) await locked.setDone(false).catch(() => undefined);
     else this.granted(locked);
   }
 
