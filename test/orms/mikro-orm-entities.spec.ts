@@ -221,7 +221,7 @@ describeOnDatabases(`the entities of a call on MikroORM ${Utils.getORMVersion()}
 
   inRequest('keeps a row deleted that a nested call has flushed', async () => {
     const own = await cart();
-    await locked(() => (own.lines.remove(own.lines[0]), locked(() => undefined)));
+    await locked(() => (own.lines.remove((line) => line.id === 1), locked(() => undefined)));
     await em.flush();
     expect(await column('id', 'cart_line')).toEqual([2]);
   });

@@ -4,7 +4,7 @@
  * collection until the method ends. MikroORM has no hook for a read, so this wraps the loader of the call's own entity manager.
  */
 import { Utils, type Collection, type EntityLoader, type EntityManager } from '@mikro-orm/core';
-import { collectionsOf, newCollection, write } from './entity-state.js';
+import { newCollection, write } from './entity-state.js';
 
 /** The options with which MikroORM populates the result of a query. */
 interface LoadOptions {
@@ -15,7 +15,9 @@ interface LoadOptions {
 }
 
 export class OwnCollections {
-  /** The caller's collections that are set aside. */
+  /** The caller's collections by their owner, until they are set aside. */
+  private readonly owned = new Map<object, Set<Collection<object>>>();
+  /** Those that are set aside. */
   private readonly replaced: Collection<object>[] = [];
   private isOver = false;
 
@@ -25,10 +27,12 @@ export class OwnCollections {
    */
   constructor(
     em: EntityManager,
-    private readonly whole: ReadonlySet<object>,
-    private readonly partial: ReadonlySet<object>,
+    whole: Iterable<Collection<object>>,
+    private readonly partial: ReadonlySet<Collection<object>>,
     quietly: (work: () => void) => void,
   ) {
+    for (const each of [...whole, ...partial])
+      this.owned.set(each.owner, new Set(this.owned.get(each.owner)).add(each));
     // MikroORM 6.4 has no getter for it.
     const loader = (Reflect.get(em, 'entityLoader') as EntityLoader | undefined) ?? em.getEntityLoader();
     const populate = loader.populate.bind(loader);
@@ -41,14 +45,16 @@ export class OwnCollections {
   private setAside(entities: readonly object[], hints: readonly unknown[], options: LoadOptions): void {
     const fields = hints.map((hint) => (hint as { readonly field?: string }).field);
     const chosen = fields.filter((field) => names(options.where, field) || names(options.orderBy, field));
-    for (const collection of entities.flatMap(collectionsOf)) {
-      const isPartial = this.partial.has(collection);
+    for (const collection of entities.flatMap((entity) => [...(this.owned.get(entity) ?? [])])) {
+      const { owner, property } = collection;
       const isInTheWay =
-        (isPartial && options.ignoreLazyScalarProperties === true) ||
-        ((isPartial || this.whole.has(collection)) && chosen.includes(collection.property.name));
+        chosen.includes(property.name) ||
+        (this.partial.has(collection) && options.ignoreLazyScalarProperties === true);
       if (!isInTheWay || collection.isDirty()) continue;
+      this.owned.get(owner)?.delete(collection);
       this.replaced.push(collection);
-      newCollection(collection.owner, collection.property);
+      // A joined query has made a new one already.
+      if (Reflect.get(owner, property.name) === collection) newCollection(owner, property);
     }
   }
 
