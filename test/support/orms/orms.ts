@@ -1,4 +1,5 @@
 /** MikroORM and Sequelize, each with the table `Stock`, behind one interface. */
+import { setTimeout as sleep } from 'node:timers/promises';
 import { EntitySchema, MikroORM, RequestContext, type Options } from '@mikro-orm/core';
 import { MariaDbDriver } from '@mikro-orm/mariadb';
 import { MySqlDriver } from '@mikro-orm/mysql';
@@ -66,7 +67,8 @@ export const ORMS = {
         await em.flush();
         return true;
       },
-      close: () => orm.close(),
+      // Kysely, which MikroORM 7 uses, keeps a connection whose ROLLBACK has failed. Its pool would wait for that for ever.
+      close: () => Promise.race([orm.close(), sleep(5_000, undefined, { ref: false })]),
     };
   },
 
