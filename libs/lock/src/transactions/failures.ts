@@ -86,10 +86,10 @@ export function isOutsideTransaction(error: unknown): boolean {
   return texts.some((text) => text.includes(ENDED_EARLY));
 }
 
-/** The same loss, in an error which says that the transaction was rolled back. */
+/** The same loss, in an error which says that the transaction was rolled back. The old error is not its cause, because that says otherwise. */
 export function rolledBack(error: LockLostError): LockLostError {
-  const { reason, remedy, key, strategy } = error;
-  return new LockLostError(reason, { key, strategy, remedy, cause: error, isRolledBack: true });
+  const { reason, remedy, key, strategy, cause } = error;
+  return new LockLostError(reason, { key, strategy, remedy, cause, isRolledBack: true });
 }
 
 /** Adds to the error of a hook that it ran after the COMMIT. A caller that retries would else do its work twice. */
