@@ -189,6 +189,24 @@ describe('a job with oncePerTick', () => {
     expect(runs).toHaveLength(2 + 1 + 2 + 1);
   });
 
+  it.each(['a tick', 'a manual call'])('runs fireOnTick() after %s has outlasted a tick', async (first) => {
+    const slow = gate();
+    const options = { name: 'named', waitForCompletion: true };
+    const Job = job(Cron('* * * * * *', options), () => run().then(() => slow.passed));
+    const cron = (await start([Job])).get(SchedulerRegistry).getCronJob('named');
+    if (first === 'a manual call') void cron.fireOnTick();
+    await pass(1_000);
+    // It claims the tick that the first server misses.
+    await start([Job]);
+    await pass(1_000);
+    slow.open();
+    await pass(1);
+
+    await cron.fireOnTick();
+
+    expect(runs).toHaveLength(2);
+  });
+
   it('runs once per tick in an application with two schedulers', async () => {
     const other = ScheduleModule.forRoot();
     await start([job(Cron('* * * * * *', { name: 'named' }))], {}, [other]);

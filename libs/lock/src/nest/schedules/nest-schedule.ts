@@ -20,8 +20,18 @@ export type TickNow = (modules: ModulesContainer) => Promise<Tick | 'manual' | '
 /** Resolves to whether this process runs the method for this tick. `args` are the arguments of the scheduler's call. */
 export type TickFilter = (tickNow: TickNow, args: readonly unknown[]) => Promise<boolean>;
 
+interface Ticks {
+  readonly now: TickNow;
+  callEnded?(): void;
+}
+
 type Method = (...args: unknown[]) => unknown;
 type Methods = Readonly<Record<string | symbol, Method>>;
+
+interface CronOptions {
+  readonly name?: string;
+  readonly waitForCompletion?: boolean;
+}
 
 interface Explorer {
   lookupSchedulers: (this: Explorer, instance: object, propertyKey: string) => unknown;
@@ -97,12 +107,16 @@ export function filterTicks(
 /** What the scheduler gets in place of a method. */
 function filtered(filter: TickFilter, instance: object, method: Method): Method {
   const scheduled: Method = async (...args) => {
-    if (await filter(tickNow, args)) await method.apply(instance, args);
+    try {
+      if (await filter(ticks.now, args)) await method.apply(instance, args);
+    } finally {
+      ticks.callEnded?.();
+    }
   };
   for (const name of Reflect.getMetadataKeys(method) as unknown[]) {
     Reflect.defineMetadata(name, Reflect.getMetadata(name, method), scheduled);
   }
-  const tickNow = isCron(method) ? cronTicks(scheduled) : intervalTicks(scheduled);
+  const ticks: Ticks = isCron(method) ? cronTicks(scheduled) : { now: intervalTicks(scheduled) };
   return scheduled;
 }
 
@@ -128,17 +142,20 @@ function intervalTicks(scheduled: Method): TickNow {
 }
 
 /** Asks the running job, because the application can change its time. So a job without a name gets one. */
-function cronTicks(scheduled: Method): TickNow {
-  const options = Reflect.getMetadata(CRON, scheduled) as { readonly name?: string };
+function cronTicks(scheduled: Method): Ticks {
+  const options = Reflect.getMetadata(CRON, scheduled) as CronOptions;
   const name = options.name || randomUUID();
   Reflect.defineMetadata(CRON, { ...options, name }, scheduled);
   const seen = new WeakSet<Date>();
-  return async (modules) => {
+  let jobs: readonly CronJob[] = [];
+  const now: TickNow = async (modules) => {
     // A job that is due at its start fires before it is registered.
     await Promise.resolve();
     // An application that imports the scheduler twice has two jobs of the name.
-    const [fired] = providersWith('getCronJobs', modules)
-      .flatMap(({ instance }) => (instance as Registry).getCronJobs().get(name) ?? [])
+    jobs = providersWith('getCronJobs', modules).flatMap(
+      ({ instance }) => (instance as Registry).getCronJobs().get(name) ?? [],
+    );
+    const [fired] = jobs
       .map((job) => ({ job, firing: job.lastDate() }))
       .flatMap(({ job, firing }) => (firing && !seen.has(firing) ? [{ job, firing }] : []))
       .sort((one, other) => other.firing.getTime() - one.firing.getTime());
@@ -147,6 +164,12 @@ function cronTicks(scheduled: Method): TickNow {
     queueMicrotask(() => seen.add(fired.firing));
     return tickOf(fired.job, fired.firing.getTime()) ?? 'no tick';
   };
+  // With `waitForCompletion`, a firing during a call makes no call of its own. The next manual call must not be taken for it.
+  const callEnded = (): void => {
+    if (!options.waitForCompletion) return;
+    for (const firing of jobs.map((job) => job.lastDate())) if (firing) seen.add(firing);
+  };
+  return { now, callEnded };
 }
 
 interface Provider {
