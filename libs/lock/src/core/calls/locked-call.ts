@@ -294,6 +294,9 @@ export class LockedCall implements Lender, LeasedCall {
       if (this.isLost) throw this.signal.reason;
       if (this.running > 0) throw this.notOwned('was released while work inside it still ran');
       await this.transactions.commit(own);
+    } catch (error) {
+      this.result = 'failed';
+      throw error;
     } finally {
       for (const hold of own) await hold.end();
       const ending = this.transactions.end();
