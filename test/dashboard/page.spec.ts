@@ -280,6 +280,33 @@ describe('the live page', () => {
     expect(await page.locator('.row.usual:not(.job) .held').innerText()).toBe('');
   });
 
+  it('shows on a phone who leads, where a job ran and where a call waits', async () => {
+    await page.setViewportSize({ width: 390, height: 800 });
+    await page.goto(url);
+    expect(await page.locator('.card').innerText()).toMatch(/worker-1 leads[^]*4 min ago on worker-3/);
+    await page.getByRole('link', { name: 'import:northwind' }).click();
+    expect(await page.locator('.queued').first().innerText()).toContain('worker-1');
+  });
+
+  it('names the method of a leader, and gives two processes of one host a row each', async () => {
+    const [one, two] = [7, 8].map((pid) => ({ host: 'vm', pid, name: `vm (${pid})`, answers: true }));
+    const leader = { label: 'LockService.lead', method: 'Feed.listen' };
+    const holds = [
+      { label: 'Feed.listen', host: 'vm', server: 'vm (8)', from: 90_000, to: 60_000 },
+      { label: 'Feed.listen', host: 'vm', server: 'vm (7)', from: 60_000, to: 0 },
+    ];
+    const lane = { ...LOCK.lane, holds, holders: [{ ...leader, process: one, held: 60_000 }] };
+    pictures.show(OVERVIEW, {
+      ...LOCK,
+      lane,
+      queue: [{ ...leader, process: two, waited: 60_000, holds: [] }],
+    });
+    await page.goto(`${url}${opened}`);
+    await page.getByText('Feed.listen on vm (7) has held it for 1 min.').waitFor();
+    expect(await page.locator('.server').allInnerTexts()).toEqual(['vm (7)', 'vm (8)', 'vm (8)']);
+    expect(await page.locator('body').innerText()).not.toContain('LockService.lead');
+  });
+
   it('fits on a phone', async () => {
     await page.setViewportSize({ width: 390, height: 800 });
     for (const address of [url, `${url}?again${opened}`]) {

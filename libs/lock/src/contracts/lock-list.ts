@@ -85,6 +85,8 @@ export function waitingBehind<Lock extends Blocked & Pick<ListedLock, 'waiting'>
 export interface ListedHolder extends Pick<LockHolder, 'limit' | 'shared'> {
   /** The method: `CatalogImport.run`. Absent where its process doesn't answer. */
   readonly label?: string;
+  /** The method with `@Leader`, whose `label` is `LockService.lead`. */
+  readonly method?: string;
   readonly process: ListedProcess;
   /** With OpenTelemetry. */
   readonly trace?: string;
@@ -97,6 +99,8 @@ export interface ListedHolder extends Pick<LockHolder, 'limit' | 'shared'> {
 
 export interface ListedWaiter extends Pick<LockHolder, 'limit' | 'shared'> {
   readonly label?: string;
+  /** The method with `@Leader`, whose `label` is `LockService.lead`. */
+  readonly method?: string;
   readonly process: ListedProcess;
   readonly waited: number;
   readonly trace?: string;
@@ -108,6 +112,8 @@ export interface ListedProcess {
   readonly host: string;
   /** 0 where the store doesn't name the process. */
   readonly pid: number;
+  /** For people, where its host may have other processes: `vm (4711)`. */
+  readonly name?: string;
   /** False for a process that the store lists as holder or waiter, and that doesn't answer. */
   readonly answers: boolean;
   /** False where processes can't ask each other. Then only the store tells of it, and `answers` is true. */

@@ -19,9 +19,13 @@ const CONTENDED_WAIT = 10;
 const MAX_HOLDS = 256;
 const MAX_TURNED_AWAY = 64;
 const MAX_LOSSES = 32;
+const MAX_FAILED_RUNS = 64;
 
 /** The label of leaders, which hold their lock as long as they can. */
 export const LEADER = 'LockService.lead';
+
+/** How the run of a job has ended. `interrupted`: it lost its lock. */
+export type RunEnding = 'succeeded' | 'failed' | 'interrupted';
 
 /** Something that happened to a key. */
 export interface PastCall {
@@ -33,6 +37,10 @@ export interface PastCall {
   readonly closedUntil?: number;
   /** Of a loss: whether the lock was released by force. */
   readonly isForced?: boolean;
+  /** Of a job whose method ran. */
+  readonly outcome?: RunEnding;
+  /** Of a call that waited in vain: the locks that it held meanwhile. Undefined for a non-waiting call. */
+  readonly held?: readonly string[];
 }
 
 /** One call and one lock. Times are of `performance.now()`. */
@@ -41,6 +49,8 @@ interface TimedCall {
   readonly template: TemplateHistory;
   readonly startedAt: number;
   readonly takenAt: number;
+  readonly held?: readonly string[];
+  readonly work?: { readonly hasFailed?: boolean };
 }
 
 /** What a template takes from its first call. */
@@ -81,13 +91,18 @@ export class CallHistory {
 
   ended(call: TimedCall, isLost: boolean, isForced = false): void {
     const { takenAt, facts, template } = call;
-    const { key, label } = facts.event;
+    const { key } = facts.event;
+    const label = facts.call.method ?? facts.event.label;
     const closedUntil = takenAt + facts.request.holdAtLeast;
     const now = performance.now();
     template.holding -= 1;
     if (isLost) this.losses.push({ key, label, from: takenAt, to: now, isForced });
     else template.holds.add(now - takenAt);
-    template.past.push({ key, label, from: takenAt, to: now, closedUntil });
+    const outcome = template.isJob ? outcomeOf(call, isLost) : undefined;
+    const run = { key, label, from: takenAt, to: now, closedUntil, outcome };
+    template.past.push(run);
+    if (outcome === 'succeeded') template.lastSuccess = run;
+    else if (outcome !== undefined) template.failedRuns.push(run);
   }
 
   turnedAway(call: TimedCall): void {
@@ -96,7 +111,8 @@ export class CallHistory {
     call.template.refused(call.startedAt, now);
     const contended = this.contended.of(call);
     contended.refused(call.startedAt, now);
-    contended.turnedAway.push({ key, label, from: call.startedAt, to: now });
+    const held = call.facts.request.waitTime > 0 ? call.held : undefined;
+    contended.turnedAway.push({ key, label, from: call.startedAt, to: now, held });
     if (call.template.isJob) call.template.skips.push({ key, label, from: now, to: now });
   }
 
@@ -107,6 +123,12 @@ export class CallHistory {
     const job = { event, request: {}, call: { options: { whenBusy: 'skip' } } } as const;
     this.templateHistoryOf(job).skips.push({ key, label, from: now, to: now });
   }
+}
+
+function outcomeOf({ work }: TimedCall, isLost: boolean): RunEnding | undefined {
+  if (work === undefined) return undefined;
+  if (isLost) return 'interrupted';
+  return work.hasFailed === true ? 'failed' : 'succeeded';
 }
 
 /** The key as it stands on the method. Keys of `LockService` have none: `stock:7` counts as `stock:<…>`, `user-7` as `user-<…>`. */
@@ -178,6 +200,9 @@ export class TemplateHistory extends Activity {
   readonly past = new Ring<PastCall>(MAX_HOLDS);
   /** When a job was skipped. */
   readonly skips = new Ring<PastCall>(MAX_HOLDS);
+  /** The runs of a job that failed or were interrupted. A frequent job soon pushes them out of `past`. */
+  readonly failedRuns = new Ring<PastCall>(MAX_FAILED_RUNS);
+  lastSuccess: PastCall | undefined;
   /** Calls that hold a lock now. */
   holding = 0;
   readonly limit: number;

@@ -73,6 +73,7 @@ export class Campaign {
     const call = {
       keys: [key],
       label: LEADER,
+      method: label === LEADER ? undefined : label,
       options: { ...options, waitTime: Infinity },
       template,
       signal,

@@ -10,6 +10,8 @@ export interface LockCall {
   readonly normalKeys?: readonly string[];
   /** The method that calls, for messages: `StockService.decrease`. */
   readonly label: string;
+  /** The method with `@Leader`. The label of its call is that of every leader. */
+  readonly method?: string;
   /** The key as it stands on the method: `stock:<id>`. */
   readonly template?: string;
   /** The options of the call, already checked. */

@@ -46,8 +46,9 @@ export class LockReport implements HoldListener {
       events.emit('unavailable', { ...event, error, running: runsWithout });
   }
 
-  /** Tells a loss when it happens, if {@link isLossHeard}. Otherwise the release tells it. */
+  /** Called when the call has all its locks. Tells a loss when it happens, if {@link isLossHeard}. Otherwise the release tells it. */
   listen(): void {
+    this.running.work = this.hold?.owner;
     if (this.hold === undefined || !isLossHeard(this.events, this.hold)) return;
     const tell = (): void => this.tellLoss();
     const { signals } = this.hold;

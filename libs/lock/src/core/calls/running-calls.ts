@@ -7,7 +7,7 @@ import {
 } from '../../contracts/lock-error.js';
 import type { LockEvent } from '../../contracts/lock-events.js';
 import { isLost, type StrategyLease } from '../../contracts/lock-strategy.js';
-import { heldKeys, type Frame } from '../tree/frames.js';
+import { heldKeys, type Frame, type TreeNode } from '../tree/frames.js';
 import type { Hold } from '../tree/hold.js';
 import { CallHistory, type TemplateHistory } from './call-history.js';
 import type { CallFacts } from './lock-call.js';
@@ -23,6 +23,8 @@ export class RunningCall {
   isStallLogged = false;
   lease: StrategyLease | undefined;
   hold: Hold | undefined;
+  /** Knows whether the method threw. Undefined until the call has all its locks. */
+  work: Pick<TreeNode, 'hasFailed'> | undefined;
   next: RunningCall | undefined;
   previous: RunningCall | undefined;
 

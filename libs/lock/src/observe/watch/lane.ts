@@ -1,25 +1,33 @@
-import { STEP, STEPS, increase } from '../../core/calls/call-history.js';
+import { LEADER, STEP, STEPS, increase } from '../../core/calls/call-history.js';
 import type { ListedHolder, ListedProcess, ListedWaiter } from '../../contracts/lock-list.js';
 import { HELD_AT_LEAST, type LockInspection } from '../../contracts/lock-strategy.js';
 import type { Hold, LockLane, Sibling, WaiterGroup } from './picture.types.js';
 import type { KeyReport, AgedCall, Steps, TemplateSummary } from './question.js';
+import { serverOf } from './words.js';
 
 /** One lock, as all processes and the store report it. */
 export interface Lane extends LockLane {
+  /** The holds that have ended, also if they are too many for a picture. */
+  readonly past: readonly Hold[];
   /** In the order of the queue. */
   readonly queue: readonly ListedWaiter[];
-  /** The lock that its holder waits for. */
-  readonly waitsFor?: string;
+  /** The locks that its holders wait for. One that a holder waited for in vain counts until a later holder has finished. */
+  readonly waitsFor?: readonly string[];
+  /** How long ago a call waited for it in vain, and the locks that such calls held. */
+  readonly timeouts?: readonly Pick<AgedCall, 'to' | 'held'>[];
+  /** Whether its holder is a leader. */
+  readonly isLed?: boolean;
   /** Whether it was lost lately, or its holder goes on without it. */
   readonly isLost: boolean;
   readonly siblings: readonly Sibling[];
 }
 
 /** One key template, with the calls of all processes. */
-export interface Template extends Omit<TemplateSummary, 'waits' | 'holds'> {
+export interface Template extends Omit<TemplateSummary, 'waits' | 'holds' | 'lastSuccess'> {
   readonly strategy: string;
   readonly runs: readonly Hold[];
-  /** The host of the leader. */
+  readonly lastSuccess?: Hold;
+  /** The server of the leader. */
   readonly leader?: string;
   /** The 99th percentiles of its waits and holds, in milliseconds. */
   readonly usualWait?: number;
@@ -57,12 +65,11 @@ export function laneOf(parts: LaneParts): Lane {
   const holders = holdersOf(parts);
   const queue = queueOf(parts);
   const waiting = Math.max(queue.length, sum(reports.map((report) => report.waiting)));
-  const past = [...parts.reports].flatMap(([name, report]) =>
-    withHost(report.past, processes.get(name)?.host),
-  );
-  const now = holders.map(({ label = '', process: { host }, held = 0 }) => ({
-    label,
-    host,
+  const past = [...parts.reports].flatMap(([name, report]) => withHost(report.past, processes.get(name)));
+  const now = holders.map(({ label = '', method = label, process, held = 0 }) => ({
+    label: method,
+    host: process.host,
+    server: serverOf(process),
     from: held,
     to: 0,
   }));
@@ -81,13 +88,31 @@ export function laneOf(parts: LaneParts): Lane {
     rate: rateOf(steps),
     usualHold: template?.usualHold,
     turnedAway: sum(steps.turnedAway),
+    past,
     queue,
-    waitsFor: reports.flatMap((report) => report.holders).find(({ waitsFor }) => waitsFor !== undefined)
-      ?.waitsFor,
+    waitsFor: holders.length + waiting === 0 ? [] : awaitedOf(reports, past),
+    timeouts: reports.flatMap(({ turnedAway }) => turnedAway.filter(({ held }) => held !== undefined)),
+    isLed: isLed(holders, queue),
     isLost: forced.length > 0,
     isReleased: (forced.length > 0 && !forced.includes(false)) || undefined,
     siblings: siblingsOf(parts),
   };
+}
+
+/** Sorted, because processes answer in any order. */
+function awaitedOf(reports: readonly KeyReport[], past: readonly Hold[]): readonly string[] {
+  const lastBegan = Math.min(...past.map(({ from }) => from));
+  const keys = reports.flatMap(({ awaited = [], holders }) => [
+    ...awaited.filter(([, age]) => age === 0 || age < lastBegan).map(([key]) => key),
+    ...holders.flatMap(({ waitsFor }) => waitsFor ?? []),
+  ]);
+  return [...new Set(keys)].sort();
+}
+
+/** Where the process of a leader can't be asked, only its followers show it. */
+function isLed(holders: readonly ListedHolder[], queue: readonly ListedWaiter[]): boolean {
+  const isUnknown = holders.some(({ process }) => process.isAsked === false || process.pid === 0);
+  return [...holders, ...(isUnknown ? queue : [])].some(({ label }) => label === LEADER);
 }
 
 function isLost({ lost, holders }: KeyReport): boolean {
@@ -191,13 +216,14 @@ function groupsOf(
   turnedAwayCount: number,
 ): readonly WaiterGroup[] {
   const turnedAway = reports.flatMap((report) => report.turnedAway);
-  const labels = new Set([...queue, ...turnedAway].map(({ label }) => label));
+  const callers = queue.map(({ label, method = label, waited }) => ({ label: method, waited }));
+  const labels = new Set([...callers, ...turnedAway].map(({ label }) => label));
   // Each process names at most a hundred of its calls, so each of these may stand for several.
   const share = queue.length === 0 ? 0 : waiting / queue.length;
   const turnedAwayShare = turnedAway.length === 0 ? 0 : turnedAwayCount / turnedAway.length;
   return [...labels]
     .map((label) => {
-      const waits = queue.filter((call) => call.label === label).map(({ waited }) => waited);
+      const waits = callers.filter((call) => call.label === label).map(({ waited }) => waited);
       const refused = turnedAway.filter((call) => call.label === label).map(({ to }) => to);
       return {
         label,
@@ -214,7 +240,7 @@ function siblingsOf({ processes, reports }: LaneParts): readonly Sibling[] {
   const siblings = new Map<string, Hold[]>();
   for (const [name, report] of reports) {
     for (const [key, past] of report.siblings) {
-      siblings.set(key, [...(siblings.get(key) ?? []), ...withHost(past, processes.get(name)?.host)]);
+      siblings.set(key, [...(siblings.get(key) ?? []), ...withHost(past, processes.get(name))]);
     }
   }
   return [...siblings].map(([key, holds]) => ({
@@ -224,8 +250,8 @@ function siblingsOf({ processes, reports }: LaneParts): readonly Sibling[] {
   }));
 }
 
-export function withHost(calls: readonly AgedCall[], host = ''): Hold[] {
-  return calls.map((call) => ({ ...call, host }));
+export function withHost(calls: readonly AgedCall[], { host, name } = UNNAMED): Hold[] {
+  return calls.map((call) => ({ ...call, host, server: name }));
 }
 
 function stepsOf(past: readonly AgedCall[]): Steps {

@@ -1,4 +1,3 @@
-import { FIFTEEN_MINUTES } from '../../core/calls/call-history.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
 import {
@@ -12,9 +11,9 @@ import { fromText } from '../../contracts/settings.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { HELD_AT_LEAST } from '../../contracts/lock-strategy.js';
 import type { RunningCalls } from '../../core/calls/running-calls.js';
-import { activityOf, MAX_HOLDS, rateOf, sum, type Lane, type Template } from './lane.js';
+import { jobOf, jobOfLane } from './job-rows.js';
+import { activityOf, rateOf, sum, type Lane, type Template } from './lane.js';
 import type {
-  JobRow,
   LockLane,
   LockPicture,
   Overview,
@@ -55,6 +54,7 @@ interface LockWatchParts {
  *           Survey        asks all: which keys matter? Then: what of these?                survey.ts
  *             Lane        one key, merged with the report of the store                     lane.ts
  *               trouble   stuck, behind, lost or crowded                                   trouble.ts
+ *               JobRow    the runs of a job, and whether the last one went wrong           job-rows.ts
  *                 words   the same on the page and in the terminal                         words.ts
  *
  * Nothing is written to the store, and no key is looked for in it. Times are ages, so no two clocks are compared.
@@ -75,7 +75,7 @@ export class LockWatch {
     }
   }
 
-  /** One lock. Undefined when the store says that it is free, and it was not used lately. */
+  /** One lock. Undefined when the store says that it is free, it was not used lately, and no job has it. */
   async lock(key: string, strategy?: string): Promise<LockPicture | undefined> {
     const survey = await this.survey(this.parts.strategies.nameFor(key, strategy), {
       which: 'troubled',
@@ -83,7 +83,9 @@ export class LockWatch {
       key,
     });
     const lane = lanesOf([survey]).find((each) => each.key === key);
-    if (lane === undefined || (survey.store.isAvailable && !isUsed(lane))) return undefined;
+    if (lane === undefined) return undefined;
+    const job = jobOfLane(lane, survey.templates.get(lane.template ?? key));
+    if (survey.store.isAvailable && !isUsed(lane) && job === undefined) return undefined;
     const { queue, siblings } = lane;
     return {
       name: nameOfApplication(),
@@ -91,6 +93,7 @@ export class LockWatch {
       store: survey.store,
       limitation: survey.limitation,
       lane: pictureOf(lane),
+      job,
       queue: queue.slice(0, MAX_QUEUED),
       moreQueued: Math.max(0, lane.waiting - MAX_QUEUED),
       siblings,
@@ -223,7 +226,16 @@ function heldIn(surveys: readonly Survey[], worst: readonly Lane[]): readonly La
   return surveys.flatMap(({ isAlone, lanes }) => (isAlone ? [...lanes.values()].filter(isHeld) : []));
 }
 
-function pictureOf({ queue: _, waitsFor: _1, isLost: _2, siblings: _3, ...picture }: Lane): LockLane {
+function pictureOf({
+  past: _,
+  queue: _1,
+  waitsFor: _2,
+  timeouts: _3,
+  isLed: _4,
+  isLost: _5,
+  siblings: _6,
+  ...picture
+}: Lane): LockLane {
   return picture;
 }
 
@@ -279,23 +291,6 @@ function rowOf(all: Template, shown: readonly Lane[]): TemplateRow {
 /** Leaders come first, then the most used, so that thousands of single keys don't hide a template. */
 function useOf({ leader, activity }: TemplateRow): number {
   return leader === undefined ? sum(activity.taken) : Number.MAX_VALUE;
-}
-
-function jobOf({ strategy, template, runs, elsewhere, steps }: Template): JobRow {
-  const recent = runs.filter(({ to }) => to < FIFTEEN_MINUTES);
-  const last = runs.reduce<JobRow['last']>(
-    (best, run) => (best === undefined || run.to < best.to ? run : best),
-    undefined,
-  );
-  return {
-    strategy,
-    template,
-    // Processes with more runs than that sent only the last one.
-    runs: sum(steps.taken) > MAX_HOLDS ? [] : recent,
-    elsewhere,
-    activity: activityOf(steps),
-    last,
-  };
 }
 
 function limitationOf(surveys: readonly Survey[]): string | undefined {

@@ -73,7 +73,11 @@ export interface WaiterGroup {
 
 export interface Hold extends Span {
   readonly host: string;
+  /** The name of its process, where the host may have others: `vm (4711)`. */
+  readonly server?: string;
   readonly label: string;
+  /** Of the run of a job. Absent while it runs, and where its process has an older version. */
+  readonly outcome?: 'succeeded' | 'failed' | 'interrupted';
 }
 
 /** Fifteen minutes in 90 steps of ten seconds, the oldest first. */
@@ -99,7 +103,7 @@ export interface TemplateRow {
   /** Undefined until a hold has ended. */
   readonly held?: number;
   readonly turnedAway: number;
-  /** The host of a leader (`LockService.lead`). */
+  /** The server that leads. */
   readonly leader?: string;
 }
 
@@ -114,7 +118,13 @@ export interface JobRow {
   readonly activity: Activity;
   /** The last run since the processes started; absent when there was none. */
   readonly last?: Hold;
+  readonly lastSuccess?: Hold;
+  /** When runs failed or were interrupted. */
+  readonly failures?: readonly number[];
+  readonly trouble?: JobTrouble;
 }
+
+export type JobTrouble = 'failed' | 'interrupted';
 
 /** One lock, opened. */
 export interface LockPicture {
@@ -123,6 +133,8 @@ export interface LockPicture {
   readonly store: StoreState;
   readonly limitation?: string;
   readonly lane: LockLane;
+  /** Present if it is the lock of a job. */
+  readonly job?: JobRow;
   /** In the order of the queue, at most 100. */
   readonly queue: readonly ListedWaiter[];
   readonly moreQueued: number;

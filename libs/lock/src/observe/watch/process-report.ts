@@ -11,7 +11,6 @@ import {
   type TemplateHistory,
 } from '../../core/calls/call-history.js';
 import type { LockCall } from '../../core/calls/lock-call.js';
-import type { LockEvent } from '../../contracts/lock-events.js';
 import type { CallList, RunningCall, RunningCalls } from '../../core/calls/running-calls.js';
 import { MAX_HOLDS, sum } from './lane.js';
 import type {
@@ -28,9 +27,11 @@ import type {
   WaiterReport,
 } from './question.js';
 import { MIN_CROWDED, RECENT } from './trouble.js';
+import { withPid } from './words.js';
 
 const MAX_CALLS = 100;
 const MAX_SIBLINGS = 8;
+const MAX_AWAITED = 8;
 /** The rank of a lost lock, which matters more than any wait. */
 const LOST = 1e9;
 const NO_STEPS: Steps = { taken: [], waited: [], turnedAway: [] };
@@ -76,7 +77,7 @@ class ProcessReport {
       const { facts, template, startedAt } = call;
       addTo(waiting, template, call);
       const waited = now - startedAt;
-      if (which === 'troubled' ? waited > MIN_CROWDED : matches(facts.event, facts.trace)) {
+      if (which === 'troubled' ? waited > MIN_CROWDED : matches(searchedOf(call))) {
         weigh(facts.event.key, waited);
       }
     });
@@ -84,7 +85,7 @@ class ProcessReport {
       const { template } = call;
       if (template.isJob || template.isLed) addTo(running, template, call);
       if (call.isLost) weigh(call.facts.event.key, LOST);
-      else if (which !== 'troubled' && matches(call.facts.event, call.facts.trace)) {
+      else if (which !== 'troubled' && matches(searchedOf(call))) {
         weigh(call.facts.event.key, 0);
       } else if (which === 'troubled' && withHeld && !template.isLed && now - call.takenAt > MIN_CROWDED) {
         weigh(call.facts.event.key, weightOfHold(now - call.takenAt));
@@ -111,7 +112,7 @@ class ProcessReport {
       templates: templates.map(([name, template]) => {
         const summary = this.template(name, template, waiting.get(template), running.get(template));
         // Only the overview draws them, and they are most of the answer.
-        if (which !== 'troubled') return { ...summary, steps: NO_STEPS, runs: [] };
+        if (which !== 'troubled') return { ...summary, steps: NO_STEPS, runs: [], failures: undefined };
         return withHeld
           ? { ...summary, elsewhere: this.elsewhere(template, running.get(template)) }
           : summary;
@@ -140,20 +141,27 @@ class ProcessReport {
       ...held,
       ...(together.get(facts.call) ?? []),
     ];
-    const waitsFor = new Map<string, string>();
+    const awaited = new Map<string, Map<string, number>>(keys.map((key) => [key, new Map()]));
     this.each(this.calls.waiting, (call) => {
       const { key } = call.facts.event;
       groups.get(key)?.waiting.push(call);
-      for (const held of heldBy(call)) waitsFor.set(held, key);
+      for (const held of heldBy(call)) awaited.get(held)?.set(key, 0);
     });
+    for (const [key, { turnedAway }] of this.history.contended.all()) {
+      for (const { held = [], to } of this.recent(turnedAway, RECENT).toReversed()) {
+        for (const ages of held.map((each) => awaited.get(each)))
+          if (ages?.has(key) === false) ages.set(key, Math.max(1, this.ageOf(to)));
+      }
+    }
     const reports = [...groups].map(([key, group]): KeyReport => ({
       ...this.key(key, group, siblings),
+      awaited: [...(awaited.get(key) ?? [])].slice(0, MAX_AWAITED),
       holders: group.holding.slice(0, MAX_CALLS).map((call) => ({
         ...factsOf(call),
         held: this.ageOf(call.takenAt),
         isLost: call.isLost,
         token: call.lease?.token,
-        waitsFor: waitsFor.get(key),
+        waitsFor: [...(awaited.get(key) ?? [])].find(([, age]) => age === 0)?.[0],
       })),
       waiters: group.waiting.slice(0, MAX_CALLS).map((call) => ({
         ...factsOf(call),
@@ -170,7 +178,7 @@ class ProcessReport {
     waiting: readonly RunningCall[] = [],
     running: readonly RunningCall[] = [],
   ): TemplateSummary {
-    const { isJob, isLed, limit, holding, waits, holds, past } = template;
+    const { isJob, isLed, limit, holding, waits, holds, past, lastSuccess, failedRuns } = template;
     const [longest] = waiting;
     const steps = this.withWaits(template.steps(this.now), waiting);
     return {
@@ -186,6 +194,8 @@ class ProcessReport {
       waits: waits.pairs(),
       holds: holds.pairs(),
       runs: isJob ? this.runs(past, running, sum(steps.taken) > MAX_HOLDS) : [],
+      lastSuccess: lastSuccess && this.aged([lastSuccess])[0],
+      failures: isJob ? this.recent(failedRuns).map(({ to }) => this.ageOf(to)) : undefined,
     };
   }
 
@@ -195,16 +205,15 @@ class ProcessReport {
     onlyLast: boolean,
   ): readonly AgedCall[] {
     const recent = this.recent(past);
-    const ended = recent.length > 0 ? recent : past.all().slice(-1);
-    const runs = [
+    const ended = recent.length > 0 && !onlyLast ? recent : past.all().slice(-1);
+    return [
       ...this.aged(ended),
-      ...running.map(({ facts, takenAt }) => ({
+      ...(onlyLast ? running.slice(-1) : running).map(({ facts, takenAt }) => ({
         label: facts.event.label,
         from: this.ageOf(takenAt),
         to: 0,
       })),
     ];
-    return onlyLast ? runs.slice(-1) : runs;
   }
 
   /** The skips of a job that no run of this process explains. */
@@ -248,7 +257,7 @@ class ProcessReport {
       template,
       isClosed,
       waiting: waiting.length,
-      past: this.aged(holds.filter((hold) => hold.key === key)),
+      past: this.aged(history === undefined ? [] : this.pastOf(key, history)),
       isComplete: holds.length < (history?.past.size ?? Infinity),
       steps: activity && this.withWaits(activity.steps(this.now), waiting),
       turnedAway: own === undefined ? [] : this.aged(this.recent(own.turnedAway)),
@@ -256,6 +265,12 @@ class ProcessReport {
       isForced: allLost.length === 0 ? undefined : allLost.every(({ isForced }) => isForced === true),
       siblings: [...siblings].slice(-MAX_SIBLINGS).map(([sibling, calls]) => [sibling, this.aged(calls)]),
     };
+  }
+
+  private pastOf(key: string, { past, isJob }: TemplateHistory): readonly PastCall[] {
+    const all = past.all().filter((hold) => hold.key === key);
+    const kept = isJob ? [all.at(-1), all.findLast(({ outcome }) => outcome === 'succeeded')] : [];
+    return all.filter((hold) => this.now - hold.to < FIFTEEN_MINUTES || kept.includes(hold));
   }
 
   private each(calls: CallList, run: (call: RunningCall) => void): void {
@@ -270,7 +285,13 @@ class ProcessReport {
   }
 
   private aged(calls: readonly PastCall[] = []): AgedCall[] {
-    return calls.map(({ label, from, to }) => ({ label, from: this.ageOf(from), to: this.ageOf(to) }));
+    return calls.map(({ label, from, to, outcome, held }) => ({
+      label,
+      from: this.ageOf(from),
+      to: this.ageOf(to),
+      outcome,
+      held: held?.slice(0, MAX_AWAITED),
+    }));
   }
 
   private ageOf(time: number): number {
@@ -294,12 +315,18 @@ class ProcessReport {
   }
 
   /** Whether a call has the text in its key, method or trace id, or runs on a server of that name. */
-  private matcher(search = ''): (call: PastCall | LockEvent, trace?: string) => boolean {
+  private matcher(search = ''): (call: Searched) => boolean {
     const text = search.toLowerCase();
     const has = (value = ''): boolean => value.toLowerCase().includes(text);
-    const isHere = has(this.process.host);
-    return ({ key, label }, trace) => isHere || has(key) || has(label) || has(trace);
+    const isHere = has(this.process.host) || text === withPid(this.process).toLowerCase();
+    return ({ key, label, method, trace }) => isHere || has(key) || has(label) || has(method) || has(trace);
   }
+}
+
+type Searched = Pick<PastCall, 'key' | 'label'> & Pick<WaiterReport, 'method' | 'trace'>;
+
+function searchedOf({ facts: { event, call, trace } }: RunningCall): Searched {
+  return { key: event.key, label: event.label, method: call.method, trace };
 }
 
 /** The rank of a hold: the longest first, and all of them behind any wait. */
@@ -311,6 +338,7 @@ function factsOf({ facts }: RunningCall): Omit<WaiterReport, 'waited' | 'holds'>
   const { limit = 1 } = facts.request;
   return {
     label: facts.event.label,
+    method: facts.call.method,
     trace: facts.trace,
     limit: limit > 1 && limit < Infinity ? limit : undefined,
     shared: limit === Infinity || undefined,

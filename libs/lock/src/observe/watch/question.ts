@@ -1,8 +1,11 @@
+import type { RunEnding } from '../../core/calls/call-history.js';
 import type { LockHolder } from '../../contracts/lock-strategy.js';
 
 /*
  * Questions and answers between processes, as JSON. The first question is which keys matter, the second is about those. All
  * times are ages: milliseconds before the answer, by the clock of the process that gives it.
+ *
+ * Processes of different versions answer each other. So a new field is optional, and an old one keeps its meaning.
  */
 
 export type Question = SummaryQuestion | KeysQuestion;
@@ -59,8 +62,11 @@ export interface TemplateSummary {
   /** Durations as `Durations.pairs` has them. */
   readonly waits: readonly number[];
   readonly holds: readonly number[];
-  /** The runs of a job in the last 15 minutes, the oldest first. Only the last run if there was none, or more than 200. */
+  /** The runs of a job in the last 15 minutes, the oldest first. Only the last that ended if there was none, or more than 200. */
   readonly runs: readonly AgedCall[];
+  readonly lastSuccess?: AgedCall;
+  /** When runs of the last 15 minutes failed or were interrupted. */
+  readonly failures?: readonly number[];
   /** When a job was skipped because another process had it. Only with `withHeld`. */
   readonly elsewhere?: readonly number[];
 }
@@ -78,6 +84,10 @@ export interface AgedCall {
   readonly label: string;
   readonly from: number;
   readonly to: number;
+  /** Of the run of a job. */
+  readonly outcome?: RunEnding;
+  /** Of a call that was turned away: the locks that it held while it waited. Absent for a non-waiting call. */
+  readonly held?: readonly string[];
 }
 
 export interface KeysAnswer extends Answer {
@@ -94,12 +104,15 @@ export interface KeyReport {
   readonly waiting: number;
   /** The longest wait first. */
   readonly waiters: readonly WaiterReport[];
+  /** The holds of the last 15 minutes. A job adds its last run and its last success, however old. */
   readonly past: readonly AgedCall[];
   /** Whether `past` goes back 15 minutes. */
   readonly isComplete: boolean;
   /** Present when calls waited for it, or when it has no parameters. */
   readonly steps?: Steps;
   readonly turnedAway: readonly AgedCall[];
+  /** Other locks that its holders wait for, at age 0, or that they lately waited for in vain. */
+  readonly awaited?: readonly (readonly [key: string, age: number])[];
   readonly lost?: AgedCall;
   /** Whether all its losses were forced releases. */
   readonly isForced?: boolean;
@@ -108,17 +121,19 @@ export interface KeyReport {
 
 export interface HolderReport extends Pick<LockHolder, 'limit' | 'shared'> {
   readonly label: string;
+  readonly method?: string;
   readonly held: number;
   /** Whether it goes on without its lock. */
   readonly isLost: boolean;
   readonly trace?: string;
   readonly token?: number;
-  /** A lock that it waits for at the same time. */
+  /** One lock that it waits for at the same time, for versions that don't know `awaited`. */
   readonly waitsFor?: string;
 }
 
 export interface WaiterReport extends Pick<LockHolder, 'limit' | 'shared'> {
   readonly label: string;
+  readonly method?: string;
   readonly waited: number;
   readonly trace?: string;
   /** Locks that it holds at the same time. */

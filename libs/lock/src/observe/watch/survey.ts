@@ -9,6 +9,7 @@ import {
   type LockStrategy,
 } from '../../contracts/lock-strategy.js';
 import type { RunningCalls } from '../../core/calls/running-calls.js';
+import { latest } from './job-rows.js';
 import { laneOf, sum, sumOfSteps, withHost, type Lane, type Template } from './lane.js';
 import type { StoreState } from './picture.types.js';
 import { addTo, answerTo, weightOfHold } from './process-report.js';
@@ -17,12 +18,15 @@ import {
   isLike,
   KEYS_ANSWER,
   SUMMARY,
+  type Answer,
   type KeyReport,
   type Question,
   type Summary,
   type SummaryQuestion,
   type TemplateSummary,
 } from './question.js';
+import { RECENT } from './trouble.js';
+import { serverOf, withPid } from './words.js';
 
 /** What all processes report about the locks of one strategy. */
 export interface Survey {
@@ -74,22 +78,20 @@ export async function surveyOf(
   const { peers } = strategy;
   const isAlone = peers === undefined && strategy.traits.scope === 'shared';
   const startedAt = performance.now();
-  const processes = new Map<string, ListedProcess>();
-  const applications = new Set<string>();
+  const answered = new Map<string, Answer>();
   /** Hosts whose answers this version can't read. */
   const others = new Set<string>();
   let failure: Error | undefined;
-  const ask = async <Answer>(
+  const ask = async <Kind extends Answer>(
     question: Question,
-    sample: Answer,
+    sample: Kind,
     names?: readonly string[],
-  ): Promise<Map<string, Answer>> => {
+  ): Promise<Map<string, Kind>> => {
     const asked = peers?.ask(JSON.stringify(question), names).catch((error: Error) => void (failure = error));
-    const answers = new Map<string, Answer>();
+    const answers = new Map<string, Kind>();
     const add = (process: string, answer: unknown): void => {
       if (!isLike(answer, ANSWER)) return;
-      processes.set(process, { host: answer.host, pid: answer.pid, answers: true });
-      applications.add(answer.application);
+      answered.set(process, answer);
       if (isLike(answer, sample)) answers.set(process, answer);
       else others.add(answer.host);
     };
@@ -106,7 +108,8 @@ export async function surveyOf(
     }),
   ]);
   const latency = performance.now() - startedAt;
-  const templates = templatesOf(name, summaries);
+  const processes = named(answered, isAlone);
+  const templates = templatesOf(name, summaries, processes);
   const lanes = new Map<string, Lane>();
   const look = async (keys: readonly string[]): Promise<void> => {
     if (keys.length === 0) return;
@@ -145,8 +148,9 @@ export async function surveyOf(
     weights.set(each, Math.max(weights.get(each) ?? 0, weightOfHold(holders[0]?.heldFor ?? 0)));
   const ranked = [...weights].sort(([, one], [, other]) => other - one).map(([each]) => each);
   await look(key === undefined ? ranked.slice(0, request.limit) : [key]);
-  const related = [...lanes.values()].flatMap(({ waitsFor, queue }) => [
-    ...(waitsFor === undefined ? [] : [waitsFor]),
+  const related = [...lanes.values()].flatMap(({ waitsFor = [], queue, timeouts = [] }) => [
+    ...waitsFor,
+    ...timeouts.flatMap(({ to, held = [] }) => (to < RECENT ? held : [])),
     ...queue.flatMap(({ holds }) => holds.map((held) => held.key)),
   ]);
   await look([...new Set(related)].filter((each) => !lanes.has(each)).slice(0, MAX_INSPECTED));
@@ -159,7 +163,7 @@ export async function surveyOf(
       latency: peers === undefined || failure !== undefined ? undefined : latency,
       failures: sum([...summaries.values()].map(({ failures }) => failures)),
     },
-    processes: applications.size,
+    processes: new Set([...answered.values()].map(({ application }) => application)).size,
     age: Math.max(0, ...[...summaries.values()].map(({ age = FIFTEEN_MINUTES }) => age)),
     isAlone,
     answered: new Set(processes.keys()),
@@ -173,6 +177,23 @@ export async function surveyOf(
       Math.max(0, ranked.length - request.limit) +
       sum([...summaries.values()].map(({ moreKeys }) => moreKeys)),
   };
+}
+
+/**
+ * Gives a name to each process that its host doesn't tell from the others. Containers can have the same process id, too.
+ *
+ * @param isAlone - whether there may be processes that were not asked
+ */
+function named(answered: ReadonlyMap<string, Answer>, isAlone: boolean): ReadonlyMap<string, ListedProcess> {
+  const all = [...answered.values()];
+  return new Map(
+    [...answered].map(([process, { host, pid, application }]) => {
+      const others = all.filter((other) => other.host === host && other.application !== application);
+      const id = others.some((other) => other.pid === pid) ? `${pid}, ${application.slice(0, 4)}` : pid;
+      const name = isAlone || others.length > 0 ? withPid({ host, pid: id }) : undefined;
+      return [process, { host, pid, answers: true, name }];
+    }),
+  );
 }
 
 /** Says how many calls wait for the locks that waiters hold. */
@@ -256,16 +277,18 @@ function limitationOf(name: string, strategy: LockStrategy, others: ReadonlySet<
 function templatesOf(
   strategy: string,
   summaries: ReadonlyMap<string, Summary>,
+  processes: ReadonlyMap<string, ListedProcess>,
 ): ReadonlyMap<string, Template> {
   const told = new Map<string, Told[]>();
-  for (const { host, templates } of summaries.values()) {
-    for (const summary of templates) addTo(told, summary.template, { ...summary, host });
+  for (const [name, { templates }] of summaries) {
+    for (const summary of templates)
+      addTo(told, summary.template, { ...summary, process: processes.get(name) });
   }
   return new Map([...told].map(([template, all]) => [template, merged(strategy, template, all)]));
 }
 
 interface Told extends TemplateSummary {
-  readonly host: string;
+  readonly process: ListedProcess | undefined;
 }
 
 /** Adds all processes at once, because a hundred of them one by one take seconds. */
@@ -281,10 +304,12 @@ function merged(strategy: string, template: string, all: readonly Told[]): Templ
     longestWait: Math.max(...all.map(({ longestWait }) => longestWait)),
     elsewhere: all.find(({ elsewhere }) => elsewhere !== undefined)?.elsewhere,
     leads: leader?.leads,
-    leader: leader?.host,
+    leader: leader?.process && serverOf(leader.process),
     steps: sumOfSteps(all.map(({ steps }) => steps)),
     usualWait: usualDuration(all.flatMap(({ waits }) => waits)),
     usualHold: usualDuration(all.flatMap(({ holds }) => holds)),
-    runs: all.flatMap(({ host, runs }) => withHost(runs, host)).sort((a, b) => b.from - a.from),
+    runs: all.flatMap(({ process, runs }) => withHost(runs, process)).sort((a, b) => b.from - a.from),
+    lastSuccess: latest(all.flatMap(({ process, lastSuccess: run }) => withHost(run ? [run] : [], process))),
+    failures: all.flatMap(({ failures = [] }) => failures),
   };
 }

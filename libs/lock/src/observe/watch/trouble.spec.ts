@@ -23,6 +23,7 @@ function lane(
     rate: 0,
     usualHold: 1_000,
     turnedAway: 0,
+    past: [],
     queue: [],
     isLost: false,
     siblings: [],
@@ -58,7 +59,7 @@ describe('a lock', () => {
   it('is not stuck while a leader or holdAtLeast keeps it, or while one of several holders is quick', () => {
     const [holder] = lane('feed', 5 * MINUTE, []).holders;
     if (holder === undefined) throw new Error('It has no holder.');
-    const leader = { holders: [{ ...holder, label: 'LockService.lead' }] };
+    const leader = { isLed: true };
     expect(lookAt(lane('feed', 0, [MINUTE, MINUTE], leader))).toEqual([]);
     const kept = { holders: [{ ...holder, label: 'holdAtLeast of an earlier holder', held: undefined }] };
     expect(lookAt(lane('feed', 0, [MINUTE], kept))).toEqual([]);
@@ -69,7 +70,7 @@ describe('a lock', () => {
   it('is stuck behind the lock that its holder waits for, and listed below it', () => {
     const locks = [
       lane('stock', 100, [2_100, 2_000, 1_900], { usualHold: 100 }),
-      lane('catalog', 5 * MINUTE, [4_000, 3_000], { waitsFor: 'import' }),
+      lane('catalog', 5 * MINUTE, [4_000, 3_000], { waitsFor: ['import'] }),
       lane('import', 6 * MINUTE, [5 * MINUTE]),
     ];
     expect(lookAt(...locks)).toEqual(['import stuck', 'catalog stuck behind import', 'stock crowded']);
@@ -83,7 +84,7 @@ describe('a lock', () => {
       [lane('stock', 100, [2_600, 2_500]), lane('import', 100, [2_500, 2_400])],
       [
         lane('import', 5 * MINUTE, [200], other),
-        lane('catalog', 100, [90], { ...other, waitsFor: 'import' }),
+        lane('catalog', 100, [90], { ...other, waitsFor: ['import'] }),
       ],
     ].map((lanes) => new Map(lanes.map((each) => [each.key, each])));
     expect(troubled(...strategies).map(({ strategy, key }) => `${strategy} ${key}`)).toEqual([
@@ -95,8 +96,12 @@ describe('a lock', () => {
   });
 
   it('is stuck when holders wait for each other, however short', () => {
-    const [one, other] = [lane('a', 100, [90], { waitsFor: 'b' }), lane('b', 100, [90], { waitsFor: 'a' })];
+    const [one, other] = [
+      lane('a', 100, [90], { waitsFor: ['b'] }),
+      lane('b', 100, [90], { waitsFor: ['a'] }),
+    ];
     expect(lookAt(one, other)).toEqual(['a stuck behind b', 'b stuck behind a']);
+    expect(lookAt(other, one)).toEqual(lookAt(one, other));
   });
 
   it('is crowded when calls wait for longer than several holds take', () => {

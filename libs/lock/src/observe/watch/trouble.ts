@@ -1,4 +1,4 @@
-import { LEADER } from '../../core/calls/call-history.js';
+import { STEP } from '../../core/calls/call-history.js';
 import { isBehind, waitingBehind, type LockTrouble } from '../../contracts/lock-list.js';
 import { HELD_AT_LEAST } from '../../contracts/lock-strategy.js';
 import type { Lane } from './lane.js';
@@ -21,15 +21,17 @@ const RANKS: readonly LockTrouble[] = ['stuck', 'stuck behind', 'lost', 'crowded
 export function troubled(...strategies: readonly ReadonlyMap<string, Lane>[]): readonly Lane[] {
   const found = strategies.flatMap((lanes) =>
     [...lanes.values()].flatMap((lane) => {
-      const trouble = troubleOf(lane, lanes);
-      if (trouble === undefined) return [];
-      return [{ ...lane, trouble, behind: trouble === 'stuck behind' ? lane.waitsFor : undefined }];
+      const behind = isContended(lane) ? stuckBehind(lane, lanes, new Map()) : undefined;
+      const trouble = behind === undefined ? troubleOf(lane) : 'stuck behind';
+      return trouble === undefined ? [] : [{ ...lane, trouble, behind }];
     }),
   );
   const sorted = found.sort(
     (one, other) =>
       RANKS.indexOf(one.trouble) - RANKS.indexOf(other.trouble) ||
-      waitingBehind(other, found) - waitingBehind(one, found),
+      waitingBehind(other, found) - waitingBehind(one, found) ||
+      // The locks of a deadlock are all alike, and would take turns at the top.
+      (one.behind === undefined ? 0 : one.key.localeCompare(other.key)),
   );
   const inOrder = new Set<Lane>();
   const add = (lane: Lane): void => {
@@ -41,40 +43,47 @@ export function troubled(...strategies: readonly ReadonlyMap<string, Lane>[]): r
   return [...inOrder];
 }
 
-function troubleOf(lane: Lane, lanes: ReadonlyMap<string, Lane>): LockTrouble | undefined {
-  if (isWanted(lane)) {
-    const next = lanes.get(lane.waitsFor ?? '');
-    if (next !== undefined && leadsToStuck(next, lanes, new Set([lane.key]))) return 'stuck behind';
-    if (isStuck(lane)) return 'stuck';
-  }
+function troubleOf(lane: Lane): LockTrouble | undefined {
+  if (isWanted(lane) && isStuck(lane)) return 'stuck';
   if (lane.isLost) return 'lost';
   return isCrowded(lane) ? 'crowded' : undefined;
 }
 
-/** Whether a lock waits for a stuck one. Also true for a deadlock, whose holders wait for each other. */
-function leadsToStuck(lane: Lane, lanes: ReadonlyMap<string, Lane>, passed: Set<string>): boolean {
-  if (passed.has(lane.key) || isStuck(lane)) return true;
-  passed.add(lane.key);
-  const next = lanes.get(lane.waitsFor ?? '');
-  return next !== undefined && leadsToStuck(next, lanes, passed);
+/**
+ * The lock that its holder waits for, if that is stuck or waits for a stuck one. So does each lock of a deadlock.
+ *
+ * @param passed - the locks that were looked at, and whether their holders wait for this one
+ */
+function stuckBehind(
+  lane: Lane,
+  lanes: ReadonlyMap<string, Lane>,
+  passed: Map<string, boolean>,
+): string | undefined {
+  passed.set(lane.key, true);
+  const behind = lane.waitsFor?.find((key) => {
+    const next = lanes.get(key);
+    if (next === undefined) return false;
+    return passed.get(key) ?? (isStuck(next) || stuckBehind(next, lanes, passed) !== undefined);
+  });
+  passed.set(lane.key, false);
+  return behind;
 }
 
-function isWanted({ waiting, waiters, usualHold }: Lane): boolean {
-  if (waiting > 0) return true;
-  // Rejected calls count only if the job's usual duration is known. In its first run after a deployment it isn't.
+function isWanted({ waiting, waiters, usualHold, timeouts = [] }: Lane): boolean {
+  if (waiting > 0 || timeouts.some(({ to }) => to < RECENT)) return true;
+  // Non-waiting calls count only if the job's usual duration is known. In its first run after a deployment it isn't.
   return usualHold !== undefined && waiters.some(({ turnedAway }) => turnedAway.some((age) => age < RECENT));
 }
 
-/** A leader holds its lock for long on purpose, and its followers wait. Where its process can't be asked, only they show it. */
-function isLed({ holders, waiters }: Lane): boolean {
-  const isUnknown = holders.some(({ process }) => process.isAsked === false || process.pid === 0);
-  return [...holders, ...(isUnknown ? waiters : [])].some(({ label }) => label === LEADER);
+/** Also true from when one waiter has become the holder until the next one comes. */
+function isContended(lane: Lane): boolean {
+  return isWanted(lane) || lane.activity.waited.slice(-RECENT / STEP).some((calls) => calls > 0);
 }
 
-/** Of several holders the latest one counts, because others still get in while one is quick. */
+/** Of several holders the latest one counts, because others still get in while one is quick. A leader holds its lock for long on purpose. */
 function isStuck(lane: Lane): boolean {
   const { holders, waiters, rate, usualHold = 0 } = lane;
-  if (isLed(lane)) return false;
+  if (lane.isLed === true) return false;
   if (holders.length === 0 || holders.some(({ label }) => label === HELD_AT_LEAST)) return false;
   // Where the store doesn't know since when, the lock is held for as long as calls wait for it, and none gets it.
   const unchanged = rate > 0 ? 0 : longestWait(waiters);
@@ -84,7 +93,7 @@ function isStuck(lane: Lane): boolean {
 
 function isCrowded(lane: Lane): boolean {
   const { waiters, waiting, usualHold = 0 } = lane;
-  if (isLed(lane)) return false;
+  if (lane.isLed === true) return false;
   const longest = longestWait(waiters);
   return waiting > 1 && longest > MIN_CROWDED && longest > CROWDED_FACTOR * usualHold;
 }

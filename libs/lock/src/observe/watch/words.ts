@@ -5,7 +5,7 @@ import {
   type LockTrouble,
 } from '../../contracts/lock-list.js';
 import type { LockHolder } from '../../contracts/lock-strategy.js';
-import type { Overview } from './picture.types.js';
+import type { JobRow, JobTrouble, Overview } from './picture.types.js';
 
 /*
  * What people read about locks, on the live page and in the terminal.
@@ -126,7 +126,30 @@ function waitingText(calls: number): string {
 
 type Locks = Pick<Overview, 'troubled' | 'held' | 'templates' | 'jobs' | 'found' | 'longestWait'>;
 
-/** The worst lock, or that nothing is wrong. */
+const JOB_STATES: Readonly<Record<JobTrouble, string>> = { failed: 'failed', interrupted: 'was interrupted' };
+
+/** One job: "settle failed". Undefined when nothing is wrong with it. */
+export function stateOfJob({ template, trouble }: JobRow): Headline | undefined {
+  return trouble && { mood: 'stuck', answer: `${template} ${JOB_STATES[trouble]}`, rest: '' };
+}
+
+/** The first job in trouble, and since when it has not succeeded. */
+function troubleOfJobs(jobs: readonly JobRow[]): Headline | undefined {
+  const [first, ...others] = jobs.filter(({ trouble }) => trouble !== undefined);
+  const state = first && stateOfJob(first);
+  if (state === undefined) return undefined;
+  const success = first?.lastSuccess === undefined ? '' : `It last succeeded ${ago(first.lastSuccess.to)}.`;
+  const rest =
+    others.length === 0 ? success : `${count(others.length, 'more job is', 'more jobs are')} in trouble.`;
+  return { ...state, answer: `${state.answer}.`, rest };
+}
+
+/** Whether calls wait for a lock that doesn't move. That is more urgent than a job in trouble. */
+export function isBlocked({ trouble }: Pick<Lock, 'trouble'>): boolean {
+  return trouble === 'stuck' || trouble === 'stuck behind';
+}
+
+/** The worst lock or job, or that nothing is wrong. */
 export function headlineOf(overview: Locks): Headline {
   const { troubled, held = [], longestWait } = overview;
   // The store counts the waiters of other servers, but doesn't say how long they have waited.
@@ -136,7 +159,8 @@ export function headlineOf(overview: Locks): Headline {
     : longestWait < 50
       ? `${waitingText(calls)}.`
       : `The longest wait is ${duration(longestWait)}.`;
-  return troubleOf(troubled) ?? { mood: 'calm', answer: 'Nothing is stuck.', rest };
+  const job = troubled.some(isBlocked) ? undefined : troubleOfJobs(overview.jobs);
+  return job ?? troubleOf(troubled) ?? { mood: 'calm', answer: 'Nothing is stuck.', rest };
 }
 
 /** Whether there is nothing to show. */
@@ -145,15 +169,18 @@ export function isUnused({ troubled, held = [], templates, jobs, found }: Locks)
 }
 
 /** The method of a holder or waiter. Only its process knows it. */
-export function callerOf({ label, process }: Caller): string {
-  if (label !== undefined) return label;
-  return process === undefined || (process.answers && process.isAsked !== false)
-    ? 'unknown method'
-    : `process ${process.pid}`;
+export function callerOf({ label, method = label, process }: Caller): string {
+  if (method !== undefined) return method;
+  return process === undefined || hasAnswered(process) ? 'unknown method' : `process ${process.pid}`;
+}
+
+function hasAnswered({ answers, isAsked }: ListedProcess): boolean {
+  return answers && isAsked !== false;
 }
 
 interface Caller {
   readonly label?: string;
+  readonly method?: string;
   readonly process?: ListedProcess;
 }
 
@@ -164,6 +191,15 @@ export function limitText({ limit, shared = false }: Pick<LockHolder, 'limit' | 
 }
 
 /** " on worker-2", or nothing where there is only this server. */
-export function onHost({ host }: ListedProcess): string {
-  return host === '' ? '' : ` on ${host}`;
+export function onHost({ host, name = host }: ListedProcess): string {
+  return name === '' ? '' : ` on ${name}`;
+}
+
+/** A process by itself. One that only the store names may share its host with any other. */
+export function serverOf(process: ListedProcess): string {
+  return process.name ?? (hasAnswered(process) ? process.host : withPid(process));
+}
+
+export function withPid({ host, pid }: { readonly host: string; readonly pid: number | string }): string {
+  return `${host} (${pid})`;
 }

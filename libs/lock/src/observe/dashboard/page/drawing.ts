@@ -21,8 +21,15 @@ export function fitAxis(age = Infinity): void {
   axis = AXES.find((length) => length >= age) ?? STEP * STEPS;
 }
 
-export function heading(text: string, right = ''): TemplateResult {
-  return html`<h2 class="row head"><span class="name">${text}</span><span class="who">${right}</span></h2>`;
+export function heading(text: string): TemplateResult {
+  return html`<h2 class="row head"><span class="name">${text}</span></h2>`;
+}
+
+export function fact(name: string, value: unknown): TemplateResult {
+  return html`<div>
+    <dt>${name}</dt>
+    <dd>${value}</dd>
+  </div>`;
 }
 
 export function more(amount: number): TemplateResult | typeof nothing {
@@ -49,7 +56,7 @@ export function legend(hasElsewhere: boolean): TemplateResult {
   const block = (className: string): SVGTemplateResult =>
     svg`<rect class=${className} fill=${className === 'hatched' ? 'url(#hatched)' : nothing} x="0.5" y="0.5" width="17" height="11" rx="2"></rect>`;
   return html`<ul class="legend" aria-label="Legend">
-    ${entry(block('hold'), 'held')} ${entry(block('stuck'), 'held too long')}
+    ${entry(block('hold'), 'held')} ${entry(block('stuck'), 'held too long, or failed')}
     ${entry(block('hatched'), 'holder waits')}
     ${entry(svg`<path class="wait" d="M0 4.5h18v3h-18z"></path>`, 'waiting')}
     ${entry(svg`<path class="wait" d="M1 4.5h2.5v3h-2.5zM8 4.5h2.5v3h-2.5zM15 4.5h2.5v3h-2.5z"></path>`, 'turned away')}
@@ -94,6 +101,11 @@ interface BarOptions {
   readonly class: string;
 }
 
+/** The colour of a hold. The run of a job that went wrong stands out. */
+export function classOf({ outcome = 'succeeded' }: Hold, usual: string): string {
+  return outcome === 'succeeded' ? usual : 'stuck';
+}
+
 /** One stretch of time, always wide enough to be seen. */
 export function bar({ from, to }: Span, options: BarOptions): SVGTemplateResult | typeof nothing {
   if (to > axis) return nothing;
@@ -121,14 +133,16 @@ export function waits(ages: readonly number[], height: number): readonly unknown
   });
 }
 
-/** A mark for each call that was turned away. */
+/** A mark for each call that was turned away, or each run that failed. */
 export function marks(
   ages: readonly number[],
-  { top, height }: Omit<BarOptions, 'class'>,
+  { top, height, class: className }: BarOptions,
 ): readonly unknown[] {
   return ages
     .filter((age) => age <= axis)
-    .map((age) => svg`<rect class="wait" x="${place(age)}%" y=${top} width="2.5" height=${height}></rect>`);
+    .map(
+      (age) => svg`<rect class=${className} x="${place(age)}%" y=${top} width="2.5" height=${height}></rect>`,
+    );
 }
 
 interface ActivityOptions {
@@ -155,6 +169,10 @@ export function activity({ taken, waited }: Activity, options: ActivityOptions):
   </svg>`;
 }
 
+export function usualActivity({ activity: steps }: { readonly activity: Activity }): SVGTemplateResult {
+  return activity(steps, { height: 32, line: 19.5, above: 7, below: 6, class: 'usual' });
+}
+
 /** One path for all columns, because a browser is slow with ninety elements per row. */
 function columns(heights: readonly number[], line: number): string {
   const drawn = heights.map((height, step) =>
@@ -163,10 +181,14 @@ function columns(heights: readonly number[], line: number): string {
   return drawn.join('');
 }
 
-/** A row for each host, with a line from each hold to the next. */
-export function handOffs(holds: readonly Hold[], hosts: readonly string[], pitch: number): SVGTemplateResult {
-  const height = hosts.length * pitch;
-  const middle = (hold: Hold): number => (hosts.indexOf(hold.host) + 0.5) * pitch;
+/** A row for each server, with a line from each hold to the next. */
+export function handOffs(
+  holds: readonly Hold[],
+  servers: readonly string[],
+  pitch: number,
+): SVGTemplateResult {
+  const height = servers.length * pitch;
+  const middle = (hold: Hold): number => (servers.indexOf(hold.server ?? hold.host) + 0.5) * pitch;
   const shown = holds.filter(({ to }) => to <= axis);
   const curves = shown.slice(1).map((next, index) => {
     const hold = shown[index] ?? next;

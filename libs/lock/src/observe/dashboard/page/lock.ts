@@ -1,12 +1,26 @@
 import { html, nothing, svg, type TemplateResult } from 'lit-html';
 import type { ListedHolder, ListedWaiter } from '../../../contracts/lock-list.js';
 import type { LockLane, LockPicture } from '../../watch/picture.types.js';
-import { callerOf, clock, count, duration, onHost, limitText, stateOf } from '../../watch/words.js';
+import {
+  callerOf,
+  clock,
+  count,
+  duration,
+  isBlocked,
+  onHost,
+  limitText,
+  serverOf,
+  stateOf,
+  stateOfJob,
+  type Headline,
+} from '../../watch/words.js';
 import {
   activity,
   AXIS_LINES,
   axisLabels,
   bar,
+  classOf,
+  fact,
   handOffs,
   heading,
   marks,
@@ -17,6 +31,7 @@ import {
   waitOf,
   waits,
 } from './drawing.js';
+import { jobFacts, jobText } from './jobs.js';
 import type { Actions, PageState } from './state.js';
 
 /*
@@ -26,13 +41,17 @@ import type { Actions, PageState } from './state.js';
 /** Height of a row. */
 const PITCH = 28;
 
+export function lockHeadline({ lane, job }: LockPicture): Headline {
+  return (job === undefined || isBlocked(lane) ? undefined : stateOfJob(job)) ?? stateOf(lane);
+}
+
 export function lockIntroduction(
   picture: LockPicture,
   headline: TemplateResult,
   actions: Actions,
   now: number,
 ): TemplateResult {
-  const { lane, mayRelease, store } = picture;
+  const { lane, job, mayRelease, store } = picture;
   const [holder] = lane.holders;
   // While the store doesn't answer, the page can't know whether a call holds the lock.
   if (holder === undefined && !store.isAvailable) return headline;
@@ -45,6 +64,7 @@ export function lockIntroduction(
       <button @click=${() => actions.copy(lockText(picture, now))}>Copy as text</button>
       ${mayRelease && holder !== undefined ? html`<button @click=${actions.askRelease}>Release…</button>` : nothing}
     </div>
+    ${job === undefined ? nothing : jobFacts(job, now)}
     ${holder === undefined ? nothing : facts(holder, actions, now)}
   `;
 }
@@ -54,7 +74,7 @@ function holderSentence({ holders, holds, usualHold }: LockLane): TemplateResult
   const usually = usualHold === undefined ? '' : ` It usually takes ${duration(usualHold)}.`;
   if (holder === undefined) return html`It has no holder.${usually}`;
   const { held, process } = holder;
-  const { host } = process;
+  const { host, name = host } = process;
   const others =
     holders.length > 1
       ? ` So ${holders.length === 2 ? 'does' : 'do'} ${count(holders.length - 1, 'other')}.`
@@ -63,7 +83,7 @@ function holderSentence({ holders, holds, usualHold }: LockLane): TemplateResult
   const hasRow = holds.length > 0;
   const since = held === undefined ? ' holds it' : html` has held it for <b>${duration(held)}</b>`;
   return html`<b>${callerOf(holder)}</b
-    >${host === '' ? nothing : html` on <b>${host}</b>`}${since}.${others}${usually}
+    >${name === '' ? nothing : html` on <b>${name}</b>`}${since}.${others}${usually}
     <span class=${hasRow ? 'phone' : ''}>${healthOf(holder)}</span>`;
 }
 
@@ -85,18 +105,11 @@ function facts(holder: ListedHolder, { copy }: Actions, now: number): TemplateRe
     html`<button class="trace" title="Copy" @click=${() => copy(id)}><code>${id}</code></button>`;
   return html`<dl>
     ${trace === undefined ? nothing : fact('Trace', traceButton(trace))}
-    ${process.pid === 0 ? nothing : fact('Process', `${process.pid}${onHost(process)}`)}
+    ${process.pid === 0 ? nothing : fact('Process', `${process.pid} on ${process.host}`)}
     ${held === undefined ? nothing : fact('Held since', clock(now - held))}
     ${token === undefined ? nothing : fact('Fencing token', token)}
     ${limit === '' ? nothing : fact('Limit', limit)}
   </dl>`;
-}
-
-function fact(name: string, value: unknown): TemplateResult {
-  return html`<div>
-    <dt>${name}</dt>
-    <dd>${value}</dd>
-  </div>`;
 }
 
 export function lockCard({ lane, queue, moreQueued, siblings }: LockPicture): TemplateResult {
@@ -110,7 +123,8 @@ export function lockCard({ lane, queue, moreQueued, siblings }: LockPicture): Te
     ${turnedAway.map(
       ({ label, turnedAway: ages, turnedAwayCount }) =>
         html`<div class="row queued">
-          <span class="name second">Turned away</span>${time(marks(ages, { top: 9, height: 10 }), PITCH)}
+          <span class="name second">Turned away</span
+          >${time(marks(ages, { top: 9, height: 10, class: 'wait' }), PITCH)}
           <span class="who"
             ><b class="figure">${turnedAwayCount.toLocaleString('en')}</b
             ><span class="phone second">turned away</span
@@ -124,7 +138,7 @@ export function lockCard({ lane, queue, moreQueued, siblings }: LockPicture): Te
         html`<div class="row sibling">
           <span class="name" title=${key}>${ownPart(key, lane.template)}</span>
           ${time(
-            holds.map((hold) => bar(hold, { top: 8, height: 12, class: 'usual' })),
+            holds.map((hold) => bar(hold, { top: 8, height: 12, class: classOf(hold, 'usual') })),
             PITCH,
           )}
           <span class="who second">usually ${duration(usualHold)}</span>
@@ -141,16 +155,15 @@ function ownPart(key: string, template = ''): string {
 
 /** A row for each server, with its holds and its holders of now. */
 function holderRows({ holds, holders, trouble }: LockLane): TemplateResult {
-  const hosts = [
-    ...new Set([...holds, ...holders.map(({ process }) => process)].map(({ host }) => host)),
-  ].sort();
-  const drawings = hosts.map((host, row) => {
+  const names = holds.map(({ host, server = host }) => server);
+  const servers = [...new Set([...names, ...holders.map(({ process }) => serverOf(process))])].sort();
+  const drawings = servers.map((server, row) => {
     const top = row * PITCH + 4;
     return holds
-      .filter((hold) => hold.host === host)
+      .filter((_, index) => names[index] === server)
       .map((hold) => {
-        const isStuck = hold.to === 0 && isLong(trouble);
-        const drawn = bar(hold, { top, height: 20, class: isStuck ? 'stuck' : 'hold' });
+        const isStuck = hold.to === 0 && isBlocked({ trouble });
+        const drawn = bar(hold, { top, height: 20, class: isStuck ? 'stuck' : classOf(hold, 'hold') });
         // Shorter holds have no room for a label.
         const label =
           hold.to === 0 && place(hold.from) < 67
@@ -160,21 +173,22 @@ function holderRows({ holds, holders, trouble }: LockLane): TemplateResult {
       });
   });
   return html`<div class="row hosts">
-    <span class="name">${hosts.map((host) => html`<span>${host}</span>`)}</span>
-    ${time([handOffs(holds, hosts, PITCH), drawings], hosts.length * PITCH)}
+    <span class="name">${servers.map(serverName)}</span>
+    ${time([handOffs(holds, servers, PITCH), drawings], servers.length * PITCH)}
     <span class="who">
-      ${hosts.map((host) => html`<span>${holders.filter(({ process }) => process.host === host).map((holder) => holderNow(holder, trouble))}</span>`)}
+      ${servers.map((server) => html`<span>${holders.filter(({ process }) => serverOf(process) === server).map((holder) => holderNow(holder, trouble))}</span>`)}
     </span>
   </div>`;
 }
 
-function isLong(trouble: LockLane['trouble']): boolean {
-  return trouble === 'stuck' || trouble === 'stuck behind';
+/** A long name loses its start, because servers differ at the end. */
+function serverName(server: string): TemplateResult {
+  return html`<span class="server" title=${server}><bdi>${server}</bdi></span>`;
 }
 
 /** A holder of now. Each renewal of its lease is an upstroke. */
 function holderNow({ held, process, remaining }: ListedHolder, trouble: LockLane['trouble']): TemplateResult {
-  const age = html`<b class=${isLong(trouble) ? 'stuck-text' : ''}
+  const age = html`<b class=${isBlocked({ trouble }) ? 'stuck-text' : ''}
     >${held === undefined ? 'held' : duration(held)}</b
   >`;
   if (process.pid === 0) return age;
@@ -211,7 +225,7 @@ function queueRow(waiter: ListedWaiter, place: number): TemplateResult {
     ...holds.map(({ key, waiting }) => `holds ${key}${waiting === 0 ? '' : `, ${waiting} wait`}`),
   ].join('; ');
   return html`<div class="row queued">
-    <span class="name second">${process.host}</span>${time(waits([waited], PITCH), PITCH)}
+    <span class="name second">${serverName(serverOf(process))}</span>${time(waits([waited], PITCH), PITCH)}
     <span class="who">
       ${peopleOf(1)}<span class="second">${place + 1}</span>
       <span class="label">${callerOf(waiter)} <span class="also">${also}</span></span>
@@ -233,7 +247,7 @@ export function releaseDialog(
   if (holder === undefined) return nothing;
   const method = callerOf(holder);
   return html`<dialog aria-labelledby="question" @close=${keep}>
-    <h2 id="question">Take ${lock.lane.key} away from ${holder.process.host || method}?</h2>
+    <h2 id="question">Take ${lock.lane.key} away from ${serverOf(holder.process) || method}?</h2>
     <p>
       ${
         holder.process.answers
@@ -257,12 +271,13 @@ export function releaseDialog(
 
 /** The lock as a message to a colleague. */
 export function lockText(picture: LockPicture, now: number): string {
-  const { lane, queue, moreQueued } = picture;
+  const { lane, job, queue, moreQueued } = picture;
   const usually = lane.usualHold === undefined ? '' : `, usually ${duration(lane.usualHold)}`;
-  const holders = lane.holders.map(({ label, process, held, trace, token }) => {
-    const pid = process.pid === 0 ? '' : ` (process ${process.pid})`;
+  const holders = lane.holders.map((holder) => {
+    const { process, held, trace, token } = holder;
+    const pid = process.pid === 0 || process.name !== undefined ? '' : ` (process ${process.pid})`;
     return [
-      `Holder: ${callerOf({ label, process })}${onHost(process)}${pid}`,
+      `Holder: ${callerOf(holder)}${onHost(process)}${pid}`,
       ...(held === undefined ? [] : [`held since ${clock(now - held)}, for ${duration(held)}${usually}`]),
       ...(trace === undefined ? [] : [`trace ${trace}`]),
       ...(token === undefined ? [] : [`token ${token}`]),
@@ -270,11 +285,12 @@ export function lockText(picture: LockPicture, now: number): string {
     ].join(', ');
   });
   const waiters = queue.map(
-    ({ label, process, waited }, place) =>
-      `${place + 1}. ${callerOf({ label, process })}${onHost(process)}, ${duration(waited)}`,
+    (waiter, place) =>
+      `${place + 1}. ${callerOf(waiter)}${onHost(waiter.process)}, ${duration(waiter.waited)}`,
   );
   return [
-    `${stateOf(lane).answer}.`,
+    `${lockHeadline(picture).answer}.`,
+    ...(job === undefined ? [] : jobText(job, now)),
     ...holders,
     ...(waiters.length === 0 ? ['No call waits.'] : ['Waiting:', ...waiters]),
     ...(moreQueued === 0 ? [] : [`and ${moreQueued} more`]),

@@ -11,6 +11,7 @@ import { viewOf } from './view.js';
  *       view.ts           the whole page, drawn from its state
  *         overview.ts     all locks
  *         lock.ts         one lock
+ *           jobs.ts       the last run of a job
  *           drawing.ts    the time axis, and the people
  *
  * Its words are in ../../watch/words.ts.

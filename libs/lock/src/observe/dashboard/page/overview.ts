@@ -2,21 +2,23 @@ import { html, nothing, svg, type TemplateResult } from 'lit-html';
 import { repeat } from 'lit-html/directives/repeat.js';
 import type { ListedHolder } from '../../../contracts/lock-list.js';
 import type { JobRow, LockLane, Overview, TemplateRow, WaiterGroup } from '../../watch/picture.types.js';
-import { callerOf, duration, onHost, lastTime, rate, stateOf } from '../../watch/words.js';
+import { callerOf, duration, onHost, rate, stateOf } from '../../watch/words.js';
 import {
   activity,
   AXIS_LINES,
   axisLabels,
   bar,
+  classOf,
   heading,
   marks,
   more,
-  outlines,
   peopleOf,
   time,
+  usualActivity,
   waitOf,
   waits,
 } from './drawing.js';
+import { jobRow, jobsHeading } from './jobs.js';
 import { lockAddress, searchAddress } from './state.js';
 
 /** The table of all locks: those in trouble, those as usual, and the jobs. */
@@ -24,7 +26,13 @@ export function overviewCard(overview: Overview, lanes: readonly LockLane[], now
   const { moreTroubled, templates, moreTemplates, jobs, found, moreFound = 0 } = overview;
   const { held = [], moreHeld = 0 } = found === undefined ? overview : {};
   const isSearch = found !== undefined;
-  const hasTrouble = lanes.length > 0;
+  const troubledJobs = jobs.filter(({ trouble }) => trouble !== undefined);
+  const otherJobs = jobs.filter(({ trouble }) => trouble === undefined);
+  const jobRows = (title: string, rows: readonly JobRow[]): unknown => [
+    rows.length > 0 ? jobsHeading(title) : nothing,
+    repeat(rows, nameOf, (job) => jobRow(job, templateName(job), now)),
+  ];
+  const hasTrouble = lanes.length + troubledJobs.length > 0;
   const turnsAway = [...lanes, ...templates].some(({ turnedAway }) => turnedAway > 0);
   return html`<section class="card" aria-label="Locks">
     ${AXIS_LINES} ${axis(turnsAway)}
@@ -33,13 +41,11 @@ export function overviewCard(overview: Overview, lanes: readonly LockLane[], now
       ({ strategy, key }) => `${strategy} ${key}`,
       (lane, place) => (place === 0 && isOpened(lane) ? openedLane(lane) : laneRow(lane)),
     )}
-    ${more(isSearch ? moreFound : moreTroubled)}
-    ${isSearch && !hasTrouble ? html`<p class="row head"><span class="name">No lock matches.</span></p>` : nothing}
+    ${more(isSearch ? moreFound : moreTroubled)} ${jobRows('Jobs in trouble', troubledJobs)}
+    ${isSearch && lanes.length + jobs.length === 0 ? html`<p class="row head"><span class="name">No lock matches.</span></p>` : nothing}
     ${held.length > 0 ? [heading('Held now'), held.map(laneRow), more(moreHeld)] : nothing}
     ${(hasTrouble || held.length > 0) && templates.length > 0 ? heading('As usual') : nothing}
-    ${repeat(templates, nameOf, templateRow)} ${more(moreTemplates)}
-    ${jobs.length > 0 ? heading('Jobs', 'Last run') : nothing}
-    ${repeat(jobs, nameOf, (job) => jobRow(job, now))}
+    ${repeat(templates, nameOf, templateRow)} ${more(moreTemplates)} ${jobRows('Jobs', otherJobs)}
   </section>`;
 }
 
@@ -63,7 +69,7 @@ function openedLane(lane: LockLane): TemplateResult {
   const [{ trace } = {}] = holders;
   const past = holds
     .filter(({ to }) => to > 0)
-    .map((hold) => bar(hold, { top: 11, height: 20, class: 'hold' }));
+    .map((hold) => bar(hold, { top: 11, height: 20, class: classOf(hold, 'hold') }));
   const className = trouble === 'lost' ? 'hold' : 'stuck';
   const holderRow = (holder: ListedHolder, place: number): TemplateResult => {
     const now = bar({ from: holder.held ?? 0, to: 0 }, { top: 11, height: 20, class: className });
@@ -102,7 +108,9 @@ function troubleLine(lane: LockLane): string {
   const [holder] = holders;
   if (trouble === 'crowded') return ['crowded, but moving', rate(perSecond)].filter(Boolean).join(': ');
   if (trouble === 'stuck behind' || trouble === 'lost') return stateOf(lane).answer.slice(key.length + 1);
-  return holder === undefined ? 'free' : `${holder.label ?? 'held'}${onHost(holder.process)}`;
+  return holder === undefined
+    ? 'free'
+    : `${holder.method ?? holder.label ?? 'held'}${onHost(holder.process)}`;
 }
 
 function groupRow({
@@ -113,7 +121,7 @@ function groupRow({
   turnedAwayCount,
 }: WaiterGroup): TemplateResult {
   return html`<div class="row group">
-    ${time([waits(ages, 24), marks(turnedAway, { top: 10.5, height: 3 })], 24)}
+    ${time([waits(ages, 24), marks(turnedAway, { top: 10.5, height: 3, class: 'wait' })], 24)}
     <span class="who">${peopleOf(waiting)}<span class="label">${callerOf({ label })}</span></span>
     <span class="waited">${waitOf(ages[0])}</span>
     <span class="away">${turnedAwayCount === 0 ? nothing : turnedAwayCount.toLocaleString('en')}</span>
@@ -128,7 +136,7 @@ function laneRow(lane: LockLane): TemplateResult {
   const longest = waiters[0]?.waits[0];
   const className = trouble === 'stuck' ? 'stuck' : trouble === 'stuck behind' ? 'hatched' : 'hold';
   const bars = holds.map((hold) =>
-    bar(hold, { top: 13.5, height: 12, class: hold.to === 0 ? className : 'hold' }),
+    bar(hold, { top: 13.5, height: 12, class: hold.to === 0 ? className : classOf(hold, 'hold') }),
   );
   const queue = isCrowded ? lane.activity : { taken: [], waited: lane.activity.waited };
   return html`<div class="row lane">
@@ -163,10 +171,6 @@ function templateRow(row: TemplateRow): TemplateResult {
   </div>`;
 }
 
-function usualActivity({ activity: steps }: Pick<TemplateRow, 'activity'>): TemplateResult {
-  return activity(steps, { height: 32, line: 19.5, above: 7, below: 6, class: 'usual' });
-}
-
 type Named = Pick<TemplateRow, 'strategy' | 'template'>;
 
 /** Unique, because two strategies can have the same template. */
@@ -194,31 +198,4 @@ function paceOf({ limit = 1, holding, rate: perSecond, leader }: TemplateRow): u
   return html`<svg width=${limit * 8 - 2} height="10" role="img" aria-label="${holding} of ${limit} hold it">
     ${squares}
   </svg>`;
-}
-
-function jobRow(job: JobRow, now: number): TemplateResult {
-  const { runs, last, elsewhere = [] } = job;
-  const skipped = elsewhere.at(-1);
-  const isElsewhere = skipped !== undefined && (last === undefined || skipped < last.to);
-  const drawing =
-    runs.length === 0
-      ? usualActivity(job)
-      : runs.map((run) => bar(run, { top: 10, height: 12, class: 'usual' }));
-  return html`<div class="row usual job">
-    <span class="name">${templateName(job)}</span>
-    ${time([drawing, outlines(elsewhere)])}
-    <span class="who">
-      ${
-        isElsewhere
-          ? html`<span><span class="host other">elsewhere, </span>${lastTime(skipped, now)}</span>`
-          : last === undefined
-            ? html`<span class="second">no run yet</span>`
-            : html`<span
-                ><span class="host">${last.host}, </span
-                >${last.to === 0 ? 'running' : lastTime(last.to, now)}</span
-              >`
-      }
-    </span>
-    <span class="held">${last === undefined || isElsewhere ? nothing : duration(last.from - last.to)}</span>
-  </div>`;
 }

@@ -1,8 +1,8 @@
 import { html, nothing, svg, type TemplateResult } from 'lit-html';
 import type { LockLane, Overview, StoreState } from '../../watch/picture.types.js';
-import { ago, clock, count, headlineOf, isUnused, stateOf, type Headline } from '../../watch/words.js';
+import { ago, clock, count, headlineOf, isUnused, type Headline } from '../../watch/words.js';
 import { fitAxis, HATCHING, legend } from './drawing.js';
-import { lockCard, lockIntroduction, releaseDialog } from './lock.js';
+import { lockCard, lockHeadline, lockIntroduction, releaseDialog } from './lock.js';
 import { overviewCard } from './overview.js';
 import type { Actions, PageState } from './state.js';
 
@@ -97,7 +97,7 @@ function lockContent({ route, lock, drawnAt }: PageState, actions: Actions): Con
   fitAxis(oldestOf(lock.age, [lock.lane]));
   return {
     store: lock.store,
-    headline: stateOf(lock.lane),
+    headline: lockHeadline(lock),
     draw: (headline) => [lockIntroduction(lock, headline, actions, drawnAt), lockCard(lock), legend(false)],
     footer: sources(lock),
   };
