@@ -12,7 +12,7 @@ import { run } from '../package/program.js';
 
 const ROOT = join(__dirname, '../..');
 const FOLDER = join(ROOT, 'node_modules/.cache/mikro-orm-7');
-const SPECS = ['test/orms', 'test/contract/data-layers', 'test/programs/programs.spec'];
+const SPECS = ['test/orms', 'test/contract/transactions', 'test/programs/programs.spec'];
 
 async function main(): Promise<void> {
   const packages = ['core', 'decorators', 'nestjs', 'postgresql', 'mysql', 'mariadb'].map(

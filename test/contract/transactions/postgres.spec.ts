@@ -1,0 +1,4 @@
+import { anyPostgres } from '../../support/typeorm/lock-bench';
+import { transactionCases } from './transaction.cases';
+
+describe('a transaction on PostgreSQL', () => transactionCases('PostgreSQL', anyPostgres));
