@@ -117,6 +117,18 @@ describe.each([
     expect(await stored()).toEqual([]);
   });
 
+  if (type === 'postgres') {
+    it.each([
+      ['returns', () => undefined],
+      ['writes again', () => source.manager.insert(Note, { text: 'b' })],
+    ])('names rule 4 when a method catches a duplicate key and %s', async (_then, then) => {
+      await startWith({ strategy: typeormLock() });
+      const duplicate = () => source.manager.insert(Note, { text: 'a' }).catch(then);
+      await expect(write('a', duplicate)).rejects.toThrow(/duplicate key.*rolled back.*rule 4/);
+      expect(await stored()).toEqual([]);
+    });
+  }
+
   it('rolls back a batch', async () => {
     @Injectable()
     class Notes {

@@ -236,6 +236,9 @@ export class ApplicationLink extends RunnerLink {
     } catch (error) {
       this.isAborted =
         this.family === 'postgres' && typeof error === 'object' && error !== null && 'severity' in error;
+      // Without a guard it is only noted, so that a transactional call that has caught it can name it.
+      if (this.isAborted && this.guard === undefined)
+        this.transaction.ending.noteFailure(error, 'postgres', { mayBeInSavepoint: true });
       throw error;
     }
   }
