@@ -103,6 +103,12 @@ export function endingCases(bench: ApplicationBench, database: string): void {
     expect(await endOf(bench, locked(method))).toEqual(isPostgres ? RULE_4 : { code: 'fine', stored });
   });
 
+  if (isPostgres) {
+    it('names a caught failure without its statement, which may hold a secret', async () => {
+      expect((await errorOf(locked(duplicate)))?.message).toMatch(/^(?!.*INSERT).*duplicate key value/);
+    });
+  }
+
   it('undoes only the nested call that has caught a duplicate key', async () => {
     await locked(() => outcome(locked(duplicate, 'inner')).then(() => note(2)));
     expect(await notes()).toEqual(isPostgres ? [2] : [1, 2]);
@@ -317,13 +323,39 @@ export function brokenConnectionCases(bench: ApplicationBench, database: string)
     expect(ran).not.toHaveBeenCalled();
   });
 
-  it('says that it was rolled back when its connection ends', async () => {
+  const cutQuery = () => (bench.proxy.cause('lose the reply', /SELECT 56/), bench.query('SELECT 56'));
+  const sessionId = async () => {
+    const [row] = await bench.app.rows(`SELECT ${isPostgres ? 'pg_backend_pid' : 'CONNECTION_ID'}() AS id`);
+    return Number(row?.['id']);
+  };
+  const endSession = (id: number) => (isPostgres ? `SELECT pg_terminate_backend(${id})` : `KILL ${id}`);
+
+  it.each([
+    ['breaks, and the method catches that', () => outcome(cutQuery())],
+    ['breaks in a query', cutQuery],
+    ['breaks in a nested transaction', () => bench.app.transaction(cutQuery)],
+    ['is ended in a query', async () => bench.query(endSession(await sessionId())).then(() => note(2))],
+    ['is ended between queries', async () => bench.direct(endSession(await sessionId())).then(() => note(2))],
+  ])('says that it was rolled back when its connection %s', async (_how, method) => {
+    const call = locked(() => note(1).then<unknown>(method));
+    expect(await endOf(bench, call)).toEqual(ROLLED_BACK);
+  });
+
+  it('says that it was rolled back when a loss ends its query', async () => {
     const call = locked(async () => {
       await note(1);
-      bench.proxy.cause('lose the reply', /SELECT 56/);
-      await outcome(bench.query('SELECT 56'));
+      const sleeping = bench.query(isPostgres ? 'SELECT pg_sleep(57)' : 'SELECT 1 FROM (SELECT SLEEP(57)) s');
+      sleeping.catch(() => undefined);
+      await eventually('it is sent', () => bench.proxy.sent.slice(-5).some((text) => text.includes('(57)')));
+      await bench.loseLock();
+      await sleeping;
     });
     expect(await endOf(bench, call)).toEqual(ROLLED_BACK);
+  });
+
+  it('rejects with the method’s own error after its connection has broken', async () => {
+    const call = locked(() => note(1).then(() => cutQuery().catch(fails)));
+    expect(await endOf(bench, call)).toEqual({ code: 'no', stored: [] });
   });
 
   it('lets the next call in after a holder has fallen silent', async () => {

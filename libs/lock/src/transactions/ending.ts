@@ -10,6 +10,7 @@
  * - No COMMIT is sent after a loss, and no write either, because MySQL and MariaDB would store it by itself.
  * - A failed statement is judged while it still has the connection, so before the next one is sent. Where its error doesn't tell
  *   what is left of the transaction, the database is asked.
+ * - A statement that fails because of a loss rejects with that loss, as the next one would. One that has caused it keeps its error.
  * - An error says "rolled back" only if that is certain. The work's own error wins over all others.
  */
 import { LockError, LockLostError } from '../contracts/lock-error.js';
@@ -22,6 +23,7 @@ import {
   asLockError,
   damageOf,
   ENDED_BY_STATEMENT,
+  endsSession,
   failedQuery,
   isOutsideTransaction,
   rolledBack,
@@ -73,6 +75,8 @@ export class Ending {
   private hasRolledBack = false;
   /** The last query after which PostgreSQL awaited a rollback. */
   private lastFailure: unknown;
+  /** The error of the statement for which the server has rolled back. */
+  private culprit: unknown;
   /** The errors of the statements that PostgreSQL has refused after such a query. */
   private refusals: Set<unknown> | undefined;
   /** The savepoints that transactional calls have begun by hand. */
@@ -218,17 +222,27 @@ export class Ending {
     const { transaction } = this;
     if (this.noteFailure(error, family, facts) !== 'unknown') return;
     if (this.loss !== undefined || transaction.failure !== undefined) return;
+    if (endsSession(error)) return void this.lose(unusableConnection(error));
     await transaction.link.checkOpen?.()?.catch((answer: unknown) => {
+      if (isOutsideTransaction(answer)) this.culprit = error;
       if (!hasCode(answer, IN_FAILED_TRANSACTION)) return this.lose(this.lossShownBy(answer, error));
       this.lastFailure ??= error;
       return this.noteFailure(answer, family, facts);
     });
   }
 
+  /** What a failed statement rejects with, after {@link judge}. */
+  errorFor(error: unknown): unknown {
+    const loss = this.transaction.failure ?? this.loss;
+    return loss instanceof LockLostError && error !== this.culprit ? loss : error;
+  }
+
   /** The part of {@link judge} that sends nothing. */
   noteFailure(error: unknown, family: SqlFamily, facts: FailureFacts): Damage {
     const isTimeout = facts.rollsBackOnTimeout === true && hasCode(error, LOCK_WAIT_TIMEOUT);
     const damage = isTimeout ? 'transaction' : damageOf(error, family);
+    if (damage === 'transaction' || (damage === 'level' && this.transaction.failure === undefined))
+      this.culprit = error;
     if (damage === 'transaction') this.lose(failedQuery(error, family));
     if (damage !== 'level') return damage;
     if (!this.noteRefusal(error)) this.lastFailure = error;

@@ -2,6 +2,7 @@
 import { LockError, LockLostError } from '../contracts/lock-error.js';
 import { errorText, hasCode, wrappedErrorsOf } from '../sql/failures.js';
 import { DEADLOCK, ENDED_EARLY, ENDS_TRANSACTION } from '../sql/mysql-family/mysql-family.js';
+import { IDLE_TOO_LONG } from '../sql/mysql-family/mysql-family-dialect.js';
 import type { SqlFamily } from '../sql/statements.js';
 
 /**
@@ -28,6 +29,13 @@ function isRefusalOfPostgres({ severity, code, originalCode }: Readonly<Record<s
 
 /** The codes after which PostgreSQL ends the session. The severity alone won't do, because the server translates it. */
 const SESSION_ENDED = /^(?:57P|25P0[34])/;
+
+/** Whether the error says that the connection is gone, or that the server is about to end it. `fatal` is a flag of `mysql2`. */
+export function endsSession(error: unknown): boolean {
+  return wrappedErrorsOf(error).some(
+    ({ fatal, errno, code }) => fatal === true || errno === IDLE_TOO_LONG || SESSION_ENDED.test(String(code)),
+  );
+}
 
 /** Why the server no longer has a transaction. It becomes a `LockLostError`. */
 export interface Loss {
@@ -112,7 +120,10 @@ export function isCopyOfLoss(error: unknown): boolean {
   return isForeign && 'isRolledBack' in error && 'code' in error && error.code === 'LOCK_LOST';
 }
 
-/** The message of the database. Prisma puts it on the last line, and the driver of MariaDB before the statement. Others wrap it. */
+/**
+ * The message of the database, without the statement and its values. Prisma puts it on the last line, Knex after the statement and a
+ * dash, and the driver of MariaDB before the statement. Others wrap it.
+ */
 export function databaseTextOf(error: unknown): string {
   if (!(error instanceof Error)) return String(error);
   const {
@@ -121,5 +132,11 @@ export function databaseTextOf(error: unknown): string {
     sqlMessage,
   } = error as { original?: unknown; cause?: unknown; sqlMessage?: unknown };
   if (cause instanceof Error) return databaseTextOf(cause);
-  return typeof sqlMessage === 'string' ? sqlMessage : (errorText(error).trim().split('\n').pop() ?? '');
+  if (typeof sqlMessage === 'string') return sqlMessage;
+  return (
+    errorText(error)
+      .trim()
+      .split(/\n| - /)
+      .pop() ?? ''
+  );
 }

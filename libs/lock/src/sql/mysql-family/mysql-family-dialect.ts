@@ -45,7 +45,7 @@ export function isRefusal(error: unknown): boolean {
 }
 
 /** MySQL sends it before it closes the connection, so it can look like the answer to a statement. */
-const IDLE_TOO_LONG = 4031;
+export const IDLE_TOO_LONG = 4031;
 
 /** The end of a SELECT that locks the row of an entity. */
 export function fromLockedRow(row: LockedRow): string {

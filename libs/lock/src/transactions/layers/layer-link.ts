@@ -151,7 +151,7 @@ export class LayerLink implements HandleLink {
     this.hasRawSavepoints ||= /\bSAVEPOINT\b/i.test(textOf(statement));
     return send().catch(async (error: unknown) => {
       await this.judge(error);
-      throw error;
+      throw this.transaction.ending.errorFor(error);
     });
   }
 

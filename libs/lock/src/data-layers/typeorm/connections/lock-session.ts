@@ -4,7 +4,7 @@ import { LockConfigurationError, LockLostError } from '../../../contracts/lock-e
 import { errorText } from '../../../sql/failures.js';
 import type { LockIdentity } from '../../../sql/lock-table.js';
 import type { StatementResult, Statements } from '../../../sql/script.js';
-import { ENDED_BY_STATEMENT, type Loss } from '../../../transactions/failures.js';
+import { ENDED_BY_STATEMENT, endsSession, type Loss } from '../../../transactions/failures.js';
 import type { Level } from '../../../transactions/level.js';
 import { LAST_QUERY_LIMIT_MS, levelsAround, type Transaction } from '../../../transactions/transaction.js';
 import { CANCEL_LIMIT_MS, type PooledConnection, ROLLBACK_LIMIT_MS } from './connections.js';
@@ -228,6 +228,7 @@ export class LockSession implements ConnectionGuard {
       return answer;
     } catch (error) {
       if (this.database.dialect.isRefusal(error)) this.heard(sentAt);
+      else if (endsSession(error)) this.cut(errorText(error));
       this.judge(error, isInOwnSavepoint);
       throw error;
     }

@@ -132,12 +132,14 @@ export abstract class RunnerLink implements GatedLink<Runner> {
 
   watch<T>(_statement: Statement, send: () => Promise<T>): Promise<T> {
     const answer = this.watchAnswer(send);
-    // The guard has passed the error to the ending. It tells all on PostgreSQL, and so does the end of the connection.
-    if (this.lockedIn !== 'mysql') return answer;
+    const { lockedIn } = this;
+    if (lockedIn === undefined) return answer;
     return answer.catch(async (error: unknown) => {
-      if (isRefusal(error))
-        await this.transaction.ending.judge(error, 'mysql', { mayBeInSavepoint: this.depth > 1 });
-      throw error;
+      const { ending } = this.transaction;
+      // The guard has passed the error to the ending. It tells all on PostgreSQL, and so does the end of the connection.
+      if (lockedIn === 'mysql' && isRefusal(error))
+        await ending.judge(error, lockedIn, { mayBeInSavepoint: this.depth > 1 });
+      throw ending.errorFor(error);
     });
   }
 
