@@ -13,6 +13,7 @@ const GROUPS = {
   Guides: [
     'docs/jobs',
     'docs/leaders',
+    'docs/events',
     'docs/sql-lock',
     'docs/http',
     'docs/idempotent-orders',

@@ -101,6 +101,30 @@ describe('@Leader', () => {
       expect(first.get(Feed).isLeader).toBe(true);
     });
 
+    it('begins no leadership after the first onModuleDestroy', async () => {
+      const first = await start(onDatabase());
+      await untilTerm(first);
+      const slow = {
+        async onModuleDestroy(): Promise<void> {
+          await first.close();
+          const locks = follower.get(LockService);
+          await locks.lead('other', work);
+          // A follower that still applied would have the lock before this call, because it has waited longer.
+          await locks.run('feed', () => undefined);
+        },
+      };
+      const work = jest.fn(() => Promise.resolve());
+      const providers = [Feed, { provide: 'slow', useValue: slow }];
+      const follower = await start(builderOf({ strategy: sqlLock({ url: postgres.url }) }, { providers }));
+      const leading = follower.get(LockService).lead('feed', work);
+      await untilFollower(first);
+      apps.length = 0;
+      await follower.close();
+      await leading;
+      expect(follower.get(Feed).signals).toEqual([]);
+      expect(work).not.toHaveBeenCalled();
+    });
+
     it('is called after every onModuleInit', async () => {
       let isReady = false;
       const slow = {

@@ -71,8 +71,8 @@ export function resourceOf(key: string): string {
 }
 
 /** The start of a refused key, for a message. It may come from a client, so it must not forge a log line or steer a terminal. */
-export function printable(key: string): string {
-  const start = key.length > 100 ? `${key.slice(0, 60)}…` : key;
+export function printable(key: string, maxLength = 100): string {
+  const start = key.length > maxLength ? `${key.slice(0, 60)}…` : key;
   return JSON.stringify(start)
     .slice(1, -1)
     .replace(

@@ -29,6 +29,11 @@ export interface LockRequest extends DeprecatedName {
   readonly limit?: number;
   /** Ends the waiting: `acquire` then rejects with the signal's reason. A lock that is held stays. */
   readonly signal?: AbortSignal;
+  /**
+   * @internal The caller waits for minutes, and asks again after a failure. So a strategy may report a failure at once, and should
+   * not keep a connection of the application for the whole wait.
+   */
+  readonly isPatient?: boolean;
 }
 
 /**

@@ -6,6 +6,7 @@
  *         └────────────────── pause, if the lock was lost or the work failed ◄────────────────┘
  *
  * - The signal of a term aborts however the term ends, and before the release. So the work's listeners stop before the next leader starts.
+ * - No term begins once the application has begun to destroy its providers.
  * - The work never gets a signal that has aborted already, because its listeners would never be called.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -52,7 +53,10 @@ type Ending = Pick<LockEventMap['leadershipEnded'], 'reason' | 'error'>;
 
 export class Campaign {
   private readonly logger = new Logger('DistributedLock');
+  /** Ends a term. */
   private readonly stop: AbortSignal;
+  /** Ends the waiting for a term. It aborts with {@link stop}, or sooner. */
+  private readonly withdrawal: AbortSignal;
   /** The key, for logs. */
   private readonly shown: string;
 
@@ -60,14 +64,15 @@ export class Campaign {
     private readonly app: CampaignParts,
     private readonly candidate: Candidate,
   ) {
-    const { signal: shutDown } = app.executor.shutDown;
+    const { signal: shutDown, elections } = app.executor.shutDown;
     this.stop = candidate.signal === undefined ? shutDown : AbortSignal.any([candidate.signal, shutDown]);
+    this.withdrawal = AbortSignal.any([this.stop, elections]);
     this.shown = `"${printable(candidate.key)}"`;
   }
 
   /** Resolves when the work is done, or the campaign was stopped and the work has ended. */
   async run(): Promise<void> {
-    const { stop: signal, shown } = this;
+    const { withdrawal: signal, shown } = this;
     const { key, label, template, options, retryDelay, hasCaller } = this.candidate;
     // Lists of locks recognise a leader by this label, also in other processes.
     const call = {
@@ -86,7 +91,9 @@ export class Campaign {
         isFirst = false;
         if (await this.serve(lease)) return;
       } catch (error) {
-        if (signal.aborted || (hasCaller && error instanceof LockShutdownError)) return;
+        // A term may outlast the elections, and its failure still counts.
+        const isStopped = lease === undefined ? signal.aborted : this.stop.aborted;
+        if (isStopped || (hasCaller && error instanceof LockShutdownError)) return;
         // Later, the options are right. The store may have restarted with a wrong configuration, which can be corrected.
         if (hasCaller && isFirst && error instanceof LockConfigurationError) throw error;
         isFirst = false;
@@ -108,7 +115,7 @@ export class Campaign {
     await using held = lease;
     const { stop } = this;
     const lost = held.signal;
-    if (stop.aborted || lost.aborted) return false;
+    if (this.withdrawal.aborted || lost.aborted) return false;
 
     const term = new AbortController();
     const event = this.eventOfTerm();

@@ -1,5 +1,9 @@
 import { Logger } from '@nestjs/common';
-import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
+import {
+  LOCK_DEFAULTS,
+  type LockDefaults,
+  type ResolvedLockOptions,
+} from '../../contracts/lock-call-options.js';
 import {
   LockBusyError,
   LockConfigurationError,
@@ -17,6 +21,7 @@ import { scopeAround } from '../tree/transaction-scope.js';
 import { noteWait } from '../tree/waits.js';
 import { keysToTake, typedKeys, type CallKey } from './call-keys.js';
 import { dataSourceOf, type Coordinator } from './coordinator.js';
+import { EventWaits } from './events/event-waits.js';
 import type { CallFacts, LockCall } from './lock-call.js';
 import { waitSignalOf } from './lock-context.js';
 import type { LockOrderCheck } from './lock-order.js';
@@ -32,6 +37,7 @@ export interface LockAcquirerParts {
   readonly strategies: LockStrategyProvider;
   readonly events: LockEvents;
   readonly coordinator: Coordinator;
+  readonly defaults?: LockDefaults;
   readonly instrumentation?: LockInstrumentation;
   /** Warns of locks taken in opposite orders. Absent in production. */
   readonly order?: LockOrderCheck;
@@ -46,16 +52,18 @@ export class LockAcquirer {
   readonly calls = new RunningCalls();
   private readonly slowWaits = new SlowWaits(this.calls.waiting, this.calls.holding);
   private readonly warned = new Set<string>();
+  readonly eventWaits: EventWaits;
   readonly shutDown: ShutDown;
 
   constructor(private readonly app: LockAcquirerParts) {
-    this.shutDown = new ShutDown(this.calls, app.strategies);
+    this.eventWaits = new EventWaits(app.strategies, app.defaults);
+    this.shutDown = new ShutDown(this.calls, app.strategies, this.eventWaits);
   }
 
   /** Takes all of the locks, or none. */
   take(call: LockCall, options: ResolvedLockOptions, isReleasedByCaller: boolean): Promise<LockedCall> {
     const locked = this.lockedCallOf(call, options, isReleasedByCaller);
-    const signal = waitSignalOf(call.signal);
+    const signal = waitSignalOf(call);
     if (locked.outer === undefined) return this.takeAll(call, locked, signal, true);
     return runInside(locked, () => this.takeAll(call, locked, signal, true));
   }
@@ -121,7 +129,8 @@ export class LockAcquirer {
       let { waitTime } = options;
       for (const key of keys) {
         const askedAt = keys.length === 1 ? 0 : performance.now();
-        const facts = this.factsOf(call, options, key, waitTime, signal);
+        let facts = this.factsOf(call, options, key, waitTime, signal);
+        if (facts.wait !== undefined && locked.transactionHolds.length > 0) facts = asOrdinary(facts);
         const hold = await inTransactionsOf(locked.transactionHolds, () =>
           isReported ? this.takeOne(locked, key, facts) : this.takeOneUnreported(locked, key, facts),
         );
@@ -280,6 +289,7 @@ export class LockAcquirer {
     facts: CallFacts,
     ask: (request: LockRequest) => Promise<StrategyLease>,
   ): Promise<StrategyLease> {
+    if (facts.wait !== undefined) return this.eventWaits.ask(facts.wait, facts, ask);
     return this.shutDown.signal.aborted ? this.shutDown.askLate(facts, ask) : ask(facts.request);
   }
 
@@ -299,6 +309,7 @@ export class LockAcquirer {
       request: { key, waitTime, ttl, holdAtLeast, limit, signal },
       strategy: this.strategyOf(call.label, options, name),
       trace: this.app.instrumentation?.traceId?.(),
+      wait: call.wait,
     };
   }
 
@@ -322,6 +333,14 @@ export class LockAcquirer {
 
 function grantedOf({ strategy, event, request }: CallFacts, lease: StrategyLease): Granted {
   return { key: request.key, lease, strategy, strategyName: event.strategy, limit: request.limit };
+}
+
+/** An event whose first lock is a transaction keeps a connection. So it waits for further keys like any call, and then begins again. */
+function asOrdinary(facts: CallFacts): CallFacts {
+  const { request, wait } = facts;
+  const waitTime =
+    wait?.isPatient === true ? Math.min(request.waitTime, LOCK_DEFAULTS.waitTime) : request.waitTime;
+  return { ...facts, request: { ...request, waitTime }, wait: undefined };
 }
 
 function withTypedKey(error: unknown, { key, typed }: CallKey): unknown {

@@ -22,6 +22,25 @@ export interface LockCall {
   readonly signal?: AbortSignal;
   /** Present if it may share a run with other calls. */
   readonly batch?: BatchPart;
+  /** Whether its method handles an event, so that no caller tries again after a refusal. */
+  readonly isEvent?: boolean;
+  /** Present while such a call waits as an event: see `EventWaits`. */
+  readonly wait?: EventWait;
+}
+
+/** One event, over all its attempts. */
+export interface EventWait {
+  /** Its first key, and the name of that key's strategy. Events with the same ones keep their order. */
+  readonly key: string;
+  readonly strategy: string;
+  /** Rises in order of arrival. */
+  readonly order: number;
+  /** Whether it waits for ten minutes, because no option limits its wait. */
+  readonly isPatient: boolean;
+  /** False if it came too late in a shut-down to get more time than other calls. */
+  readonly outlastsShutDown: boolean;
+  /** Whether a strategy has rejected it because of the shut-down. */
+  wasRejected: boolean;
 }
 
 /** A method with `batch`. */
@@ -39,6 +58,8 @@ export interface BatchPart {
   readonly others: readonly unknown[];
   /** The list, as it was when the call was made. */
   readonly items: readonly unknown[];
+  /** Called just before the method runs with these items. */
+  readonly onBegin?: () => void;
 }
 
 /** What is known of a call when it begins to wait for a lock. */
@@ -49,4 +70,6 @@ export interface CallFacts {
   readonly strategy: LockStrategy;
   /** The trace that the call belongs to. */
   readonly trace: string | undefined;
+  /** Present if it waits for this lock as an event. */
+  readonly wait?: EventWait;
 }

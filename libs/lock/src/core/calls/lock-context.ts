@@ -1,5 +1,6 @@
 import { setMaxListeners } from 'node:events';
 import { currentFrame, runInside, type TreeNode } from '../tree/frames.js';
+import type { LockCall } from './lock-call.js';
 
 /** Returns nothing once the request has ended. */
 type WaitSignal = () => AbortSignal | undefined;
@@ -28,8 +29,15 @@ export function withWaitSignal<T>(waitSignal: WaitSignal, work: () => T): T {
   return runInside(new RequestNode(waitSignal), work);
 }
 
-/** The signal that ends a call's wait: its own, and those of the requests around it. A nested call gets none of those, because its caller has begun and must finish. */
-export function waitSignalOf(own: AbortSignal | undefined): AbortSignal | undefined {
+/**
+ * The signal that ends a call's wait: its own, and those of the requests around it. A nested call gets none of those, because its caller
+ * has begun and must finish. Nor does an event, because it has happened even if the client hangs up.
+ */
+export function waitSignalOf({
+  signal: own,
+  isEvent,
+}: Pick<LockCall, 'signal' | 'isEvent'>): AbortSignal | undefined {
+  if (isEvent === true) return own;
   let all = own;
   for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
     if (frame.node.kind === 'call' || frame.node.kind === 'ended call') break;

@@ -15,9 +15,10 @@ import {
 import { eventOf } from '../../contracts/lock-events.js';
 import { warnOfOtherVersion } from '../../contracts/shared-by-copies.js';
 import { livingFrame, nodesOf, type TreeNode } from '../tree/frames.js';
-import { isMark } from '../tree/manual-transactions.js';
+import { isMark, marksAround } from '../tree/manual-transactions.js';
 import { foreignPlacement } from '../tree/ways-out.js';
 import { Batches } from './batches/batches.js';
+import { typedKeys } from './call-keys.js';
 import { dataSourceOf, type MethodHooks } from './coordinator.js';
 import type { Lease } from './lease.js';
 import { LockAcquirer, type LockAcquirerParts } from './lock-acquirer.js';
@@ -28,7 +29,6 @@ import type { ShutDown } from './shut-down.js';
 
 /** What a {@link LockExecutor} works with. */
 export interface LockExecutorParts extends LockAcquirerParts {
-  readonly defaults?: LockDefaults;
   /** For `replaceLocks`: the `transaction` of a call whose lock is a transaction in production. */
   readonly implicitTransaction?: (call: LockCall, options: ResolvedLockOptions) => string | undefined;
 }
@@ -41,6 +41,7 @@ export interface LockExecutorParts extends LockAcquirerParts {
  *       LockExecutor          takes the locks, runs the method, and answers as the options say
  *         LockAcquirer        takes the locks of one call, one after another: from the tree of calls, or from a strategy
  *           LockReport        tells what happens to each lock, by events and in RunningCalls
+ *           EventWaits        lets the handler of an event wait through a backlog or an outage
  *           ShutDown          ends the waits, and lets the holders finish
  *         Batches             lets the waiting calls of a method with `batch` share one LockedCall
  *         LockedCall          the life of one call: hold → run the method → commit → release
@@ -121,6 +122,27 @@ export class LockExecutor {
   runBatched(call: LockCall, batch: BatchPart, work: () => Promise<unknown>): Promise<unknown> {
     const options = this.optionsOf(call);
     return this.isOutermost(call, options) ? this.batches.run(call, batch, options) : this.run(call, work);
+  }
+
+  /** {@link run} or {@link runBatched} for a method that handles an event. */
+  async runEvent(call: LockCall, work: () => Promise<unknown>): Promise<unknown> {
+    const options = this.optionsOf(call);
+    typedKeys(call);
+    return this.acquirer.eventWaits.run(call, {
+      // A manual transaction keeps its connection, also if it has no locks.
+      isOutermost: () =>
+        this.isOutermost(call, options) && !marksAround(livingFrame()).some(({ isSure }) => isSure),
+      attempt: (attempt, onBegin) => {
+        const begin = (): Promise<unknown> => {
+          onBegin();
+          return work();
+        };
+        const { batch } = attempt;
+        return batch === undefined
+          ? this.run(attempt, begin)
+          : this.runBatched(attempt, { ...batch, onBegin }, begin);
+      },
+    });
   }
 
   private optionsOf(call: LockCall): ResolvedLockOptions {

@@ -17,8 +17,8 @@ export class RunningCall {
   readonly startedAt = performance.now();
   /** When the call got the lock. 0 while it waits. */
   takenAt = 0;
-  /** Whether its long wait was logged. */
-  isLogged = false;
+  /** When its long wait was last logged. 0 if it was not. */
+  loggedAt = 0;
   /** Whether it was logged that its transaction stands still. */
   isStallLogged = false;
   lease: StrategyLease | undefined;

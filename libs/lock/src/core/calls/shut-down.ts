@@ -10,21 +10,28 @@ import {
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
 import type { LockRequest, StrategyLease } from '../../contracts/lock-strategy.js';
 import { currentFrame, heldKeys } from '../tree/frames.js';
+import type { EventWaits } from './events/event-waits.js';
 import type { CallFacts } from './lock-call.js';
-import type { CallList, RunningCalls } from './running-calls.js';
+import type { CallList, RunningCall, RunningCalls } from './running-calls.js';
 
 /**
  * The end of an application. Locks work until its servers and workers are closed, so that requests and jobs can finish. But calls
- * wait for a lock for about a second at most.
+ * wait for a lock for about a second at most. Only events wait longer: for half of `shutdownTimeout`, counted from `finishCalls`.
  *
- *     SIGTERM ─► finishCalls ──────────────────────► servers close ─► close
- *                the waiters have another second     requests end     the last holders finish,
- *                the holders have `shutdownTimeout`                   the strategies close
+ *     SIGTERM ─► endElections ─► finishCalls ──────────────────────► servers close ─► finishEvents ─► close
+ *                                the waiters have another second     requests end     events wait     the last holders finish,
+ *                                the holders have `shutdownTimeout`                   and run         the strategies close
+ *
+ * `finishCalls` doesn't wait for the backlog of events. Their consumer is still open then, and would fetch more than it can handle.
  */
 export class ShutDown {
   private readonly controller = new AbortController();
+  private readonly electionsController = new AbortController();
+  /** The timers that end the time of events. */
+  private eventTimers: readonly NodeJS.Timeout[] | undefined;
   /** How long the shut-down may still wait for holders (milliseconds). */
   private timeLeft: number;
+  private hasFinishedEvents = false;
   private isClosing = false;
   /** Delays refused calls. They share it, because overlapping timers would keep the process alive for ever. */
   private refusalPause: Promise<void> | undefined;
@@ -32,6 +39,7 @@ export class ShutDown {
   constructor(
     private readonly calls: RunningCalls,
     private readonly strategies: LockStrategyProvider,
+    private readonly events: EventWaits,
   ) {
     this.timeLeft = strategies.shutdownTimeout;
     // Every leader adds a listener, and Node warns of more than ten.
@@ -43,15 +51,49 @@ export class ShutDown {
     return this.controller.signal;
   }
 
+  /** Aborts when no leadership may begin any more. */
+  get elections(): AbortSignal {
+    return this.electionsController.signal;
+  }
+
+  endElections(): void {
+    this.electionsController.abort();
+  }
+
   async finishCalls(): Promise<void> {
+    const { calls, events, eventTime } = this;
+    const began = performance.now();
     this.controller.abort();
-    const timeLeft = await waitFor(this.calls.waiting, LAST_WAIT);
-    if (timeLeft === 0) this.strategies.rejectWaiters();
-    await this.waitForCalls();
+    this.eventTimers ??= [
+      // From then on, the second that every call gets is more.
+      setTimeout(() => events.refuseNew(), eventTime - LAST_WAIT).unref(),
+      setTimeout(() => events.end(), eventTime).unref(),
+    ];
+    const timeLeft = await waitFor(calls.waiting, LAST_WAIT);
+    // Not without need, because rejected events have to queue again, behind those of other processes.
+    if (timeLeft === 0 && hasCalls(calls.waiting, began, isOrdinary)) this.strategies.rejectWaiters();
+    await this.waitForCalls(isOrdinary);
+  }
+
+  /** Lets the events that still wait or run finish, before the application closes what they need. Does nothing the second time. */
+  async finishEvents(): Promise<void> {
+    const { calls, events } = this;
+    if (this.hasFinishedEvents) return;
+    this.hasFinishedEvents = true;
+    events.refuseNew();
+    if (events.waiting.size > 0) {
+      await waitWhile(() => events.waiting.size > 0, this.eventTime);
+      // An event that has just begun gets as much time as any holder.
+      this.timeLeft = this.strategies.shutdownTimeout;
+    }
+    for (const timer of this.eventTimers ?? []) clearTimeout(timer);
+    events.end();
+    this.timeLeft = await waitFor(calls.holding, this.timeLeft, (call) => call.facts.call.isEvent === true);
   }
 
   async close(): Promise<void> {
     this.isClosing = true;
+    await this.finishEvents();
     // One holder may have used up the time of all.
     this.timeLeft = Math.max(this.timeLeft, Math.min(this.strategies.shutdownTimeout, LAST_WAIT));
     await this.waitForCalls();
@@ -86,10 +128,15 @@ export class ShutDown {
     }
   }
 
+  /** For how long events may wait (milliseconds). Never less than other calls. */
+  private get eventTime(): number {
+    return Math.max(LAST_WAIT, this.strategies.shutdownTimeout / 2);
+  }
+
   /** Waits for the calls that exist at this moment, until their time is over. */
-  private async waitForCalls(): Promise<void> {
+  private async waitForCalls(isAwaitedWaiter?: CallTest): Promise<void> {
     // A rejected call must still leave the queue in the store.
-    this.timeLeft = await waitFor(this.calls.waiting, this.timeLeft);
+    this.timeLeft = await waitFor(this.calls.waiting, this.timeLeft, isAwaitedWaiter);
     this.timeLeft = await waitFor(this.calls.holding, this.timeLeft);
   }
 }
@@ -112,16 +159,26 @@ const LAST_WAIT = 1_000;
 
 const POLL_INTERVAL = 20;
 
+type CallTest = (call: RunningCall) => boolean;
+
+const isOrdinary: CallTest = ({ facts }) => facts.wait === undefined;
+
+/** Whether the list has calls from before a time that pass the test, and have not lost their locks. */
+function hasCalls(list: CallList, before: number, counts?: CallTest): boolean {
+  // The first call is the oldest.
+  for (let call = list.first; call !== undefined && call.since <= before; call = call.next) {
+    if (!call.isLost && counts?.(call) !== false) return true;
+  }
+  return false;
+}
+
 /** Waits until the calls that are in the list now have left it, or lost their locks. Returns what is left of the limit, in milliseconds. */
-async function waitFor(list: CallList, limit: number): Promise<number> {
+function waitFor(list: CallList, limit: number, counts?: CallTest): Promise<number> {
   const now = performance.now();
-  const isAnyLeft = (): boolean => {
-    // The first call is the oldest.
-    for (let call = list.first; call !== undefined && call.since <= now; call = call.next) {
-      if (!call.isLost) return true;
-    }
-    return false;
-  };
+  return waitWhile(() => hasCalls(list, now, counts), limit);
+}
+
+async function waitWhile(isAnyLeft: () => boolean, limit: number): Promise<number> {
   let left = limit;
   while (left > 0 && isAnyLeft()) {
     const pausedAt = performance.now();

@@ -1,4 +1,6 @@
 import { Logger } from '@nestjs/common';
+import { LOCK_DEFAULTS } from '../../contracts/lock-call-options.js';
+import { LockError } from '../../contracts/lock-error.js';
 import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
 import type { CallList, RunningCall } from './running-calls.js';
 import { adviceOnPool } from './wait-advice.js';
@@ -8,6 +10,9 @@ const MIN_WAIT_TIME = 1_000;
 
 /** At most one warning per method in this time, so that a contended key can't fill the log (milliseconds). */
 const WARNING_INTERVAL = 10_000;
+
+/** Milliseconds after which the wait of an event is logged again. */
+const REPEAT_INTERVAL = 60_000;
 
 /** Milliseconds between two checks of the waiting calls. */
 const LOOK_INTERVAL = 100;
@@ -40,12 +45,12 @@ export class SlowWaits {
     let isNeeded = false;
     this.waiting.forEach((call) => {
       const { request } = call.facts;
-      if (call.isLogged || !isWorthWatching(request)) return;
+      if ((call.loggedAt !== 0 && !isPatient(call)) || !isWorthWatching(request)) return;
       isNeeded = true;
-      const waited = now - call.startedAt;
-      if (waited < request.waitTime / 2) return;
-      call.isLogged = true;
-      void this.warn(call, waited);
+      if (now < (call.loggedAt === 0 ? call.startedAt + slowAfter(call) : call.loggedAt + REPEAT_INTERVAL))
+        return;
+      call.loggedAt = now;
+      void this.warn(call, now - call.startedAt);
     });
     this.holding?.forEach((call) => {
       const { request } = call.facts;
@@ -53,7 +58,7 @@ export class SlowWaits {
       const stalledFor = transaction?.stalledFor;
       if (call.isStallLogged || stalledFor === undefined || !isWorthWatching(request)) return;
       isNeeded = true;
-      call.isStallLogged = stalledFor >= request.waitTime / 2;
+      call.isStallLogged = stalledFor >= slowAfter(call);
       if (call.isStallLogged) this.warnOfStall(call, stalledFor, transaction?.wording?.handle);
     });
     if (isNeeded) return;
@@ -66,15 +71,14 @@ export class SlowWaits {
     const now = performance.now();
     if (now < (this.quietUntil.get(label) ?? 0)) return;
     this.quietUntil.set(label, now + WARNING_INTERVAL);
-    const advice = adviceOnPool(frame, startedAt) ?? USUAL_ADVICE;
-    const facts = await holderAndQueue(call.strategy, key);
-    // The template where there is one, because keys can have personal data.
-    this.logger.warn(
-      `${label} has waited ${(waited / 1_000).toFixed(1)} s for ${template ?? key}` +
-        (facts === undefined
-          ? ". The lock store can't say who has the lock: it may be down."
-          : `${facts}. ${advice}`),
+    const advice =
+      adviceOnPool(frame, startedAt) ?? (call.wait?.isPatient === true ? EVENT_ADVICE : USUAL_ADVICE);
+    const facts = await holderAndQueue(call.strategy, key).then(
+      (text) => `${text}. ${advice}`,
+      (error: unknown) => noAnswer(error, key, template),
     );
+    // The template where there is one, because keys can have personal data.
+    this.logger.warn(`${label} has waited ${(waited / 1_000).toFixed(1)} s for ${template ?? key}${facts}`);
   }
 
   private warnOfStall(
@@ -98,22 +102,35 @@ const USUAL_ADVICE =
   'If that is usual, make the work shorter, lock less, or lower waitTime so that calls fail sooner. ' +
   `If the holder hangs in a transaction, ${OWN_ROW}.`;
 
+const EVENT_ADVICE =
+  'It handles an event, so it waits up to ten minutes. If that is usual, make the work shorter, or fetch fewer events at once.';
+
+function isPatient({ facts }: RunningCall): boolean {
+  return facts.wait?.isPatient === true;
+}
+
+/** The ten minutes of an event are no measure of what is slow, so it counts like a call with the default `waitTime`. */
+function slowAfter(call: RunningCall): number {
+  return (isPatient(call) ? LOCK_DEFAULTS.waitTime : call.facts.request.waitTime) / 2;
+}
+
 function isWorthWatching({ waitTime }: LockRequest): boolean {
   return waitTime >= MIN_WAIT_TIME && waitTime !== Infinity;
 }
 
-/** Undefined when the store doesn't answer. The call itself fails with the reason. */
-async function holderAndQueue(strategy: LockStrategy, key: string): Promise<string | undefined> {
-  try {
-    const state = await strategy.inspect?.(key);
-    if (state === undefined) return '';
-    const [oldest, ...others] = state.holders;
-    const holder = oldest === undefined ? '' : `, held by ${oldest.name}${heldFor(oldest.since)}`;
-    const more = others.length === 0 ? '' : ` and ${others.length} more`;
-    return `, ${state.waiters.length} in the queue${holder}${more}`;
-  } catch {
-    return undefined;
-  }
+async function holderAndQueue(strategy: LockStrategy, key: string): Promise<string> {
+  const state = await strategy.inspect?.(key);
+  if (state === undefined) return '';
+  const [oldest, ...others] = state.holders;
+  const holder = oldest === undefined ? '' : `, held by ${oldest.name}${heldFor(oldest.since)}`;
+  const more = others.length === 0 ? '' : ` and ${others.length} more`;
+  return `, ${state.waiters.length} in the queue${holder}${more}`;
+}
+
+/** With the reason, such as a wrong password, because the call may fail only minutes later. Other errors than the library's may have secrets. */
+function noAnswer(error: unknown, key: string, template = key): string {
+  const reason = error instanceof LockError ? ` ${error.message.replace(`"${key}"`, () => template)}` : '';
+  return `. The lock store can't say who has the lock: it may be down.${reason}`;
 }
 
 /** Compares the store's clock with ours: exact enough for people. */

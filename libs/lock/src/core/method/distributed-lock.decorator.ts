@@ -2,7 +2,9 @@
 import { readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError, type LockBusyError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
+import { limitsWait } from '../calls/events/event-waits.js';
 import { batchMethodOf, partOf, withoutBatch } from './batch-method.js';
+import { eventTestOf } from './event-handlers.js';
 import { addLockedMethod, hostOf } from './lock-host.js';
 import type {
   BatchOption,
@@ -88,6 +90,7 @@ export function DistributedLock<
       },
     });
     const optionsOf = callOptions(options);
+    const isEvent = eventTestOf(propertyKey);
 
     // Not async, because every promise costs Node 20 a quarter of a microsecond once AsyncLocalStorage is in use.
     const locked: Method = function (this: unknown, ...args) {
@@ -106,6 +109,7 @@ export function DistributedLock<
           options: optionsOf(args),
           args,
           batch,
+          isEvent: isEvent(self as object, args),
         };
         const work = (): Promise<unknown> =>
           batch === undefined
@@ -124,6 +128,7 @@ export function DistributedLock<
       propertyKey,
       resources: methodKey.resources,
       options,
+      limitsWait: limitsWait(options),
       hasBatch: batchMethod !== undefined,
     });
     (descriptor as PropertyDescriptor).value = locked;

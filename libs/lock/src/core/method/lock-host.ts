@@ -33,6 +33,7 @@ export class LockHost {
   run<T>(call: LockCall, work: () => Promise<T>): Promise<T> {
     const { executor } = this;
     if (executor === undefined) return this.runOnceBound(call, work);
+    if (call.isEvent === true) return executor.runEvent(call, work) as Promise<T>;
     return call.batch === undefined
       ? executor.run(call, work)
       : (executor.runBatched(call, call.batch, work) as Promise<T>);
@@ -110,6 +111,8 @@ export interface LockedMethod {
   /** The first segments of its keys that are the same at every call. */
   readonly resources: readonly string[];
   readonly options: Omit<LockOptions, 'whenBusy'>;
+  /** Whether its own options limit its wait. */
+  readonly limitsWait?: boolean;
   readonly hasBatch?: boolean;
 }
 

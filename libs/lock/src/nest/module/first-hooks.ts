@@ -1,10 +1,17 @@
 /**
- * Runs two steps of `LockModule` before all hooks of their kind in the application.
+ * Runs three steps of `LockModule` before all hooks of their kind in the application.
  *
  * Nest has no hook for that. It orders modules by their `distance` from the root, and the direction depends on the hook and on its
  * version. So one empty module stands at each end, and both take each step.
  */
-import { Inject, Module, type OnApplicationBootstrap, type OnModuleDestroy, type Type } from '@nestjs/common';
+import {
+  Inject,
+  Module,
+  type OnApplicationBootstrap,
+  type OnApplicationShutdown,
+  type OnModuleDestroy,
+  type Type,
+} from '@nestjs/common';
 import { ModulesContainer } from '@nestjs/core';
 
 /** Each step must do nothing the second time. */
@@ -13,6 +20,8 @@ export interface FirstHooks {
   beforeBootstrap(): Promise<void>;
   /** Before the application closes anything in `onModuleDestroy`. */
   beforeDestroy(): void;
+  /** After its servers and consumers have closed, and before it closes its databases in `onApplicationShutdown`. */
+  beforeShutdown(): Promise<void>;
 }
 
 const applications = new WeakMap<ModulesContainer, FirstHooks>();
@@ -23,7 +32,7 @@ export function setFirstHooks(modules: ModulesContainer, hooks: FirstHooks): voi
 
 function moduleAt(distance: number): Type {
   @Module({})
-  class LockHooksModule implements OnApplicationBootstrap, OnModuleDestroy {
+  class LockHooksModule implements OnApplicationBootstrap, OnModuleDestroy, OnApplicationShutdown {
     constructor(@Inject(ModulesContainer) private readonly modules: ModulesContainer) {
       for (const each of modules.values()) if (each.metatype === LockHooksModule) each.distance = distance;
     }
@@ -34,6 +43,10 @@ function moduleAt(distance: number): Type {
 
     onModuleDestroy(): void {
       applications.get(this.modules)?.beforeDestroy();
+    }
+
+    async onApplicationShutdown(): Promise<void> {
+      await applications.get(this.modules)?.beforeShutdown();
     }
   }
   return LockHooksModule;

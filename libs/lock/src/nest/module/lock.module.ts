@@ -187,8 +187,12 @@ export class LockModule
     claimTicks(this.jobs);
     setFirstHooks(modules, {
       beforeBootstrap: () => this.tableChecks.repeatFailed().catch((error: unknown) => this.failStart(error)),
-      // Otherwise a server that has closed what its job needs could claim a tick and fail it.
-      beforeDestroy: () => this.jobs.claims.refuse(),
+      // Otherwise a server that has closed what its work needs could claim a tick or a leadership, and fail it.
+      beforeDestroy: () => {
+        this.jobs.claims.refuse();
+        executor.shutDown.endElections();
+      },
+      beforeShutdown: () => executor.shutDown.finishEvents(),
     });
     built.finishCalls = () => executor.shutDown.finishCalls();
     // Nest asks the last filter first. Filters of the application are added later than this one, so they win.

@@ -1,9 +1,11 @@
 import type { ModulesContainer } from '@nestjs/core';
+import { limitsWait } from '../../core/calls/events/event-waits.js';
 import { limitsMissing } from '../../core/calls/lock-acquirer.js';
 import { checkCombinations, resolveLockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { ADD_TRANSACTIONS } from '../../contracts/lock-transactions.js';
+import { isEventHandler } from '../../core/method/event-handlers.js';
 import { lockedMethodsOf, setHost, type LockHost, type LockedMethod } from '../../core/method/lock-host.js';
 import type { LockModuleOptions } from './lock-module-options.js';
 
@@ -36,12 +38,17 @@ const SHORT_TTL = 1_000;
 export function prepareLockedMethods(application: LockedApplication): Findings {
   const classes = new Set<object>();
   const inUse = new Set<LockedMethod>();
+  const eventHandlers = new Set<LockedMethod>();
   for (const instanceOrClass of providedBy(application.modules)) {
     const owner = typeof instanceOrClass === 'function' ? instanceOrClass : classOf(instanceOrClass);
     if (!isLockable(owner)) continue;
     if (typeof instanceOrClass === 'object') giveHost(instanceOrClass, application.host);
     for (const ancestor of lineageOf(owner)) classes.add(ancestor);
-    for (const method of methodsOf(owner)) inUse.add(method);
+    for (const method of methodsOf(owner)) {
+      inUse.add(method);
+      if (isEventHandler((owner as LockableClass).prototype ?? {}, method.propertyKey))
+        eventHandlers.add(method);
+    }
   }
   for (const provider of factoriesOf(application.modules)) hostWhatItMakes(provider, application.host);
 
@@ -54,7 +61,11 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
   checkBatchScopes(application.modules);
   return {
     methods,
-    warnings: [...[...classes].flatMap(lostLocks), ...shortLeases(application, methods)],
+    warnings: [
+      ...[...classes].flatMap(lostLocks),
+      ...shortLeases(application, methods),
+      ...limitedEvents(application, [...eventHandlers]),
+    ],
     fencedDataSources: fencedDataSources(application, methods),
   };
 }
@@ -250,6 +261,20 @@ function lostLocks(owner: object): readonly string[] {
 function callsParent(code: object, propertyKey: string | symbol): boolean {
   const calls = Function.prototype.toString.call(code).matchAll(/\bsuper\s*(?:\.\s*([\w$]+)|\[)/g);
   return [...calls].some(([, name]) => name === undefined || name === propertyKey);
+}
+
+/** One warning if the defaults take the long wait from handlers of events. They were probably meant for requests. */
+function limitedEvents(
+  { options: { defaults } }: LockedApplication,
+  handlers: readonly LockedMethod[],
+): readonly string[] {
+  const labels = handlers.filter((method) => method.limitsWait !== true).map(({ label }) => label);
+  if (labels.length === 0 || !limitsWait(defaults)) return [];
+  const option = defaults?.waitTime === undefined ? 'whenUnavailable' : 'waitTime';
+  return [
+    `Events of ${labels.join(', ')} can be dropped: the defaults of LockModule set ${option}, so they don't wait ten minutes for ` +
+      'their locks. Remove that default, or give these methods a waitTime of their own: see docs/events.md.',
+  ];
 }
 
 function shortLeases({ options }: LockedApplication, methods: readonly LockedMethod[]): readonly string[] {

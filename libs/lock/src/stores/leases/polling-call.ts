@@ -120,7 +120,7 @@ export class PollingCall {
       this.wasRefused = !(answer instanceof Error);
       if (answer instanceof Error) {
         calls.tell({ failure: answer });
-        if (timeLeft <= 0) throw answer;
+        if (timeLeft <= 0 || this.request.isPatient === true) throw answer;
         await this.pause(Math.min(Math.max(this.randomPause(), FAILURE_PAUSE_MS), timeLeft));
       } else if (answer.undecidedFor === undefined) {
         calls.tell({ heldAt: sentAt, holder: answer.holder });

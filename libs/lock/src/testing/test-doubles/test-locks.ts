@@ -7,6 +7,7 @@ import {
   type LockTraits,
   type StrategyLease,
 } from '../../contracts/lock-strategy.js';
+import { asFinalRefusal } from '../../contracts/final-refusals.js';
 import { LockBusyError, LockUnavailableError, shutdownError } from '../../contracts/lock-error.js';
 import { DEFAULT_STRATEGY } from '../../core/lock-strategy.provider.js';
 import { MemoryLockStrategy } from '../../stores/memory/memory-lock.strategy.js';
@@ -164,8 +165,10 @@ class TestStore {
       this.log.push({ what: trouble, key });
       const context = { key, strategy: DEFAULT_STRATEGY };
       if (trouble === 'unavailable')
-        throw new LockUnavailableError('the test asked for makeUnavailable().', context);
-      throw new LockBusyError({ ...context, waited: waitTime, holder: 'the test, by makeBusy()' });
+        throw asFinalRefusal(new LockUnavailableError('the test asked for makeUnavailable().', context));
+      throw asFinalRefusal(
+        new LockBusyError({ ...context, waited: waitTime, holder: 'the test, by makeBusy()' }),
+      );
     }
     try {
       const lease = await this.memory.acquire(request);

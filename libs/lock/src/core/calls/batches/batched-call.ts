@@ -101,7 +101,11 @@ export class SharedRun {
     const { calls } = this;
     const { method, self, others } = (calls.at(0) as BatchedCall).batch;
     const items = calls.flatMap((call) => call.items);
-    this.settle(inside(async () => (this.results = await method.run(self, others, items))));
+    const run = async (): Promise<readonly unknown[]> => {
+      for (const { batch } of calls) batch.onBegin?.();
+      return (this.results = await method.run(self, others, items));
+    };
+    this.settle(inside(run));
   }
 
   /** A `LockLostError` carries a result. That of a nested call may be about the items of all callers, so it is left out. */

@@ -38,7 +38,7 @@ export class Batches {
   run(call: LockCall, batch: BatchPart, options: ResolvedLockOptions): Promise<unknown> {
     const { app } = this;
     const { acquirer, instrumentation } = app;
-    const signal = waitSignalOf(call.signal);
+    const signal = waitSignalOf(call);
     const reports = acquirer.report(call, options);
     const event = reports.at(0)?.event as LockEvent;
     const batched = new BatchedCall(batch, reports, signal);

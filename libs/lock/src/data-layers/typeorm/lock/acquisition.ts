@@ -270,8 +270,9 @@ export class Acquisition {
   /** What this call asks of the database. */
   private wish(): LockWish {
     const { lock, row } = this.target;
-    const { ttl, holdAtLeast } = this.request;
-    return { lock, row, read: this.read, waitTime: this.wait.left, ttl, holdAtLeast, caller: this.caller };
+    const { ttl, holdAtLeast, isPatient } = this.request;
+    const waitTime = isPatient === true ? Math.min(this.wait.left, MAX_PATIENT_WAIT_MS) : this.wait.left;
+    return { lock, row, read: this.read, waitTime, ttl, holdAtLeast, caller: this.caller };
   }
 
   /** What this call may ask in the message that commits the last call. Nothing in it may make the server refuse that message. */
@@ -301,6 +302,9 @@ class HeldOver extends Error {
 }
 
 const MAX_JITTER_MS = 50;
+
+/** After this time a patient call passes its connection on and queues for one again, so that a few busy keys can't block all others. */
+const MAX_PATIENT_WAIT_MS = 1_000;
 
 /** Few, because applications lock the rows of entities themselves all the time. */
 const MAX_ROW_DOUBTS = 3;

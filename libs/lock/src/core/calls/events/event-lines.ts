@@ -1,0 +1,133 @@
+/**
+ * The waiting events of one strategy, in one **line** per key. A line keeps their order when the strategy refuses them too early,
+ * as it does in an outage.
+ *
+ *     open: its events wait in the strategy ── one is refused ──► paused: that event and all later ones are parked here
+ *       ▲                                                           │
+ *       └─────────────── the store has answered a probe ◄───────────┘
+ *
+ * A **probe** is a non-waiting request of the oldest event of a line. All paused lines share one probe at a time, in rotation. So
+ * the load on a store that is down doesn't grow with the number of events or keys.
+ */
+
+/** The pause before a probe. It doubles until the method of an event begins. */
+const MIN_PAUSE_MS = 50;
+const MAX_PAUSE_MS = 1_000;
+
+/** An event that waits in the strategy. */
+export interface Attempt {
+  /** Rises in order of arrival. */
+  readonly order: number;
+  /** Ends the wait in the strategy. */
+  readonly controller: AbortController;
+}
+
+/** What a parked event does next. With an error, its time is over. */
+export type Instruction = 'ask' | 'probe' | Error;
+
+interface Parked {
+  readonly order: number;
+  readonly endsAt: number;
+  readonly wake: (instruction: Instruction) => void;
+}
+
+interface PausedLine {
+  failure: Error;
+  readonly parked: Set<Parked>;
+}
+
+export class EventLines {
+  private readonly attempts = new Map<string, Set<Attempt>>();
+  /** The line of the next probe comes first. */
+  private readonly paused = new Map<string, PausedLine>();
+  private timer: NodeJS.Timeout | undefined;
+  private isProbing = false;
+  private nextPause = MIN_PAUSE_MS;
+
+  add(key: string, attempt: Attempt): void {
+    this.attempts.set(key, (this.attempts.get(key) ?? new Set()).add(attempt));
+  }
+
+  delete(key: string, attempt: Attempt): void {
+    const attempts = this.attempts.get(key);
+    attempts?.delete(attempt);
+    if (attempts?.size === 0) this.attempts.delete(key);
+  }
+
+  /** An event was refused. Later ones leave the strategy, because they would overtake it. */
+  pause(key: string, order: number, failure: Error): void {
+    this.paused.set(key, { failure, parked: this.paused.get(key)?.parked ?? new Set() });
+    for (const attempt of [...(this.attempts.get(key) ?? [])].reverse()) {
+      if (attempt.order <= order) continue;
+      this.delete(key, attempt);
+      attempt.controller.abort(failure);
+    }
+    this.planProbe();
+  }
+
+  /** Waits while the line is paused. Undefined if it is open. The instruction 'probe' must be answered by {@link probed}. */
+  park(key: string, order: number, endsAt: number): Promise<Instruction> | undefined {
+    const line = this.paused.get(key);
+    return line && new Promise((wake) => line.parked.add({ order, endsAt, wake }));
+  }
+
+  probed(isAnswered: boolean): void {
+    this.isProbing = false;
+    if (isAnswered) this.open();
+    else this.planProbe();
+  }
+
+  /** The method of an event has begun. A grant alone proves less, because its transaction may still fail to begin. */
+  noteSuccess(): void {
+    if (this.paused.size === 0) this.nextPause = MIN_PAUSE_MS;
+  }
+
+  /** Takes all events out of the strategy, and wakes the parked ones. */
+  interrupt(reason: Error): void {
+    for (const attempts of this.attempts.values())
+      for (const { controller } of [...attempts].reverse()) controller.abort(reason);
+    this.open();
+  }
+
+  private open(): void {
+    clearTimeout(this.timer);
+    this.timer = undefined;
+    const all = [...this.paused.values()].flatMap(({ parked }) => [...parked]);
+    this.paused.clear();
+    for (const { wake } of all.sort((one, other) => one.order - other.order)) wake('ask');
+  }
+
+  private planProbe(): void {
+    if (this.timer !== undefined || this.isProbing || this.paused.size === 0) return;
+    this.timer = setTimeout(() => this.probe(), this.nextPause);
+    this.nextPause = Math.min(2 * this.nextPause, MAX_PAUSE_MS);
+  }
+
+  private probe(): void {
+    this.timer = undefined;
+    this.expire();
+    const [first] = this.paused;
+    if (first === undefined) return;
+    const [key, line] = first;
+    // To the end, because the store may fail for this key only.
+    this.paused.delete(key);
+    this.paused.set(key, line);
+    const oldest = [...line.parked].reduce((one, other) => (one.order < other.order ? one : other));
+    line.parked.delete(oldest);
+    this.isProbing = true;
+    oldest.wake('probe');
+  }
+
+  /** Refuses the events whose time is over, and forgets empty lines. */
+  private expire(): void {
+    const now = performance.now();
+    for (const [key, { parked, failure }] of this.paused) {
+      for (const event of parked) {
+        if (event.endsAt > now) continue;
+        parked.delete(event);
+        event.wake(failure);
+      }
+      if (parked.size === 0) this.paused.delete(key);
+    }
+  }
+}

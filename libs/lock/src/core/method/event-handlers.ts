@@ -1,0 +1,67 @@
+/**
+ * All that the library knows of Nest's handlers of events: the metadata of packages that may not be installed.
+ *
+ * A handler counts if a refused lock loses its event: no caller gets the error, and nothing delivers the event again. So these
+ * don't: `@MessagePattern` and `@SubscribeMessage`, whose client gets the error, and the processor of a queue, whose job fails.
+ */
+
+/** Of `@nestjs/microservices`, with `PatternHandler.EVENT` and `Transport.KAFKA`. */
+const PATTERN_TYPE = 'microservices:handler_type';
+const EVENT_PATTERN = 2;
+const TRANSPORT = 'microservices:transport';
+const KAFKA = 6;
+
+/** `@OnEvent` of `@nestjs/event-emitter`: one listener, or a list of them. */
+const LISTENERS = 'EVENT_LISTENER_METADATA';
+
+/** `@EventsHandler` of `@nestjs/cqrs`. It stands on the class, whose method `handle` gets the events. */
+const CQRS_HANDLER = '__eventsHandler__';
+
+/** `@OnWorkerEvent` and `@OnQueueEvent` of `@nestjs/bullmq`, and `@OnQueueCompleted` and its like of `@nestjs/bull`. */
+const QUEUE_EVENTS = [
+  'bullmq:worker_events_metadata',
+  'bullmq:queue_events_metadata',
+  'bull:module_on_queue_event',
+];
+
+/** `@Cron`, `@Interval` and `@Timeout` of `@nestjs/schedule`. Their ticks would pile up behind a long wait. */
+const SCHEDULE = 'SCHEDULER_TYPE';
+
+interface Listener {
+  readonly options?: { readonly suppressErrors?: boolean };
+}
+
+/** Whether a method of a class handles events. It reads the method that Nest finds there, with all its decorators. */
+export function isEventHandler(prototype: object, propertyKey: string | symbol): boolean {
+  const method: unknown = Reflect.get(prototype, propertyKey);
+  if (typeof method !== 'function') return false;
+  const read = (name: string): unknown => Reflect.getMetadata(name, method);
+  if (read(SCHEDULE) !== undefined) return false;
+  const listeners = [read(LISTENERS) ?? []].flat() as readonly Listener[];
+  return (
+    (read(PATTERN_TYPE) === EVENT_PATTERN && read(TRANSPORT) !== KAFKA) ||
+    listeners.some(({ options }) => options?.suppressErrors ?? true) ||
+    QUEUE_EVENTS.some((name) => read(name) !== undefined) ||
+    (propertyKey === 'handle' && Reflect.hasMetadata(CQRS_HANDLER, prototype.constructor))
+  );
+}
+
+/** Tells whether a call of a method handles an event. It looks at the first call, because decorators above the lock come later. */
+export function eventTestOf(
+  propertyKey: string | symbol,
+): (self: object, args: readonly unknown[]) => boolean {
+  const byPrototype = new WeakMap<object, boolean>();
+  return (self, args) => {
+    const prototype = (Object.getPrototypeOf(self) as object | null) ?? self;
+    let isHandler = byPrototype.get(prototype);
+    if (isHandler === undefined)
+      byPrototype.set(prototype, (isHandler = isEventHandler(prototype, propertyKey)));
+    return isHandler && !args.some(isKafkaContext);
+  };
+}
+
+/** Kafka delivers a failed event again, and drops a consumer that sends no heartbeat. By methods, because a bundler may rename classes. */
+function isKafkaContext(argument: unknown): boolean {
+  const context = argument as { readonly getTopic?: unknown; readonly getConsumer?: unknown } | null;
+  return typeof context?.getTopic === 'function' && typeof context.getConsumer === 'function';
+}

@@ -1,0 +1,335 @@
+import { once } from 'node:events';
+import { setImmediate as turn } from 'node:timers/promises';
+import { OnQueueEvent, OnWorkerEvent } from '@nestjs/bullmq';
+import { Injectable, Scope, type Provider } from '@nestjs/common';
+import { EventsHandler } from '@nestjs/cqrs';
+import { EventEmitter2, EventEmitterModule, OnEvent } from '@nestjs/event-emitter';
+import { EventPattern, KafkaContext, MessagePattern, Transport } from '@nestjs/microservices';
+import { Interval } from '@nestjs/schedule';
+import { Test, type TestingModule } from '@nestjs/testing';
+import { SubscribeMessage } from '@nestjs/websockets';
+import {
+  DistributedLock,
+  ExclusiveJob,
+  LockModule,
+  LockService,
+  LockStrategyProvider,
+  LockUnavailableError,
+  withWaitSignal,
+  type LockModuleSettings,
+  type LockRequest,
+} from 'nestjs-distributed-lock';
+import { LockTestingModule, TestLocks } from 'nestjs-distributed-lock/testing';
+import { eventually } from '../support/eventually';
+
+const log: string[] = [];
+const handled: unknown[] = [];
+let app: TestingModule;
+
+@Injectable()
+class Accounts {
+  work: (event: unknown) => Promise<unknown> = () => Promise.resolve();
+
+  @OnEvent('changed')
+  @DistributedLock('account:<0>')
+  async changed(_id: unknown, event: unknown = 'event'): Promise<void> {
+    await this.work(event);
+    handled.push(event);
+  }
+
+  @OnEvent('moved')
+  @DistributedLock(['account:<0>', 'account:<1>'])
+  async moved(_from: number, _to: number): Promise<void> {
+    handled.push('moved');
+  }
+
+  @OnEvent('booked')
+  @DistributedLock('account:<0>', { batch: 10 })
+  async booked(_id: number, items: number[]): Promise<number[]> {
+    handled.push(items);
+    await this.work(items);
+    return items;
+  }
+
+  @OnEvent('audited')
+  @DistributedLock('account:<0>', { waitTime: Infinity })
+  async audited(_id: number): Promise<void> {
+    handled.push('audited');
+  }
+}
+
+async function start(providers: Provider[] = [Accounts], settings: LockModuleSettings = {}): Promise<void> {
+  const note = (line: string): void => void log.push(line);
+  app = await Test.createTestingModule({
+    imports: [EventEmitterModule.forRoot(), LockModule.forRoot(settings)],
+    providers,
+  })
+    .setLogger({ log: () => undefined, warn: note, error: note })
+    .compile();
+  await app.init();
+}
+
+/** Makes the strategy refuse at once while `isDown()`, as a user's strategy may. Returns its requests. */
+function refuseWhile(isDown: (request: LockRequest) => boolean): LockRequest[] {
+  const strategy = app.get(LockStrategyProvider).get('default');
+  const acquire = strategy.acquire.bind(strategy);
+  const requests: LockRequest[] = [];
+  strategy.acquire = ((request: LockRequest) => {
+    requests.push(request);
+    return isDown(request) ? Promise.reject(new LockUnavailableError('it is down.')) : acquire(request);
+  }) as typeof acquire;
+  return requests;
+}
+
+function refuseOnce(): void {
+  const requests = refuseWhile(() => requests.length === 1);
+}
+
+const outcomeOf = (call: Promise<unknown>): Promise<unknown> =>
+  call.then(
+    () => 'handled',
+    (error: { readonly code?: string }) => error.code ?? error,
+  );
+const emit = (name: string, ...args: unknown[]): Promise<unknown> =>
+  app.get(EventEmitter2).emitAsync(name, ...args);
+const hold = (key: string) => app.get(LockService).acquire(key);
+const drops = (): string[] => log.filter((line) => line.includes('dropped an event'));
+
+beforeEach(() => (log.length = handled.length = 0));
+afterEach(async () => {
+  jest.useRealTimers();
+  await app.close();
+});
+
+describe('a locked method whose store fails once', () => {
+  const lock = (options = {}) => DistributedLock('key', options) as MethodDecorator;
+  const kafka = new KafkaContext([] as never);
+
+  function classWith(decorators: MethodDecorator[]) {
+    class Handler {
+      async handle(..._args: unknown[]): Promise<string> {
+        return 'result';
+      }
+    }
+    const { prototype } = Handler;
+    const descriptor = Object.getOwnPropertyDescriptor(prototype, 'handle');
+    Object.defineProperty(prototype, 'handle', Reflect.decorate(decorators, prototype, 'handle', descriptor));
+    return Handler;
+  }
+
+  async function outcomeWith(Handler: ReturnType<typeof classWith>, settings = {}, ...args: unknown[]) {
+    await start([Handler], settings);
+    refuseOnce();
+    return outcomeOf(app.get(Handler).handle(...args));
+  }
+
+  it.each<[string, MethodDecorator[]]>([
+    ['@EventPattern above the lock', [EventPattern('a'), lock()]],
+    ['@EventPattern below the lock', [lock(), EventPattern('a', Transport.RMQ)]],
+    ['@OnEvent', [OnEvent('a'), lock({ limit: 2 })]],
+    [
+      'one @OnEvent of two that suppresses errors',
+      [OnEvent('a', { suppressErrors: false }), lock(), OnEvent('b')],
+    ],
+    ['@OnWorkerEvent', [OnWorkerEvent('completed'), lock()]],
+    ['@OnQueueEvent', [OnQueueEvent('completed'), lock()]],
+  ])('runs with %s, also if it is inherited', async (_, decorators) => {
+    expect(await outcomeWith(class extends classWith(decorators) {})).toBe('handled');
+  });
+
+  it('runs as the method of an @EventsHandler', async () => {
+    const Handler = classWith([lock()]);
+    EventsHandler(class Changed {})(Handler);
+    expect(await outcomeWith(Handler)).toBe('handled');
+  });
+
+  it('runs in a request-scoped listener', async () => {
+    const Handler = classWith([OnEvent('a'), lock()]);
+    await start([{ provide: Handler, useClass: Handler, scope: Scope.REQUEST }]);
+    refuseOnce();
+    expect(await emit('a', {})).toEqual(['result']);
+  });
+
+  it.each<[string, MethodDecorator[], unknown?]>([
+    ['@MessagePattern', [MessagePattern('a'), lock()]],
+    ['@SubscribeMessage', [SubscribeMessage('a'), lock()]],
+    ['the transport Kafka', [EventPattern('a', Transport.KAFKA), lock()]],
+    ['the context of Kafka', [EventPattern('a'), lock()], kafka],
+    ['suppressErrors: false', [OnEvent('a', { suppressErrors: false }), lock()]],
+    ['a schedule', [Interval(1_000), OnEvent('a'), lock()]],
+    ['@ExclusiveJob', [OnEvent('a'), ExclusiveJob('key') as MethodDecorator]],
+    ['its own waitTime', [OnEvent('a'), lock({ waitTime: 5_000 })]],
+    ['its own whenBusy', [OnEvent('a'), lock({ whenBusy: 'throw' })]],
+    ['its own whenUnavailable', [OnEvent('a'), lock({ whenUnavailable: 'throw' })]],
+  ])('fails with %s', async (_, decorators, context = undefined) => {
+    expect(await outcomeWith(classWith(decorators), {}, {}, context)).toBe('LOCK_UNAVAILABLE');
+    expect(log.filter((line) => line.includes('dropped'))).toEqual([]);
+  });
+
+  it.each([{ waitTime: 5_000 }, { whenUnavailable: 'throw' }])(
+    'fails with the defaults %j, as the start says',
+    async (defaults) => {
+      expect(await outcomeWith(classWith([OnEvent('a'), lock()]), { defaults })).toBe('LOCK_UNAVAILABLE');
+      expect(log).toEqual([expect.stringMatching(/^Events of Handler.handle can be dropped/)]);
+    },
+  );
+
+  it('gets no warning of the defaults if it has a limit of its own', async () => {
+    await start([classWith([OnEvent('a'), lock({ waitTime: '1m' })])], { defaults: { waitTime: 1 } });
+    expect(log).toEqual([]);
+  });
+});
+
+describe('an event', () => {
+  it.each(['busy', 'unavailable'])('is dropped after ten minutes if its lock stays %s', async (state) => {
+    await start();
+    jest.useFakeTimers();
+    const lease = await hold('account:1');
+    const requests = refuseWhile(() => state === 'unavailable');
+    const outcome = outcomeOf(app.get(Accounts).changed(1));
+    await jest.advanceTimersByTimeAsync(3_000);
+    expect(log.at(-1)).toMatch(/^Accounts.changed has waited 2.5 s/);
+    await jest.advanceTimersByTimeAsync(595_000);
+    expect(drops()).toEqual([]);
+    await jest.advanceTimersByTimeAsync(3_000);
+    expect(await outcome).toBe(`LOCK_${state.toUpperCase()}`);
+    expect(drops()).toEqual([expect.stringMatching(/^Accounts.changed .*"account:1".*ten minutes/)]);
+    expect(log.length).toBeLessThan(25);
+    expect(requests.length).toBeLessThan(610);
+    await lease.release();
+  });
+
+  it('shares one probe with all others in an outage, and keeps its order', async () => {
+    await start();
+    jest.useFakeTimers();
+    let isDown = true;
+    const requests = refuseWhile(() => isDown);
+    const numbers = [...Array(2_000).keys()];
+    const events = numbers.map((number) => emit('changed', number % 2 === 0 ? 'hot' : number, number));
+    await jest.advanceTimersByTimeAsync(10_000);
+    expect(requests.length).toBeLessThan(numbers.length + 20);
+    expect(log).toContainEqual(expect.stringMatching(/^Events wait .* it is down/));
+    isDown = false;
+    events.push(emit('changed', 'hot', 2_000));
+    await jest.advanceTimersByTimeAsync(1_000);
+    await Promise.all(events);
+    expect(handled).toHaveLength(2_001);
+    expect(handled.filter((number) => Number(number) % 2 === 0)).toEqual(
+      [...numbers, 2_000].filter((number) => number % 2 === 0),
+    );
+  });
+
+  it('is not held up by a key for which the store keeps failing', async () => {
+    await start(undefined, { shutdownTimeout: 0 });
+    const requests = refuseWhile(({ key }) => key === 'account:1' || requests.length === 2);
+    void emit('changed', 1, 'stuck');
+    await emit('changed', 2, 'free');
+    expect(handled).toEqual(['free']);
+  });
+
+  it('begins again if it loses one key while it waits for the next', async () => {
+    await start();
+    const locks = app.get(LockService);
+    const lease = await hold('account:2');
+    const event = emit('moved', 1, 2);
+    await eventually('it has its first key', () => locks.forceRelease('account:1'));
+    await lease.release();
+    await event;
+    expect(handled).toEqual(['moved']);
+  });
+
+  it('shares a run with others after an outage', async () => {
+    await start();
+    refuseOnce();
+    await Promise.all([emit('booked', 1, [1]), emit('booked', 1, [2])]);
+    expect(handled).toEqual([[1, 2]]);
+  });
+
+  it.each(['changed', 'booked'])('runs %s once, though the method fails with a lock error', async (name) => {
+    await start();
+    const work = jest.fn(() => Promise.reject(new LockUnavailableError('of a nested call')));
+    app.get(Accounts).work = work;
+    await emit(name, 1, [1]);
+    expect(work).toHaveBeenCalledTimes(1);
+    expect(drops()).toEqual([]);
+  });
+
+  it('keeps the usual limit inside another lock, but not after its end', async () => {
+    await start();
+    const locks = app.get(LockService);
+    const lease = await hold('account:1');
+    jest.useFakeTimers();
+    const inside = locks.run('outer', () => outcomeOf(app.get(Accounts).changed(1, 'inside')));
+    const [unawaited] = await locks.run('other', () => [emit('changed', 1, 'un-awaited')]);
+    await jest.advanceTimersByTimeAsync(20_000);
+    expect(await inside).toBe('LOCK_BUSY');
+    await lease.release();
+    await unawaited;
+    expect(handled).toEqual(['un-awaited']);
+  });
+
+  it('outlasts the request that has emitted it', async () => {
+    await start();
+    const lease = await hold('account:1');
+    const client = new AbortController();
+    const event = withWaitSignal(client.signal, () => emit('changed', 1));
+    client.abort();
+    await turn();
+    await lease.release();
+    await event;
+    expect(handled).toEqual(['event']);
+  });
+
+  it('fails at once when a test asks for that', async () => {
+    app = await Test.createTestingModule({ imports: [LockTestingModule.forTest()], providers: [Accounts] })
+      .setLogger({ log() {}, warn() {}, error() {} })
+      .compile();
+    app.get(TestLocks).makeBusy('account:1');
+    app.get(TestLocks).makeUnavailable('account:2');
+    const outcomes = [1, 2].map((id) => outcomeOf(app.get(Accounts).changed(id)));
+    expect(await Promise.all(outcomes)).toEqual(['LOCK_BUSY', 'LOCK_UNAVAILABLE']);
+  });
+});
+
+describe('at a shut-down, an event', () => {
+  it('waits longer than other calls, and runs before the application closes its database', async () => {
+    let handledAtClose: unknown[] = [];
+    const database = { onApplicationShutdown: () => (handledAtClose = [...handled]) };
+    await start([Accounts, { provide: 'database', useValue: database }], { shutdownTimeout: 60_000 });
+    const lease = await hold('account:1');
+    app.get(Accounts).work = () => turn();
+    for (const event of [1, 2, 3]) void emit('changed', 1, event);
+    void emit('audited', 1);
+    const ordinary = outcomeOf(app.get(LockService).run('account:1', () => undefined, { waitTime: 60_000 }));
+    const closing = app.close();
+    expect(await ordinary).toBe('LOCK_SHUTDOWN');
+    await lease.release();
+    await closing;
+    expect(handledAtClose.filter((event) => event !== 'audited')).toEqual([1, 2, 3]);
+    expect(handledAtClose).toContain('audited');
+  });
+
+  it('is dropped and logged after half of shutdownTimeout, while the holder goes on', async () => {
+    await start(undefined, { shutdownTimeout: 4_000 });
+    const accounts = app.get(Accounts);
+    const id = `${'x'.repeat(200)}\u2028`;
+    const finish = new AbortController();
+    accounts.work = () => once(finish.signal, 'abort');
+    const holder = outcomeOf(accounts.changed(id, 'holder'));
+    const early = outcomeOf(accounts.changed(id));
+    const began = performance.now();
+    const closing = app.close();
+    expect(await early).toBe('LOCK_SHUTDOWN');
+    expect(performance.now() - began).toBeGreaterThan(1_900);
+
+    expect(await outcomeOf(accounts.changed(id))).toBe('LOCK_SHUTDOWN');
+    finish.abort();
+    await closing;
+    expect(await holder).toBe('handled');
+    expect(drops()).toEqual(
+      Array(2).fill(
+        expect.stringMatching(/^Accounts.changed .*"account:x{200}(\\u2028|%E2%80%A8)".*shuts down/),
+      ),
+    );
+  });
+});
