@@ -13,11 +13,14 @@ export interface ServerPackage {
   readonly brewPackage: string;
   /** One of these must be there. */
   readonly programs: readonly string[];
+  /** Searched before the PATH. */
+  readonly folders?: readonly string[];
   /** Without it, its tests are not run, also with `CI=true`. */
   readonly isOptional?: boolean;
 }
 
-export type ServerKind = 'redis' | 'postgresql' | 'mariadb' | 'mysql' | 'mongodb' | 'pgbouncer' | 'chromium';
+export type ServerKind =
+  'redis' | 'postgresql' | 'mariadb' | 'mysql' | 'mongodb' | 'rabbitmq' | 'pgbouncer' | 'chromium';
 
 export const SERVER_PACKAGES: Readonly<Record<ServerKind, ServerPackage>> = {
   redis: { name: 'Redis', debianPackage: 'redis-server', brewPackage: 'redis', programs: ['redis-server'] },
@@ -39,6 +42,15 @@ export const SERVER_PACKAGES: Readonly<Record<ServerKind, ServerPackage>> = {
     condaPackage: 'mongodb=8.0',
     brewPackage: 'mongodb/brew/mongodb-community',
     programs: ['mongod'],
+    isOptional: true,
+  },
+  rabbitmq: {
+    name: 'RabbitMQ',
+    debianPackage: 'rabbitmq-server',
+    brewPackage: 'rabbitmq',
+    programs: ['rabbitmq-server'],
+    // The program in Debian's PATH runs only as the system's service.
+    folders: ['/usr/lib/rabbitmq/bin'],
     isOptional: true,
   },
   pgbouncer: {
@@ -99,7 +111,7 @@ export function condaCommand(kind: ServerKind): readonly string[] | undefined {
 }
 
 function programOf(kind: ServerKind): string | undefined {
-  const folders = [...programFolders(), join(CACHE, kind, 'bin')]
+  const folders = [...(SERVER_PACKAGES[kind].folders ?? []), ...programFolders(), join(CACHE, kind, 'bin')]
     // MariaDB installs itself as `mysqld`, too.
     .filter((folder) => kind !== 'mysql' || !existsSync(join(folder, 'mariadbd')));
   return SERVER_PACKAGES[kind].programs.flatMap((name) => findProgram(name, folders) ?? [])[0];
