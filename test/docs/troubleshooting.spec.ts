@@ -1,8 +1,45 @@
 import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { ROOT } from './page';
+import { Logger, type Type } from '@nestjs/common';
+import { LockModule, LockService } from 'nestjs-distributed-lock';
+import { freePort } from '../../src/database/free-port';
+import { loaderOf, ROOT } from './page';
 
 const LIBRARY = join(ROOT, 'libs/lock/src');
+
+describe('a hot reload as the page shows it', () => {
+  type Data = { closing?: Promise<void> };
+  type Bootstrap = (root: object, port: number, hot: object) => Promise<void>;
+
+  it('gets the port of an application whose job holds a lock', async () => {
+    Logger.overrideLogger(false);
+    const bootstrap = loaderOf('docs/troubleshooting.md')('./hot-reload')['bootstrap'] as Bootstrap;
+    const job = {
+      provide: 'job',
+      inject: [LockService],
+      useFactory: (locks: LockService) => locks.acquire('job'),
+    };
+    const root = {
+      module: class {} as Type,
+      imports: [LockModule.forRoot({ shutdownTimeout: 300 })],
+      providers: [job],
+    };
+    const port = await freePort();
+    const data: Data = {};
+    let dispose: (data: Data) => void = () => undefined;
+    const hot = {
+      data,
+      accept: () => undefined,
+      dispose: (callback: typeof dispose) => (dispose = callback),
+    };
+
+    await bootstrap(root, port, hot);
+    dispose(data);
+    await expect(bootstrap(root, port, hot)).resolves.toBeUndefined();
+    dispose(data);
+    await data.closing;
+  });
+});
 
 describe('messages of the library', () => {
   it.each([
