@@ -1,8 +1,8 @@
 /** What the error of a statement means for its transaction, and how the library says that. The same for every ORM and client. */
 import { LockError, LockLostError } from '../contracts/lock-error.js';
 import { errorText, hasCode, wrappedErrorsOf } from '../sql/failures.js';
-import { DEADLOCK, ENDED_EARLY, ENDS_TRANSACTION } from '../sql/mysql-family/mysql-family.js';
-import { IDLE_TOO_LONG } from '../sql/mysql-family/mysql-family-dialect.js';
+import { DEADLOCK, ENDED_EARLY, ENDS_TRANSACTION, IDLE_TOO_LONG } from '../sql/mysql-family/mysql-family.js';
+import { isSessionEnd, SESSION_ENDED } from '../sql/postgres/postgres.js';
 import type { SqlFamily } from '../sql/statements.js';
 
 /**
@@ -22,13 +22,8 @@ export function damageOf(error: unknown, family: SqlFamily): Damage {
 /** Whether the server has rejected a statement, and keeps the session. Prisma has the server's code in `originalCode`. */
 function isRefusalOfPostgres({ severity, code, originalCode }: Readonly<Record<string, unknown>>): boolean {
   const state = severity === undefined ? originalCode : code;
-  return (
-    typeof state === 'string' && !/^(?:FATAL|PANIC)$/.test(String(severity)) && !SESSION_ENDED.test(state)
-  );
+  return typeof state === 'string' && !isSessionEnd(severity, state);
 }
-
-/** The codes after which PostgreSQL ends the session. The severity alone won't do, because the server translates it. */
-const SESSION_ENDED = /^(?:57P|25P0[34])/;
 
 /** Whether the error says that the connection is gone, or that the server is about to end it. `fatal` is a flag of `mysql2`. */
 export function endsSession(error: unknown): boolean {

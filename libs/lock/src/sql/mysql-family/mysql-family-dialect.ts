@@ -1,6 +1,6 @@
 import { unwrapped } from '../failures.js';
 import type { LockTable } from '../lock-table.js';
-import { literal, NOW } from './mysql-family.js';
+import { IDLE_TOO_LONG, literal, NOW } from './mysql-family.js';
 import type { StatementResult } from '../script.js';
 import { Dialect, type LockedRow, type RowQuery } from '../dialect.js';
 
@@ -43,9 +43,6 @@ export function isRefusal(error: unknown): boolean {
   const { fatal, sqlState, errno } = unwrapped(error);
   return fatal !== true && typeof sqlState === 'string' && errno !== IDLE_TOO_LONG;
 }
-
-/** MySQL sends it before it closes the connection, so it can look like the answer to a statement. */
-export const IDLE_TOO_LONG = 4031;
 
 /** The end of a SELECT that locks the row of an entity. */
 export function fromLockedRow(row: LockedRow): string {

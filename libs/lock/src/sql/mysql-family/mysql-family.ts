@@ -9,6 +9,8 @@ const LOCK_TABLE_FULL = 1206;
 /** After these errors the server has rolled back the whole transaction, and stores each later write by itself. */
 export const ENDS_TRANSACTION: readonly number[] = [DEADLOCK, OLD_SNAPSHOT, LOCK_TABLE_FULL];
 export const QUERY_KILLED = 1317;
+/** MySQL sends it before it closes the connection, so it can look like the answer to a statement. */
+export const IDLE_TOO_LONG = 4031;
 
 export const ENDED_EARLY =
   'A deadlock or DDL ended the transaction, and later writes of the method are stored. Let failed queries fail.';

@@ -3,6 +3,7 @@ import type { Fence } from '../fence.js';
 import { isAscii, partOf } from '../lock-table.js';
 import {
   freeText,
+  isSessionEnd,
   limitWaiting,
   literal,
   milliseconds,
@@ -167,15 +168,9 @@ export class PostgresDialect extends Dialect {
 
   isRefusal(error: unknown): boolean {
     const { severity, code } = unwrapped(error) as { readonly severity?: string; readonly code?: string };
-    return severity !== undefined && !SESSION_ENDED.test([severity, code].join(' '));
+    return severity !== undefined && !isSessionEnd(severity, code);
   }
 }
-
-/**
- * Errors after which the server ends the session. Their codes count as well, because the server translates the severity:
- * `ERROR` is `FEHLER` or `오류` with another `lc_messages`.
- */
-const SESSION_ENDED = /^(FATAL|PANIC) | (57P|25P0[34])/;
 
 // A stricter level would take its snapshot before the wait, and the method would read old data.
 const BEGIN = 'BEGIN ISOLATION LEVEL READ COMMITTED';

@@ -8,6 +8,14 @@ export const NOW = '(extract(epoch FROM clock_timestamp()) * 1000)::bigint';
 /** The error of each statement in a transaction in which one has failed. */
 export const IN_FAILED_TRANSACTION = '25P02';
 
+/** The codes of the errors after which the server ends the session. */
+export const SESSION_ENDED = /^(?:57P|25P0[34])/;
+
+/** Whether the server ends the session after an error. The severity alone won't do, because `lc_messages` translates it. */
+export function isSessionEnd(severity: unknown, code: unknown): boolean {
+  return severity === 'FATAL' || severity === 'PANIC' || SESSION_ENDED.test(String(code));
+}
+
 export const POSTGRES: SqlDatabase = {
   name: 'PostgreSQL',
   id: 'postgres',
