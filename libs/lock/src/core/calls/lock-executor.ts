@@ -127,6 +127,7 @@ export class LockExecutor {
   /** {@link run} or {@link runBatched} for a method that handles an event. */
   async runEvent(call: LockCall, work: () => Promise<unknown>): Promise<unknown> {
     const options = this.optionsOf(call);
+    // Refuses bad keys before the wait chooses a strategy by the first one.
     typedKeys(call);
     return this.acquirer.eventWaits.run(call, {
       // A manual transaction keeps its connection, also if it has no locks.

@@ -2,7 +2,6 @@
 import { readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError, type LockBusyError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
-import { limitsWait } from '../calls/events/event-waits.js';
 import { batchMethodOf, partOf, withoutBatch } from './batch-method.js';
 import { eventTestOf } from './event-handlers.js';
 import { addLockedMethod, hostOf } from './lock-host.js';
@@ -128,7 +127,6 @@ export function DistributedLock<
       propertyKey,
       resources: methodKey.resources,
       options,
-      limitsWait: limitsWait(options),
       hasBatch: batchMethod !== undefined,
     });
     (descriptor as PropertyDescriptor).value = locked;

@@ -111,8 +111,6 @@ export interface LockedMethod {
   /** The first segments of its keys that are the same at every call. */
   readonly resources: readonly string[];
   readonly options: Omit<LockOptions, 'whenBusy'>;
-  /** Whether its own options limit its wait. */
-  readonly limitsWait?: boolean;
   readonly hasBatch?: boolean;
 }
 

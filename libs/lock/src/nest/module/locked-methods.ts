@@ -268,7 +268,7 @@ function limitedEvents(
   { options: { defaults } }: LockedApplication,
   handlers: readonly LockedMethod[],
 ): readonly string[] {
-  const labels = handlers.filter((method) => method.limitsWait !== true).map(({ label }) => label);
+  const labels = handlers.filter(({ options }) => !limitsWait(options)).map(({ label }) => label);
   if (labels.length === 0 || !limitsWait(defaults)) return [];
   const option = defaults?.waitTime === undefined ? 'whenUnavailable' : 'waitTime';
   return [
