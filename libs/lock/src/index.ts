@@ -71,6 +71,14 @@ export type {
   LockListOptions,
   LockTrouble,
 } from './contracts/lock-list.js';
+export type {
+  ForgetJobOptions,
+  JobListOptions,
+  JobOutcome,
+  JobRecord,
+  JobRun,
+  JobStatus,
+} from './contracts/job-record.js';
 export { ExpiringLease } from './stores/leases/expiring-lease.js';
 export { leaseLock, type LeaseLockOptions } from './stores/leases/lease-lock.js';
 export type { LeaseAnswer, LeaseClaim, LeaseStore, StoredLease } from './stores/leases/lease-store.js';

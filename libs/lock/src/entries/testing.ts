@@ -20,7 +20,7 @@ export { describeDataLayer } from '../testing/layer-contract/describe-data-layer
 export type { DataLayerUnderTest } from '../testing/layer-contract/layer-under-test.js';
 
 // For tests of applications
-export { fireTick } from '../testing/test-doubles/fire-tick.js';
+export { fireTick, type FireTickOptions } from '../testing/test-doubles/fire-tick.js';
 export {
   LockTestingModule,
   replaceLocks,

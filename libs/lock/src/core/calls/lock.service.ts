@@ -1,4 +1,10 @@
 import { Observable, defer, type Subscriber } from 'rxjs';
+import type {
+  ForgetJobOptions,
+  JobListOptions,
+  JobRecord,
+  UnrecordedJob,
+} from '../../contracts/job-record.js';
 import { readDuration, readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
 import { LockBusyError, LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockEvents } from '../../contracts/lock-events.js';
@@ -8,6 +14,7 @@ import type { LockStrategyProvider } from '../lock-strategy.provider.js';
 import type { LockState, LockStrategy } from '../../contracts/lock-strategy.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
 import { withOldFields } from '../../contracts/old-aliases.js';
+import { forgetJob, listJobs } from '../jobs/job-records.js';
 import { Campaign, DEFAULT_RETRY_DELAY_MS } from './campaign.js';
 import type { Lease } from './lease.js';
 import type { LockCall } from './lock-call.js';
@@ -56,6 +63,12 @@ export interface LockServiceParts {
   readonly events: LockEvents;
   /** Lists the locks of all processes. */
   readonly list: (options: LockListOptions) => Promise<LockList>;
+  /** The application's own jobs with `oncePerTick`. */
+  readonly jobs?: {
+    /** Resolves when their records have what this process knows, or after a second. */
+    flush(): Promise<void>;
+    unrecorded(): readonly UnrecordedJob[];
+  };
 }
 
 /**
@@ -225,6 +238,39 @@ export class LockService {
   list(options?: LockListOptions): Promise<LockList>;
   list(options: Settings<LockListOptions> = {}): Promise<LockList> {
     return this.app.list(fromText<LockListOptions>(options, { limit: 'number' }));
+  }
+
+  /**
+   * The records of all jobs with `oncePerTick` that use the store, also those of other processes, in the order of their keys.
+   * `redisLock()`, `sqlLock()` and `memoryLock()` keep them.
+   *
+   * @example
+   * ```ts
+   * const inTrouble = (await this.locks.jobs()).filter(({ status }) => status !== 'fine');
+   * ```
+   *
+   * @throws {LockUnavailableError} a store can't be reached.
+   * @throws {LockConfigurationError} the table of the records is missing, or the named strategy keeps none.
+   */
+  async jobs(options: JobListOptions = {}): Promise<readonly JobRecord[]> {
+    await this.app.jobs?.flush();
+    return listJobs(this.app.strategies, options);
+  }
+
+  /**
+   * Deletes the record of a job that no longer exists. A job that does gets a new one at its next start or run.
+   *
+   * @returns whether there was one.
+   * @throws {LockUnavailableError} a store can't be reached.
+   */
+  async forgetJob(key: string, options: ForgetJobOptions = {}): Promise<boolean> {
+    await this.app.jobs?.flush();
+    return forgetJob(this.app.strategies, key, options);
+  }
+
+  /** @internal This application's jobs with `oncePerTick` that {@link jobs} misses, because their strategy keeps no record. */
+  unrecordedJobs(): readonly UnrecordedJob[] {
+    return this.app.jobs?.unrecorded() ?? [];
   }
 
   /**

@@ -91,13 +91,15 @@ export class ShutDown {
     this.timeLeft = await waitFor(calls.holding, this.timeLeft, (call) => call.facts.call.isEvent === true);
   }
 
-  async close(): Promise<void> {
+  /** @param lastWrites - runs after the last holders, while the strategies are still open */
+  async close(lastWrites?: () => Promise<void>): Promise<void> {
     this.isClosing = true;
     await this.finishEvents();
     // One holder may have used up the time of all.
     this.timeLeft = Math.max(this.timeLeft, Math.min(this.strategies.shutdownTimeout, LAST_WAIT));
     await this.waitForCalls();
     warnOfHolders(this.calls.holding);
+    await lastWrites?.();
     await this.strategies.close();
   }
 

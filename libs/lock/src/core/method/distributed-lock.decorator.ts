@@ -2,6 +2,7 @@
 import { readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError, type LockBusyError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
+import { watched } from '../jobs/watched-call.js';
 import { batchMethodOf, partOf, withoutBatch } from './batch-method.js';
 import { eventTestOf } from './event-handlers.js';
 import { addLockedMethod, hostOf } from './lock-host.js';
@@ -114,7 +115,8 @@ export function DistributedLock<
           batch === undefined
             ? promised(method.apply(this, args), label)
             : batch.method.run(batch.self, batch.others, batch.items);
-        return host.run(call, work);
+        if (options.whenBusy !== 'skip') return host.run(call, work);
+        return watched(label, work, (body) => host.run(call, body));
       } catch (error) {
         return Promise.reject(error);
       }

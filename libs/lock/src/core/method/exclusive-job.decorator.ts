@@ -1,3 +1,4 @@
+import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { valueOf, type Settings } from '../../contracts/settings.js';
 import { DistributedLock, labelOf } from './distributed-lock.decorator.js';
@@ -19,6 +20,15 @@ export interface ExclusiveJobOptions extends Omit<MethodLockOptions, 'whenBusy' 
    * @defaultValue false
    */
   readonly oncePerTick?: boolean;
+  /**
+   * With `oncePerTick`: if no server was up for the latest tick, or the store was unavailable, one server runs it up to this much
+   * later. Milliseconds, or text such as `'2h'`. At most the time between two ticks plus 10 minutes, and at most 24 days.
+   *
+   * It needs `redisLock()`, `sqlLock()` or `memoryLock()`, and a record of the job from before the tick.
+   *
+   * @defaultValue a missed tick doesn't run
+   */
+  readonly catchUp?: number;
 }
 
 /**
@@ -49,7 +59,7 @@ export function ExclusiveJob<const Key extends LockKey>(
 ): LockDecorator<Key, 'skip'>;
 export function ExclusiveJob<const Key extends LockKey>(
   key: Key,
-  { oncePerTick = false, ...options }: Settings<ExclusiveJobOptions> = {},
+  { oncePerTick = false, catchUp, ...options }: Settings<ExclusiveJobOptions> = {},
 ): LockDecorator<Key, 'skip'> {
   const lock = DistributedLock(key, { ...options, whenBusy: 'skip' }) as MethodDecorator;
   return (target: object, propertyKey: string | symbol, descriptor: PropertyDescriptor) => {
@@ -70,7 +80,35 @@ export function ExclusiveJob<const Key extends LockKey>(
     };
     // Also without the option, because an override must not inherit it.
     Reflect.defineMetadata(TICK_KEY, isOncePerTick ? compileKey(key, place) : undefined, target, propertyKey);
+    const window =
+      catchUp === undefined ? undefined : windowOf(label, catchUp, isOncePerTick, options.whenUnavailable);
+    Reflect.defineMetadata(CATCH_UP, window, target, propertyKey);
   };
+}
+
+/** A claim lasts a little longer at most. */
+const MAX_CATCH_UP_MS = 24 * 24 * 3_600_000;
+
+function windowOf(label: string, catchUp: unknown, isOncePerTick: boolean, whenUnavailable: unknown): number {
+  const window = valueOf(catchUp, 'duration');
+  checkDuration(label, 'catchUp', window, { least: 1, most: MAX_CATCH_UP_MS });
+  if (!isOncePerTick) {
+    throw new LockConfigurationError(`${label}: catchUp needs the ticks of the job. Add oncePerTick: true.`);
+  }
+  if (whenUnavailable === 'run') {
+    throw new LockConfigurationError(
+      `${label}: catchUp and whenUnavailable: 'run' contradict each other, because a tick that ran without its claim would run ` +
+        'again. Drop one of them.',
+    );
+  }
+  return window as number;
+}
+
+const CATCH_UP = Symbol.for('nestjs-distributed-lock:catch-up');
+
+/** The `catchUp` of a method, in milliseconds. */
+export function catchUpOf(instance: object, propertyKey: string | symbol): number | undefined {
+  return Reflect.getMetadata(CATCH_UP, instance, propertyKey) as number | undefined;
 }
 
 const TICK_KEY = Symbol.for('nestjs-distributed-lock:tick-key');

@@ -1,5 +1,5 @@
 /**
- * Runs three steps of `LockModule` before all hooks of their kind in the application.
+ * Runs steps of `LockModule` before or after all hooks of their kind in the application.
  *
  * Nest has no hook for that. It orders modules by their `distance` from the root, and the direction depends on the hook and on its
  * version. So one empty module stands at each end, and both take each step.
@@ -18,6 +18,8 @@ import { ModulesContainer } from '@nestjs/core';
 export interface FirstHooks {
   /** After all `onModuleInit`, and before leaders, scheduled jobs and requests begin. */
   beforeBootstrap(): Promise<void>;
+  /** After all `onApplicationBootstrap`. It is called once. */
+  afterBootstrap(): Promise<void>;
   /** Before the application closes anything in `onModuleDestroy`. */
   beforeDestroy(): void;
   /** After its servers and consumers have closed, and before it closes its databases in `onApplicationShutdown`. */
@@ -25,6 +27,9 @@ export interface FirstHooks {
 }
 
 const applications = new WeakMap<ModulesContainer, FirstHooks>();
+
+/** The applications in which the first of the two modules has had its `onApplicationBootstrap`. */
+const bootstrapping = new WeakSet<ModulesContainer>();
 
 export function setFirstHooks(modules: ModulesContainer, hooks: FirstHooks): void {
   applications.set(modules, hooks);
@@ -38,7 +43,10 @@ function moduleAt(distance: number): Type {
     }
 
     async onApplicationBootstrap(): Promise<void> {
-      await applications.get(this.modules)?.beforeBootstrap();
+      const hooks = applications.get(this.modules);
+      await hooks?.beforeBootstrap();
+      if (bootstrapping.has(this.modules)) await hooks?.afterBootstrap();
+      bootstrapping.add(this.modules);
     }
 
     onModuleDestroy(): void {

@@ -48,6 +48,7 @@ import { watchOtherOrms } from './other-orms.js';
 import { TableChecks } from './table-checks.js';
 import { checkJobs, claimTicks, type JobApplication } from '../schedules/scheduled-jobs.js';
 import { OpenClaims } from '../schedules/tick-claims.js';
+import { TickJobs } from '../schedules/tick-jobs.js';
 
 /** The injection token of the options, checked. */
 export const CHECKED_OPTIONS = Symbol.for('nestjs-distributed-lock:options');
@@ -109,14 +110,26 @@ const PROVIDERS: Provider[] = [
     inject: [LockExecutor, STRATEGY_PROVIDER],
   },
   {
+    provide: TickJobs,
+    useFactory: (
+      executor: LockExecutor,
+      strategies: LockStrategyProvider,
+      events: LockEvents,
+      modules: ModulesContainer,
+      { defaults }: LockModuleOptions,
+    ) => new TickJobs({ executor, strategies, events, modules, defaults, claims: new OpenClaims() }),
+    inject: [LockExecutor, STRATEGY_PROVIDER, LockEvents, ModulesContainer, CHECKED_OPTIONS],
+  },
+  {
     provide: LockService,
     useFactory: (
       executor: LockExecutor,
       strategies: LockStrategyProvider,
       events: LockEvents,
       watch: LockWatch,
-    ) => new LockService({ executor, strategies, events, list: (options) => watch.list(options) }),
-    inject: [LockExecutor, STRATEGY_PROVIDER, LockEvents, LockWatch],
+      jobs: TickJobs,
+    ) => new LockService({ executor, strategies, events, jobs, list: (options) => watch.list(options) }),
+    inject: [LockExecutor, STRATEGY_PROVIDER, LockEvents, LockWatch, TickJobs],
   },
   {
     provide: Leaders,
@@ -169,27 +182,20 @@ export class LockModule
     @Inject(ApplicationConfig) application: ApplicationConfig,
     @Inject(DistributedLockExceptionFilter) filter: DistributedLockExceptionFilter,
     @Inject(LockStrategies) private readonly built: LockStrategies,
-    @Inject(LockEvents) events: LockEvents,
+    @Inject(TickJobs) private readonly tickJobs: TickJobs,
     @Inject(Leaders) private readonly leaders: Leaders,
   ) {
     super();
     refuseSecondModule(modules);
     host.bind(executor);
-    this.jobs = {
-      modules,
-      host,
-      strategies,
-      events,
-      executor,
-      defaults: options.defaults,
-      claims: new OpenClaims(),
-    };
+    this.jobs = { ...tickJobs.app, host, jobs: tickJobs };
     claimTicks(this.jobs);
     setFirstHooks(modules, {
       beforeBootstrap: () => this.tableChecks.repeatFailed().catch((error: unknown) => this.failStart(error)),
+      afterBootstrap: () => this.startJobs(),
       // Otherwise a server that has closed what its work needs could claim a tick or a leadership, and fail it.
       beforeDestroy: () => {
-        this.jobs.claims.refuse();
+        tickJobs.beginShutDown();
         executor.shutDown.endElections();
       },
       beforeShutdown: () => executor.shutDown.finishEvents(),
@@ -229,6 +235,7 @@ export class LockModule
         options,
       });
       const jobWarnings = checkJobs(this.jobs);
+      this.tickJobs.prepare();
       this.leaders.prepare();
       const patched = watchTransactions(modules, options.integrations);
       transactions?.build();
@@ -254,7 +261,15 @@ export class LockModule
   }
 
   async onApplicationShutdown(): Promise<void> {
-    await this.executor.shutDown.close().finally(() => this.transactions?.close());
+    await this.executor.shutDown.close(() => this.tickJobs.close()).finally(() => this.transactions?.close());
+  }
+
+  private async startJobs(): Promise<void> {
+    try {
+      this.tickJobs.start();
+    } catch (error) {
+      await this.failStart(error);
+    }
   }
 
   /** Nest calls no shutdown hook of an application that could not start. */

@@ -10,13 +10,8 @@
  *
  * A **wall time** is what the clocks of the job's zone show, as the milliseconds of the UTC instant that shows the same.
  */
-
-/** One moment of a schedule, which is the same on all servers. Both are milliseconds since 1970, and part of the claim's key. */
-export interface Tick {
-  readonly at: number;
-  /** When the scheduler fires next. The same as `at` for a job that runs once. */
-  readonly until: number;
-}
+import type { Due, Tick } from '../../core/jobs/tick.js';
+import type { Timetable } from './timetable.js';
 
 /** A job of the package `cron`. */
 export interface CronJob {
@@ -27,6 +22,10 @@ export interface CronJob {
     /** Reads the expression in the zone of `start`. */
     getNextDateFrom(start: DateTime): DateTime;
   };
+  /** Whether its timer is set. Before version 4 it is called `running`. */
+  readonly isActive?: boolean;
+  readonly running?: boolean;
+  stop(): unknown;
   /** When its timer fired last. */
   lastDate(): Date | null | undefined;
   nextDate(): DateTime;
@@ -36,6 +35,7 @@ export interface CronJob {
 interface DateTime {
   /** Minutes by which its zone is ahead of UTC. */
   readonly offset: number;
+  readonly zoneName: string | null;
   toMillis(): number;
   toUTC(): DateTime;
   plus(milliseconds: number): DateTime;
@@ -53,6 +53,10 @@ interface Schedule {
 const SECOND = 1_000;
 const MINUTE = 60_000;
 const HOUR = 3_600_000;
+const YEAR = 366 * 24 * HOUR;
+
+/** Number of ticks among which the two closest are sought. */
+const SAMPLED_TICKS = 64;
 
 /** How far from a change of the clocks `cron` can fire at a wrong time. The largest change is two hours. */
 const MAX_CHANGE_REACH_MS = 3 * HOUR;
@@ -66,12 +70,76 @@ export function tickOf(job: CronJob, firedAt: number): Tick | undefined {
   return isTick(schedule, firing.at) ? firing : undefined;
 }
 
+/**
+ * The ticks of the time that a job has now.
+ *
+ * @throws {Error} the expression names no time, such as 30 February.
+ */
+export function cronTimetable(job: CronJob): Timetable {
+  const { realDate, source } = job.cronTime;
+  if (realDate === true) return dateTimetable(Number(source));
+  const schedule = scheduleOf(job);
+  let known: { readonly after: number; readonly next: Due } | undefined;
+  return {
+    text: `${String(source)} (${job.nextDate().zoneName})`,
+    nextAfter: (time) => {
+      if (known === undefined || time < known.after || time >= known.next.at)
+        known = { after: time, next: nextTick(schedule, time) };
+      return known.next;
+    },
+    latest: (first, time) => latestTick(schedule, first, time),
+    shortestSpan: () => shortestSpan(schedule, job.nextDate().toMillis()),
+  };
+}
+
+function dateTimetable(at: number): Timetable {
+  const due = { at, tick: { at, until: at } };
+  return {
+    text: `once at ${new Date(at).toISOString()}`,
+    nextAfter: (time) => (time < at ? due : null),
+    latest: () => due,
+    shortestSpan: () => 0,
+  };
+}
+
+function nextTick(schedule: Schedule, time: number): Due {
+  let at = schedule.firingAfter(time);
+  // Around a change of the clocks, `cron` may answer with a time that is not later.
+  for (let from = time; at <= time || !isTick(schedule, at); at = schedule.firingAfter(from))
+    from = Math.max(at, from + SECOND);
+  return { at, tick: { at, until: schedule.firingAfter(at) } };
+}
+
+/** By bisection, because thousands of ticks may have been missed. */
+function latestTick(schedule: Schedule, first: Due, time: number): Due {
+  let [latest, from, to] = [first, first.at, time];
+  while (from < to) {
+    const middle = Math.floor((from + to) / 2);
+    const next = nextTick(schedule, middle);
+    if (next.at <= time) [latest, from] = [next, next.at];
+    else to = middle;
+  }
+  return latest;
+}
+
+/** In wall time, so that the answer is the same on the day before a change of the clocks. */
+function shortestSpan(schedule: Schedule, from: number): number {
+  let shortest = Infinity;
+  const first = schedule.namedAfter(from);
+  for (let count = 0, at = first; count < SAMPLED_TICKS && at < first + YEAR; count += 1) {
+    const next = schedule.namedAfter(at);
+    [shortest, at] = [Math.min(shortest, next - at), next];
+  }
+  return shortest;
+}
+
 function scheduleOf(job: CronJob): Schedule {
+  const { cronTime } = job;
   const inZone = job.nextDate();
   const moved = (date: DateTime, time: number): DateTime => date.plus(time - date.toMillis());
   return {
-    firingAfter: (instant) => job.cronTime.getNextDateFrom(moved(inZone, instant)).toMillis(),
-    namedAfter: (wallTime) => job.cronTime.getNextDateFrom(moved(inZone.toUTC(), wallTime)).toMillis(),
+    firingAfter: (instant) => cronTime.getNextDateFrom(moved(inZone, instant)).toMillis(),
+    namedAfter: (wallTime) => cronTime.getNextDateFrom(moved(inZone.toUTC(), wallTime)).toMillis(),
     offsetAt: (instant) => moved(inZone, instant).offset * MINUTE,
   };
 }

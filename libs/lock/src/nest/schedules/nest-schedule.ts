@@ -4,11 +4,14 @@
  */
 import { randomUUID } from 'node:crypto';
 import type { ModulesContainer } from '@nestjs/core';
-import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
-import { tickOf, type CronJob, type Tick } from './cron-ticks.js';
+import { sharedByAllVersions, sharedByCopies } from '../../contracts/shared-by-copies.js';
+import type { Tick } from '../../core/jobs/tick.js';
+import { cronTimetable, tickOf, type CronJob } from './cron-ticks.js';
+import { IntervalTimetable, type Timetable } from './timetable.js';
 
 const CRON = 'SCHEDULE_CRON_OPTIONS';
 const INTERVAL = 'SCHEDULE_INTERVAL_OPTIONS';
+const NAME = 'SCHEDULER_NAME';
 const TIMEOUT = 'SCHEDULE_TIMEOUT_OPTIONS';
 
 /**
@@ -17,11 +20,22 @@ const TIMEOUT = 'SCHEDULE_TIMEOUT_OPTIONS';
  */
 export type TickNow = (modules: ModulesContainer) => Promise<Tick | 'manual' | 'no tick'>;
 
-/** Resolves to whether this process runs the method for this tick. `args` are the arguments of the scheduler's call. */
-export type TickFilter = (tickNow: TickNow, args: readonly unknown[]) => Promise<boolean>;
+/** Makes the scheduler's `call` of a method, if this process gets the tick. `args` are the arguments of that call. */
+export type TickFilter = (tickNow: TickNow, args: readonly unknown[], call: () => unknown) => Promise<void>;
 
+/** What the scheduler does with a method at present. */
+export interface Schedule {
+  readonly timetable: Timetable;
+  /** False if the job is disabled, stopped or deleted. */
+  readonly isOn: boolean;
+  stop(): void;
+}
+
+/** What the library knows of one scheduled method. */
 interface Ticks {
   readonly now: TickNow;
+  /** Undefined until the scheduler has the job. */
+  schedule(modules: ModulesContainer): Schedule | undefined;
   callEnded?(): void;
 }
 
@@ -39,6 +53,8 @@ interface Explorer {
 
 interface Registry {
   getCronJobs(): ReadonlyMap<string, CronJob>;
+  getIntervals?(): readonly string[];
+  deleteInterval(name: string): void;
 }
 
 /** Whether a method has `@Cron` or `@Interval`. */
@@ -98,17 +114,32 @@ export function filterTicks(
       const filter = filterOf(instance, propertyKey);
       if (filter === undefined || !isScheduled(instance, propertyKey))
         return lookupSchedulers.call(this, instance, propertyKey);
-      const scheduled = filtered(filter, instance, (instance as Methods)[propertyKey]);
+      const scheduled = filtered(filter, instance, propertyKey);
       return lookupSchedulers.call(this, { [propertyKey]: scheduled }, propertyKey);
     };
   }
 }
 
+const ticksOf = sharedByCopies(
+  'scheduled-methods',
+  () => new WeakMap<object, Readonly<Record<string | symbol, Ticks>>>(),
+);
+
+/** The schedule of a method with a filter. Undefined if no scheduler has it. */
+export function scheduleOf(
+  modules: ModulesContainer,
+  instance: object,
+  propertyKey: string | symbol,
+): Schedule | undefined {
+  return ticksOf.get(instance)?.[propertyKey]?.schedule(modules);
+}
+
 /** What the scheduler gets in place of a method. */
-function filtered(filter: TickFilter, instance: object, method: Method): Method {
+function filtered(filter: TickFilter, instance: object, propertyKey: string): Method {
+  const method = (instance as Methods)[propertyKey];
   const scheduled: Method = async (...args) => {
     try {
-      if (await filter(ticks.now, args)) await method.apply(instance, args);
+      await filter(ticks.now, args, () => method.apply(instance, args));
     } finally {
       ticks.callEnded?.();
     }
@@ -116,7 +147,8 @@ function filtered(filter: TickFilter, instance: object, method: Method): Method 
   for (const name of Reflect.getMetadataKeys(method) as unknown[]) {
     Reflect.defineMetadata(name, Reflect.getMetadata(name, method), scheduled);
   }
-  const ticks: Ticks = isCron(method) ? cronTicks(scheduled) : { now: intervalTicks(scheduled) };
+  const ticks: Ticks = isCron(method) ? cronTicks(scheduled) : intervalTicks(scheduled);
+  ticksOf.set(instance, { ...ticksOf.get(instance), [propertyKey]: ticks });
   return scheduled;
 }
 
@@ -131,14 +163,23 @@ function isCron(method: Method): boolean {
 /** `SchedulerType.CRON`. */
 const CRON_TYPE = 1;
 
-function intervalTicks(scheduled: Method): TickNow {
+/** A job without a name gets one, by which the registry tells whether it has been deleted. */
+function intervalTicks(scheduled: Method): Ticks {
   const { timeout } = (Reflect.getMetadata(INTERVAL, scheduled) ?? {}) as { readonly timeout?: unknown };
   // As setInterval reads it.
   const period = Math.trunc(Number(timeout)) >= 1 ? Math.trunc(Number(timeout)) : 1;
-  return () => {
-    const at = Math.floor(Date.now() / period) * period;
-    return Promise.resolve({ at, until: at + period });
+  const timetable = new IntervalTimetable(period);
+  const name = (Reflect.getMetadata(NAME, scheduled) as string | undefined) ?? randomUUID();
+  Reflect.defineMetadata(NAME, name, scheduled);
+  let wasOn = false;
+  const schedule = (modules: ModulesContainer): Schedule | undefined => {
+    const registry = registriesOf(modules).find((each) => each.getIntervals?.().includes(name));
+    wasOn ||= registry !== undefined;
+    return wasOn
+      ? { timetable, isOn: registry !== undefined, stop: () => registry?.deleteInterval(name) }
+      : undefined;
   };
+  return { now: () => Promise.resolve(timetable.fire(Date.now()).tick), schedule };
 }
 
 /** Asks the running job, because the application can change its time. So a job without a name gets one. */
@@ -147,14 +188,14 @@ function cronTicks(scheduled: Method): Ticks {
   const name = options.name || randomUUID();
   Reflect.defineMetadata(CRON, { ...options, name }, scheduled);
   const seen = new WeakSet<Date>();
+  // An application that imports the scheduler twice has two jobs of the name.
+  const jobsIn = (modules: ModulesContainer): readonly CronJob[] =>
+    registriesOf(modules).flatMap((registry) => registry.getCronJobs().get(name) ?? []);
   let jobs: readonly CronJob[] = [];
   const now: TickNow = async (modules) => {
     // A job that is due at its start fires before it is registered.
     await Promise.resolve();
-    // An application that imports the scheduler twice has two jobs of the name.
-    jobs = providersWith('getCronJobs', modules).flatMap(
-      ({ instance }) => (instance as Registry).getCronJobs().get(name) ?? [],
-    );
+    jobs = jobsIn(modules);
     const [fired] = jobs
       .map((job) => ({ job, firing: job.lastDate() }))
       .flatMap(({ job, firing }) => (firing && !seen.has(firing) ? [{ job, firing }] : []))
@@ -169,7 +210,42 @@ function cronTicks(scheduled: Method): Ticks {
     if (!options.waitForCompletion) return;
     for (const firing of jobs.map((job) => job.lastDate())) if (firing) seen.add(firing);
   };
-  return { now, callEnded };
+  let last: { readonly cronTime: object; readonly timetable: Timetable | undefined } | undefined;
+  const schedule = (modules: ModulesContainer): Schedule | undefined => {
+    const registered = jobsIn(modules);
+    const [job] = registered;
+    if (job !== undefined && job.cronTime !== last?.cronTime)
+      last = { cronTime: job.cronTime, timetable: timetableOf(job) };
+    const stop = (): void => registered.forEach((each) => each.stop());
+    return last?.timetable && { timetable: last.timetable, isOn: registered.some(isOn), stop };
+  };
+  return { now, schedule, callEnded };
+}
+
+/** Undefined for an expression that names no time, which only a job that isn't started can have. */
+function timetableOf(job: CronJob): Timetable | undefined {
+  try {
+    return cronTimetable(job);
+  } catch {
+    return undefined;
+  }
+}
+
+/** A job that runs once stops by itself when it fires. */
+function isOn(job: CronJob): boolean {
+  const { realDate, source } = job.cronTime;
+  return (
+    (job.isActive ?? job.running) === true || (realDate === true && Number(job.lastDate()) >= Number(source))
+  );
+}
+
+const registries = new WeakMap<ModulesContainer, readonly Provider[]>();
+
+/** The providers are sought once, because each job asks every second. */
+function registriesOf(modules: ModulesContainer): readonly Registry[] {
+  const providers = registries.get(modules) ?? providersWith('getCronJobs', modules);
+  registries.set(modules, providers);
+  return providers.map(({ instance }) => instance as Registry);
 }
 
 interface Provider {

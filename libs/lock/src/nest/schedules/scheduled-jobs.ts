@@ -1,23 +1,18 @@
 /**
  * `oncePerTick`. Before the scheduler calls such a job, its process claims the tick (`tick-claims.ts`). Only the process that
  * got it calls the method, which takes its ordinary key. `nest-schedule.ts` and `cron-ticks.ts` tell which tick it is.
+ * `tick-job.ts` does both steps for one job, keeps its record, and catches up.
  *
  * - The claim is complete before the run, so a run that throws or crashes is not repeated.
  * - The claim comes before the key. Otherwise a server with an old tick could hold the key just when a new tick needs it.
  */
-import type { ModulesContainer } from '@nestjs/core';
 import { missingMembersText } from '../../contracts/private-members.js';
-import type { LockExecutor } from '../../core/calls/lock-executor.js';
-import { resolveLockOptions, type LockDefaults } from '../../contracts/lock-call-options.js';
-import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
-import { eventOf, type LockEvents } from '../../contracts/lock-events.js';
-import { checkKey, withLowerCaseUuids } from '../../contracts/lock-key.js';
-import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
+import { resolveLockOptions } from '../../contracts/lock-call-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
 import { isOverridden, tickKeyOf } from '../../core/method/exclusive-job.decorator.js';
-import { hostOf, type Host, type LockedMethod } from '../../core/method/lock-host.js';
+import { hostOf, type Host } from '../../core/method/lock-host.js';
 import { classOf, methodsOf, providedBy } from '../module/locked-methods.js';
-import type { Tick } from './cron-ticks.js';
 import {
   filterTicks,
   hasScheduler,
@@ -27,17 +22,14 @@ import {
   missingForTicks,
   type TickFilter,
 } from './nest-schedule.js';
-import { claimTick, type OpenClaims } from './tick-claims.js';
+import type { JobParts } from './tick-job.js';
+import { TickJobs } from './tick-jobs.js';
 
-/** The parts of an application that its jobs need. */
-export interface JobApplication {
-  readonly modules: ModulesContainer;
+/** All copies of this package read it, so its members stay. */
+export interface JobApplication extends JobParts {
   readonly host: Host;
-  readonly strategies: LockStrategyProvider;
-  readonly events: LockEvents;
-  readonly defaults: LockDefaults | undefined;
-  readonly executor: LockExecutor;
-  readonly claims: OpenClaims;
+  /** Absent in the application of an older copy. */
+  readonly jobs?: TickJobs;
 }
 
 const applications = sharedByAllVersions('job-applications', () => new WeakMap<Host, JobApplication>());
@@ -85,55 +77,14 @@ export function filterOf(instance: object, propertyKey: string): TickFilter | un
   // The scheduler also looks at providers that are strings or numbers.
   const key = tickKeyOf(Object(instance) as object, propertyKey);
   const method = key && methodsOf(classOf(instance)).find((each) => each.propertyKey === propertyKey);
-  if (key === undefined || method === undefined) return undefined;
-  return async (tickNow, args) => {
+  if (method === undefined) return undefined;
+  return async (tickNow, args, call) => {
     const application = applications.get(hostOf(instance, method.label));
-    if (application === undefined) return true;
-    const tick = await tickNow(application.modules);
-    if (tick === 'manual') return true;
-    if (tick === 'no tick') return false;
-    const keys =
-      (method.options.normalize && key.resolveNormal?.(instance, args)) || key.resolve(instance, args);
-    // Another server can still run it.
-    if (application.claims.isClosed) return false;
-    return application.claims.track(claim(application, { ...method, template: key.template }, keys, tick));
+    const tick = application === undefined ? 'manual' : await tickNow(application.modules);
+    if (application === undefined || tick === 'manual') await call();
+    else if (tick !== 'no tick')
+      await (application.jobs ?? new TickJobs(application)).of(instance, propertyKey)?.fire(tick, args, call);
   };
-}
-
-/** Resolves to whether this process runs the tick. */
-async function claim(
-  { strategies, events, defaults, executor, claims }: JobApplication,
-  job: LockedMethod & { readonly template: string | undefined },
-  keys: readonly string[],
-  tick: Tick,
-): Promise<boolean> {
-  const { strategy, ttl, whenUnavailable } = resolveLockOptions(job.options, defaults);
-  const sorted = [...new Set(keys)].sort();
-  sorted.forEach(checkKey);
-  const [first] = sorted;
-  // The call itself says what is wrong.
-  if (first === undefined) return true;
-  const event = eventOf(job, first, strategies.nameFor(first, strategy));
-  try {
-    const isClaimed = await claimTick({
-      strategy: strategies.get(event.strategy),
-      key: withLowerCaseUuids(sorted.join(' ')),
-      tick,
-      ttl,
-      // The application of an older copy of this package has no signal that would end them.
-      retries: whenUnavailable !== 'run' && 'signal' in claims,
-      signal: claims.signal,
-    });
-    if (isClaimed) return true;
-    executor.calls.ranElsewhere(event);
-    events.emit('skipped', event);
-    return false;
-  } catch (error) {
-    if (!(error instanceof LockUnavailableError)) throw error;
-    if (whenUnavailable === 'run') return true;
-    events.emit('unavailable', { ...event, error, running: false });
-    throw error;
-  }
 }
 
 function mayRunTwice(label: string): string {

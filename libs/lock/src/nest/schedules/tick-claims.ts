@@ -11,17 +11,12 @@
  * - A try without an answer may have reached the store. Until that is undone or expires, the claim looks busy to all servers.
  * - No try begins after `MAX_RETRY_MS`, once the next tick is due, or during the shut-down.
  */
-import { createHash } from 'node:crypto';
 import { setMaxListeners } from 'node:events';
 import { setImmediate as nextTurn } from 'node:timers/promises';
 import { LONGEST_TIMER } from '../../contracts/lock-call-options.js';
 import { LockBusyError, LockLostError, LockUnavailableError } from '../../contracts/lock-error.js';
-import { MAX_KEY_BYTES } from '../../contracts/lock-key.js';
 import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
-import type { Tick } from './cron-ticks.js';
-
-/** How long a tick stays claimed after the next one is due: the most by which a server's clock may be late. */
-const MAX_LATENESS_MS = 600_000;
+import { claimKey, MAX_CLOCK_ERROR_MS, type Tick } from '../../core/jobs/tick.js';
 
 /** For how long a claim is tried again. A suspended database needs seconds to wake. */
 const MAX_RETRY_MS = 60_000;
@@ -83,14 +78,18 @@ export interface Claim {
   readonly signal: AbortSignal;
 }
 
+/** For how many milliseconds a tick stays claimed. */
+export function claimDuration({ at, until }: Tick): number {
+  return Math.min(until - at + MAX_CLOCK_ERROR_MS, LONGEST_TIMER);
+}
+
 /**
  * Resolves to whether this process has got the tick.
  *
  * @throws {LockUnavailableError} the store did not answer the last try.
  */
 export async function claimTick({ strategy, key, tick, ttl, retries, signal }: Claim): Promise<boolean> {
-  const holdAtLeast = Math.min(tick.until - tick.at + MAX_LATENESS_MS, LONGEST_TIMER);
-  const request = { key: claimKey(tick, key), waitTime: 0, ttl, holdAtLeast };
+  const request = { key: claimKey(tick, key), waitTime: 0, ttl, holdAtLeast: claimDuration(tick) };
   const endsAt = performance.now() + MAX_RETRY_MS;
   const nextTick = tick.until > tick.at ? tick.until : Infinity;
   const mayTryIn = (delay: number): boolean =>
@@ -134,13 +133,6 @@ async function tryClaim(strategy: LockStrategy, request: LockRequest): Promise<E
       cause: error,
     });
   }
-}
-
-/** The span tells apart an hourly and a daily job of one key. A key that is too long with it is replaced by its digest. */
-function claimKey({ at, until }: Tick, key: string): string {
-  const whole = `@tick:${at}-${until}:${key}`;
-  if (Buffer.byteLength(whole) <= MAX_KEY_BYTES) return whole;
-  return `@tick:${at}-${until}:${createHash('sha256').update(key).digest('hex')}`;
 }
 
 /** On the global timers, as the scheduler is, so that the fake timers of a test move both. */

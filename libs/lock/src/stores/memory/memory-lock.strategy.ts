@@ -1,5 +1,6 @@
 import { randomInt } from 'node:crypto';
 import { FifoMutex } from '../../contracts/fifo-mutex.js';
+import { withJobStore } from '../../contracts/job-store.js';
 import {
   LockBusyError,
   LockLostError,
@@ -14,6 +15,7 @@ import {
   type LockTraits,
   type StrategyLease,
 } from '../../contracts/lock-strategy.js';
+import { MemoryJobStore } from './memory-job-store.js';
 
 /**
  * A lock within one application of one process. Calls get it in order of arrival. A holder can't die without the lock, so a lease
@@ -32,6 +34,7 @@ export class MemoryLockStrategy extends LockStrategy {
     private lastToken = randomInt(2 ** 30),
   ) {
     super();
+    withJobStore(this, new MemoryJobStore());
   }
 
   override acquire(request: LockRequest): Promise<StrategyLease> {

@@ -1,16 +1,31 @@
 import { randomInt } from 'node:crypto';
 import type { INestApplicationContext } from '@nestjs/common';
+import { checkKnownOptions } from '../../contracts/known-options.js';
+import { readDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import type { Tick } from '../../nest/schedules/cron-ticks.js';
 import { hasTimeout, isScheduled } from '../../nest/schedules/nest-schedule.js';
 import { filterOf } from '../../nest/schedules/scheduled-jobs.js';
+import type { TestTick } from '../../nest/schedules/tick-job.js';
+
+/**
+ * The options of {@link fireTick}.
+ *
+ * @publicApi
+ */
+export interface FireTickOptions {
+  /**
+   * Makes it a tick that no server was up for, and that the applications find this much later: milliseconds, or text such as
+   * `'30m'`. It then runs only if the job would catch it up.
+   */
+  readonly late?: number | string;
+}
 
 /**
  * Fires one new tick of a scheduled method on several applications, without waiting for the clock. They get it one after the other,
  * as servers whose clocks differ. So a job runs once only if `oncePerTick` or `holdAtLeast` protects it.
  *
  * The applications must share their locks: one {@link TestLocks}, or a real store. The tick is none of the real schedule, and its
- * claim is tried once.
+ * claim is tried once. The job's record shows the run, with the present as its tick.
  *
  * @example
  * ```ts
@@ -27,7 +42,9 @@ export async function fireTick<Provider extends object>(
   applications: readonly Pick<INestApplicationContext, 'get'>[],
   provider: abstract new (...args: never[]) => Provider,
   method: keyof Provider & string,
+  options: FireTickOptions = {},
 ): Promise<void> {
+  checkKnownOptions('fireTick', options, { late: true }, '');
   const isList: boolean = Array.isArray(applications);
   if (!isList || applications.length === 0) {
     throw new LockConfigurationError(
@@ -41,19 +58,23 @@ export async function fireTick<Provider extends object>(
         'Check its name, and that the test has not replaced the provider.',
     );
   }
-  const tick = newTick();
+  const tick = newTick(
+    options.late === undefined ? undefined : readDuration('fireTick', 'late', options.late),
+  );
   const errors: unknown[] = [];
   for (const instance of instances) await fire(instance, method, tick).catch((error) => errors.push(error));
   if (errors.length > 0) throw errors[0];
 }
 
-async function fire(instance: object, method: string, tick: Tick): Promise<void> {
-  const runsHere = (await filterOf(instance, method)?.(() => Promise.resolve(tick), [])) ?? true;
-  if (runsHere) await (instance as Record<string, () => unknown>)[method]();
+async function fire(instance: object, method: string, tick: TestTick): Promise<void> {
+  const call = (): unknown => (instance as Record<string, () => unknown>)[method]();
+  const filter = filterOf(instance, method);
+  if (filter !== undefined) await filter(() => Promise.resolve(tick), [], call);
+  else if (tick.late === undefined) await call();
 }
 
 /** It lies before 1970, so it is no tick of a schedule, and is over by any clock. It is random, because a real store outlives a test. */
-function newTick(): Tick {
+function newTick(late: number | undefined): TestTick {
   const until = -randomInt(1, 2 ** 47);
-  return { at: until - 1, until };
+  return { at: until - 1, until, isTest: true, late };
 }

@@ -8,8 +8,10 @@ import {
   type StrategyLease,
 } from '../../contracts/lock-strategy.js';
 import { asFinalRefusal } from '../../contracts/final-refusals.js';
+import { withJobStore, type JobStore } from '../../contracts/job-store.js';
 import { LockBusyError, LockUnavailableError, shutdownError } from '../../contracts/lock-error.js';
 import { DEFAULT_STRATEGY } from '../../core/lock-strategy.provider.js';
+import { MemoryJobStore } from '../../stores/memory/memory-job-store.js';
 import { MemoryLockStrategy } from '../../stores/memory/memory-lock.strategy.js';
 
 /** What happened to a lock in a test. */
@@ -77,7 +79,7 @@ export class TestLocks extends DeprecatedTestLocks {
     this.troubles.push({ what: 'busy', key });
   }
 
-  /** From now on calls for this lock, or for every lock, get a `LockUnavailableError` at once. */
+  /** From now on calls for this lock, or for every lock, get a `LockUnavailableError` at once. Without a key, so does `jobs()`. */
   makeUnavailable(key?: string): void {
     this.troubles.push({ what: 'unavailable', key });
   }
@@ -119,7 +121,7 @@ export class TestLocks extends DeprecatedTestLocks {
   }
 
   /** The latest trouble of this lock, or of all. */
-  private troubleWith(wanted: string): Trouble['what'] {
+  private troubleWith(wanted: string | undefined): Trouble['what'] {
     return this.troubles.findLast(({ key }) => key === undefined || key === wanted)?.what;
   }
 }
@@ -134,11 +136,18 @@ interface Trouble {
 /** The locks in memory, with the troubles and the log of the test. It stands for the store that all servers share. */
 class TestStore {
   memory = newMemory();
+  /** They outlive the applications, so that a test can restart them. */
+  private readonly records = new MemoryJobStore();
+  readonly jobs: JobStore = {
+    read: async (id) => this.availableRecords().read(id),
+    list: async () => this.availableRecords().list(),
+    replace: async (id, expected, text) => this.availableRecords().replace(id, expected, text),
+  };
   /** The strategies of the applications that have not closed yet. */
   private readonly users = new Set<LockStrategy>();
 
   constructor(
-    private readonly troubleWith: (key: string) => Trouble['what'],
+    private readonly troubleWith: (key: string | undefined) => Trouble['what'],
     readonly log: TestLockEntry[],
   ) {}
 
@@ -188,6 +197,11 @@ class TestStore {
     if (this.isHeld(key)) this.log.push({ what: 'lost', key });
     return this.memory.forceRelease(key, token);
   }
+
+  private availableRecords(): MemoryJobStore {
+    if (this.troubleWith(undefined) !== 'unavailable') return this.records;
+    throw new LockUnavailableError('the test asked for makeUnavailable().', { strategy: DEFAULT_STRATEGY });
+  }
 }
 
 function newMemory(): MemoryLockStrategy {
@@ -206,6 +220,7 @@ class TestLockStrategy extends LockStrategy {
     super();
     this.traits = store.memory.traits;
     store.join(this);
+    withJobStore(this, store.jobs);
   }
 
   override async acquire(request: LockRequest): Promise<StrategyLease> {

@@ -1,0 +1,151 @@
+/** Reads and changes the texts of a `JobStore`. `stored-job.ts` says what they mean. */
+import { createHash } from 'node:crypto';
+import type { ForgetJobOptions, JobListOptions, JobRecord } from '../../contracts/job-record.js';
+import { jobStoreOf, type JobStore, type StoredText } from '../../contracts/job-store.js';
+import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
+import type { LockStrategy } from '../../contracts/lock-strategy.js';
+import type { LockStrategyProvider } from '../lock-strategy.provider.js';
+import { lifeLeft, recordOf, unclaimedTick, type Clocks, type StoredJob } from './stored-job.js';
+import { isClaimed } from './tick.js';
+
+/** How often a change is tried. Each failure means that another process has made its own. */
+const MAX_TRIES = 20;
+
+/** A job can have thousands of keys. Only people read this text: the id tells keys apart. */
+const MAX_SHOWN_KEY_LENGTH = 2_048;
+
+type Strategies = Pick<LockStrategyProvider, 'names' | 'get'>;
+
+/** The jobs of one key, as the store had them. */
+export interface KeyRecords {
+  readonly key: string;
+  readonly jobs: readonly StoredJob[];
+  readonly now: Clocks;
+}
+
+/** The text of a key in the store, as JSON. */
+interface KeyText extends Omit<KeyRecords, 'now'> {
+  readonly id: string;
+}
+
+/** Changes the jobs of a key in one step, and resolves to the result. `change` may be called again, also on its own result. */
+export function changeJobs(
+  store: JobStore,
+  key: string,
+  change: (jobs: readonly StoredJob[], now: Clocks) => readonly StoredJob[],
+): Promise<KeyRecords> {
+  const id = createHash('sha256').update(key).digest('hex');
+  return changeText(store, { id, key: key.slice(0, MAX_SHOWN_KEY_LENGTH) }, change);
+}
+
+async function changeText(
+  store: JobStore,
+  { id, key }: Omit<KeyText, 'jobs'>,
+  change: (jobs: readonly StoredJob[], now: Clocks) => readonly StoredJob[],
+): Promise<KeyRecords> {
+  for (let tries = 0; tries < MAX_TRIES; tries += 1) {
+    const stored = await store.read(id);
+    const { jobs: old, now } = parse(stored);
+    const jobs = change(old, now);
+    if (jobs === old) return { key, jobs, now };
+    const text = jobs.length === 0 ? undefined : JSON.stringify({ id, key, jobs } satisfies KeyText);
+    const keepFor = Math.ceil(Math.max(1, ...jobs.map((job) => lifeLeft(job, now))));
+    if (text === stored.text || (await store.replace(id, stored.text, text, keepFor)))
+      return { key, jobs, now };
+  }
+  throw new LockUnavailableError(`other processes changed the record ${MAX_TRIES} times in a row.`, { key });
+}
+
+/** Leaves out the records that have expired. A text that can't be read has none, so the next write replaces it. */
+function parse({ text, now: store }: StoredText): KeyText & KeyRecords {
+  const now = { own: Date.now(), store };
+  try {
+    const { id, key, jobs } = JSON.parse(text ?? '') as KeyText;
+    return { id, key, jobs: jobs.filter((job) => Array.isArray(job.runs) && lifeLeft(job, now) > 0), now };
+  } catch {
+    return { id: '', key: '', jobs: [], now };
+  }
+}
+
+/** The records of all jobs, by key. */
+export async function listJobs(
+  strategies: Strategies,
+  options: JobListOptions,
+): Promise<readonly JobRecord[]> {
+  const lists = await Promise.all(
+    keepers(strategies, options).map(async ({ name, strategy, store }) => {
+      const texts = (await store.list()).map(parse);
+      const records = texts.flatMap((text) =>
+        text.jobs.map(async (job) => ({
+          ...recordOf(text.key, await withClaim(strategy, text, job), text.now),
+          strategy: name,
+          identity: `${text.id} ${job.since} ${job.strategy} ${job.schedule}`,
+          isWriter: name === job.strategy,
+        })),
+      );
+      return Promise.all(records);
+    }),
+  );
+  // Two strategies may have the same store.
+  const records = new Map<string, JobRecord>();
+  for (const { identity, isWriter, ...record } of lists.flat()) {
+    if (isWriter || !records.has(identity)) records.set(identity, record);
+  }
+  return [...records.values()].sort(
+    (one, other) => one.key.localeCompare(other.key, 'en') || one.label.localeCompare(other.label, 'en'),
+  );
+}
+
+/** A process of an earlier release runs a tick without a record. Its claim shows that, at least until the next tick. */
+async function withClaim(
+  strategy: LockStrategy,
+  { key, now }: KeyRecords,
+  job: StoredJob,
+): Promise<StoredJob> {
+  const due = unclaimedTick(job, now);
+  if (due === undefined || !(await isClaimed(strategy, key, due.tick))) return job;
+  const { at, until } = due.tick;
+  const next = { at: due.at + until - at, tick: { at: until, until } };
+  return { ...job, due: until === at ? null : next };
+}
+
+/** Resolves to whether there was a record. */
+export async function forgetJob(
+  strategies: Strategies,
+  key: string,
+  options: ForgetJobOptions,
+): Promise<boolean> {
+  if (typeof key !== 'string' || key === '') {
+    throw new LockConfigurationError(
+      "forgetJob needs the key of a job, as jobs() returns it: forgetJob('settle').",
+    );
+  }
+  const isKept = ({ label }: StoredJob): boolean => options.label !== undefined && label !== options.label;
+  let wasThere = false;
+  for (const { store } of keepers(strategies, options)) {
+    for (const text of (await store.list()).map(parse)) {
+      if (text.key !== key || text.jobs.every(isKept)) continue;
+      await changeText(store, text, (jobs) => jobs.filter(isKept));
+      wasThere = true;
+    }
+  }
+  return wasThere;
+}
+
+function keepers(
+  strategies: Strategies,
+  { strategy: wanted }: JobListOptions,
+): readonly { readonly name: string; readonly strategy: LockStrategy; readonly store: JobStore }[] {
+  return (wanted === undefined ? strategies.names : [wanted]).flatMap((name) => {
+    const strategy = strategies.get(name);
+    const store = jobStoreOf(strategy);
+    if (store !== undefined) return [{ name, strategy, store }];
+    if (wanted === undefined) return [];
+    throw new LockConfigurationError(`The strategy "${name}" keeps no record of jobs. Only ${KEEPERS} do.`, {
+      strategy: name,
+    });
+  });
+}
+
+/** For messages. */
+export const KEEPERS = 'redisLock(), sqlLock() and memoryLock()';

@@ -1,0 +1,113 @@
+import { Logger } from '@nestjs/common';
+import type { JobStore } from '../../contracts/job-store.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { maskSecrets } from '../../contracts/secrets.js';
+import { changeJobs, type KeyRecords } from './job-records.js';
+import { afterEvent, type JobEvent } from './stored-job.js';
+
+/** The pauses between the tries of a write. They double. */
+const MIN_PAUSE_MS = 500;
+const MAX_PAUSE_MS = 30_000;
+
+/** The stores whose failure is in the log, until they take a write again. All jobs share one line. */
+const failing = new WeakSet<JobStore>();
+
+/**
+ * Sends the events of one job to its record, in the background and one write at a time. An event waits until the store has it, or
+ * until a newer one makes it needless. So few events wait, however long the store is unavailable.
+ */
+export class RecordWriter {
+  /** By what they tell, the oldest first. */
+  private readonly waiting = new Map<string, JobEvent>();
+  /** Settles when the last write has. */
+  private last: Promise<unknown> = Promise.resolve();
+  /** The write that has not begun yet. */
+  private queued: Promise<KeyRecords> | undefined;
+  private retry: NodeJS.Timeout | undefined;
+  private pause = MIN_PAUSE_MS;
+  private isClosed = false;
+
+  constructor(
+    private readonly store: JobStore,
+    private readonly key: string,
+  ) {}
+
+  get isFailing(): boolean {
+    return failing.has(this.store);
+  }
+
+  /** Resolves when the store has the event, or the first try has failed. */
+  async add(event: JobEvent): Promise<void> {
+    if (this.isClosed) return;
+    if ('run' in event) this.waiting.delete(event.run.id);
+    const topic = topicOf(event);
+    const older = this.waiting.get(topic);
+    if (older !== undefined && tickOf(older) > tickOf(event)) return;
+    this.waiting.delete(topic);
+    this.waiting.set(topic, event);
+    await this.flush();
+  }
+
+  /** Tries to write the waiting events. Never rejects. */
+  async flush(): Promise<void> {
+    if (this.waiting.size > 0) await this.read().catch(() => undefined);
+  }
+
+  /** Writes the waiting events, and resolves to the jobs of the key. */
+  read(): Promise<KeyRecords> {
+    if (this.queued !== undefined) return this.queued;
+    const queued = this.last.then(() => this.write());
+    this.last = queued.catch(() => undefined);
+    return (this.queued = queued);
+  }
+
+  /** Drops the waiting events, and resolves when no write is under way. */
+  async close(): Promise<void> {
+    this.isClosed = true;
+    this.waiting.clear();
+    clearTimeout(this.retry);
+    await this.last;
+  }
+
+  private async write(): Promise<KeyRecords> {
+    this.queued = undefined;
+    const sent = [...this.waiting];
+    try {
+      const records = await changeJobs(this.store, this.key, (jobs, now) =>
+        sent.reduce((changed, [, event]) => afterEvent(changed, event, now), jobs),
+      );
+      for (const [topic, event] of sent) if (this.waiting.get(topic) === event) this.waiting.delete(topic);
+      if (sent.length > 0) failing.delete(this.store);
+      this.pause = MIN_PAUSE_MS;
+      return records;
+    } catch (error) {
+      if (sent.length > 0 && !this.isClosed) this.failed(error);
+      throw error;
+    }
+  }
+
+  private failed(error: unknown): void {
+    if (!this.isFailing) {
+      const reason = maskSecrets(error instanceof Error ? error.message : String(error));
+      new Logger('DistributedLock').warn(
+        `The records of jobs can't be written. Jobs run as usual, but jobs() misses their runs, and nothing is caught up. ${reason}`,
+      );
+    }
+    failing.add(this.store);
+    clearTimeout(this.retry);
+    // The next event tries again. A timer would keep a serverless database awake for ever.
+    if (error instanceof LockConfigurationError) return;
+    this.retry = setTimeout(() => void this.flush(), this.pause).unref();
+    this.pause = Math.min(2 * this.pause, MAX_PAUSE_MS);
+  }
+}
+
+/** Of two events with one topic, the record needs only the newer. */
+function topicOf(event: JobEvent): string {
+  if (event.kind !== 'run') return event.kind;
+  return event.run.endedAt === undefined ? event.run.id : event.run.outcome;
+}
+
+function tickOf(event: JobEvent): number {
+  return 'run' in event ? event.run.tick : 0;
+}

@@ -1,0 +1,123 @@
+import { clearInterval, setInterval } from 'node:timers';
+import type { UnrecordedJob } from '../../contracts/job-record.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { KEEPERS } from '../../core/jobs/job-records.js';
+import { MAX_CLOCK_ERROR_MS } from '../../core/jobs/tick.js';
+import { catchUpOf, tickKeyOf } from '../../core/method/exclusive-job.decorator.js';
+import { classOf, methodsOf, providedBy } from '../module/locked-methods.js';
+import { isScheduled } from './nest-schedule.js';
+import { TickJob, type JobParts } from './tick-job.js';
+
+/** How often the jobs are checked for `setTime()`, `stop()` and `start()`. That sends nothing unless one has changed. */
+const LOOK_INTERVAL_MS = 1_000;
+
+/** The jobs with `oncePerTick` of one application, from its start to its end. */
+export class TickJobs {
+  private readonly jobs: TickJob[] = [];
+  private looking: NodeJS.Timeout | undefined;
+
+  constructor(readonly app: JobParts) {}
+
+  /** Undefined for a method without `oncePerTick`. */
+  of(instance: object, propertyKey: string | symbol): TickJob | undefined {
+    const known = this.jobs.find(
+      ({ method }) => method.instance === instance && method.propertyKey === propertyKey,
+    );
+    if (known !== undefined) return known;
+    const key = tickKeyOf(instance, propertyKey);
+    const method = key && methodsOf(classOf(instance)).find((each) => each.propertyKey === propertyKey);
+    if (key === undefined || method === undefined) return undefined;
+    const catchUp = catchUpOf(instance, propertyKey);
+    const job = new TickJob(this.app, { ...method, instance, key, catchUp }, () => this.jobs);
+    this.jobs.push(job);
+    return job;
+  }
+
+  /**
+   * Finds the jobs, before the scheduler starts them.
+   *
+   * @throws {LockConfigurationError} `catchUp` can't work for one.
+   */
+  prepare(): void {
+    for (const instance of providedBy(this.app.modules)) {
+      if (typeof instance === 'function') continue;
+      for (const { propertyKey } of methodsOf(classOf(instance))) {
+        const job = isScheduled(instance, propertyKey) ? this.of(instance, propertyKey) : undefined;
+        if (job !== undefined) checkCatchUp(job);
+      }
+    }
+  }
+
+  /**
+   * Called after all hooks `onApplicationBootstrap`, in which the application may set its schedules.
+   *
+   * @throws {LockConfigurationError} `catchUp` can't work for a job.
+   */
+  start(): void {
+    try {
+      for (const job of this.jobs) checkCatchUp(job);
+    } catch (error) {
+      // Nest doesn't close an application that could not start, and its timers would keep the process alive.
+      for (const job of this.jobs) job.schedule?.stop();
+      throw error;
+    }
+    // First all keys, because a job must know the others of its key.
+    for (const job of this.jobs) if (job.schedule !== undefined) job.tryTarget();
+    for (const job of this.jobs) job.start();
+    // On the real timers, because a test that passes a month in fake time would wait for each second.
+    if (this.jobs.length > 0) this.looking = setInterval(() => this.look(), LOOK_INTERVAL_MS).unref();
+  }
+
+  /** Claims no more ticks. Jobs that the application stops from now on don't count as stopped. */
+  beginShutDown(): void {
+    this.look();
+    clearInterval(this.looking);
+    this.app.claims.refuse();
+  }
+
+  /** Writes the last events. Call it before the strategies close. */
+  async close(): Promise<void> {
+    await Promise.all(this.jobs.map((job) => job.finish()));
+    for (const job of this.jobs) job.close();
+  }
+
+  /** Resolves when the records have what this process knows, or after a second. */
+  async flush(): Promise<void> {
+    this.look();
+    await Promise.all(this.jobs.map((job) => job.flush()));
+  }
+
+  unrecorded(): readonly UnrecordedJob[] {
+    return this.jobs.flatMap((job) => job.unrecorded ?? []);
+  }
+
+  private look(): void {
+    for (const job of this.jobs) job.look();
+  }
+}
+
+/** A cron's schedule is unknown until the scheduler has started it. */
+function checkCatchUp(job: TickJob): void {
+  const { label, catchUp } = job.method;
+  if (catchUp === undefined) return;
+  if (job.options.whenUnavailable === 'run') {
+    throw new LockConfigurationError(
+      `${label} has catchUp, and the defaults of LockModule have whenUnavailable: 'run'. A tick that ran without its claim ` +
+        "would run again. Give the job whenUnavailable: 'throw', or remove catchUp.",
+    );
+  }
+  const { strategy, keepsRecords } = job.home();
+  if (!keepsRecords) {
+    throw new LockConfigurationError(
+      `${label} has catchUp, but its strategy "${strategy}" keeps no record of jobs. Use one of ${KEEPERS}, or remove catchUp.`,
+      { strategy },
+    );
+  }
+  const timetable = job.schedule?.timetable;
+  const longest = (timetable?.shortestSpan() ?? Infinity) + MAX_CLOCK_ERROR_MS;
+  if (catchUp <= longest) return;
+  throw new LockConfigurationError(
+    `${label} has a catchUp of ${catchUp} ms, which outlasts the claim of a tick of "${timetable?.text}". A claim ends 10 minutes ` +
+      `after the next tick is due. Set catchUp to at most ${longest} ms.`,
+  );
+}
