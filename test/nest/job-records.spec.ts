@@ -332,7 +332,6 @@ describe('the record of a job', () => {
 
     expect(runs).toHaveLength(1);
     expect(await service.jobs()).toMatchObject([{ key: 'other', strategy: 'other' }]);
-    expect(service.unrecordedJobs()).toMatchObject([{ key: 'job', label: 'Job.run', strategy: 'default' }]);
     await expect(service.jobs({ strategy: 'default' })).rejects.toThrow(/keeps no record/);
   });
 });

@@ -66,5 +66,5 @@ export interface ForgetJobOptions extends JobListOptions {
   readonly label?: string;
 }
 
-/** A job of this application whose strategy keeps no record. */
-export type UnrecordedJob = Pick<JobRecord, 'key' | 'label' | 'strategy' | 'schedule'>;
+/** A job with `oncePerTick`, as its own application knows it without a record. */
+export type OwnJob = Pick<JobRecord, 'key' | 'label' | 'strategy' | 'schedule'>;

@@ -1,10 +1,5 @@
 import { Observable, defer, type Subscriber } from 'rxjs';
-import type {
-  ForgetJobOptions,
-  JobListOptions,
-  JobRecord,
-  UnrecordedJob,
-} from '../../contracts/job-record.js';
+import type { ForgetJobOptions, JobListOptions, JobRecord } from '../../contracts/job-record.js';
 import { readDuration, readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
 import { LockBusyError, LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockEvents } from '../../contracts/lock-events.js';
@@ -67,7 +62,6 @@ export interface LockServiceParts {
   readonly jobs?: {
     /** Resolves when their records have what this process knows, or after a second. */
     flush(): Promise<void>;
-    unrecorded(): readonly UnrecordedJob[];
   };
 }
 
@@ -266,11 +260,6 @@ export class LockService {
   async forgetJob(key: string, options: ForgetJobOptions = {}): Promise<boolean> {
     await this.app.jobs?.flush();
     return forgetJob(this.app.strategies, key, options);
-  }
-
-  /** @internal This application's jobs with `oncePerTick` that {@link jobs} misses, because their strategy keeps no record. */
-  unrecordedJobs(): readonly UnrecordedJob[] {
-    return this.app.jobs?.unrecorded() ?? [];
   }
 
   /**

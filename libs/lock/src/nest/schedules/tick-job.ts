@@ -14,7 +14,7 @@
 import { randomBytes } from 'node:crypto';
 import { Logger } from '@nestjs/common';
 import type { ModulesContainer } from '@nestjs/core';
-import type { UnrecordedJob } from '../../contracts/job-record.js';
+import type { OwnJob } from '../../contracts/job-record.js';
 import { jobStoreOf, type JobStore } from '../../contracts/job-store.js';
 import {
   LONGEST_TIMER,
@@ -115,10 +115,10 @@ export class TickJob {
     return scheduleOf(this.app.modules, this.method.instance, this.method.propertyKey);
   }
 
-  /** Undefined if it has a record, or no scheduler has it. */
-  get unrecorded(): UnrecordedJob | undefined {
+  /** What the live page shows until it has a record. Undefined if no scheduler has it. */
+  get summary(): OwnJob | undefined {
     const { target, schedule } = this;
-    if (target === undefined || target.record !== undefined || schedule === undefined) return undefined;
+    if (target === undefined || schedule === undefined) return undefined;
     const { label, strategy } = target.event;
     return { key: target.key, label, strategy, schedule: schedule.timetable.text };
   }

@@ -1,5 +1,5 @@
 import { clearInterval, setInterval } from 'node:timers';
-import type { UnrecordedJob } from '../../contracts/job-record.js';
+import type { OwnJob } from '../../contracts/job-record.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { KEEPERS } from '../../core/jobs/job-records.js';
 import { MAX_CLOCK_ERROR_MS } from '../../core/jobs/tick.js';
@@ -87,8 +87,8 @@ export class TickJobs {
     await Promise.all(this.jobs.map((job) => job.flush()));
   }
 
-  unrecorded(): readonly UnrecordedJob[] {
-    return this.jobs.flatMap((job) => job.unrecorded ?? []);
+  summaries(): readonly OwnJob[] {
+    return this.jobs.flatMap((job) => job.summary ?? []);
   }
 
   private look(): void {
