@@ -27,6 +27,8 @@ export async function loadSubject(edits: readonly Edit[] = []): Promise<Subject>
     [],
   );
   const sources = Object.entries(SCRIPTS).flatMap(([name, { source }]) => {
+    // The records of jobs are no part of a lock.
+    if (!(name in RELEASED_SCRIPTS)) return [];
     const file = `${name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}.lua`;
     const edited = edits.filter((edit) => edit.file === file).reduce(apply, source);
     return [

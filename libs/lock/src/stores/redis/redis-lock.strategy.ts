@@ -1,5 +1,6 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
+import { withJobStore } from '../../contracts/job-store.js';
 import { LockConfigurationError, LockUnavailableError, shutdownError } from '../../contracts/lock-error.js';
 import {
   LockStrategy,
@@ -21,6 +22,7 @@ import { LocalClock } from './local-clock.js';
 import { inspectionOf } from './lock-inspection.js';
 import { LockRoute, stateKey, unreachable, type RouteSettings } from './lock-route.js';
 import { RedisCall } from './redis-call.js';
+import { RedisJobStore } from './redis-job-store.js';
 import { RedisPeers } from './redis-peers.js';
 
 export type RedisSource =
@@ -107,6 +109,7 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
       ? new ClusterRouter(settings.source, routerSettings, this)
       : new SingleRouter(settings.source, routerSettings, this);
     this.peers = new RedisPeers(this.prefix, process, this.router, clock);
+    withJobStore(this, new RedisJobStore(prefix, settings.strategy, this.router));
     let lastId = 0;
     this.routeSettings = {
       process,
