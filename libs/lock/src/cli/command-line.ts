@@ -11,7 +11,7 @@ Prints the SQL of the lock table, and clears it after a change of strategy.
   nestjs-distributed-lock inspect KEY [--url URL]
   nestjs-distributed-lock release KEY [--url URL]
   nestjs-distributed-lock clear-typeorm [KEY | --resource NAME] [--url URL]
-  nestjs-distributed-lock schema postgres|mariadb|mysql [--user NAME] [--schema NAME] [--finish | --leases]
+  nestjs-distributed-lock schema postgres|mariadb|mysql [--user NAME] [--schema NAME] [--finish | --leases --jobs]
 
 TEXT is part of a key; on Redis also of a method, a server or a trace id, because list asks the running processes.
 KEY is the lock as it was taken: 'stock:42' for @DistributedLock('stock:<id>') with the id 42.
@@ -40,6 +40,7 @@ KEY is the lock as it was taken: 'stock:42' for @DistributedLock('stock:<id>') w
   --schema NAME     where the table is, if not in the connection's own schema
   --finish          schema: adds the last step of an upgrade, for when no earlier release runs any more
   --leases          schema: the table of sqlLock() instead of the lock table
+  --jobs            schema: the table of its records of jobs instead, or as well with --leases
   -h, --help
   --version
 
@@ -61,6 +62,7 @@ const SCHEMA_OPTIONS = {
   user: { type: 'string', multiple: true },
   finish: { type: 'boolean', default: false },
   leases: { type: 'boolean', default: false },
+  jobs: { type: 'boolean', default: false },
 } as const;
 
 const TLS_OPTIONS = {
@@ -180,17 +182,21 @@ function parse(args: readonly string[]) {
 
 function schemaCommand(
   [, database = '', ...more]: readonly string[],
-  { user: users = [], schema, finish, leases }: Flags,
+  { user: users = [], schema, finish, leases, jobs }: Flags,
 ): SchemaCommand {
   if (!Object.hasOwn(SCHEMAS, database) || more.length > 0) {
     throw new UsageError(`Name one database: schema ${Object.keys(SCHEMAS).join(', or schema ')}.`);
   }
-  if (finish && leases) throw new UsageError('--finish is for the lock table. Leave it out with --leases.');
+  if (finish && (leases || jobs)) {
+    throw new UsageError(
+      `--finish is for the lock table. Leave it out with ${leases ? '--leases' : '--jobs'}.`,
+    );
+  }
   // Two dollar signs could end the block of PostgreSQL that the name stands in.
   if ([...users, schema].some((name) => name !== undefined && /^$|\p{Cc}|\$\w*\$/u.test(name))) {
     throw new UsageError('--user and --schema need a name, without control characters and without $…$.');
   }
-  const command = { database: database as SchemaCommand['database'], schema, users, finish, leases };
+  const command = { database: database as SchemaCommand['database'], schema, users, finish, leases, jobs };
   return { action: 'schema', ...command };
 }
 

@@ -1,5 +1,9 @@
+import { MysqlJobTable } from '../sql/mysql-family/mysql-job-table.js';
 import { MysqlLeaseTable } from '../sql/mysql-family/mysql-lease-table.js';
+import { PostgresJobTable } from '../sql/postgres/postgres-job-table.js';
 import { PostgresLeaseTable } from '../sql/postgres/postgres-lease-table.js';
+import type { JobTable } from '../sql/job-table.js';
+import type { LeaseTable } from '../sql/lease-table.js';
 import { lockTableIn } from '../sql/lock-table.js';
 import { MARIADB } from '../sql/mariadb/mariadb.js';
 import { MYSQL } from '../sql/mysql/mysql.js';
@@ -9,9 +13,9 @@ import { MYSQL_SCHEMA } from '../sql/mysql/mysql-schema.js';
 import { POSTGRES_SCHEMA } from '../sql/postgres/postgres-schema.js';
 
 export const SCHEMAS = {
-  postgres: { sql: POSTGRES, steps: POSTGRES_SCHEMA, Leases: PostgresLeaseTable },
-  mariadb: { sql: MARIADB, steps: MARIADB_SCHEMA, Leases: MysqlLeaseTable },
-  mysql: { sql: MYSQL, steps: MYSQL_SCHEMA, Leases: MysqlLeaseTable },
+  postgres: { sql: POSTGRES, steps: POSTGRES_SCHEMA, Leases: PostgresLeaseTable, Jobs: PostgresJobTable },
+  mariadb: { sql: MARIADB, steps: MARIADB_SCHEMA, Leases: MysqlLeaseTable, Jobs: MysqlJobTable },
+  mysql: { sql: MYSQL, steps: MYSQL_SCHEMA, Leases: MysqlLeaseTable, Jobs: MysqlJobTable },
 } as const;
 
 /** The command `schema`, checked. */
@@ -23,13 +27,15 @@ export interface SchemaCommand {
   readonly finish: boolean;
   /** Whether it is for the table of `sqlLock()` instead of the lock table. */
   readonly leases?: boolean;
+  /** Whether it is for the records of jobs of `sqlLock()` instead of the lock table. It goes with `leases`. */
+  readonly jobs?: boolean;
 }
 
 /** The SQL that creates or upgrades a table, as one script. */
 export function schemaScript(command: SchemaCommand): string {
   const hint =
     '-- If the application logs in as another user than this script, print it with --user NAME. That adds each GRANT.\n';
-  const sections = (command.leases ? leaseSections(command) : lockSections(command))
+  const sections = (command.leases || command.jobs ? sqlLockSections(command) : lockSections(command))
     .filter(([, statements]) => statements.length > 0)
     .map(([title, statements]) => `-- ${title}\n${statements.join('\n')}\n`);
   return [...(command.users.length === 0 ? [hint] : []), ...sections].join('\n');
@@ -58,10 +64,14 @@ function lockSections({ database, schema, users, finish }: SchemaCommand): reado
   ];
 }
 
-function leaseSections({ database, schema, users }: SchemaCommand): readonly Section[] {
-  const table = new SCHEMAS[database].Leases(schema);
-  return [
-    ['Creates the table of sqlLock(). Keeps all rows, and can run again.', [`${table.create()};`]],
+function sqlLockSections({ database, schema, users, leases, jobs }: SchemaCommand): readonly Section[] {
+  const { Leases, Jobs } = SCHEMAS[database];
+  const sections = (name: string, table: LeaseTable | JobTable): readonly Section[] => [
+    [`Creates ${name}. Keeps all rows, and can run again.`, [`${table.create()};`]],
     [RIGHTS, users.flatMap((user) => table.grant(user)).map((grant) => `${grant};`)],
+  ];
+  return [
+    ...(leases ? sections('the table of sqlLock()', new Leases(schema)) : []),
+    ...(jobs ? sections('the table in which sqlLock() keeps the records of jobs', new Jobs(schema)) : []),
   ];
 }

@@ -6,6 +6,15 @@ import { LEASE_TABLE, LeaseTable, listOf, type RowTake } from '../lease-table.js
 export const FIND_POSTGRES_SCHEMA = `SELECT coalesce((SELECT nspname FROM pg_namespace n JOIN pg_class c ON c.relnamespace = n.oid
   WHERE c.oid = to_regclass('${LEASE_TABLE}')), current_schema()) AS home`;
 
+/** Lets a user read and change the rows of a table. */
+export function grantRows(schema: string | undefined, path: string, user: string): readonly string[] {
+  const role = POSTGRES.quote(user);
+  return [
+    ...(schema === undefined ? [] : [`GRANT USAGE ON SCHEMA ${POSTGRES.quote(schema)} TO ${role}`]),
+    `GRANT SELECT, INSERT, UPDATE, DELETE ON ${path} TO ${role}`,
+  ];
+}
+
 export class PostgresLeaseTable extends LeaseTable {
   protected readonly now = NOW;
   protected readonly unlessPresent: string = 'ON CONFLICT (id) DO NOTHING';
@@ -23,12 +32,7 @@ END $lease$`;
   }
 
   grant(user: string): readonly string[] {
-    const { schema } = this;
-    const role = POSTGRES.quote(user);
-    return [
-      ...(schema === undefined ? [] : [`GRANT USAGE ON SCHEMA ${POSTGRES.quote(schema)} TO ${role}`]),
-      `GRANT SELECT, INSERT, UPDATE, DELETE ON ${this.path} TO ${role}`,
-    ];
+    return grantRows(this.schema, this.path, user);
   }
 
   take(takes: readonly RowTake[]): string {

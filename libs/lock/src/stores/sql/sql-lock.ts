@@ -1,4 +1,5 @@
 import { withFacts } from '../../contracts/factory-facts.js';
+import { withJobStore } from '../../contracts/job-store.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -36,7 +37,8 @@ export interface SqlLockOptions extends LeaseLockOptions {
    */
   readonly schema?: string;
   /**
-   * Whether to create the table if it is missing. `npx nestjs-distributed-lock schema postgres --leases` prints its SQL.
+   * Whether to create a missing table: that of the locks, and for jobs with `oncePerTick` that of their records.
+   * `npx nestjs-distributed-lock schema postgres --leases --jobs` prints their SQL.
    *
    * @defaultValue true
    */
@@ -97,7 +99,7 @@ export function sqlLock(given: Settings<SqlLockOptions>): LockStrategyFactory {
       idleTimeout,
       maxPause: polling.maxPause,
     });
-    return addOldMembers(new LeaseStrategy(strategy, store, polling), nest);
+    return addOldMembers(withJobStore(new LeaseStrategy(strategy, store, polling), store.jobs), nest);
   });
 }
 

@@ -31,6 +31,7 @@ import { SerialConnection } from './serial-connection.js';
 import { IdleTimer } from './idle-timer.js';
 import { LeasePurge } from './lease-purge.js';
 import { LeaseRows } from './lease-rows.js';
+import { SqlJobStore } from './sql-job-store.js';
 import { setUpTable, type TableSettings } from './table-setup.js';
 
 /** What a reservation lasts beyond two pauses of its waiter. A waiter that dies blocks a free lock for that long. */
@@ -60,6 +61,7 @@ export class SqlStore implements LeaseStore {
   readonly name: string;
   readonly fencing = true;
   readonly queues = true;
+  readonly jobs: SqlJobStore;
   private readonly connection: SerialConnection;
   private readonly renewalConnection: SerialConnection;
   private readonly purge: LeasePurge;
@@ -71,6 +73,7 @@ export class SqlStore implements LeaseStore {
     private readonly settings: SqlSettings,
   ) {
     this.name = driver.name;
+    this.jobs = new SqlJobStore(driver, settings);
     this.connection = new SerialConnection(driver, settings.timeout);
     this.renewalConnection = new SerialConnection(driver, settings.timeout);
     this.purge = new LeasePurge(this.connection);
@@ -174,6 +177,7 @@ export class SqlStore implements LeaseStore {
   close(): Promise<void> {
     this.idle.stop();
     this.purge.stop();
+    this.jobs.close();
     this.connection.close();
     this.renewalConnection.close();
     return Promise.resolve();

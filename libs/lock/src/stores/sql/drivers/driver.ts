@@ -1,4 +1,5 @@
 import { type OptionalPackage, unfitPackage } from '../../../contracts/optional-packages.js';
+import type { JobTable } from '../../../sql/job-table.js';
 import type { LeaseTable } from '../../../sql/lease-table.js';
 
 /** The answer to one statement. Values are text or null, whatever parsers the application has set. */
@@ -37,6 +38,7 @@ export interface SqlDriver {
   /** The codes of errors, by what they mean. */
   readonly failures: Readonly<Record<SqlFailure, readonly (string | number)[]>>;
   tableIn(schema: string): LeaseTable;
+  jobTableIn(schema: string): JobTable;
   /**
    * @param timeout - milliseconds after which the strategy gives up on a statement. The server must not wait for rows longer.
    * @param onBreak - called when the connection fails or ends, also while it is idle

@@ -1,5 +1,6 @@
 import type { Socket } from 'node:net';
 import type { Connection, QueryError, ResultSetHeader, TypeCastField } from 'mysql2';
+import { MysqlJobTable } from '../../../sql/mysql-family/mysql-job-table.js';
 import { FIND_MYSQL_SCHEMA, MysqlLeaseTable } from '../../../sql/mysql-family/mysql-lease-table.js';
 import { DEADLOCK, OLD_SNAPSHOT, seconds } from '../../../sql/mysql-family/mysql-family.js';
 import { type DriverSource, KEEP_ALIVE_MS, loaded, type SqlDriver, type SqlResult } from './driver.js';
@@ -72,6 +73,7 @@ export function mysqlDriver({ url, options, pool }: DriverSource): SqlDriver {
       'read-only': [READ_ONLY, 1036, 1792, 1836, 3989], // the server, table, transaction, engine or database
     },
     tableIn: (schema) => new MysqlLeaseTable(schema),
+    jobTableIn: (schema) => new MysqlJobTable(schema),
     open(timeout, onBreak) {
       const core = readSource();
       const config = ownConfig(core.config.connectionConfig);

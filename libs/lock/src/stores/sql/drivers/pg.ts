@@ -1,5 +1,6 @@
 import type { Client, ClientConfig, CustomTypesConfig, QueryResult } from 'pg';
 import { unfitPackage } from '../../../contracts/optional-packages.js';
+import { PostgresJobTable } from '../../../sql/postgres/postgres-job-table.js';
 import { FIND_POSTGRES_SCHEMA, PostgresLeaseTable } from '../../../sql/postgres/postgres-lease-table.js';
 import { APPLICATION_NAME, type DriverSource, KEEP_ALIVE_MS, loaded, type SqlDriver } from './driver.js';
 import { loadPg, versionOfPg } from './packages.cjs';
@@ -38,6 +39,7 @@ export function pgDriver(source: DriverSource): SqlDriver {
       'read-only': ['25006'],
     },
     tableIn: (schema) => new PostgresLeaseTable(schema),
+    jobTableIn: (schema) => new PostgresJobTable(schema),
     open(timeout, onBreak) {
       const given: PgPool['options'] = pool?.options ?? source.options ?? {};
       const client = new PgClient({

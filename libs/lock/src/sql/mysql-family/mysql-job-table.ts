@@ -1,0 +1,25 @@
+import { JobTable } from '../job-table.js';
+import { NOW, quote } from './mysql-family.js';
+import { accountOf } from './mysql-family-schema.js';
+
+/** For MySQL and MariaDB. */
+export class MysqlJobTable extends JobTable {
+  protected readonly now = NOW;
+
+  constructor(schema?: string) {
+    super(schema, quote);
+  }
+
+  create(): string {
+    return `CREATE TABLE IF NOT EXISTS ${this.path} ${this.definition('COLLATE ascii_bin', 'mediumtext')} ENGINE = InnoDB`;
+  }
+
+  grant(user: string): readonly string[] {
+    return [`GRANT SELECT, INSERT, UPDATE, DELETE ON ${this.path} TO ${accountOf(user)}`];
+  }
+
+  /** `ON DUPLICATE KEY` would count the row that it has found. */
+  protected insertUnlessPresent(columnsAndValues: string): string {
+    return `INSERT IGNORE INTO ${this.path} ${columnsAndValues}`;
+  }
+}

@@ -1,0 +1,40 @@
+import { JobTable } from '../job-table.js';
+import { literal, NOW, POSTGRES } from './postgres.js';
+import { grantRows } from './postgres-lease-table.js';
+import { hideFromWeb } from './postgres-schema.js';
+
+/** Behind a pooler, a statement that waits keeps a session that locks may need. */
+const MAX_LOCK_WAIT_MS = 1_000;
+
+export class PostgresJobTable extends JobTable {
+  protected readonly now = NOW;
+
+  constructor(schema?: string) {
+    super(schema, (name) => POSTGRES.quote(name));
+  }
+
+  create(): string {
+    const { path } = this;
+    return `DO $job$ DECLARE role_name text; BEGIN
+CREATE TABLE IF NOT EXISTS ${path} ${this.definition('COLLATE "C"', 'text')};
+${hideFromWeb(`TABLE ${path}`)};
+END $job$`;
+  }
+
+  grant(user: string): readonly string[] {
+    return grantRows(this.schema, this.path, user);
+  }
+
+  override find(): string {
+    return `SELECT 1 WHERE to_regclass(${literal(this.path)}) IS NOT NULL`;
+  }
+
+  /** One message is one transaction, so these reach no other client of a pooler. */
+  override guard(statement: string): string {
+    return `SET TRANSACTION ISOLATION LEVEL READ COMMITTED;SET LOCAL lock_timeout = ${MAX_LOCK_WAIT_MS};${statement}`;
+  }
+
+  protected insertUnlessPresent(columnsAndValues: string): string {
+    return `INSERT INTO ${this.path} ${columnsAndValues} ON CONFLICT (id) DO NOTHING`;
+  }
+}

@@ -1,0 +1,169 @@
+/**
+ * The records of jobs as rows of a table, which `sql/job-table.ts` describes.
+ *
+ * - **They have a connection of their own**, so a slow or failing statement delays no lock. It is open only while records are
+ *   in use, and nothing is sent by a timer. So an application without jobs has none, and a serverless database can pause.
+ * - **A job creates the table**, when its statement misses it. Listing never does. No failure is final, so a table or a right
+ *   that comes later works at once.
+ */
+import type { JobStore, StoredText } from '../../contracts/job-store.js';
+import { LockConfigurationError, LockError, LockUnavailableError } from '../../contracts/lock-error.js';
+import { errorText } from '../../sql/failures.js';
+import { JOB_TABLE, recordOf, type JobTable } from '../../sql/job-table.js';
+import { failureIn, type SqlDriver } from './drivers/driver.js';
+import { IdleTimer } from './idle-timer.js';
+import { SerialConnection, type Run } from './serial-connection.js';
+import type { TableSettings } from './table-setup.js';
+
+/** The longest time for which the unused connection stays open. An open live page asks more often. */
+const MAX_IDLE_MS = 5_000;
+
+/** The least time between two purges of one process. */
+const PURGE_INTERVAL_MS = 3_600_000;
+
+/** All durations are milliseconds. */
+interface JobSettings extends TableSettings {
+  readonly timeout: number;
+  readonly idleTimeout: number;
+}
+
+type Work<T> = (table: JobTable, run: Run) => Promise<T>;
+
+export class SqlJobStore implements JobStore {
+  private readonly connection: SerialConnection;
+  private readonly idle: IdleTimer;
+  /** Undefined until a statement has found it, and after one has missed it. */
+  private table: JobTable | undefined;
+  /** Why this process could not create the table, when it last tried. */
+  private refusal: LockConfigurationError | undefined;
+  private purgedAt = -Infinity;
+
+  constructor(
+    private readonly driver: SqlDriver,
+    private readonly settings: JobSettings,
+  ) {
+    this.connection = new SerialConnection(driver, settings.timeout);
+    this.idle = new IdleTimer(Math.min(settings.idleTimeout, MAX_IDLE_MS), () => this.connection.rest());
+  }
+
+  read(id: string): Promise<StoredText> {
+    return this.withCreatedTable(async (table, run) => recordOf((await run(table.read(id))).rows[0]));
+  }
+
+  /** Where a job would have created the table, its absence means that there is no job. */
+  list(): Promise<readonly StoredText[]> {
+    return this.withTable(
+      async (table, run) => (await run(table.list())).rows.map(recordOf),
+      () => (this.refusal === undefined ? Promise.resolve([]) : Promise.reject(this.refusal)),
+    );
+  }
+
+  async replace(
+    id: string,
+    expected: string | undefined,
+    text: string | undefined,
+    keepFor: number,
+  ): Promise<boolean> {
+    const isReplaced = await this.withCreatedTable(async (table, run) => {
+      if (expected !== undefined) return (await run(table.replace(id, expected, text, keepFor))).count > 0;
+      if (text !== undefined) return (await run(table.add(id, text, keepFor))).count > 0;
+      return recordOf((await run(table.read(id))).rows[0]).text === undefined;
+    });
+    this.purgeIfDue();
+    return isReplaced;
+  }
+
+  close(): void {
+    this.idle.stop();
+    this.connection.close();
+  }
+
+  private purgeIfDue(): void {
+    if (performance.now() - this.purgedAt < PURGE_INTERVAL_MS) return;
+    this.purgedAt = performance.now();
+    this.withCreatedTable((table, run) => run(table.purge())).catch(() => undefined);
+  }
+
+  private withCreatedTable<T>(work: Work<T>): Promise<T> {
+    return this.withTable(work, async (table, run) => {
+      try {
+        await run(table.create());
+      } catch (error) {
+        // On PostgreSQL, a process fails if another one creates the table at the same time.
+        return work(table, run).catch(() => {
+          if (!this.isLasting(error)) throw error;
+          throw (this.refusal = this.unusable("can't create", table, error));
+        });
+      }
+      return work(table, run);
+    });
+  }
+
+  /** @param whenMissing - runs instead if the table is missing, and may be created */
+  private async withTable<T>(work: Work<T>, whenMissing: Work<T>): Promise<T> {
+    const { strategy, timeout } = this.settings;
+    const askedAt = performance.now();
+    this.idle.beginOperation();
+    try {
+      return await this.connection.do(async (run) => {
+        // Otherwise each would wait for all before it, while another session locks the table.
+        if (performance.now() - askedAt > timeout) throw new Error(`no answer within ${timeout} ms`);
+        const table = this.table ?? (await this.locate(run));
+        return this.attempt(table, (statement) => run(table.guard(statement)), work, whenMissing).catch(
+          (error: unknown) => {
+            throw this.isLasting(error) ? this.unusable("can't use", table, error) : error;
+          },
+        );
+      });
+    } catch (cause) {
+      if (cause instanceof LockError) throw cause;
+      throw new LockUnavailableError(`${errorText(cause).replace(/\.$/, '')}.`, { strategy, cause });
+    } finally {
+      this.idle.endOperation();
+    }
+  }
+
+  private async attempt<T>(table: JobTable, run: Run, work: Work<T>, whenMissing: Work<T>): Promise<T> {
+    const mayExist = this.table !== undefined || !table.find || (await run(table.find())).rows.length > 0;
+    try {
+      if (mayExist) {
+        const result = await work(table, run);
+        this.table = table;
+        this.refusal = undefined;
+        return result;
+      }
+    } catch (error) {
+      if (failureIn(this.driver, error) !== 'no table') throw error;
+      this.table = undefined;
+    }
+    if (!this.settings.createTable) throw this.unusable('has createTable: false, and misses', table);
+    return whenMissing(table, run);
+  }
+
+  /** It is beside the lease table. */
+  private async locate(run: Run): Promise<JobTable> {
+    const { driver, settings } = this;
+    const schema = settings.schema ?? (await run(driver.findSchema)).rows[0]?.['home'];
+    if (typeof schema === 'string') return driver.jobTableIn(schema);
+    throw new LockConfigurationError(
+      `sqlLock has no place for its table ${JOB_TABLE}. Name a database in the url, and a schema that exists in the option schema.`,
+      { strategy: settings.strategy },
+    );
+  }
+
+  /** Whether only a migration helps. */
+  private isLasting(error: unknown): boolean {
+    const failure = failureIn(this.driver, error);
+    return failure === 'schema' || failure === 'no table';
+  }
+
+  private unusable(problem: string, { path }: JobTable, cause?: unknown): LockConfigurationError {
+    const { strategy, schema } = this.settings;
+    const options = `--jobs --user NAME${schema === undefined ? '' : ' --schema NAME'}`;
+    return new LockConfigurationError(
+      `sqlLock ${problem} the table ${path}${cause === undefined ? '' : `: ${errorText(cause)}`}. ` +
+        `"npx nestjs-distributed-lock schema ${this.driver.id} ${options}" prints the SQL that creates it and grants its rights.`,
+      { strategy, cause },
+    );
+  }
+}
