@@ -4,23 +4,49 @@ import { type AddressInfo, connect, createServer, type Server, type Socket } fro
 /** Milliseconds by which the next chunk is delayed. */
 export type Delay = () => number;
 
+/**
+ * How a connection is dead before its client knows.
+ * - `closed`: both sides get a FIN.
+ * - `reset`: the server's side is closed, and the client's next write gets an RST.
+ * - `silent`: the server's side is closed, and the client's writes vanish.
+ * - `reset after delivery`, `silent after delivery`: the same, but the server gets the writes, and its side stays open.
+ */
+export const STALE_WAYS = [
+  'closed',
+  'reset',
+  'silent',
+  'reset after delivery',
+  'silent after delivery',
+] as const;
+
+export type StaleWay = (typeof STALE_WAYS)[number];
+
+interface Target {
+  readonly host: string;
+  readonly port: number;
+}
+
 /** A proxy for any protocol over TCP. It can delay data, be silent, and break connections, as a network can. */
 export class TcpProxy {
+  /** The number of connections that clients have opened. */
+  opened = 0;
   private readonly server: Server;
   private readonly pairs = new Set<Pair>();
   private delay: Delay | undefined;
   private silent = false;
 
-  static async open(target: { readonly host: string; readonly port: number }): Promise<TcpProxy> {
+  static async open(target: Target): Promise<TcpProxy> {
     const proxy = new TcpProxy(target);
     proxy.server.listen(0, '127.0.0.1');
     await once(proxy.server, 'listening');
     return proxy;
   }
 
-  private constructor(target: { readonly host: string; readonly port: number }) {
+  /** @param target - where new connections lead */
+  private constructor(public target: Target) {
     this.server = createServer((near) => {
-      const pair = new Pair(near, connect(target.port, target.host), () => this.pairs.delete(pair));
+      this.opened += 1;
+      const pair = new Pair(near, connect(this.target.port, this.target.host), () => this.pairs.delete(pair));
       pair.slowDown(this.delay);
       if (this.silent) pair.fallSilent();
       this.pairs.add(pair);
@@ -52,6 +78,11 @@ export class TcpProxy {
   /** Breaks every connection for both sides. Data on its way is lost. */
   cut(): void {
     for (const pair of this.pairs) pair.cut();
+  }
+
+  /** Kills the open connections. New ones work. */
+  makeStale(way: StaleWay): void {
+    for (const pair of this.pairs) pair.makeStale(way);
   }
 
   async close(): Promise<void> {
@@ -97,6 +128,16 @@ class Pair {
     for (const way of this.ways) way.stop();
     this.near.destroy();
     this.far.destroy();
+  }
+
+  makeStale(way: StaleWay): void {
+    if (way === 'closed') return this.cut();
+    const { near, far } = this;
+    const isDelivered = way.endsWith('delivery');
+    for (const each of this.ways) each.stop();
+    if (isDelivered) near.on('data', (chunk) => far.write(chunk));
+    else far.destroy();
+    if (way.startsWith('reset')) (isDelivered ? far : near).once('data', () => near.resetAndDestroy());
   }
 
   /** One side has ended. Its data still arrives, even if it is late. */
