@@ -62,12 +62,31 @@ describe('leaseLock', () => {
     expect([await second, releases]).toEqual(['granted', [takes[0]]]);
   });
 
-  it('asks at most twice for 100 non-waiting calls of one key', async () => {
-    open(() => new Promise((resolve) => setImmediate(resolve, { isTaken: false })));
+  it('fails no call by a try that another call sent before it', async () => {
+    open(() =>
+      takes.length > 1
+        ? Promise.resolve({ isTaken: true })
+        : Promise.resolve().then(() => {
+            second = outcome(lock.acquire(wish({ key: 'job' })));
+            return new Promise((_, reject) => setImmediate(reject, new Error('read-only')));
+          }),
+    );
+    let second: Promise<string> | undefined;
+    expect([await outcome(lock.acquire(wish({ key: 'job' }))), await second]).toEqual([
+      'LOCK_UNAVAILABLE',
+      'granted',
+    ]);
+  });
+
+  it.each([
+    ['LOCK_BUSY', () => ({ isTaken: false })],
+    ['LOCK_UNAVAILABLE', () => Promise.reject(new Error('refused'))],
+  ])('asks at most twice for 100 non-waiting calls of one key: %s', async (code, answer) => {
+    open(() => new Promise((resolve) => setImmediate(() => resolve(answer()))));
     const outcomes = await Promise.all(
       Array.from({ length: 100 }, () => outcome(lock.acquire(wish({ key: 'job' })))),
     );
-    expect(new Set(outcomes)).toEqual(new Set(['LOCK_BUSY']));
+    expect(new Set(outcomes)).toEqual(new Set([code]));
     expect(takes.length).toBeLessThanOrEqual(2);
   });
 

@@ -119,7 +119,7 @@ export class LeaseStrategy extends LockStrategy {
           if (isEnded) return void lease.releaseUnused().catch(() => undefined);
           calls.lease = lease;
           calls.streakSince ??= performance.now();
-          calls.tell({ heldAt: Infinity, holder: this.polling.owners.process });
+          calls.tell({ sentAt: Infinity, holder: this.polling.owners.process });
           resolve(lease);
         },
         (error: Error) => {

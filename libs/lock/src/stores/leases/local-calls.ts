@@ -3,8 +3,8 @@ import type { StoreLease } from './store-lease.js';
 
 /** What the call with the turn has learned. Without any member, it has left. */
 export interface News {
-  /** When it sent the try that found the lock held. `Infinity` if it got the lock itself. */
-  readonly heldAt?: number;
+  /** When it sent the try that failed, or found the lock held. `Infinity` if it got the lock itself. */
+  readonly sentAt?: number;
   readonly holder?: string;
   /** Why the store gave no answer. */
   readonly failure?: Error;

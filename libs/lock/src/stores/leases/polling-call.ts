@@ -19,6 +19,9 @@ const MIN_PAUSE_MS = 1;
 /** The shortest pause after a failure, because each try may open a connection. */
 const FAILURE_PAUSE_MS = 100;
 
+/** A call that has waited longer for another call's try fails with that. On a silent store, its own would take as long again. */
+const MAX_FRESH_WAIT_MS = 500;
+
 /** What the waiters of one strategy share. */
 export interface Polling {
   readonly store: StoreAccess;
@@ -81,7 +84,7 @@ export class PollingCall {
 
   /**
    * For a call whose wait ended behind another call of its process. That one may only be waiting for the store, so "busy" needs
-   * its answer. Resolves if the turn has become free instead.
+   * its answer, to a try that is not older than this wait. Resolves if the turn has become free instead.
    */
   private async awaitVerdict(): Promise<void> {
     const { calls } = this;
@@ -89,9 +92,9 @@ export class PollingCall {
     while (!calls.mutex.tryEnter()) {
       this.checkWanted();
       if ((calls.lease?.remaining ?? 0) > 0) throw this.busy(this.polling.owners.process);
-      const { heldAt = -Infinity, holder, failure } = await calls.nextNews();
-      if (failure !== undefined) throw failure;
-      if (heldAt >= since) throw this.busy(holder);
+      const { sentAt = -Infinity, holder, failure } = await calls.nextNews();
+      if (sentAt >= since) throw failure ?? this.busy(holder);
+      if (failure !== undefined && performance.now() - since > MAX_FRESH_WAIT_MS) throw failure;
     }
     this.hasTurn = true;
   }
@@ -119,11 +122,11 @@ export class PollingCall {
       const timeLeft = this.endsAt - performance.now();
       this.wasRefused = !(answer instanceof Error);
       if (answer instanceof Error) {
-        calls.tell({ failure: answer });
+        calls.tell({ sentAt, failure: answer });
         if (timeLeft <= 0 || this.request.isPatient === true) throw answer;
         await this.pause(Math.min(Math.max(this.randomPause(), FAILURE_PAUSE_MS), timeLeft));
       } else if (answer.undecidedFor === undefined) {
-        calls.tell({ heldAt: sentAt, holder: answer.holder });
+        calls.tell({ sentAt, holder: answer.holder });
         if (timeLeft <= 0) throw this.busy(answer.holder);
         await this.pause(Math.min(this.pauseAfter(answer), timeLeft));
       } else {

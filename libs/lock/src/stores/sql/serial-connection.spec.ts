@@ -101,6 +101,28 @@ describeOnSql('the connections of sqlLock', (scene) => {
     await proxy.close();
   });
 
+  it.each(['before', 'after'])(
+    'fail no call by a login that is older than it, %s the table was found',
+    async (when) => {
+      const proxy = await TcpProxy.open(scene.server);
+      const url = Object.assign(new URL(scene.url), { port: proxy.port }).href;
+      const lock = locks.build({ url, timeout: '60s' });
+      if (when === 'after') await lock.connect();
+      const opened = proxy.opened;
+      proxy.fallSilent();
+      proxy.cut();
+      const earlier = ['one', 'two'].map((key) => outcome(lock.acquire(wish(key, ONCE))));
+      await eventually('a login is on its way', () => proxy.opened > opened);
+      const later = outcome(lock.acquire(wish('job', ONCE)));
+      proxy.cut();
+      proxy.speakAgain();
+      const outcomes = [await earlier[0], await later];
+      await lock.close();
+      await proxy.close();
+      expect(outcomes).toEqual(['LOCK_UNAVAILABLE', 'fine']);
+    },
+  );
+
   it('let a call end at its abort while the server is silent', async () => {
     const proxy = await scene.openProxy();
     const lock = await locks.open({ url: proxy.url, timeout: 600_000 });

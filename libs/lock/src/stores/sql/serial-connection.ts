@@ -16,16 +16,25 @@ const TIMEOUTS_TO_WAKE = 3;
 interface Job {
   readonly work: (run: Run) => Promise<void>;
   readonly reject: (error: unknown) => void;
+  readonly askedAt: number;
+}
+
+interface Batch<Item, Result> {
+  readonly items: Item[];
+  readonly done: Promise<(item: Item) => Result>;
+  readonly loginAt: number;
 }
 
 /** One connection, and the jobs that wait for it. They run in order. A broken connection is replaced at the next job. */
 export class SerialConnection {
   private connection: SqlConnection | undefined;
-  private readonly jobs: Job[] = [];
+  private jobs: Job[] = [];
   private isWorking = false;
   private isClosed = false;
   /** True from a rest until the next login. */
   private isResting = false;
+  /** When the last login began. */
+  private loginAt = -Infinity;
   /** Ends the statement on its way. */
   private interrupt: ((error: Error) => void) | undefined;
 
@@ -38,7 +47,7 @@ export class SerialConnection {
   /** Runs work in its turn. Each of its statements may run twice. */
   do<T>(work: (run: Run) => Promise<T>): Promise<T> {
     return new Promise((resolve, reject) => {
-      this.jobs.push({ work: (run) => work(run).then(resolve), reject });
+      this.jobs.push({ work: (run) => work(run).then(resolve), reject, askedAt: performance.now() });
       if (!this.isWorking) void this.work();
     });
   }
@@ -52,9 +61,10 @@ export class SerialConnection {
   batched<Item, Result>(
     work: (items: readonly Item[], run: Run) => Promise<(item: Item) => Result>,
   ): (item: Item) => Promise<Result> {
-    let open: { readonly items: Item[]; readonly done: Promise<(item: Item) => Result> } | undefined;
+    let open: Batch<Item, Result> | undefined;
     return async (item) => {
-      if (open !== undefined && open.items.length < MAX_BATCH) {
+      // A batch from before a login fails with that, which a later item must not.
+      if (open?.loginAt === this.loginAt && open.items.length < MAX_BATCH) {
         open.items.push(item);
         return (await open.done)(item);
       }
@@ -67,7 +77,7 @@ export class SerialConnection {
         seal();
         return work(items, run);
       });
-      open = { items, done };
+      open = { items, done, loginAt: this.loginAt };
       return (await done.finally(seal))(item);
     };
   }
@@ -94,11 +104,20 @@ export class SerialConnection {
         await job.work(this.run);
       } catch (error) {
         job.reject(error);
-        // Otherwise each of the others would wait as long again.
-        if (this.connection === undefined) for (const other of this.jobs.splice(0)) other.reject(error);
+        if (this.connection === undefined) this.shareFailure(error);
       }
     }
     this.isWorking = false;
+  }
+
+  /**
+   * Fails the jobs that wait, because each would otherwise wait as long again. A job that came after the login began is spared,
+   * since the server may be back by then, unless it has waited half a timeout.
+   */
+  private shareFailure(error: unknown): void {
+    const until = Math.max(this.loginAt, performance.now() - this.timeout / 2);
+    for (const job of this.jobs) if (job.askedAt <= until) job.reject(error);
+    this.jobs = this.jobs.filter(({ askedAt }) => askedAt > until);
   }
 
   private readonly run: Run = async (statement) => {
@@ -120,6 +139,7 @@ export class SerialConnection {
 
   private async open(): Promise<SqlConnection> {
     if (this.isClosed) throw closedError();
+    this.loginAt = performance.now();
     const connection = this.driver.open(this.timeout, () => {
       if (this.connection !== connection) return;
       const { interrupt } = this;

@@ -66,7 +66,9 @@ export class SqlStore implements LeaseStore {
   private readonly renewalConnection: SerialConnection;
   private readonly purge: LeasePurge;
   private readonly idle: IdleTimer;
-  private ready: Promise<Ready> | undefined;
+  private ready: Ready | undefined;
+  /** A job of the connection, so that no operation shares the failure of a set-up that is older than it. */
+  private readonly findTable: (_: void) => Promise<Ready>;
 
   constructor(
     private readonly driver: SqlDriver,
@@ -77,6 +79,10 @@ export class SqlStore implements LeaseStore {
     this.connection = new SerialConnection(driver, settings.timeout);
     this.renewalConnection = new SerialConnection(driver, settings.timeout);
     this.purge = new LeasePurge(this.connection);
+    this.findTable = this.connection.batched(async (_, run) => {
+      const ready = (this.ready ??= this.readyWith(await setUpTable(driver, settings, run)));
+      return () => ready;
+    });
     // A waiter is no use between its tries, so its pauses must be shorter.
     const delay = Math.max(settings.idleTimeout, 2 * settings.maxPause);
     this.idle = new IdleTimer(delay, (isStillIdle) => void this.rest(isStillIdle));
@@ -207,9 +213,9 @@ export class SqlStore implements LeaseStore {
   private async withTable<T>(work: (ready: Ready) => Promise<T>, mayRepeat = true): Promise<T> {
     this.idle.beginOperation();
     this.purge.resume();
-    const ready = (this.ready ??= this.setUp());
+    let { ready } = this;
     try {
-      return await work(await ready);
+      return await work((ready ??= await this.setUp()));
     } catch (error) {
       if (error instanceof LockError) throw error;
       const failure = failureIn(this.driver, error);
@@ -227,18 +233,14 @@ export class SqlStore implements LeaseStore {
   }
 
   private async setUp(): Promise<Ready> {
-    try {
-      const table = await this.connection.do((run) => setUpTable(this.driver, this.settings, run));
-      await this.purge.start(table);
-      return {
-        table,
-        rows: new LeaseRows(this.connection, table),
-        renewals: new LeaseRows(this.renewalConnection, table),
-      };
-    } catch (error) {
-      this.ready = undefined;
-      throw error;
-    }
+    const ready = await this.findTable();
+    await this.purge.start(ready.table);
+    return ready;
+  }
+
+  private readyWith(table: LeaseTable): Ready {
+    const rows = new LeaseRows(this.connection, table);
+    return { table, rows, renewals: new LeaseRows(this.renewalConnection, table) };
   }
 }
 
