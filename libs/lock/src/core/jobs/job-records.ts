@@ -5,7 +5,8 @@ import { jobStoreOf, type JobStore, type StoredText } from '../../contracts/job-
 import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
-import { lifeLeft, recordOf, unclaimedTick, type Clocks, type StoredJob } from './stored-job.js';
+import { lifeLeft, recordOf, unclaimedTick } from './job-status.js';
+import type { Clocks, StoredJob } from './stored-job.js';
 import { isClaimed } from './tick.js';
 
 /** How often a change is tried. Each failure means that another process has made its own. */

@@ -2,8 +2,8 @@ import { Logger } from '@nestjs/common';
 import type { JobStore } from '../../contracts/job-store.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { maskSecrets } from '../../contracts/secrets.js';
+import { afterEvent, type JobEvent } from './job-events.js';
 import { changeJobs, type KeyRecords } from './job-records.js';
-import { afterEvent, type JobEvent } from './stored-job.js';
 
 /** The pauses between the tries of a write. They double. */
 const MIN_PAUSE_MS = 500;

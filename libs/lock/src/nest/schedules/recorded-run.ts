@@ -1,7 +1,9 @@
 import { randomBytes } from 'node:crypto';
 import { hostname } from 'node:os';
 import type { Lease } from '../../core/calls/lease.js';
-import { errorFacts, type JobFact, type StoredRun } from '../../core/jobs/stored-job.js';
+import { errorFacts } from '../../core/jobs/error-facts.js';
+import type { JobFact } from '../../core/jobs/job-events.js';
+import type { StoredRun } from '../../core/jobs/stored-job.js';
 import type { Due } from '../../core/jobs/tick.js';
 import { watchCalls, type CallWatcher } from '../../core/jobs/watched-call.js';
 

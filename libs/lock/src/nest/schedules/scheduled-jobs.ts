@@ -1,7 +1,7 @@
 /**
  * `oncePerTick`. Before the scheduler calls such a job, its process claims the tick (`tick-claims.ts`). Only the process that
  * got it calls the method, which takes its ordinary key. `nest-schedule.ts` and `cron-ticks.ts` tell which tick it is.
- * `tick-job.ts` does both steps for one job, keeps its record, and catches up.
+ * `tick-job.ts` does both steps for one job.
  *
  * - The claim is complete before the run, so a run that throws or crashes is not repeated.
  * - The claim comes before the key. Otherwise a server with an old tick could hold the key just when a new tick needs it.

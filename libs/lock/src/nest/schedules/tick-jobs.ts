@@ -77,8 +77,7 @@ export class TickJobs {
 
   /** Writes the last events. Call it before the strategies close. */
   async close(): Promise<void> {
-    await Promise.all(this.jobs.map((job) => job.finish()));
-    for (const job of this.jobs) job.close();
+    await Promise.all(this.jobs.map((job) => job.close()));
   }
 
   /** Resolves when the records have what this process knows, or after a second. */

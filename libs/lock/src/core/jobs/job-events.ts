@@ -1,0 +1,164 @@
+/** What the record of a job becomes after an event. `stored-job.ts` has the rules. */
+import { overdueAt } from './job-status.js';
+import {
+  dueOf,
+  isAlive,
+  later,
+  type Clocks,
+  type JobName,
+  type StoredJob,
+  type StoredRun,
+} from './stored-job.js';
+import type { Due } from './tick.js';
+
+/** For how long a record outlives the next tick of the last server that had its job. */
+const KEEP_MS = 30 * 24 * 3_600_000;
+
+/** For how long after a change of the schedule the servers of the old one are expected to end. */
+const ROLL_OUT_MS = 600_000;
+
+/** Maximum number of living runs in a record: the one that holds the key, and those that wait for it. */
+const MAX_LIVING_RUNS = 4;
+
+/**
+ * What a process tells the record.
+ * - `scheduled`: it fires the job from now on.
+ * - `stopped`: it no longer does.
+ * - `disabled`: it has started without firing the job. `left`: such a process ends.
+ * - `run`: the state of a tick that it has claimed.
+ * - `skipped`: that tick found the job's key held.
+ * - `claimed elsewhere`: a process that writes no record has claimed a tick.
+ */
+export type JobFact =
+  | { readonly kind: 'scheduled' | 'stopped' | 'disabled' | 'left' }
+  | { readonly kind: 'run'; readonly run: StoredRun; readonly ttl: number }
+  | { readonly kind: 'skipped'; readonly run: StoredRun }
+  | { readonly kind: 'claimed elsewhere'; readonly tick: number };
+
+export type JobEvent = JobFact & {
+  readonly job: JobName;
+  /** The schedules of the process's other jobs with this key. Their methods may have the same label. */
+  readonly siblings: readonly string[];
+  readonly process: string;
+  readonly at: number;
+  /** The process's next tick after `at`. */
+  readonly next: Due | null;
+};
+
+/** The jobs of a key after an event. */
+export function afterEvent(jobs: readonly StoredJob[], event: JobEvent, now: Clocks): readonly StoredJob[] {
+  const { job, siblings, next } = event;
+  const found =
+    jobs.find(({ schedule }) => schedule === job.schedule) ??
+    jobs.find(({ label, schedule }) => label === job.label && !siblings.includes(schedule));
+  if (found === undefined && event.kind === 'left') return jobs;
+  // The time of the write, not of the event: the store may have lost a record and its claims in between.
+  const old = found ?? {
+    ...job,
+    since: event.at,
+    due: next,
+    usedUntil: now.own,
+    runs: [],
+    skew: 0,
+    keepUntil: 0,
+  };
+  const changed = {
+    ...changedBy(event, old, now),
+    skew: now.store - now.own,
+    keepUntil: Math.max(old.keepUntil, Math.max(now.own, next?.at ?? 0) + KEEP_MS),
+  };
+  return found === undefined ? [...jobs, changed] : jobs.map((each) => (each === found ? changed : each));
+}
+
+function changedBy(event: JobEvent, job: StoredJob, now: Clocks): StoredJob {
+  const disabledOn = job.disabledOn === event.process ? undefined : job.disabledOn;
+  switch (event.kind) {
+    case 'scheduled':
+      return { ...resumed(rescheduled(job, event), event), disabledOn };
+    case 'stopped':
+      return { ...job, stoppedAt: job.stoppedAt ?? event.at };
+    case 'disabled':
+      return job.isMixed ? job : { ...job, stoppedAt: job.stoppedAt ?? event.at, disabledOn: event.process };
+    case 'left':
+      return { ...job, disabledOn };
+    case 'claimed elsewhere':
+      if (job.schedule !== event.job.schedule || job.usedUntil >= event.tick) return job;
+      return { ...job, due: later(job.due, event.next), usedUntil: event.tick };
+    case 'run':
+    case 'skipped': {
+      const { run } = event;
+      const fired = run.next === undefined ? job : afterFiring(job, event, run);
+      const own = fired.schedule === event.job.schedule ? run : { ...run, next: undefined };
+      if (event.kind === 'skipped') return withoutRun(fired, own, now);
+      return withRun(
+        fired,
+        run.outcome === 'running' ? { ...own, aliveUntil: now.store + event.ttl } : own,
+        now,
+      );
+    }
+  }
+}
+
+/** A tick of the old schedule that is overdue stays so. None of either schedule is caught up. */
+function rescheduled(job: StoredJob, { job: name, at, next }: JobEvent): StoredJob {
+  if (job.schedule === name.schedule) return { ...job, ...name };
+  const due = dueOf(job);
+  return {
+    ...job,
+    ...name,
+    since: at,
+    due: due !== null && overdueAt(due) < at ? due : next,
+    usedUntil: at,
+    runs: job.runs.map((run) => ({ ...run, next: undefined })),
+  };
+}
+
+/** The ticks while it was stopped were not due. One that was missed before stays overdue, and can be caught up until the next. */
+function resumed(job: StoredJob, { at, next }: JobEvent): StoredJob {
+  const { stoppedAt } = job;
+  if (stoppedAt === undefined) return job;
+  const due = dueOf(job);
+  const isExcused = due !== null && due.at > stoppedAt;
+  const hasPassedTicks = due !== null && (isExcused ? due.at : due.tick.until) <= at;
+  return {
+    ...job,
+    stoppedAt: undefined,
+    due: isExcused ? later(due, next) : job.due,
+    usedUntil: hasPassedTicks ? Math.max(job.usedUntil, at) : job.usedUntil,
+  };
+}
+
+/** A run shows that a server still fires the job, and by which schedule. */
+function afterFiring(old: StoredJob, event: JobEvent, { tick, startedAt }: StoredRun): StoredJob {
+  const job = startedAt > old.since + ROLL_OUT_MS ? rescheduled(old, event) : old;
+  if (job.schedule !== event.job.schedule) return job;
+  const used = { ...job, usedUntil: Math.max(job.usedUntil, tick) };
+  if (startedAt <= (job.stoppedAt ?? -Infinity)) return used;
+  const isMixed = job.isMixed || job.disabledOn !== undefined || undefined;
+  return { ...used, stoppedAt: undefined, disabledOn: undefined, isMixed };
+}
+
+function withRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
+  const known = job.runs.find(({ id }) => id === run.id);
+  if (known !== undefined && known.outcome !== 'running' && run.endedAt === undefined) return job;
+  const all = (known ? job.runs.map((each) => (each === known ? run : each)) : [...job.runs, run]).sort(
+    (one, other) => one.tick - other.tick,
+  );
+  const ended = all.findLast((each) => !isAlive(each, now));
+  const living = all.filter((each) => isAlive(each, now)).slice(0, MAX_LIVING_RUNS);
+  const isLastSuccess = run.outcome === 'succeeded' && run.tick >= (job.lastSuccess?.tick ?? -Infinity);
+  return {
+    ...job,
+    // A living run may still be skipped.
+    due: all.reduce((due, each) => (isAlive(each, now) ? due : later(due, each.next)), job.due),
+    runs: all.filter((each) => each === ended || living.includes(each)),
+    lastSuccess: isLastSuccess ? { ...run, next: undefined } : job.lastSuccess,
+  };
+}
+
+/** The tick stays due, unless it was another run of the job that held the key. */
+function withoutRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
+  const runs = job.runs.filter(({ id }) => id !== run.id);
+  const isServed = runs.some((other) => isAlive(other, now));
+  return { ...job, runs, due: isServed ? later(job.due, run.next) : job.due };
+}
