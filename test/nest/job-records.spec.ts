@@ -1,9 +1,13 @@
+import { createHash } from 'node:crypto';
 import { hostname } from 'node:os';
+import timers from 'node:timers';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { Injectable, Logger, type INestApplicationContext, type Provider } from '@nestjs/common';
 import { Cron, Interval, ScheduleModule, SchedulerRegistry } from '@nestjs/schedule';
 import { Test } from '@nestjs/testing';
 import { CronTime } from 'cron';
 import {
+  createLocks,
   ExclusiveJob,
   leaseLock,
   LockModule,
@@ -32,6 +36,8 @@ let apps: INestApplicationContext[];
 let reader: LockService;
 let runs: string[];
 let warn: jest.SpyInstance;
+const warnings = () =>
+  (warn.mock.calls as unknown[][]).filter(([line]) => /records of jobs/.test(String(line)));
 const run = async (): Promise<void> => void runs.push(new Date().toISOString().slice(8, 16));
 const pass = (time: number) => jest.advanceTimersByTimeAsync(time);
 const passUntil = (day: number, time: string) => pass(on(day, time).getTime() - Date.now());
@@ -90,6 +96,22 @@ async function beDownUntil(day: number, time: string, Job: Provider): Promise<vo
   await passUntil(day, time);
 }
 
+/** A store whose records the test can reach. Its locks end with the first application that closes. */
+function openStore() {
+  const strategy = memoryLock()({ strategy: 'default', get: () => undefined as never });
+  const store = jobStoreOf(strategy) as JobStore;
+  const id = createHash('sha256').update('job').digest('hex');
+  const text = async () => (await store.read(id)).text as string;
+  const edit = async (change: (text: string) => string) =>
+    store.replace(id, await text(), change(await text()), DAY);
+  const startJob = async (Job: Provider) => {
+    const app = await startOn({ strategy: () => strategy }, Job);
+    reader = app.get(LockService);
+    return app;
+  };
+  return { store, text, edit, startJob };
+}
+
 const ownStrategy = () =>
   leaseLock(() => ({
     take: async () => ({ isTaken: true }),
@@ -129,6 +151,25 @@ describe('the record of a job', () => {
       lastSuccess: { ...at(on(10, '02:00')), outcome: 'succeeded' },
       nextDueAt: on(12, '02:00'),
     });
+  });
+
+  it.each([
+    [undefined, { class: 'undefined' }],
+    ['ann@example.com', { class: 'String' }],
+    [
+      { constructor: { name: 'Ann' }, code: 11000 },
+      { class: 'Error', code: 11000 },
+    ],
+    [{ code: 'auth/user-not-found' }, { class: 'Object', code: 'auth/user-not-found' }],
+    [{ code: 'no user ann' }, { class: 'Object' }],
+    [{ code: 'https://example.com/reset/abc' }, { class: 'Object' }],
+    [{ code: '4111-1111-1111-1111' }, { class: 'Object' }],
+    [{ code: 4111111111111111 }, { class: 'Object' }],
+  ])('keeps of a thrown %j only %j', async (thrown, error) => {
+    const Job = job(nightly(), {}, jest.fn().mockRejectedValue(thrown));
+    await expect(fireTick([await start(Job)], Job, 'run')).rejects.toBe(thrown);
+
+    expect((await record()).lastRun?.error).toEqual(error);
   });
 
   it('sees an error that a decorator above the lock swallows', async () => {
@@ -193,7 +234,7 @@ describe('the record of a job', () => {
   it.each([nightly, () => Interval(HOUR)])(
     'stays overdue when a server starts, until a run',
     async (schedule) => {
-      await beDownUntil(10, '03:00', job(schedule()));
+      await beDownUntil(10, '03:02', job(schedule()));
       const { nextDueAt } = await record();
       await start(job(schedule()));
       expect(await record()).toMatchObject({ status: 'overdue', nextDueAt });
@@ -202,6 +243,64 @@ describe('the record of a job', () => {
       expect((await record()).status).toBe('fine');
     },
   );
+
+  it('is not overdue while a restarted interval still fires in its slot', async () => {
+    await beDownUntil(10, '01:55', job(Interval(HOUR)));
+    await start(job(Interval(HOUR)));
+    await passUntil(10, '02:50');
+
+    expect((await record()).status).toBe('fine');
+  });
+
+  it('lets a job run whose next tick the scheduler cannot tell', async () => {
+    const { cronTime } = cronOf(await start(job(nightly())));
+    const next = cronTime.getNextDateFrom.bind(cronTime);
+    // As for 29 February, when the tick after the next is over eight years away.
+    jest.spyOn(cronTime, 'getNextDateFrom').mockImplementation((from, zone) => {
+      if (Number(from) >= Number(on(11, '02:00'))) throw new Error('No execution date was found');
+      return next(from, zone);
+    });
+    await passUntil(10, '02:01');
+
+    expect((await record()).lastRun?.outcome).toBe('succeeded');
+  });
+
+  it('is one for several keys', async () => {
+    @Injectable()
+    class Both {
+      @nightly()
+      @ExclusiveJob(['b', 'a'], { oncePerTick: true })
+      async run(): Promise<void> {}
+    }
+    await fireTick([await start(Both)], Both, 'run');
+
+    expect(await record()).toMatchObject({ key: 'a b', lastRun: { outcome: 'succeeded' } });
+  });
+
+  it('follows the new schedule while servers of the old one still run', async () => {
+    const old = await start(job(Cron('*/2 * * * *')));
+    await start(job(nightly()));
+    await passUntil(10, '01:35');
+    await stop(old);
+    await passUntil(10, '01:50');
+
+    expect(await record()).toMatchObject({
+      status: 'fine',
+      lastSuccess: { tick: on(10, '01:34') },
+      nextDueAt: on(10, '02:00'),
+    });
+  });
+
+  it('is stopped after a rolling deployment that disables the job', async () => {
+    const everyMinute = (disabled: boolean) => job(Cron('* * * * *', { disabled }));
+    const old = await start(everyMinute(false));
+    await start(everyMinute(true));
+    await passUntil(10, '01:33');
+    await stop(old);
+    await passUntil(10, '01:40');
+
+    expect(await record()).toMatchObject({ status: 'fine', isStopped: true });
+  });
 
   it('ignores manual calls', async () => {
     const Job = job(nightly());
@@ -265,6 +364,23 @@ describe('the record of a job', () => {
     expect(await reader.jobs()).toEqual([]);
   });
 
+  it('is kept if an option of forgetJob() is misspelled', async () => {
+    await start(job(nightly()));
+
+    await expect(reader.forgetJob('job', { name: 'Other.run' } as object)).rejects.toThrow(
+      /no option "name"/,
+    );
+    await expect(reader.jobs('job' as never)).rejects.toThrow(/must be an object/);
+    await record();
+  });
+
+  it('is read by a process without a scheduler or an application', async () => {
+    await start(job(nightly()));
+    await using script = await createLocks({ strategy: () => locks.nextStrategy() });
+
+    expect(await script.jobs()).toEqual([await record()]);
+  });
+
   it('moves on with a key that has the date in it', async () => {
     @Injectable()
     class Report {
@@ -302,20 +418,103 @@ describe('the record of a job', () => {
     await pass(MINUTE);
 
     expect((await record()).lastRun).toMatchObject({ outcome: 'succeeded', endedAt: on(10, '02:01') });
-    expect(warn.mock.calls.filter(([line]) => /records of jobs/.test(String(line)))).toHaveLength(1);
+    expect(warnings()).toHaveLength(1);
   });
 
   it('lets the start, the job and the shut-down go on while its store hangs', async () => {
+    const { store, startJob } = openStore();
+    jest.spyOn(store, 'read').mockReturnValue(new Promise(() => undefined));
+    const app = await startJob(job(nightly()));
+    const realTimer = jest.spyOn(timers, 'setTimeout');
+    await passUntil(10, '02:00');
+    expect(runs).toEqual(['10T02:00']);
+    await stop(app);
+
+    expect(realTimer).not.toHaveBeenCalled();
+  });
+
+  it('has the end of a run before the application closes its connections', async () => {
+    const { store, text, startJob } = openStore();
+    const slow = gate();
+    let atClose = '';
+    class Closing extends job(nightly(), {}, () => slow.passed) {
+      async onApplicationShutdown(): Promise<void> {
+        atClose = await text();
+      }
+    }
+    const app = await startJob(Closing);
+    await passUntil(10, '02:00');
     jest.useRealTimers();
-    const strategy = memoryLock()({ strategy: 'default', get: () => undefined as never });
-    jest.spyOn(jobStoreOf(strategy) as JobStore, 'read').mockReturnValue(new Promise(() => undefined));
-    const Job = job(nightly());
-    const imports = [ScheduleModule.forRoot(), LockModule.forRoot({ strategy: () => strategy })];
-    const app = await (await Test.createTestingModule({ imports, providers: [Job] }).compile()).init();
-    await fireTick([app], Job, 'run');
-    await app.close();
+    jest.spyOn(Date, 'now').mockReturnValue(Number(on(10, '02:00')));
+    const replace = store.replace.bind(store);
+    jest.spyOn(store, 'replace').mockImplementation((...args) => sleep(100).then(() => replace(...args)));
+    const stopping = stop(app);
+    slow.open();
+    await stopping;
+
+    expect(atClose).toContain('succeeded');
+  });
+
+  it('says interrupted for a run that outlasts the shut-down', async () => {
+    const Job = job(nightly(), {}, () => gate().passed);
+    const app = await startOn({ strategy: () => locks.nextStrategy(), shutdownTimeout: 0 }, Job);
+    await passUntil(10, '02:00');
+    await stop(app);
+
+    expect((await record()).status).toBe('interrupted');
+  });
+
+  it('counts each run once when the replies to its writes are lost', async () => {
+    const { store, startJob } = openStore();
+    const replace = store.replace.bind(store);
+    let count = 0;
+    jest.spyOn(store, 'replace').mockImplementation(async (...args) => {
+      const isReplaced = await replace(...args);
+      if ((count += 1) % 2 === 1) throw new LockUnavailableError('no reply.');
+      return isReplaced;
+    });
+    await startJob(job(nightly(), CATCH_UP));
+    await passUntil(10, '02:05');
 
     expect(runs).toHaveLength(1);
+    expect(await record()).toMatchObject({ lastRun: { outcome: 'succeeded' }, nextDueAt: on(11, '02:00') });
+  });
+
+  it.each<[string, (text: string) => string]>([
+    ['no JSON', () => 'garbage'],
+    ['null', () => 'null'],
+    ['a key that is no text', (text) => text.replace('"key":"job"', '"key":1')],
+    ['a run that is null', (text) => text.replace('"runs":[]', '"runs":[null]')],
+    ['a tick that is no time', (text) => text.replace(/"due":\{"at":\d+/, '"due":{"at":1e99')],
+  ])('replaces a text with %s', async (_, change) => {
+    const { edit, startJob } = openStore();
+    await startJob(job(nightly()));
+    await edit(change);
+    expect(await reader.jobs()).toEqual([]);
+    await passUntil(10, '02:01');
+
+    expect((await record()).lastRun?.outcome).toBe('succeeded');
+  });
+
+  it('keeps the fields that a later release has added', async () => {
+    const { edit, text, startJob } = openStore();
+    await startJob(job(nightly()));
+    await edit((old) => old.replace('"jobs":[{', '"more":1,"jobs":[{"more":2,'));
+    await passUntil(10, '02:01');
+
+    expect(JSON.parse(await text())).toMatchObject({ more: 1, jobs: [{ more: 2, lastSuccess: {} }] });
+  });
+
+  it('leaves a text of a later format alone, and says so once', async () => {
+    const { edit, text, startJob } = openStore();
+    await startJob(job(hourly()));
+    await edit(() => '{"format":2}');
+    await passUntil(10, '03:01');
+
+    expect(runs).toHaveLength(2);
+    expect(await text()).toBe('{"format":2}');
+    expect(await reader.jobs()).toEqual([]);
+    expect(warnings()).toEqual([[expect.stringMatching(/later release/)]]);
   });
 
   it('is listed with its strategy, and is absent where that keeps none', async () => {
@@ -475,8 +674,41 @@ describe('catchUp', () => {
     expect((await record()).lastRun?.outcome).toBe(count === 1 ? 'succeeded' : undefined);
   });
 
+  it('is tested by fireTick without a scheduler', async () => {
+    const Job = Nightly();
+    const imports = [LockTestingModule.forTest({ locks })];
+    apps.push(await (await Test.createTestingModule({ imports, providers: [Job] }).compile()).init());
+    await fireTick(apps.slice(-1), Job, 'run', { late: '1h' });
+
+    expect(runs).toHaveLength(1);
+  });
+
+  it('runs a tick that the change of the clocks has moved', async () => {
+    const Job = () => job(Cron('30 2 * * *', { timeZone: 'America/New_York' }), CATCH_UP);
+    await beDownUntil(14, '08:00', Job());
+    await start(Job());
+
+    expect(runs).toEqual(['14T08:00']);
+    expect((await record()).nextDueAt).toEqual(on(15, '06:30'));
+  });
+
+  it('runs no tick after a pause of the process that outlasts its claim', async () => {
+    await beDownUntil(10, '03:00', Nightly());
+    const strategy = locks.nextStrategy();
+    const acquire = strategy.acquire.bind(strategy);
+    const claim = jest.spyOn(strategy, 'acquire').mockImplementationOnce((request) => {
+      jest.setSystemTime(on(11, '02:20'));
+      return acquire(request);
+    });
+    await startOn({ strategy: () => strategy }, Nightly());
+
+    expect(claim).toHaveBeenCalled();
+    expect(runs).toEqual([]);
+  });
+
   it.each([
     [{ catchUp: 'soon' }, /Job.run: catchUp must be a number of milliseconds/],
+    [{ catchUp: 0 }, /catchUp must be/],
     [{ catchUp: true }, /catchUp must be/],
     [{ catchUp: '25d' }, /catchUp must be/],
     [{ ...CATCH_UP, oncePerTick: false }, /Add oncePerTick/],

@@ -25,7 +25,7 @@ export interface JobRecord {
 /**
  * Whether a job needs attention. The first that applies counts.
  * - `failed`, `interrupted`: the outcome of its last run.
- * - `overdue`: a tick was due more than a minute ago, and no run has started since.
+ * - `overdue`: no run has started, a minute after a cron's tick or the end of an interval's slot.
  * - `fine`: all else, also before its first run and while it runs.
  */
 export type JobStatus = 'failed' | 'interrupted' | 'overdue' | 'fine';
@@ -39,7 +39,7 @@ export interface JobRun {
   /** Absent while it runs, and if its server died. */
   readonly endedAt?: Date;
   readonly outcome: JobOutcome;
-  /** What it threw. The message is not kept, because it may hold users' data. */
+  /** What it threw. The message is not kept, because it may hold users' data. Neither is a code that looks like data. */
   readonly error?: { readonly class: string; readonly code?: string | number };
 }
 

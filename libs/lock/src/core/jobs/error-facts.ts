@@ -1,18 +1,20 @@
 import type { JobRun } from '../../contracts/job-record.js';
 
-/** Looks like a name. Other text may be a message in the wrong place. */
-const NAME = /^[\p{L}\p{N}_$.:/-]{1,64}$/u;
-
 /** What a record keeps of anything that was thrown. */
 export function errorFacts(thrown: unknown): NonNullable<JobRun['error']> {
-  const isName = (text: unknown): text is string => typeof text === 'string' && NAME.test(text);
+  if (thrown === undefined || thrown === null) return { class: String(thrown) };
   try {
-    const { constructor, code } = (thrown ?? {}) as { constructor?: { name?: unknown }; code?: unknown };
-    const name = thrown === undefined || thrown === null ? String(thrown) : constructor?.name;
-    const hasCode = isName(code) || Number.isFinite(code);
-    return { class: isName(name) ? name : 'Error', ...(hasCode && { code: code as string | number }) };
+    const { constructor, code } = thrown as { constructor?: unknown; code?: unknown };
+    const name = typeof constructor === 'function' ? constructor.name.slice(0, 64) : '';
+    return { class: name || 'Error', ...(isCode(code) && { code }) };
   } catch {
     // A getter has thrown.
     return { class: 'Error' };
   }
+}
+
+/** `ECONNRESET`, `23505` or `auth/user-not-found`. A sentence, an address or a long number may be users' data. */
+function isCode(code: unknown): code is string | number {
+  if (typeof code !== 'string' && !Number.isInteger(code)) return false;
+  return /^[\w./-]{1,64}$/.test(String(code)) && String(code).replace(/\D/g, '').length <= 6;
 }

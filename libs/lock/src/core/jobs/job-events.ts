@@ -14,7 +14,7 @@ import type { Due } from './tick.js';
 /** For how long a record outlives the next tick of the last server that had its job. */
 const KEEP_MS = 30 * 24 * 3_600_000;
 
-/** For how long after a change of the schedule the servers of the old one are expected to end. */
+/** For how long old servers may still run a job, after a new one has changed its schedule or disabled it. */
 const ROLL_OUT_MS = 600_000;
 
 /** Maximum number of living runs in a record: the one that holds the key, and those that wait for it. */
@@ -24,13 +24,13 @@ const MAX_LIVING_RUNS = 4;
  * What a process tells the record.
  * - `scheduled`: it fires the job from now on.
  * - `stopped`: it no longer does.
- * - `disabled`: it has started without firing the job. `left`: such a process ends.
+ * - `disabled`: it has started without firing the job.
  * - `run`: the state of a tick that it has claimed.
  * - `skipped`: that tick found the job's key held.
  * - `claimed elsewhere`: a process that writes no record has claimed a tick.
  */
 export type JobFact =
-  | { readonly kind: 'scheduled' | 'stopped' | 'disabled' | 'left' }
+  | { readonly kind: 'scheduled' | 'stopped' | 'disabled' }
   | { readonly kind: 'run'; readonly run: StoredRun; readonly ttl: number }
   | { readonly kind: 'skipped'; readonly run: StoredRun }
   | { readonly kind: 'claimed elsewhere'; readonly tick: number };
@@ -39,7 +39,6 @@ export type JobEvent = JobFact & {
   readonly job: JobName;
   /** The schedules of the process's other jobs with this key. Their methods may have the same label. */
   readonly siblings: readonly string[];
-  readonly process: string;
   readonly at: number;
   /** The process's next tick after `at`. */
   readonly next: Due | null;
@@ -51,7 +50,6 @@ export function afterEvent(jobs: readonly StoredJob[], event: JobEvent, now: Clo
   const found =
     jobs.find(({ schedule }) => schedule === job.schedule) ??
     jobs.find(({ label, schedule }) => label === job.label && !siblings.includes(schedule));
-  if (found === undefined && event.kind === 'left') return jobs;
   // The time of the write, not of the event: the store may have lost a record and its claims in between.
   const old = found ?? {
     ...job,
@@ -71,16 +69,13 @@ export function afterEvent(jobs: readonly StoredJob[], event: JobEvent, now: Clo
 }
 
 function changedBy(event: JobEvent, job: StoredJob, now: Clocks): StoredJob {
-  const disabledOn = job.disabledOn === event.process ? undefined : job.disabledOn;
   switch (event.kind) {
     case 'scheduled':
-      return { ...resumed(rescheduled(job, event), event), disabledOn };
+      return resumed(rescheduled(job, event), event);
     case 'stopped':
       return { ...job, stoppedAt: job.stoppedAt ?? event.at };
     case 'disabled':
-      return job.isMixed ? job : { ...job, stoppedAt: job.stoppedAt ?? event.at, disabledOn: event.process };
-    case 'left':
-      return { ...job, disabledOn };
+      return job.isMixed ? job : { ...job, stoppedAt: job.stoppedAt ?? event.at, isDisabled: true };
     case 'claimed elsewhere':
       if (job.schedule !== event.job.schedule || job.usedUntil >= event.tick) return job;
       return { ...job, due: later(job.due, event.next), usedUntil: event.tick };
@@ -123,6 +118,7 @@ function resumed(job: StoredJob, { at, next }: JobEvent): StoredJob {
   return {
     ...job,
     stoppedAt: undefined,
+    isDisabled: undefined,
     due: isExcused ? later(due, next) : job.due,
     usedUntil: hasPassedTicks ? Math.max(job.usedUntil, at) : job.usedUntil,
   };
@@ -133,9 +129,9 @@ function afterFiring(old: StoredJob, event: JobEvent, { tick, startedAt }: Store
   const job = startedAt > old.since + ROLL_OUT_MS ? rescheduled(old, event) : old;
   if (job.schedule !== event.job.schedule) return job;
   const used = { ...job, usedUntil: Math.max(job.usedUntil, tick) };
-  if (startedAt <= (job.stoppedAt ?? -Infinity)) return used;
-  const isMixed = job.isMixed || job.disabledOn !== undefined || undefined;
-  return { ...used, stoppedAt: undefined, disabledOn: undefined, isMixed };
+  const { stoppedAt, isDisabled, isMixed } = job;
+  if (stoppedAt === undefined || startedAt <= stoppedAt + (isDisabled ? ROLL_OUT_MS : 0)) return used;
+  return { ...used, stoppedAt: undefined, isDisabled: undefined, isMixed: isMixed || isDisabled };
 }
 
 function withRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {

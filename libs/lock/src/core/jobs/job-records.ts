@@ -2,11 +2,12 @@
 import { createHash } from 'node:crypto';
 import type { ForgetJobOptions, JobListOptions, JobRecord } from '../../contracts/job-record.js';
 import { jobStoreOf, type JobStore, type StoredText } from '../../contracts/job-store.js';
+import { checkKnownOptions } from '../../contracts/known-options.js';
 import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
 import { lifeLeft, recordOf, unclaimedTick } from './job-status.js';
-import type { Clocks, StoredJob } from './stored-job.js';
+import { isStoredJob, type Clocks, type StoredJob } from './stored-job.js';
 import { isClaimed } from './tick.js';
 
 /** How often a change is tried. Each failure means that another process has made its own. */
@@ -24,10 +25,16 @@ export interface KeyRecords {
   readonly now: Clocks;
 }
 
+/** A later release raises it only if this one would misread its texts. It may add fields without that. */
+const FORMAT = 1;
+
 /** The text of a key in the store, as JSON. */
 interface KeyText extends Omit<KeyRecords, 'now'> {
+  readonly format: number;
   readonly id: string;
 }
+
+const NO_TEXT: KeyText = { format: FORMAT, id: '', key: '', jobs: [] };
 
 /** Changes the jobs of a key in one step, and resolves to the result. `change` may be called again, also on its own result. */
 export function changeJobs(
@@ -41,15 +48,22 @@ export function changeJobs(
 
 async function changeText(
   store: JobStore,
-  { id, key }: Omit<KeyText, 'jobs'>,
+  { id, key }: Pick<KeyText, 'id' | 'key'>,
   change: (jobs: readonly StoredJob[], now: Clocks) => readonly StoredJob[],
 ): Promise<KeyRecords> {
   for (let tries = 0; tries < MAX_TRIES; tries += 1) {
     const stored = await store.read(id);
-    const { jobs: old, now } = parse(stored);
+    const { jobs: old, now, ...fields } = parse(stored);
+    if (fields.format > FORMAT) {
+      throw new LockConfigurationError(
+        `A later release of this package has written the record of "${key}". Update this application.`,
+        { key },
+      );
+    }
     const jobs = change(old, now);
     if (jobs === old) return { key, jobs, now };
-    const text = jobs.length === 0 ? undefined : JSON.stringify({ id, key, jobs } satisfies KeyText);
+    const text =
+      jobs.length === 0 ? undefined : JSON.stringify({ ...fields, id, key, jobs } satisfies KeyText);
     const keepFor = Math.ceil(Math.max(1, ...jobs.map((job) => lifeLeft(job, now))));
     if (text === stored.text || (await store.replace(id, stored.text, text, keepFor)))
       return { key, jobs, now };
@@ -57,14 +71,17 @@ async function changeText(
   throw new LockUnavailableError(`other processes changed the record ${MAX_TRIES} times in a row.`, { key });
 }
 
-/** Leaves out the records that have expired. A text that can't be read has none, so the next write replaces it. */
+/** Leaves out the records that have expired or can't be read, so the next write drops them. A later format shows no records. */
 function parse({ text, now: store }: StoredText): KeyText & KeyRecords {
   const now = { own: Date.now(), store };
   try {
-    const { id, key, jobs } = JSON.parse(text ?? '') as KeyText;
-    return { id, key, jobs: jobs.filter((job) => Array.isArray(job.runs) && lifeLeft(job, now) > 0), now };
+    const parsed = JSON.parse(text ?? '{}') as KeyText;
+    if (parsed.format > FORMAT) return { ...NO_TEXT, format: parsed.format, now };
+    if (typeof parsed.key !== 'string' || !/^[\da-f]{64}$/.test(parsed.id)) return { ...NO_TEXT, now };
+    const jobs = parsed.jobs.filter((job) => isStoredJob(job) && lifeLeft(job, now) > 0);
+    return { ...parsed, format: FORMAT, jobs, now };
   } catch {
-    return { id: '', key: '', jobs: [], now };
+    return { ...NO_TEXT, now };
   }
 }
 
@@ -73,6 +90,7 @@ export async function listJobs(
   strategies: Strategies,
   options: JobListOptions,
 ): Promise<readonly JobRecord[]> {
+  checkKnownOptions('jobs', options, { strategy: true }, '');
   const lists = await Promise.all(
     keepers(strategies, options).map(async ({ name, strategy, store }) => {
       const texts = (await store.list()).map(parse);
@@ -106,7 +124,8 @@ async function withClaim(
   const due = unclaimedTick(job, now);
   if (due === undefined || !(await isClaimed(strategy, key, due.tick))) return job;
   const { at, until } = due.tick;
-  const next = { at: due.at + until - at, tick: { at: until, until } };
+  // For a cron the end of that tick is a guess, which nothing reads.
+  const next = { ...due, at: due.at + until - at, tick: { at: until, until: 2 * until - at } };
   return { ...job, due: until === at ? null : next };
 }
 
@@ -121,6 +140,7 @@ export async function forgetJob(
       "forgetJob needs the key of a job, as jobs() returns it: forgetJob('settle').",
     );
   }
+  checkKnownOptions('forgetJob', options, { strategy: true, label: true }, '');
   const isKept = ({ label }: StoredJob): boolean => options.label !== undefined && label !== options.label;
   let wasThere = false;
   for (const { store } of keepers(strategies, options)) {

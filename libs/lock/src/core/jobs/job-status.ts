@@ -8,7 +8,7 @@ const OVERDUE_AFTER_MS = 60_000;
 
 /** From when on a tick without a run is overdue. */
 export function overdueAt(due: Due): number {
-  return due.at + OVERDUE_AFTER_MS;
+  return (due.isSlot ? due.tick.until : due.at) + OVERDUE_AFTER_MS;
 }
 
 /** {@link dueOf}, unless the job was stopped before that tick. */

@@ -9,8 +9,8 @@ import { changeJobs, type KeyRecords } from './job-records.js';
 const MIN_PAUSE_MS = 500;
 const MAX_PAUSE_MS = 30_000;
 
-/** The stores whose failure is in the log, until they take a write again. All jobs share one line. */
-const failing = new WeakSet<JobStore>();
+/** The writers of each store whose last write has failed. The first of them logs a line for all. */
+const failingWriters = new WeakMap<JobStore, Set<RecordWriter>>();
 
 /**
  * Sends the events of one job to its record, in the background and one write at a time. An event waits until the store has it, or
@@ -26,14 +26,24 @@ export class RecordWriter {
   private retry: NodeJS.Timeout | undefined;
   private pause = MIN_PAUSE_MS;
   private isClosed = false;
+  private writingSince: number | undefined;
+  private readonly failing: Set<RecordWriter>;
 
   constructor(
     private readonly store: JobStore,
     private readonly key: string,
-  ) {}
+  ) {
+    this.failing = failingWriters.get(store) ?? new Set();
+    failingWriters.set(store, this.failing);
+  }
 
   get isFailing(): boolean {
-    return failing.has(this.store);
+    return this.failing.has(this);
+  }
+
+  /** For how many milliseconds the present write has been under way. */
+  get lag(): number {
+    return this.writingSince === undefined ? 0 : performance.now() - this.writingSince;
   }
 
   /** Resolves when the store has the event, or the first try has failed. */
@@ -65,35 +75,39 @@ export class RecordWriter {
   async close(): Promise<void> {
     this.isClosed = true;
     this.waiting.clear();
+    this.failing.delete(this);
     clearTimeout(this.retry);
     await this.last;
   }
 
   private async write(): Promise<KeyRecords> {
     this.queued = undefined;
+    this.writingSince = performance.now();
     const sent = [...this.waiting];
     try {
       const records = await changeJobs(this.store, this.key, (jobs, now) =>
         sent.reduce((changed, [, event]) => afterEvent(changed, event, now), jobs),
       );
       for (const [topic, event] of sent) if (this.waiting.get(topic) === event) this.waiting.delete(topic);
-      if (sent.length > 0) failing.delete(this.store);
+      if (sent.length > 0) this.failing.delete(this);
       this.pause = MIN_PAUSE_MS;
       return records;
     } catch (error) {
       if (sent.length > 0 && !this.isClosed) this.failed(error);
       throw error;
+    } finally {
+      this.writingSince = undefined;
     }
   }
 
   private failed(error: unknown): void {
-    if (!this.isFailing) {
+    if (this.failing.size === 0) {
       const reason = maskSecrets(error instanceof Error ? error.message : String(error));
       new Logger('DistributedLock').warn(
         `The records of jobs can't be written. Jobs run as usual, but jobs() misses their runs, and nothing is caught up. ${reason}`,
       );
     }
-    failing.add(this.store);
+    this.failing.add(this);
     clearTimeout(this.retry);
     // The next event tries again. A timer would keep a serverless database awake for ever.
     if (error instanceof LockConfigurationError) return;

@@ -48,9 +48,9 @@ export interface StoredJob extends JobName {
   readonly runs: readonly StoredRun[];
   readonly lastSuccess?: StoredRun;
   readonly stoppedAt?: number;
-  /** A process that is up, and has had the job disabled from its start. */
-  readonly disabledOn?: string;
-  /** Whether the job has run while another process had it disabled, as web servers may. Those then don't speak for the job. */
+  /** Whether it counts as stopped because a process has started with the job disabled. */
+  readonly isDisabled?: boolean;
+  /** Whether other processes have gone on to run it even so, as batch servers beside web servers do. Disabling then says nothing. */
   readonly isMixed?: boolean;
   /** By how much the store's clock was ahead of the last writer's. */
   readonly skew: number;
@@ -76,4 +76,35 @@ export function later(one: Due | null, other: Due | null | undefined): Due | nul
 /** The first tick that no run has served. Null if there is none. */
 export function dueOf({ due, runs }: Pick<StoredJob, 'due' | 'runs'>): Due | null {
   return runs.reduce((latest, { next }) => later(latest, next), due);
+}
+
+/** Whether a value from the store is a record. Fields that a later release has added don't matter. */
+export function isStoredJob(value: unknown): value is StoredJob {
+  const job = Object(value) as StoredJob;
+  return (
+    [job.label, job.strategy, job.schedule].every((text) => typeof text === 'string') &&
+    [job.since, job.usedUntil, job.skew, job.keepUntil, job.stoppedAt ?? 0].every(isTime) &&
+    isDue(job.due) &&
+    Array.isArray(job.runs) &&
+    job.runs.every(isRun) &&
+    (job.lastSuccess === undefined || isRun(job.lastSuccess))
+  );
+}
+
+function isRun(value: unknown): boolean {
+  const run = Object(value) as StoredRun;
+  return (
+    [run.id, run.outcome, run.server?.host].every((text) => typeof text === 'string') &&
+    [run.tick, run.startedAt, run.endedAt ?? 0].every(isTime) &&
+    (run.error === undefined || typeof run.error?.class === 'string') &&
+    isDue(run.next ?? null)
+  );
+}
+
+function isDue(due: Due | null): boolean {
+  return due === null || [due?.at, due?.tick?.at, due?.tick?.until].every(isTime);
+}
+
+function isTime(time: unknown): boolean {
+  return typeof time === 'number' && !Number.isNaN(new Date(time).getTime());
 }

@@ -9,10 +9,12 @@ export interface Tick {
   readonly until: number;
 }
 
-/** A tick, and when a server fires it. For a cron that is `tick.at`. An interval fires somewhere in its slot. */
+/** A tick, and when a server fires it. For a cron that is `tick.at`. */
 export interface Due {
   readonly at: number;
   readonly tick: Tick;
+  /** True for an interval. Another server may fire it at any other time until `tick.until`. */
+  readonly isSlot?: boolean;
 }
 
 /** The most by which a server's clock may be wrong. A tick stays claimed for that long after the next one is due. */

@@ -257,7 +257,9 @@ export class LockModule
   /** Before the HTTP server closes. */
   async beforeApplicationShutdown(): Promise<void> {
     await this.jobs.claims.close();
-    return this.built.shutDown();
+    await this.built.shutDown();
+    // The application may close the store's connection next.
+    await this.tickJobs.flush();
   }
 
   async onApplicationShutdown(): Promise<void> {

@@ -53,7 +53,8 @@ interface Schedule {
 const SECOND = 1_000;
 const MINUTE = 60_000;
 const HOUR = 3_600_000;
-const YEAR = 366 * 24 * HOUR;
+const DAY = 24 * HOUR;
+const YEAR = 366 * DAY;
 
 /** Number of ticks among which the two closest are sought. */
 const SAMPLED_TICKS = 64;
@@ -113,7 +114,7 @@ function nextTick(schedule: Schedule, time: number): Due {
 /** By bisection, because thousands of ticks may have been missed. */
 function latestTick(schedule: Schedule, first: Due, time: number): Due {
   let [latest, from, to] = [first, first.at, time];
-  while (from < to) {
+  while (from < to && latest.tick.until <= time) {
     const middle = Math.floor((from + to) / 2);
     const next = nextTick(schedule, middle);
     if (next.at <= time) [latest, from] = [next, next.at];
@@ -128,6 +129,8 @@ function shortestSpan(schedule: Schedule, from: number): number {
   const first = schedule.namedAfter(from);
   for (let count = 0, at = first; count < SAMPLED_TICKS && at < first + YEAR; count += 1) {
     const next = schedule.namedAfter(at);
+    // It names one time of the day, so no span is shorter.
+    if (next - at === DAY) return DAY;
     [shortest, at] = [Math.min(shortest, next - at), next];
   }
   return shortest;

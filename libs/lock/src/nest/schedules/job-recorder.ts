@@ -1,4 +1,3 @@
-import { randomBytes } from 'node:crypto';
 import type { JobStore } from '../../contracts/job-store.js';
 import type { JobFact } from '../../core/jobs/job-events.js';
 import { changeJobs } from '../../core/jobs/job-records.js';
@@ -33,7 +32,6 @@ export interface RecordedJob {
 /** Tells the record of one job what this process does with it. `core/jobs/stored-job.ts` describes the record. */
 export class JobRecorder {
   private readonly writer: RecordWriter;
-  private readonly process = randomBytes(9).toString('base64url');
   /** What the record was last told of the schedule. */
   private told: { readonly kind: 'scheduled' | 'stopped' | 'disabled'; readonly text: string } | undefined;
   /** The runs that have not told their end. */
@@ -80,7 +78,7 @@ export class JobRecorder {
     this.runs.add(run);
     void run.ended.then(() => this.runs.delete(run));
     const recorded = run.begin();
-    if (!this.writer.isFailing) await atMost(MAX_START_DELAY_MS, recorded);
+    if (!this.writer.isFailing) await this.waitFor(MAX_START_DELAY_MS, recorded);
     return run;
   }
 
@@ -92,7 +90,6 @@ export class JobRecorder {
       ...fact,
       job,
       siblings: this.job.siblings(),
-      process: this.process,
       at: Date.now(),
       next,
     });
@@ -100,7 +97,12 @@ export class JobRecorder {
 
   /** The first tick that lies in the future and after a given one. Null if there is none. */
   nextAfter(tick: number): Due | null {
-    return this.job.schedule()?.timetable.nextAfter(Math.max(Date.now(), tick)) ?? null;
+    try {
+      return this.job.schedule()?.timetable.nextAfter(Math.max(Date.now(), tick)) ?? null;
+    } catch {
+      // The package `cron` looks only eight years ahead.
+      return null;
+    }
   }
 
   /** The record, with all that this process has told it. Undefined if there is none for the present schedule. */
@@ -112,7 +114,7 @@ export class JobRecorder {
   /** Resolves when the record has all that can be told now, or that has failed, and at the latest after a second. */
   flush(): Promise<void> {
     const ends = [...this.runs].filter((run) => run.isEnding).map((run) => run.ended);
-    return atMost(
+    return this.waitFor(
       MAX_FLUSH_MS,
       Promise.all(ends).then(() => this.writer.flush()),
     );
@@ -121,7 +123,6 @@ export class JobRecorder {
   /** Tells the record that the runs which still go on end with the application. */
   async close(): Promise<void> {
     for (const run of this.runs) if (!run.isEnding) void run.abandon();
-    if (this.told?.kind === 'disabled') void this.tell({ kind: 'left' });
     await this.flush();
     void this.writer.close();
   }
@@ -134,5 +135,10 @@ export class JobRecorder {
     await changeJobs(this.store, this.job.key, (jobs) =>
       jobs.filter(({ schedule }) => schedule !== text),
     ).catch(() => undefined);
+  }
+
+  /** Doesn't wait at all behind a write that has already taken longer than the limit. */
+  private async waitFor(limit: number, writing: Promise<void>): Promise<void> {
+    if (this.writer.lag < limit) await atMost(limit, writing);
   }
 }

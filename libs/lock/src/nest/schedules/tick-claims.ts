@@ -79,8 +79,13 @@ export interface Claim {
 }
 
 /** For how many milliseconds a tick stays claimed. */
-export function claimDuration({ at, until }: Tick): number {
+function claimDuration({ at, until }: Tick): number {
   return Math.min(until - at + MAX_CLOCK_ERROR_MS, LONGEST_TIMER);
+}
+
+/** Whether a claim that was made on time would still stand. After that, a free claim doesn't show that the tick has not run. */
+export function isClaimKept(tick: Tick): boolean {
+  return Date.now() < tick.at + claimDuration(tick);
 }
 
 /**

@@ -22,7 +22,7 @@ import type { LockedMethod } from '../../core/method/lock-host.js';
 import type { MethodKey } from '../../core/method/method-key.js';
 import { JobRecorder } from './job-recorder.js';
 import { scheduleOf, type Schedule } from './nest-schedule.js';
-import { claimTick, type OpenClaims } from './tick-claims.js';
+import { claimTick, isClaimKept, type OpenClaims } from './tick-claims.js';
 import { TickReview } from './tick-review.js';
 
 /** The parts of an application that its jobs need. */
@@ -240,7 +240,11 @@ export class TickJob {
       await (instance as Record<string | symbol, () => unknown>)[propertyKey]();
     };
     const claiming = this.claim(target, tick, false);
-    const isOwn = claiming.catch(() => false);
+    // The process may have been paused since its review.
+    const isOwn = claiming.then(
+      (isGranted) => isGranted && isClaimKept(tick),
+      () => false,
+    );
     this.claimAndRun(target, tick, isOwn, call).catch((error: unknown) => logger.error(error));
     return claiming;
   }

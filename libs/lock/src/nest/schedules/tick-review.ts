@@ -17,7 +17,7 @@ import { isMissed } from '../../core/jobs/job-status.js';
 import { dueOf } from '../../core/jobs/stored-job.js';
 import { isClaimed, type Due, type Tick } from '../../core/jobs/tick.js';
 import type { JobRecorder } from './job-recorder.js';
-import { claimDuration } from './tick-claims.js';
+import { isClaimKept } from './tick-claims.js';
 
 /** How long the process that has a tick gets to record that. */
 const RECORD_DELAY_MS = 500;
@@ -74,7 +74,8 @@ export class TickReview {
   async wouldCatchUp(late: number): Promise<boolean> {
     if (!this.isInWindow(late)) return false;
     const record = await this.recorder.read();
-    return record !== undefined && record.stoppedAt === undefined;
+    // Without a scheduler, no start has left a record.
+    return record === undefined ? this.recorder.job.schedule() === undefined : record.stoppedAt === undefined;
   }
 
   stop(): void {
@@ -101,7 +102,7 @@ export class TickReview {
     if (!isMissed(record, due) || (await this.noteClaim(due.tick, next))) return true;
     const isInTime = (): boolean =>
       this.isInWindow(Date.now() - due.at) &&
-      Date.now() < due.tick.at + claimDuration(due.tick) &&
+      isClaimKept(due.tick) &&
       recorder.scheduleText === record.schedule;
     if (!isInTime()) return true;
     // The run would be skipped, and use up the tick. The holder may be a server that has just died.

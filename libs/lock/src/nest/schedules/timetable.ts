@@ -39,7 +39,7 @@ export class IntervalTimetable implements Timetable {
 
   /** A late run takes the present slot, because the claim of an earlier one may have ended. */
   latest(first: Due, time: number): Due {
-    return { at: this.lastStep(first.at, time), tick: this.dueAt(time).tick };
+    return { ...this.dueAt(time), at: this.lastStep(first.at, time) };
   }
 
   shortestSpan(): number {
@@ -52,6 +52,6 @@ export class IntervalTimetable implements Timetable {
 
   private dueAt(time: number): Due {
     const at = this.lastStep(0, time);
-    return { at: time, tick: { at, until: at + this.period } };
+    return { at: time, tick: { at, until: at + this.period }, isSlot: true };
   }
 }
