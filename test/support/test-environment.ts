@@ -1,7 +1,11 @@
 import { setTimeout as pause } from 'node:timers/promises';
 import type { Circus } from '@jest/types';
+import type { EnvironmentContext, JestEnvironmentConfig } from '@jest/environment';
 import { TestEnvironment } from 'jest-environment-node';
 import { NotRun, notRun } from './not-run';
+import { disableAsyncStorages } from './sandbox/async-storages';
+import { declareBuiltIns } from './sandbox/built-ins';
+import { reuseCompiledModules } from './sandbox/compiled-modules';
 import { stopServersOf } from './servers/throwaway-server';
 
 /**
@@ -10,12 +14,22 @@ import { stopServersOf } from './servers/throwaway-server';
  * - A test or hook that throws `NotRun` is skipped, with the reason in its title. Jest can't skip a test that has begun.
  * - A test that ran out of time must end before the next one begins. Jest would let it run on beside the next.
  * - Servers that a file has not stopped are stopped. A hook would run too early, before the file's own `afterAll`.
+ *
+ * The files in `sandbox` make it faster.
  */
 export default class LockTestEnvironment extends TestEnvironment {
   private readonly blocksNotRun = new Set<Circus.DescribeBlock>();
   /** Resolves when the body of the latest test has ended. */
   private latestBody: Promise<unknown> = Promise.resolve();
   private isStuck = false;
+
+  constructor(config: JestEnvironmentConfig, context: EnvironmentContext) {
+    super(config, context);
+    if (this.context === null) return;
+    declareBuiltIns(this.context);
+    // Coverage counts positions in the code as Jest compiles it.
+    if (!config.globalConfig.collectCoverage) reuseCompiledModules(this.context);
+  }
 
   override async setup(): Promise<void> {
     await super.setup();
@@ -43,6 +57,7 @@ export default class LockTestEnvironment extends TestEnvironment {
 
   override async teardown(): Promise<void> {
     await stopServersOf(this.global);
+    disableAsyncStorages();
     await super.teardown();
   }
 
