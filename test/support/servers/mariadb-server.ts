@@ -5,9 +5,10 @@ import { createConnection } from 'mysql2/promise';
 import { findProgram } from '../../../src/database/find-program';
 import { runTool } from '../../../src/database/run-tool';
 import { requireServer } from './server-package';
+import { copyEmptyData, IS_TEST, serverFolder } from './server-data';
 import type { ServerCommand } from './server-process';
 import { ThrowawayServer } from './throwaway-server';
-import { type SystemUser, throwawayFolder, unprivilegedUser } from '../../../src/database/unprivileged-user';
+import { type SystemUser, unprivilegedUser } from '../../../src/database/unprivileged-user';
 
 export interface MariadbServerOptions {
   /** Further arguments, for example `['--max-connections=20']`. */
@@ -22,6 +23,11 @@ export async function startMariadb(options: MariadbServerOptions = {}): Promise<
   return server;
 }
 
+/** Less to copy and to allocate. The benchmarks measure with the usual sizes. */
+const SIZES = IS_TEST
+  ? ['--innodb-log-file-size=16M', '--aria-pagecache-buffer-size=8M', '--key-buffer-size=1M']
+  : [];
+
 export class MariadbServer extends ThrowawayServer {
   readonly user = 'lock';
   readonly password = randomBytes(12).toString('hex');
@@ -32,7 +38,7 @@ export class MariadbServer extends ThrowawayServer {
     private readonly systemUser: SystemUser | undefined,
     private readonly args: readonly string[],
   ) {
-    super(throwawayFolder('mariadb', systemUser));
+    super(serverFolder('mariadb', systemUser));
     this.data = join(this.folder, 'data');
   }
 
@@ -52,18 +58,16 @@ export class MariadbServer extends ThrowawayServer {
   }
 
   protected override async prepare(): Promise<void> {
-    await runTool({
-      file: findProgram('mariadb-install-db') ?? 'mariadb-install-db',
-      args: [
-        '--no-defaults',
-        `--datadir=${this.data}`,
-        this.ownTemporaryFolder,
-        '--auth-root-authentication-method=normal',
-        '--skip-test-db',
-      ],
-      cwd: this.folder,
-      user: this.systemUser,
-    });
+    const args = ['--no-defaults', '--auth-root-authentication-method=normal', '--skip-test-db', ...SIZES];
+    const user = this.systemUser;
+    await copyEmptyData({ name: 'mariadb', program: requireServer('mariadb'), args, user }, this.data, () =>
+      runTool({
+        file: findProgram('mariadb-install-db') ?? 'mariadb-install-db',
+        args: [...args, `--datadir=${this.data}`, this.ownTemporaryFolder],
+        cwd: this.folder,
+        user,
+      }),
+    );
     writeFileSync(
       join(this.folder, 'users.sql'),
       `CREATE USER IF NOT EXISTS '${this.user}'@'%' IDENTIFIED BY '${this.password}';
@@ -92,6 +96,7 @@ CREATE DATABASE IF NOT EXISTS \`${this.database}\`;
           '--innodb-flush-method=nosync',
           '--innodb-buffer-pool-size=32M',
         ],
+        ...SIZES,
         ...this.args,
       ],
       cwd: this.folder,

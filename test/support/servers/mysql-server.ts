@@ -1,11 +1,10 @@
-import { createHash, randomBytes } from 'node:crypto';
-import { existsSync, mkdirSync, mkdtempSync, renameSync, rmSync, statSync, writeFileSync } from 'node:fs';
-import { cp } from 'node:fs/promises';
+import { randomBytes } from 'node:crypto';
+import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { createConnection } from 'mysql2/promise';
 import { runTool } from '../../../src/database/run-tool';
-import { throwawayFolder } from '../../../src/database/unprivileged-user';
-import { CACHE, requireServer } from './server-package';
+import { copyEmptyData, serverFolder } from './server-data';
+import { requireServer } from './server-package';
 import type { ServerCommand } from './server-process';
 import { ThrowawayServer } from './throwaway-server';
 
@@ -45,7 +44,7 @@ export class MysqlServer extends ThrowawayServer {
     private readonly program: string,
     private readonly args: readonly string[],
   ) {
-    super(throwawayFolder('mysql'));
+    super(serverFolder('mysql'));
   }
 
   /** A user as a managed server has it, without SUPER. Tests may also create users, and databases that begin with `db_`. */
@@ -72,7 +71,11 @@ export class MysqlServer extends ThrowawayServer {
   }
 
   protected override async prepare(): Promise<void> {
-    await cp(await emptyData(this.program), join(this.folder, 'data'), { recursive: true });
+    const data = join(this.folder, 'data');
+    const args = [...SETTINGS, '--initialize-insecure'];
+    await copyEmptyData({ name: 'mysql', program: this.program, args }, data, () =>
+      runTool({ file: this.program, args: [...args, `--datadir=${data}`] }),
+    );
     writeFileSync(
       join(this.folder, 'users.sql'),
       `CREATE DATABASE IF NOT EXISTS \`lock\`;
@@ -108,22 +111,4 @@ GRANT PROCESS, CREATE USER ON *.* TO 'lock';
       ready: /ready for connections/,
     };
   }
-}
-
-/** The data of a new server. It is made once per program, because that takes ten times as long as a start. */
-async function emptyData(program: string): Promise<string> {
-  const digest = createHash('sha256').update([program, statSync(program).mtimeMs, ...SETTINGS].join());
-  const folder = join(CACHE, `mysql-data-${digest.digest('hex').slice(0, 12)}`);
-  if (existsSync(folder)) return folder;
-  mkdirSync(CACHE, { recursive: true });
-  const draft = mkdtempSync(`${folder}-`);
-  try {
-    await runTool({ file: program, args: [...SETTINGS, '--initialize-insecure', `--datadir=${draft}`] });
-    renameSync(draft, folder);
-  } catch (error) {
-    rmSync(draft, { recursive: true, force: true });
-    // Another test file may have been faster.
-    if (!existsSync(folder)) throw error;
-  }
-  return folder;
 }

@@ -4,9 +4,10 @@ import { join } from 'node:path';
 import { Client } from 'pg';
 import { runTool } from '../../../src/database/run-tool';
 import { postgresPrograms } from '../../../src/database/throwaway-postgres';
+import { copyEmptyData, serverFolder } from './server-data';
 import type { ServerCommand } from './server-process';
 import { ThrowawayServer } from './throwaway-server';
-import { type SystemUser, throwawayFolder, unprivilegedUser } from '../../../src/database/unprivileged-user';
+import { type SystemUser, unprivilegedUser } from '../../../src/database/unprivileged-user';
 import { requireServer } from './server-package';
 
 export interface PostgresServerOptions {
@@ -45,7 +46,7 @@ export class PostgresServer extends ThrowawayServer {
     private readonly systemUser: SystemUser | undefined,
     private readonly settings: Readonly<Record<string, string>>,
   ) {
-    super(throwawayFolder('postgres', systemUser));
+    super(serverFolder('postgres', systemUser));
     this.data = join(this.folder, 'data');
   }
 
@@ -65,27 +66,32 @@ export class PostgresServer extends ThrowawayServer {
   }
 
   protected override async prepare(): Promise<void> {
-    const passwordFile = join(this.folder, 'password');
-    writeFileSync(passwordFile, this.password, { mode: 0o644 });
-    await runTool({
-      file: this.programs.initdb,
-      args: [
-        ...[
-          '--pgdata',
-          this.data,
-          '--username',
-          this.user,
-          '--pwfile',
-          passwordFile,
-          '--auth',
-          'scram-sha-256',
-        ],
-        ...['--encoding', 'UTF8', '--no-locale', '--no-sync'],
-      ],
-      cwd: this.folder,
-      env: { LC_ALL: 'C' },
-      user: this.systemUser,
+    const { initdb, postgres } = this.programs;
+    const place = { cwd: this.folder, env: { LC_ALL: 'C' }, user: this.systemUser };
+    const args = [
+      '--username',
+      this.user,
+      '--auth',
+      'scram-sha-256',
+      '--encoding',
+      'UTF8',
+      '--no-locale',
+      '--no-sync',
+    ];
+    await copyEmptyData({ name: 'postgres', program: initdb, args, user: this.systemUser }, this.data, () => {
+      const passwordFile = join(this.folder, 'password');
+      writeFileSync(passwordFile, this.password, { mode: 0o644 });
+      return runTool({
+        file: initdb,
+        args: [...args, '--pgdata', this.data, '--pwfile', passwordFile],
+        ...place,
+      });
     });
+    // The copy has the password of the server that it was made for.
+    const statement = join(this.folder, 'password.sql');
+    writeFileSync(statement, `ALTER USER ${this.user} PASSWORD '${this.password}'\n`, { mode: 0o644 });
+    const alone = '"$0" --single -F -c exit_on_error=on -c shared_buffers=1MB -D "$1" postgres < "$2"';
+    await runTool({ file: '/bin/sh', args: ['-c', alone, postgres, this.data, statement], ...place });
   }
 
   protected command(port: number): ServerCommand {

@@ -67,7 +67,7 @@ export const SERVER_PACKAGES: Readonly<Record<ServerKind, ServerPackage>> = {
   },
 };
 
-/** Keeps the programs of conda-forge, and the data of an empty MySQL, between runs. */
+/** Keeps the programs of conda-forge, and the data of empty databases, between runs. */
 export const CACHE = join(process.env.XDG_CACHE_HOME || join(homedir(), '.cache'), 'nestjs-distributed-lock');
 
 /** This machine lacks a server. A test that needs it is not run, or fails with `CI=true` unless the server is optional. */
