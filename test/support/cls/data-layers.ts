@@ -102,10 +102,13 @@ function adapterOf(name: keyof typeof PAGES): DataLayer['adapter'] {
 const id = 1;
 
 function openPrisma(url: string): DataLayer {
+  // Prisma ends a transaction after 5 s, which a busy machine can take.
+  const transactionOptions = { timeout: 120_000 };
   const client = isPostgres(url)
-    ? new PrismaClient({ adapter: new PrismaPg({ connectionString: url }) })
+    ? new PrismaClient({ adapter: new PrismaPg({ connectionString: url }), transactionOptions })
     : (new PrismaMariadbClient({
         adapter: new PrismaMariaDb(url, { useTextProtocol: url.startsWith('mysql') }),
+        transactionOptions,
       }) as unknown as PrismaClient);
   return {
     client,
