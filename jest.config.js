@@ -22,6 +22,7 @@ module.exports = {
   globalSetup: '<rootDir>/test/support/servers/global-setup.ts',
   setupFiles: ['<rootDir>/test/support/host-name.ts'],
   testEnvironment: '<rootDir>/test/support/test-environment.ts',
+  testSequencer: '<rootDir>/test/support/long-files-first.sequencer.js',
   transform: { '^.+\\.(t|ct|j|mj)s$': swc },
   transformIgnorePatterns: ['/node_modules/(?!@nestjs/|wasmoon/|(?:.*/)?content-disposition/)'],
   moduleNameMapper: {
