@@ -1,6 +1,7 @@
 import { join } from 'node:path';
 import ts from 'typescript';
 import { ROOT } from '../package/packed-library';
+import { compiledWorker } from '../support/compiled-worker';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { startTlsRedis, type TlsRedisServer } from '../support/servers/tls-redis';
@@ -8,7 +9,7 @@ import { describeOnSql } from '../support/sql-locks';
 import type { Program } from './scene';
 import { RELEASES, SUPPORT } from './stored-data';
 
-const command = ['--import', 'tsx', join(ROOT, 'libs/lock/src/cli/main.ts')];
+const command = [compiledWorker(join(ROOT, 'libs/lock/src/cli/main.ts'))];
 const programOf = (release: string) => jest.requireActual<Program>(`./${release}/program`);
 
 it('compiles the program of each release', () => {

@@ -1,6 +1,7 @@
 import { spawn } from 'node:child_process';
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
+import { compiledWorker } from 'test/support/compiled-worker';
 import { eventually } from 'test/support/eventually';
 import { startRedis, type RedisServer } from 'test/support/servers/redis-server';
 import type { LockStrategy } from '../contracts/lock-strategy.js';
@@ -8,7 +9,7 @@ import { redisLock } from '../entries/redis.js';
 import { ExitCode } from './command-line.js';
 import { needsLinux } from 'test/support/not-run';
 
-const MAIN = join(__dirname, 'main.ts');
+const MAIN = compiledWorker(join(__dirname, 'main.ts'));
 
 interface Ending {
   readonly code: number | null;
@@ -100,7 +101,7 @@ function endingOf(args: readonly string[]): Promise<Ending> {
 }
 
 function nodeArguments(args: readonly string[]): readonly string[] {
-  return ['--import', 'tsx', MAIN, ...args];
+  return [MAIN, ...args];
 }
 
 /** @param typed - what is typed when it asks, in the escapes of JSON */

@@ -1,6 +1,7 @@
 import { fork } from 'node:child_process';
 import { once } from 'node:events';
 import type { Readable } from 'node:stream';
+import { compiledWorker } from 'test/support/compiled-worker';
 import { describeOnDatabases, wish } from 'test/support/typeorm/lock-bench';
 import { needsLinux, notRun } from 'test/support/not-run';
 
@@ -11,8 +12,8 @@ describeOnDatabases('a large answer under typeormLock', (bench, isPostgres) => {
     if (!isPostgres) notRun('Applies to PostgreSQL only.'); // MariaDB waits for its net_write_timeout.
     needsLinux('PostgreSQL has tcp_user_timeout only there');
     bench.needsOwnServer();
-    const holder = fork(require.resolve('test/support/typeorm/paused-reader.worker'), [], {
-      execArgv: ['--import', 'tsx'],
+    const holder = fork(compiledWorker(require.resolve('test/support/typeorm/paused-reader.worker')), [], {
+      execArgv: [],
       env: { ...process.env, LOCK_DATABASE_URL: bench.server.url },
     });
     try {

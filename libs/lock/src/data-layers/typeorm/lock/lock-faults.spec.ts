@@ -2,6 +2,7 @@ import { readFileSync } from 'node:fs';
 import type { Readable } from 'node:stream';
 import { Arena } from 'nestjs-distributed-lock/testing';
 import { type DataSource, EntitySchema, type TransactionCommitEvent } from 'typeorm';
+import { compiledWorker } from 'test/support/compiled-worker';
 import { eventually } from 'test/support/eventually';
 import { notRun } from 'test/support/not-run';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
@@ -189,8 +190,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       traits: { scope: 'shared', order: 'process', fencing: true },
       create: () => typeormLock(),
       worker: {
-        file: require.resolve('test/contract/typeorm.worker'),
-        execArgv: ['--import', 'tsx'],
+        file: compiledWorker(require.resolve('test/contract/typeorm.worker')),
         env: () => ({ LOCK_DATABASE_URL: bench.server.url }),
       },
     });
