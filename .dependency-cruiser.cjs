@@ -41,7 +41,7 @@ const FOLDERS = {
   // Becomes part of the page when the library is built.
   'observe/dashboard/page': { imports: ['observe/watch'], packages: ['lit-html'] },
   nest: { imports: ['core', 'transactions', 'data-layers', 'stores/memory', 'observe/watch'] },
-  cli: { imports: ['sql', 'stores', 'observe/watch'], packages: ['ioredis'] },
+  cli: { imports: ['core/jobs', 'sql', 'stores', 'observe/watch'], packages: ['ioredis'] },
   testing: { imports: ['core', 'sql', 'nest', 'stores/memory'] },
   // Translates the names of the first release. Only the entries may import it.
   deprecated: { imports: ['core', 'stores', 'nest'] },

@@ -35,6 +35,14 @@ describe.each([
     }
   });
 
+  it('names the missing table of jobs, and creates none', async () => {
+    for (const args of [['jobs'], ['forget-job', 'settle', '--yes']]) {
+      const { code, printed, said } = await run(...args);
+      expect([code, printed]).toEqual([3, '']);
+      expect(said).toMatch(/misses the table.*distributed_lock_job.*--jobs.*oncePerTick/s);
+    }
+  });
+
   it('lists the locks of all servers', async () => {
     const leases = [await hold('job:a'), await hold('job:b')];
     expect((await run('list', '--all')).printed).toMatch(/job:a +\S.*job:b +\S.*typeormLock\(\)/s);

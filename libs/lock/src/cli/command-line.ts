@@ -5,11 +5,13 @@ import { readStoreUrl, splitUrls, storeKindOf, type StoreUrl } from '../stores/s
 import { type SchemaCommand, SCHEMAS } from './schema-script.js';
 
 export const HELP = `Shows the locks of redisLock() and sqlLock() with their holders and waiters, and releases stuck ones.
-Prints the SQL of the lock table, and clears it after a change of strategy.
+Shows whether jobs have run. Prints the SQL of the lock table, and clears it after a change of strategy.
 
   nestjs-distributed-lock list [TEXT] [--url URL]
   nestjs-distributed-lock inspect KEY [--url URL]
   nestjs-distributed-lock release KEY [--url URL]
+  nestjs-distributed-lock jobs [KEY] [--label METHOD] [--url URL]
+  nestjs-distributed-lock forget-job KEY [--label METHOD] [--url URL]
   nestjs-distributed-lock clear-typeorm [KEY | --resource NAME] [--url URL]
   nestjs-distributed-lock schema postgres|mariadb|mysql [--user NAME] [--schema NAME] [--finish | --leases --jobs]
 
@@ -34,7 +36,8 @@ KEY is the lock as it was taken: 'stock:42' for @DistributedLock('stock:<id>') w
   -a, --all         list: also short holds without waiters, as with a TEXT
   -w, --watch       list: draws it again every two seconds
   --json            prints one line of JSON; durations are milliseconds
-  -y, --yes         release, clear-typeorm: does not ask. Needed without a terminal
+  -y, --yes         release, forget-job, clear-typeorm: does not ask. Needed without a terminal
+  --label METHOD    jobs, forget-job: only this one of the jobs that share a key, such as Settlement.settle
   --resource NAME   clear-typeorm: only the keys with this first segment, such as stock
   --user NAME       schema: grants the rights to the application's user; NAME@HOST on MariaDB and MySQL. Can be repeated
   --schema NAME     where the table is, if not in the connection's own schema
@@ -47,15 +50,26 @@ KEY is the lock as it was taken: 'stock:42' for @DistributedLock('stock:<id>') w
 release takes the lock away from a holder that may still be running: make sure that it is not. The next
 waiter gets the lock at once, and the holder's signal aborts.
 
+jobs shows the last run, the last success and the next tick of each job with oncePerTick. No server has to be up.
+forget-job deletes the record of a job that no longer exists, which would be overdue otherwise.
+
 clear-typeorm deletes the rows that typeormLock() has left in the lock table, because fenced calls for their keys
 fail. Run it when no server uses typeormLock() for these keys any more. It never reads REDIS_URL.
 
-Exit codes: 0 listed, held, released, or cleared; 1 the lock is free; 2 wrong usage; 3 the store can't be reached or used;
-4 not released or not all cleared, because the answer was no, there is no terminal, the holder has changed, or rows are in use.
+Exit codes: 0 listed, held, released, deleted, cleared, or all jobs are fine; 1 the lock is free, or no job has a record;
+2 wrong usage; 3 the store can't be reached or used; 4 not released, not deleted or not all cleared, because the answer was no,
+there is no terminal, the holder has changed, or rows are in use; 5 a job has failed, was interrupted or is overdue.
 `;
 
 /** {@link HELP} explains them. */
-export const ExitCode = { DONE: 0, FREE: 1, USAGE: 2, UNREACHABLE: 3, NOT_RELEASED: 4 } as const;
+export const ExitCode = {
+  DONE: 0,
+  FREE: 1,
+  USAGE: 2,
+  UNREACHABLE: 3,
+  NOT_RELEASED: 4,
+  JOB_IN_TROUBLE: 5,
+} as const;
 export type ExitCode = (typeof ExitCode)[keyof typeof ExitCode];
 
 const SCHEMA_OPTIONS = {
@@ -79,6 +93,7 @@ const OPTIONS = {
   ...TLS_OPTIONS,
   schema: { type: 'string' },
   resource: { type: 'string', multiple: true },
+  label: { type: 'string' },
   url: { type: 'string', multiple: true },
   redis: { type: 'string', multiple: true },
   cluster: { type: 'boolean', default: false },
@@ -113,6 +128,12 @@ export interface ClearCommand extends Pick<Command, 'address' | 'json' | 'yes' |
   readonly resource: string | undefined;
 }
 
+/** The commands `jobs` and `forget-job`, checked. */
+export type JobCommand = Pick<Command, 'address' | 'json' | 'yes' | 'timeout'> & {
+  readonly key: string | undefined;
+  readonly label: string | undefined;
+} & ({ readonly action: 'jobs' } | { readonly action: 'forget-job' });
+
 export interface StoreAddress {
   readonly urls: readonly [StoreUrl, ...StoreUrl[]];
   /** For messages. */
@@ -138,7 +159,7 @@ const MAX_TIMEOUT = 600_000;
 export function readCommandLine(
   args: readonly string[],
   environment: NodeJS.ProcessEnv,
-): Command | ClearCommand | SchemaCommand | 'help' | 'version' {
+): Command | JobCommand | ClearCommand | SchemaCommand | 'help' | 'version' {
   const { values, positionals, tokens } = parse(args);
   if (values.help) return 'help';
   if (values.version) return 'version';
@@ -146,6 +167,11 @@ export function readCommandLine(
   const isClear = positionals[0] === 'clear-typeorm';
   if (values.resource !== undefined && !isClear) {
     throw new UsageError('--resource is only for the command clear-typeorm. Leave it out.');
+  }
+  const [verb] = positionals;
+  const isForJobs = verb === 'jobs' || verb === 'forget-job';
+  if (values.label !== undefined && !isForJobs) {
+    throw new UsageError('--label is only for the commands jobs and forget-job. Leave it out.');
   }
   for (const token of tokens) {
     if (token.kind !== 'option' || token.name === 'schema' || token.name in SCHEMA_OPTIONS === isSchema)
@@ -156,6 +182,7 @@ export function readCommandLine(
   }
   if (isSchema) return schemaCommand(positionals, values);
   if (isClear) return clearCommand(positionals, values, environment);
+  if (isForJobs) return jobCommand(verb, positionals, values, environment);
   const { json, yes, all, watch } = values;
   const [action, key] = actionAndKey(positionals);
   return {
@@ -225,10 +252,29 @@ function clearCommand(
   return { action: 'clear-typeorm', key, resource, address, json, yes, timeout: timeoutOf(flags.timeout) };
 }
 
+/** The key is not checked as that of a lock, because it may be several. */
+function jobCommand(
+  action: JobCommand['action'],
+  [, key, ...more]: readonly string[],
+  flags: Flags,
+  environment: NodeJS.ProcessEnv,
+): JobCommand {
+  const { json, yes, label } = flags;
+  if (key !== undefined) refuseAddresses([key, ...more]);
+  if (key === '' || more.length > 0 || (key === undefined && action === 'forget-job')) {
+    throw new UsageError(`Name one job by its key: ${action} settle. A key with spaces needs quotes.`);
+  }
+  if (flags.watch) throw new UsageError('--watch is only for the command list. Leave it out.');
+  const address = addressOf(flags, environment);
+  return { action, key, label, address, json, yes, timeout: timeoutOf(flags.timeout) };
+}
+
 function actionAndKey(positionals: readonly string[]): readonly [Command['action'], string] {
   const [action] = positionals;
   if (action !== 'list' && action !== 'inspect' && action !== 'release') {
-    throw new UsageError('The first word has to be list, inspect, release, clear-typeorm or schema.');
+    throw new UsageError(
+      'The first word has to be list, inspect, release, jobs, forget-job, clear-typeorm or schema.',
+    );
   }
   const key = keyAmong(positionals);
   if (key === undefined && action !== 'list') throw new UsageError(`Name the lock: ${action} stock:42`);
@@ -238,9 +284,7 @@ function actionAndKey(positionals: readonly string[]): readonly [Command['action
 function keyAmong(positionals: readonly string[]): string | undefined {
   const [, key, ...more] = positionals;
   if (key === undefined) return undefined;
-  if (positionals.some((word) => storeKindOf(word) !== undefined)) {
-    throw new UsageError('Put the address behind --url.');
-  }
+  refuseAddresses(positionals);
   if (more.length > 0) {
     throw new UsageError('Name one lock. A key with spaces or < > needs quotes.');
   }
@@ -250,6 +294,11 @@ function keyAmong(positionals: readonly string[]): string | undefined {
     throw new UsageError((error as Error).message);
   }
   return key;
+}
+
+function refuseAddresses(words: readonly string[]): void {
+  if (words.some((word) => storeKindOf(word) !== undefined))
+    throw new UsageError('Put the address behind --url.');
 }
 
 function addressOf(flags: Flags, { REDIS_URL, DATABASE_URL }: NodeJS.ProcessEnv): StoreAddress {

@@ -45,6 +45,7 @@ describe('the command', () => {
     expect(await outcomeOf(['inspect', ...args])).toEqual([ExitCode.DONE, '']);
     expect(await outcomeOf(['release', ...args, '--yes'])).toEqual([ExitCode.DONE, '']);
     expect(await outcomeOf(['inspect', ...args])).toEqual([ExitCode.FREE, '']);
+    expect(await outcomeOf(['jobs', ...args])).toEqual([ExitCode.FREE, expect.stringContaining('No job')]);
     await strategy.close?.();
     await trio.stop();
   }, 120_000);

@@ -14,6 +14,9 @@ export async function runCommand(args: readonly string[], surroundings: Surround
     else if (command.action === 'clear-typeorm') {
       const { clearTypeorm } = await import('./clear-command.js');
       return await clearTypeorm(command, surroundings);
+    } else if (command.action === 'jobs' || command.action === 'forget-job') {
+      const { runOnJobs } = await import('./jobs-command.js');
+      return await runOnJobs(command, surroundings);
     } else {
       // Imported here, because the other commands work without Nest.
       const { runOnStore } = await import('./lock-command.js');

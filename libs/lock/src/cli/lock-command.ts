@@ -1,6 +1,4 @@
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Logger } from '@nestjs/common';
-import { LockConfigurationError, LockUnavailableError } from '../contracts/lock-error.js';
 import { MAX_LISTED } from '../contracts/lock-list.js';
 import { escapeSegment } from '../contracts/lock-key.js';
 import type { LockInspection } from '../contracts/lock-strategy.js';
@@ -8,11 +6,11 @@ import { maskSettings } from '../contracts/secrets.js';
 import { withOldFields } from '../contracts/old-aliases.js';
 import { LockWatch } from '../observe/watch/lock-watch.js';
 import { count } from '../observe/watch/words.js';
-import { type Command, ExitCode, UsageError } from './command-line.js';
+import { type Command, ExitCode } from './command-line.js';
 import type { Store } from './store.js';
 import type { Surroundings } from './surroundings.js';
 import { inspectionText, listText } from './text.js';
-import { inTime, unusable } from './unreachable.js';
+import { answerOf, withStore } from './with-store.js';
 
 /** Between two drawings of `list --watch` (milliseconds). */
 const REDRAW_PAUSE = 2_000;
@@ -22,30 +20,10 @@ const RELEASED_MEANWHILE = 'It was released meanwhile.';
 const OTHER_HOLDER = 'Not released: it has another holder by now.';
 
 /** Runs `list`, `inspect` or `release`. */
-export async function runOnStore(command: Command, surroundings: Surroundings): Promise<ExitCode> {
-  // The log lines of the strategy would mix with the answer.
-  Logger.overrideLogger(false);
-  const store = await storeOf(command, surroundings);
-  try {
-    return await new LockCommand(command, surroundings, store)[command.action]();
-  } finally {
-    await store.strategy.close();
-  }
-}
-
-/**
- * Loads only the store's own driver, because each is an optional package. No command calls `connect()`, which refuses what
- * only an application must not use: a Redis that evicts keys, or a user who may only read.
- */
-async function storeOf({ address, timeout }: Command, { environment }: Surroundings): Promise<Store> {
-  try {
-    return address.urls[0].kind === 'redis'
-      ? (await import('./redis-store.js')).redisStore(address, environment.REDIS_SENTINEL_PASSWORD)
-      : (await import('./sql-store.js')).sqlStore(address, timeout);
-  } catch (error) {
-    if (error instanceof LockConfigurationError) throw new UsageError(error.message);
-    throw error;
-  }
+export function runOnStore(command: Command, surroundings: Surroundings): Promise<ExitCode> {
+  return withStore(command, surroundings, (store) =>
+    new LockCommand(command, surroundings, store)[command.action](),
+  );
 }
 
 class LockCommand {
@@ -187,23 +165,9 @@ class LockCommand {
     if (limitation !== undefined) surroundings.say(`${limitation}\n`);
   }
 
-  /** @throws {UnreachableError} the store could not be asked, or did not answer in time. */
-  private async inTime<T>(answer: Promise<T>): Promise<T> {
-    try {
-      return await inTime(answer, this.command);
-    } catch (error) {
-      throw explain(error, this.command.address.hosts, this.store);
-    }
+  private inTime<T>(answer: Promise<T>): Promise<T> {
+    return answerOf(answer, this.command, this.store);
   }
-}
-
-function explain(error: unknown, hosts: string, { name, limitation }: Store): unknown {
-  if (!(error instanceof LockUnavailableError || error instanceof LockConfigurationError)) return error;
-  const cause = error instanceof LockUnavailableError ? (error.cause as Error | undefined) : undefined;
-  // That option is the command's, and not the application's.
-  const reason = cause?.message || error.message.replace('has createTable: false, and ', '');
-  // A database without the table may have locks of another strategy.
-  return unusable(name, hosts, reason, error instanceof LockConfigurationError ? limitation : undefined);
 }
 
 function isUsed({ held, waiters }: LockInspection): boolean {

@@ -14,8 +14,11 @@ import type { Surroundings } from './surroundings.js';
  *         command-line.ts   options, help and exit codes
  *         schema-script.ts  schema: the SQL of the lock table
  *         lock-command.ts   list, inspect and release
- *           store.ts        what they need of a store: redis-store.ts or sql-store.ts
  *           text.ts         what is printed
+ *         jobs-command.ts   jobs and forget-job
+ *           jobs-text.ts    what is printed
+ *         with-store.ts     opens the store for those two, and explains its failures
+ *           store.ts        what they need of it: redis-store.ts or sql-store.ts
  *         clear-command.ts  clear-typeorm: deletes the rows that typeormLock() has left
  *         unreachable.ts    time-outs and failures of a store
  */

@@ -120,7 +120,15 @@ function numbered(title: string, entries: readonly string[]): readonly string[] 
   ];
 }
 
-/** Callers make up keys, and a terminal obeys control characters. */
-function textOf(lines: readonly string[]): string {
-  return lines.map((line) => `${line.replace(/\p{Cc}/gu, '?').trimEnd()}\n`).join('');
+/** Callers make up keys, and a terminal obeys these characters. */
+const CONTROLS = /[\p{Cc}\p{Bidi_Control}]/gu;
+
+export function textOf(lines: readonly string[]): string {
+  return lines.map((line) => `${line.replace(CONTROLS, '?').trimEnd()}\n`).join('');
+}
+
+/** One line of JSON. `JSON.stringify` escapes only the controls of ASCII. */
+export function jsonOf(value: unknown): string {
+  const escaped = (control: string): string => `\\u${control.charCodeAt(0).toString(16).padStart(4, '0')}`;
+  return `${JSON.stringify(value).replace(CONTROLS, escaped)}\n`;
 }

@@ -1,0 +1,90 @@
+import type { JobRecord } from '../contracts/job-record.js';
+import { printable } from '../contracts/lock-key.js';
+import { maskSettings } from '../contracts/secrets.js';
+import { forgetJob, listJobs } from '../core/jobs/job-records.js';
+import { count } from '../observe/watch/words.js';
+import { ExitCode, type JobCommand } from './command-line.js';
+import { jobsText } from './jobs-text.js';
+import type { Store } from './store.js';
+import type { Surroundings } from './surroundings.js';
+import { jsonOf } from './text.js';
+import { answerOf, withStore } from './with-store.js';
+
+const WHO_HAS_RECORDS =
+  'A job has a record if it has oncePerTick, uses redisLock() or sqlLock(), and a server has started with it.';
+
+/** Runs `jobs` or `forget-job`. */
+export function runOnJobs(command: JobCommand, surroundings: Surroundings): Promise<ExitCode> {
+  return withStore(command, surroundings, (store) => {
+    const jobs = new JobsCommand(command, surroundings, store);
+    return command.action === 'jobs' ? jobs.show() : jobs.forget();
+  });
+}
+
+class JobsCommand {
+  private readonly strategies = { names: ['default'], get: () => this.store.strategy };
+
+  constructor(
+    private readonly command: JobCommand,
+    private readonly surroundings: Surroundings,
+    private readonly store: Store,
+  ) {}
+
+  /** Without a record it doesn't exit with 0, or a monitor with a wrong address or an emptied Redis would stay quiet for ever. */
+  async show(): Promise<ExitCode> {
+    const { command, surroundings } = this;
+    const jobs = await this.find();
+    if (command.json) surroundings.print(jsonOf(jobs));
+    if (jobs.length === 0) return this.notFound();
+    if (!command.json) surroundings.print(jobsText(jobs));
+    return jobs.every(({ status }) => status === 'fine') ? ExitCode.DONE : ExitCode.JOB_IN_TROUBLE;
+  }
+
+  async forget(): Promise<ExitCode> {
+    const { command, surroundings } = this;
+    const { key = '', label } = command;
+    const jobs = await this.find();
+    const isWanted = jobs.length > 0 && (command.yes || (await this.isConfirmed(jobs)));
+    const forgotten = isWanted && (await this.ask(forgetJob(this.strategies, key, { label })));
+    if (command.json) surroundings.print(jsonOf({ forgotten, jobs }));
+    if (!forgotten) return jobs.length > 0 && !isWanted ? ExitCode.NOT_RELEASED : this.notFound();
+    if (!command.json)
+      surroundings.print(`Deleted ${count(jobs.length, 'record')} of "${printable(key)}".\n`);
+    return ExitCode.DONE;
+  }
+
+  private async find(): Promise<readonly JobRecord[]> {
+    const { key, label } = this.command;
+    const all = await this.ask(listJobs(this.strategies, {}));
+    return all.filter((job) => (key ?? job.key) === job.key && (label ?? job.label) === job.label);
+  }
+
+  private async isConfirmed(jobs: readonly JobRecord[]): Promise<boolean> {
+    const { surroundings } = this;
+    surroundings.say(jobsText(jobs));
+    if (surroundings.ask === undefined) {
+      surroundings.say('Not deleted: there is no terminal to confirm in. Use --yes to skip the question.\n');
+      return false;
+    }
+    const isSure = await surroundings.ask(`Delete ${count(jobs.length, 'record')}? [y/N] `);
+    if (!isSure) surroundings.say('Not deleted.\n');
+    return isSure;
+  }
+
+  private notFound(): ExitCode {
+    const { key, label } = this.command;
+    const names = [
+      ...(key === undefined ? [] : [`the key "${printable(key)}"`]),
+      ...(label === undefined ? [] : [`the method "${printable(label)}"`]),
+    ];
+    this.surroundings.say(
+      `No job ${names.length === 0 ? '' : `with ${names.join(' and ')} `}has a record. ${WHO_HAS_RECORDS}\n` +
+        `If you expected one, check ${maskSettings(this.store.settings)}.\n`,
+    );
+    return ExitCode.FREE;
+  }
+
+  private ask<T>(answer: Promise<T>): Promise<T> {
+    return answerOf(answer, this.command, { name: this.store.name, limitation: WHO_HAS_RECORDS });
+  }
+}

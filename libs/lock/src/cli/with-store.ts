@@ -1,0 +1,58 @@
+import { Logger } from '@nestjs/common';
+import { LockConfigurationError, LockUnavailableError } from '../contracts/lock-error.js';
+import { type Command, UsageError } from './command-line.js';
+import type { Store } from './store.js';
+import type { Surroundings } from './surroundings.js';
+import { inTime, unusable } from './unreachable.js';
+
+type Access = Pick<Command, 'address' | 'timeout'>;
+
+/** Gives the work the store that a command names, and closes that afterwards. */
+export async function withStore<T>(
+  command: Access,
+  surroundings: Surroundings,
+  work: (store: Store) => Promise<T>,
+): Promise<T> {
+  // The log lines of the strategy would mix with the answer.
+  Logger.overrideLogger(false);
+  const store = await storeOf(command, surroundings);
+  try {
+    return await work(store);
+  } finally {
+    await store.strategy.close();
+  }
+}
+
+/**
+ * Loads only the store's own driver, because each is an optional package. No command calls `connect()`, which refuses what
+ * only an application must not use: a Redis that evicts keys, or a user who may only read.
+ */
+async function storeOf({ address, timeout }: Access, { environment }: Surroundings): Promise<Store> {
+  try {
+    return address.urls[0].kind === 'redis'
+      ? (await import('./redis-store.js')).redisStore(address, environment.REDIS_SENTINEL_PASSWORD)
+      : (await import('./sql-store.js')).sqlStore(address, timeout);
+  } catch (error) {
+    if (error instanceof LockConfigurationError) throw new UsageError(error.message);
+    throw error;
+  }
+}
+
+/** @throws {UnreachableError} the store could not be asked, or did not answer in time. */
+export async function answerOf<T>(
+  answer: Promise<T>,
+  command: Access,
+  { name, limitation }: Pick<Store, 'name' | 'limitation'>,
+): Promise<T> {
+  try {
+    return await inTime(answer, command);
+  } catch (error) {
+    if (!(error instanceof LockUnavailableError || error instanceof LockConfigurationError)) throw error;
+    const cause = error instanceof LockUnavailableError ? (error.cause as Error | undefined) : undefined;
+    // That option is the command's, and not the application's.
+    const reason = cause?.message || error.message.replace('has createTable: false, and ', '');
+    // A database without the table may have locks of another strategy.
+    const advice = error instanceof LockConfigurationError ? limitation : undefined;
+    throw unusable(name, command.address.hosts, reason, advice);
+  }
+}
