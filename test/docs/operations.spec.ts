@@ -4,6 +4,7 @@ import { Redis } from 'ioredis';
 import type { ListedLock } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { ExitCode, HELP } from '../../libs/lock/src/cli/command-line';
+import { jobsText } from '../../libs/lock/src/cli/jobs-text';
 import { inspectionText, listText } from '../../libs/lock/src/cli/text';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { eventually } from '../support/eventually';
@@ -69,6 +70,39 @@ describe('the page about operations', () => {
       ...Array.from({ length: 23 }, () => lock('calm', 'StockService.order', 'web-1', 0, 0, 0)),
     ];
     const printed = listText({ locks, more: 0, processes: 6 }, false);
+    expect(text).toContain(printed.replace(/^/gm, '    ').trimEnd());
+  });
+
+  it('shows the jobs as the command prints them', () => {
+    const night = (day: number) => new Date(Date.UTC(2026, 10, day, 2));
+    const run = (day: number) => {
+      const server = { host: 'worker-2', pid: 4711 };
+      return { tick: night(day), startedAt: night(day), server, outcome: 'succeeded' } as const;
+    };
+    const daily = { strategy: 'default', schedule: '0 2 * * *', nextDueAt: night(23), isStopped: false };
+    const failed = {
+      ...run(22),
+      outcome: 'failed',
+      error: { class: 'QueryFailedError', code: '23505' },
+    } as const;
+    const printed = jobsText([
+      {
+        ...daily,
+        key: 'report',
+        label: 'Reports.write',
+        status: 'fine',
+        lastRun: run(22),
+        lastSuccess: run(22),
+      },
+      {
+        ...daily,
+        key: 'settle',
+        label: 'Settlement.settle',
+        status: 'failed',
+        lastRun: failed,
+        lastSuccess: run(21),
+      },
+    ]);
     expect(text).toContain(printed.replace(/^/gm, '    ').trimEnd());
   });
 
