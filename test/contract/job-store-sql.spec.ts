@@ -2,6 +2,7 @@ import { randomBytes } from 'node:crypto';
 import type { LockStrategy } from 'nestjs-distributed-lock';
 import { schemaScript } from '../../libs/lock/src/cli/schema-script';
 import { jobStoreOf, type JobStore } from '../../libs/lock/src/contracts/job-store';
+import { command } from '../managed/support';
 import { eventually } from '../support/eventually';
 import { startPgbouncer } from '../support/servers/pgbouncer-server';
 import { describeOnSql, query } from '../support/sql-locks';
@@ -17,14 +18,26 @@ describeOnSql('the records of jobs', (scene) => {
   const rows = () => query(scene.url, 'SELECT record FROM distributed_lock_job');
 
   async function migrate(table: 'leases' | 'jobs', ...users: string[]): Promise<void> {
-    const command = {
+    const script = {
       action: 'schema',
       database: scene.id,
       schema: undefined,
       finish: false,
       users,
     } as const;
-    await query(scene.url, ...schemaScript({ ...command, [table]: true }).split(/\n(?=-- Creates|-- The)/));
+    await query(scene.url, ...schemaScript({ ...script, [table]: true }).split(/\n(?=-- Creates|-- The)/));
+  }
+
+  /** A user who may not create tables. */
+  async function createUser(): Promise<{ user: string; url: string }> {
+    const user = `app_${randomBytes(4).toString('hex')}`;
+    await query(
+      scene.url,
+      `CREATE USER ${user} ${isPostgres ? 'PASSWORD' : 'IDENTIFIED BY'} 'secret'`,
+      ...(isPostgres ? ['REVOKE CREATE ON SCHEMA public FROM PUBLIC'] : []),
+    );
+    const url = Object.assign(new URL(scene.url), { username: user, password: 'secret' }).href;
+    return { user, url };
   }
 
   itKeepsJobRecords(open);
@@ -53,14 +66,8 @@ describeOnSql('the records of jobs', (scene) => {
   });
 
   it('name the script to a user who may not create tables, and work after it', async () => {
-    const user = `app_${randomBytes(4).toString('hex')}`;
-    await query(
-      scene.url,
-      `CREATE USER ${user} ${isPostgres ? 'PASSWORD' : 'IDENTIFIED BY'} 'secret'`,
-      ...(isPostgres ? ['REVOKE CREATE ON SCHEMA public FROM PUBLIC'] : []),
-    );
+    const { user, url } = await createUser();
     await migrate('leases', user);
-    const url = Object.assign(new URL(scene.url), { username: user, password: 'secret' }).href;
     const strategy = await locks.open({ url, timeout: 60_000 });
     const store = storeOf(strategy);
     const refusal = {
@@ -76,6 +83,26 @@ describeOnSql('the records of jobs', (scene) => {
     await migrate('jobs', user);
 
     expect(await store.replace(newId(), undefined, 'a', DAY)).toBe(true);
+  });
+
+  it('show an overdue job to a monitor that may only read them', async () => {
+    const [id, at] = [newId(), Date.now() - DAY];
+    const times = {
+      since: 0,
+      usedUntil: 0,
+      skew: 0,
+      keepUntil: at + 30 * DAY,
+      due: { at, tick: { at, until: at + DAY } },
+    };
+    const jobs = [{ label: 'Settlement.settle', strategy: 'sql', schedule: 'daily', runs: [], ...times }];
+    await open().replace(id, undefined, JSON.stringify({ id, key: 'settle', jobs }), DAY);
+    await migrate('leases');
+    const { user, url } = await createUser();
+    await query(scene.url, `GRANT SELECT ON distributed_lock_job TO ${user}`);
+
+    const { code, printed } = await command(['jobs', '--timeout', '1m', '--url', url]);
+
+    expect([code, printed]).toEqual([5, expect.stringMatching(/^settle is overdue/)]);
   });
 
   it('hold up no lock and no renewal while their statement gets no answer', async () => {

@@ -122,7 +122,13 @@ async function withClaim(
   job: StoredJob,
 ): Promise<StoredJob> {
   const due = unclaimedTick(job, now);
-  if (due === undefined || !(await isClaimed(strategy, key, due.tick))) return job;
+  if (due === undefined) return job;
+  const isTaken = await isClaimed(strategy, key, due.tick).catch((error: unknown) => {
+    // The account of a monitor may only read the records.
+    if (error instanceof LockConfigurationError) return false;
+    throw error;
+  });
+  if (!isTaken) return job;
   const { at, until } = due.tick;
   // For a cron the end of that tick is a guess, which nothing reads.
   const next = { ...due, at: due.at + until - at, tick: { at: until, until: 2 * until - at } };

@@ -117,7 +117,8 @@ export class SqlJobStore implements JobStore {
       });
     } catch (cause) {
       if (cause instanceof LockError) throw cause;
-      throw new LockUnavailableError(`${errorText(cause).replace(/\.$/, '')}.`, { strategy, cause });
+      const reason = `a statement for the table ${JOB_TABLE} failed: ${errorText(cause).replace(/\.$/, '')}.`;
+      throw new LockUnavailableError(reason, { strategy, cause });
     } finally {
       this.idle.endOperation();
     }
