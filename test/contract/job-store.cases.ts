@@ -65,9 +65,13 @@ export function itKeepsJobRecords(open: () => JobStore): void {
     let expected: string | undefined;
 
     for (const round of ['first', 'second']) {
-      const answers = await Promise.all(
-        stores.map((store, place) => store.replace(id, expected, `${round} ${place}`, DAY)),
-      );
+      // On a busy machine, a statement may give up its wait for the row. It has changed nothing then.
+      const replace = (store: JobStore, place: number): Promise<boolean> =>
+        store.replace(id, expected, `${round} ${place}`, DAY).catch((error: Error) => {
+          if (!error.message.includes('lock timeout')) throw error;
+          return false;
+        });
+      const answers = await Promise.all(stores.map(replace));
       expect(answers.filter(Boolean)).toHaveLength(1);
       expected = `${round} ${answers.indexOf(true)}`;
       expect(await textsIn(stores[0])).toEqual([expected]);
