@@ -175,7 +175,8 @@ export class LockRoute implements Outputs {
     this.switchTo(this.server, false);
   }
 
-  disconnected(reason: Error): void {
+  /** The connection was lost, or an attempt to connect failed. Without a reason, its replacement is almost open. */
+  disconnected(reason: Error | undefined): void {
     this.setConversation(undefined, reason);
   }
 

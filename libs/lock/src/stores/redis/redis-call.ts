@@ -11,7 +11,7 @@ import { describeInstance } from './instance-id.js';
 import type { LockRoute } from './lock-route.js';
 import type { Alarm } from './lock-route.types.js';
 
-/** How long a non-waiting call gives Redis to answer (milliseconds). Without a connection it fails at once. */
+/** How long a non-waiting call gives Redis to answer (milliseconds). That includes a second try on a new connection. */
 const ANSWER_TIMEOUT = 1_000;
 
 /** Gets an error if Redis did not do it. */

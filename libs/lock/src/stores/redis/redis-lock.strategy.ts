@@ -94,7 +94,7 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
     this.prefix = source.keyPrefix + settings.prefix;
     const inboxes = `${this.prefix}inbox:`;
     this.evictions = new EvictionWatch('redisLock', settings.eviction === 'accept', this.logger, () => {
-      for (const server of this.router.connectors) server.checkEvictions();
+      for (const server of this.router.connectors) server.checkServer();
     });
     const { prefix, evictions } = this;
     const routerSettings = {
@@ -146,7 +146,8 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
     if (signal?.aborted) return Promise.reject(signal.reason as Error);
     if (router.lastError instanceof LockConfigurationError) return Promise.reject(router.lastError);
     if (this.refusal !== undefined) return Promise.reject(this.refusal);
-    if (waitTime === 0 && router.isDown) return Promise.reject(explainFailure(this.unavailable(key)));
+    if (waitTime === 0 && router.isDown && !router.seekPrimary())
+      return Promise.reject(explainFailure(this.unavailable(key)));
     this.evictions.isInUse = true;
     void router.start();
     const route = this.routeOf(stateKey(this.prefix, key));
@@ -198,7 +199,7 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
     this.peers.listen();
   }
 
-  disconnected(server: Connector, reason: Error): void {
+  disconnected(server: Connector, reason: Error | undefined): void {
     for (const route of this.routes.values()) if (route.server === server) route.disconnected(reason);
   }
 

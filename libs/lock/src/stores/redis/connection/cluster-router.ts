@@ -1,6 +1,7 @@
 import { Command, type Cluster, type Redis } from 'ioredis';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { withoutSecrets } from '../../../contracts/secrets.js';
+import { unreachable } from '../lock-route.js';
 import { nodeConnection, type ClusterSource } from './connection-source.js';
 import { Connector } from './connector.js';
 import type { Router, RouterSettings, RouterUser } from './router.js';
@@ -24,6 +25,8 @@ export class ClusterRouter implements Router {
   private readonly servers = new Map<string, Connector>();
   /** Servers that ended subscriptions since the slots were last read. */
   private readonly unsubscribed = new Set<Connector>();
+  /** Servers that could not be connected to since the slots were last read. */
+  private readonly unreached = new Map<Connector, Error>();
   private readonly topology: Cluster;
   /** Resolves when the first attempt to read the slots has succeeded or failed. */
   private readonly slotsRead: Promise<unknown>;
@@ -73,6 +76,11 @@ export class ClusterRouter implements Router {
       await Promise.all([...this.servers.values()].map((server) => server.start()));
     });
     return this.started;
+  }
+
+  /** The nodes tell which are the masters. */
+  seekPrimary(): boolean {
+    return false;
   }
 
   serverOf(state: string): Connector | undefined {
@@ -140,6 +148,10 @@ export class ClusterRouter implements Router {
     this.user.rerouted();
     for (const server of this.unsubscribed) this.user.unsubscribed(server);
     this.unsubscribed.clear();
+    for (const [server, error] of this.unreached) {
+      if (server.connection === undefined) this.user.disconnected(server, unreachable(error));
+    }
+    this.unreached.clear();
   }
 
   private add(address: string, node: Redis): void {
@@ -162,9 +174,10 @@ export class ClusterRouter implements Router {
           user.disconnected(server, reason);
           this.refresh();
         },
+        suspected: () => this.refresh(),
         failed: (_server, error) => {
-          // Locks that were redirected to this node may be waiting for an answer.
-          user.disconnected(server, error);
+          // Its calls fail when the slots have been read, unless their locks have another master by now.
+          this.unreached.set(server, error);
           this.failed(address, server);
         },
         unsubscribed: () => {

@@ -25,8 +25,8 @@ describe('a connection to a server', () => {
   async function open(port = server.port): Promise<Connection> {
     const socket = new Redis(port, server.host, { retryStrategy: () => null });
     socket.on('error', () => undefined);
-    const ended = (): void => undefined;
-    connection = new Connection(await askServer(socket), socket, socket, new LocalClock(), ended);
+    const owner = { ended: () => undefined, suspected: () => undefined };
+    connection = new Connection(await askServer(socket), socket, socket, new LocalClock(), owner, 0);
     return connection;
   }
 

@@ -9,6 +9,9 @@ import type { ServerFacts } from './server-facts.js';
 /** How long a server with unanswered commands may be silent (milliseconds). A half-open connection emits no error. */
 const MAX_SILENCE = 2_000;
 
+/** After this silence beyond a round trip, another connection is tried (milliseconds). A non-waiting call has time for both. */
+const SUSPECT_SILENCE = 250;
+
 /** How long replicas may take to confirm a grant (milliseconds). */
 const REPLICATION_TIMEOUT = 500;
 
@@ -17,12 +20,23 @@ const REPLICATION_TIMEOUT = 500;
  */
 const MAX_PACKET = 32;
 
+/** Callbacks of a {@link Connection}. */
+export interface ConnectionOwner {
+  ended(reason: Error): void;
+  /** The connection {@link Connection.isSuspect is suspect}. Called once per silence. */
+  suspected(): void;
+}
+
 /**
  * One connection to one server, from handshake to disconnect. Messages travel on the same socket under RESP3, and on a
  * second one under RESP2. When either breaks, both end.
  */
 export class Connection implements ServerConnection {
   readonly clock = new RedisClock();
+  /** Whether an answer is overdue. Either the server is slow, or a proxy has dropped the connection without a word. */
+  isSuspect = false;
+  /** Whether any command since the handshake was answered. */
+  hasAnswered = false;
   private isEnded = false;
   private unanswered = 0;
   private heardAt = 0;
@@ -42,7 +56,9 @@ export class Connection implements ServerConnection {
     private readonly commands: Redis,
     private readonly inbox: Redis,
     private readonly localClock: LocalClock,
-    private readonly ended: (reason: Error) => void,
+    private readonly owner: ConnectionOwner,
+    /** Milliseconds that an answer took at the handshake. */
+    private readonly roundTrip: number,
   ) {
     for (const socket of this.sockets) {
       socket.once('close', () => this.end(new Error('the connection to Redis was closed')));
@@ -127,7 +143,7 @@ export class Connection implements ServerConnection {
     if (this.isEnded) return;
     this.isEnded = true;
     clearTimeout(this.silence);
-    this.ended(reason);
+    this.owner.ended(reason);
     this.sockets.forEach(disconnect);
   }
 
@@ -195,11 +211,13 @@ export class Connection implements ServerConnection {
   private expectAnswer(): void {
     this.unanswered += 1;
     if (this.unanswered === 1) this.heardAt = this.localClock.now();
-    this.silence ??= setTimeout(() => this.checkSilence(), MAX_SILENCE);
+    this.silence ??= setTimeout(() => this.checkSilence(), SUSPECT_SILENCE);
   }
 
   private heard(): void {
     this.unanswered -= 1;
+    this.isSuspect = false;
+    this.hasAnswered = true;
     this.heardAt = this.localClock.now();
   }
 
@@ -208,10 +226,19 @@ export class Connection implements ServerConnection {
     this.silence = undefined;
     if (this.unanswered === 0 || this.isEnded) return;
     const silence = this.localClock.now() - this.heardAt;
-    if (silence < MAX_SILENCE) this.silence = setTimeout(() => this.checkSilence(), MAX_SILENCE - silence);
+    const usual = this.roundTrip + (this.isCounting ? REPLICATION_TIMEOUT : 0);
+    const limit = this.isSuspect ? MAX_SILENCE : Math.min(usual + SUSPECT_SILENCE, MAX_SILENCE);
+    // Soon also while it is suspect, because an answer and a new silence may follow.
+    if (silence < limit)
+      this.silence = setTimeout(() => this.checkSilence(), Math.min(limit - silence, SUSPECT_SILENCE));
     // This process may have been paused, so it first reads what has arrived.
     else if (!hasRead) setImmediate(() => this.checkSilence(true));
-    else this.end(new Error(`Redis was silent for ${Math.round(silence)} ms`));
+    else if (silence >= MAX_SILENCE) this.end(new Error(`Redis was silent for ${Math.round(silence)} ms`));
+    else {
+      this.isSuspect = true;
+      this.owner.suspected();
+      this.checkSilence();
+    }
   }
 }
 

@@ -9,13 +9,16 @@ import { sixteenDigits } from '../core/wire.js';
 import type { LocalClock } from '../local-clock.js';
 import type { Server } from '../lock-route.types.js';
 import { Connection, disconnect } from './connection.js';
-import { askServer, type ServerFacts } from './server-facts.js';
+import { askServer, isReplica, ReplicaError, type ServerFacts } from './server-facts.js';
 import { tryServer, type Sockets, type Verdict } from './trial.js';
 
 /** Callbacks of a {@link Connector}. */
 export interface ConnectorUser {
   connected(connector: Connector): void;
-  disconnected(connector: Connector, reason: Error): void;
+  /** Without a reason, the connection was silent, and the server has answered on its replacement. */
+  disconnected(connector: Connector, reason: Error | undefined): void;
+  /** An answer is overdue. */
+  suspected(connector: Connector): void;
   /** An attempt to connect failed. The next one follows. */
   failed(connector: Connector, error: Error): void;
   /** The server ended subscriptions by itself, because a slot has moved. */
@@ -61,7 +64,12 @@ const HANDSHAKE_TIMEOUT = 5_000;
 /** Number of keys to look through for a trial. A node with an eighth of a percent of the slots likely has one of them. */
 const TRIAL_KEYS = 1_000;
 
-/** Keeps a connection to one server open: connects, and connects again until it works. */
+/**
+ * Keeps a connection to one server open: connects, and connects again until it works.
+ *
+ * When an answer is overdue, it opens a second connection beside the first. That replaces the first only if the server answers
+ * there sooner. So a connection that a proxy has dropped costs a call little time, and a slow server keeps its connection.
+ */
 export class Connector implements Server {
   connection: Connection | undefined;
   /** Why there is no connection. Undefined while there is one, and until the first attempt has ended. */
@@ -72,6 +80,9 @@ export class Connector implements Server {
   private readonly firstAttempt: Promise<void>;
   private firstAttemptEnded!: () => void;
   private isClosed = false;
+  private isAttempting = false;
+  /** Whether the connection has replaced a suspect one. */
+  private isReplacement = false;
   private failures = 0;
   private pause: NodeJS.Timeout | undefined;
   private opening: Redis[] = [];
@@ -108,19 +119,29 @@ export class Connector implements Server {
 
   /** Begins to connect. Resolves when the first attempt has succeeded or failed. */
   start(): Promise<void> {
-    if (this.opening.length === 0 && this.connection === undefined && this.pause === undefined)
-      this.attempt();
+    if (this.connection === undefined && this.pause === undefined) this.attempt();
     return this.firstAttempt;
   }
 
-  /** Tells the watch of evictions what the server says now. */
-  checkEvictions(): void {
+  /** Connects without a pause if the address last led to a replica, because it may have moved since. Returns whether it does. */
+  seekPrimary(): boolean {
+    if (!(this.lastError instanceof ReplicaError)) return false;
+    this.attempt();
+    return true;
+  }
+
+  /** Tells the watch of evictions what the server says now, and leaves a server that has become a replica. */
+  checkServer(): void {
     const { connection, settings } = this;
     if (connection === undefined || connection.facts.info.size === 0 || this.isAskingInfo) return;
     this.isAskingInfo = true;
     void connection
       .info()
-      .then((info) => settings.evictions.see(settings.address, fieldsOf(info)))
+      .then(fieldsOf)
+      .then((info) => {
+        if (isReplica(info)) connection.end(new ReplicaError());
+        else settings.evictions.see(settings.address, info);
+      })
       .catch(() => undefined)
       .finally(() => (this.isAskingInfo = false));
   }
@@ -134,8 +155,10 @@ export class Connector implements Server {
   }
 
   private attempt(): void {
+    clearTimeout(this.pause);
     this.pause = undefined;
-    if (this.isClosed) return;
+    if (this.isClosed || this.isAttempting) return;
+    this.isAttempting = true;
     this.open()
       .then(
         (connection) => this.opened(connection),
@@ -167,7 +190,9 @@ export class Connector implements Server {
       return connection;
     } catch (error) {
       opening.forEach(disconnect);
-      const isExplained = error instanceof LockConfigurationError || error instanceof MissingRights;
+      const isExplained = [LockConfigurationError, MissingRights, ReplicaError].some(
+        (kind) => error instanceof kind,
+      );
       throw isExplained ? error : withoutSecrets(firstOf(errors[0] ?? error));
     } finally {
       clearTimeout(limit);
@@ -184,6 +209,7 @@ export class Connector implements Server {
     if (told.isCluster !== isCluster) throw wrongKind(isCluster);
     if (isCluster && !told.sharded) throw tooOldForCluster();
     if (told.sharded) checkShardedChannels(commands);
+    this.replaceSuspect();
     let inbox = commands;
     const clients = [told.client];
     if (!told.resp3) {
@@ -195,7 +221,8 @@ export class Connector implements Server {
     const { sharded } = this.verdictFor(told) ?? (await this.try({ commands, inbox }, told));
     if (Number.isNaN(told.now)) throw this.missingRights ?? new MissingRights(address, ['TIME']);
     const facts = { ...told, sharded };
-    const connection = new Connection(facts, commands, inbox, localClock, (reason) => this.lost(reason));
+    const owner = { ended: (reason: Error) => this.lost(reason), suspected: () => this.suspected() };
+    const connection = new Connection(facts, commands, inbox, localClock, owner, answeredAt - askedAt);
     connection.clock.observe(facts.now, askedAt, answeredAt);
     inbox.on(facts.sharded ? 'smessage' : 'message', (channel: string, message: string) => {
       // ioredis emits messages at once, and replies by promises: a message must not overtake the reply before it.
@@ -221,6 +248,23 @@ export class Connector implements Server {
     return connection;
   }
 
+  private suspected(): void {
+    // If the replacement is silent too, the server holds the commands back, as by CLIENT PAUSE.
+    if (!this.isReplacement || this.connection?.hasAnswered === true) this.attempt();
+    this.user.suspected(this);
+  }
+
+  /** The server has answered on a new connection. That ends either the one in use, or the attempt. */
+  private replaceSuspect(): void {
+    const { connection } = this;
+    if (connection === undefined) return;
+    if (!connection.isSuspect) throw new Error('the connection in use has answered');
+    this.connection = undefined;
+    this.isReplacement = true;
+    connection.end(new Error('the connection was replaced'));
+    this.user.disconnected(this, undefined);
+  }
+
   /** A server with other channels than the one that was tried is tried again. */
   private verdictFor({ sharded }: ServerFacts): Verdict | undefined {
     return sharded === this.hadShards ? this.verdict : undefined;
@@ -241,14 +285,16 @@ export class Connector implements Server {
   }
 
   private opened(connection: Connection): void {
+    this.isAttempting = false;
     if (this.isClosed) return connection.end(new Error('the lock was closed'));
     const { afterRestart, address } = this.settings;
-    const { runId, startedAt } = connection.facts;
+    const { runId, startedAt, wasReplica } = connection.facts;
     if (this.isDown) this.logger.log(`Redis (${address}) is back.`);
     this.failures = 0;
     this.lastError = undefined;
     this.connection = connection;
-    const hasRestarted = this.runId !== undefined && runId !== this.runId;
+    // A promoted replica is another server, and has the data of the last one.
+    const hasRestarted = this.runId !== undefined && runId !== this.runId && !wasReplica;
     if (hasRestarted || afterRestart === 'always') this.restartedAt = startedAt;
     if (afterRestart === 'always' && startedAt === undefined) this.warnOfUnknownUptime();
     this.runId = runId;
@@ -268,14 +314,17 @@ export class Connector implements Server {
   private lost(reason: Error): void {
     if (this.connection === undefined) return;
     this.connection = undefined;
+    this.isReplacement = false;
     if (this.isClosed) return;
     this.lastError = reason;
     this.user.disconnected(this, reason);
-    this.pause = setTimeout(() => this.attempt(), Math.random() * MIN_PAUSE);
+    if (!this.isAttempting) this.pause = setTimeout(() => this.attempt(), Math.random() * MIN_PAUSE);
   }
 
   private failed(error: Error): void {
-    if (this.isClosed) return;
+    this.isAttempting = false;
+    // Beside a suspect connection, which stays.
+    if (this.isClosed || this.connection !== undefined) return;
     this.lastError = error;
     this.failures += 1;
     // The start of the application fails with the reason.

@@ -1,9 +1,10 @@
+import { unreachable } from '../lock-route.js';
 import type { Servers } from '../lock-route.types.js';
 import type { ConnectionSource } from './connection-source.js';
 import { Connector, type ConnectorUser, type SharedSettings } from './connector.js';
 
 /** Callbacks of a {@link Router}. */
-export interface RouterUser extends Omit<ConnectorUser, 'failed'> {
+export interface RouterUser extends Omit<ConnectorUser, 'failed' | 'suspected'> {
   /** Locks may have moved to other servers. */
   rerouted(): void;
 }
@@ -21,6 +22,8 @@ export interface Router extends Servers {
   serverOf(state: string): Connector | undefined;
   /** Begins to connect. Resolves when the first attempt has succeeded or failed. */
   start(): Promise<void>;
+  /** See {@link Connector.seekPrimary}. */
+  seekPrimary(): boolean;
   close(): void;
 }
 
@@ -44,7 +47,8 @@ export class SingleRouter implements Router {
       {
         connected: (server) => user.connected(server),
         disconnected: (server, reason) => user.disconnected(server, reason),
-        failed: () => undefined,
+        suspected: () => undefined,
+        failed: (server, error) => user.disconnected(server, unreachable(error)),
         // Only a Cluster does that.
         unsubscribed: (server) => server.connection?.end(new Error('the inbox was unsubscribed')),
         received: (channel, message) => user.received(channel, message),
@@ -66,6 +70,10 @@ export class SingleRouter implements Router {
 
   start(): Promise<void> {
     return this.server.start();
+  }
+
+  seekPrimary(): boolean {
+    return this.server.seekPrimary();
   }
 
   serverOf(): Connector {

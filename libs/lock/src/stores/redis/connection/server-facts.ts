@@ -11,6 +11,8 @@ export interface ServerFacts {
   readonly runId: string | undefined;
   /** Milliseconds of Redis' clock at which the server started, at the latest. */
   readonly startedAt: number | undefined;
+  /** Whether it has been a replica since that start. Redis tells that from version 7 on. */
+  readonly wasReplica: boolean;
   /** Whether it has sharded channels (Redis 7, unless they were disabled). */
   readonly sharded: boolean;
   /** Whether this connection speaks RESP3: messages and replies on one connection. */
@@ -53,6 +55,7 @@ export async function askServer(connection: Redis): Promise<ServerFacts> {
     info: fields,
     runId: fields.get('run_id'),
     startedAt: uptime === undefined ? undefined : now - Number(uptime) * 1_000,
+    wasReplica: Number(fields.get('total_net_repl_input_bytes')) > 0,
     // A server answers null for a command that it has not, whatever version it says to be.
     sharded: spublish === undefined ? version >= 7 : Array.isArray(spublish[0]),
     resp3: Number(valueOf('proto')) === 3,
@@ -78,8 +81,16 @@ function refuseUnfit(fields: ServerInfo): void {
       `The lock needs Redis 6 or later, but the server is ${version}. Use a newer server.`,
     );
   }
-  const role = fields.get('role');
-  if (role !== undefined && role !== 'master') {
-    throw new Error(`the server is a ${role} and can't be written to`);
+  if (isReplica(fields)) throw new ReplicaError();
+}
+
+export function isReplica(info: ServerInfo): boolean {
+  return (info.get('role') ?? 'master') !== 'master';
+}
+
+/** The address leads to a replica, as it does for a while after a fail-over. */
+export class ReplicaError extends Error {
+  constructor() {
+    super("the server is a replica and can't be written to");
   }
 }

@@ -34,6 +34,8 @@ import { Code, readReport, readTimes, sixteenDigits, type LockReport } from './w
  * - A lease counts from when its command was sent. For a message it counts from the earliest time that Redis' clock allows.
  *   So it ends here before it ends in Redis. Code that runs on after that is stopped by the fencing token only.
  * - A grant that expired, was lost, or came too late ends in one way: it is released, and its waiters get new entries.
+ * - A non-waiting call outlasts one lost connection, which may have died unnoticed long before. Its entry is sent again with the
+ *   same id, so Redis reports the grant of a first try whose reply was lost. The call fails if no new connection can be made.
  * - When Redis lost data, its scripts keep the lock closed for a grace period. Holders reclaim it by their
  *   next renewals, and waiters come back with their tickets.
  *
@@ -86,6 +88,8 @@ interface Waiter {
   readonly askedAt: number;
   ticket: string;
   entry: Entry | undefined;
+  /** Whether a connection was lost while it waited. */
+  hasLostConnection: boolean;
 }
 
 /** A release or a cancel that Redis has not confirmed. */
@@ -170,7 +174,14 @@ export class LockCore {
 
   acquire(call: Caller, now: number): void {
     const order = this.settings.nextId();
-    const waiter = { call, order, askedAt: now, ticket: NO_TICKET, entry: undefined };
+    const waiter = {
+      call,
+      order,
+      askedAt: now,
+      ticket: NO_TICKET,
+      entry: undefined,
+      hasLostConnection: false,
+    };
     const isAlone = this.waiters.size + this.inHand === 0;
     this.wakeDue(now);
     if (call.limit === 1 && this.inHand > this.grants.length) this.heldAt = now;
@@ -242,8 +253,9 @@ export class LockCore {
 
   // What happens to the connection, and what Redis says.
 
-  /** Begins a new conversation, or only ends the old one. `lostBy` says why, if the connection was lost. */
+  /** Begins a new conversation, or only ends the old one. `lostBy` says why the connection was lost, or can't be made. */
   setConversation(conversation: Conversation | undefined, now: number, lostBy?: Error): void {
+    const wasConnected = this.conversation !== undefined;
     this.conversation = conversation;
     this.lostBy = lostBy;
     this.subscription = conversation?.subscribes === false ? 'subscribed' : 'none';
@@ -253,7 +265,7 @@ export class LockCore {
     for (const entry of this.entries.values()) this.markUnsent(entry);
     this.wakeDue(Infinity);
     for (const grant of this.grants) grant.resend(now);
-    if (lostBy !== undefined) this.failCalls(lostBy);
+    if (lostBy !== undefined) this.failCalls(lostBy, wasConnected);
     this.flush(now);
   }
 
@@ -855,15 +867,17 @@ export class LockCore {
     }
   }
 
-  /** The connection was lost. Non-waiting calls fail, and so do holders that wait for an answer. */
-  private failCalls(error: Error): void {
+  /** There is no connection. Holders that wait for an answer fail, and so do non-waiting calls that have no try left. */
+  private failCalls(error: Error, wasConnected: boolean): void {
     for (const grant of this.grants) grant.endExtension(error);
     for (const each of this.releases.values()) {
       each.caller?.released(error);
       each.caller = undefined;
     }
     for (const waiter of [...this.waiters.values()]) {
-      if (waiter.call.waits) continue;
+      const mayTryAgain = wasConnected && !waiter.hasLostConnection;
+      waiter.hasLostConnection = true;
+      if (waiter.call.waits || mayTryAgain) continue;
       this.leave(waiter);
       waiter.call.refused({ busy: false, error });
     }
