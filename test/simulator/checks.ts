@@ -88,6 +88,8 @@ function mayShare(calls: readonly Call[]): boolean {
 export class Checks {
   grants = 0;
   calls = 0;
+  /** Non-waiting calls that got the lock, though a connection ended meanwhile. */
+  retries = 0;
   /** Pairs of holders that data loss allows. */
   excused = 0;
   /** Commands, except renewals and sweeps, whose number depends on the time. */
@@ -159,6 +161,7 @@ export class Checks {
     if (call.state !== 'waiting') this.fail(`${call.name} gets the lock, but is ${call.state}`);
     world.tell?.(`${call.name} gets the lock, token ${token}`);
     this.grants += 1;
+    if (call.wasDisconnected && !call.waits) this.retries += 1;
     this.checkProgress(record, call);
     record.stopsWaiting(call);
     call.state = 'holding';
@@ -206,6 +209,10 @@ export class Checks {
     if (how === 'unavailable' && !isSlow && this.untroubledSince(record, call) <= call.askedAt) {
       this.fail(`${call.name} fails as unavailable without a fault`);
     }
+    // With more latency, a late packet can use up the call's time.
+    if (how === 'unavailable' && !call.waits && this.settings.isOnlyStale && this.settings.latency <= 1) {
+      this.fail(`${call.name} fails as unavailable, though only its connection was stale`);
+    }
   }
 
   finishes(call: Call): void {
@@ -250,6 +257,12 @@ export class Checks {
       record.stopsWaiting(call);
       record.ends(call, this.world.now);
       if (record.holding.delete(call)) record.freeSince = this.world.now;
+    }
+  }
+
+  disconnected(process: Process): void {
+    for (const { waiting } of this.records.values()) {
+      for (const call of waiting) call.wasDisconnected ||= call.lock.process === process;
     }
   }
 
@@ -387,7 +400,8 @@ export class Checks {
     const others = this.processes.filter((other) => other !== process);
     const excusedUntil = Math.max(
       record.keptUntil,
-      this.untroubledSince(record, call),
+      // The grant of its own first try is no excuse.
+      this.settings.isOnlyStale && !call.waits ? 0 : this.untroubledSince(record, call),
       SLACK +
         200 * this.settings.latency +
         Math.max(...others.map((other) => record.endedAt.get(other) ?? -Infinity)),

@@ -24,6 +24,9 @@ const LONGEST_GOODBYE = 200;
 /** Longer than any lease (milliseconds). */
 const LONG_SILENCE = 4_500;
 
+/** Milliseconds until a process notices a dead connection on which it sends nothing. */
+const KEEP_ALIVE = 5_000;
+
 const KINDS = {
   cut: {
     describe: ({ who, isHard, duration }) =>
@@ -36,6 +39,16 @@ const KINDS = {
         if (isHard) connection.cutLate(Math.min(duration / 2, LONGEST_NOTICE), duration);
         else connection.cut();
       }
+    },
+  },
+  stale: {
+    describe: ({ who, isHard, duration }) =>
+      `the connections of process ${who} die ${resets(duration) ? 'with a reset at the next write' : 'in silence'}` +
+      (isHard ? ', but its commands still arrive' : ''),
+    happen: ({ processes }, { who, isHard, duration }) => {
+      const process = find(processes, who);
+      process.troubled(KEEP_ALIVE);
+      for (const connection of process.connections) connection.goStale(resets(duration), isHard, KEEP_ALIVE);
     },
   },
   'slow answers': {
@@ -237,6 +250,11 @@ const KINDS = {
 export type FaultKind = keyof typeof KINDS;
 
 export const FAULTS: Readonly<Record<FaultKind, Fault>> = KINDS;
+
+/** A stale connection has no duration, so that number chooses between its two variants. */
+function resets(duration: number): boolean {
+  return Math.round(duration) % 2 === 0;
+}
 
 function settle(slot: Slot, target: Server): void {
   slot.owner = target;

@@ -9,6 +9,7 @@ import { Connection, type ConnectionOwner, type Server } from './server';
 
 /** As in the real client (milliseconds). */
 const LONGEST_SILENCE = 2_000;
+const SUSPECT_SILENCE = 250;
 const SHORTEST_PAUSE = 20;
 const LONGEST_PAUSE = 1_000;
 
@@ -16,6 +17,8 @@ const LONGEST_PAUSE = 1_000;
 class Session implements ServerConnection {
   readonly clock = new RedisClock();
   readonly isSharded = true;
+  isSuspect = false;
+  hasAnswered = false;
   private readonly known = new Set<ScriptName>();
   private outstanding = 0;
   private heardAt = 0;
@@ -57,6 +60,7 @@ class Session implements ServerConnection {
         world.tell?.(`${name} hears ${state} ${String(outcome)}`);
         if (typeof outcome === 'string') checks.answered(state, args);
         else process.troubled();
+        this.hasAnswered = true;
         answered(outcome);
       },
     );
@@ -89,6 +93,7 @@ class Session implements ServerConnection {
     this.watch();
     this.commands.request(work, (outcome) => {
       this.outstanding -= 1;
+      this.isSuspect = false;
       this.heardAt = process.now;
       answered(outcome);
     });
@@ -99,11 +104,11 @@ class Session implements ServerConnection {
     if (this.isWatched) return;
     this.isWatched = true;
     const { process } = this.link;
-    process.after(this.heardAt + LONGEST_SILENCE - process.now, () => {
+    process.after(Math.min(SUSPECT_SILENCE, this.heardAt + this.limit - process.now), () => {
       this.isWatched = false;
       if (this.outstanding === 0 || !this.isOpen) return;
       // This process may have been paused, so it first reads all data that has arrived.
-      if (process.now - this.heardAt >= LONGEST_SILENCE) process.after(1, () => this.endIfSilent());
+      if (process.now - this.heardAt >= this.limit) process.after(1, () => this.endIfSilent());
       else this.watch();
     });
   }
@@ -111,8 +116,16 @@ class Session implements ServerConnection {
   private endIfSilent(): void {
     const silence = this.link.process.now - this.heardAt;
     if (this.outstanding === 0 || !this.isOpen) return;
-    if (silence < LONGEST_SILENCE) this.watch();
-    else this.link.end(this, new Error('Redis was silent'));
+    if (silence >= LONGEST_SILENCE) return this.link.end(this, new Error('Redis was silent'));
+    if (silence >= this.limit) {
+      this.isSuspect = true;
+      this.link.suspected(this);
+    }
+    this.watch();
+  }
+
+  private get limit(): number {
+    return this.isSuspect ? LONGEST_SILENCE : SUSPECT_SILENCE;
   }
 }
 
@@ -123,6 +136,7 @@ export class Link implements ConnectionOwner, KnownServer {
   private opening: Session | undefined;
   private previous: readonly Connection[] = [];
   private failures = 0;
+  private isReplacement = false;
   private runId: number | undefined;
   /** Milliseconds of the server's clock. It may have lost the locks from before. */
   private restartedAt: number | undefined;
@@ -133,11 +147,17 @@ export class Link implements ConnectionOwner, KnownServer {
   ) {}
 
   get connections(): readonly Connection[] {
-    const session = this.connection ?? this.opening;
-    return session === undefined ? [] : [...new Set([session.commands, session.inbox])];
+    const sessions = [this.connection, this.opening].filter((session) => session !== undefined);
+    return [...new Set(sessions.flatMap(({ commands, inbox }) => [commands, inbox]))];
+  }
+
+  /** Opens a second connection, which replaces the first if the server answers there sooner. */
+  suspected(session: Session): void {
+    if (session === this.connection && (!this.isReplacement || session.hasAnswered)) this.connect();
   }
 
   connect(): void {
+    if (this.opening !== undefined) return;
     const { process, server } = this;
     const commands = process.connection(this);
     const inbox = process.settings.resp === 3 ? commands : process.connection(this);
@@ -158,6 +178,8 @@ export class Link implements ConnectionOwner, KnownServer {
       () => ({ runId: server.runId, startedAt: server.startedAt, time: Math.floor(server.time) }),
       ({ runId, startedAt, time }) => {
         if (this.opening !== session) return;
+        if (this.connection?.isSuspect === false) return this.end(session, new Error('it has answered'));
+        if (this.connection !== undefined) this.end(this.connection, undefined);
         session.clock.observe(time, askedAt, process.now);
         const hasRestarted = this.runId !== undefined && this.runId !== runId;
         if (hasRestarted || process.settings.afterRestart === 'always') {
@@ -217,21 +239,26 @@ export class Link implements ConnectionOwner, KnownServer {
     }
   }
 
-  end(session: Session, reason: Error): void {
+  /** Without a reason, its replacement is almost open. */
+  end(session: Session, reason: Error | undefined): void {
     if (session !== this.connection && session !== this.opening) return;
     const { process, server } = this;
-    this.previous = [...this.previous, session.commands, session.inbox];
     // The server may notice late.
     const noticed = server.world.noise(session.commands.id) < 0.5 ? 0 : 3_000;
     session.commands.close(noticed);
     session.inbox.close(noticed);
     const wasOpen = session === this.connection;
-    this.connection = undefined;
-    this.opening = undefined;
+    if (wasOpen) [this.connection, this.isReplacement] = [undefined, reason === undefined];
+    else this.opening = undefined;
+    // An attempt beside a suspect connection, which stays.
+    if (this.connection !== undefined) return;
+    this.previous = [...this.previous, session.commands, session.inbox];
     this.failures += wasOpen ? 0 : 1;
     process.troubled();
     this.lastError = reason;
-    if (wasOpen) for (const { route } of process.locks) if (route.server === this) route.disconnected(reason);
+    if (wasOpen) process.checks.disconnected(process);
+    for (const { route } of process.locks) if (route.server === this) route.disconnected(reason);
+    if (this.opening !== undefined) return;
     const pause = Math.min(SHORTEST_PAUSE * 2 ** Math.min(this.failures, 10), LONGEST_PAUSE);
     process.after(pause * server.world.noise(process.number), () => this.connect());
   }

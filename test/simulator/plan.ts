@@ -21,6 +21,8 @@ export interface Settings {
   readonly scripts: 'shipped' | 'early summary' | 'mixed';
   /** Of a packet, in milliseconds. */
   readonly latency: number;
+  /** Whether the only faults are stale connections, one per process at most. Those may fail no call. */
+  readonly isOnlyStale: boolean;
 }
 
 /** One call, or several calls of one caller in a row. Durations are in milliseconds. */
@@ -106,6 +108,7 @@ export function planOf(seed: number): Plan {
     afterRestart: random.oneIn(2) ? 'always' : 'seen',
     mayKill: !random.oneIn(3),
     latency: random.pick([0.3, 1, 5]),
+    isOnlyStale: seed % 8 === 0,
     scripts: (['shipped', 'early summary', 'mixed'] as const)[seed % 3],
   };
   const locks = Array.from({ length: random.between(1, 3) }, (_, at) => `{lock-${at + 1}}`);
@@ -151,5 +154,24 @@ export function planOf(seed: number): Plan {
     isHard: random.oneIn(2),
     lock: random.pick(locks),
   }));
-  return { settings, calls: calls.sort((a, b) => a.at - b.at), faults: faults.sort((a, b) => a.at - b.at) };
+  calls.sort((a, b) => a.at - b.at);
+  const planned = settings.isOnlyStale ? staleBefore(calls, random) : faults;
+  return { settings, calls, faults: planned.sort((a, b) => a.at - b.at) };
+}
+
+/** The connections of each process die just before one of its non-waiting calls. */
+function staleBefore(calls: readonly CallPlan[], random: Random): FaultPlan[] {
+  // A connection that dies during the first handshake is an outage.
+  const tries = calls.filter(({ waits, at }) => !waits && at >= 500);
+  return [...new Set(tries.map(({ process }) => process))].map((who) => {
+    const { at, lock } = random.pick(tries.filter(({ process }) => process === who));
+    return {
+      at: at - 0.001,
+      kind: 'stale',
+      who,
+      duration: random.between(1, 2),
+      isHard: random.oneIn(2),
+      lock,
+    };
+  });
 }

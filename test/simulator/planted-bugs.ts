@@ -91,6 +91,29 @@ export const PLANTED_BUGS: readonly PlantedBug[] = [
     name: 'does not sweep a lock whose holder died',
     edits: [core('this.sweepAt = Math.min(this.sweepAt, sweepAt);', '')],
   },
+  // The second try of a non-waiting call.
+  {
+    name: 'fails a non-waiting call whose connection was stale',
+    edits: [core('if (waiter.call.waits || mayTryAgain) continue;', 'if (waiter.call.waits) continue;')],
+  },
+  {
+    name: 'is busy at the second try because of the grant of the first',
+    edits: [
+      core(
+        'this.acceptGrants(report, command.sentAt, now, true);',
+        "if (command.args[6] !== 'again' || command.entries[0]?.waits) this.acceptGrants(report, command.sentAt, now, true);",
+      ),
+    ],
+  },
+  {
+    name: 'releases the grant of the first try, though the second has got it',
+    edits: [
+      core(
+        'call.granted(grant.serve(call, now));',
+        'if (next.hasLostConnection && !call.waits) this.addRelease(grant.token);\ncall.granted(grant.serve(call, now));',
+      ),
+    ],
+  },
   // The scripts.
   {
     name: 'takes the digits at the end of a process id for a part of an entry that is cancelled',

@@ -39,6 +39,8 @@ export class Call implements Caller {
   closedUntil = 0;
   /** Whether it is a non-waiting call that another call kept from the lock. */
   hadRival = false;
+  /** Whether a connection of its process ended while it waited. */
+  wasDisconnected = false;
   /** The end that `extend` asked for, by the local clock. */
   extendedUntil = 0;
 

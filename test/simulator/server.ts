@@ -54,6 +54,8 @@ export class Connection {
   lastWriteAt = 0;
   /** Runs when the server sends a grant or a renewal. */
   trap: (() => void) | undefined;
+  /** Set if it is dead, and the client doesn't know. */
+  private stale: { readonly resets: boolean } | undefined;
   private readonly gate: Gate;
   private heldUntil = 0;
   private sentUntil = 0;
@@ -74,6 +76,7 @@ export class Connection {
     if (!this.isOpen) return;
     this.sentUntil = Math.max(this.sentUntil, this.world.now + this.latency(2 * this.id));
     const serve = (): void => {
+      if (this.stale?.resets === true) this.tell(() => this.owner.closed(this));
       if (!this.isServed || !this.server.isUp) return;
       const outcome = work();
       this.snap(outcome);
@@ -84,8 +87,7 @@ export class Connection {
 
   /** Sends something to the client. */
   reply(run: () => void): void {
-    this.repliedUntil = Math.max(this.repliedUntil, this.world.now + this.latency(2 * this.id + 1));
-    this.world.at(this.repliedUntil, () => this.owner.arrive(run));
+    if (this.stale === undefined) this.tell(run);
   }
 
   publish(message: string): void {
@@ -123,6 +125,22 @@ export class Connection {
   cutLate(notice: number, late: number): void {
     this.hold(late);
     this.world.after(notice, () => this.isOpen && this.reply(() => this.owner.closed(this)));
+  }
+
+  /**
+   * The client hears nothing more. It notices that by a reset at its next write, or else by its keep-alive.
+   *
+   * @param delivers - whether the server still gets the client's commands
+   */
+  goStale(resets: boolean, delivers: boolean, keepAlive: number): void {
+    this.stale = { resets };
+    if (!delivers) this.server.drop(this);
+    this.world.after(keepAlive, () => this.tell(() => this.owner.closed(this)));
+  }
+
+  private tell(run: () => void): void {
+    this.repliedUntil = Math.max(this.repliedUntil, this.world.now + this.latency(2 * this.id + 1));
+    this.world.at(this.repliedUntil, () => this.owner.arrive(run));
   }
 
   private snap(news: unknown): void {

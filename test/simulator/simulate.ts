@@ -29,6 +29,8 @@ const MAX_FAILURES = 10;
 interface Figures {
   seeds: number;
   grants: number;
+  /** Grants to non-waiting calls that outlasted a connection. */
+  retries: number;
   /** By kind. */
   readonly faults: Record<string, number>;
   /** The broken promises, by seed. */
@@ -83,9 +85,9 @@ async function work(seed: number, step: number): Promise<void> {
     const plan = planOf(seed);
     const faults: Record<string, number> = {};
     for (const { kind } of plan.faults) faults[kind] = (faults[kind] ?? 0) + 1;
-    const figures: Figures = { seeds: 1, grants: 0, faults, failures: {}, next: seed + 1 };
+    const figures: Figures = { seeds: 1, grants: 0, retries: 0, faults, failures: {}, next: seed + 1 };
     try {
-      figures.grants = new Simulation(subject, plan).run().grants;
+      ({ grants: figures.grants, retries: figures.retries } = new Simulation(subject, plan).run());
     } catch (error) {
       figures.failures[seed] =
         error instanceof BrokenPromise ? error.message : String((error as Error).stack);
@@ -102,7 +104,15 @@ async function lead(): Promise<void> {
   const total: Total =
     file !== undefined && existsSync(file)
       ? (JSON.parse(readFileSync(file, 'utf8')) as Total)
-      : { seeds: 0, grants: 0, seconds: 0, faults: {}, failures: {}, next: Date.now() % 1_000_000 };
+      : {
+          seeds: 0,
+          grants: 0,
+          retries: 0,
+          seconds: 0,
+          faults: {},
+          failures: {},
+          next: Date.now() % 1_000_000,
+        };
   const seed = (total.next = Number(values.seed ?? total.next));
   const before = total.seconds;
   const startedAt = performance.now();
@@ -124,9 +134,10 @@ async function lead(): Promise<void> {
     for (const child of children) {
       // A worker never ends by itself.
       child.on('exit', end);
-      child.on('message', ({ seeds, grants, faults, failures, next }: Figures) => {
+      child.on('message', ({ seeds, grants, retries, faults, failures, next }: Figures) => {
         total.seeds += seeds;
         total.grants += grants;
+        total.retries += retries;
         total.next = Math.max(total.next, next);
         for (const [kind, count] of Object.entries(faults)) {
           total.faults[kind] = (total.faults[kind] ?? 0) + count;
@@ -145,6 +156,7 @@ async function lead(): Promise<void> {
   report();
   const faults = Object.entries(total.faults).map(([kind, count]) => `${count} ${kind}`);
   console.log(`Faults: ${faults.join(', ')}`);
+  console.log(`Non-waiting calls that got the lock on a new connection: ${total.retries}`);
   const failed = Object.keys(total.failures);
   console.log(`Failed seeds: ${failed.length === 0 ? 'none' : failed.join(', ')}`);
   if (failed.length === 0) return;

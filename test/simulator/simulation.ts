@@ -16,6 +16,7 @@ export interface Subject {
 export interface Figures {
   readonly calls: number;
   readonly grants: number;
+  readonly retries: number;
   readonly commands: number;
   readonly excused: number;
 }
@@ -88,6 +89,7 @@ export class Simulation {
     return {
       calls: checks.calls,
       grants: checks.grants,
+      retries: checks.retries,
       commands: this.servers.reduce((sum, { commands }) => sum + commands, 0),
       excused: checks.excused,
     };
