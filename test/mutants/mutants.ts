@@ -319,10 +319,10 @@ export const MUTANTS: readonly Mutant[] = [
     edits: [
       {
         file: `${QUORUM}/quorum.ts`,
-        find: 'return this.redlock.acquire(',
+        find: 'return await this.takes.extend(',
         replace:
           'const anyone = this.clients[Math.floor(Math.random() * this.clients.length)];\n' +
-          '    return new RedlockPackage([anyone], { retryCount: 0 }).acquire(',
+          '    return await new RedlockPackage([anyone], { retryCount: 0 }, { extendScript: () => TAKE_SCRIPT }).extend(',
       },
     ],
     caughtBy: {

@@ -244,7 +244,10 @@ describe('a lease of quorumLock', () => {
       async (command) => {
         const request = wish({ ttl: 60_000 });
         if (command === 'take') {
-          await delay(() => late.acquire(request));
+          // The second try gets the lock.
+          for (const proxy of proxies) proxy.cause('delay', SCRIPT);
+          await (await late.acquire(request)).release();
+          await masters.untilFree(request.key);
         } else {
           const lease = await late.acquire(request);
           await delay(() => (command === 'renewal' ? lease.extend(120_000) : lease.release()));

@@ -5,7 +5,7 @@ import type { Quorum, RedlockLock } from './quorum.js';
 /** Leases on a majority of the nodes. They have no token, because the nodes can't agree on a rising number. */
 export class QuorumStore implements LeaseStore {
   readonly name = 'Redis quorum';
-  /** By owner. The package `redlock` chooses the value in Redis itself, and undoes a take that fails. */
+  /** By owner. The quorum chooses the value in Redis itself, and undoes a take that fails. */
   private readonly locks = new Map<string, RedlockLock>();
 
   constructor(private readonly quorum: Quorum) {}

@@ -1,4 +1,4 @@
-import { randomUUID } from 'node:crypto';
+import { randomBytes, randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
 import type { Redis, RedisOptions } from 'ioredis';
@@ -40,9 +40,12 @@ export interface RedlockLock {
   release(): Promise<unknown>;
 }
 
+/** What the package reads of a lock. */
+type RedlockClaim = Pick<RedlockLock, 'resources' | 'value' | 'expiration'>;
+
 interface RedlockClient {
-  acquire(keys: readonly string[], duration: number): Promise<RedlockLock>;
-  extend(lock: RedlockLock, duration: number): Promise<RedlockLock>;
+  extend(lock: RedlockClaim, duration: number): Promise<RedlockLock>;
+  release(lock: RedlockClaim): Promise<unknown>;
 }
 
 const RedlockPackage = exportOf(redlock as object, 'default') as new (
@@ -61,6 +64,16 @@ function checkRedlock(): void {
     );
   }
 }
+
+/**
+ * Runs as the package's `extend`, because its `acquire` hides the value, so a second try would be refused by the first.
+ * KEYS: the lock. ARGV: its value, milliseconds. Returns 1 if the lock has that value now.
+ */
+const TAKE_SCRIPT = `
+  if redis.call('exists', KEYS[1]) == 1 then return redis.call('get', KEYS[1]) == ARGV[1] and 1 or 0 end
+  redis.call('set', KEYS[1], ARGV[1], 'PX', ARGV[2])
+  return 1
+`;
 
 /**
  * Replaces the package's script, with which a renewal that arrives late would shorten a lease that was extended meanwhile.
@@ -100,6 +113,8 @@ const CONNECTION: RedisOptions = {
   autoResendUnfulfilledCommands: false,
   maxRetriesPerRequest: 0,
   retryStrategy: (times) => Math.min(50 * times, 1_000),
+  // The address may lead to a master again.
+  reconnectOnError: ({ message }) => message.includes('READONLY'),
   stringNumbers: false, // `redlock` counts only numbers as votes
   connectionName: 'nestjs-distributed-lock',
   // Ends a silent connection. TCP alone would notice it after a quarter of an hour.
@@ -111,20 +126,26 @@ const CONNECTION: RedisOptions = {
 /** How long the start of an application waits for its nodes. */
 const CONNECT_TIMEOUT_MS = 1_000;
 
-/** The masters, and the package `redlock` on them. It tries once each time: waiting and renewing are the strategy's. */
+const RECONNECT_POLL_MS = 10;
+
+/** The masters, and the package `redlock` on them. Waiting and renewing are the strategy's. */
 export class Quorum {
   private readonly clients: readonly Redis[];
   private readonly redlock: RedlockClient;
-  /** The package with {@link RENEW_SCRIPT}. */
+  /** The package with {@link TAKE_SCRIPT}, and with {@link RENEW_SCRIPT}. */
+  private readonly takes: RedlockClient;
   private readonly renewals: RedlockClient;
   /** The last error of each node that is down. */
   private readonly troubles = new Map<Redis, string>();
+  /** How many connections to each node have ended since one was ready. After the second, the node is down. */
+  private readonly closes = new Map<Redis, number>();
   /** The nodes that may be asked for `INFO`. */
   private readonly informative = new Set<Redis>();
   private readonly logger = new Logger('DistributedLock');
   private readonly evictions: EvictionWatch;
   private readonly majority: number;
   private readonly drift: number;
+  private readonly nodeTimeout: number;
 
   constructor(
     readonly strategy: string,
@@ -133,6 +154,7 @@ export class Quorum {
     checkRedlock();
     checkCommandTimeout('quorumLock()');
     this.drift = drift;
+    this.nodeTimeout = nodeTimeout;
     this.clients = nodes.map((node) => this.watched(clientOf(node, nodeTimeout)));
     this.evictions = new EvictionWatch('quorumLock', eviction === 'accept', this.logger, () => {
       for (const client of this.informative) void this.askInfo(client);
@@ -140,6 +162,7 @@ export class Quorum {
     this.majority = Math.floor(nodes.length / 2) + 1;
     const settings = { retryCount: 0, driftFactor: drift };
     this.redlock = new RedlockPackage(this.clients, settings);
+    this.takes = new RedlockPackage(this.clients, settings, { extendScript: () => TAKE_SCRIPT });
     this.renewals = new RedlockPackage(this.clients, settings, { extendScript: () => RENEW_SCRIPT });
   }
 
@@ -164,10 +187,23 @@ export class Quorum {
     throw new LockConfigurationError(`quorumLock: ${problem}`, { strategy: this.strategy });
   }
 
-  /** Tries once to take the key, so that it can be relied on for `duration` milliseconds from now. */
-  acquire(key: string, duration: number): Promise<RedlockLock> {
+  /**
+   * Tries to take the key, so that it can be relied on for `duration` milliseconds from now. If it finds the connections dead, it tries
+   * once more on new ones. A take that fails is undone.
+   */
+  async acquire(key: string, duration: number): Promise<RedlockLock> {
     this.evictions.isInUse = true;
-    return this.redlock.acquire([key], withDrift(duration, this.drift));
+    const claim = { resources: [key], value: randomBytes(16).toString('hex'), expiration: Infinity };
+    const endsAt = performance.now() + this.nodeTimeout;
+    for (let isFirst = true; ; isFirst = false) {
+      try {
+        return await this.takes.extend(claim, withDrift(duration, this.drift));
+      } catch (failure) {
+        if (isFirst && !this.hasMajority(isReady) && (await this.awaitMajority(endsAt))) continue;
+        await this.redlock.release(claim).catch(() => undefined);
+        throw failure;
+      }
+    }
   }
 
   /** Lets the lock last for `duration` from now. Never shortens it. */
@@ -242,6 +278,20 @@ export class Quorum {
     await Promise.all(this.clients.map((client) => client.quit().catch(() => client.disconnect())));
   }
 
+  /** Resolves to whether a majority is connected again. It doesn't wait for nodes that are down. */
+  private async awaitMajority(endsAt: number): Promise<boolean> {
+    const isUp = (client: Redis): boolean => (this.closes.get(client) ?? Infinity) < 2;
+    while (!this.hasMajority(isReady)) {
+      if (!this.hasMajority(isUp) || performance.now() >= endsAt) return false;
+      await sleep(RECONNECT_POLL_MS);
+    }
+    return true;
+  }
+
+  private hasMajority(counts: (client: Redis) => boolean): boolean {
+    return this.clients.filter(counts).length >= this.majority;
+  }
+
   private async ask<T>(key: string, command: (client: Redis) => Promise<T>): Promise<readonly T[]> {
     const answers: T[] = [];
     const missing: [Redis, Error][] = [];
@@ -292,7 +342,9 @@ export class Quorum {
       if (isNew) logger.warn(`A node of quorumLock is unavailable: ${address} (${message}).`);
       this.troubles.set(client, message);
     });
+    client.on('close', () => this.closes.set(client, (this.closes.get(client) ?? Infinity) + 1));
     client.on('ready', () => {
+      this.closes.set(client, 0);
       if (this.troubles.delete(client)) logger.log(`A node of quorumLock is back: ${address}.`);
       // It may have come back with another policy.
       void this.askInfo(client);
@@ -313,6 +365,11 @@ function clientOf({ options, prefix }: QuorumNode, commandTimeout: number): Redi
   const client = newRedis({ ...options(), ...CONNECTION, commandTimeout, keyPrefix: prefix });
   followLogin(client.options, options);
   return client;
+}
+
+/** The status changes only when the socket has closed. */
+function isReady({ status, stream }: Redis): boolean {
+  return status === 'ready' && stream.writable;
 }
 
 /** The package ends a lease earlier: by the drift, and 2 ms for the precision of Redis. */
