@@ -19,6 +19,8 @@ export interface Oversight {
   forceRelease(lock: LockIdentity): Statements;
   /** Ends the statement by which a session waits for a lock; does nothing if the session does anything else. */
   cancelWait(tag: string): Statements;
+  /** Ends the session of a broken connection, if the server still has its transaction. Answers a row until that is over. */
+  endOrphan(tag: string): Statements;
   /**
    * Ends the try of `Dialect.commitAndTry`, and never its commit. Absent where the server answers the commit without waiting for
    * the try.

@@ -7,7 +7,7 @@
  * | `@instanceof` of data sources and managers                      | find them among the providers                             |
  * | the classes of managers, query runners and query builders       | patch them (`patches.ts`), and extend the query runner    |
  * | `transactionDepth` of a query runner                            | keep TypeORM's names and depths of savepoints             |
- * | `master`, `slaves`, `mysql`, `createConnectionOptions` of drivers | open one connection beside the pool, and listen to pools |
+ * | `master`, `slaves`, `pool`, `mysql`, `createConnectionOptions` of drivers | open one connection beside the pool, and listen to pools |
  * | `broadcaster` of a query runner                                 | tell subscribers of the transactions that locks begin     |
  * | the constructor of a query runner, and that it calls `connect()` at once in `query()` | make joined runners                 |
  * | the read-only `queryRunner` of a manager                        | give one `save()` a joined runner, on a copy of the manager |
@@ -211,6 +211,7 @@ interface DriverInternals {
     readonly options: object;
   };
   readonly slaves?: readonly EventEmitter[];
+  readonly pool?: EventEmitter;
   readonly mysql: { createConnection(options: object): DriverClient };
   readonly options: { readonly replication?: { readonly master: object } };
   createConnectionOptions(options: object, credentials: object): object;
@@ -243,6 +244,13 @@ export function missingOfDriver(source: Source): readonly string[] {
 export function pgPoolsOf(source: Source): readonly EventEmitter[] {
   const { master, slaves = [] } = internalsOf(source);
   return master === undefined ? slaves : [master, ...slaves];
+}
+
+/** Tells the listener of each new connection to the primary. MySQL with `replication` has no such pool, and tells nothing. */
+export function listenToLogins(source: Source, listener: (connection: object) => void): void {
+  const { master, pool } = internalsOf(source);
+  const [emitter, event] = master === undefined ? [pool, 'connection'] : [master, 'connect'];
+  if (emitter?.listeners(event).includes(listener) === false) emitter.on(event, listener);
 }
 
 /** Makes a SELECT builder take these rows in place of asking the database. */

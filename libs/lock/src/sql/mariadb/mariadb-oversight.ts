@@ -43,6 +43,13 @@ export class MariadbOversight implements Oversight {
     ]);
   }
 
+  endOrphan(tag: string): string {
+    return compound([
+      `DECLARE orphan BIGINT DEFAULT IS_USED_LOCK(${tagLock(tag)})`,
+      'IF orphan IS NOT NULL THEN KILL CONNECTION orphan; SELECT TRUE AS ended; END IF',
+    ]);
+  }
+
   // A server that was restarted since gives the same numbers to others. It counts its uptime in whole seconds.
   lookAtWork(session: number, age: number): string {
     return `SELECT 1 AS works FROM information_schema.PROCESSLIST p, information_schema.GLOBAL_STATUS u

@@ -38,6 +38,11 @@ export class MysqlOversight implements Oversight {
     return ifFound(selectSession(waiter, `INFO LIKE '${WAITING}'`), `KILL QUERY ${waiter}`);
   }
 
+  endOrphan(tag: string): Script {
+    const orphan = `COALESCE(IS_USED_LOCK(${tagLock(tag)}), 0)`;
+    return ifFound(`SELECT 1 AS found FROM DUAL WHERE ${orphan} > 0`, `KILL CONNECTION ${orphan}`);
+  }
+
   // A server that was restarted since gives the same numbers to others. It counts its uptime in whole seconds.
   lookAtWork(session: number, age: number): string {
     const uptime =

@@ -38,6 +38,12 @@ export class PostgresOversight implements Oversight {
       WHERE strpos(query, '${tagComment(tag)}') > 0 AND wait_event_type = 'Lock' AND query ~ 'distributed_lock_(take|wait)'`;
   }
 
+  // Behind PgBouncer, an idle session shows the last statement of a client that has left it.
+  endOrphan(tag: string): string {
+    return `SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid()
+      AND strpos(query, '${tagComment(tag)}') > 0 AND state <> 'idle'`;
+  }
+
   // A transaction has the time of the message that began it. So the one that commits is older than the message.
   cancelTry(tag: string): string {
     return `SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid()

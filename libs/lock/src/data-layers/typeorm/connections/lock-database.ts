@@ -226,14 +226,22 @@ export class LockDatabase {
   }
 
   /**
-   * Makes sure that the server answers. Calls within `limit` milliseconds share one question.
+   * Makes sure that the server answers. Calls within `limit` milliseconds share one question, unless it has failed.
    *
    * @throws it doesn't.
    */
   async hear(limit: number): Promise<void> {
     const at = performance.now();
-    if (this.heard === undefined || at - this.heard.at > limit)
-      this.heard = { at, answer: this.ask('SELECT 1', limit, SHORT_POOL_LIMIT_MS) };
+    if (this.heard === undefined || at - this.heard.at > limit) {
+      const answer = this.ask('SELECT 1', limit, SHORT_POOL_LIMIT_MS).catch((error: unknown) => {
+        // The pool's connection may have been stale.
+        const left = at + limit - performance.now();
+        if (left <= 0) throw error;
+        return this.spare.run('SELECT 1', left);
+      });
+      this.heard = { at, answer };
+      answer.catch(() => (this.heard = undefined));
+    }
     await this.heard.answer;
   }
 

@@ -12,6 +12,7 @@ import { type LockPlace, LockSession } from '../connections/lock-session.js';
 import { LockLink } from '../connections/lock-link.js';
 import type { MappedRow } from '../rows/mapped-rows.js';
 import { LimitOver, pause, type WaitLimit } from '../connections/wait-limit.js';
+import { Reconnection } from './reconnection.js';
 
 /** What a key locks, and where. */
 export interface LockTarget {
@@ -44,6 +45,7 @@ export class Acquisition {
   private hasMetNewTable = false;
   /** The query that reads the entity's row with its lock. */
   private read: RowQuery | undefined;
+  private reconnection: Reconnection | undefined;
 
   constructor(
     private readonly target: LockTarget,
@@ -55,19 +57,22 @@ export class Acquisition {
 
   /** Takes the lock in a new transaction, after waiting in the queue of this process. */
   async begin(): Promise<Taken> {
-    const { gate, lock, row } = this.target;
+    const { database, gate, lock, row } = this.target;
     if (!(await gate.enter(lock.name, { waitTime: this.wait.left, signal: this.request.signal }))) {
       await this.enterLate();
     }
     this.read = row?.reader.nextQuery();
     try {
       return await this.untilTaken(async () => {
-        const connection = await this.connect();
-        try {
-          return await this.beginOn(connection);
-        } catch (error) {
-          await connection.undo();
-          throw error;
+        for (;;) {
+          const connection = await this.connect();
+          try {
+            if (this.reconnection !== undefined) await this.reconnection.endOrphan(connection);
+            return await this.beginOn(connection);
+          } catch (error) {
+            this.reconnection ??= new Reconnection(database, this.wait);
+            if (!(await this.reconnection.undo(connection, error))) throw error;
+          }
         }
       });
     } catch (error) {
@@ -278,8 +283,9 @@ export class Acquisition {
   /** What this call may ask in the message that commits the last call. Nothing in it may make the server refuse that message. */
   private wishBehindCommit(): LockWish | undefined {
     const accepted = this.target.row?.reader.accepted;
-    // A call with `holdAtLeast` writes a reservation first.
-    if (this.caller !== 0 || accepted === 'nothing') return undefined;
+    // A call with `holdAtLeast` writes a reservation first, and one with an orphan ends that first.
+    if (this.caller !== 0 || accepted === 'nothing' || this.reconnection?.hasOrphan === true)
+      return undefined;
     return accepted === 'lock' ? { ...this.wish(), read: undefined } : this.wish();
   }
 

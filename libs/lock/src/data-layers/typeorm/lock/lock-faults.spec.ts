@@ -164,7 +164,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       await lease.release();
     });
 
-    it('fails a waiter as unavailable, not busy', async () => {
+    it('lets a waiter go on waiting on another connection', async () => {
       const dataSource = await bench.openDataSource({ poolSize: 2 });
       const holder = await bench.strategy().acquire(wish('waited'));
       const waiting = outcome(bench.strategy({}, dataSource).acquire(wish('waited')));
@@ -177,9 +177,9 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
         return session !== undefined;
       });
       await endSession(Number(session));
-      expect(await waiting).toBe('LOCK_UNAVAILABLE');
       expect(holder.signal.aborted).toBe(false);
       await holder.release();
+      expect(await waiting).toBe('fine');
       expect(await dataSource.query('SELECT 1 AS one')).toHaveLength(1);
     });
   });

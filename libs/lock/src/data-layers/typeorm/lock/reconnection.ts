@@ -1,0 +1,77 @@
+import { hasCode } from '../../../sql/failures.js';
+import { hasRows } from '../../../sql/script.js';
+import { POLL_INTERVAL_MS, type PooledConnection } from '../connections/connections.js';
+import type { LockDatabase } from '../connections/lock-database.js';
+import { LimitOver, pause, type WaitLimit } from '../connections/wait-limit.js';
+import { listenToLogins, poolSizeOf } from '../private-members.js';
+
+/** The errors of PostgreSQL, and of MySQL and MariaDB, on a server that has become a replica. */
+const READ_ONLY = ['25006', 1290, 1792, 1836, 3989];
+
+/** When each connection of a pool was opened. Noted from the first stale one on. */
+const loginTimes = new WeakMap<object, number>();
+
+/**
+ * The further tries of a call that found its connection dead, or on a former primary, before its method began.
+ *
+ * The pool is the application's, and its other idle connections are likely stale too. So the call drops one after the other, until it
+ * has tried one that was opened after its first failure.
+ */
+export class Reconnection {
+  /** When the call found the first stale connection. */
+  private since = Infinity;
+  private dropped = 0;
+  /** The tag of a broken connection. The server may have granted its try, and not know yet that it is broken. */
+  private orphan: string | undefined;
+
+  constructor(
+    private readonly database: LockDatabase,
+    private readonly wait: WaitLimit,
+  ) {}
+
+  get hasOrphan(): boolean {
+    return this.orphan !== undefined;
+  }
+
+  /** Undoes a try that has failed. Resolves to whether its connection was stale, and the call tries another. */
+  async undo(connection: PooledConnection, error: unknown): Promise<boolean> {
+    const { database, wait } = this;
+    const mayRetry =
+      (loginTimes.get(connection.driverConnection as object) ?? -Infinity) < this.since &&
+      this.dropped < poolSizeOf(database.dataSource) &&
+      wait.leftToReach > 0 &&
+      // A silent server gets no second try.
+      !(error instanceof LimitOver) &&
+      database.dialect.failureOf(error) === 'unavailable';
+    if (mayRetry && READ_ONLY.some((code) => hasCode(error, code)))
+      connection.destroy('the server is read-only');
+    await connection.undo();
+    if (!mayRetry || connection.endReason === undefined) return false;
+    listenToLogins(database.record.dataSource, noteLogin);
+    this.since = Math.min(this.since, performance.now());
+    this.dropped += 1;
+    this.orphan ??= connection.tag;
+    return true;
+  }
+
+  /** Ends what the server has left of the last try, which would keep the call from its own lock. */
+  async endOrphan(connection: PooledConnection): Promise<void> {
+    const { orphan, wait } = this;
+    if (orphan === undefined) return;
+    const { dialect } = this.database;
+    // The session may end by itself meanwhile.
+    const end = (): Promise<boolean> =>
+      connection
+        .run(dialect.oversight.endOrphan(orphan), wait.leftToReach, wait)
+        .then(hasRows, (error: unknown) => {
+          if (dialect.isRefusal(error)) return false;
+          throw error;
+        });
+    while ((await end()) && wait.leftToReach > 0) await pause(POLL_INTERVAL_MS, wait);
+    this.orphan = undefined;
+  }
+}
+
+function noteLogin(connection: object): void {
+  loginTimes.set(connection, performance.now());
+}

@@ -1,0 +1,77 @@
+import type { LockStrategy } from 'nestjs-distributed-lock';
+import { query } from '../support/sql-locks';
+import { TcpProxy } from '../support/tcp-proxy';
+import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
+
+const ONCE = { waitTime: 0, ttl: 600_000 };
+
+describeOnDatabases('a non-waiting call of typeormLock', (bench, isPostgres, isMysql) => {
+  let proxy: TcpProxy;
+
+  /** A strategy whose pool has three idle connections through the proxy, which have run the statement. */
+  async function open(statement = 'SELECT 1'): Promise<LockStrategy> {
+    const dataSource = await bench.openDataSource({
+      more: { url: Object.assign(new URL(bench.server.url), { port: proxy.port }).href },
+    });
+    const lock = bench.strategy({ connectTimeout: 60_000 }, dataSource);
+    await (await lock.acquire(wish('first'))).release();
+    const runners = [1, 2, 3].map(() => dataSource.createQueryRunner());
+    await Promise.all(runners.map((runner) => runner.query(statement)));
+    await Promise.all(runners.map((runner) => runner.release()));
+    return lock;
+  }
+
+  beforeAll(async () => (proxy = await TcpProxy.open(bench.server)));
+
+  afterAll(() => proxy.close());
+
+  it.each([
+    ['closed', 0],
+    ['reset', 0],
+    ['reset after delivery', 0],
+    ['reset after delivery', 600_000],
+  ] as const)('gets its lock when the pool is %s, with holdAtLeast %i', async (way, holdAtLeast) => {
+    const [lock, key] = [await open(), `${way}:${holdAtLeast}`];
+    proxy.makeStale(way);
+    await lock.acquire(wish(key, { ...ONCE, holdAtLeast }));
+    expect(await outcome(bench.strategy().acquire(wish(key, ONCE)))).toBe('LOCK_BUSY');
+  });
+
+  it('is busy when another process holds the lock, also behind a call of its own', async () => {
+    const lock = await open();
+    const held = await bench.strategy().acquire(wish('held', ONCE));
+    proxy.makeStale('reset');
+    const calls = [1, 2].map(() => outcome(lock.acquire(wish('held', ONCE))));
+    expect([await Promise.all(calls), held.signal.aborted]).toEqual([['LOCK_BUSY', 'LOCK_BUSY'], false]);
+  });
+
+  it('leaves connections that have become read-only', async () => {
+    const lock = await open(`SET SESSION ${isPostgres ? 'CHARACTERISTICS AS ' : ''}TRANSACTION READ ONLY`);
+    expect(await outcome(lock.acquire(wish('job', ONCE)))).toBe('fine');
+  });
+
+  // The account may not change that setting.
+  if (isMysql) return;
+
+  it('fails after one new connection when the server stays read-only', async () => {
+    bench.needsOwnServer();
+    const setNewSessions = (isReadOnly: boolean): Promise<unknown> =>
+      query(
+        bench.server.url,
+        ...(isPostgres
+          ? [
+              'SET default_transaction_read_only = off',
+              `ALTER ROLE CURRENT_USER SET default_transaction_read_only = ${isReadOnly}`,
+            ]
+          : [`SET GLOBAL TRANSACTION READ ${isReadOnly ? 'ONLY' : 'WRITE'}`]),
+      );
+    const lock = await open();
+    await setNewSessions(true);
+    proxy.makeStale('reset');
+    const { opened } = proxy;
+    const refused = await outcome(lock.acquire(wish('job', ONCE)));
+    await setNewSessions(false);
+    expect([refused, proxy.opened - opened]).toEqual(['LOCK_UNAVAILABLE', 1]);
+    expect(await outcome(lock.acquire(wish('job', ONCE)))).toBe('fine');
+  });
+});
