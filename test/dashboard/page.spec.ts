@@ -1,7 +1,7 @@
 import type { Browser, BrowserContext, Page } from 'playwright-core';
 import { eventually } from '../support/eventually';
 import { startBrowser } from './browser';
-import { CALM, LOCK, OVERVIEW, STORE_AWAY } from './sample';
+import { CALM, JOB, LOCK, OVERVIEW, STORE_AWAY } from './sample';
 import { SamplePictures, startSamplePage } from './sample-page';
 
 /** A key made by an attacker. */
@@ -49,10 +49,54 @@ describe('the live page', () => {
     await page.getByText('Nothing is stuck. The longest wait is 180 ms.').waitFor();
   });
 
+  it.each([
+    [
+      'failed',
+      'invoices failed.',
+      /failed .*at \d\d:\d\d on worker-2: QueryFailedError 23505\s+last success .* on worker-1/,
+    ],
+    ['interrupted', 'invoices was interrupted.', /interrupted on worker-2, started 5 min ago\s+last success/],
+    ['overdue', 'invoices is overdue.', /overdue by 2 h\s+last run succeeded .* on worker-1/],
+  ] as const)('puts a job before a crowded lock: %s', async (trouble, answer, row) => {
+    const [failed] = JOB.jobs ?? [];
+    const died = { ...failed.last, from: 300_000, to: 300_000, outcome: 'interrupted' };
+    const changes = {
+      failed: {},
+      interrupted: { last: died, record: { isStopped: false } },
+      overdue: { last: failed.lastSuccess, record: { dueIn: -7_200_000, isStopped: false } },
+    };
+    const jobs = [{ ...failed, ...changes[trouble], trouble }];
+    pictures.show({ ...OVERVIEW, troubled: OVERVIEW.troubled.slice(2), jobs });
+    await page.goto(url);
+    await page.getByRole('heading', { level: 1, name: `${answer} It last succeeded 1 d 1 h ago.` }).waitFor();
+    expect(await page.locator('.job .who').innerText()).toMatch(row);
+  });
+
+  it('draws a short run that failed in the colour of trouble', async () => {
+    await page.goto(url);
+    await page.locator('.job rect.stuck').waitFor();
+    const { fill, stroke } = await page.evaluate<Record<string, string>>(
+      "(({ fill, stroke }) => ({ fill, stroke }))(getComputedStyle(document.querySelector('.job rect.stuck')))",
+    );
+    expect(stroke).toBe(fill);
+  });
+
+  it("keeps the date of a job's next tick clear of its duration", async () => {
+    await page.goto(url);
+    const row = page.locator('.job', { hasText: 'invoices' });
+    const [took, next] = await Promise.all(['.held', '.next'].map((cell) => row.locator(cell).boundingBox()));
+    expect(next?.x).toBeGreaterThanOrEqual((took?.x ?? Infinity) + (took?.width ?? 0) - 1);
+    expect(
+      await page.evaluate(
+        "[...document.querySelectorAll('.next')].some((cell) => cell.scrollWidth > cell.clientWidth)",
+      ),
+    ).toBe(false);
+  });
+
   it('escapes HTML in keys', async () => {
     const hostile = JSON.parse(
-      JSON.stringify([OVERVIEW, LOCK]).replace(
-        /import:northwind|CatalogImport\.run|worker-2|<supplier>/g,
+      JSON.stringify([OVERVIEW, { ...LOCK, jobs: JOB.jobs }]).replace(
+        /import:northwind|CatalogImport\.run|worker-2|<supplier>|invoices|QueryFailedError|\(UTC\)/g,
         () => JSON.stringify(HOSTILE).slice(1, -1),
       ),
     ) as [typeof OVERVIEW, typeof LOCK];

@@ -2,6 +2,7 @@ import type { ListedHolder } from '../../libs/lock/src/contracts/lock-list';
 import type {
   Activity,
   Hold,
+  JobRow,
   LockLane,
   LockPicture,
   Overview,
@@ -122,35 +123,40 @@ export const OVERVIEW: Overview = {
   ],
   moreTemplates: 0,
   jobs: [
-    {
-      strategy: 'default',
+    job({
       template: 'carts:expire',
       runs: holds('worker-3', [846, 824], [546, 524], [247, 225]),
-      last: { from: 262 * SECOND, to: 240 * SECOND, host: 'worker-3', label: 'Carts.expire' },
-    },
-    {
-      strategy: 'default',
-      template: 'invoices:<month>',
-      runs: [],
-      last: {
-        from: 74 * MINUTE + 7 * SECOND + 250 * SECOND,
-        to: 74 * MINUTE + 7 * SECOND,
-        host: 'worker-2',
-        label: 'Invoices.send',
-      },
-    },
-    {
-      strategy: 'default',
-      template: 'settle',
-      runs: Array.from({ length: 15 }, (_, run) =>
-        holds('worker-1', [848.8 - run * 60, 847 - run * 60]),
-      ).flat(),
-      last: { from: 8.8 * SECOND, to: 7 * SECOND, host: 'worker-1', label: 'Settlement.run' },
-    },
-  ].map((job) => ({ ...job, activity: { taken: [], waited: [] } })),
+      last: run('worker-3', 240, 22),
+    }),
+    job({
+      ...{ template: 'invoices', label: 'Invoices.send', schedule: '0 2 * * * (UTC)', trouble: 'failed' },
+      last: { ...run('worker-2', 4_197, 250), outcome: 'failed' },
+      lastSuccess: run('worker-1', 90_540, 307),
+      record: { dueIn: 81_953 * SECOND, isStopped: false, error: 'QueryFailedError 23505' },
+    }),
+    job({
+      ...{ template: 'payouts', label: 'Payouts.send', schedule: '0 6 1 * * (UTC)' },
+      record: { dueIn: 15 * 24 * HOUR + 9_953 * SECOND, isStopped: false },
+    }),
+    job({
+      ...{ template: 'settle', label: 'Settlement.run', schedule: '* * * * * (UTC)' },
+      runs: Array.from({ length: 15 }, (_, minute) => ({
+        ...run('worker-1', 847 - minute * 60, 1.8),
+        outcome: minute === 6 ? 'failed' : 'succeeded',
+      })),
+      last: run('worker-1', 7, 1.8),
+      lastSuccess: run('worker-1', 7, 1.8),
+      record: { dueIn: 53 * SECOND, isStopped: false },
+    }),
+  ],
 };
 
-export const CALM: Overview = { ...OVERVIEW, longestWait: 180, troubled: [] };
+export const CALM: Overview = {
+  ...OVERVIEW,
+  longestWait: 180,
+  troubled: [],
+  jobs: OVERVIEW.jobs.filter(({ trouble }) => trouble === undefined),
+};
 
 export const STORE_AWAY: Overview = {
   ...OVERVIEW,
@@ -235,6 +241,12 @@ export const LOCK: LockPicture = {
   mayRelease: true,
 };
 
+/** The page of the job that failed last night. */
+export const JOB: LockPicture = {
+  ...{ ...LOCK, lane: lane({ key: 'invoices' }), queue: [], siblings: [], mayRelease: false },
+  jobs: OVERVIEW.jobs.filter(({ template }) => template === 'invoices'),
+};
+
 function stuckLane(): LockLane {
   const [stuck] = OVERVIEW.troubled;
   if (stuck === undefined) throw new Error('The sample has no stuck lock');
@@ -287,6 +299,15 @@ function holds(host: string, ...spans: readonly (readonly number[])[]): readonly
     host,
     label: 'CatalogImport.run',
   }));
+}
+
+function job(given: Partial<JobRow> & Pick<JobRow, 'template'>): JobRow {
+  return { strategy: 'default', runs: [], activity: { taken: [], waited: [] }, ...given };
+}
+
+/** A run that succeeded. Its end and length are seconds. */
+function run(host: string, ago: number, took: number): Hold {
+  return { from: (ago + took) * SECOND, to: ago * SECOND, host, label: 'Jobs.run', outcome: 'succeeded' };
 }
 
 function template(name: string, given: Partial<TemplateRow>): TemplateRow {

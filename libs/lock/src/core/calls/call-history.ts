@@ -1,3 +1,4 @@
+import type { JobOutcome } from '../../contracts/job-record.js';
 import type { LockEvent } from '../../contracts/lock-events.js';
 import { OTHER_KEYS, resourceOf } from '../../contracts/lock-key.js';
 import type { LockRequest } from '../../contracts/lock-strategy.js';
@@ -25,7 +26,7 @@ const MAX_FAILED_RUNS = 64;
 export const LEADER = 'LockService.lead';
 
 /** How the run of a job has ended. `interrupted`: it lost its lock. */
-export type RunEnding = 'succeeded' | 'failed' | 'interrupted';
+export type RunEnding = Exclude<JobOutcome, 'running'>;
 
 /** Something that happened to a key. */
 export interface PastCall {
@@ -210,12 +211,14 @@ export class TemplateHistory extends Activity {
   readonly isJob: boolean;
   /** Whether its holder is a leader. */
   readonly isLed: boolean;
+  readonly label: string;
 
   constructor({ event, request, call }: TemplateFacts) {
     super();
     this.limit = limitOf(request);
     this.isJob = call.options.whenBusy === 'skip';
     this.isLed = event.label === LEADER;
+    this.label = event.label;
   }
 }
 

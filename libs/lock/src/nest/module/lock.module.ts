@@ -105,9 +105,9 @@ const PROVIDERS: Provider[] = [
   },
   {
     provide: LockWatch,
-    useFactory: ({ calls }: LockExecutor, strategies: LockStrategyProvider) =>
-      new LockWatch({ calls, strategies }),
-    inject: [LockExecutor, STRATEGY_PROVIDER],
+    useFactory: ({ calls }: LockExecutor, strategies: LockStrategyProvider, jobs: TickJobs) =>
+      new LockWatch({ calls, strategies, ownJobs: () => jobs.summaries() }),
+    inject: [LockExecutor, STRATEGY_PROVIDER, TickJobs],
   },
   {
     provide: TickJobs,

@@ -73,7 +73,7 @@ describe('a job without a record', () => {
     await locks.run(key, fail, JOB).catch(() => undefined);
     await locks.run('stock:1', succeed);
     pass(24 * 3_600_000);
-    expect((await watch.lock(key))?.job).toMatchObject({
+    expect((await watch.lock(key))?.jobs?.[0]).toMatchObject({
       last: { outcome: 'failed' },
       lastSuccess: { outcome: 'succeeded' },
       trouble: 'failed',

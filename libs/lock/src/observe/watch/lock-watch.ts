@@ -1,3 +1,5 @@
+import type { OwnJob } from '../../contracts/job-record.js';
+import { jobStoreOf } from '../../contracts/job-store.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
 import {
@@ -11,7 +13,7 @@ import { fromText } from '../../contracts/settings.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { HELD_AT_LEAST } from '../../contracts/lock-strategy.js';
 import type { RunningCalls } from '../../core/calls/running-calls.js';
-import { jobOf, jobOfLane } from './job-rows.js';
+import { listJobs } from '../../core/jobs/job-records.js';
 import { activityOf, rateOf, sum, type Lane, type Template } from './lane.js';
 import type {
   LockLane,
@@ -23,6 +25,8 @@ import type {
 } from './picture.types.js';
 import { answerTo } from './process-report.js';
 import type { Question } from './question.js';
+import { RecordReader, type Records } from './record-reader.js';
+import { allJobs, jobsOfLock, withOwnJobs, withRuns, type ListedJob } from './recorded-jobs.js';
 import { troubled } from './trouble.js';
 import { surveyOf, type Survey, type SurveyRequest } from './survey.js';
 
@@ -42,6 +46,12 @@ interface LockWatchParts {
   readonly strategies: Pick<LockStrategyProvider, 'names' | 'get' | 'nameFor'>;
   /** The calls of this process. Undefined for the command, which has no locks of its own. */
   readonly calls?: RunningCalls;
+  /** The application's jobs with `oncePerTick`. They are listed for as long as they have no record. */
+  readonly ownJobs?: () => readonly OwnJob[];
+}
+
+interface ListedJobs extends Omit<Records, 'records'> {
+  readonly jobs: readonly ListedJob[];
 }
 
 /**
@@ -55,12 +65,15 @@ interface LockWatchParts {
  *             Lane        one key, merged with the report of the store                     lane.ts
  *               trouble   stuck, behind, lost or crowded                                   trouble.ts
  *               JobRow    the runs of a job, and whether the last one went wrong           job-rows.ts
+ *                         joined to its record, which a RecordReader gets from the store   recorded-jobs.ts
  *                 words   the same on the page and in the terminal                         words.ts
  *
- * Nothing is written to the store, and no key is looked for in it. Times are ages, so no two clocks are compared.
+ * Nothing is written to the store, and no key is looked for in it. Times are ages, so no two clocks are compared, except to
+ * show the times of a record.
  */
 export class LockWatch {
   private shared: { readonly at: number; readonly overview: Promise<Overview> } | undefined;
+  private readonly readers = new Map<string, RecordReader>();
 
   constructor(private readonly parts: LockWatchParts) {}
 
@@ -77,23 +90,27 @@ export class LockWatch {
 
   /** One lock. Undefined when the store says that it is free, it was not used lately, and no job has it. */
   async lock(key: string, strategy?: string): Promise<LockPicture | undefined> {
-    const survey = await this.survey(this.parts.strategies.nameFor(key, strategy), {
-      which: 'troubled',
-      limit: 0,
-      key,
-    });
+    const name = this.parts.strategies.nameFor(key, strategy);
+    const [survey, stored] = await Promise.all([
+      this.survey(name, { which: 'troubled', limit: 0, key }),
+      this.listedJobs([name]),
+    ]);
     const lane = lanesOf([survey]).find((each) => each.key === key);
     if (lane === undefined) return undefined;
-    const job = jobOfLane(lane, survey.templates.get(lane.template ?? key));
-    if (survey.store.isAvailable && !isUsed(lane) && job === undefined) return undefined;
+    const jobs = jobsOfLock(survey, lane, stored.jobs);
+    // Without its records, the store can't say that no job has the lock.
+    const isKnown = survey.store.isAvailable && !stored.isPending;
+    if (isKnown && !isUsed(lane) && jobs.length === 0) return undefined;
+    const ended = jobs.flatMap(({ runs }) => runs.filter(({ to }) => to > 0));
+    const hasColumns = lane.holds.length === 0 && sum(lane.activity.taken) > 0;
     const { queue, siblings } = lane;
     return {
       name: nameOfApplication(),
       age: survey.age,
       store: survey.store,
-      limitation: survey.limitation,
-      lane: pictureOf(lane),
-      job,
+      limitation: limitationOf([survey, stored]),
+      lane: pictureOf(hasColumns ? lane : { ...lane, holds: withRuns(lane.holds, ended) }),
+      jobs,
       queue: queue.slice(0, MAX_QUEUED),
       moreQueued: Math.max(0, lane.waiting - MAX_QUEUED),
       siblings,
@@ -160,9 +177,10 @@ export class LockWatch {
 
   private async draw(search: string): Promise<Overview> {
     const { names } = this.parts.strategies;
-    const [surveys, found] = await Promise.all([
+    const [surveys, found, stored] = await Promise.all([
       this.surveys(names, { which: 'troubled', limit: MAX_CANDIDATES }),
       search === '' ? undefined : this.surveys(names, { which: 'used', search, limit: MAX_FOUND }),
+      this.listedJobs(names),
     ]);
     const worst = troubled(...surveys.map(({ lanes }) => lanes));
     const held = heldIn(surveys, worst);
@@ -176,7 +194,7 @@ export class LockWatch {
       age: Math.max(...surveys.map(({ age }) => age)),
       store: storeOf(surveys),
       processes: processesOf(surveys),
-      limitation: limitationOf(surveys),
+      limitation: limitationOf([...surveys, stored]),
       longestWait: Math.max(0, ...templates.map(({ longestWait }) => longestWait)),
       troubled: worst.slice(0, MAX_TROUBLED).map(pictureOf),
       moreTroubled: Math.max(0, worst.length - MAX_TROUBLED),
@@ -185,12 +203,31 @@ export class LockWatch {
         Math.max(0, held.length - MAX_HELD) + sum(surveys.map(({ isAlone, more }) => (isAlone ? more : 0))),
       templates: rows.slice(0, MAX_TEMPLATES).sort(byTemplate),
       moreTemplates: Math.max(0, rows.length - MAX_TEMPLATES),
-      jobs: templates
-        .filter(({ isJob }) => isJob)
-        .map(jobOf)
-        .sort(byTemplate),
+      jobs: allJobs(surveys, stored.jobs).toSorted(byTemplate),
       ...(found === undefined ? {} : foundIn(found)),
     };
+  }
+
+  /** The jobs with `oncePerTick`. Each store is read by itself, so one that doesn't answer hides no others. */
+  private async listedJobs(names: readonly string[]): Promise<ListedJobs> {
+    const all = await Promise.all(names.map((name) => this.recordsOf(name)));
+    const records = all.flatMap((each) => each.records);
+    return {
+      jobs: withOwnJobs(records, this.parts.ownJobs?.() ?? []),
+      limitation: limitationOf(all),
+      isPending: all.some(({ isPending }) => isPending === true),
+    };
+  }
+
+  private async recordsOf(name: string): Promise<Records> {
+    const { strategies } = this.parts;
+    const strategy = strategies.get(name);
+    if (jobStoreOf(strategy) === undefined) return { records: [] };
+    const reader =
+      this.readers.get(name) ??
+      new RecordReader(strategy.storeName ?? name, () => listJobs(strategies, { strategy: name }));
+    this.readers.set(name, reader);
+    return reader.read();
   }
 
   /** Strategies with the same store and prefix answer each other, so the survey of the first has the locks of all. */
@@ -293,8 +330,8 @@ function useOf({ leader, activity }: TemplateRow): number {
   return leader === undefined ? sum(activity.taken) : Number.MAX_VALUE;
 }
 
-function limitationOf(surveys: readonly Survey[]): string | undefined {
-  return surveys.flatMap(({ limitation = [] }) => limitation).join(' ') || undefined;
+function limitationOf(sources: readonly Pick<Survey, 'limitation'>[]): string | undefined {
+  return sources.flatMap(({ limitation = [] }) => limitation).join(' ') || undefined;
 }
 
 function processesOf(surveys: readonly Survey[]): number {

@@ -3,6 +3,7 @@
  * compared. 0 is now. 900_000 is fifteen minutes ago, where the history ends.
  */
 
+import type { JobOutcome, JobStatus } from '../../contracts/job-record.js';
 import type { ListedLock, ListedWaiter } from '../../contracts/lock-list.js';
 
 /** A stretch of time, from its older to its newer end. A hold that goes on ends at 0. */
@@ -77,7 +78,7 @@ export interface Hold extends Span {
   readonly server?: string;
   readonly label: string;
   /** Of the run of a job. Absent while it runs, and where its process has an older version. */
-  readonly outcome?: 'succeeded' | 'failed' | 'interrupted';
+  readonly outcome?: Exclude<JobOutcome, 'running'>;
 }
 
 /** Fifteen minutes in 90 steps of ten seconds, the oldest first. */
@@ -110,21 +111,33 @@ export interface TemplateRow {
 /** A job: `@ExclusiveJob`, or a method that skips when it is busy. */
 export interface JobRow {
   readonly strategy: string;
+  /** With `oncePerTick`, its key. */
   readonly template: string;
+  /** With `oncePerTick`: its method, and its schedule for people. */
+  readonly label?: string;
+  readonly schedule?: string;
   /** Empty when there are too many for a picture: see `activity`. */
   readonly runs: readonly Hold[];
   /** Where processes can't ask each other: when this one skipped it because another one had it, the oldest first. */
   readonly elsewhere?: readonly number[];
   readonly activity: Activity;
-  /** The last run since the processes started; absent when there was none. */
+  /** The last run of its record, or else since the processes started; absent when there was none. */
   readonly last?: Hold;
   readonly lastSuccess?: Hold;
   /** When runs failed or were interrupted. */
   readonly failures?: readonly number[];
   readonly trouble?: JobTrouble;
+  /** Present if the store has a record of it. */
+  readonly record?: {
+    /** Milliseconds until its next tick. Negative while that waits for its run, and absent if there is none. */
+    readonly dueIn?: number;
+    readonly isStopped: boolean;
+    /** The class and code of what its last run threw. */
+    readonly error?: string;
+  };
 }
 
-export type JobTrouble = 'failed' | 'interrupted';
+export type JobTrouble = Exclude<JobStatus, 'fine'>;
 
 /** One lock, opened. */
 export interface LockPicture {
@@ -133,8 +146,8 @@ export interface LockPicture {
   readonly store: StoreState;
   readonly limitation?: string;
   readonly lane: LockLane;
-  /** Present if it is the lock of a job. */
-  readonly job?: JobRow;
+  /** The jobs that take this lock. */
+  readonly jobs?: readonly JobRow[];
   /** In the order of the queue, at most 100. */
   readonly queue: readonly ListedWaiter[];
   readonly moreQueued: number;

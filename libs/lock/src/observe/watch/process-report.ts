@@ -184,6 +184,7 @@ class ProcessReport {
     return {
       template: name,
       isJob,
+      label: isJob ? template.label : undefined,
       limit,
       holding,
       waiting: waiting.length,

@@ -51,6 +51,8 @@ export interface TemplateSummary {
   readonly template: string;
   /** Whether its calls skip their work when the lock is busy. */
   readonly isJob: boolean;
+  /** The method of a job. */
+  readonly label?: string;
   readonly limit: number;
   readonly holding: number;
   readonly waiting: number;

@@ -39,8 +39,8 @@ export interface Survey {
   readonly age: number;
   /** Whether other processes share the locks, and can't be asked. */
   readonly isAlone: boolean;
-  /** The names of those that answered, one per strategy. */
-  readonly answered: ReadonlySet<string>;
+  /** Those that answered, by their names in the store: one per strategy. */
+  readonly answered: ReadonlyMap<string, ListedProcess>;
   /** Which locks are missing, and why. */
   readonly limitation?: string;
   readonly templates: ReadonlyMap<string, Template>;
@@ -166,7 +166,7 @@ export async function surveyOf(
     processes: new Set([...answered.values()].map(({ application }) => application)).size,
     age: Math.max(0, ...[...summaries.values()].map(({ age = FIFTEEN_MINUTES }) => age)),
     isAlone,
-    answered: new Set(processes.keys()),
+    answered: processes,
     limitation:
       failure === undefined
         ? limitationOf(name, strategy, others)
@@ -298,6 +298,7 @@ function merged(strategy: string, template: string, all: readonly Told[]): Templ
     strategy,
     template,
     isJob: all.some(({ isJob }) => isJob),
+    label: all.find(({ label }) => label !== undefined)?.label,
     limit: Math.max(...all.map(({ limit }) => limit)),
     holding: sum(all.map(({ holding }) => holding)),
     waiting: sum(all.map(({ waiting }) => waiting)),

@@ -1,5 +1,5 @@
 import type { LockLane } from './picture.types.js';
-import { duration, headlineOf, lastTime, troubleOf } from './words.js';
+import { duration, headlineOf, lastTime, nextTime, troubleOf } from './words.js';
 
 it.each([
   [0, '0 ms'],
@@ -19,7 +19,18 @@ it('gives the time of an older run, and its day from yesterday on', () => {
   const now = new Date(2026, 11, 17, 3, 14, 7).getTime();
   expect(lastTime(240_000, now)).toBe('4 min ago');
   expect(lastTime(4_447_000, now)).toBe('at 02:00');
+  expect(lastTime(23 * 3_600_000, now)).toBe('Dec 16 at 04:14');
   expect(lastTime(2 * 86_400_000, now)).toBe('Dec 15 at 03:14');
+});
+
+it.each([
+  [-300_000, '5 min ago'],
+  [-900, 'now'],
+  [4_200, 'in 5 s'],
+  [9_952_000, 'at 06:00'],
+  [81_953_000, 'Dec 18 at 02:00'],
+])('writes a tick that is due in %d ms as %s', (dueIn, text) => {
+  expect(nextTime(dueIn, new Date(2026, 11, 17, 3, 14, 7).getTime())).toBe(text);
 });
 
 it('names the worst lock, with the calls behind it', () => {

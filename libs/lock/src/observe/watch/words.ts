@@ -50,9 +50,23 @@ export function clock(time: number): string {
 /** When a job last ended: "4 min ago" within the hour, then "at 02:00", and from yesterday on with its day. */
 export function lastTime(age: number, now: number): string {
   if (age < HOUR) return ago(age);
-  const date = new Date(now - age);
+  return timeOfDay(-age, now);
+}
+
+/** When a tick is due, like {@link lastTime}: "in 4 min", "at 02:00". It is "now" until it is a minute late. */
+export function nextTime(dueIn: number, now: number): string {
+  if (dueIn <= -MINUTE) return ago(-dueIn);
+  if (dueIn <= 0) return 'now';
+  if (dueIn < MINUTE) return `in ${Math.ceil(dueIn / SECOND)} s`;
+  if (dueIn < HOUR) return `in ${Math.floor(dueIn / MINUTE)} min`;
+  return timeOfDay(dueIn, now);
+}
+
+function timeOfDay(fromNow: number, now: number): string {
+  // The browser's clock may be a little behind the server's, and 02:00 must not read 01:59.
+  const date = new Date(now + fromNow + 5 * SECOND);
   const time = `at ${twoDigits(date.getHours())}:${twoDigits(date.getMinutes())}`;
-  if (age < DAY) return time;
+  if (date.toDateString() === new Date(now).toDateString()) return time;
   return `${date.toLocaleDateString('en', { day: 'numeric', month: 'short' })} ${time}`;
 }
 
@@ -126,7 +140,11 @@ function waitingText(calls: number): string {
 
 type Locks = Pick<Overview, 'troubled' | 'held' | 'templates' | 'jobs' | 'found' | 'longestWait'>;
 
-const JOB_STATES: Readonly<Record<JobTrouble, string>> = { failed: 'failed', interrupted: 'was interrupted' };
+const JOB_STATES: Readonly<Record<JobTrouble, string>> = {
+  failed: 'failed',
+  interrupted: 'was interrupted',
+  overdue: 'is overdue',
+};
 
 /** One job: "settle failed". Undefined when nothing is wrong with it. */
 export function stateOfJob({ template, trouble }: JobRow): Headline | undefined {
@@ -144,9 +162,9 @@ function troubleOfJobs(jobs: readonly JobRow[]): Headline | undefined {
   return { ...state, answer: `${state.answer}.`, rest };
 }
 
-/** Whether calls wait for a lock that doesn't move. That is more urgent than a job in trouble. */
-export function isBlocked({ trouble }: Pick<Lock, 'trouble'>): boolean {
-  return trouble === 'stuck' || trouble === 'stuck behind';
+/** Whether a lock is worse news than a job in trouble, which a monthly job stays for weeks. */
+export function isUrgent({ trouble }: Pick<Lock, 'trouble'>): boolean {
+  return trouble !== undefined && trouble !== 'crowded';
 }
 
 /** The worst lock or job, or that nothing is wrong. */
@@ -159,7 +177,7 @@ export function headlineOf(overview: Locks): Headline {
     : longestWait < 50
       ? `${waitingText(calls)}.`
       : `The longest wait is ${duration(longestWait)}.`;
-  const job = troubled.some(isBlocked) ? undefined : troubleOfJobs(overview.jobs);
+  const job = troubled.some(isUrgent) ? undefined : troubleOfJobs(overview.jobs);
   return job ?? troubleOf(troubled) ?? { mood: 'calm', answer: 'Nothing is stuck.', rest };
 }
 

@@ -1,73 +1,126 @@
 import { html, nothing, type TemplateResult } from 'lit-html';
-import type { Hold, JobRow } from '../../watch/picture.types.js';
-import { duration, lastTime } from '../../watch/words.js';
+import type { Hold, JobRow, LockLane } from '../../watch/picture.types.js';
+import { duration, lastTime, nextTime, stateOfJob, type Headline } from '../../watch/words.js';
 import { bar, classOf, fact, marks, outlines, time, usualActivity } from './drawing.js';
 
 /*
  * Jobs, in the overview and on the page of their lock: did the last run succeed, and if not, which one did?
  */
 
-export function jobsHeading(text: string): TemplateResult {
+/** A record has a run within this time, unless the run's process writes none. */
+const MAX_RECORD_DELAY_MS = 10_000;
+
+export function jobsHeading(text: string, jobs: readonly JobRow[]): TemplateResult {
   return html`<h2 class="row head">
     <span class="name">${text}</span><span class="who">Last run</span><span class="held">Took</span>
+    ${jobs.some(({ record }) => record !== undefined) ? html`<span class="next">Next due</span>` : nothing}
   </h2>`;
 }
 
 /** @param name - the link to its page */
 export function jobRow(job: JobRow, name: TemplateResult, now: number): TemplateResult {
-  const { runs, elsewhere = [], failures = [], trouble } = job;
+  const { runs, elsewhere = [], failures = [], schedule } = job;
   const drawing =
     runs.length === 0
       ? [usualActivity(job), marks(failures, { top: 10, height: 12, class: 'stuck' })]
       : runs.map((run) => bar(run, { top: 10, height: 12, class: classOf(run, 'usual') }));
-  const took = tookOf(job);
+  const [first, second] = linesOf(job, now);
   return html`<div class="row usual job">
-    <span class="name">${name}</span>
+    <span class="name"
+      >${name}${schedule === undefined ? nothing : html`<span class="schedule" title=${schedule}>${schedule}</span>`}</span
+    >
     ${time([drawing, outlines(elsewhere)])}
-    <span class="who">
-      <span>${lastRunOf(job, now)}</span>
-      ${trouble === undefined ? nothing : html`<span class="second">${lastSuccessOf(job, now)}</span>`}
-    </span>
-    <span class="held">${took === undefined ? nothing : duration(took)}</span>
+    <span class="who"><span>${first}</span> <span class="second">${second}</span></span>
+    <span class="held">${tookOf(job) ?? nothing}</span>
+    <span class="next ${job.record?.dueIn === undefined ? '' : 'due'}">${dueOf(job, now) ?? nothing}</span>
   </div>`;
+}
+
+function linesOf(job: JobRow, now: number): readonly [first: unknown, second?: unknown] {
+  const { last, trouble, record } = job;
+  if (trouble === 'overdue') {
+    const before =
+      last === undefined ? 'no run yet' : `last run ${outcomeOf(last)} ${whenAndWhere(last, now)}`;
+    return [html`<b class="stuck-text">overdue</b> by ${duration(-(record?.dueIn ?? 0))}`, before];
+  }
+  const success =
+    job.lastSuccess === undefined ? 'no success known' : `last success ${whenAndWhere(job.lastSuccess, now)}`;
+  const error = record?.error === undefined ? nothing : html`: <span class="error">${record.error}</span>`;
+  // Only trouble gets a second line, because the row would grow and shrink with each run.
+  return [[lastRunOf(job, now), error], trouble === undefined ? undefined : success];
+}
+
+/** The first line of a job's page. Undefined where the state of its lock says more. */
+export function jobHeadline(
+  jobs: readonly JobRow[],
+  { key, trouble, holders }: LockLane,
+): Headline | undefined {
+  const [troubled] = jobs.flatMap((job) => stateOfJob(job) ?? []);
+  if (troubled !== undefined || trouble !== undefined) return troubled;
+  const states = new Set(jobs.map(calmStateOf));
+  const [first] = states.size === 1 && holders.length === 0 ? states : [];
+  const state = states.has('is running') ? 'is running' : first;
+  return state === undefined ? undefined : { mood: 'calm', answer: `${key} ${state}`, rest: '' };
+}
+
+function calmStateOf(job: JobRow): string | undefined {
+  const { last, record } = job;
+  if (last !== undefined && outcomeOf(last) === 'running') return 'is running';
+  if (record?.isStopped === true) return 'is stopped';
+  if (skippedAt(job) !== undefined) return undefined;
+  return last === undefined ? record && 'has not run yet' : last.outcome;
 }
 
 /** What the row of a job says, for the page of its lock. */
 export function jobFacts(job: JobRow, now: number): TemplateResult {
-  const { lastSuccess } = job;
-  const took = tookOf(job);
   return html`<dl aria-label="Job">
-    ${fact('Last run', lastRunOf(job, now))} ${took === undefined ? nothing : fact('Took', duration(took))}
-    ${lastSuccess === undefined ? nothing : fact('Last success', whenAndWhere(lastSuccess, now))}
+    ${fact('Last run', lastRunOf(job, now))} ${factsOf(job, now).map(([name, value]) => fact(name, value))}
   </dl>`;
 }
 
 /** The same for a message to a colleague. */
-export function jobText({ last, lastSuccess }: JobRow, now: number): readonly string[] {
-  return [
-    ...(last === undefined ? [] : [`Last run: ${outcomeOf(last)} ${whenAndWhere(last, now)}`]),
-    ...(lastSuccess === undefined ? [] : [`Last success: ${whenAndWhere(lastSuccess, now)}`]),
-  ];
+export function jobText(job: JobRow, now: number): readonly string[] {
+  return [['Last run', lastRunWords(job, now).join(' ').trim()], ...factsOf(job, now)].map((each) =>
+    each.join(': '),
+  );
 }
 
-/** When this server skipped the job, if that was after its last run. */
-function skippedAt({ last, elsewhere = [] }: JobRow): number | undefined {
+function factsOf(job: JobRow, now: number): readonly (readonly [name: string, value: string])[] {
+  const { lastSuccess, record, label, schedule } = job;
+  const facts = {
+    Error: record?.error,
+    Took: tookOf(job),
+    'Last success': lastSuccess === undefined ? 'none known' : whenAndWhere(lastSuccess, now),
+    'Next due': dueOf(job, now),
+    Schedule: schedule,
+    Method: label,
+  };
+  return Object.entries(facts).flatMap(([name, value]) =>
+    value === undefined ? [] : [[name, value] as const],
+  );
+}
+
+/** When this server skipped the job, if that is all it knows of the last run. */
+function skippedAt({ last, elsewhere = [], record }: JobRow): number | undefined {
   const skipped = elsewhere.at(-1);
-  return skipped !== undefined && (last === undefined || skipped < last.to) ? skipped : undefined;
+  if (record === undefined)
+    return skipped !== undefined && skipped < (last?.to ?? Infinity) ? skipped : undefined;
+  return last === undefined && elsewhere.some((age) => age > MAX_RECORD_DELAY_MS) ? skipped : undefined;
 }
 
-function lastRunOf(job: JobRow, now: number): unknown {
-  const { last } = job;
+function lastRunWords(job: JobRow, now: number): readonly [outcome: string, rest: string] {
+  const { last, record } = job;
   const skipped = skippedAt(job);
-  if (skipped !== undefined) return `elsewhere, ${lastTime(skipped, now)}`;
-  if (last === undefined) return html`<span class="second">no run yet</span>`;
-  const outcome = outcomeOf(last);
-  const word = classOf(last, '') === '' ? outcome : html`<b class="stuck-text">${outcome}</b>`;
-  return html`${word} ${whenAndWhere(last, now)}`;
+  if (skipped !== undefined) return ['elsewhere,', lastTime(skipped, now)];
+  if (last === undefined) return [record === undefined ? 'no run known' : 'no run yet', ''];
+  return [outcomeOf(last), whenAndWhere(last, now)];
 }
 
-function lastSuccessOf({ lastSuccess }: JobRow, now: number): string {
-  return lastSuccess === undefined ? 'no success known' : `last success ${whenAndWhere(lastSuccess, now)}`;
+function lastRunOf(job: JobRow, now: number): TemplateResult {
+  const [outcome, rest] = lastRunWords(job, now);
+  if (rest === '') return html`<span class="second">${outcome}</span>`;
+  const isWrong = outcome === 'failed' || outcome === 'interrupted';
+  return html`${isWrong ? html`<b class="stuck-text">${outcome}</b>` : outcome} ${rest}`;
 }
 
 function outcomeOf({ outcome, to }: Hold): string {
@@ -76,10 +129,23 @@ function outcomeOf({ outcome, to }: Hold): string {
 
 function whenAndWhere(run: Hold, now: number): string {
   const { host, server = host, to } = run;
-  return outcomeOf(run) === 'running' ? `on ${server}` : `${lastTime(to, now)} on ${server}`;
+  if (outcomeOf(run) === 'running') return `on ${server}`;
+  return hasEnd(run) ? `${lastTime(to, now)} on ${server}` : `on ${server}, started ${lastTime(to, now)}`;
 }
 
-function tookOf(job: JobRow): number | undefined {
+/** False for a run whose server died. */
+function hasEnd({ from, to, outcome }: Hold): boolean {
+  return from > to || outcome !== 'interrupted';
+}
+
+function tookOf(job: JobRow): string | undefined {
   const { last } = job;
-  return last === undefined || skippedAt(job) !== undefined ? undefined : last.from - last.to;
+  return last === undefined || !hasEnd(last) || skippedAt(job) !== undefined
+    ? undefined
+    : duration(last.from - last.to);
+}
+
+function dueOf({ record }: JobRow, now: number): string | undefined {
+  if (record?.dueIn !== undefined) return nextTime(record.dueIn, now);
+  return record && (record.isStopped ? 'stopped' : 'no more ticks');
 }

@@ -6,12 +6,11 @@ import {
   clock,
   count,
   duration,
-  isBlocked,
+  isUrgent,
   onHost,
   limitText,
   serverOf,
   stateOf,
-  stateOfJob,
   type Headline,
 } from '../../watch/words.js';
 import {
@@ -31,7 +30,7 @@ import {
   waitOf,
   waits,
 } from './drawing.js';
-import { jobFacts, jobText } from './jobs.js';
+import { jobFacts, jobHeadline, jobText } from './jobs.js';
 import type { Actions, PageState } from './state.js';
 
 /*
@@ -41,8 +40,9 @@ import type { Actions, PageState } from './state.js';
 /** Height of a row. */
 const PITCH = 28;
 
-export function lockHeadline({ lane, job }: LockPicture): Headline {
-  return (job === undefined || isBlocked(lane) ? undefined : stateOfJob(job)) ?? stateOf(lane);
+/** The job speaks for its lock, unless the lock itself is the news. */
+export function lockHeadline({ lane, jobs = [] }: LockPicture): Headline {
+  return (isUrgent(lane) ? undefined : jobHeadline(jobs, lane)) ?? stateOf(lane);
 }
 
 export function lockIntroduction(
@@ -51,21 +51,21 @@ export function lockIntroduction(
   actions: Actions,
   now: number,
 ): TemplateResult {
-  const { lane, job, mayRelease, store } = picture;
+  const { lane, jobs = [], mayRelease, store } = picture;
   const [holder] = lane.holders;
   // While the store doesn't answer, the page can't know whether a call holds the lock.
-  if (holder === undefined && !store.isAvailable) return headline;
+  if (holder === undefined && !store.isAvailable)
+    return html`${headline}${jobs.map((job) => jobFacts(job, now))}`;
   return html`
     <div class="introduction">
       <div>
         ${headline}
-        <p>${holderSentence(lane)}</p>
+        ${holder === undefined && jobs.length > 0 ? nothing : html`<p>${holderSentence(lane)}</p>`}
       </div>
       <button @click=${() => actions.copy(lockText(picture, now))}>Copy as text</button>
       ${mayRelease && holder !== undefined ? html`<button @click=${actions.askRelease}>Release…</button>` : nothing}
     </div>
-    ${job === undefined ? nothing : jobFacts(job, now)}
-    ${holder === undefined ? nothing : facts(holder, actions, now)}
+    ${jobs.map((job) => jobFacts(job, now))} ${holder === undefined ? nothing : facts(holder, actions, now)}
   `;
 }
 
@@ -110,6 +110,13 @@ function facts(holder: ListedHolder, { copy }: Actions, now: number): TemplateRe
     ${token === undefined ? nothing : fact('Fencing token', token)}
     ${limit === '' ? nothing : fact('Limit', limit)}
   </dl>`;
+}
+
+/** Whether it is a job with nothing to draw on the axis. */
+export function isIdleJob({ jobs = [], lane, siblings }: LockPicture): boolean {
+  const { holders, waiters, holds, activity: steps } = lane;
+  const hasHolds = holds.some(({ to }) => place(to) > 0) || steps.taken.some((taken) => taken > 0);
+  return jobs.length > 0 && !hasHolds && holders.length + waiters.length + siblings.length === 0;
 }
 
 export function lockCard({ lane, queue, moreQueued, siblings }: LockPicture): TemplateResult {
@@ -162,7 +169,7 @@ function holderRows({ holds, holders, trouble }: LockLane): TemplateResult {
     return holds
       .filter((_, index) => names[index] === server)
       .map((hold) => {
-        const isStuck = hold.to === 0 && isBlocked({ trouble });
+        const isStuck = hold.to === 0 && isUrgent({ trouble });
         const drawn = bar(hold, { top, height: 20, class: isStuck ? 'stuck' : classOf(hold, 'hold') });
         // Shorter holds have no room for a label.
         const label =
@@ -188,7 +195,7 @@ function serverName(server: string): TemplateResult {
 
 /** A holder of now. Each renewal of its lease is an upstroke. */
 function holderNow({ held, process, remaining }: ListedHolder, trouble: LockLane['trouble']): TemplateResult {
-  const age = html`<b class=${isBlocked({ trouble }) ? 'stuck-text' : ''}
+  const age = html`<b class=${isUrgent({ trouble }) ? 'stuck-text' : ''}
     >${held === undefined ? 'held' : duration(held)}</b
   >`;
   if (process.pid === 0) return age;
@@ -271,7 +278,7 @@ export function releaseDialog(
 
 /** The lock as a message to a colleague. */
 export function lockText(picture: LockPicture, now: number): string {
-  const { lane, job, queue, moreQueued } = picture;
+  const { lane, jobs = [], queue, moreQueued } = picture;
   const usually = lane.usualHold === undefined ? '' : `, usually ${duration(lane.usualHold)}`;
   const holders = lane.holders.map((holder) => {
     const { process, held, trace, token } = holder;
@@ -290,7 +297,7 @@ export function lockText(picture: LockPicture, now: number): string {
   );
   return [
     `${lockHeadline(picture).answer}.`,
-    ...(job === undefined ? [] : jobText(job, now)),
+    ...jobs.flatMap((job) => jobText(job, now)),
     ...holders,
     ...(waiters.length === 0 ? ['No call waits.'] : ['Waiting:', ...waiters]),
     ...(moreQueued === 0 ? [] : [`and ${moreQueued} more`]),

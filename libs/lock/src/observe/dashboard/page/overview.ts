@@ -2,7 +2,7 @@ import { html, nothing, svg, type TemplateResult } from 'lit-html';
 import { repeat } from 'lit-html/directives/repeat.js';
 import type { ListedHolder } from '../../../contracts/lock-list.js';
 import type { JobRow, LockLane, Overview, TemplateRow, WaiterGroup } from '../../watch/picture.types.js';
-import { callerOf, duration, onHost, rate, stateOf } from '../../watch/words.js';
+import { callerOf, duration, isUrgent, onHost, rate, stateOf } from '../../watch/words.js';
 import {
   activity,
   AXIS_LINES,
@@ -29,8 +29,12 @@ export function overviewCard(overview: Overview, lanes: readonly LockLane[], now
   const troubledJobs = jobs.filter(({ trouble }) => trouble !== undefined);
   const otherJobs = jobs.filter(({ trouble }) => trouble === undefined);
   const jobRows = (title: string, rows: readonly JobRow[]): unknown => [
-    rows.length > 0 ? jobsHeading(title) : nothing,
-    repeat(rows, nameOf, (job) => jobRow(job, templateName(job), now)),
+    rows.length > 0 ? jobsHeading(title, rows) : nothing,
+    repeat(
+      rows,
+      (job) => `${nameOf(job)} ${job.schedule}`,
+      (job) => jobRow(job, jobName(job), now),
+    ),
   ];
   const hasTrouble = lanes.length + troubledJobs.length > 0;
   const turnsAway = [...lanes, ...templates].some(({ turnedAway }) => turnedAway > 0);
@@ -39,7 +43,7 @@ export function overviewCard(overview: Overview, lanes: readonly LockLane[], now
     ${repeat(
       lanes,
       ({ strategy, key }) => `${strategy} ${key}`,
-      (lane, place) => (place === 0 && isOpened(lane) ? openedLane(lane) : laneRow(lane)),
+      (lane, place) => (place === 0 && isUrgent(lane) ? openedLane(lane) : laneRow(lane)),
     )}
     ${more(isSearch ? moreFound : moreTroubled)} ${jobRows('Jobs in trouble', troubledJobs)}
     ${isSearch && lanes.length + jobs.length === 0 ? html`<p class="row head"><span class="name">No lock matches.</span></p>` : nothing}
@@ -51,10 +55,6 @@ export function overviewCard(overview: Overview, lanes: readonly LockLane[], now
 
 /** Holders of one lock that are shown in the overview. */
 const MAX_HOLDERS = 5;
-
-function isOpened({ trouble }: LockLane): boolean {
-  return trouble !== undefined && trouble !== 'crowded';
-}
 
 function axis(turnsAway: boolean): TemplateResult {
   return html`<div class="row axis">
@@ -108,9 +108,9 @@ function troubleLine(lane: LockLane): string {
   const [holder] = holders;
   if (trouble === 'crowded') return ['crowded, but moving', rate(perSecond)].filter(Boolean).join(': ');
   if (trouble === 'stuck behind' || trouble === 'lost') return stateOf(lane).answer.slice(key.length + 1);
-  return holder === undefined
-    ? 'free'
-    : `${holder.method ?? holder.label ?? 'held'}${onHost(holder.process)}`;
+  if (holder === undefined) return 'free';
+  const isKnown = holder.label !== undefined || holder.process.pid !== 0;
+  return `${isKnown ? callerOf(holder) : 'held'}${onHost(holder.process)}`;
 }
 
 function groupRow({
@@ -186,6 +186,14 @@ function templateName({ strategy, template }: Named): TemplateResult {
   return html`<a href=${searchAddress(fixed)}
     >${fixed}<span class="second">${template.slice(start)}</span></a
   >`;
+}
+
+/** A job with `oncePerTick` has a key, whatever that looks like. */
+function jobName(job: JobRow): TemplateResult {
+  const { template: key, strategy, schedule } = job;
+  return schedule === undefined
+    ? templateName(job)
+    : html`<a href=${lockAddress(key, strategy)} title=${key}>${key}</a>`;
 }
 
 function paceOf({ limit = 1, holding, rate: perSecond, leader }: TemplateRow): unknown {

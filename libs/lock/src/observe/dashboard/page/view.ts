@@ -1,8 +1,8 @@
 import { html, nothing, svg, type TemplateResult } from 'lit-html';
-import type { LockLane, Overview, StoreState } from '../../watch/picture.types.js';
+import type { JobRow, LockLane, Overview, StoreState } from '../../watch/picture.types.js';
 import { ago, clock, count, headlineOf, isUnused, type Headline } from '../../watch/words.js';
 import { fitAxis, HATCHING, legend } from './drawing.js';
-import { lockCard, lockHeadline, lockIntroduction, releaseDialog } from './lock.js';
+import { isIdleJob, lockCard, lockHeadline, lockIntroduction, releaseDialog } from './lock.js';
 import { overviewCard } from './overview.js';
 import type { Actions, PageState } from './state.js';
 
@@ -98,7 +98,10 @@ function lockContent({ route, lock, drawnAt }: PageState, actions: Actions): Con
   return {
     store: lock.store,
     headline: lockHeadline(lock),
-    draw: (headline) => [lockIntroduction(lock, headline, actions, drawnAt), lockCard(lock), legend(false)],
+    draw: (headline) => [
+      lockIntroduction(lock, headline, actions, drawnAt),
+      isIdleJob(lock) ? nothing : [lockCard(lock), legend(false)],
+    ],
     footer: sources(lock),
   };
 }
@@ -111,7 +114,10 @@ function oldestOf(age: number | undefined, lanes: readonly LockLane[]): number {
 /** Searches templates and jobs. The server has searched the locks. */
 function matching(overview: Overview, search: string): Overview {
   if (overview.found === undefined) return overview;
-  const matches = ({ template }: { readonly template: string }): boolean => template.includes(search);
+  const matches = ({ template, label, last }: Pick<JobRow, 'template' | 'label' | 'last'>): boolean =>
+    [template, label, last?.label, last?.server ?? last?.host].some((text) =>
+      text?.toLowerCase().includes(search.toLowerCase()),
+    );
   const { templates, jobs } = overview;
   return { ...overview, templates: templates.filter(matches), jobs: jobs.filter(matches) };
 }

@@ -1,0 +1,67 @@
+import { setTimeout as sleep } from 'node:timers/promises';
+import type { JobRecord } from '../../contracts/job-record.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { ago } from './words.js';
+
+/** For how long all viewers share one read. */
+const MIN_PAUSE_MS = 3_000;
+/** For how long a picture waits for a read. A later picture gets what comes later. */
+const MAX_WAIT_MS = 500;
+/** The page says so when its records are older. */
+const MAX_AGE_MS = 15_000;
+
+export interface Records {
+  readonly records: readonly JobRecord[];
+  /** Why they are missing or old. It has no error's message, which may name users and addresses. */
+  readonly limitation?: string;
+  /** Whether the store has not answered any read yet. */
+  readonly isPending?: boolean;
+}
+
+/** The records of jobs in one store, for the live page. It reads only when asked, and one read at a time. */
+export class RecordReader {
+  private known: { readonly records: readonly JobRecord[]; readonly at: number } | undefined;
+  private isRefused = false;
+  private nextReadAt = -Infinity;
+  /** Resolves when the last read has ended, or has taken too long. */
+  private waiting: Promise<void> | undefined;
+
+  constructor(
+    private readonly storeName: string,
+    private readonly list: () => Promise<readonly JobRecord[]>,
+  ) {}
+
+  /** Never rejects. While the store doesn't answer, the last records stay. */
+  async read(): Promise<Records> {
+    if (performance.now() >= this.nextReadAt) {
+      this.waiting = Promise.race([this.refresh(), sleep(MAX_WAIT_MS, undefined, { ref: false })]);
+    }
+    await this.waiting;
+    return {
+      records: this.known?.records ?? [],
+      limitation: this.limitation(),
+      isPending: this.known === undefined && !this.isRefused,
+    };
+  }
+
+  private async refresh(): Promise<void> {
+    this.nextReadAt = Infinity;
+    try {
+      this.known = { records: await this.list(), at: performance.now() };
+      this.isRefused = false;
+    } catch (error) {
+      this.isRefused = error instanceof LockConfigurationError;
+    }
+    this.nextReadAt = performance.now() + MIN_PAUSE_MS;
+  }
+
+  private limitation(): string | undefined {
+    const { known, storeName } = this;
+    const age = performance.now() - (known?.at ?? -Infinity);
+    if (age < MAX_AGE_MS) return undefined;
+    const cause = this.isRefused
+      ? `${storeName} refuses to read the records of jobs: a table or a right may be missing.`
+      : `${storeName} has not sent the records of jobs.`;
+    return `${cause} ${known === undefined ? 'Jobs may be missing here.' : `These were read ${ago(age)}.`}`;
+  }
+}
