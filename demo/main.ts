@@ -3,7 +3,7 @@ import { Listr, type ListrTask } from 'listr2';
 import { LOCK_STRATEGIES } from '../src/config/environment.js';
 import { installCommand } from '../test/support/servers/server-package.js';
 import { stopServersOf } from '../test/support/servers/throwaway-server.js';
-import { batchPlay, webPlay, webServers } from './plays.js';
+import { batchPlay, shownServers, webPlay } from './plays.js';
 import { startLoadBalancer } from './scenes/load-balancer.js';
 import { SceneStores } from './scenes/scene-stores.js';
 
@@ -15,7 +15,7 @@ async function main(): Promise<void> {
   const start = performance.now();
   const stores = new SceneStores();
   // The live page keeps this address while the servers behind it change.
-  const balancer = await startLoadBalancer(webServers);
+  const balancer = await startLoadBalancer(shownServers);
   print(`Watch the buyers queue up: ${balancer.url}/locks\n`);
   try {
     await tasks(stores).run();

@@ -1,10 +1,15 @@
+import type { JobRecord } from 'nestjs-distributed-lock';
 import { Play, type Verdict } from './play.js';
 import { type BatchSceneResult, runBatchScene } from './scenes/batch-scene.js';
 import { BATCH_CASES, type BatchCase, WEB_CASES, type WebCase } from './scenes/strategies.js';
 import { BUYERS, ITEMS, runWebScene, type WebSceneResult } from './scenes/web-scene.js';
 
-/** The web servers of the current scene, whose locks the live page shows. */
-export const webServers: string[] = [];
+/** The servers of the current scene, whose locks the live page shows. */
+export const shownServers: string[] = [];
+
+function show(urls: readonly string[]): void {
+  shownServers.splice(0, shownServers.length, ...urls);
+}
 
 export const webPlay = new Play<WebCase, WebSceneResult>({
   title: `Web servers behind a load balancer sell ${ITEMS} items to ${BUYERS} buyers at once`,
@@ -16,7 +21,7 @@ export const webPlay = new Play<WebCase, WebSceneResult>({
   run: ({ servers, batch }, environment, onProgress) =>
     runWebScene({
       ...{ servers, batch, environment, onProgress },
-      onServers: (urls) => void webServers.splice(0, webServers.length, ...urls),
+      onServers: show,
     }),
   judge: judgeSale,
   columns: ['sold', 'refused', 'oversold', 'time', 'p50', 'p99', 'out of\norder', 'database\nconnections'],
@@ -46,14 +51,30 @@ export const batchPlay = new Play<BatchCase, BatchSceneResult>({
   cases: BATCH_CASES,
   concurrent: true,
   nameOf: ({ strategy }) => strategy,
-  run: (_, environment, onProgress) => runBatchScene({ ticks: TICKS, environment, onProgress }),
+  // The live page shows the servers of `sqlLock()`, because every machine can play those.
+  run: ({ strategy }, environment, onProgress) =>
+    runBatchScene({
+      ticks: TICKS,
+      environment,
+      onProgress,
+      onServers: strategy === 'sql' ? show : undefined,
+    }),
   judge: judgeRuns,
-  columns: ['runs a tick'],
-  cells: ({ runsPerTick }) => [runsPerTick.join(', ')],
+  columns: ['runs\na tick', 'its record, read after\nboth servers stopped'],
+  cells: ({ runsPerTick, record }) => [runsPerTick.join(', '), recordText(record)],
 });
 
-function judgeRuns({ runsPerTick }: BatchCase, result: BatchSceneResult): Verdict {
+function recordText({ lastRun, nextDueAt }: Partial<JobRecord> = {}): string {
+  if (lastRun === undefined) return '-';
+  const { outcome, tick, server } = lastRun;
+  const clock = (time?: Date): string => time?.toTimeString().slice(0, 8) ?? 'never';
+  return `${clock(tick)} ${outcome} in process ${server.pid}, next ${clock(nextDueAt)}`;
+}
+
+function judgeRuns({ runsPerTick, keepsRecord = false }: BatchCase, result: BatchSceneResult): Verdict {
   const right = result.runsPerTick.every((runs) => runs === runsPerTick);
   if (!right) return { right, text: `WRONG: it must be ${runsPerTick} a tick` };
+  if (keepsRecord && result.record?.lastSuccess === undefined)
+    return { right: false, text: 'WRONG: the record has no success' };
   return { right, text: runsPerTick === 1 ? 'one runs it, the other skips' : 'both run it' };
 }

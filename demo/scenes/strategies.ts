@@ -16,6 +16,8 @@ export interface BatchCase {
   readonly strategy: LockStrategyName;
   /** How often two servers run the job for one tick. */
   readonly runsPerTick: 1 | 2;
+  /** Whether the job's record outlives the servers. */
+  readonly keepsRecord?: boolean;
 }
 
 /** The strategies that several servers can share. Each is in every scene. */
@@ -36,5 +38,8 @@ export const WEB_CASES: readonly WebCase[] = [
 export const BATCH_CASES: readonly BatchCase[] = [
   { strategy: 'none', runsPerTick: 2 },
   { strategy: 'memory', runsPerTick: 2 },
-  ...SHARED_STRATEGIES.map((strategy) => ({ strategy, runsPerTick: 1 }) as const),
+  ...SHARED_STRATEGIES.map(
+    (strategy) =>
+      ({ strategy, runsPerTick: 1, keepsRecord: strategy === 'redis' || strategy === 'sql' }) as const,
+  ),
 ];

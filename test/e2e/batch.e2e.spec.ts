@@ -23,7 +23,15 @@ describe("two batch servers have the same job, and the second one's clock is two
   it.each(BATCH_CASES.filter(({ runsPerTick }) => runsPerTick === 1))(
     'runs the job once a tick: $strategy',
     async (batchCase) => {
-      expect(await results.get(batchCase)).toEqual({ runsPerTick: [1, 1] });
+      expect(await results.get(batchCase)).toMatchObject({ runsPerTick: [1, 1] });
+    },
+  );
+
+  it.each(BATCH_CASES.filter(({ keepsRecord }) => keepsRecord))(
+    'has the record after both have stopped: $strategy',
+    async (batchCase) => {
+      const record = { label: 'SettlementService.settle', lastSuccess: { outcome: 'succeeded' } };
+      expect(await results.get(batchCase)).toMatchObject({ record });
     },
   );
 
