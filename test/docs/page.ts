@@ -2,7 +2,7 @@ import { existsSync, readFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { join } from 'node:path';
 import MarkdownIt from 'markdown-it';
-import * as ts from 'typescript';
+import type TypeScript from 'typescript';
 
 export const ROOT = join(__dirname, '../..');
 
@@ -49,10 +49,12 @@ export function blocksOf(document: string, language: string): readonly string[] 
  * or from the packages.
  *
  * @param instead - modules that the page leaves to the reader, or shows in several versions
+ * @param compile - turns a snippet into CommonJS
  */
 export function loaderOf(
   document: string,
   instead: Readonly<Record<string, unknown>> = {},
+  compile: (snippet: Snippet) => string = compiled,
 ): (path: string) => Record<string, unknown> {
   const snippets = snippetsOf(document);
   const loaded = new Map<string, Record<string, unknown>>();
@@ -66,7 +68,7 @@ export function loaderOf(
     const exports = {};
     loaded.set(path, exports);
     // eslint-disable-next-line @typescript-eslint/no-implied-eval -- the code is a page of ours
-    const run = new Function('require', 'exports', compiled(snippet)) as (
+    const run = new Function('require', 'exports', compile(snippet)) as (
       ...scope: readonly unknown[]
     ) => void;
     run(load, exports);
@@ -84,11 +86,12 @@ function resolved(path: string): string {
 }
 
 function compiled({ code, name }: Snippet): string {
-  const { options } = ts.parseJsonConfigFileContent(
-    ts.readConfigFile(join(ROOT, 'tsconfig.json'), (path) => ts.sys.readFile(path)).config,
-    ts.sys,
-    ROOT,
-  );
+  // Most users of this file only read pages, and the compiler is slow to load.
+  const ts = installed('typescript') as typeof TypeScript;
+  const { config } = ts.readConfigFile(join(ROOT, 'tsconfig.json'), (path) => ts.sys.readFile(path)) as {
+    config: object;
+  };
+  const { options } = ts.parseJsonConfigFileContent({ ...config, include: [] }, ts.sys, ROOT);
   const { outputText } = ts.transpileModule(code, {
     fileName: name,
     compilerOptions: {

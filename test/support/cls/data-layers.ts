@@ -4,6 +4,7 @@ import { TransactionalAdapterDrizzleOrm } from '@nestjs-cls/transactional-adapte
 import { TransactionalAdapterPrisma } from '@nestjs-cls/transactional-adapter-prisma';
 import { PrismaMariaDb } from '@prisma/adapter-mariadb';
 import { PrismaPg } from '@prisma/adapter-pg';
+import { transformSync } from '@swc/core';
 import { eq } from 'drizzle-orm';
 import { int, mysqlTable } from 'drizzle-orm/mysql-core';
 import { drizzle as drizzleMysql } from 'drizzle-orm/mysql2';
@@ -21,7 +22,7 @@ import {
 import { createPool } from 'mysql2';
 import { Pool } from 'pg';
 import postgres from 'postgres';
-import { loaderOf } from '../../docs/page';
+import { loaderOf, type Snippet } from '../../docs/page';
 import { PrismaClient } from '../prisma/generated/prisma/client';
 import { PrismaClient as PrismaMariadbClient } from '../prisma/generated/prisma-mariadb/client';
 
@@ -92,7 +93,16 @@ async function endedBy(work: () => Promise<unknown>, keep: Command, undo: Comman
 }
 
 /** Knex and Kysely have the adapters of their pages, because not every registry has theirs. */
-const PAGES = { knex: loaderOf('docs/knex.md'), kysely: loaderOf('docs/kysely.md') };
+const PAGES = {
+  knex: loaderOf('docs/knex.md', {}, quickly),
+  kysely: loaderOf('docs/kysely.md', {}, quickly),
+};
+
+/** Without TypeScript, which dozens of test files would load for it. The tests of the pages compile them with that. */
+function quickly({ code }: Snippet): string {
+  const jsc = { parser: { syntax: 'typescript', decorators: true }, target: 'es2022' } as const;
+  return transformSync(code, { jsc, module: { type: 'commonjs' }, swcrc: false }).code;
+}
 
 function adapterOf(name: keyof typeof PAGES): DataLayer['adapter'] {
   const { adapter } = PAGES[name](`./${name}.module`) as Pick<DataLayer, 'adapter'>;
