@@ -35,8 +35,9 @@ describeOnDatabases('two buyers with a Redis lock, and fenced transactions', (be
   const quantity = async (): Promise<number> =>
     (await bench.dataSource.getRepository(Stock).findOneByOrFail({ id: 1 })).quantity;
 
-  const buy = async (buyer: Buyer, way: 'fenced' | 'unfenced'): Promise<void> => {
-    expect(await buyer.tell({ do: 'lock', ttl: TTL })).toBe('done');
+  /** @param ttl - after a loss of data, Redis keeps the lock closed for that long */
+  const buy = async (buyer: Buyer, way: 'fenced' | 'unfenced', ttl = 60_000): Promise<void> => {
+    expect(await buyer.tell({ do: 'lock', ttl })).toBe('done');
     expect(await buyer.tell({ do: 'read', way })).toBe('done');
     expect(await buyer.tell({ do: 'write' })).toBe('done');
     expect(await buyer.tell({ do: 'release' })).toBe('done');
@@ -81,7 +82,7 @@ describeOnDatabases('two buyers with a Redis lock, and fenced transactions', (be
     await first.tell({ do: 'lock', ttl: 60_000 });
     await first.tell({ do: 'read', way: 'unfenced' });
     await redis.ask('FLUSHALL');
-    await buy(second, 'unfenced');
+    await buy(second, 'unfenced', TTL);
     expect(await first.tell({ do: 'write' })).toBe('done');
     expect(await quantity()).toBe(9);
   });
@@ -90,7 +91,7 @@ describeOnDatabases('two buyers with a Redis lock, and fenced transactions', (be
     const [first, second] = pair();
     await first.tell({ do: 'lock', ttl: 60_000 });
     await redis.ask('FLUSHALL');
-    await buy(second, 'fenced');
+    await buy(second, 'fenced', 3 * TTL);
     expect(await first.tell({ do: 'read', way: 'fenced' })).toBe('LOCK_STALE');
     expect(await quantity()).toBe(9);
   });

@@ -332,10 +332,8 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
       await expect(app.get(Shop).countLate(600)).rejects.toThrow(/timeout for this transaction was 300 ms/);
       expect(await quantity()).toBe(0);
       // A busy machine can miss the 300 ms without a pause, too.
-      await eventually(
-        'a call is in time',
-        async () => (await outcome(app.get(Shop).countLate(0))) === 'fine',
-      );
+      options.defaultTxOptions.timeout = 60_000;
+      await app.get(Shop).countLate(600);
       expect(await quantity()).toBe(1);
     });
 

@@ -56,9 +56,8 @@ describe('a lease of quorumLock', () => {
       await new Promise((resolve) => setTimeout(resolve, 20));
     }
     masters.servers.forEach((server) => server.pause());
-    const forgottenAt = performance.now() + TTL;
-    await lostAt(lease);
-    expect(performance.now()).toBeLessThan(forgottenAt);
+    // Timers are late on a busy machine, but keep their order.
+    expect(await new Promise((resolve) => setTimeout(() => resolve(lease.signal.aborted), TTL))).toBe(true);
     masters.servers.forEach((server) => server.resume());
     expect(lease.signal.reason).toMatchObject({ code: 'LOCK_LOST', key: lease.key, strategy: 'quorum' });
     expect(lease.remaining).toBe(0);

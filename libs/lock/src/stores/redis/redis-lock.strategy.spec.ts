@@ -689,14 +689,12 @@ describe('the lock in Redis', () => {
 
     it('aborts the signal before other calls can get the lock, when Redis is down', async () => {
       const a = await connected();
-      const start = performance.now();
       const held = await a.acquire(request({ ttl: 2_000 }));
-      let lostAfter = 0;
-      held.signal.addEventListener('abort', () => (lostAfter = performance.now() - start));
+      // Timers are late on a busy machine, but keep their order.
+      const isLostInTime = new Promise((resolve) => setTimeout(() => resolve(held.signal.aborted), 2_000));
       server.pause();
       try {
-        await eventually('lost', () => held.signal.aborted);
-        expect(lostAfter).toBeLessThan(2_000);
+        expect(await isLostInTime).toBe(true);
         expect(held.signal.reason).toBeInstanceOf(LockLostError);
         expect(held.remaining).toBe(0);
         await expect(held.extend(100)).rejects.toBeInstanceOf(LockLostError);

@@ -21,13 +21,13 @@ function stockWith(query: string) {
 }
 
 /** A proxy for MySQL and MariaDB that delivers the answer to a commit in small pieces. */
-function splitter(port: number) {
+function splitter(port: number, isOn: () => boolean) {
   return createServer((client) => {
     const server = connect(port, '127.0.0.1');
     client.setNoDelay().pipe(server);
     const pass = async () => {
       for await (const answer of server as AsyncIterable<Buffer>) {
-        const size = answer.includes('was_open') ? 1 : answer.length;
+        const size = isOn() && answer.includes('was_open') ? 1 : answer.length;
         for (let at = 0; at < answer.length; at += size)
           await sleep(1, client.write(answer.subarray(at, at + size)));
       }
@@ -121,11 +121,16 @@ describeOnDatabases('a call that commits before the next one', (bench, isPostgre
 
   if (!isPostgres) {
     it('resolves when its answer comes in pieces, and the next call hangs', async () => {
-      const proxy = splitter(bench.server.port).listen(0, '127.0.0.1').unref();
+      let isSplitting = false;
+      const proxy = splitter(bench.server.port, () => isSplitting)
+        .listen(0, '127.0.0.1')
+        .unref();
       await once(proxy, 'listening');
       const url = Object.assign(new URL(bench.server.url), { port: (proxy.address() as AddressInfo).port });
       const process = await openProcess({ stock: stockWith("SELECT GET_LOCK('slow', 60)") }, url.href);
       await lockOnce(process.strategy, 'stock:1');
+      // The check of the table reads the same word in a long text, which would take seconds in pieces.
+      isSplitting = true;
       const other = bench.dataSource.createQueryRunner();
       const before = async () => void (await other.query("DO GET_LOCK('slow', 60)"));
       const { result, next } = await commitBefore(process, 'stock:1', { before });

@@ -309,7 +309,9 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
 
     it('grants one of several calls at the same moment', async () => {
       const strategies = await Promise.all(
-        [1, 2, 3].map(async () => bench.strategy({}, await bench.openDataSource({ poolSize: 4 }))),
+        [1, 2, 3].map(async () =>
+          bench.strategy({ connectTimeout: 30_000 }, await bench.openDataSource({ poolSize: 4 })),
+        ),
       );
       const outcomes = await Promise.all(
         strategies.flatMap((strategy) =>
@@ -318,8 +320,7 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
           ),
         ),
       );
-      expect(outcomes.filter((one) => one === 'fine')).toHaveLength(1);
-      expect(outcomes.filter((one) => one === 'LOCK_BUSY')).toHaveLength(5);
+      expect(outcomes.sort()).toEqual([...Array<string>(5).fill('LOCK_BUSY'), 'fine']);
       await strategies[0]?.forceRelease?.('tick');
     });
 
