@@ -1,4 +1,4 @@
-const { availableParallelism } = require('node:os');
+const { availableParallelism, totalmem } = require('node:os');
 
 /** One configuration for every test: swc compiles the sources and Nest's ESM packages to CommonJS. */
 const swc = [
@@ -14,6 +14,9 @@ const swc = [
     sourceMaps: 'inline',
   },
 ];
+
+/** The servers of `docker-compose.yml` have connections for five workers. */
+const sharesServers = ['POSTGRES_URL', 'MARIADB_URL', 'MYSQL_URL'].some((name) => process.env[name]);
 
 module.exports = {
   rootDir: __dirname,
@@ -36,8 +39,8 @@ module.exports = {
   reporters: ['default', '<rootDir>/test/support/closing-line.reporter.js'],
   // It ends a test that hangs. It must never measure speed.
   testTimeout: 120_000,
-  // Tests mostly wait for servers: one of them needs less than half a core.
-  maxWorkers: Math.min(5, 2 * availableParallelism()),
+  // Tests mostly wait for leases to end. With its servers, a worker needs about a third of a core, and up to 1.5 GB.
+  maxWorkers: Math.min(sharesServers ? 5 : 8, 3 * availableParallelism() + 1, Math.ceil(totalmem() / 1.5e9)),
   // On a busy machine, a worker without any leak needs more than Jest's 500 ms to exit.
   workerGracefulExitTimeout: 10_000,
   coverageProvider: 'v8',

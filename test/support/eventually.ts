@@ -8,9 +8,11 @@ export async function eventually(
   condition: () => boolean | Promise<boolean>,
   limit = 20_000,
 ): Promise<void> {
-  const end = Date.now() + limit;
+  const start = Date.now();
   while (!(await condition())) {
-    if (Date.now() > end) throw new Error(`Waited ${limit} ms in vain: ${what}.`);
-    await new Promise((resolve) => setTimeout(resolve, 5));
+    const waited = Date.now() - start;
+    if (waited > limit) throw new Error(`Waited ${limit} ms in vain: ${what}.`);
+    // Many conditions ask a server. In a long wait, that would take the processor from other tests.
+    await new Promise((resolve) => setTimeout(resolve, waited < 500 ? 5 : 20));
   }
 }
