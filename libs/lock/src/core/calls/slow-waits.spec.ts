@@ -73,4 +73,14 @@ describe('the warning of a slow wait', () => {
       "Shop.sell has waited 2.5 s for stock:<id>. The lock store can't say who has the lock: it may be down.",
     );
   });
+
+  it('names a holder whose transaction stands still, also if that took a while to begin', async () => {
+    waits = new SlowWaits(calls.waiting, calls.holding);
+    const holder = wait(busy, 5_000);
+    calls.taken(holder, {} as never);
+    await jest.advanceTimersByTimeAsync(300);
+    holder.hold = { transaction: { stalledFor: 2_500 } } as never;
+    await jest.advanceTimersByTimeAsync(100);
+    expect(warn).toHaveBeenCalledWith(expect.stringContaining('has had no query for 2.5 s'));
+  });
 });

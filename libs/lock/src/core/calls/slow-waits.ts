@@ -56,7 +56,10 @@ export class SlowWaits {
       const { request } = call.facts;
       const transaction = call.hold?.transaction ?? call.hold?.lender?.transaction;
       const stalledFor = transaction?.stalledFor;
-      if (call.isStallLogged || stalledFor === undefined || !isWorthWatching(request)) return;
+      if (call.isStallLogged || !isWorthWatching(request)) return;
+      // The transaction of a new holder may not have begun yet.
+      isNeeded ||= now - call.takenAt < request.waitTime;
+      if (stalledFor === undefined) return;
       isNeeded = true;
       call.isStallLogged = stalledFor >= slowAfter(call);
       if (call.isStallLogged) this.warnOfStall(call, stalledFor, transaction?.wording?.handle);
