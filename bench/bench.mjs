@@ -1,6 +1,6 @@
 // Makes what the benchmarks need (dependencies, the built library, the built benchmarks), and runs them.
 import { spawnSync } from 'node:child_process';
-import { cpSync, existsSync, rmSync, statSync, writeFileSync } from 'node:fs';
+import { cpSync, existsSync, rmSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 import { fileURLToPath } from 'node:url';
 
@@ -22,13 +22,11 @@ function install(folder) {
   run('npm', ['ci', ...(folder === bench ? ['--ignore-scripts'] : [])], folder);
 }
 
-/** As npm would install it: both builds, by tsc, where `require` and `import` find them by the package's own exports. */
+/** As npm would install it, where `require` and `import` find them by the package's own exports. */
 function buildLibrary() {
   const source = join(root, 'libs/lock');
   rmSync(library, { recursive: true, force: true });
-  tsc(source, 'tsconfig.cjs.json', '--outDir', join(library, 'dist/cjs'));
-  tsc(source, 'tsconfig.esm.json', '--outDir', join(library, 'dist/esm'));
-  writeFileSync(join(library, 'dist/esm/package.json'), '{ "type": "module" }\n');
+  run(process.execPath, ['build-package.mjs', join(library, 'dist')], source);
   cpSync(join(source, 'package.json'), join(library, 'package.json'));
 }
 

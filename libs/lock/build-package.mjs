@@ -1,25 +1,165 @@
-// Builds what is published: the library as ES modules and as CommonJS, and the texts of the repository beside it.
+// Builds what is published, into `dist` or into the folder that is its argument:
+//
+//     src ──tsc──► modules and declarations ──Rollup──► dist/esm and dist/cjs
+//
+// - Rollup joins the modules, because Node needs longer to find 200 files than to run them. Code of several entries is in `parts`,
+//   so each class exists once. esbuild would rename classes, and can't split CommonJS.
+// - Each format has the declarations that an entry can reach. TypeScript refuses one set for both, because Nest 12 is ESM only.
+// - It checks no types, because a git install lacks the optional packages. `npm run typecheck` does.
 import { execFileSync } from 'node:child_process';
-import { copyFileSync, rmSync, writeFileSync } from 'node:fs';
+import { createHash } from 'node:crypto';
+import { cpSync, existsSync, mkdirSync, mkdtempSync, readdirSync, readFileSync } from 'node:fs';
+import { renameSync, rmSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
-import { dirname, join } from 'node:path';
+import { basename, dirname, join, relative, resolve } from 'node:path';
 import { fileURLToPath } from 'node:url';
+import { parse } from 'acorn';
+import { rollup } from 'rollup';
 import { buildPage } from './build-page.mjs';
 
-const folder = dirname(fileURLToPath(import.meta.url));
-const tsc = createRequire(import.meta.url).resolve('typescript/bin/tsc');
+const library = dirname(fileURLToPath(import.meta.url));
+const root = join(library, '../..');
+const cache = join(root, 'node_modules/.cache/nestjs-distributed-lock');
+const manifest = JSON.parse(readFileSync(join(library, 'package.json'), 'utf8'));
 
-// A file whose source is gone or renamed would be published for ever.
-rmSync(join(folder, 'dist'), { recursive: true, force: true });
+/** @type {(file: string) => string} */
+const nameOf = (file) => file.replace(/^(\.\/)?dist\/cjs\//, '').replace(/\.js$/, '');
+const ENTRIES = Object.values(manifest.exports).flatMap((to) => (to.require ? nameOf(to.require.default) : []));
+const COMMANDS = Object.values(manifest.bin).map(nameOf);
+
 await buildPage();
-for (const project of ['tsconfig.esm.json', 'tsconfig.cjs.json']) {
-  // Further options are tsc's: a test that has seen the types checked builds with --noCheck, which is much faster.
-  const options = ['--project', join(folder, project), ...process.argv.slice(2)];
-  execFileSync(process.execPath, [tsc, ...options], { stdio: 'inherit' });
+const built = await buildOnce();
+const target = resolve(process.argv[2] ?? join(library, 'dist'));
+// A file whose source is gone or renamed would be published for ever.
+for (const format of ['esm', 'cjs']) rmSync(join(target, format), { recursive: true, force: true });
+cpSync(built, target, { recursive: true });
+for (const text of ['README.md', 'LICENSE']) cpSync(join(root, text), join(library, text));
+
+/**
+ * Resolves to a folder with the build of today's files. It is kept, because npm runs `prepare` twice in a git install.
+ *
+ * @returns {Promise<string>}
+ */
+async function buildOnce() {
+  const folder = join(cache, `build-${digestOfInputs()}`);
+  if (existsSync(folder)) return folder;
+  mkdirSync(cache, { recursive: true });
+  const older = readdirSync(cache).filter((name) => name.startsWith('build-') && name !== basename(folder));
+  for (const name of older) rmSync(join(cache, name), { recursive: true, force: true });
+  const work = mkdtempSync(join(cache, 'work-'));
+  try {
+    await build(join(work, 'modules'), join(work, 'dist'));
+    // A parallel build may have been faster.
+    if (!existsSync(folder)) renameSync(join(work, 'dist'), folder);
+  } finally {
+    rmSync(work, { recursive: true, force: true });
+  }
+  return folder;
 }
-// The nearest package.json says what a .js file is, and the package's own says CommonJS.
-writeFileSync(join(folder, 'dist/esm/package.json'), '{ "type": "module" }\n');
-for (const text of ['README.md', 'LICENSE']) {
-  const source = join(folder, '../..', text);
-  copyFileSync(source, join(folder, text));
+
+/** @returns {string} */
+function digestOfInputs() {
+  const sources = readdirSync(join(library, 'src'), { recursive: true }).filter((file) => /\.c?ts$/.test(file));
+  const files = [
+    ...sources.sort().map((file) => join('src', file)),
+    ...['build-package.mjs', 'package.json', 'tsconfig.package.json', 'tsconfig.lib.json'],
+    ...['../../tsconfig.json', '../../package-lock.json'],
+  ];
+  const hash = createHash('sha256');
+  for (const file of files) hash.update(file).update(readFileSync(join(library, file)));
+  return hash.digest('hex').slice(0, 16);
+}
+
+/** @type {(modules: string, dist: string) => Promise<void>} */
+async function build(modules, dist) {
+  const tsc = createRequire(import.meta.url).resolve('typescript/bin/tsc');
+  const options = ['--project', join(library, 'tsconfig.package.json'), '--noCheck', '--outDir', modules];
+  execFileSync(process.execPath, [tsc, ...options], { stdio: 'inherit' });
+  await bundle(modules, join(dist, 'esm'), 'esm', ENTRIES);
+  await bundle(modules, join(dist, 'cjs'), 'cjs', [...ENTRIES, ...COMMANDS]);
+  for (const file of reachableDeclarations(modules))
+    for (const format of ['esm', 'cjs']) cpSync(file, join(dist, format, relative(modules, file)));
+  // The nearest package.json says what a .js file is, and the package's own says CommonJS.
+  writeFileSync(join(dist, 'esm/package.json'), '{ "type": "module" }\n');
+}
+
+/** @type {(modules: string, dir: string, format: 'esm' | 'cjs', entries: string[]) => Promise<void>} */
+async function bundle(modules, dir, format, entries) {
+  const bundler = await rollup({
+    input: Object.fromEntries(entries.map((name) => [name, join(modules, `${name}.js`)])),
+    external: (id) => !id.startsWith('.') && !id.startsWith(modules),
+    makeAbsoluteExternalsRelative: false,
+    treeshake: false,
+    plugins: [keepCommonJs(dir), layOut(modules)],
+    onwarn: (warning) => {
+      // tsc's helper for decorators looks at `this`.
+      if (warning.code !== 'THIS_IS_UNDEFINED') throw new Error(warning.message);
+    },
+  });
+  await bundler.write({
+    ...{ dir, format, chunkFileNames: 'parts/[name].js', generatedCode: 'es2015' },
+    ...{ minifyInternalExports: false, hoistTransitiveImports: false, experimentalMinChunkSize: 0 },
+    // As tsc writes CommonJS. Jest can't run `import()` there.
+    ...{ interop: 'auto', esModule: true, dynamicImportInCjs: false },
+    paths: (id) => (id.endsWith('.cjs') ? `../${id}` : id),
+  });
+}
+
+/**
+ * Leaves a `.cts` file a file of its own at the top of the format, because its `require` must stay what it is. Every file that can
+ * import it is one folder below.
+ *
+ * @type {(dir: string) => import('rollup').Plugin}
+ */
+function keepCommonJs(dir) {
+  return {
+    name: 'keep-commonjs',
+    resolveId(id, importer) {
+      if (!id.endsWith('.cjs')) return null;
+      cpSync(resolve(dirname(importer), id), join(dir, basename(id)));
+      return { id: basename(id), external: true };
+    },
+  };
+}
+
+/**
+ * Puts the path of its source above each module. Drops the comments and halves tsc's indentation, which are a fifth of the bytes.
+ *
+ * @type {(modules: string) => import('rollup').Plugin}
+ */
+function layOut(modules) {
+  /** @type {(gap: string) => string} */
+  const shorten = (gap) =>
+    gap
+      .replace(/\/\*.*?\*\/|\/\/[^\n]*/gs, '')
+      .replace(/\s*\n( *)/g, (_, indent) => `\n${indent.slice(indent.length / 2)}`);
+  return {
+    name: 'lay-out',
+    transform(source, id) {
+      if (source.startsWith('#!')) return null;
+      let code = `// ${relative(modules, id).replaceAll('\\', '/').replace(/\.js$/, '.ts')}\n`;
+      let written = 0;
+      // Only what is between tokens changes, so strings and templates stay as they are.
+      const onToken = ({ start, end }) => {
+        code += shorten(source.slice(written, start)) + source.slice(start, end);
+        written = end;
+      };
+      parse(source, { ecmaVersion: 'latest', sourceType: 'module', onToken });
+      return code;
+    },
+  };
+}
+
+/** @type {(modules: string) => Set<string>} */
+function reachableDeclarations(modules) {
+  const files = new Set(ENTRIES.map((name) => join(modules, `${name}.d.ts`)));
+  for (const file of files) {
+    const imports = readFileSync(file, 'utf8').matchAll(/(?:from |import[ (])['"](\.[^'"]*)\.(c?)js['"]/g);
+    for (const [, path, c] of imports) {
+      const imported = resolve(dirname(file), `${path}.d.${c}ts`);
+      // An example in a comment may name a file of the user.
+      if (existsSync(imported)) files.add(imported);
+    }
+  }
+  return files;
 }

@@ -140,7 +140,7 @@ describe('a new Nest application with the code of the README', () => {
 
 /** @returns the path of the tarball */
 async function packLibrary(folder: string): Promise<string> {
-  await run(process.execPath, ['build-package.mjs', '--noCheck'], LIBRARY);
+  await run(process.execPath, ['build-package.mjs'], LIBRARY);
   const output = await run('npm', ['pack', '--ignore-scripts', '--pack-destination', folder], LIBRARY);
   return join(folder, output.trim().split('\n').at(-1) ?? '');
 }

@@ -85,16 +85,7 @@ export class TutorialReader {
     const installed = join(this.cwd, 'node_modules/nestjs-distributed-lock');
     mkdirSync(installed, { recursive: true });
     cpSync(join(LIBRARY, 'package.json'), join(installed, 'package.json'));
-    for (const kind of ['cjs', 'esm']) {
-      const options = [
-        '-p',
-        join(LIBRARY, `tsconfig.${kind}.json`),
-        '--outDir',
-        join(installed, 'dist', kind),
-      ];
-      await this.tool('typescript/bin/tsc', '--noCheck', ...options);
-    }
-    writeFileSync(join(installed, 'dist/esm/package.json'), '{ "type": "module" }');
+    await runTool({ file: process.execPath, args: ['build-package.mjs', join(installed, 'dist')], cwd: LIBRARY });
   }
 
   private async restart(): Promise<void> {

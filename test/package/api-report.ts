@@ -64,7 +64,7 @@ async function buildDeclarations(): Promise<void> {
   const options = ['--emitDeclarationOnly', '--outDir', join(BUILD, 'dist/esm')];
   await run({
     file: process.execPath,
-    args: [require.resolve('typescript/bin/tsc'), '-p', join(LIBRARY, 'tsconfig.esm.json'), ...options],
+    args: [require.resolve('typescript/bin/tsc'), '-p', join(LIBRARY, 'tsconfig.package.json'), ...options],
     cwd: ROOT,
     limit: 300_000,
   });

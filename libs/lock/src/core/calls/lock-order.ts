@@ -36,14 +36,17 @@ const MAX_PAIRS = 1_000;
 /** Enough to show the caller, because this library has a dozen frames per lock. */
 const FRAMES = 60;
 
+/** Finds the library's folder in the frame of this file: among the sources, or in the package. */
+const OWN_FOLDER = /[^\s()]*[/\\](?=core[/\\]calls[/\\]lock-order\.[jt]s|(?:esm|cjs)[/\\]parts[/\\])/;
+
 /** The caller's own lines of the stack, without those of this library. */
 function here(label: string): string {
   const limit = Error.stackTraceLimit;
   Error.stackTraceLimit = FRAMES;
   const [, ours = '', ...frames] = (new Error(label).stack ?? '').split('\n');
   Error.stackTraceLimit = limit;
-  // The library's own folder. A bundle has one file for everything: then all frames are shown.
-  const folder = /([^\s()]*[/\\])core[/\\]calls[/\\]lock-order\.[jt]s/.exec(ours)?.[1];
+  // An application's bundle has one file for everything: then all frames are shown.
+  const folder = OWN_FOLDER.exec(ours)?.[0];
   const theirs = folder === undefined ? frames : frames.filter((frame) => !frame.includes(folder));
   return [label, ...theirs].join('\n');
 }
