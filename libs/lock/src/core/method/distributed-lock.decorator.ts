@@ -48,7 +48,7 @@ type Method = (this: unknown, ...args: unknown[]) => unknown;
  * @publicApi
  */
 export function DistributedLock<
-  const Key extends LockKey,
+  Key extends LockKey,
   Busy extends WhenBusy,
   Size extends BatchSize = undefined,
 >(
@@ -59,12 +59,12 @@ export function DistributedLock<
 ): LockDecorator<Key, Busy, Size>;
 /** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
 export function DistributedLock<
-  const Key extends LockKey,
+  Key extends LockKey,
   Busy extends WhenBusy,
   Size extends BatchSize = undefined,
 >(key: Key, options?: MethodLockOptions<Busy> & BatchOption<Size>): LockDecorator<Key, Busy, Size>;
 export function DistributedLock<
-  const Key extends LockKey,
+  Key extends LockKey,
   Busy extends WhenBusy,
   Size extends BatchSize = undefined,
 >(

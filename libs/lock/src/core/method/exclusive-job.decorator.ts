@@ -48,16 +48,16 @@ export interface ExclusiveJobOptions extends Omit<MethodLockOptions, 'whenBusy' 
  *
  * @publicApi
  */
-export function ExclusiveJob<const Key extends LockKey>(
+export function ExclusiveJob<Key extends LockKey>(
   key: Key,
   settings?: Settings<ExclusiveJobOptions>,
 ): LockDecorator<Key, 'skip'>;
 /** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
-export function ExclusiveJob<const Key extends LockKey>(
+export function ExclusiveJob<Key extends LockKey>(
   key: Key,
   options?: ExclusiveJobOptions,
 ): LockDecorator<Key, 'skip'>;
-export function ExclusiveJob<const Key extends LockKey>(
+export function ExclusiveJob<Key extends LockKey>(
   key: Key,
   { oncePerTick = false, catchUp, ...options }: Settings<ExclusiveJobOptions> = {},
 ): LockDecorator<Key, 'skip'> {

@@ -67,7 +67,7 @@ export class LockHealthIndicator {
    *
    * @throws with Terminus 10, its `HealthCheckError` in place of the result "down".
    */
-  async isHealthy<const Key extends string>(
+  async isHealthy<Key extends string>(
     key: Key,
     { strategy, timeout: typed = 1_000 }: Settings<LockHealthOptions> = {},
   ): Promise<Record<Key, terminus.HealthIndicatorResult[string]>> {
