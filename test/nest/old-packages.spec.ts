@@ -25,9 +25,9 @@ describe('the manifest', () => {
     readFileSync(join(ROOT, 'libs/lock/package.json'), 'utf8'),
   ) as Record<string, Record<string, unknown>>;
 
-  // Of all ranges, npm lets only this one match every prerelease.
-  it.each(Object.keys(peerDependenciesMeta))('accepts every version of %s', (name) => {
-    expect(peerDependencies[name]).toBe('*');
+  // npm resolves the peers of a listed package even if it installs none of them, and can end in ERESOLVE.
+  it.each(Object.keys(peerDependenciesMeta))('names %s only as optional', (name) => {
+    expect(peerDependencies).not.toHaveProperty([name]);
   });
 
   it('has no optional package whose working versions are unknown', () => {

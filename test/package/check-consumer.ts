@@ -29,7 +29,7 @@ export async function checkConsumer(
 ): Promise<void> {
   const { folder, library, findings } = surroundings;
   const project = new ConsumerProject(consumer, join(folder, consumer.name.replace(/\W+/g, '-')));
-  say('npm install');
+  say('install');
   const source = consumer.fromGit ? await commitLibrary(folder) : `file:${library.tarball}`;
   let version = '';
   await findings.add(consumer.name, 'installed', async () => (version = await project.install(source)));

@@ -2,12 +2,19 @@ import { cpSync, existsSync, mkdirSync, readFileSync, renameSync, writeFileSync 
 import { createRequire } from 'node:module';
 import { join } from 'node:path';
 import { snippetsOf } from '../docs/page.js';
-import type { Consumer, Format, Resolution } from './consumers.js';
+import type { Consumer, Format, Installer, Resolution } from './consumers.js';
 import { ROOT } from './packed-library.js';
 import { endingOf, type Program, run } from './program.js';
 
 const LIBRARY = 'nestjs-distributed-lock';
 const JEST_PROGRAM = join(ROOT, 'node_modules/jest/bin/jest.js');
+
+const INSTALLS: Readonly<Record<Installer, readonly string[]>> = {
+  // The machine's settings must not hide a conflict of peers.
+  npm: 'npm install --no-audit --no-fund --prefer-offline --no-legacy-peer-deps --loglevel=error'.split(' '),
+  pnpm: 'npx --yes pnpm@10 install'.split(' '),
+  Yarn: 'npx --yes yarn@1 install --non-interactive'.split(' '),
+};
 
 /** The scene prints this at its end. Without it, a scene that ended too early could pass with code 0. */
 const PLAYED = 'played to the end';
@@ -35,7 +42,7 @@ export type SceneEnvironment = Readonly<
   Record<'REDIS_URL' | 'QUORUM_URLS' | 'POSTGRES_URL' | 'LOCK_PREFIX', string>
 >;
 
-/** A consumer's project in a folder of its own: installed by npm, compiled by its own tsc, run. */
+/** A consumer's project in a folder of its own: installed, compiled by its own tsc, run. */
 export class ConsumerProject {
   constructor(
     readonly consumer: Consumer,
@@ -44,28 +51,15 @@ export class ConsumerProject {
 
   /** Installs the library from a `file:` or git URL, the consumer's own packages, and nothing else. */
   async install(source: string): Promise<string> {
-    const { dependencies, formats, without, fromGit } = this.consumer;
+    const { dependencies, formats, without, fromGit, installer = 'npm' } = this.consumer;
     mkdirSync(this.folder, { recursive: true });
     this.write('package.json', {
       ...{ name: 'consumer', private: true },
       dependencies: { ...dependencies, [LIBRARY]: source },
     });
-    await run({
-      file: 'npm',
-      args: [
-        'install',
-        '--no-audit',
-        '--no-fund',
-        '--prefer-offline',
-        // The machine's settings must not hide a conflict of peers.
-        '--no-legacy-peer-deps',
-        // From git, `prepare` builds the library.
-        ...(fromGit ? [] : ['--ignore-scripts']),
-        '--loglevel=error',
-      ],
-      cwd: this.folder,
-      limit: 600_000,
-    });
+    // From git, `prepare` builds the library.
+    const [file, ...args] = [...INSTALLS[installer], ...(fromGit ? [] : ['--ignore-scripts'])];
+    await run({ file, args, cwd: this.folder, limit: 600_000 });
     const uninvited = without.filter((name) => existsSync(join(this.folder, 'node_modules', name)));
     if (uninvited.length > 0) throw new Error(`Installed without being asked for: ${uninvited.join(', ')}`);
     for (const format of formats) this.lay(format);

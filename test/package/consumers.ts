@@ -3,6 +3,8 @@ export type Play = 'redis' | 'typeorm' | 'every-entry' | 'old-packages';
 
 export type Format = 'CommonJS' | 'ESM';
 
+export type Installer = 'npm' | 'pnpm' | 'Yarn';
+
 /** How a project resolves modules: settings of tsc, and the formats that they allow. */
 export interface Resolution {
   readonly name: string;
@@ -24,7 +26,7 @@ const BUNDLER: Resolution = {
 };
 /** The settings of Nest 10's starter. They ignore `exports`. */
 const NODE10: Resolution = {
-  ...{ name: 'node10', module: 'commonjs', moduleResolution: 'node10' },
+  ...{ name: 'node10', module: 'commonjs', moduleResolution: 'node' },
   formats: ['CommonJS'],
 };
 
@@ -42,6 +44,8 @@ export interface Consumer {
   readonly spec?: string;
   /** Installs the repository by its git URL, instead of the tarball. */
   readonly fromGit?: boolean;
+  /** @defaultValue npm */
+  readonly installer?: Installer;
 }
 
 const NEST_10 = {
@@ -95,6 +99,16 @@ const OLD_PACKAGES: Consumer = {
     ...{ ioredis: '5.3.2', redlock: '^4.2.0', typeorm: '0.3.10', pg: '8.5.1', mysql2: '2.2.5' },
   },
   without: [],
+};
+
+/** That package has Terminus 10.2 as an optional one, which refuses `reflect-metadata` 0.2. As our peer, it would end the install. */
+const FOREIGN_TERMINUS: Consumer = {
+  name: 'Nest 10, @nestjs-modules/ioredis',
+  play: 'redis',
+  formats: ['CommonJS'],
+  resolutions: [NODE10],
+  dependencies: { ...NEST_10, '@nestjs-modules/ioredis': '2.0.2', ioredis: '^5.4.0' },
+  without: ['redlock'],
 };
 
 /** Each Nest with Redis alone and with TypeORM alone. Then all optional packages, new and old. */
@@ -172,5 +186,16 @@ export const CONSUMERS: readonly Consumer[] = [
     fromGit: true,
     formats: ['CommonJS'],
     resolutions: [NODE10],
+  },
+  FOREIGN_TERMINUS,
+  { ...FOREIGN_TERMINUS, name: 'Nest 10, by pnpm', installer: 'pnpm' },
+  { ...FOREIGN_TERMINUS, name: 'Nest 10, by Yarn', installer: 'Yarn' },
+  {
+    name: 'Nest 10, TypeScript 4.8',
+    play: 'redis',
+    formats: ['CommonJS'],
+    resolutions: [NODE10],
+    dependencies: { ...NEST_10, typescript: '~4.8.0', '@types/node': '20.11.0', ioredis: '^5.4.0' },
+    without: NO_TYPEORM,
   },
 ];
