@@ -1,4 +1,8 @@
+const { existsSync } = require('node:fs');
 const { availableParallelism, totalmem } = require('node:os');
+
+if (!existsSync(`${__dirname}/node_modules/jest`))
+  throw new Error('The packages of the tests are not installed. Run "npm run tools" first.');
 
 /** One configuration for every test: swc compiles the sources and Nest's ESM packages to CommonJS. */
 const swc = [

@@ -68,7 +68,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
         with: { node-version: 22, cache: npm }
-      - run: npm ci
+      - run: npm run tools
       - run: npx jest test/contract/redis.contract.spec.ts test/contract/redis-ioredis5.contract.spec.ts
 
   postgres:
@@ -91,7 +91,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
         with: { node-version: 22, cache: npm }
-      - run: npm ci
+      - run: npm run tools
       - run: npx jest test/contract/typeorm-postgres.contract.spec.ts
 
   mysql:
@@ -114,7 +114,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
         with: { node-version: 22, cache: npm }
-      - run: npm ci
+      - run: npm run tools
       - run: npx jest test/contract/typeorm-mysql.contract.spec.ts
 
   # The library as it would be published, installed in projects of users.

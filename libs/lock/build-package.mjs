@@ -24,7 +24,9 @@ const manifest = JSON.parse(readFileSync(join(library, 'package.json'), 'utf8'))
 
 /** @type {(file: string) => string} */
 const nameOf = (file) => file.replace(/^(\.\/)?dist\/cjs\//, '').replace(/\.js$/, '');
-const ENTRIES = Object.values(manifest.exports).flatMap((to) => (to.require ? nameOf(to.require.default) : []));
+const ENTRIES = Object.values(manifest.exports).flatMap((to) =>
+  to.require ? nameOf(to.require.default) : [],
+);
 const COMMANDS = Object.values(manifest.bin).map(nameOf);
 
 await buildPage();
@@ -59,7 +61,9 @@ async function buildOnce() {
 
 /** @returns {string} */
 function digestOfInputs() {
-  const sources = readdirSync(join(library, 'src'), { recursive: true }).filter((file) => /\.c?ts$/.test(file));
+  const sources = readdirSync(join(library, 'src'), { recursive: true }).filter((file) =>
+    /\.c?ts$/.test(file),
+  );
   const files = [
     ...sources.sort().map((file) => join('src', file)),
     ...['build-package.mjs', 'package.json', 'tsconfig.package.json', 'tsconfig.lib.json'],

@@ -85,7 +85,11 @@ export class TutorialReader {
     const installed = join(this.cwd, 'node_modules/nestjs-distributed-lock');
     mkdirSync(installed, { recursive: true });
     cpSync(join(LIBRARY, 'package.json'), join(installed, 'package.json'));
-    await runTool({ file: process.execPath, args: ['build-package.mjs', join(installed, 'dist')], cwd: LIBRARY });
+    await runTool({
+      file: process.execPath,
+      args: ['build-package.mjs', join(installed, 'dist')],
+      cwd: LIBRARY,
+    });
   }
 
   private async restart(): Promise<void> {
