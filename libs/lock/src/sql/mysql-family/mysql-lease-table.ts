@@ -5,7 +5,15 @@ import { LeaseTable, listOf, type RowTake } from '../lease-table.js';
 /** Answers the `home` of the table: the connection's database. */
 export const FIND_MYSQL_SCHEMA = 'SELECT DATABASE() AS home';
 
-/** For MySQL and MariaDB. */
+/**
+ * True, or fails with {@link OUT_OF_RANGE} under `read_only`. That setting doesn't stop an administrator's account, whose locks on a
+ * replica or a former primary would exclude no other process. The setting can't change while a statement writes.
+ */
+export const IS_WRITABLE = "~0 + (CONCAT(@@global.read_only) NOT IN ('0', 'OFF'))";
+
+export const OUT_OF_RANGE = 1690;
+
+/** For MySQL and MariaDB. The frequent statements contain {@link IS_WRITABLE}, which is faster than a check beside them. */
 export class MysqlLeaseTable extends LeaseTable {
   protected readonly now = NOW;
   protected readonly unlessPresent: string = 'ON DUPLICATE KEY UPDATE id = id';
@@ -31,7 +39,8 @@ export class MysqlLeaseTable extends LeaseTable {
     const isOwn = 'owner = VALUES(owner)';
     const isFree =
       'expires_at <= VALUES(taken_at) AND (next_until <= VALUES(taken_at) OR next_owner = VALUES(owner))';
-    return `INSERT INTO ${this.path} ${this.newRows(takes, 'taken_at', 'LAST_INSERT_ID(taken_at * 1000)')} ON DUPLICATE KEY UPDATE
+    const token = `LAST_INSERT_ID(IF(${IS_WRITABLE}, taken_at * 1000, 0))`;
+    return `INSERT INTO ${this.path} ${this.newRows(takes, 'taken_at', token)} ON DUPLICATE KEY UPDATE
       token = GREATEST(token, LAST_INSERT_ID(IF(${isOwn}, token, IF(${isFree}, GREATEST(token + 1, VALUES(token)), 0)))),
       owner = IF(${isFree}, VALUES(owner), owner),
       taken_at = IF(${isOwn}, VALUES(taken_at), taken_at),
@@ -42,6 +51,6 @@ export class MysqlLeaseTable extends LeaseTable {
   protected change(ids: readonly string[], condition: string, assignments?: string): string {
     const action =
       assignments === undefined ? `DELETE FROM ${this.path}` : `UPDATE ${this.path} SET ${assignments}`;
-    return `${action} WHERE id IN (${listOf(ids)}) AND ${condition}`;
+    return `${action} WHERE id IN (${listOf(ids)}) AND ${condition} AND ${IS_WRITABLE}`;
   }
 }

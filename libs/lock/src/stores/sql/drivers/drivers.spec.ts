@@ -4,6 +4,7 @@ import { createPool } from 'mysql2';
 import { createConnection } from 'mysql2/promise';
 import { Pool } from 'pg';
 import { eventually } from 'test/support/eventually';
+import { startMariadb } from 'test/support/servers/mariadb-server';
 import { requireServer } from 'test/support/servers/server-package';
 import { closedLocksIn, describeOnSql, query } from 'test/support/sql-locks';
 import { DATABASES, outcome, wish } from 'test/support/typeorm/lock-bench';
@@ -164,6 +165,31 @@ describeOnSql('the driver of sqlLock', (scene) => {
       await blocker.query('SET GLOBAL read_only = on');
       await blocker.query('UNLOCK TABLES');
       expect(await taking).toMatch(READ_ONLY);
+    });
+
+    it('refuses with every format of the binary log, and lets no replica evaluate that check', async () => {
+      const logging = id === 'mysql' ? undefined : await startMariadb({ args: ['--log-bin'] });
+      const url = logging?.url ?? scene.url;
+      cleanUps.push(() => logging?.stop() ?? query(url, 'SET GLOBAL binlog_format = ROW, read_only = off'));
+      for (const format of ['ROW', 'MIXED', 'STATEMENT']) {
+        await query(url, `SET GLOBAL binlog_format = ${format}, read_only = off`, 'FLUSH BINARY LOGS');
+        const lock = await locks.open({ url });
+        const lease = await lock.acquire(wish(format, ONCE));
+        await lease.extend(DAY);
+        await lease.release();
+
+        const file = (await query(url, 'SHOW BINARY LOGS')).at(-1)?.['Log_name'];
+        const events = await query(url, `SHOW BINLOG EVENTS IN '${String(file)}'`);
+        const replayed = events
+          .flatMap(({ Event_type, Info }) => (Event_type === 'Query' ? Info : []))
+          .join();
+        expect(replayed).not.toContain('read_only');
+        expect([format, replayed.includes('ON DUPLICATE KEY')]).toEqual([format, format === 'STATEMENT']);
+
+        await query(url, 'SET GLOBAL read_only = on');
+        await expect(lock.acquire(wish(format, ONCE))).rejects.toThrow(READ_ONLY);
+        await locks.close();
+      }
     });
 
     if (id === 'mysql') {

@@ -1,7 +1,12 @@
 import type { Socket } from 'node:net';
 import type { Connection, QueryError, ResultSetHeader, TypeCastField } from 'mysql2';
 import { MysqlJobTable } from '../../../sql/mysql-family/mysql-job-table.js';
-import { FIND_MYSQL_SCHEMA, MysqlLeaseTable } from '../../../sql/mysql-family/mysql-lease-table.js';
+import {
+  FIND_MYSQL_SCHEMA,
+  IS_WRITABLE,
+  MysqlLeaseTable,
+  OUT_OF_RANGE,
+} from '../../../sql/mysql-family/mysql-lease-table.js';
 import { DEADLOCK, OLD_SNAPSHOT, seconds } from '../../../sql/mysql-family/mysql-family.js';
 import { type DriverSource, KEEP_ALIVE_MS, loaded, type SqlDriver, type SqlResult } from './driver.js';
 import { loadMysql2 } from './packages.cjs';
@@ -40,14 +45,11 @@ const PLAIN = {
 };
 
 const READ_ONLY = 1290;
-const SEVERAL_ROWS = 1242;
 
-/**
- * Fails with {@link SEVERAL_ROWS} under `read_only`, which doesn't stop an administrator's account. Its locks on a replica or a former
- * primary would exclude no other process. It is a statement of its own, because a replica would evaluate it again as part of a write.
- */
-const CHECK_WRITABLE =
-  "SET @is_writable = IF(CONCAT(@@global.read_only) IN ('0', 'OFF'), 1, (SELECT 0 UNION ALL SELECT 0))";
+const CHECK_WRITABLE = `SET @is_writable = ${IS_WRITABLE}`;
+
+/** Answers a row if replicas get the rows of a write that reads a setting, instead of evaluating it again with their own `read_only`. */
+const LOGS_ROWS = "SELECT 1 FROM DUAL WHERE NOT @@global.log_bin OR @@session.binlog_format <> 'STATEMENT'";
 
 export function isMysqlPool(pool: object): boolean {
   return (
@@ -79,11 +81,15 @@ export function mysqlDriver({ url, options, pool }: DriverSource): SqlDriver {
       const config = ownConfig(core.config.connectionConfig);
       const connection = new mysql.Connection({ config });
       connection.on('error', onBreak).on('end', onBreak);
-      // The first check keeps writes off a replica. The second covers a statement that waited while the setting changed.
+      let logsRows = false;
       const run = (statement: string): Promise<SqlResult> =>
         new Promise((resolve, reject) => {
-          connection.query(`${CHECK_WRITABLE};${statement};${CHECK_WRITABLE}`, (error, results) =>
-            error ? reject(explained(error)) : resolve(resultOf((results as unknown[])[1])),
+          // No value can contain that text, because the tables encode quotes.
+          const checksItself = logsRows && statement.includes(IS_WRITABLE);
+          connection.query(checksItself ? statement : betweenChecks(statement), (error, answer) =>
+            error
+              ? reject(explained(error))
+              : resolve(resultOf(checksItself ? answer : (answer as unknown[])[1])),
           );
         });
       const open = async (): Promise<void> => {
@@ -98,6 +104,7 @@ export function mysqlDriver({ url, options, pool }: DriverSource): SqlDriver {
           `SET NAMES utf8mb4, SESSION autocommit = 1, sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', sql_safe_updates = 0,
             sql_select_limit = ${Number.MAX_SAFE_INTEGER}, innodb_lock_wait_timeout = ${wait}, lock_wait_timeout = ${wait}`,
         );
+        logsRows = (await run(LOGS_ROWS)).rows.length > 0;
       };
       return {
         opened: open(),
@@ -140,8 +147,13 @@ function ownConfig(given: ConnectionConfig): object {
   });
 }
 
+/** The first check keeps writes off a replica. The second covers a statement that waited while the setting changed. */
+function betweenChecks(statement: string): string {
+  return `${CHECK_WRITABLE};${statement.replaceAll(IS_WRITABLE, 'TRUE')};${CHECK_WRITABLE}`;
+}
+
 function explained(error: QueryError): Error {
-  if (error.errno !== SEVERAL_ROWS) return error;
+  if (error.errno !== OUT_OF_RANGE) return error;
   return Object.assign(new Error('The server runs with read_only'), { errno: READ_ONLY });
 }
 
