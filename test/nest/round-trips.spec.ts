@@ -12,6 +12,7 @@ import {
   typeormTransactions,
 } from 'nestjs-distributed-lock/typeorm';
 import type { EntityManager, QueryRunner } from 'typeorm';
+import { createdBy } from '../support/created-by';
 import { eventually } from '../support/eventually';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { StatementProxy } from '../support/statement-proxy';
@@ -26,6 +27,13 @@ const MAPPED = { resources: { stock: Stock } };
 type Read = (manager: EntityManager) => Promise<Stock>;
 const find: Read = (manager) => manager.findOneByOrFail(Stock, { id: 1 });
 
+async function sale(manager: EntityManager, read: Read) {
+  const stock = await read(manager);
+  stock.quantity -= 1;
+  await manager.save(stock);
+  await manager.insert(Order, { buyer: 'a' });
+}
+
 const WAYS = [
   { way: 'typeormLock()', options: {}, read: find, trips: [6, 5], mysql3: [6, 7] },
   { way: 'a mapped row', options: MAPPED, read: find, trips: [6, 5], mysql3: [7, 8] },
@@ -37,7 +45,7 @@ beforeAll(async () => (redis = await sharedRedis()));
 beforeAll(() => void Logger.overrideLogger(false));
 afterAll(() => redis.stop());
 
-describeOnDatabases('the round trips of a sale', (bench, _isPostgres, isMysql) => {
+describeOnDatabases('the round trips of a sale', (bench, isPostgres, isMysql) => {
   let proxy: StatementProxy;
   let application: TestingModule | undefined;
 
@@ -57,14 +65,8 @@ describeOnDatabases('the round trips of a sale', (bench, _isPostgres, isMysql) =
     const transactions = typeormTransactions({ ttl: HOUR });
     application = await (await compileWithDataSource(dataSource, { strategy, transactions })).init();
     const locks = application.get(LockService);
-    const { manager } = dataSource;
-    const sale = async () => {
-      const stock = await read(manager);
-      stock.quantity -= 1;
-      await manager.save(stock);
-      await manager.insert(Order, { buyer: 'a' });
-    };
-    const sell = (key = 'stock:1') => locks.run(key, sale, { transaction: true, ttl: HOUR, waitTime: HOUR });
+    const sell = (key = 'stock:1') =>
+      locks.run(key, () => sale(dataSource.manager, read), { transaction: true, ttl: HOUR, waitTime: HOUR });
     await sell();
     return sell;
   }
@@ -114,6 +116,37 @@ describeOnDatabases('the round trips of a sale', (bench, _isPostgres, isMysql) =
     const sell = await openShop(redisLock({ url: redis.url, prefix: `trips:${bench.server.port}:` }), find);
     expect([await count(sell), await count(() => sell('new fence'))]).toEqual([6, 6]);
   });
+
+  if (isPostgres) {
+    const lockRow: Read = (manager) =>
+      manager.findOneOrFail(Stock, { where: { id: 1 }, lock: { mode: 'pessimistic_write' } });
+
+    /** The least of 50 sales, because the background work of the process adds to some of them. */
+    async function madeBy(sell: () => Promise<unknown>) {
+      const made = [];
+      while (made.length < 50) made.push(await createdBy(sell));
+      return {
+        promises: Math.min(...made.map(({ promises }) => promises)),
+        timers: Math.min(...made.map(({ timers }) => timers)),
+      };
+    }
+
+    // Lower these numbers when a change saves some.
+    it.each([
+      ['typeormLock()', 85, 5, () => typeormLock(), find],
+      ['a mapped row', 85, 5, () => typeormLock(MAPPED), find],
+      ['lockedRow', 64, 5, () => typeormLock(MAPPED), () => lockedRow(Stock)],
+      ['redisLock()', 72, 6, () => redisLock({ url: redis.url, prefix: `made:${bench.server.port}:` }), find],
+    ])(
+      'take, with %s, at most %d promises and %d timers more than by hand',
+      async (_, promises, timers, strategy, read) => {
+        const byHand = await madeBy(() => bench.dataSource.transaction((manager) => sale(manager, lockRow)));
+        const ours = await madeBy(await openShop(strategy(), read));
+        expect(ours.promises - byHand.promises).toBeLessThanOrEqual(promises);
+        expect(ours.timers - byHand.timers).toBeLessThanOrEqual(timers);
+      },
+    );
+  }
 
   if (!isMysql) return;
 

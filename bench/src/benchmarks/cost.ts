@@ -5,7 +5,7 @@ import { median, medianRatio } from '../measuring/statistics';
 import { digits, times } from '../report/tables';
 import { GOAL_NODE, measuredNodes } from '../workers/nodes';
 import { Worker } from '../workers/team';
-import type { MeasureInput, OpenInput, Way } from './one-sale.worker';
+import type { Counts, MeasureInput, OpenInput, Way } from './one-sale.worker';
 import { checkBooks, openBooks, resetBooks } from './sale-books';
 import type { Stores } from './sale-shop';
 
@@ -31,8 +31,13 @@ export const cost: Benchmark = {
   run,
 };
 
-/** Microseconds per sale, by way and round. */
-type Costs = ReadonlyMap<Way, readonly number[]>;
+interface Cost {
+  /** Microseconds per sale, by round. */
+  readonly micros: readonly number[];
+  readonly counts: Counts;
+}
+
+type Costs = ReadonlyMap<Way, Cost>;
 
 async function run(settings: Settings): Promise<Report> {
   const nodes = await measuredNodes();
@@ -55,10 +60,12 @@ async function run(settings: Settings): Promise<Report> {
   }
   const runsOn = (node: string): readonly Costs[] => costs.get(node) ?? [];
   const micros = (node: string, way: Way): number =>
-    median(runsOn(node).flatMap((each) => each.get(way) ?? []));
+    median(runsOn(node).flatMap((each) => each.get(way)?.micros ?? []));
   const ratios = (node: string, way: Way): readonly number[] =>
-    runsOn(node).map((each) => medianRatio(each.get(way) ?? [], each.get(BASE) ?? []));
+    runsOn(node).map((each) => medianRatio(each.get(way)?.micros ?? [], each.get(BASE)?.micros ?? []));
   const ratio = (node: string, way: Way): number => median(ratios(node, way));
+  const counted = (way: Way, what: keyof Counts): number =>
+    median(runsOn(GOAL_NODE).map((each) => each.get(way)?.counts[what] ?? NaN));
   return {
     tables: [
       {
@@ -74,6 +81,16 @@ async function run(settings: Settings): Promise<Report> {
           ratios(GOAL_NODE, way)
             .map((each) => digits(each))
             .join(', '),
+        ]),
+      },
+      {
+        title: `Made per sale, on ${GOAL_NODE}`,
+        columns: ['', 'promises', 'timers', 'allocated KB'],
+        rows: ways.map((way) => [
+          way,
+          counted(way, 'promises').toFixed(0),
+          counted(way, 'timers').toFixed(1),
+          (counted(way, 'bytes') / 1_000).toFixed(0),
         ]),
       },
     ],
@@ -113,7 +130,13 @@ async function play(
     const until = performance.now() + seconds * 1_000;
     do await round();
     while (performance.now() < until);
-    return new Map(contestants.map(({ way, costs }) => [way, costs.slice(WARM_UP_ROUNDS)]));
+    const results = new Map<Way, Cost>();
+    for (const { way, worker, costs } of contestants)
+      results.set(way, {
+        micros: costs.slice(WARM_UP_ROUNDS),
+        counts: await worker.ask<Counts>('count', TURN),
+      });
+    return results;
   } finally {
     await Promise.all([books.destroy(), ...contestants.map(({ worker }) => worker.kill())]);
   }

@@ -1,3 +1,5 @@
+import { createdBy, type Created } from '../../../test/support/created-by';
+import { allocatedBy } from '../measuring/allocation';
 import { processorTime, serve } from '../workers/worker';
 import type { LockedWay } from './locked-shop';
 import { lockRow, openDataSource, sellFrom, STOCK_ID, type Stores } from './sale-shop';
@@ -15,6 +17,11 @@ export interface MeasureInput {
   readonly salesPerKey: number;
 }
 
+/** Per sale. */
+export interface Counts extends Created {
+  readonly bytes: number;
+}
+
 let sell: (id: number, buyer: string) => Promise<unknown>;
 let running: Promise<unknown>;
 let tellInside: () => void;
@@ -23,6 +30,15 @@ let goOn: () => void;
 function stop(): Promise<void> {
   tellInside();
   return new Promise((resolve) => (goOn = resolve));
+}
+
+/** One caller per key. Resolves to the number of sales. */
+async function sellAll({ keys, salesPerKey }: MeasureInput): Promise<number> {
+  const caller = async (_: unknown, index: number): Promise<void> => {
+    for (let done = 0; done < salesPerKey; done += 1) await sell(index + 1, 'buyer');
+  };
+  await Promise.all(Array.from({ length: keys }, caller));
+  return keys * salesPerKey;
 }
 
 serve({
@@ -43,14 +59,19 @@ serve({
       });
   },
 
-  /** One caller per key. Resolves to the microseconds of processor time per sale. */
-  async measure({ keys, salesPerKey }: MeasureInput): Promise<number> {
+  /** Resolves to the microseconds of processor time per sale. */
+  async measure(input: MeasureInput): Promise<number> {
     const before = processorTime();
-    const caller = async (_: unknown, index: number): Promise<void> => {
-      for (let done = 0; done < salesPerKey; done += 1) await sell(index + 1, 'buyer');
-    };
-    await Promise.all(Array.from({ length: keys }, caller));
-    return ((processorTime() - before) / (keys * salesPerKey)) * 1_000;
+    const sales = await sellAll(input);
+    return ((processorTime() - before) / sales) * 1_000;
+  },
+
+  /** Sells twice, because counting allocates. The process stays slower after it. */
+  async count(input: MeasureInput): Promise<Counts> {
+    const sales = input.keys * input.salesPerKey;
+    const bytes = await allocatedBy(() => sellAll(input));
+    const { promises, timers } = await createdBy(() => sellAll(input));
+    return { promises: promises / sales, timers: timers / sales, bytes: bytes / sales };
   },
 
   /** Resolves when the sale is inside its lock. */
