@@ -5,6 +5,7 @@ import { format, resolveConfig } from 'prettier';
 import { startRedis, type RedisServer } from '../../test/support/servers/redis-server';
 import { provideServer } from '../../test/support/servers/provide-servers';
 import type { Benchmark, Report, Settings } from './benchmark';
+import { earlier } from './benchmarks/earlier';
 import { ALL_BENCHMARKS } from './benchmarks/index';
 import { describeMachine } from './report/machine';
 import { writePage } from './report/page';
@@ -20,9 +21,11 @@ const DELAY = 1;
 async function main(): Promise<void> {
   const known = ALL_BENCHMARKS.map(({ name }) => name);
   const commandLine = readCommandLine(process.argv.slice(2), known);
-  const { names } = commandLine;
+  const { names, against } = commandLine;
   const machine = describeMachine();
-  const runs = ALL_BENCHMARKS.filter(({ name }) => names.length === 0 || names.includes(name));
+  const isAll = names.length === 0 && against === undefined;
+  const runs = ALL_BENCHMARKS.filter(({ name }) => isAll || names.includes(name));
+  if (against !== undefined) runs.push(earlier(against));
   const reports: Record<string, Report> = {};
   const errors: Record<string, string> = {};
   for (const kind of ['redis', 'postgresql'] as const) {
@@ -69,6 +72,8 @@ interface CommandLine {
   readonly strategies: readonly string[] | undefined;
   readonly bypass: number;
   readonly delay: number;
+  /** The commit whose free locks are compared with today's. */
+  readonly against: string | undefined;
   /** The folder for the page and its pictures, in place of the docs. */
   readonly out: string | undefined;
 }
@@ -82,6 +87,7 @@ function readCommandLine(args: readonly string[], known: readonly string[]): Com
       strategies: { type: 'string' },
       bypass: { type: 'string', default: String(BYPASS) },
       delay: { type: 'string', default: String(DELAY) },
+      against: { type: 'string' },
       out: { type: 'string' },
     },
   });
@@ -93,6 +99,7 @@ function readCommandLine(args: readonly string[], known: readonly string[]): Com
     strategies: values.strategies?.split(','),
     bypass: positive('bypass', values.bypass),
     delay: positive('delay', values.delay),
+    against: values.against,
     out: values.out && resolve(values.out),
   };
 }
@@ -103,9 +110,10 @@ function positive(option: string, text: string): number {
   return value;
 }
 
-function isWhole({ names, strategies, seconds, bypass, delay }: CommandLine): boolean {
+function isWhole({ names, strategies, seconds, bypass, delay, against }: CommandLine): boolean {
   return (
     names.length === 0 &&
+    against === undefined &&
     strategies === undefined &&
     seconds === undefined &&
     bypass === BYPASS &&

@@ -13,7 +13,7 @@ const ROUNDS = 9;
 const HELD = { locks: 1_000, ttl: 3_000 };
 
 /** With durable commits, because a lease that a crash forgets is none. */
-const DATABASES = [
+export const DATABASES = [
   { name: 'PostgreSQL', kind: 'postgresql', start: () => startPostgres({ settings: { fsync: 'on' } }) },
   {
     name: 'MariaDB',
