@@ -1,7 +1,7 @@
 import { once } from 'node:events';
-import { setImmediate as turn } from 'node:timers/promises';
+import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
 import { OnQueueEvent, OnWorkerEvent } from '@nestjs/bullmq';
-import { Injectable, Scope, type Provider } from '@nestjs/common';
+import { Controller, Get, Injectable, Scope, type Provider } from '@nestjs/common';
 import { EventsHandler } from '@nestjs/cqrs';
 import { EventEmitter2, EventEmitterModule, OnEvent } from '@nestjs/event-emitter';
 import { EventPattern, KafkaContext, MessagePattern, Transport } from '@nestjs/microservices';
@@ -15,6 +15,7 @@ import {
   LockService,
   LockStrategyProvider,
   LockUnavailableError,
+  outsideLocks,
   withWaitSignal,
   type LockModuleSettings,
   type LockRequest,
@@ -93,6 +94,9 @@ const outcomeOf = (call: Promise<unknown>): Promise<unknown> =>
 const emit = (name: string, ...args: unknown[]): Promise<unknown> =>
   app.get(EventEmitter2).emitAsync(name, ...args);
 const hold = (key: string) => app.get(LockService).acquire(key);
+/** As another process does: the shut-down doesn't wait for this holder. */
+const holdElsewhere = (key: string) =>
+  app.get(LockStrategyProvider).get('default').acquire({ key, waitTime: 0, ttl: 600_000, holdAtLeast: 0 });
 const drops = (): string[] => log.filter((line) => line.includes('dropped an event'));
 
 beforeEach(() => (log.length = handled.length = 0));
@@ -307,6 +311,60 @@ describe('at a shut-down, an event', () => {
     await closing;
     expect(handledAtClose.filter((event) => event !== 'audited')).toEqual([1, 2, 3]);
     expect(handledAtClose).toContain('audited');
+  });
+
+  it('goes on if a waiting event emits it after the servers have closed', async () => {
+    const database = { onApplicationShutdown: () => handled.push('closed') };
+    await start([Accounts, { provide: 'database', useValue: database }], { shutdownTimeout: 600_000 });
+    const [first, second] = [await holdElsewhere('account:1'), await holdElsewhere('account:2')];
+    app.get(Accounts).work = async (event) => {
+      if (event === 'first') outsideLocks(() => void emit('changed', 2, 'follow-up'));
+    };
+    void emit('changed', 1, 'first');
+    const closing = app.close();
+    await sleep(2_000);
+    await first.release();
+    // Longer than other calls wait.
+    await sleep(1_500);
+    await second.release();
+    await closing;
+    expect(handled).toEqual(['first', 'follow-up', 'closed']);
+  });
+
+  it("doesn't keep a consumer open by a request that awaits it", async () => {
+    @Controller()
+    class Consumer {
+      @Get()
+      async visit(): Promise<void> {
+        await emit('changed', 1, 'visit');
+      }
+
+      @EventPattern<string>('paid')
+      @DistributedLock('account:1')
+      async paid(): Promise<void> {
+        handled.push('paid');
+      }
+    }
+    const note = (line: string): void => void log.push(line);
+    app = await Test.createTestingModule({
+      imports: [EventEmitterModule.forRoot(), LockModule.forRoot({ shutdownTimeout: 600_000 })],
+      controllers: [Consumer],
+      providers: [Accounts],
+    }).compile();
+    const server = app.createNestApplication({ logger: { log() {}, warn: note, error: note } });
+    await server.listen(0, '127.0.0.1');
+    const lease = await holdElsewhere('account:1');
+    const answer = fetch(await server.getUrl(), { headers: { connection: 'close' } });
+    void app.get(Consumer).paid();
+    const locks = app.get(LockService);
+    await eventually('both wait', async () => (await locks.inspect('account:1')).waiters.length === 2);
+
+    const closing = server.close();
+    expect((await answer).status).toBe(200);
+    await lease.release();
+    await closing;
+    expect(handled).toEqual(['paid']);
+    expect(drops()).toEqual([expect.stringMatching(/^Accounts.changed .*shuts down/)]);
   });
 
   it('is dropped and logged after half of shutdownTimeout, while the holder goes on', async () => {

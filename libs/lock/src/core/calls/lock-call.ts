@@ -22,11 +22,14 @@ export interface LockCall {
   readonly signal?: AbortSignal;
   /** Present if it may share a run with other calls. */
   readonly batch?: BatchPart;
-  /** Whether its method handles an event, so that no caller tries again after a refusal. */
-  readonly isEvent?: boolean;
+  /** Set if its method handles an event, so that no caller tries again after a refusal. */
+  readonly eventSource?: EventSource | undefined;
   /** Present while such a call waits as an event: see `EventWaits`. */
   readonly wait?: EventWait;
 }
+
+/** Where an event comes from. Code of the application may await one of its own process. */
+export type EventSource = 'broker' | 'process';
 
 /** One event, over all its attempts. */
 export interface EventWait {
@@ -35,6 +38,9 @@ export interface EventWait {
   readonly strategy: string;
   /** Rises in order of arrival. */
   readonly order: number;
+  readonly source: EventSource | undefined;
+  /** When it came, by `performance.now()`. */
+  readonly since: number;
   /** Whether it waits for ten minutes, because no option limits its wait. */
   readonly isPatient: boolean;
   /** False if it came too late in a shut-down to get more time than other calls. */

@@ -35,9 +35,9 @@ export function withWaitSignal<T>(waitSignal: WaitSignal, work: () => T): T {
  */
 export function waitSignalOf({
   signal: own,
-  isEvent,
-}: Pick<LockCall, 'signal' | 'isEvent'>): AbortSignal | undefined {
-  if (isEvent === true) return own;
+  eventSource,
+}: Pick<LockCall, 'signal' | 'eventSource'>): AbortSignal | undefined {
+  if (eventSource !== undefined) return own;
   let all = own;
   for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
     if (frame.node.kind === 'call' || frame.node.kind === 'ended call') break;

@@ -29,6 +29,7 @@ export class ShutDown {
   private readonly electionsController = new AbortController();
   /** The timers that end the time of events. */
   private eventTimers: readonly NodeJS.Timeout[] | undefined;
+  private hurry: NodeJS.Timeout | undefined;
   /** How long the shut-down may still wait for holders (milliseconds). */
   private timeLeft: number;
   private hasFinishedEvents = false;
@@ -75,12 +76,21 @@ export class ShutDown {
     await this.waitForCalls(isOrdinary);
   }
 
+  /**
+   * For an application with a broker's consumer, after {@link finishCalls}. A request that awaits an event keeps the servers open, and
+   * the consumer would go on fetching events that it may lose. So while they stay open, only those of brokers wait longer than other calls.
+   */
+  hurryServers(): void {
+    const drop = (): void => this.events.dropOwn(performance.now() - LAST_WAIT);
+    this.hurry ??= setInterval(drop, SERVERS_CLOSE_MS).unref();
+  }
+
   /** Lets the events that still wait or run finish, before the application closes what they need. Does nothing the second time. */
   async finishEvents(): Promise<void> {
     const { calls, events } = this;
     if (this.hasFinishedEvents) return;
     this.hasFinishedEvents = true;
-    events.refuseNew();
+    clearInterval(this.hurry);
     if (events.waiting.size > 0) {
       await waitWhile(() => events.waiting.size > 0, this.eventTime);
       // An event that has just begun gets as much time as any holder.
@@ -88,7 +98,11 @@ export class ShutDown {
     }
     for (const timer of this.eventTimers ?? []) clearTimeout(timer);
     events.end();
-    this.timeLeft = await waitFor(calls.holding, this.timeLeft, (call) => call.facts.call.isEvent === true);
+    this.timeLeft = await waitFor(
+      calls.holding,
+      this.timeLeft,
+      (call) => call.facts.call.eventSource !== undefined,
+    );
   }
 
   /** @param lastWrites - runs after the last holders, while the strategies are still open */
@@ -158,6 +172,9 @@ function warnOfHolders(holding: CallList): void {
 
 /** For how long calls may wait during the shut-down (milliseconds). */
 const LAST_WAIT = 1_000;
+
+/** Servers without a running request close sooner. */
+const SERVERS_CLOSE_MS = 250;
 
 const POLL_INTERVAL = 20;
 

@@ -90,7 +90,7 @@ export function DistributedLock<
       },
     });
     const optionsOf = callOptions(options);
-    const isEvent = eventTestOf(propertyKey);
+    const sourceOf = eventTestOf(propertyKey);
 
     // Not async, because every promise costs Node 20 a quarter of a microsecond once AsyncLocalStorage is in use.
     const locked: Method = function (this: unknown, ...args) {
@@ -109,7 +109,7 @@ export function DistributedLock<
           options: optionsOf(args),
           args,
           batch,
-          isEvent: isEvent(self as object, args),
+          eventSource: sourceOf(self as object, args),
         };
         const work = (): Promise<unknown> =>
           batch === undefined

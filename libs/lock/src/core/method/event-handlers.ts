@@ -4,6 +4,7 @@
  * A handler counts if a refused lock loses its event: no caller gets the error, and nothing delivers the event again. So these
  * don't: `@MessagePattern` and `@SubscribeMessage`, whose client gets the error, and the processor of a queue, whose job fails.
  */
+import type { EventSource } from '../calls/lock-call.js';
 
 /** Of `@nestjs/microservices`, with `PatternHandler.EVENT` and `Transport.KAFKA`. */
 const PATTERN_TYPE = 'microservices:handler_type';
@@ -31,32 +32,32 @@ interface Listener {
   readonly options?: { readonly suppressErrors?: boolean };
 }
 
-/** Whether a method of a class handles events. It reads the method that Nest finds there, with all its decorators. */
-export function isEventHandler(prototype: object, propertyKey: string | symbol): boolean {
+/** Undefined unless a method of a class handles events. It reads the method that Nest finds there, with all its decorators. */
+export function eventSourceOf(prototype: object, propertyKey: string | symbol): EventSource | undefined {
   const method: unknown = Reflect.get(prototype, propertyKey);
-  if (typeof method !== 'function') return false;
+  if (typeof method !== 'function') return undefined;
   const read = (name: string): unknown => Reflect.getMetadata(name, method);
-  if (read(SCHEDULE) !== undefined) return false;
+  if (read(SCHEDULE) !== undefined) return undefined;
+  if (read(PATTERN_TYPE) === EVENT_PATTERN && read(TRANSPORT) !== KAFKA) return 'broker';
   const listeners = [read(LISTENERS) ?? []].flat() as readonly Listener[];
-  return (
-    (read(PATTERN_TYPE) === EVENT_PATTERN && read(TRANSPORT) !== KAFKA) ||
+  const isHandler =
     listeners.some(({ options }) => options?.suppressErrors ?? true) ||
     QUEUE_EVENTS.some((name) => read(name) !== undefined) ||
-    (propertyKey === 'handle' && Reflect.hasMetadata(CQRS_HANDLER, prototype.constructor))
-  );
+    (propertyKey === 'handle' && Reflect.hasMetadata(CQRS_HANDLER, prototype.constructor));
+  return isHandler ? 'process' : undefined;
 }
 
-/** Tells whether a call of a method handles an event. It looks at the first call, because decorators above the lock come later. */
+/** The same for a call of a method. It looks at the first call, because decorators above the lock come later. */
 export function eventTestOf(
   propertyKey: string | symbol,
-): (self: object, args: readonly unknown[]) => boolean {
-  const byPrototype = new WeakMap<object, boolean>();
+): (self: object, args: readonly unknown[]) => EventSource | undefined {
+  const byPrototype = new WeakMap<object, EventSource | false>();
   return (self, args) => {
     const prototype = (Object.getPrototypeOf(self) as object | null) ?? self;
-    let isHandler = byPrototype.get(prototype);
-    if (isHandler === undefined)
-      byPrototype.set(prototype, (isHandler = isEventHandler(prototype, propertyKey)));
-    return isHandler && !args.some(isKafkaContext);
+    let source = byPrototype.get(prototype);
+    if (source === undefined)
+      byPrototype.set(prototype, (source = eventSourceOf(prototype, propertyKey) ?? false));
+    return source === false || args.some(isKafkaContext) ? undefined : source;
   };
 }
 

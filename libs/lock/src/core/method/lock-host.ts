@@ -33,7 +33,7 @@ export class LockHost {
   run<T>(call: LockCall, work: () => Promise<T>): Promise<T> {
     const { executor } = this;
     if (executor === undefined) return this.runOnceBound(call, work);
-    if (call.isEvent === true) return executor.runEvent(call, work) as Promise<T>;
+    if (call.eventSource !== undefined) return executor.runEvent(call, work) as Promise<T>;
     return call.batch === undefined
       ? executor.run(call, work)
       : (executor.runBatched(call, call.batch, work) as Promise<T>);

@@ -43,7 +43,7 @@ import {
 } from './lock-module-options.js';
 import { HOOK_MODULES, setFirstHooks } from './first-hooks.js';
 import { Leaders } from './leaders.js';
-import { prepareLockedMethods } from './locked-methods.js';
+import { hasConsumer, prepareLockedMethods } from './locked-methods.js';
 import { watchOtherOrms } from './other-orms.js';
 import { TableChecks } from './table-checks.js';
 import { checkJobs, claimTicks, type JobApplication } from '../schedules/scheduled-jobs.js';
@@ -260,6 +260,7 @@ export class LockModule
     await this.built.shutDown();
     // The application may close the store's connection next.
     await this.tickJobs.flush();
+    if (hasConsumer(this.modules)) this.executor.shutDown.hurryServers();
   }
 
   async onApplicationShutdown(): Promise<void> {

@@ -1,11 +1,11 @@
-import type { ModulesContainer } from '@nestjs/core';
+import { MetadataScanner, type ModulesContainer } from '@nestjs/core';
 import { limitsWait } from '../../core/calls/events/event-waits.js';
 import { limitsMissing } from '../../core/calls/lock-acquirer.js';
 import { checkCombinations, resolveLockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { ADD_TRANSACTIONS } from '../../contracts/lock-transactions.js';
-import { isEventHandler } from '../../core/method/event-handlers.js';
+import { eventSourceOf } from '../../core/method/event-handlers.js';
 import { lockedMethodsOf, setHost, type LockHost, type LockedMethod } from '../../core/method/lock-host.js';
 import type { LockModuleOptions } from './lock-module-options.js';
 
@@ -46,7 +46,7 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
     for (const ancestor of lineageOf(owner)) classes.add(ancestor);
     for (const method of methodsOf(owner)) {
       inUse.add(method);
-      if (isEventHandler((owner as LockableClass).prototype ?? {}, method.propertyKey))
+      if (eventSourceOf((owner as LockableClass).prototype ?? {}, method.propertyKey) !== undefined)
         eventHandlers.add(method);
     }
   }
@@ -79,6 +79,17 @@ export function* providedBy(modules: ModulesContainer): Iterable<object> {
       if ((typeof each === 'object' || typeof each === 'function') && each !== null) yield each;
     }
   }
+}
+
+/** Whether a controller handles the events of a broker, with or without a lock. */
+export function hasConsumer(modules: ModulesContainer): boolean {
+  const scanner = new MetadataScanner();
+  return [...modules.values()]
+    .flatMap(({ controllers }) => [...controllers.values()])
+    .map(({ metatype }) => (metatype as LockableClass | null)?.prototype ?? {})
+    .some((prototype) =>
+      scanner.getAllMethodNames(prototype).some((name) => eventSourceOf(prototype, name) === 'broker'),
+    );
 }
 
 type Wrapper = ReturnType<Module['providers']['get']> & object;

@@ -9,6 +9,7 @@
  * A **probe** is a non-waiting request of the oldest event of a line. All paused lines share one probe at a time, in rotation. So
  * the load on a store that is down doesn't grow with the number of events or keys.
  */
+import type { EventWait } from '../lock-call.js';
 
 /** The pause before a probe. It doubles until the method of an event begins. */
 const MIN_PAUSE_MS = 50;
@@ -16,6 +17,7 @@ const MAX_PAUSE_MS = 1_000;
 
 /** An event that waits in the strategy. */
 export interface Attempt {
+  readonly wait: EventWait;
   /** Rises in order of arrival. */
   readonly order: number;
   /** Ends the wait in the strategy. */
@@ -26,7 +28,7 @@ export interface Attempt {
 export type Instruction = 'ask' | 'probe' | Error;
 
 interface Parked {
-  readonly order: number;
+  readonly wait: EventWait;
   readonly endsAt: number;
   readonly wake: (instruction: Instruction) => void;
 }
@@ -66,9 +68,9 @@ export class EventLines {
   }
 
   /** Waits while the line is paused. Undefined if it is open. The instruction 'probe' must be answered by {@link probed}. */
-  park(key: string, order: number, endsAt: number): Promise<Instruction> | undefined {
-    const line = this.paused.get(key);
-    return line && new Promise((wake) => line.parked.add({ order, endsAt, wake }));
+  park(wait: EventWait, endsAt: number): Promise<Instruction> | undefined {
+    const line = this.paused.get(wait.key);
+    return line && new Promise((wake) => line.parked.add({ wait, endsAt, wake }));
   }
 
   probed(isAnswered: boolean): void {
@@ -82,11 +84,12 @@ export class EventLines {
     if (this.paused.size === 0) this.nextPause = MIN_PAUSE_MS;
   }
 
-  /** Takes all events out of the strategy, and wakes the parked ones. */
-  interrupt(reason: Error): void {
+  /** Refuses events, whether they are in the strategy or parked. */
+  interrupt(reason: Error, isOver: (wait: EventWait) => boolean): void {
     for (const attempts of this.attempts.values())
-      for (const { controller } of [...attempts].reverse()) controller.abort(reason);
-    this.open();
+      for (const { wait, controller } of [...attempts].reverse()) if (isOver(wait)) controller.abort(reason);
+    this.refuse(({ wait }) => isOver(wait));
+    if (this.paused.size === 0) this.open();
   }
 
   private open(): void {
@@ -94,7 +97,7 @@ export class EventLines {
     this.timer = undefined;
     const all = [...this.paused.values()].flatMap(({ parked }) => [...parked]);
     this.paused.clear();
-    for (const { wake } of all.sort((one, other) => one.order - other.order)) wake('ask');
+    for (const { wake } of all.sort((one, other) => one.wait.order - other.wait.order)) wake('ask');
   }
 
   private planProbe(): void {
@@ -105,25 +108,25 @@ export class EventLines {
 
   private probe(): void {
     this.timer = undefined;
-    this.expire();
+    const now = performance.now();
+    this.refuse(({ endsAt }) => endsAt <= now);
     const [first] = this.paused;
     if (first === undefined) return;
     const [key, line] = first;
     // To the end, because the store may fail for this key only.
     this.paused.delete(key);
     this.paused.set(key, line);
-    const oldest = [...line.parked].reduce((one, other) => (one.order < other.order ? one : other));
+    const oldest = [...line.parked].reduce((one, other) => (one.wait.order < other.wait.order ? one : other));
     line.parked.delete(oldest);
     this.isProbing = true;
     oldest.wake('probe');
   }
 
-  /** Refuses the events whose time is over, and forgets empty lines. */
-  private expire(): void {
-    const now = performance.now();
+  /** Refuses parked events, and forgets empty lines. */
+  private refuse(isOver: (event: Parked) => boolean): void {
     for (const [key, { parked, failure }] of this.paused) {
       for (const event of parked) {
-        if (event.endsAt > now) continue;
+        if (!isOver(event)) continue;
         parked.delete(event);
         event.wake(failure);
       }

@@ -58,6 +58,8 @@ export class EventWaits {
   private lastOrder = 0;
   private warnedAt = -Infinity;
   private state: 'open' | 'refusing' | 'ended' = 'open';
+  /** Events of this process that came before this time have been dropped. */
+  private droppedUntil = -Infinity;
 
   constructor(
     private readonly strategies: LockStrategyProvider,
@@ -105,15 +107,15 @@ export class EventWaits {
     const { key, order, isPatient } = wait;
     const lines = this.linesOf(wait);
     const endsAt = performance.now() + request.waitTime;
-    let parked = isPatient ? lines.park(key, order, endsAt) : undefined;
+    let parked = isPatient ? lines.park(wait, endsAt) : undefined;
     for (let isFirst = true; ; isFirst = false) {
       const instruction = parked === undefined ? 'ask' : await parked;
-      if (this.hasEnded()) throw shutdownError(event.key, event.strategy);
+      if (this.isOver(wait)) throw shutdownError(event.key, event.strategy);
       if (typeof instruction !== 'string') throw instruction;
       const isProbe = instruction === 'probe';
       const left = isFirst && parked === undefined ? request.waitTime : Math.ceil(endsAt - performance.now());
       // An event with a limit of its own is never parked, so nothing may take it out of the strategy.
-      const attempt = { order: isPatient ? order : -Infinity, controller: new AbortController() };
+      const attempt = { wait, order: isPatient ? order : -Infinity, controller: new AbortController() };
       const own = attempt.controller.signal;
       const signal = request.signal === undefined ? own : AbortSignal.any([request.signal, own]);
       let isAnswered = true;
@@ -121,13 +123,13 @@ export class EventWaits {
       try {
         return await ask({ ...request, waitTime: isProbe ? 0 : Math.max(0, left), signal, isPatient });
       } catch (error) {
-        if (this.hasEnded()) throw shutdownError(event.key, event.strategy);
+        if (this.isOver(wait)) throw shutdownError(event.key, event.strategy);
         isAnswered = !own.aborted && !(error instanceof LockUnavailableError);
         if (!own.aborted) {
           if (!this.asksAgain(wait, error, endsAt)) throw error;
           if (isPatient) this.pause(wait, error);
         }
-        parked = isPatient ? lines.park(key, order, endsAt) : undefined;
+        parked = isPatient ? lines.park(wait, endsAt) : undefined;
       } finally {
         lines.delete(key, attempt);
         if (isProbe) lines.probed(isAnswered);
@@ -143,20 +145,32 @@ export class EventWaits {
   /** The shut-down drops the events that still wait. */
   end(): void {
     this.state = 'ended';
+    this.interrupt();
+  }
+
+  /** The shut-down drops the events that came before a time, except those of brokers. */
+  dropOwn(until: number): void {
+    this.droppedUntil = until;
+    this.interrupt();
+  }
+
+  private interrupt(): void {
     const reason = new LockShutdownError('The application is shutting down.');
-    for (const lines of this.lines.values()) lines.interrupt(reason);
+    for (const lines of this.lines.values()) lines.interrupt(reason, (wait) => this.isOver(wait));
   }
 
-  private hasEnded(): boolean {
-    return this.state === 'ended';
+  private isOver({ source, since }: EventWait): boolean {
+    return this.state === 'ended' || (source !== 'broker' && since < this.droppedUntil);
   }
 
-  private waitOf({ keys, options }: LockCall): EventWait {
+  private waitOf({ keys, options, eventSource }: LockCall): EventWait {
     const key = keys.reduce((one, other) => (one < other ? one : other), keys[0] ?? '');
     return {
       key,
       strategy: this.strategies.nameFor(key, options.strategy),
       order: (this.lastOrder += 1),
+      source: eventSource,
+      since: performance.now(),
       isPatient: !limitsWait(options) && !limitsWait(this.defaults),
       outlastsShutDown: this.state === 'open',
       wasRejected: false,
@@ -170,7 +184,7 @@ export class EventWaits {
   }
 
   private asksAgain(wait: EventWait, error: unknown, endsAt: number): error is Error {
-    if (this.hasEnded()) return false;
+    if (this.isOver(wait)) return false;
     if (!(error instanceof LockShutdownError))
       return wait.isPatient && mayPass(error) && endsAt - performance.now() > MIN_RETRY_MS;
     // `rejectWaiters` was meant for other calls. A strategy that rejects the event again has closed.
