@@ -394,16 +394,19 @@ describe('the record of a job', () => {
     expect(await record()).toMatchObject({ key: 'report:12', status: 'fine' });
   });
 
-  it('counts a tick that an earlier release has claimed as served', async () => {
+  // An earlier release leaves that, and so does a server that dies just after its claim.
+  it('is overdue for a claim without a run, whose tick is not repeated', async () => {
     const tick = on(10, '02:00').getTime();
     await beDownUntil(10, '02:00', job(nightly()));
     await reader.run(`@tick:${tick}-${tick + DAY}:job`, run, { holdAtLeast: DAY });
     await passUntil(10, '02:30');
-    expect(await record()).toMatchObject({ status: 'fine', nextDueAt: on(11, '02:00') });
+    expect(await record()).toMatchObject({ status: 'overdue', nextDueAt: on(10, '02:00') });
     await start(job(nightly(), CATCH_UP));
     await passUntil(10, '05:00');
+    expect([runs, (await record()).status]).toEqual([['10T02:00'], 'overdue']);
+    await passUntil(11, '02:01');
 
-    expect(runs).toEqual(['10T02:00']);
+    expect((await record()).status).toBe('fine');
   });
 
   it('is written when the store is back, and jobs() fails meanwhile', async () => {

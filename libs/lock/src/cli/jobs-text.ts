@@ -41,7 +41,7 @@ function cellsOf(job: JobRecord): readonly string[] {
     status === 'fine' ? (lastRun?.outcome ?? 'not run yet') : status,
     timeOf(lastRun?.startedAt),
     timeOf(lastSuccess?.startedAt),
-    nextDueAt === undefined && isStopped ? 'stopped' : timeOf(nextDueAt),
+    isStopped ? 'stopped' : timeOf(nextDueAt),
   ];
 }
 

@@ -25,7 +25,7 @@ export interface JobRecord {
 /**
  * Whether a job needs attention. The first that applies counts.
  * - `failed`, `interrupted`: the outcome of its last run.
- * - `overdue`: no run has started, a minute after a cron's tick or the end of an interval's slot.
+ * - `overdue`: no run is recorded, a minute after a cron's tick or the end of an interval's slot.
  * - `fine`: all else, also before its first run and while it runs.
  */
 export type JobStatus = 'failed' | 'interrupted' | 'overdue' | 'fine';

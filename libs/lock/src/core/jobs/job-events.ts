@@ -27,7 +27,7 @@ const MAX_LIVING_RUNS = 4;
  * - `disabled`: it has started without firing the job.
  * - `run`: the state of a tick that it has claimed.
  * - `skipped`: that tick found the job's key held.
- * - `claimed elsewhere`: a process that writes no record has claimed a tick.
+ * - `claimed elsewhere`: a process has claimed a tick, and recorded no run. The tick stays due, because that process may have died.
  */
 export type JobFact =
   | { readonly kind: 'scheduled' | 'stopped' | 'disabled' }
@@ -77,8 +77,8 @@ function changedBy(event: JobEvent, job: StoredJob, now: Clocks): StoredJob {
     case 'disabled':
       return job.isMixed ? job : { ...job, stoppedAt: job.stoppedAt ?? event.at, isDisabled: true };
     case 'claimed elsewhere':
-      if (job.schedule !== event.job.schedule || job.usedUntil >= event.tick) return job;
-      return { ...job, due: later(job.due, event.next), usedUntil: event.tick };
+      if (job.schedule !== event.job.schedule) return job;
+      return { ...job, usedUntil: Math.max(job.usedUntil, event.tick) };
     case 'run':
     case 'skipped': {
       const { run } = event;

@@ -4,11 +4,9 @@ import type { ForgetJobOptions, JobListOptions, JobRecord } from '../../contract
 import { jobStoreOf, type JobStore, type StoredText } from '../../contracts/job-store.js';
 import { checkKnownOptions } from '../../contracts/known-options.js';
 import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
-import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
-import { lifeLeft, recordOf, unclaimedTick } from './job-status.js';
+import { lifeLeft, recordOf } from './job-status.js';
 import { isStoredJob, type Clocks, type StoredJob } from './stored-job.js';
-import { isClaimed } from './tick.js';
 
 /** How often a change is tried. Each failure means that another process has made its own. */
 const MAX_TRIES = 20;
@@ -92,17 +90,16 @@ export async function listJobs(
 ): Promise<readonly JobRecord[]> {
   checkKnownOptions('jobs', options, { strategy: true }, '');
   const lists = await Promise.all(
-    keepers(strategies, options).map(async ({ name, strategy, store }) => {
+    keepers(strategies, options).map(async ({ name, store }) => {
       const texts = (await store.list()).map(parse);
-      const records = texts.flatMap((text) =>
-        text.jobs.map(async (job) => ({
-          ...recordOf(text.key, await withClaim(strategy, text, job), text.now),
+      return texts.flatMap((text) =>
+        text.jobs.map((job) => ({
+          ...recordOf(text.key, job, text.now),
           strategy: name,
           identity: `${text.id} ${job.since} ${job.strategy} ${job.schedule}`,
           isWriter: name === job.strategy,
         })),
       );
-      return Promise.all(records);
     }),
   );
   // Two strategies may have the same store.
@@ -113,26 +110,6 @@ export async function listJobs(
   return [...records.values()].sort(
     (one, other) => one.key.localeCompare(other.key, 'en') || one.label.localeCompare(other.label, 'en'),
   );
-}
-
-/** A process of an earlier release runs a tick without a record. Its claim shows that, at least until the next tick. */
-async function withClaim(
-  strategy: LockStrategy,
-  { key, now }: KeyRecords,
-  job: StoredJob,
-): Promise<StoredJob> {
-  const due = unclaimedTick(job, now);
-  if (due === undefined) return job;
-  const isTaken = await isClaimed(strategy, key, due.tick).catch((error: unknown) => {
-    // The account of a monitor may only read the records.
-    if (error instanceof LockConfigurationError) return false;
-    throw error;
-  });
-  if (!isTaken) return job;
-  const { at, until } = due.tick;
-  // For a cron the end of that tick is a guess, which nothing reads.
-  const next = { ...due, at: due.at + until - at, tick: { at: until, until: 2 * until - at } };
-  return { ...job, due: until === at ? null : next };
 }
 
 /** Resolves to whether there was a record. */
@@ -162,11 +139,10 @@ export async function forgetJob(
 function keepers(
   strategies: Strategies,
   { strategy: wanted }: JobListOptions,
-): readonly { readonly name: string; readonly strategy: LockStrategy; readonly store: JobStore }[] {
+): readonly { readonly name: string; readonly store: JobStore }[] {
   return (wanted === undefined ? strategies.names : [wanted]).flatMap((name) => {
-    const strategy = strategies.get(name);
-    const store = jobStoreOf(strategy);
-    if (store !== undefined) return [{ name, strategy, store }];
+    const store = jobStoreOf(strategies.get(name));
+    if (store !== undefined) return [{ name, store }];
     if (wanted === undefined) return [];
     throw new LockConfigurationError(`The strategy "${name}" keeps no record of jobs. Only ${KEEPERS} do.`, {
       strategy: name,

@@ -30,12 +30,6 @@ export function lifeLeft(job: StoredJob, now: Clocks): number {
   return job.keepUntil - timeOf(job, now);
 }
 
-/** The tick that makes a job overdue, if the record doesn't know of a claim for it. */
-export function unclaimedTick(job: StoredJob, now: Clocks): Due | undefined {
-  const due = awaitedTick(job);
-  return due !== null && isOverdue(job, now) && due.tick.at > job.usedUntil ? due : undefined;
-}
-
 function isOverdue(job: StoredJob, now: Clocks): boolean {
   const due = awaitedTick(job);
   if (due === null || job.runs.some((run) => isAlive(run, now))) return false;

@@ -83,7 +83,7 @@ export class JobRecorder {
   }
 
   /** Resolves when the store has the fact, or the first try has failed. */
-  tell(fact: JobFact, next = this.nextAfter(0)): Promise<void> {
+  tell(fact: JobFact): Promise<void> {
     const { label, strategy } = this.job;
     const job = { label, strategy, schedule: this.scheduleText };
     return this.writer.add({
@@ -91,7 +91,7 @@ export class JobRecorder {
       job,
       siblings: this.job.siblings(),
       at: Date.now(),
-      next,
+      next: this.nextAfter(0),
     });
   }
 

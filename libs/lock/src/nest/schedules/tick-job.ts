@@ -1,6 +1,6 @@
 /**
  * One method with `oncePerTick` in one process: it claims each tick that fires, and runs those that it gets. If its strategy keeps
- * records, `job-recorder.ts` writes the job's record, and `tick-review.ts` looks after the ticks that did not run here.
+ * records, `job-recorder.ts` writes the job's record, and `tick-review.ts` catches up missed ticks.
  */
 import { Logger } from '@nestjs/common';
 import type { ModulesContainer } from '@nestjs/core';
@@ -55,8 +55,9 @@ interface Target {
   readonly key: string;
   readonly event: LockEvent;
   readonly strategy: LockStrategy;
-  /** Both are absent if the strategy keeps no records. */
+  /** Absent if the strategy keeps no records. */
   readonly recorder?: JobRecorder;
+  /** Absent without `catchUp`. */
   readonly review?: TickReview;
 }
 
@@ -179,10 +180,12 @@ export class TickJob {
           .filter((other) => other !== this && other.target?.key === key)
           .flatMap((other) => other.target?.recorder?.scheduleText ?? []),
     });
+    const { catchUp } = this.method;
+    if (catchUp === undefined) return { ...bare, recorder };
     const review = new TickReview(recorder, {
       strategy,
       keys,
-      catchUp: this.method.catchUp,
+      catchUp,
       isCurrent: () => !this.app.claims.isClosed && this.tryTarget() === target,
       runLate: (due) => this.runLate(target, due),
     });
@@ -206,7 +209,7 @@ export class TickJob {
       if (!(error instanceof LockUnavailableError)) throw error;
       if (whenUnavailable === 'run') return true;
       events.emit('unavailable', { ...event, error, running: false });
-      if (!('isTest' in tick) && this.method.catchUp !== undefined) target.review?.start();
+      if (!('isTest' in tick)) target.review?.start();
       throw error;
     }
   }

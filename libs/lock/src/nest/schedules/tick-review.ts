@@ -1,6 +1,5 @@
 /**
- * Finds out what became of a tick that this process has not run. It runs a missed one late, if the job has `catchUp`. It also tells
- * the record of a tick that a process of an earlier release has claimed, because that process writes no record.
+ * `catchUp`: finds out what became of a tick that this process has not run, and runs a missed one late.
  *
  *     the job starts, or changes its schedule ──┐
  *     the store was unavailable at a tick ──────┼──► review the latest tick ──missed, and in the window──► claim ──► run
@@ -30,7 +29,7 @@ export interface ReviewedJob {
   readonly strategy: LockStrategy;
   readonly keys: readonly string[];
   /** In milliseconds. */
-  readonly catchUp: number | undefined;
+  readonly catchUp: number;
   /** False once the job has other keys, or the shut-down has begun. */
   isCurrent(): boolean;
   /** Claims a tick and starts its run. Resolves to whether it has got the tick. */
@@ -47,7 +46,7 @@ export class TickReview {
   ) {}
 
   /** Reviews the latest tick, again and again while that is in doubt, and at most for the length of the window. */
-  start(delay = 0, endsAt = Date.now() + delay + (this.job.catchUp ?? 0)): void {
+  start(delay = 0, endsAt = Date.now() + delay + this.job.catchUp): void {
     if (!this.job.isCurrent()) return;
     const review = async (): Promise<void> => {
       const isSettled = await this.review().catch((error) => error instanceof LockConfigurationError);
@@ -61,11 +60,10 @@ export class TickReview {
   /** Checks that another process has a tick whose claim was busy. */
   afterSkip(tick: Tick): void {
     if (this.skipTimer !== undefined) return;
-    const next = this.recorder.nextAfter(tick.at);
     const check = async (): Promise<void> => {
       this.skipTimer = undefined;
       if (!this.job.isCurrent() || ((await this.recorder.read())?.usedUntil ?? -Infinity) >= tick.at) return;
-      if (!(await this.noteClaim(tick, next))) this.start();
+      if (!(await this.noteClaim(tick))) this.start();
     };
     this.skipTimer = setTimeout(() => void check().catch(() => this.start()), RECORD_DELAY_MS).unref();
   }
@@ -91,15 +89,14 @@ export class TickReview {
     const timetable = recorder.job.schedule()?.timetable;
     if (!record || !first || !timetable) return true;
     const now = Date.now();
-    const next = recorder.nextAfter(now);
     if (first.at > now) {
       // An interval starts again with each process, so the one that would have fired then may be gone.
-      if (job.catchUp !== undefined && first.tick.at < (next?.tick.at ?? 0))
+      if (first.tick.at < (recorder.nextAfter(now)?.tick.at ?? 0))
         this.start(Math.min(first.at - now + RECORD_DELAY_MS, LONGEST_TIMER));
       return true;
     }
     const due = timetable.latest(first, now);
-    if (!isMissed(record, due) || (await this.noteClaim(due.tick, next))) return true;
+    if (!isMissed(record, due) || (await this.noteClaim(due.tick))) return true;
     const isInTime = (): boolean =>
       this.isInWindow(Date.now() - due.at) &&
       isClaimKept(due.tick) &&
@@ -112,14 +109,14 @@ export class TickReview {
   }
 
   /** Tells the record if a process has claimed a tick, and resolves to whether one has. */
-  private async noteClaim(tick: Tick, next: Due | null): Promise<boolean> {
+  private async noteClaim(tick: Tick): Promise<boolean> {
     if (!(await isClaimed(this.job.strategy, this.recorder.job.key, tick))) return false;
-    await this.recorder.tell({ kind: 'claimed elsewhere', tick: tick.at }, next);
+    await this.recorder.tell({ kind: 'claimed elsewhere', tick: tick.at });
     return true;
   }
 
   private isInWindow(late: number): boolean {
     const { job, recorder } = this;
-    return late <= (job.catchUp ?? -Infinity) && recorder.job.schedule()?.isOn !== false && job.isCurrent();
+    return late <= job.catchUp && recorder.job.schedule()?.isOn !== false && job.isCurrent();
   }
 }
