@@ -20,6 +20,9 @@ if (!existsSync(stamp) || readFileSync(stamp, 'utf8') !== state()) {
   });
   if (error !== undefined) throw error;
   if (status !== 0) process.exit(status ?? 1);
+  // It has the last build of the library.
+  if (existsSync(join(modules, '.cache')))
+    renameSync(join(modules, '.cache'), join(tools, 'node_modules/.cache'));
   rmSync(modules, { recursive: true, force: true });
   renameSync(join(tools, 'node_modules'), modules);
   writeFileSync(stamp, state());
