@@ -6,10 +6,12 @@ import { LeaseTable, listOf, type RowTake } from '../lease-table.js';
 export const FIND_MYSQL_SCHEMA = 'SELECT DATABASE() AS home';
 
 /**
- * True, or fails with {@link OUT_OF_RANGE} under `read_only`. That setting doesn't stop an administrator's account, whose locks on a
- * replica or a former primary would exclude no other process. The setting can't change while a statement writes.
+ * Has all bits set, or fails with {@link OUT_OF_RANGE} under `read_only`. That setting doesn't stop an administrator's account, whose
+ * locks on a replica or a former primary would exclude no other process. The setting can't change while a statement writes.
+ *
+ * The driver looks for this text. No value can contain it, because the tables encode quotes.
  */
-export const IS_WRITABLE = "~0 + (CONCAT(@@global.read_only) NOT IN ('0', 'OFF'))";
+export const IS_WRITABLE = "~0 + @@global.read_only /* 'is writable' */";
 
 export const OUT_OF_RANGE = 1690;
 
@@ -39,7 +41,7 @@ export class MysqlLeaseTable extends LeaseTable {
     const isOwn = 'owner = VALUES(owner)';
     const isFree =
       'expires_at <= VALUES(taken_at) AND (next_until <= VALUES(taken_at) OR next_owner = VALUES(owner))';
-    const token = `LAST_INSERT_ID(IF(${IS_WRITABLE}, taken_at * 1000, 0))`;
+    const token = `LAST_INSERT_ID(taken_at * 1000 & ${IS_WRITABLE})`;
     return `INSERT INTO ${this.path} ${this.newRows(takes, 'taken_at', token)} ON DUPLICATE KEY UPDATE
       token = GREATEST(token, LAST_INSERT_ID(IF(${isOwn}, token, IF(${isFree}, GREATEST(token + 1, VALUES(token)), 0)))),
       owner = IF(${isFree}, VALUES(owner), owner),

@@ -46,10 +46,15 @@ const PLAIN = {
 
 const READ_ONLY = 1290;
 
-const CHECK_WRITABLE = `SET @is_writable = ${IS_WRITABLE}`;
+/** {@link IS_WRITABLE} as a statement of its own. It also works where the setting is a word. */
+const CHECK_WRITABLE = "SET @is_writable = ~0 + (CONCAT(@@global.read_only) NOT IN ('0', 'OFF'))";
 
-/** Answers a row if replicas get the rows of a write that reads a setting, instead of evaluating it again with their own `read_only`. */
-const LOGS_ROWS = "SELECT 1 FROM DUAL WHERE NOT @@global.log_bin OR @@session.binlog_format <> 'STATEMENT'";
+/**
+ * Answers the `setting` 0 if {@link IS_WRITABLE} works inside a write. The setting must be a number, and replicas must get the rows of such a
+ * write, instead of evaluating it again with their own `read_only`.
+ */
+const CAN_CHECK_INSIDE = `SELECT @@global.read_only AS setting FROM DUAL
+  WHERE NOT @@global.log_bin OR @@session.binlog_format <> 'STATEMENT'`;
 
 export function isMysqlPool(pool: object): boolean {
   return (
@@ -81,11 +86,10 @@ export function mysqlDriver({ url, options, pool }: DriverSource): SqlDriver {
       const config = ownConfig(core.config.connectionConfig);
       const connection = new mysql.Connection({ config });
       connection.on('error', onBreak).on('end', onBreak);
-      let logsRows = false;
+      let canCheckInside = false;
       const run = (statement: string): Promise<SqlResult> =>
         new Promise((resolve, reject) => {
-          // No value can contain that text, because the tables encode quotes.
-          const checksItself = logsRows && statement.includes(IS_WRITABLE);
+          const checksItself = canCheckInside && statement.includes(IS_WRITABLE);
           connection.query(checksItself ? statement : betweenChecks(statement), (error, answer) =>
             error
               ? reject(explained(error))
@@ -104,7 +108,7 @@ export function mysqlDriver({ url, options, pool }: DriverSource): SqlDriver {
           `SET NAMES utf8mb4, SESSION autocommit = 1, sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', sql_safe_updates = 0,
             sql_select_limit = ${Number.MAX_SAFE_INTEGER}, innodb_lock_wait_timeout = ${wait}, lock_wait_timeout = ${wait}`,
         );
-        logsRows = (await run(LOGS_ROWS)).rows.length > 0;
+        canCheckInside = (await run(CAN_CHECK_INSIDE)).rows[0]?.['setting'] === '0';
       };
       return {
         opened: open(),
@@ -149,7 +153,7 @@ function ownConfig(given: ConnectionConfig): object {
 
 /** The first check keeps writes off a replica. The second covers a statement that waited while the setting changed. */
 function betweenChecks(statement: string): string {
-  return `${CHECK_WRITABLE};${statement.replaceAll(IS_WRITABLE, 'TRUE')};${CHECK_WRITABLE}`;
+  return `${CHECK_WRITABLE};${statement.replaceAll(IS_WRITABLE, '~0')};${CHECK_WRITABLE}`;
 }
 
 function explained(error: QueryError): Error {
