@@ -16,7 +16,7 @@ const tell = (...report: unknown[]): boolean | undefined => process.send?.(repor
 
 globalThis.Date = class EarlyDate extends Date {
   constructor(...time: [] | [number]) {
-    super(...((time.length === 0 ? [EarlyDate.now()] : time)));
+    super(...(time.length === 0 ? [EarlyDate.now()] : time));
   }
 
   static override now(): number {
