@@ -20,6 +20,11 @@ let redis: SharedServer;
 beforeAll(async () => (redis = await sharedRedis()));
 afterAll(() => redis.stop());
 
+function differsInConnectionsOnly(...both: [string[], string[]]): boolean {
+  const [one, other] = both.map((texts) => texts.join('\n'));
+  return one !== other && one.replace(/^\d+: /gm, '') === other.replace(/^\d+: /gm, '');
+}
+
 describe.each(DATABASES)('the SQL on $database', ({ database, start }) => {
   let server: SharedServer;
   let direct: DataSource;
@@ -41,9 +46,13 @@ describe.each(DATABASES)('the SQL on $database', ({ database, start }) => {
     async (setup) => {
       const layer = setup.strategy === 'typeormLock' ? 'typeorm-lock' : setup.client;
       const file = join(__dirname, 'recordings', `${layer}.${database}.txt`.toLowerCase());
-      const sent = await record(setup, { database: server.url, redis: redis.url }, direct);
+      const play = () => record(setup, { database: server.url, redis: redis.url }, direct);
+      let sent = await play();
       if (process.env.RECORD_SQL === 'true') writeFileSync(file, sent.join('\n'));
       const recorded = readFileSync(file, 'utf8').split(/\n(?=## )/);
+      // On a busy machine, a pool may lend another of its connections.
+      for (let tries = 1; tries < 3 && differsInConnectionsOnly(sent, recorded); tries += 1)
+        sent = await play();
       // Only the scenarios that differ. With `--expand`, Jest shows them whole, with their titles.
       const without = (texts: string[], others: string[]) =>
         texts.filter((text) => !others.includes(text)).join('\n');
