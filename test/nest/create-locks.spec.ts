@@ -6,6 +6,7 @@ import {
   LockConfigurationError,
   LockService,
   LockShutdownError,
+  LockUnavailableError,
   memoryLock,
   type CreateLocksOptions,
 } from 'nestjs-distributed-lock';
@@ -32,7 +33,14 @@ describe('createLocks', () => {
         expect(one).toBeInstanceOf(LockService);
 
         await one.run('migrations', async () => {
-          await expect(two.acquire('migrations')).rejects.toThrow(LockBusyError);
+          // On a busy machine, Redis may not answer within that wait.
+          const tryLock = () => two.acquire('migrations').catch((error: unknown) => error);
+          let refusal: unknown;
+          await eventually(
+            'Redis answers',
+            async () => !((refusal = await tryLock()) instanceof LockUnavailableError),
+          );
+          expect(refusal).toBeInstanceOf(LockBusyError);
           expect((await one.list()).locks).toMatchObject([{ key: 'migrations' }]);
         });
         expect(await two.run('migrations', () => 'done', { waitTime: '1m' })).toBe('done');
