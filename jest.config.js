@@ -24,7 +24,7 @@ const sharesServers = ['POSTGRES_URL', 'MARIADB_URL', 'MYSQL_URL'].some((name) =
 
 module.exports = {
   rootDir: __dirname,
-  roots: ['<rootDir>/libs', '<rootDir>/src', '<rootDir>/test'],
+  roots: ['<rootDir>/libs', '<rootDir>/src', '<rootDir>/demo', '<rootDir>/test'],
   testRegex: '\\.spec\\.ts$',
   globalSetup: '<rootDir>/test/support/servers/global-setup.ts',
   setupFiles: ['<rootDir>/test/support/host-name.ts'],

@@ -1,5 +1,5 @@
 import { join } from 'node:path';
-import { throwawayFolder } from '../../src/database/unprivileged-user.js';
+import { throwawayFolder } from '../databases/unprivileged-user.js';
 import type { ServerCommand } from '../../test/support/servers/server-process.js';
 import { ThrowawayServer } from '../../test/support/servers/throwaway-server.js';
 

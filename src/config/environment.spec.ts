@@ -1,6 +1,6 @@
 import 'reflect-metadata';
 import { validateEnvironment } from './environment';
-import { findProgram } from '../database/find-program';
+import { findProgram } from '../../demo/databases/find-program';
 
 describe('validateEnvironment', () => {
   it('starts a web server with the memory strategy when nothing is set', () => {

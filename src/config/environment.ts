@@ -1,7 +1,7 @@
 import { applyDecorators } from '@nestjs/common';
 import { plainToInstance, Type } from 'class-transformer';
 import { IsIn, IsInt, IsNotEmpty, IsOptional, IsUrl, Matches, Max, Min, validateSync } from 'class-validator';
-import { findProgram } from '../database/find-program.js';
+import { findProgram } from '../../demo/databases/find-program.js';
 
 /** The work of this process: it answers buyers, or it settles on schedule. */
 export const ROLES = ['web', 'batch'] as const;

@@ -10,8 +10,8 @@ import { Settlement } from '../settlement/settlement.entity.js';
 import { StockOrder } from '../stock/stock-order.entity.js';
 import { Stock } from '../stock/stock.entity.js';
 import { CreateShop1700000000000 } from './create-shop.migration.js';
-import { startEmbeddedPostgres } from './embedded-postgres.js';
-import { startThrowawayPostgres, type ThrowawayPostgres } from './throwaway-postgres.js';
+import { startEmbeddedPostgres } from '../../demo/databases/embedded-postgres.js';
+import { startThrowawayPostgres, type ThrowawayPostgres } from '../../demo/databases/throwaway-postgres.js';
 
 /** The PostgreSQL of the environment, or one that lives as long as this process. */
 export class Postgres implements OnApplicationShutdown {

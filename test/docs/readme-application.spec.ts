@@ -1,7 +1,7 @@
 import { mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { runTool } from '../../src/database/run-tool';
-import { throwawayFolder } from '../../src/database/unprivileged-user';
+import { runTool } from '../../demo/databases/run-tool';
+import { throwawayFolder } from '../../demo/databases/unprivileged-user';
 import { startRedis } from '../support/servers/redis-server';
 import type { ServerCommand } from '../support/servers/server-process';
 import { sharedPostgres } from '../support/servers/shared-server';

@@ -2,7 +2,7 @@ import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { Logger, type Type } from '@nestjs/common';
 import { LockModule, LockService } from 'nestjs-distributed-lock';
-import { freePort } from '../../src/database/free-port';
+import { freePort } from '../../demo/databases/free-port';
 import { loaderOf, ROOT } from './page';
 
 const LIBRARY = join(ROOT, 'libs/lock/src');

@@ -1,6 +1,6 @@
 import { join } from 'node:path';
 import { Redis } from 'ioredis';
-import { throwawayFolder } from '../../src/database/unprivileged-user';
+import { throwawayFolder } from '../../demo/databases/unprivileged-user';
 import { compiledWorker } from '../support/compiled-worker';
 import { eventually } from '../support/eventually';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';

@@ -1,7 +1,7 @@
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
-import { throwawayFolder } from '../../src/database/unprivileged-user';
+import { throwawayFolder } from '../../demo/databases/unprivileged-user';
 import { compiledWorker } from '../support/compiled-worker';
 import { eventually } from '../support/eventually';
 import { startRedis } from '../support/servers/redis-server';

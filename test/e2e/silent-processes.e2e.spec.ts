@@ -2,7 +2,7 @@ import { join } from 'node:path';
 import { Test, type TestingModule } from '@nestjs/testing';
 import { LockModule, LockService, type LockList } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
-import { throwawayFolder } from '../../src/database/unprivileged-user';
+import { throwawayFolder } from '../../demo/databases/unprivileged-user';
 import { compiledWorker } from '../support/compiled-worker';
 import { eventually } from '../support/eventually';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';

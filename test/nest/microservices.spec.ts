@@ -15,7 +15,7 @@ import {
   LockService,
 } from 'nestjs-distributed-lock';
 import { firstValueFrom } from 'rxjs';
-import { freePort } from '../../src/database/free-port';
+import { freePort } from '../../demo/databases/free-port';
 import { expectTurns, Turnstile } from './turnstile';
 
 const turnstile = new Turnstile();

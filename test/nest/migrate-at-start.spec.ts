@@ -28,7 +28,7 @@ import {
   typeormTransactions,
 } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { freePort } from '../../src/database/free-port';
+import { freePort } from '../../demo/databases/free-port';
 import { runScript, storedDataOf } from '../releases/stored-data';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';

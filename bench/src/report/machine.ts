@@ -2,7 +2,7 @@ import { execFileSync } from 'node:child_process';
 import { cpus, loadavg, release, totalmem, type } from 'node:os';
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { postgresPrograms } from '../../../src/database/throwaway-postgres';
+import { postgresPrograms } from '../../../demo/databases/throwaway-postgres';
 import { isInstalled, requireServer } from '../../../test/support/servers/server-package';
 import { REDIS_ENTRIES } from '../contestants/index';
 

@@ -2,13 +2,13 @@ import { randomBytes } from 'node:crypto';
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { createConnection } from 'mysql2/promise';
-import { findProgram } from '../../../src/database/find-program';
-import { runTool } from '../../../src/database/run-tool';
+import { findProgram } from '../../../demo/databases/find-program';
+import { runTool } from '../../../demo/databases/run-tool';
 import { requireServer } from './server-package';
 import { copyEmptyData, IS_TEST, serverFolder } from './server-data';
 import type { ServerCommand } from './server-process';
 import { ThrowawayServer } from './throwaway-server';
-import { type SystemUser, unprivilegedUser } from '../../../src/database/unprivileged-user';
+import { type SystemUser, unprivilegedUser } from '../../../demo/databases/unprivileged-user';
 
 export interface MariadbServerOptions {
   /** Further arguments, for example `['--max-connections=20']`. */

@@ -1,7 +1,7 @@
 import os from 'node:os';
 import { mongo } from 'mongoose';
-import { runTool } from '../../../src/database/run-tool';
-import { throwawayFolder } from '../../../src/database/unprivileged-user';
+import { runTool } from '../../../demo/databases/run-tool';
+import { throwawayFolder } from '../../../demo/databases/unprivileged-user';
 import { eventually } from '../eventually';
 import { notRun } from '../not-run';
 import { requireServer } from './server-package';

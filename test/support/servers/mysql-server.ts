@@ -2,7 +2,7 @@ import { randomBytes } from 'node:crypto';
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { createConnection } from 'mysql2/promise';
-import { runTool } from '../../../src/database/run-tool';
+import { runTool } from '../../../demo/databases/run-tool';
 import { copyEmptyData, serverFolder } from './server-data';
 import { requireServer } from './server-package';
 import type { ServerCommand } from './server-process';

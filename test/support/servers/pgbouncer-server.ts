@@ -1,6 +1,6 @@
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { throwawayFolder, unprivilegedUser } from '../../../src/database/unprivileged-user';
+import { throwawayFolder, unprivilegedUser } from '../../../demo/databases/unprivileged-user';
 import { requireServer } from './server-package';
 import type { ServerCommand } from './server-process';
 import { ThrowawayServer } from './throwaway-server';

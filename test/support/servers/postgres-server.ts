@@ -2,12 +2,12 @@ import { writeFileSync } from 'node:fs';
 import { randomBytes } from 'node:crypto';
 import { join } from 'node:path';
 import { Client } from 'pg';
-import { runTool } from '../../../src/database/run-tool';
-import { postgresPrograms } from '../../../src/database/throwaway-postgres';
+import { runTool } from '../../../demo/databases/run-tool';
+import { postgresPrograms } from '../../../demo/databases/throwaway-postgres';
 import { copyEmptyData, serverFolder } from './server-data';
 import type { ServerCommand } from './server-process';
 import { ThrowawayServer } from './throwaway-server';
-import { type SystemUser, unprivilegedUser } from '../../../src/database/unprivileged-user';
+import { type SystemUser, unprivilegedUser } from '../../../demo/databases/unprivileged-user';
 import { requireServer } from './server-package';
 
 export interface PostgresServerOptions {

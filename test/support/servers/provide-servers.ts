@@ -1,8 +1,8 @@
 import { chmodSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
-import { findProgram } from '../../../src/database/find-program';
-import { runTool } from '../../../src/database/run-tool';
+import { findProgram } from '../../../demo/databases/find-program';
+import { runTool } from '../../../demo/databases/run-tool';
 import { condaCommand, isInstalled, requireServer, SERVER_PACKAGES, type ServerKind } from './server-package';
 
 export interface ProvideOptions {

@@ -1,8 +1,8 @@
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { findProgram } from '../../../src/database/find-program';
-import { freePort } from '../../../src/database/free-port';
-import { throwawayFolder } from '../../../src/database/unprivileged-user';
+import { findProgram } from '../../../demo/databases/find-program';
+import { freePort } from '../../../demo/databases/free-port';
+import { throwawayFolder } from '../../../demo/databases/unprivileged-user';
 import { MissingServer, requireServer } from './server-package';
 import type { ServerCommand } from './server-process';
 import { ThrowawayServer } from './throwaway-server';

@@ -1,5 +1,5 @@
 import { Redis } from 'ioredis';
-import { freePort } from '../../../src/database/free-port';
+import { freePort } from '../../../demo/databases/free-port';
 import { eventually } from '../eventually';
 import { startRedis, type RedisServer } from './redis-server';
 

@@ -5,7 +5,7 @@ import { eventually } from '../eventually';
 import { startRedis, type RedisServer } from './redis-server';
 import type { ServerCommand } from './server-process';
 import { ThrowawayServer } from './throwaway-server';
-import { throwawayFolder } from '../../../src/database/unprivileged-user';
+import { throwawayFolder } from '../../../demo/databases/unprivileged-user';
 import { requireServer } from './server-package';
 
 const QUORUM = 2;

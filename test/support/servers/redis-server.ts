@@ -4,7 +4,7 @@ import { join } from 'node:path';
 import { requireServer } from './server-package';
 import type { ServerCommand } from './server-process';
 import { ThrowawayServer } from './throwaway-server';
-import { throwawayFolder } from '../../../src/database/unprivileged-user';
+import { throwawayFolder } from '../../../demo/databases/unprivileged-user';
 
 export interface RedisServerOptions {
   /** Further arguments, for example `['--appendonly', 'yes']`. */

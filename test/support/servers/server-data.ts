@@ -10,8 +10,8 @@ import {
   statSync,
 } from 'node:fs';
 import { join } from 'node:path';
-import { runTool } from '../../../src/database/run-tool';
-import { type SystemUser, throwawayFolder } from '../../../src/database/unprivileged-user';
+import { runTool } from '../../../demo/databases/run-tool';
+import { type SystemUser, throwawayFolder } from '../../../demo/databases/unprivileged-user';
 import { CACHE } from './server-package';
 
 /** False in the demo, the benchmarks and the other scripts. */

@@ -1,7 +1,7 @@
 import { existsSync } from 'node:fs';
 import { homedir } from 'node:os';
 import { join } from 'node:path';
-import { findProgram, programFolders } from '../../../src/database/find-program';
+import { findProgram, programFolders } from '../../../demo/databases/find-program';
 import { NotRun } from '../not-run';
 
 /** A server or browser that the tests need. */

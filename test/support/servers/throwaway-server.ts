@@ -1,4 +1,4 @@
-import { freePort } from '../../../src/database/free-port';
+import { freePort } from '../../../demo/databases/free-port';
 import { type ServerCommand, ServerProcess, ServerStartError } from './server-process';
 import { Undertaker } from './undertaker';
 

@@ -1,7 +1,7 @@
 import { execFileSync } from 'node:child_process';
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { findProgram, programFolders } from '../../../src/database/find-program';
+import { findProgram, programFolders } from '../../../demo/databases/find-program';
 import { notRun } from '../not-run';
 import { RedisServer } from './redis-server';
 import { requireServer } from './server-package';

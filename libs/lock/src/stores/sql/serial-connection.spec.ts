@@ -6,7 +6,7 @@ import { startMariadb } from 'test/support/servers/mariadb-server';
 import { describeOnSql, query, SqlLocks, type SqlScene } from 'test/support/sql-locks';
 import { TcpProxy } from 'test/support/tcp-proxy';
 import { outcome, wish } from 'test/support/typeorm/lock-bench';
-import { freePort } from '../../../../../src/database/free-port';
+import { freePort } from '../../../../../demo/databases/free-port';
 
 const ONCE = { waitTime: 0 };
 
