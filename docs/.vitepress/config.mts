@@ -3,13 +3,7 @@ import { defineConfig, type MarkdownRenderer } from 'vitepress';
 
 /** The pages by kind. `test/docs/links.spec.ts` fails when one is missing. */
 const GROUPS = {
-  Start: [
-    'README',
-    'docs/tutorial',
-    'docs/inside-a-lock',
-    'docs/choosing-a-strategy',
-    'docs/troubleshooting',
-  ],
+  Start: ['README', 'docs/tutorial', 'docs/five-rules', 'docs/choosing-a-strategy', 'docs/troubleshooting'],
   Guides: [
     'docs/jobs',
     'docs/leaders',
@@ -48,10 +42,10 @@ const GROUPS = {
     'docs/redis-lock',
     'docs/architecture',
     'docs/comparison',
-    'docs/mistakes',
+
     'docs/benchmarks',
   ],
-  Reference: ['docs/reference', 'docs/guarantees', 'docs/api/index'],
+  Reference: ['docs/reference', 'docs/inside-a-lock', 'docs/guarantees', 'docs/api/index'],
 };
 
 const PAGES = new URL('../pages/', import.meta.url);

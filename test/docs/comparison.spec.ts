@@ -6,7 +6,11 @@ const THEIR_SOURCE = /^https:\/\/github\.com\/[\w.-]+\/[\w.-]+\/blob\/[0-9a-f]{4
 
 describe('the comparison with other locks', () => {
   const sections = sectionsOf('docs/comparison.md');
-  const [first = [], second = []] = sections.flatMap(({ tables }) => tables).map((rows) => rows.slice(1));
+  const tablesOf = (title: string) =>
+    sections
+      .filter(({ heading }) => heading === title)
+      .flatMap(({ tables }) => tables.map((rows) => rows.slice(1)));
+  const [first = [], second = []] = tablesOf('Features');
 
   it('names our tests by their titles', () => {
     expect(missingTestsOf(sections)).toEqual([]);
@@ -22,6 +26,12 @@ describe('the comparison with other locks', () => {
     expect(theirs).toHaveLength(ours.length * 7);
     expect(ours.filter((cell) => !isShownBy(cell, isTest))).toEqual([]);
     expect(theirs.filter((cell) => !isShownBy(cell, ({ target }) => THEIR_SOURCE.test(target)))).toEqual([]);
+  });
+
+  it('links each mistake to a test', () => {
+    const rows = tablesOf('Common mistakes').flat();
+    expect(rows.length).toBeGreaterThan(10);
+    expect(rows.filter(([, answer]) => !answer?.links.some(isTest))).toEqual([]);
   });
 });
 

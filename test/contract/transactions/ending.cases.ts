@@ -1,4 +1,4 @@
-/** Rules 1 and 4 of `docs/inside-a-lock.md`: how a transaction ends, and what its error says of the data. */
+/** Rules 1 and 4 of `docs/five-rules.md`: how a transaction ends, and what its error says of the data. */
 import { inspect } from 'node:util';
 import { Logger } from '@nestjs/common';
 import { TransactionHost } from '@nestjs-cls/transactional';

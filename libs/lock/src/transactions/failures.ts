@@ -57,7 +57,7 @@ const CONFLICTS = ['40P01', '40001'];
 
 const RULE_4 =
   'PostgreSQL does that even if the error is caught. Let the error through, or put that query into a nested transaction, which ' +
-  'undoes only itself: see rule 4 in docs/inside-a-lock.md.';
+  'undoes only itself: see rule 4 in docs/five-rules.md.';
 
 export const DEADLOCKED: Loss = { reason: 'a deadlock ended its transaction' };
 
