@@ -36,7 +36,8 @@ const UTF8MB4 = 224;
 /** Replaces the options that would change statements or their answers. */
 const PLAIN = {
   typeCast: (field: TypeCastField) => field.string('utf8'),
-  queryFormat: undefined,
+  // No statement has placeholders, and the search for them takes 3 µs.
+  queryFormat: (statement: string) => statement,
   namedPlaceholders: false,
   rowsAsArray: false,
   nestTables: undefined,
