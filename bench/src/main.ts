@@ -1,5 +1,5 @@
 import { mkdir, readFile, writeFile } from 'node:fs/promises';
-import { join, resolve } from 'node:path';
+import { basename, dirname, join, resolve } from 'node:path';
 import { parseArgs } from 'node:util';
 import { format, resolveConfig } from 'prettier';
 import { startRedis, type RedisServer } from '../../test/support/servers/redis-server';
@@ -8,13 +8,14 @@ import type { Benchmark, Report, Settings } from './benchmark';
 import { earlier } from './benchmarks/earlier';
 import { ALL_BENCHMARKS } from './benchmarks/index';
 import { describeMachine } from './report/machine';
-import { writePage } from './report/page';
+import { writeFigures, writeTargets, type Results } from './report/page';
 import { draw } from './report/plots';
 import { forTerminal, targetTable } from './report/tables';
 import { sentence } from './workers/worker';
 
 const ROOT = join(__dirname, '../../../..');
-const DOCS = join(ROOT, 'docs');
+const FIGURES = join(ROOT, 'docs/benchmarks.md');
+const TARGETS = join(ROOT, 'bench/targets.md');
 const BYPASS = 64;
 const DELAY = 1;
 
@@ -50,17 +51,25 @@ async function main(): Promise<void> {
   console.log(forTerminal(targetTable(targets)));
   if (Object.keys(errors).length > 0) process.exitCode = 1;
   // A part of the benchmarks, or of the contestants, is for looking at: the results are those of a whole run.
-  const folder = commandLine.out ?? (isWhole(commandLine) ? DOCS : undefined);
-  if (folder === undefined) return;
-  const page = join(DOCS, 'benchmarks.md');
-  const results = { date: new Date().toISOString(), machine, reports, errors };
-  const text = writePage(await readFile(page, 'utf8'), results);
-  const formatted = await format(text, { parser: 'markdown', ...(await resolveConfig(page)) });
-  await mkdir(folder, { recursive: true });
-  await writeFile(join(folder, 'benchmarks.md'), formatted);
+  if (commandLine.out === undefined && !isWhole(commandLine)) return;
+  await publish({ date: new Date().toISOString(), machine, reports, errors }, commandLine.out);
+}
+
+/** @param out - the folder for the pages and pictures, in place of their own */
+async function publish(results: Results, out: string | undefined): Promise<void> {
+  const figures = writeFigures(await readFile(FIGURES, 'utf8'), results);
+  const targets = writeTargets(await readFile(TARGETS, 'utf8'), figures, results);
+  if (out !== undefined) await mkdir(out, { recursive: true });
+  for (const [page, text] of [
+    [FIGURES, figures],
+    [TARGETS, targets],
+  ] as const) {
+    const formatted = await format(text, { parser: 'markdown', ...(await resolveConfig(page)) });
+    await writeFile(out === undefined ? page : join(out, basename(page)), formatted);
+  }
   await draw(
-    Object.values(reports).flatMap(({ plots }) => plots),
-    join(folder, 'benchmarks'),
+    Object.values(results.reports).flatMap(({ plots }) => plots),
+    join(out ?? dirname(FIGURES), 'benchmarks'),
   );
 }
 
@@ -74,7 +83,7 @@ interface CommandLine {
   readonly delay: number;
   /** The commit whose free locks are compared with today's. */
   readonly against: string | undefined;
-  /** The folder for the page and its pictures, in place of the docs. */
+  /** The folder for the pages and their pictures, in place of their own. */
   readonly out: string | undefined;
 }
 

@@ -10,15 +10,8 @@ export interface Results {
   readonly errors: Readonly<Record<string, string>>;
 }
 
-/**
- * Puts the figures of a run between the marks of the page. A benchmark without a mark shows only its targets there. One with
- * a mark shows only its missed targets, because its tables have the figures.
- */
-export function writePage(page: string, { reports, machine, date, errors }: Results): string {
-  const targets = Object.entries(reports).flatMap(([name, report]) =>
-    report.targets.filter(({ met }) => met === false || !page.includes(markOf(name))),
-  );
-  const failures = Object.entries(errors).map(([name, error]) => `\`${name}\` did not run: ${error}`);
+/** Puts the figures of a run between the marks of the page. A benchmark without a mark shows only its targets. */
+export function writeFigures(page: string, { reports, machine, date, errors }: Results): string {
   const versions = Object.entries({ Node: machine.node, ...machine.servers, ...machine.packages })
     .map(([name, version]) => `${name} ${version}`)
     .join(', ');
@@ -35,10 +28,22 @@ export function writePage(page: string, { reports, machine, date, errors }: Resu
       `Measured on ${date.slice(0, 10)}: ${machine.cpu}, ${machine.cores} cores, ${machine.memory}, ${machine.system}, ` +
         `load ${digits(machine.loadBefore)} before the run. ${versions}.`,
     ],
-    ['targets', [forMarkdown(targetTable(targets)), ...failures].join('\n\n')],
     ...ofBenchmarks.filter(([name]) => page.includes(markOf(name))),
   ];
   return sections.reduce(replaceSection, page);
+}
+
+/**
+ * Puts the targets of a run between the marks of their page.
+ *
+ * @param figures - the page of figures. A benchmark that has its tables there lists only its missed targets.
+ */
+export function writeTargets(page: string, figures: string, { reports, errors }: Results): string {
+  const targets = Object.entries(reports).flatMap(([name, report]) =>
+    report.targets.filter(({ met }) => met === false || !figures.includes(markOf(name))),
+  );
+  const failures = Object.entries(errors).map(([name, error]) => `\`${name}\` did not run: ${error}`);
+  return replaceSection(page, ['targets', [forMarkdown(targetTable(targets)), ...failures].join('\n\n')]);
 }
 
 function markOf(name: string): string {
@@ -53,7 +58,7 @@ function replaceSection(page: string, [name, text]: [string, string]): string {
 function sectionOf(page: string, name: string): { readonly from: number; readonly to: number } {
   const begin = markOf(name);
   const at = page.indexOf(begin);
-  if (at < 0) throw new Error(`docs/benchmarks.md has no mark "${begin}".`);
+  if (at < 0) throw new Error(`The page has no mark "${begin}".`);
   const from = at + begin.length;
   return { from, to: page.indexOf('<!-- end of figures -->', from) };
 }
