@@ -18,7 +18,13 @@ if (
 }
 // VitePress finds its own modules only from pages below this folder.
 rmSync(pages, { recursive: true, force: true });
-for (const page of ['README.md', 'README.ko.md', 'CONTRIBUTING.md', 'libs/lock/CHANGELOG.md']) {
+for (const page of [
+  'README.md',
+  'README.ko.md',
+  'CONTRIBUTING.md',
+  'SECURITY.md',
+  'libs/lock/CHANGELOG.md',
+]) {
   cpSync(join(root, page), join(pages, page));
 }
 for (const page of readdirSync(docs).filter((name) => name.endsWith('.md') || PICTURES.includes(name))) {

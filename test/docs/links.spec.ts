@@ -6,7 +6,8 @@ import { ROOT } from './page';
 const markdown = new MarkdownIt();
 
 const DOCUMENTS = [
-  ...['README.md', 'README.ko.md', 'CONTRIBUTING.md', 'libs/lock/CHANGELOG.md'],
+  ...['README.md', 'README.ko.md', 'CONTRIBUTING.md', 'SECURITY.md'],
+  ...['libs/lock/CHANGELOG.md', 'bench/targets.md'],
   ...readdirSync(join(ROOT, 'docs'))
     .filter((file) => file.endsWith('.md'))
     .map((file) => `docs/${file}`),
