@@ -128,7 +128,7 @@ describe('a new Nest application with the code of the README', () => {
     const { transform } = jest.requireActual<{ transform: object }>(join(ROOT, 'jest.config.js'));
     const config = {
       rootDir: join(app.project, 'src'),
-      testRegex: 'shop\\.service\\.spec\\.ts$',
+      testRegex: 'shop\\.spec\\.ts$',
       transform,
       transformIgnorePatterns: ['/node_modules/(?!@nestjs/)'],
       moduleNameMapper: { '^(\\.{1,2}/.*)\\.js$': '$1' },

@@ -35,7 +35,7 @@ it('plays', () => play(), 60_000);
 `;
 
 /** The files of the README's application. */
-const README_FILES = ['app.module.ts', 'shop.service.ts'];
+const README_FILES = ['app.module.ts'];
 
 /** The addresses of the servers, and what only this scene uses on them. */
 export type SceneEnvironment = Readonly<
