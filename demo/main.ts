@@ -1,6 +1,6 @@
 import { writeSync } from 'node:fs';
 import { Listr, type ListrTask } from 'listr2';
-import { LOCK_STRATEGIES } from '../src/config/environment.js';
+import { LOCK_CHOICES } from './launcher/launch-settings.js';
 import { installCommand } from '../test/support/servers/server-package.js';
 import { stopServersOf } from '../test/support/servers/throwaway-server.js';
 import { batchPlay, shownServers, webPlay } from './plays.js';
@@ -59,7 +59,7 @@ function tasks(stores: SceneStores): Listr<unknown, 'default', 'simple'> {
 }
 
 function printLeftOut(stores: SceneStores): void {
-  const rows = LOCK_STRATEGIES.filter((strategy) => stores.missingFor(strategy) !== undefined);
+  const rows = LOCK_CHOICES.filter((strategy) => stores.missingFor(strategy) !== undefined);
   if (rows.length === 0) return;
   const servers = new Set(rows.flatMap((strategy) => stores.missingFor(strategy) ?? []));
   if (stores.isEmbedded)

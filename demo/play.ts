@@ -1,12 +1,12 @@
 import Table from 'cli-table3';
 import type { ListrTask } from 'listr2';
-import type { LockStrategyName } from '../src/config/environment.js';
+import type { LockChoice } from './launcher/launch-settings.js';
 import { SERVER_PACKAGES } from '../test/support/servers/server-package.js';
 import type { SceneEnvironment, SceneStores } from './scenes/scene-stores.js';
 
 /** One case of a play. */
 interface PlayCase {
-  readonly strategy: LockStrategyName;
+  readonly strategy: LockChoice;
 }
 
 /** The result of one case, and whether it is the expected one. */

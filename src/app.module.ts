@@ -3,7 +3,7 @@ import { ConditionalModule, ConfigModule, ConfigService } from '@nestjs/config';
 import { LockModule } from 'nestjs-distributed-lock';
 import { LockDashboardModule } from 'nestjs-distributed-lock/dashboard';
 import { validateEnvironment } from './config/environment.js';
-import { DatabaseModule, Postgres, PostgresModule } from './database/database.module.js';
+import { DatabaseModule } from './database/database.module.js';
 import { lockOptions } from './lock-options.js';
 import { SettlementModule } from './settlement/settlement.module.js';
 import { StockModule } from './stock/stock.module.js';
@@ -12,14 +12,10 @@ import { StockModule } from './stock/stock.module.js';
   imports: [
     ConfigModule.forRoot({ isGlobal: true, cache: true, validate: validateEnvironment }),
     DatabaseModule,
-    LockModule.forRootAsync({
-      imports: [PostgresModule],
-      inject: [ConfigService, Postgres],
-      useFactory: lockOptions,
-    }),
+    LockModule.forRootAsync({ inject: [ConfigService], useFactory: lockOptions }),
     // The page needs no guards: the shop listens on loopback only, unless the environment says otherwise.
     LockDashboardModule.forRoot({ guards: 'none' }),
-    ConditionalModule.registerWhen(StockModule, ({ ROLE }) => ROLE === 'web', { debug: false }),
+    ConditionalModule.registerWhen(StockModule, ({ ROLE }) => ROLE !== 'batch', { debug: false }),
     ConditionalModule.registerWhen(SettlementModule, ({ ROLE }) => ROLE === 'batch', { debug: false }),
   ],
 })

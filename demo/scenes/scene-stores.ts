@@ -1,5 +1,5 @@
 import { randomBytes } from 'node:crypto';
-import type { Environment, LockStrategyName } from '../../src/config/environment.js';
+import type { LaunchEnvironment, LockChoice } from '../launcher/launch-settings.js';
 import {
   createPostgresDatabase,
   dropPostgresDatabase,
@@ -17,7 +17,7 @@ interface Store {
 }
 
 /** The environment of a scene's servers: the lock strategy with its address, and an empty database. */
-export type SceneEnvironment = Partial<Environment> & { readonly POSTGRES_URL: string };
+export type SceneEnvironment = Partial<LaunchEnvironment> & { readonly POSTGRES_URL: string };
 
 /**
  * The servers of REDIS_URL, REDIS_URLS and POSTGRES_URL. Those that are not set are started here. Without a PostgreSQL, each
@@ -52,13 +52,13 @@ export class SceneStores {
   }
 
   /** The server without which a strategy can't be played; undefined when it can. */
-  missingFor(strategy: LockStrategyName): ServerKind | undefined {
+  missingFor(strategy: LockChoice): ServerKind | undefined {
     if ((strategy === 'redis' && !this.redis) || (strategy === 'quorum' && !this.masters)) return 'redis';
     return strategy === 'typeorm' && this.isEmbedded ? 'postgresql' : undefined;
   }
 
   /** The environment of the shop's servers in one scene, with an empty database of its own. */
-  async environmentFor(strategy: LockStrategyName): Promise<SceneEnvironment> {
+  async environmentFor(strategy: LockChoice): Promise<SceneEnvironment> {
     const missing = this.missingFor(strategy);
     if (missing !== undefined) throw new MissingServer(missing);
     return {

@@ -1,22 +1,22 @@
 import { existsSync } from 'node:fs';
 import { join } from 'node:path';
-import type { Environment } from '../../src/config/environment.js';
+import type { LaunchEnvironment } from '../launcher/launch-settings.js';
 import type { ServerCommand } from '../../test/support/servers/server-process.js';
 import { ThrowawayServer } from '../../test/support/servers/throwaway-server.js';
 import { throwawayFolder } from '../databases/unprivileged-user.js';
 
 const PROJECT = join(__dirname, '../..');
-const BUILT_SHOP = join(PROJECT, 'dist/shop/src/main.js');
+const BUILT_SHOP = join(PROJECT, 'dist/shop/demo/launcher/start.js');
 
 /** The scripts that can be loaded into a server before the shop. */
 export type Preload = 'arrival-stamp' | 'late-clock';
 
 export interface ShopServerOptions {
-  readonly environment: Partial<Environment>;
+  readonly environment: Partial<LaunchEnvironment>;
   readonly preload?: Preload;
 }
 
-/** Starts the built shop as a process of its own. */
+/** Starts the built shop as `npm start` does, in a process of its own. */
 export async function startShopServer(options: ShopServerOptions): Promise<ShopServer> {
   if (!existsSync(BUILT_SHOP)) throw new Error('The shop is not built: run "npm run build" first');
   const server = new ShopServer(options);

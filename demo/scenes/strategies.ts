@@ -1,8 +1,8 @@
-import type { LockStrategyName } from '../../src/config/environment.js';
+import type { LockChoice } from '../launcher/launch-settings.js';
 
 /** One line of the demo: a strategy, the number of web servers, and the expected result. */
 export interface WebCase {
-  readonly strategy: LockStrategyName;
+  readonly strategy: LockChoice;
   readonly servers: number;
   /** `exact`: all items are sold, and no more. `oversold`: without a shared lock it must go wrong, or the scene proves nothing. */
   readonly expected: 'exact' | 'oversold';
@@ -13,7 +13,7 @@ export interface WebCase {
 }
 
 export interface BatchCase {
-  readonly strategy: LockStrategyName;
+  readonly strategy: LockChoice;
   /** How often two servers run the job for one tick. */
   readonly runsPerTick: 1 | 2;
   /** Whether the job's record outlives the servers. */
@@ -21,7 +21,7 @@ export interface BatchCase {
 }
 
 /** The strategies that several servers can share. Each is in every scene. */
-const SHARED_STRATEGIES: readonly LockStrategyName[] = ['redis', 'quorum', 'sql', 'typeorm'];
+const SHARED_STRATEGIES: readonly LockChoice[] = ['redis', 'quorum', 'sql', 'typeorm'];
 
 export const WEB_CASES: readonly WebCase[] = [
   { strategy: 'none', servers: 1, expected: 'oversold', inOrder: false },

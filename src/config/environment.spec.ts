@@ -1,27 +1,30 @@
 import 'reflect-metadata';
 import { validateEnvironment } from './environment';
-import { findProgram } from '../../demo/databases/find-program';
+
+const POSTGRES_URL = 'postgres://shop:secret@database:5432/shop';
 
 describe('validateEnvironment', () => {
-  it('starts a web server with the memory strategy when nothing is set', () => {
-    expect(validateEnvironment({})).toEqual({
+  it('starts a web server with the memory strategy when only the database is set', () => {
+    expect(validateEnvironment({ POSTGRES_URL })).toEqual({
       ROLE: 'web',
       LOCK_STRATEGY: 'memory',
       LOCK_WAIT_TIME: 30_000,
       REDIS_URL: 'redis://127.0.0.1:6379',
       REDIS_URLS: 'redis://127.0.0.1:6379,redis://127.0.0.1:6380,redis://127.0.0.1:6381',
-      POSTGRES_KIND: findProgram('postgres') ? 'server' : 'embedded',
+      POSTGRES_URL,
       HOST: '127.0.0.1',
       PORT: 3000,
     });
   });
 
   it('takes a variable that is set to nothing for one that is not set', () => {
-    expect(validateEnvironment({ ROLE: '', PORT: '', POSTGRES_URL: '' })).toEqual(validateEnvironment({}));
+    expect(validateEnvironment({ ROLE: '', PORT: '', POSTGRES_URL })).toEqual(
+      validateEnvironment({ POSTGRES_URL }),
+    );
   });
 
   it('reads numbers', () => {
-    expect(validateEnvironment({ PORT: '0', LOCK_WAIT_TIME: '250' })).toMatchObject({
+    expect(validateEnvironment({ POSTGRES_URL, PORT: '0', LOCK_WAIT_TIME: '250' })).toMatchObject({
       PORT: 0,
       LOCK_WAIT_TIME: 250,
     });
@@ -31,7 +34,7 @@ describe('validateEnvironment', () => {
     [
       'LOCK_STRATEGY',
       'zookeeper',
-      'LOCK_STRATEGY must be one of: none, memory, redis, quorum, sql, typeorm, but it is "zookeeper"',
+      'LOCK_STRATEGY must be one of: memory, redis, quorum, sql, typeorm, but it is "zookeeper"',
     ],
     ['ROLE', 'WEB', 'ROLE must be one of: web, batch, but it is "WEB"'],
     ['PORT', '65536', 'PORT must be a whole number from 0 to 65535, but it is "65536"'],
@@ -42,9 +45,10 @@ describe('validateEnvironment', () => {
       'redis://one,redis://two',
       'REDIS_URLS must be the addresses of three Redis masters or more',
     ],
+    ['POSTGRES_URL', '', 'POSTGRES_URL must be an address such as postgres://'],
     ['POSTGRES_URL', 'mysql://localhost/shop', 'POSTGRES_URL must be an address such as postgres://'],
   ])('says which values %s may have when it is %s', (name, value, message) => {
-    expect(() => validateEnvironment({ [name]: value })).toThrow(message);
+    expect(() => validateEnvironment({ POSTGRES_URL, [name]: value })).toThrow(message);
   });
 
   it('names every mistake at once', () => {
@@ -57,11 +61,6 @@ describe('validateEnvironment', () => {
   });
 
   it.each(['redis://:secret@redis:6379/2', 'rediss://redis.example.com'])('accepts %s for Redis', (url) => {
-    expect(validateEnvironment({ REDIS_URL: url }).REDIS_URL).toBe(url);
-  });
-
-  it('accepts an address of PostgreSQL with a password and a host without dots', () => {
-    const url = 'postgres://shop:secret@database:5432/shop';
-    expect(validateEnvironment({ POSTGRES_URL: url }).POSTGRES_URL).toBe(url);
+    expect(validateEnvironment({ POSTGRES_URL, REDIS_URL: url }).REDIS_URL).toBe(url);
   });
 });

@@ -1,19 +1,14 @@
 import { applyDecorators } from '@nestjs/common';
 import { plainToInstance, Type } from 'class-transformer';
-import { IsIn, IsInt, IsNotEmpty, IsOptional, IsUrl, Matches, Max, Min, validateSync } from 'class-validator';
-import { findProgram } from '../../demo/databases/find-program.js';
+import { IsIn, IsInt, IsNotEmpty, IsUrl, Matches, Max, Min, validateSync } from 'class-validator';
 
 /** The work of this process: it answers buyers, or it settles on schedule. */
 export const ROLES = ['web', 'batch'] as const;
 export type Role = (typeof ROLES)[number];
 
-/** How the shop locks. All strategies but `none` keep two servers from selling the same item. */
-export const LOCK_STRATEGIES = ['none', 'memory', 'redis', 'quorum', 'sql', 'typeorm'] as const;
+/** How the shop locks. `memory` is for one server. The others keep several from selling the same item. */
+export const LOCK_STRATEGIES = ['memory', 'redis', 'quorum', 'sql', 'typeorm'] as const;
 export type LockStrategyName = (typeof LOCK_STRATEGIES)[number];
-
-/** A real PostgreSQL, or PGlite: see `embedded-postgres.ts`. */
-export const POSTGRES_KINDS = ['server', 'embedded'] as const;
-export type PostgresKind = (typeof POSTGRES_KINDS)[number];
 
 const THREE_MASTERS = 'redis://127.0.0.1:6379,redis://127.0.0.1:6380,redis://127.0.0.1:6381';
 
@@ -25,7 +20,7 @@ export class Environment {
   @OneOf('LOCK_STRATEGY', LOCK_STRATEGIES)
   readonly LOCK_STRATEGY: LockStrategyName = 'memory';
 
-  /** How long a call waits for the lock (milliseconds): long enough to serve all buyers of the demo. */
+  /** How long a call waits for the lock (milliseconds). */
   @WholeNumber('LOCK_WAIT_TIME', 0, 600_000)
   readonly LOCK_WAIT_TIME: number = 30_000;
 
@@ -39,14 +34,8 @@ export class Environment {
   })
   readonly REDIS_URLS: string = THREE_MASTERS;
 
-  /** Without it the process starts a PostgreSQL, whose data is gone when it stops. */
-  @IsOptional()
   @Address('POSTGRES_URL', ['postgres', 'postgresql'], 'postgres://user:password@127.0.0.1:5432/shop')
-  readonly POSTGRES_URL?: string;
-
-  /** What is at POSTGRES_URL, or what the process starts. `embedded` if there is neither an address nor a PostgreSQL to start. */
-  @OneOf('POSTGRES_KIND', POSTGRES_KINDS)
-  readonly POSTGRES_KIND!: PostgresKind;
+  readonly POSTGRES_URL!: string;
 
   @IsNotEmpty({ message: 'HOST must be the name or address to listen on, such as 127.0.0.1 or 0.0.0.0' })
   readonly HOST: string = '127.0.0.1';
@@ -71,20 +60,12 @@ export class EnvironmentError extends Error {
  */
 export function validateEnvironment(variables: Record<string, unknown>): Environment {
   const set = Object.entries(variables).filter(([, value]) => value !== '');
-  const POSTGRES_KIND: PostgresKind =
-    variables.POSTGRES_URL || findProgram('postgres') ? 'server' : 'embedded';
-  const environment = plainToInstance(Environment, { POSTGRES_KIND, ...Object.fromEntries(set) });
+  const environment = plainToInstance(Environment, Object.fromEntries(set));
   const mistakes = validateSync(environment).map(({ property, constraints = {} }) => {
     const [rule] = Object.values(constraints);
     // An address may hold a password, which has no place in a log.
     return /_URLS?$/.test(property) ? rule : `${rule}, but it is "${String(variables[property])}"`;
   });
-  if (environment.LOCK_STRATEGY === 'typeorm' && environment.POSTGRES_KIND === 'embedded') {
-    mistakes.push(
-      'LOCK_STRATEGY=typeorm needs a PostgreSQL server, because the embedded database has only one session. ' +
-        'Use LOCK_STRATEGY=sql, install PostgreSQL, or set POSTGRES_URL',
-    );
-  }
   if (mistakes.length > 0) throw new EnvironmentError(mistakes);
   return environment;
 }

@@ -19,7 +19,7 @@ export class SettlementService {
   @Cron(CronExpression.EVERY_5_SECONDS)
   @ExclusiveJob('settle', { oncePerTick: true, transaction: true })
   async settle(): Promise<void> {
-    const { id } = await this.settlements.save({ pid: process.pid }, { transaction: false });
+    const { id } = await this.settlements.save({ pid: process.pid });
     const { affected } = await this.orders.update({ settlementId: IsNull() }, { settlementId: id });
     this.logger.log(`settled ${affected} orders`);
   }

@@ -25,9 +25,8 @@ export class StockService {
     const stock = await this.find(id);
     if (stock.quantity < quantity) throw new SoldOutException(stock, quantity);
     stock.quantity -= quantity;
-    // `save` must begin no transaction of its own: the embedded database has one session for all buyers.
-    await this.stocks.save(stock, { transaction: false });
-    return this.orders.save({ stockId: id, quantity }, { transaction: false });
+    await this.stocks.save(stock);
+    return this.orders.save({ stockId: id, quantity });
   }
 
   /** A flash sale: the buyers that wait share one run. So "sold out" is a result, because an error would fail them all. */
@@ -39,11 +38,8 @@ export class StockService {
       stock.quantity -= quantity;
       return this.orders.create({ stockId: id, quantity });
     });
-    await this.stocks.save(stock, { transaction: false });
-    await this.orders.save(
-      results.filter((result) => result instanceof StockOrder),
-      { transaction: false },
-    );
+    await this.stocks.save(stock);
+    await this.orders.save(results.filter((result) => result instanceof StockOrder));
     return results;
   }
 }
