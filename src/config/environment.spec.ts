@@ -52,7 +52,9 @@ describe('validateEnvironment', () => {
   });
 
   it('names every mistake at once', () => {
-    expect(() => validateEnvironment({ ROLE: 'x', PORT: '-1' })).toThrow(/ROLE must.*\n.*PORT must/);
+    expect(() => validateEnvironment({ POSTGRES_URL, ROLE: 'x', PORT: '-1' })).toThrow(
+      /ROLE must.*\n.*PORT must/,
+    );
   });
 
   it('keeps a password out of the message', () => {

@@ -1,7 +1,7 @@
 import { Injectable, Logger } from '@nestjs/common';
 import { Cron, CronExpression } from '@nestjs/schedule';
 import { InjectRepository } from '@nestjs/typeorm';
-import { ExclusiveJob } from 'nestjs-distributed-lock';
+import { afterCommit, ExclusiveJob } from 'nestjs-distributed-lock';
 import { IsNull, Repository } from 'typeorm';
 import { StockOrder } from '../stock/stock-order.entity.js';
 import { Settlement } from './settlement.entity.js';
@@ -21,6 +21,6 @@ export class SettlementService {
   async settle(): Promise<void> {
     const { id } = await this.settlements.save({ pid: process.pid });
     const { affected } = await this.orders.update({ settlementId: IsNull() }, { settlementId: id });
-    this.logger.log(`settled ${affected} orders`);
+    afterCommit(() => this.logger.log(`settled ${affected} orders`));
   }
 }

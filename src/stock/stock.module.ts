@@ -1,5 +1,6 @@
 import { Module } from '@nestjs/common';
 import { TypeOrmModule } from '@nestjs/typeorm';
+import { ReceiptsService } from './receipts.service.js';
 import { StockOrder } from './stock-order.entity.js';
 import { StockController } from './stock.controller.js';
 import { Stock } from './stock.entity.js';
@@ -8,6 +9,6 @@ import { StockService } from './stock.service.js';
 @Module({
   imports: [TypeOrmModule.forFeature([Stock, StockOrder])],
   controllers: [StockController],
-  providers: [StockService],
+  providers: [StockService, ReceiptsService],
 })
 export class StockModule {}

@@ -1,7 +1,8 @@
 import { Injectable, NotFoundException } from '@nestjs/common';
 import { InjectRepository } from '@nestjs/typeorm';
-import { DistributedLock } from 'nestjs-distributed-lock';
+import { afterCommit, DistributedLock } from 'nestjs-distributed-lock';
 import { Repository } from 'typeorm';
+import { ReceiptsService } from './receipts.service.js';
 import { SoldOutException } from './sold-out.exception.js';
 import { StockOrder } from './stock-order.entity.js';
 import { Stock } from './stock.entity.js';
@@ -11,6 +12,7 @@ export class StockService {
   constructor(
     @InjectRepository(Stock) private readonly stocks: Repository<Stock>,
     @InjectRepository(StockOrder) private readonly orders: Repository<StockOrder>,
+    private readonly receipts: ReceiptsService,
   ) {}
 
   async find(id: number): Promise<Stock> {
@@ -26,7 +28,10 @@ export class StockService {
     if (stock.quantity < quantity) throw new SoldOutException(stock, quantity);
     stock.quantity -= quantity;
     await this.stocks.save(stock);
-    return this.orders.save({ stockId: id, quantity });
+    const order = await this.orders.save({ stockId: id, quantity });
+    // No receipt for an order that is rolled back, and the next buyer doesn't wait while it is sent.
+    afterCommit(() => this.receipts.send(order));
+    return order;
   }
 
   /** A flash sale: the buyers that wait share one run. So "sold out" is a result, because an error would fail them all. */
@@ -39,7 +44,8 @@ export class StockService {
       return this.orders.create({ stockId: id, quantity });
     });
     await this.stocks.save(stock);
-    await this.orders.save(results.filter((result) => result instanceof StockOrder));
+    const orders = await this.orders.save(results.filter((result) => result instanceof StockOrder));
+    for (const order of orders) afterCommit(() => this.receipts.send(order));
     return results;
   }
 }

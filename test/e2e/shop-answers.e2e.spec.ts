@@ -56,6 +56,11 @@ describe('the HTTP answers of the shop', () => {
     expect(await itemsLeft()).toBe(before - 1);
   });
 
+  it.each(['orders', 'flash-orders'])('are followed by a receipt: %s', async (route) => {
+    const { id } = (await post(`/stock/1/${route}`, { quantity: 2 })).body as { readonly id: number };
+    await eventually('the receipt is sent', () => shop.output.includes(`order ${id} is confirmed: 2 of`));
+  });
+
   it('say how many items are left when an order is too large', async () => {
     const left = await itemsLeft();
     expect(await order(left + 1)).toMatchObject({
