@@ -110,7 +110,7 @@ describe('settings as text', () => {
   });
 
   it.each([
-    [{ ttl: '' }, /ttl must be .*'30s'.*got ''/],
+    [{ ttl: 'long' }, /ttl must be .*'30s'.*got 'long'/],
     [{ waitTime: '5.000' }, /waitTime must be .*got '5.000'/],
     [{ ttl: '30' }, /ttl must be a number of milliseconds from 100/],
   ])('are refused by name: %j', async (defaults, message) => {

@@ -1,6 +1,6 @@
 import { parseArgs, type ParseArgsConfig } from 'node:util';
 import { checkKey } from '../contracts/lock-key.js';
-import { valueOf } from '../contracts/settings.js';
+import { isUnset, valueOf } from '../contracts/settings.js';
 import { readStoreUrl, splitUrls, storeKindOf, type StoreUrl } from '../stores/store-url.js';
 import { type SchemaCommand, SCHEMAS } from './schema-script.js';
 
@@ -99,7 +99,7 @@ const OPTIONS = {
   cluster: { type: 'boolean', default: false },
   sentinel: { type: 'string' },
   prefix: { type: 'string' },
-  timeout: { type: 'string', default: '5000' },
+  timeout: { type: 'string' },
   json: { type: 'boolean', default: false },
   yes: { type: 'boolean', short: 'y', default: false },
   all: { type: 'boolean', short: 'a', default: false },
@@ -153,6 +153,7 @@ type Flags = ReturnType<typeof parse>['values'];
 /** The command line can't be understood. The message never shows what may hold a password. */
 export class UsageError extends Error {}
 
+const DEFAULT_TIMEOUT = 5_000;
 const MAX_TIMEOUT = 600_000;
 
 /** @throws {UsageError} */
@@ -160,7 +161,9 @@ export function readCommandLine(
   args: readonly string[],
   environment: NodeJS.ProcessEnv,
 ): Command | JobCommand | ClearCommand | SchemaCommand | 'help' | 'version' {
-  const { values, positionals, tokens } = parse(args);
+  const { values, positionals: words, tokens } = parse(args);
+  // The other words are keys, whose case matters.
+  const positionals = words.map((word, index) => (index === 0 ? word.toLowerCase() : word));
   if (values.help) return 'help';
   if (values.version) return 'version';
   const isSchema = positionals[0] === 'schema';
@@ -208,9 +211,10 @@ function parse(args: readonly string[]) {
 }
 
 function schemaCommand(
-  [, database = '', ...more]: readonly string[],
+  [, typed, ...more]: readonly string[],
   { user: users = [], schema, finish, leases, jobs }: Flags,
 ): SchemaCommand {
+  const database = String(valueOf(typed, Object.keys(SCHEMAS)));
   if (!Object.hasOwn(SCHEMAS, database) || more.length > 0) {
     throw new UsageError(`Name one database: schema ${Object.keys(SCHEMAS).join(', or schema ')}.`);
   }
@@ -301,7 +305,7 @@ function refuseAddresses(words: readonly string[]): void {
     throw new UsageError('Put the address behind --url.');
 }
 
-function addressOf(flags: Flags, { REDIS_URL, DATABASE_URL }: NodeJS.ProcessEnv): StoreAddress {
+function addressOf(flags: Flags, { REDIS_URL = '', DATABASE_URL = '' }: NodeJS.ProcessEnv): StoreAddress {
   const { cluster, sentinel, prefix, schema } = flags;
   if (cluster && sentinel !== undefined) {
     throw new UsageError('--cluster and --sentinel exclude each other. Leave one out.');
@@ -310,8 +314,8 @@ function addressOf(flags: Flags, { REDIS_URL, DATABASE_URL }: NodeJS.ProcessEnv)
   const sources: Readonly<Record<string, readonly string[] | false | undefined>> = {
     '--url': flags.url && [...flags.url, ...(flags.redis ?? [])],
     '--redis': flags.redis,
-    REDIS_URL: schema === undefined && !!REDIS_URL && [REDIS_URL],
-    DATABASE_URL: !isForRedis && !!DATABASE_URL && [DATABASE_URL],
+    REDIS_URL: schema === undefined && !isUnset(REDIS_URL) && [REDIS_URL],
+    DATABASE_URL: !isForRedis && !isUnset(DATABASE_URL) && [DATABASE_URL],
   };
   const [source = '', given] = Object.entries(sources).find(([, lists]) => lists) ?? [];
   const [first, ...others] = (given || []).flatMap(splitUrls).map((url) => urlOf(source, url));
@@ -345,8 +349,8 @@ function urlOf(source: string, text: string): StoreUrl {
   }
 }
 
-function timeoutOf(text: string): number {
-  const timeout = Number(valueOf(text, 'duration'));
+function timeoutOf(text: string | undefined): number {
+  const timeout = Number(valueOf(text, 'duration') ?? DEFAULT_TIMEOUT);
   if (Number.isInteger(timeout) && timeout > 0 && timeout <= MAX_TIMEOUT) return timeout;
   throw new UsageError(`--timeout must be whole milliseconds from 1 to ${MAX_TIMEOUT}, for example 5000.`);
 }

@@ -1,6 +1,14 @@
 import { LockConfigurationError, type LockBusyError } from './lock-error.js';
 import type { OptionNames } from './known-options.js';
-import { fromText, valueOf, type SettingKinds, type Settings } from './settings.js';
+import {
+  fromText,
+  isUnset,
+  unquoted,
+  valueOf,
+  withGettersOf,
+  type SettingKinds,
+  type Settings,
+} from './settings.js';
 
 /** The options of a lock. Durations are milliseconds, or text such as `'30s'` and `'5m'`. */
 export interface LockOptions<Result = unknown> {
@@ -62,7 +70,7 @@ export interface LockOptions<Result = unknown> {
   readonly whenUnavailable?: 'throw' | 'run';
   /**
    * Run the method in a database transaction that is committed before the lock is released: true, or the name of a data
-   * source. Needs `transactions` in `forRoot`.
+   * source. Needs `transactions` in `forRoot`. Text such as `'0'` or `'on'` is a switch, unless a data source has that name.
    *
    * @defaultValue false
    */
@@ -96,6 +104,12 @@ export type LockDefaults = Pick<
   'waitTime' | 'ttl' | 'holdAtMost' | 'holdAtLeast' | 'whenLost' | 'whenUnavailable' | 'transaction'
 >;
 
+/** What an application adds to the options of its locks. */
+export interface ApplicationDefaults extends LockDefaults {
+  /** Whether a `transaction` that reads like a switch is the name of a data source. */
+  readonly isDataSource?: (word: string) => boolean;
+}
+
 /** {@link LockOptions} with every default filled in. */
 export interface ResolvedLockOptions extends Required<
   Omit<LockOptions, 'strategy' | 'holdAtMost' | 'limit' | 'shared' | 'normalize'>
@@ -118,7 +132,10 @@ export const LOCK_DEFAULTS = {
 } as const;
 
 /** Adds the defaults of the module, then those of the library. The options must have been checked before. */
-export function resolveLockOptions(options: LockOptions, defaults: LockDefaults = {}): ResolvedLockOptions {
+export function resolveLockOptions(
+  options: LockOptions,
+  defaults: ApplicationDefaults = {},
+): ResolvedLockOptions {
   const { whenBusy = LOCK_DEFAULTS.whenBusy } = options;
   const waitTime = whenBusy === 'skip' ? 0 : (defaults.waitTime ?? LOCK_DEFAULTS.waitTime);
   // One by one, because every call comes here, and spreads cost microseconds.
@@ -131,9 +148,20 @@ export function resolveLockOptions(options: LockOptions, defaults: LockDefaults 
     whenBusy,
     whenLost: options.whenLost ?? defaults.whenLost ?? LOCK_DEFAULTS.whenLost,
     whenUnavailable: options.whenUnavailable ?? defaults.whenUnavailable ?? LOCK_DEFAULTS.whenUnavailable,
-    transaction: options.transaction ?? defaults.transaction ?? LOCK_DEFAULTS.transaction,
+    transaction:
+      transactionOf(options.transaction ?? defaults.transaction, defaults) ?? LOCK_DEFAULTS.transaction,
     limit: limitOf(options),
   };
+}
+
+/** The option `transaction` with a word such as `'0'` or `'on'` read. Other text names a data source. */
+export function transactionOf(
+  given: LockOptions['transaction'],
+  { isDataSource }: ApplicationDefaults = {},
+): LockOptions['transaction'] {
+  if (typeof given !== 'string') return given;
+  const read = valueOf(given, 'boolean');
+  return typeof read === 'boolean' && !isDataSource?.(given) ? read : given;
 }
 
 /** As in `LockRequest`: undefined for an exclusive lock. */
@@ -152,12 +180,23 @@ export function readLockOptions<Options extends LockOptions>(
   where: string,
 ): Options {
   let options = fromText<LockOptions>(settings, KINDS);
-  // Other text names a data source.
-  if (typeof options?.transaction === 'string' && /^\W*(true|false)\W*$/i.test(options.transaction)) {
-    options = { ...options, transaction: valueOf(options.transaction, 'boolean') as boolean | string };
+  if (typeof options?.transaction === 'string') {
+    const transaction = readTransaction(options.transaction, where);
+    if (transaction !== options.transaction) options = withGettersOf(options, { ...options, transaction });
   }
   checkLockOptions(options, where);
   return options as Options;
+}
+
+/** Only `true` and `false` are certain before the application's data sources are known. {@link transactionOf} reads the rest. */
+function readTransaction(typed: string, where: string): boolean | string {
+  const text = unquoted(typed);
+  if (text === '') {
+    throw new LockConfigurationError(
+      `${where}: transaction is empty, and a guess could run the method without one. Set it to true, false or the name of a data source.`,
+    );
+  }
+  return /^(true|false)$/i.test(text) ? text.toLowerCase() === 'true' : text;
 }
 
 /**
@@ -188,7 +227,8 @@ export function checkLockOptions(options: LockOptions, where: string): void {
     refuse(where, 'normalize', options.normalize, 'must be true or false');
   }
   checkLimit(options, where);
-  checkCombinations(options, where);
+  const transaction = transactionOf(options.transaction);
+  checkCombinations(transaction === options.transaction ? options : { ...options, transaction }, where);
 }
 
 /** {@link readLockOptions} for the defaults of the module, which can't have every option. */
@@ -241,7 +281,14 @@ const OPTIONS: OptionNames<LockOptions> = {
   normalize: true,
 };
 
+const CHOICES = new Map<'whenLost' | 'whenUnavailable', readonly string[]>([
+  ['whenLost', ['throw', 'ignore']],
+  ['whenUnavailable', ['throw', 'run']],
+]);
+
 const KINDS: SettingKinds<LockOptions> = {
+  ...Object.fromEntries(CHOICES),
+  whenBusy: ['throw', 'skip'],
   waitTime: 'duration',
   ttl: 'duration',
   holdAtMost: 'duration',
@@ -261,11 +308,6 @@ const DURATIONS = new Map<Duration, DurationLimits>([
   ['ttl', { least: 100, most: 86_400_000 }],
   ['holdAtMost', { least: 1 }],
   ['holdAtLeast', {}],
-]);
-
-const CHOICES = new Map<'whenLost' | 'whenUnavailable', readonly string[]>([
-  ['whenLost', ['throw', 'ignore']],
-  ['whenUnavailable', ['throw', 'run']],
 ]);
 
 /** The names of these options in other libraries. */
@@ -326,9 +368,18 @@ export function checkDuration(
 
 /** {@link checkDuration} for a single value that may be text. */
 export function readDuration(where: string, name: string, typed: number | string): number {
-  const value = valueOf(typed, 'duration');
+  const value = valueOf(typed, 'duration') ?? typed;
   checkDuration(where, name, value);
   return value as number;
+}
+
+/** {@link readDuration} for an option. Undefined if it is unset. */
+export function readOptionalDuration(
+  where: string,
+  name: string,
+  typed: number | string | undefined,
+): number | undefined {
+  return isUnset(typed) ? undefined : readDuration(where, name, typed as number | string);
 }
 
 function checkChoice(where: string, name: string, value: unknown, choices: readonly string[]): void {

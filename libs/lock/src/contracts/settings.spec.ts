@@ -18,7 +18,7 @@ describe('settings as text', () => {
     expect(valueOf(text, 'duration')).toBe(milliseconds);
   });
 
-  it.each(['', ' ', '5.000', '5,000', '5.000ms', '1,5s', '-5', '5 weeks', '5s3', 's', '0x10', '1e3'])(
+  it.each(['5.000', '5,000', '5.000ms', '1,5s', '-5', '5 weeks', '5s3', 's', '0x10', '1e3'])(
     'leaves %j to the check of the option',
     (text) => expect(valueOf(text, 'duration')).toBe(text),
   );

@@ -1,6 +1,9 @@
 /**
  * Options as people type them. The environment has only text, so a duration, number, switch or list may be a string.
  * `fromText` reads what is unambiguous. It leaves the rest as it is, so that the check of each option refuses it by name.
+ *
+ * An empty text is unset, as `WAIT_TIME=` in a `.env` file is. Addresses, names, prefixes and passwords have no kind here, because
+ * their defaults would lock in another place.
  */
 
 /**
@@ -14,8 +17,11 @@ export type Settings<Options> = {
     | (Extract<Options[Name], number | boolean | readonly unknown[]> extends never ? never : string);
 };
 
-/** What the text of each option stands for. */
-export type SettingKinds<Options> = { readonly [Name in keyof Options]?: keyof typeof READERS };
+/** What a text stands for. A list of words is a choice among them, in any case. */
+type Kind = keyof typeof READERS | readonly string[];
+
+/** The kind of each option that may be text. */
+export type SettingKinds<Options> = { readonly [Name in keyof Options]?: Kind };
 
 const MILLISECONDS = new Map<string, number>(
   (
@@ -46,7 +52,7 @@ const READERS = {
   list: (text: string): string[] => text.split(',').map(unquoted).filter(Boolean),
 };
 
-/** Returns the options with their text read: the same object if none is text, or if it is no object. */
+/** Returns the options with their text read: the same object if that changes nothing, or if it is no object. */
 export function fromText<Options extends object>(
   options: Settings<Options>,
   kinds: SettingKinds<Options>,
@@ -55,19 +61,38 @@ export function fromText<Options extends object>(
   if (typeof read !== 'object' || read === null) return options as Options;
   for (const name in kinds) {
     const value = read[name];
-    if (typeof value === 'string') read = { ...read, [name]: valueOf(value, kinds[name] ?? 'number') };
+    if (typeof value !== 'string') continue;
+    const meant = valueOf(value, kinds[name] ?? 'number');
+    if (meant !== value) read = withGettersOf(read, { ...read, [name]: meant });
   }
   return read as Options;
 }
 
-/** {@link fromText} for a single value. */
-export function valueOf(value: unknown, kind: keyof typeof READERS): unknown {
-  return typeof value === 'string' ? (READERS[kind](unquoted(value)) ?? value) : value;
+/** Lets a copy of options inherit from them, because they may be an instance of a class with getters. */
+export function withGettersOf<Options extends object>(given: Options, copy: object): Options {
+  if (Object.getPrototypeOf(given) === Object.prototype) return copy as Options;
+  // The proxy calls the getters on that instance.
+  const inherited = new Proxy(given, { get: (target, name) => Reflect.get(target, name) });
+  return Object.setPrototypeOf(copy, inherited) as Options;
 }
 
-/** The option `tls` or `ssl` of a client, which would take `'false'` for true. The same value if it has no text. */
+/** {@link fromText} for a single value. */
+export function valueOf(value: unknown, kind: Kind): unknown {
+  if (typeof value !== 'string') return value;
+  const text = unquoted(value);
+  if (text === '') return undefined;
+  if (typeof kind === 'string') return READERS[kind](text) ?? value;
+  return kind.find((choice) => choice.toLowerCase() === text.toLowerCase()) ?? value;
+}
+
+/** Whether a value is undefined, or an empty text. */
+export function isUnset(value: unknown): boolean {
+  return value === undefined || (typeof value === 'string' && unquoted(value) === '');
+}
+
+/** The option `tls` or `ssl` of a client, which would take `'false'` for true. The same value if it has no text, or is empty. */
 export function tlsOf(value: unknown): unknown {
-  if (typeof value !== 'object' || value === null) return valueOf(value, 'boolean');
+  if (typeof value !== 'object' || value === null) return valueOf(value, 'boolean') ?? value;
   return fromText<{ rejectUnauthorized?: boolean }>(value, { rejectUnauthorized: 'boolean' });
 }
 

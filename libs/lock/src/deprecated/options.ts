@@ -4,14 +4,12 @@ import { checkDuration, LONGEST_TIMER } from '../contracts/lock-call-options.js'
 import type { LockStrategyFactory } from '../contracts/lock-strategy.js';
 import { oldShutdownTimeouts, usedShutdownTimeouts } from '../contracts/old-aliases.js';
 import type { DeprecatedStrategyOptions } from '../contracts/old-members.js';
-import { fromText, type Settings } from '../contracts/settings.js';
+import { fromText, withGettersOf, type Settings } from '../contracts/settings.js';
 
 /** The settings without the old options among their own keys, because today's factories refuse unknown ones. */
 export function without<Given extends object>(settings: Given, old: readonly string[]): Given {
   const kept = Object.fromEntries(Object.entries(settings).filter(([name]) => !old.includes(name)));
-  // The settings may be an instance of a class with getters. The proxy calls them on that instance.
-  const inherited = new Proxy(settings, { get: (target, name) => Reflect.get(target, name) });
-  return Object.setPrototypeOf(kept, inherited) as Given;
+  return withGettersOf(settings, kept);
 }
 
 /** Lets the application wait for the `shutdownTimeout` that was given to one of its strategies. */

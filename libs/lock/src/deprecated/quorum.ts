@@ -10,7 +10,7 @@ export const OLD_QUORUM_OPTIONS = ['shutdownTimeout', 'retryJitter', 'driftFacto
 
 /** `quorumLock()` with an old option. */
 export function oldQuorumLock(settings: QuorumLockSettings): LockStrategyFactory {
-  const old = fromText<DeprecatedQuorumOptions>(settings, { retryJitter: 'duration' });
+  const old = fromText<DeprecatedQuorumOptions>(settings, { retryJitter: 'duration', driftFactor: 'number' });
   const factory = quorumLock(without(settings, OLD_QUORUM_OPTIONS), (retryDelay) =>
     tuningOf(old, retryDelay),
   );

@@ -1,13 +1,17 @@
 import { Observable, defer, type Subscriber } from 'rxjs';
 import type { ForgetJobOptions, JobListOptions, JobRecord } from '../../contracts/job-record.js';
-import { readDuration, readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
+import {
+  readLockOptions,
+  readOptionalDuration,
+  type LockOptions,
+} from '../../contracts/lock-call-options.js';
 import { LockBusyError, LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockEvents } from '../../contracts/lock-events.js';
 import { checkKey } from '../../contracts/lock-key.js';
 import type { LockList, LockListOptions } from '../../contracts/lock-list.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
 import type { LockState, LockStrategy } from '../../contracts/lock-strategy.js';
-import { fromText, type Settings } from '../../contracts/settings.js';
+import { fromText, isUnset, type Settings } from '../../contracts/settings.js';
 import { withOldFields } from '../../contracts/old-aliases.js';
 import { forgetJob, listJobs } from '../jobs/job-records.js';
 import { Campaign, DEFAULT_RETRY_DELAY_MS } from './campaign.js';
@@ -137,7 +141,7 @@ export class LockService {
       return await this.app.executor.acquire(
         callOf('tryAcquire', key, {
           ...options,
-          waitTime: options.waitTime === undefined ? 0 : options.waitTime,
+          waitTime: isUnset(options.waitTime) ? 0 : options.waitTime,
         }),
       );
     } catch (error) {
@@ -163,10 +167,10 @@ export class LockService {
     work: (signal: AbortSignal, lease: Lease) => Promise<void>,
     options: Settings<LeadOptions> = {},
   ): Promise<void> {
-    const { retryDelay = DEFAULT_RETRY_DELAY_MS, signal, ...lockOptions } = options;
+    const { retryDelay, signal, ...lockOptions } = options;
     checkKey(key);
     const { label, options: checked } = callOf('lead', key, { ...lockOptions, waitTime: Infinity });
-    const delay = readDuration(label, 'retryDelay', retryDelay);
+    const delay = readOptionalDuration(label, 'retryDelay', retryDelay) ?? DEFAULT_RETRY_DELAY_MS;
     const candidate = { key, label, options: checked, retryDelay: delay, signal, hasCaller: true, work };
     return new Campaign(this.app, candidate).run();
   }

@@ -1,6 +1,6 @@
 import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { valueOf, type Settings } from '../../contracts/settings.js';
+import { isUnset, valueOf, type Settings } from '../../contracts/settings.js';
 import { DistributedLock, labelOf } from './distributed-lock.decorator.js';
 import type { LockDecorator, LockKey, MethodLockOptions } from './lock-decorator-types.js';
 import { compileKey, type MethodKey } from './method-key.js';
@@ -59,14 +59,14 @@ export function ExclusiveJob<Key extends LockKey>(
 ): LockDecorator<Key, 'skip'>;
 export function ExclusiveJob<Key extends LockKey>(
   key: Key,
-  { oncePerTick = false, catchUp, ...options }: Settings<ExclusiveJobOptions> = {},
+  { oncePerTick, catchUp, ...options }: Settings<ExclusiveJobOptions> = {},
 ): LockDecorator<Key, 'skip'> {
   const lock = DistributedLock(key, { ...options, whenBusy: 'skip' }) as MethodDecorator;
   return (target: object, propertyKey: string | symbol, descriptor: PropertyDescriptor) => {
     const method = descriptor?.value as (...args: unknown[]) => unknown;
     lock(target, propertyKey, descriptor);
     const label = labelOf(target, propertyKey);
-    const isOncePerTick = valueOf(oncePerTick, 'boolean');
+    const isOncePerTick = isUnset(oncePerTick) ? false : valueOf(oncePerTick, 'boolean');
     if (typeof isOncePerTick !== 'boolean') {
       throw new LockConfigurationError(
         `${label}: oncePerTick must be true or false, got ${JSON.stringify(oncePerTick)}.`,
@@ -80,8 +80,9 @@ export function ExclusiveJob<Key extends LockKey>(
     };
     // Also without the option, because an override must not inherit it.
     Reflect.defineMetadata(TICK_KEY, isOncePerTick ? compileKey(key, place) : undefined, target, propertyKey);
-    const window =
-      catchUp === undefined ? undefined : windowOf(label, catchUp, isOncePerTick, options.whenUnavailable);
+    const window = isUnset(catchUp)
+      ? undefined
+      : windowOf(label, catchUp, isOncePerTick, options.whenUnavailable);
     Reflect.defineMetadata(CATCH_UP, window, target, propertyKey);
   };
 }
@@ -95,7 +96,7 @@ function windowOf(label: string, catchUp: unknown, isOncePerTick: boolean, whenU
   if (!isOncePerTick) {
     throw new LockConfigurationError(`${label}: catchUp needs the ticks of the job. Add oncePerTick: true.`);
   }
-  if (whenUnavailable === 'run') {
+  if (valueOf(whenUnavailable, ['run']) === 'run') {
     throw new LockConfigurationError(
       `${label}: catchUp and whenUnavailable: 'run' contradict each other, because a tick that ran without its claim would run ` +
         'again. Drop one of them.',

@@ -1,6 +1,10 @@
 import { Inject } from '@nestjs/common';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
-import { readDuration, readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
+import {
+  readLockOptions,
+  readOptionalDuration,
+  type LockOptions,
+} from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
 import { DEFAULT_RETRY_DELAY_MS } from '../calls/campaign.js';
@@ -75,12 +79,12 @@ export function Leader(key: string, settings: Settings<LeaderOptions> = {}): Lea
       );
     }
     checkKnownOptions(label, settings, OPTIONS, '');
-    const { retryDelay = DEFAULT_RETRY_DELAY_MS, ...options } = settings;
+    const { retryDelay, ...options } = settings;
     addLeaderMethod(target, label, {
       propertyKey,
       key: compileKey(key, { label, parameters: [] }),
       options: readLockOptions<LockOptions>(options, label),
-      retryDelay: readDuration(label, 'retryDelay', retryDelay),
+      retryDelay: readOptionalDuration(label, 'retryDelay', retryDelay) ?? DEFAULT_RETRY_DELAY_MS,
     });
 
     // A route, a listener or a schedule on the same method would otherwise run it in every process.

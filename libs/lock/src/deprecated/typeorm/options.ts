@@ -36,6 +36,7 @@ export function oldTypeormLock(settings: TypeormLockSettings): LockStrategyFacto
   const old = fromText<DeprecatedTypeormOptions>(settings, {
     deadlockRetries: 'number',
     purgeAfter: 'duration',
+    isolationLevel: ['READ COMMITTED'],
   });
   const build = typeormLock(
     without(settings, OLD_TYPEORM_OPTIONS),
@@ -50,7 +51,9 @@ export function oldTypeormLock(settings: TypeormLockSettings): LockStrategyFacto
 export function oldTypeormTransactions(
   settings: Settings<TypeormTransactionsOptions>,
 ): LockTransactionsFactory {
-  const { isolationLevel, currentManager } = settings;
+  const { isolationLevel, currentManager } = fromText<TypeormTransactionsOptions>(settings, {
+    isolationLevel: ['READ COMMITTED'],
+  });
   const tuning = tuningOf('typeormTransactions', { isolationLevel, currentManager });
   const build = typeormTransactions(without(settings, OLD_TRANSACTIONS_OPTIONS), tuning);
   return (nest) => adaptTypeormTransactions(build(nest), currentManager);
@@ -86,12 +89,14 @@ export function tuningOf(where: string, options: DeprecatedTypeormOptions): Data
   };
 }
 
+const MODES = ['pessimistic_write', 'for_no_key_update'];
+
 function rowMappingOf(mapped: EntityTarget<ObjectLiteral> | MappedResource, resource: string): RowMapping {
   if (!isMappedResource(mapped)) return { entity: mapped };
   const where = `typeormLock: resources.${resource}`;
   checkKnownOptions(where, mapped, { entity: true, by: true, mode: true }, '');
-  const { entity, by, mode = 'pessimistic_write' } = mapped;
-  if (!['pessimistic_write', 'for_no_key_update'].includes(mode)) {
+  const { entity, by, mode = 'pessimistic_write' } = fromText<MappedResource>(mapped, { mode: MODES });
+  if (!MODES.includes(mode)) {
     throw new LockConfigurationError(
       `${where}: mode must be 'pessimistic_write' or 'for_no_key_update', got ${mode}.`,
     );

@@ -54,7 +54,7 @@ export async function createLocks(settings: CreateLocksOptions): Promise<Locks> 
       `${WHERE}: strategy is missing. Write { strategy: sqlLock({ url }) } or { strategy: redisLock({ url }) }.`,
     );
   }
-  const options = checkModuleOptions(settings, WHERE);
+  const options = checkModuleOptions(settings, undefined, WHERE);
   const { shutdownTimeout } = options;
   let refusal: Error | undefined;
   const resolve = (token: unknown): never => {

@@ -1,15 +1,23 @@
 import { ConfigurableModuleBuilder, Logger, type Provider } from '@nestjs/common';
+import type { ModulesContainer } from '@nestjs/core';
 import { readHttpOptions, type LockHttpOptions } from '../http/lock-http-answers.js';
 import type { LockIntegrations } from '../../contracts/integrations.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
-import { readDuration, readLockDefaults, type LockDefaults } from '../../contracts/lock-call-options.js';
+import {
+  readLockDefaults,
+  readOptionalDuration,
+  transactionOf,
+  type ApplicationDefaults,
+  type LockDefaults,
+} from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockInstrumentation } from '../../contracts/lock-events.js';
 import { DEFAULT_STRATEGY } from '../../core/lock-strategy.provider.js';
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
 import { ADD_TRANSACTIONS, type LockTransactionsFactory } from '../../contracts/lock-transactions.js';
-import { fromText, valueOf, type Settings } from '../../contracts/settings.js';
+import { fromText, isUnset, valueOf, withGettersOf, type Settings } from '../../contracts/settings.js';
 import { memoryLock } from '../../stores/memory/index.js';
+import { dataSourceTest } from './data-source-names.js';
 
 /**
  * The options of `LockModule.forRoot`.
@@ -104,7 +112,8 @@ export const { ConfigurableModuleClass, MODULE_OPTIONS_TOKEN, OPTIONS_TYPE, ASYN
     )
     .build();
 
-function readIsGlobal(given: unknown = true): boolean {
+function readIsGlobal(given: unknown): boolean {
+  if (isUnset(given)) return true;
   const isGlobal = valueOf(given, 'boolean');
   if (typeof isGlobal !== 'string') return Boolean(isGlobal);
   throw new LockConfigurationError(`LockModule: isGlobal must be true or false, got '${isGlobal}'.`);
@@ -124,10 +133,12 @@ const OPTIONS: OptionNames<LockModuleOptions> = {
 /**
  * Returns the options with their text read, if they can work.
  *
+ * @param modules - those of the application, for the names of its data sources
  * @throws {LockConfigurationError} an option is unknown or has a value that can't work.
  */
 export function checkModuleOptions(
   options: LockModuleSettings,
+  modules?: ModulesContainer,
   where = 'LockModule.forRoot',
 ): LockModuleOptions {
   if (typeof options !== 'object' || options === null) {
@@ -145,15 +156,13 @@ export function checkModuleOptions(
     if (factory === undefined) throw notAFactory(factory, `${where}: strategies.${name}`);
   }
   checkDefaultStrategy(options, where);
-  const shutdownTimeout = ifGiven(options.shutdownTimeout, (time) =>
-    readDuration(where, 'shutdownTimeout', time),
-  );
+  const shutdownTimeout = readOptionalDuration(where, 'shutdownTimeout', options.shutdownTimeout);
   const http = ifGiven(options.http, (given) => readHttpOptions(given, `${where}({ http })`));
   const integrations = ifGiven(options.integrations, (given) =>
     readIntegrations(given, `${where}({ integrations })`),
   );
   const defaults = ifGiven(options.defaults, (given) => readLockDefaults(given, `${where}({ defaults })`));
-  if (defaults?.transaction && options.transactions === undefined) {
+  if (transactionOf(defaults?.transaction) && options.transactions === undefined) {
     throw new LockConfigurationError(
       `${where}({ defaults }): transaction needs something that begins transactions. ${ADD_TRANSACTIONS}`,
     );
@@ -172,10 +181,14 @@ export function checkModuleOptions(
     transactions,
     integrations,
     instrumentation,
-    defaults,
+    defaults: transactions && modules ? withDataSources(defaults, modules) : defaults,
     http,
     shutdownTimeout,
   };
+}
+
+function withDataSources(defaults: LockDefaults = {}, modules: ModulesContainer): ApplicationDefaults {
+  return withGettersOf(defaults, { ...defaults, isDataSource: dataSourceTest(modules) });
 }
 
 function readIntegrations(given: Settings<LockIntegrations>, where: string): LockIntegrations {

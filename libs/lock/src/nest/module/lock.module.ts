@@ -62,7 +62,11 @@ type Get = StrategyContext['get'];
 export const INSTANCES = Symbol.for('nestjs-distributed-lock:instances');
 
 const PROVIDERS: Provider[] = [
-  { provide: CHECKED_OPTIONS, useFactory: checkModuleOptions, inject: [MODULE_OPTIONS_TOKEN] },
+  {
+    provide: CHECKED_OPTIONS,
+    useFactory: checkModuleOptions,
+    inject: [MODULE_OPTIONS_TOKEN, ModulesContainer],
+  },
   {
     provide: INTEGRATIONS,
     useFactory: ({ integrations = {} }: LockModuleOptions) => integrations,

@@ -1,7 +1,7 @@
 import { MetadataScanner, type ModulesContainer } from '@nestjs/core';
 import { limitsWait } from '../../core/calls/events/event-waits.js';
 import { limitsMissing } from '../../core/calls/lock-acquirer.js';
-import { checkCombinations, resolveLockOptions } from '../../contracts/lock-call-options.js';
+import { checkCombinations, resolveLockOptions, transactionOf } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { ADD_TRANSACTIONS } from '../../contracts/lock-transactions.js';
@@ -164,7 +164,8 @@ function giveHost(instance: object, host: LockHost): void {
 }
 
 function checkOptions({ strategies, options }: LockedApplication, method: LockedMethod): void {
-  const { strategy, transaction } = method.options;
+  const { strategy } = method.options;
+  const transaction = transactionOf(method.options.transaction, options.defaults);
   const together = resolveLockOptions(method.options, options.defaults);
   checkCombinations(together, `${method.label}, together with the defaults of LockModule`);
   if (strategy !== undefined && !strategies.names.includes(strategy)) {

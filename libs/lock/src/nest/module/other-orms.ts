@@ -1,5 +1,5 @@
 import type { ModulesContainer } from '@nestjs/core';
-import { resolveLockOptions } from '../../contracts/lock-call-options.js';
+import { resolveLockOptions, transactionOf } from '../../contracts/lock-call-options.js';
 import type { LockedMethod } from '../../core/method/lock-host.js';
 import { isMikroOrm, watchMikroOrm } from '../../data-layers/mikro-orm/mikro-orm-context.js';
 import { isSequelize, watchSequelize } from '../../data-layers/sequelize/sequelize-context.js';
@@ -33,7 +33,9 @@ export function watchOtherOrms(
   for (const orm of sequelizes) if (!hasLayer(orm)) watchSequelize(orm);
 
   // With `transaction: false`, a method says that it needs no protection.
-  const all = methods.filter((method) => method.options.transaction !== false);
+  const all = methods.filter(
+    (method) => transactionOf(method.options.transaction, options.defaults) !== false,
+  );
   const plain = all.filter(
     (method) => resolveLockOptions(method.options, options.defaults).transaction === false,
   );

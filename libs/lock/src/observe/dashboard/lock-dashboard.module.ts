@@ -65,7 +65,7 @@ export class LockDashboardModule {
   static forRoot(
     typed: Omit<LockDashboardOptions, 'release'> & Settings<Pick<LockDashboardOptions, 'release'>>,
   ): DynamicModule {
-    const options = fromText<LockDashboardOptions>(typed, { release: 'boolean' });
+    const options = fromText<LockDashboardOptions>(typed, { guards: ['none'], release: 'boolean' });
     checkOptions(options);
     const { path = 'locks', guards, imports = [], release = false } = options;
     const settings: DashboardSettings = { path, guards: guards === 'none' ? [] : guards, release };

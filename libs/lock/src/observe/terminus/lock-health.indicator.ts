@@ -2,7 +2,7 @@ import { randomUUID } from 'node:crypto';
 import { Inject, Injectable, type Type } from '@nestjs/common';
 import { ModuleRef } from '@nestjs/core';
 import * as terminus from '@nestjs/terminus';
-import { readDuration } from '../../contracts/lock-call-options.js';
+import { readOptionalDuration } from '../../contracts/lock-call-options.js';
 import { LockBusyError } from '../../contracts/lock-error.js';
 import { type LockStrategyProvider, STRATEGY_PROVIDER } from '../../core/lock-strategy.provider.js';
 import { exportOf, unfitPackage } from '../../contracts/optional-packages.js';
@@ -69,9 +69,12 @@ export class LockHealthIndicator {
    */
   async isHealthy<Key extends string>(
     key: Key,
-    { strategy, timeout: typed = 1_000 }: Settings<LockHealthOptions> = {},
+    { strategy, timeout: typed = DEFAULT_TIMEOUT_MS }: Settings<LockHealthOptions> = {},
   ): Promise<Record<Key, terminus.HealthIndicatorResult[string]>> {
-    const timeout = typeof typed === 'string' ? readDuration('LockHealthIndicator', 'timeout', typed) : typed;
+    const timeout =
+      typeof typed === 'string'
+        ? (readOptionalDuration('LockHealthIndicator', 'timeout', typed) ?? DEFAULT_TIMEOUT_MS)
+        : typed;
     const names = strategy === undefined ? this.strategies.names : [strategy];
     const tried = await Promise.all(names.map((name) => this.tryLock(name, timeout)));
     const details = Object.fromEntries(names.map((name, place) => [name, tried[place] ?? '']));
@@ -112,4 +115,5 @@ export class LockHealthIndicator {
   }
 }
 
+const DEFAULT_TIMEOUT_MS = 1_000;
 const DOWN = 'down';

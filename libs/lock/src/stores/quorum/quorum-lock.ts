@@ -149,6 +149,7 @@ const OPTIONS: OptionNames<CurrentOptions> = {
 };
 
 const KINDS: SettingKinds<QuorumLockOptions> = {
+  eviction: ['warn', 'accept'],
   retryDelay: 'duration',
   nodeTimeout: 'duration',
   resources: 'list',

@@ -1,7 +1,7 @@
 import { Logger } from '@nestjs/common';
 import type { RedisOptions } from 'ioredis';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { tlsOf, valueOf } from '../../contracts/settings.js';
+import { isUnset, tlsOf, valueOf } from '../../contracts/settings.js';
 import { readStoreUrl, storeKindOf, type StoreUrl } from '../store-url.js';
 
 /** Gives the options of ioredis for the next connection. It reads the user's object each time, whose password may be renewed. */
@@ -63,6 +63,8 @@ export function readRedisOptions(option: string, given: unknown = {}, url?: Stor
   const current = (): RedisOptions => {
     const joined = { ...options, ...fromUrl };
     const tls = tlsOf(joined.tls) || (url?.href.startsWith('rediss:') ? {} : undefined);
+    // Without a host, an unset port would mean localhost.
+    if (joined.host && isUnset(joined.port)) delete joined.port;
     // ioredis 5 ends the process on a database that is NaN.
     return { ...joined, db: Number.parseInt(String(joined.db), 10) || 0, tls };
   };

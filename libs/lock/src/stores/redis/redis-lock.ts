@@ -112,6 +112,8 @@ const OPTIONS: OptionNames<Omit<RedisLockOptions, keyof DeprecatedRedisOptions>>
 const KINDS: SettingKinds<RedisLockOptions> = {
   bypass: 'number',
   replicas: 'number',
+  afterRestart: ['seen', 'always'],
+  eviction: ['refuse', 'accept'],
   resources: 'list',
 };
 

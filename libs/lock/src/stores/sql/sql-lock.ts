@@ -5,7 +5,7 @@ import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
 import { addOldMembers } from '../../contracts/old-aliases.js';
-import { fromText, type Settings, unquoted } from '../../contracts/settings.js';
+import { fromText, type Settings } from '../../contracts/settings.js';
 import { readStoreUrl } from '../store-url.js';
 import { LEASE_OPTIONS, type LeaseLockOptions, leaseSettingsOf } from '../leases/lease-lock.js';
 import { LeaseStrategy } from '../leases/lease-strategy.js';
@@ -80,7 +80,11 @@ const OPTIONS: OptionNames<SqlLockOptions> = {
 export function sqlLock(given: Settings<SqlLockOptions>): LockStrategyFactory {
   checkKnownOptions('sqlLock', given, OPTIONS);
   const { timeout, ...polling } = leaseSettingsOf('sqlLock', given);
-  const options = fromText<SqlLockOptions>(given, { createTable: 'boolean', idleTimeout: 'duration' });
+  const options = fromText<SqlLockOptions>(given, {
+    createTable: 'boolean',
+    idleTimeout: 'duration',
+    type: [...KINDS.keys()],
+  });
   const { createTable = true, idleTimeout = 30_000 } = options;
   if (typeof createTable !== 'boolean') throw wrong('createTable must be true or false');
   checkDuration('sqlLock', 'idleTimeout', idleTimeout, { least: 1, infinite: true });
@@ -122,7 +126,7 @@ function driverOf(given: SqlLockOptions): { readonly driver: SqlDriver; readonly
   }
   if (options !== undefined && !isObject(options))
     throw wrong('options must be an object with options of pg or mysql2');
-  const kind = typeof type === 'string' ? KINDS.get(unquoted(type).toLowerCase()) : undefined;
+  const kind = type === undefined ? undefined : KINDS.get(type);
   if (type !== undefined && kind === undefined) throw wrong("type must be 'postgres', 'mysql' or 'mariadb'");
   const among = url === undefined && options !== undefined ? urlAmong(options, kind) : undefined;
   if (

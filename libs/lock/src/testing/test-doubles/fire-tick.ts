@@ -1,7 +1,7 @@
 import { randomInt } from 'node:crypto';
 import type { INestApplicationContext } from '@nestjs/common';
 import { checkKnownOptions } from '../../contracts/known-options.js';
-import { readDuration } from '../../contracts/lock-call-options.js';
+import { readOptionalDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { hasTimeout, isScheduled } from '../../nest/schedules/nest-schedule.js';
 import { filterOf } from '../../nest/schedules/scheduled-jobs.js';
@@ -58,9 +58,7 @@ export async function fireTick<Provider extends object>(
         'Check its name, and that the test has not replaced the provider.',
     );
   }
-  const tick = newTick(
-    options.late === undefined ? undefined : readDuration('fireTick', 'late', options.late),
-  );
+  const tick = newTick(readOptionalDuration('fireTick', 'late', options.late));
   const errors: unknown[] = [];
   for (const instance of instances) await fire(instance, method, tick).catch((error) => errors.push(error));
   if (errors.length > 0) throw errors[0];

@@ -9,6 +9,7 @@
  * TestLocks are like servers with one store, and `fireTick` fires a job on all of them.
  */
 import { Module, type DynamicModule } from '@nestjs/common';
+import { ModulesContainer } from '@nestjs/core';
 import {
   checkModuleOptions,
   MODULE_OPTIONS_TOKEN,
@@ -32,6 +33,7 @@ import { LockEvents } from '../../contracts/lock-events.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategy, StrategyContext } from '../../contracts/lock-strategy.js';
 import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
+import { isUnset } from '../../contracts/settings.js';
 import { setHost, UNLOCKED } from '../../core/method/lock-host.js';
 import { ImplicitTransactions } from './implicit-transactions.js';
 import { allowingSqlite } from './sqlite-transactions.js';
@@ -80,7 +82,9 @@ export class LockTestingModule {
         LockModule.forRoot({
           ...options,
           transactions: transactions ?? (() => new NoTransactions()),
-          shutdownTimeout: options.shutdownTimeout ?? SHUTDOWN_TIMEOUT,
+          shutdownTimeout: isUnset(options.shutdownTimeout ?? undefined)
+            ? SHUTDOWN_TIMEOUT
+            : options.shutdownTimeout,
           strategy,
           strategies: Object.fromEntries(strategies.map((name) => [name, strategy])),
         }),
@@ -130,7 +134,7 @@ export function replaceLocks(builder: ReplacesProviders, locks: TestLocks = new 
   builder.overrideProvider(LockStrategies).useFactory({ factory, inject: [CHECKED_OPTIONS] });
   builder.overrideProvider(CHECKED_OPTIONS).useFactory({
     factory: withSqlite,
-    inject: [MODULE_OPTIONS_TOKEN],
+    inject: [MODULE_OPTIONS_TOKEN, ModulesContainer],
   });
   builder.overrideProvider(LockExecutor).useFactory({
     factory: withImplicitTransactions,
@@ -157,8 +161,8 @@ function withImplicitTransactions(
 }
 
 /** Checks the options, and lets their transactions work on SQLite. */
-function withSqlite(given: LockModuleOptions): LockModuleOptions {
-  const options = checkModuleOptions(given);
+function withSqlite(given: LockModuleOptions, modules?: ModulesContainer): LockModuleOptions {
+  const options = checkModuleOptions(given, modules);
   return { ...options, transactions: options.transactions && allowingSqlite(options.transactions) };
 }
 
