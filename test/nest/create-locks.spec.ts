@@ -71,7 +71,7 @@ describe('createLocks', () => {
   it.each([
     [{}, /createLocks: strategy is missing/],
     [{ strategy: undefined }, /createLocks: strategy is missing/],
-    [undefined, /createLocks: the options must be an object/],
+    [undefined, /createLocks: strategy is missing/],
     [{ strategy: memoryLock(), ttl: 5 }, /no option "ttl".*belong into defaults/],
     [{ strategy: memoryLock(), defaults: { ttl: 5 } }, /createLocks\({ defaults }\): ttl/],
     [{ strategy: typeormLock() }, /needs the provider DataSource.*sqlLock/],

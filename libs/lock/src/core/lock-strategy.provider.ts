@@ -6,6 +6,7 @@ import {
   type LockStrategy,
   type LockStrategyFactory,
 } from '../contracts/lock-strategy.js';
+import { LockTransactions } from '../contracts/lock-transactions.js';
 import { oldShutdownTimeouts, usedShutdownTimeouts } from '../contracts/old-aliases.js';
 import { isTableError } from '../contracts/table-errors.js';
 import { completeStrategy, isDrainedAtShutDown } from './own-strategy.js';
@@ -174,7 +175,9 @@ export class LockStrategyProvider {
     if (typeof strategy?.acquire === 'function') return strategy as LockStrategy;
     throw new LockConfigurationError(
       `The factory of the lock strategy "${name}" must return a LockStrategy, but returned ${typeof strategy}. ` +
-        'Perhaps it has to be called: redisLock({ … }) instead of redisLock.',
+        (strategy instanceof LockTransactions
+          ? 'It makes transactions, so it belongs into transactions of LockModule.forRoot.'
+          : 'Perhaps it has to be called: redisLock({ … }) instead of redisLock.'),
       { strategy: name },
     );
   }

@@ -3,7 +3,7 @@ import { checkLockOptions } from '../../contracts/lock-call-options.js';
 import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
 import { type DatabaseTuning, DEFAULT_TUNING } from './connections/database-tuning.js';
-import { checkTypeorm } from './lock/typeorm-lock.js';
+import { checkTypeorm, DATA_SOURCE_USAGE } from './lock/typeorm-lock.js';
 import type { DeprecatedTransactionsOptions } from './old-options.js';
 import { TypeormTransactions } from './typeorm-transactions.js';
 
@@ -36,7 +36,7 @@ export function typeormTransactions(
 ): LockTransactionsFactory {
   checkTypeorm('typeormTransactions()');
   const options = fromText<TypeormTransactionsOptions>(settings, { ttl: 'duration', waitTime: 'duration' });
-  checkKnownOptions<CurrentOptions>('typeormTransactions', options, OPTIONS, '');
+  checkKnownOptions<CurrentOptions>('typeormTransactions', options, OPTIONS, '', DATA_SOURCE_USAGE);
   const { ttl = 10_000, waitTime = 15_000 } = options;
   checkLockOptions({ ttl, waitTime }, 'typeormTransactions');
   const resolved = { ...options, ttl, waitTime, tuning };

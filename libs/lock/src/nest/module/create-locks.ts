@@ -4,7 +4,12 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { LockEvents } from '../../contracts/lock-events.js';
 import { DEFAULT_STRATEGY, LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { LockWatch } from '../../observe/watch/lock-watch.js';
-import { checkModuleOptions, strategyFactories, type LockModuleSettings } from './lock-module-options.js';
+import {
+  checkModuleOptions,
+  strategyFactories,
+  usageOf,
+  type LockModuleSettings,
+} from './lock-module-options.js';
 import { executorOf, nameOf } from './lock.module.js';
 
 /**
@@ -48,8 +53,14 @@ const OPTIONS: OptionNames<CreateLocksOptions> = {
  * @publicApi
  */
 export async function createLocks(settings: CreateLocksOptions): Promise<Locks> {
-  checkKnownOptions(WHERE, settings, OPTIONS, 'waitTime, ttl and their like belong into defaults');
-  if ((settings.strategy ?? settings.strategies?.[DEFAULT_STRATEGY]) === undefined) {
+  checkKnownOptions(
+    WHERE,
+    settings ?? {},
+    OPTIONS,
+    'waitTime, ttl and their like belong into defaults',
+    usageOf(WHERE),
+  );
+  if ((settings?.strategy ?? settings?.strategies?.[DEFAULT_STRATEGY]) === undefined) {
     throw new LockConfigurationError(
       `${WHERE}: strategy is missing. Write { strategy: sqlLock({ url }) } or { strategy: redisLock({ url }) }.`,
     );

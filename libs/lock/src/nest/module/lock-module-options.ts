@@ -2,7 +2,7 @@ import { ConfigurableModuleBuilder, Logger, type Provider } from '@nestjs/common
 import type { ModulesContainer } from '@nestjs/core';
 import { readHttpOptions, type LockHttpOptions } from '../http/lock-http-answers.js';
 import type { LockIntegrations } from '../../contracts/integrations.js';
-import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { checkKnownOptions, type OptionNames, type Usage } from '../../contracts/known-options.js';
 import {
   readLockDefaults,
   readOptionalDuration,
@@ -147,7 +147,13 @@ export function checkModuleOptions(
         'Write { strategy: redisLock({ … }) }, or return that from the factory of forRootAsync.',
     );
   }
-  checkKnownOptions(where, options, OPTIONS, 'waitTime, ttl and their like belong into defaults');
+  checkKnownOptions(
+    where,
+    options,
+    OPTIONS,
+    'waitTime, ttl and their like belong into defaults',
+    usageOf(where),
+  );
   checkFactory(options.strategy, `${where}: strategy`);
   checkFactory(options.transactions, `${where}: transactions`);
   const { strategies = {} } = options;
@@ -169,6 +175,11 @@ export function checkModuleOptions(
   }
   // Not a spread, because the options may be an instance of a class with getters.
   const { strategy, transactions, instrumentation } = options;
+  if (typeof instrumentation === 'function' && !('wait' in instrumentation)) {
+    throw new LockConfigurationError(
+      `${where}: instrumentation must be what openTelemetry() returns, but got a function. Call it.`,
+    );
+  }
   if (strategy === undefined && 'strategy' in options && !Object.hasOwn(strategies, DEFAULT_STRATEGY)) {
     new Logger('DistributedLock').warn(
       `${where}: strategy is undefined, so locks are in memory and exclude no other server. Check the setting that ` +
@@ -184,6 +195,13 @@ export function checkModuleOptions(
     defaults: transactions && modules ? withDataSources(defaults, modules) : defaults,
     http,
     shutdownTimeout,
+  };
+}
+
+export function usageOf(where: string): Usage {
+  return {
+    call: `Write ${where}({ strategy })`,
+    connection: `The address of the store goes into its strategy: ${where}({ strategy: redisLock({ url }) })`,
   };
 }
 
@@ -224,8 +242,14 @@ const ASYNC_OPTIONS: OptionNames<typeof ASYNC_OPTIONS_TYPE> = {
   extraProviders: true,
 };
 
-/** Nest drops what it doesn't know. An error would stop applications that run with such an option. */
-export function warnOfIgnoredOptions(options: typeof ASYNC_OPTIONS_TYPE): void {
+/** @throws {LockConfigurationError} nothing makes the options. */
+export function checkAsyncOptions(options: typeof ASYNC_OPTIONS_TYPE): void {
+  if (!(options?.useFactory ?? options?.useClass ?? options?.useExisting)) {
+    throw new LockConfigurationError(
+      'LockModule.forRootAsync needs useFactory, useClass or useExisting. Write { useFactory: () => ({ strategy }) }, or use forRoot.',
+    );
+  }
+  // Nest drops what it doesn't know. An error would stop applications that run with such an option.
   const ignored = Object.keys(options).filter((name) => !Object.hasOwn(ASYNC_OPTIONS, name));
   if (ignored.length === 0) return;
   new Logger('DistributedLock').warn(
@@ -270,7 +294,9 @@ function notAFactory(got: unknown, name: string): LockConfigurationError {
       ? `the class ${got.name}`
       : typeof got === 'object' && got !== null
         ? 'an object'
-        : String(got);
+        : typeof got === 'string'
+          ? 'a string'
+          : String(got);
   return new LockConfigurationError(
     `${name} must be what memoryLock(), redisLock({ … }) and their like return, a function, but got ${what}. ` +
       'A strategy of your own is given as () => new MyStrategy().',

@@ -33,9 +33,9 @@ import { LazyTransactions, watchTransactions } from './application-transactions.
 import {
   ConfigurableModuleClass,
   MODULE_OPTIONS_TOKEN,
+  checkAsyncOptions,
   checkModuleOptions,
   strategyFactories,
-  warnOfIgnoredOptions,
   type ASYNC_OPTIONS_TYPE,
   type LockModuleExtras,
   type LockModuleOptions,
@@ -225,7 +225,7 @@ export class LockModule
 
   /** {@link LockModule.forRoot} with options from other providers: `useFactory`, `useClass` or `useExisting`. */
   static override forRootAsync(options: typeof ASYNC_OPTIONS_TYPE): DynamicModule {
-    warnOfIgnoredOptions(options);
+    checkAsyncOptions(options);
     return super.forRootAsync(options);
   }
 

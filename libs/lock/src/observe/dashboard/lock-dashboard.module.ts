@@ -65,7 +65,10 @@ export class LockDashboardModule {
   static forRoot(
     typed: Omit<LockDashboardOptions, 'release'> & Settings<Pick<LockDashboardOptions, 'release'>>,
   ): DynamicModule {
-    const options = fromText<LockDashboardOptions>(typed, { guards: ['none'], release: 'boolean' });
+    const options = fromText<LockDashboardOptions>(typed ?? { guards: [] }, {
+      guards: ['none'],
+      release: 'boolean',
+    });
     checkOptions(options);
     const { path = 'locks', guards, imports = [], release = false } = options;
     const settings: DashboardSettings = { path, guards: guards === 'none' ? [] : guards, release };
@@ -80,7 +83,9 @@ export class LockDashboardModule {
 }
 
 function checkOptions(options: LockDashboardOptions): void {
-  checkKnownOptions(WHERE, options, OPTIONS, 'options of locks belong into LockModule.forRoot');
+  checkKnownOptions(WHERE, options, OPTIONS, 'options of locks belong into LockModule.forRoot', {
+    call: `Write ${WHERE}({ guards: [AdminGuard] })`,
+  });
   const { guards, path, release } = options;
   if (release !== undefined && typeof release !== 'boolean') {
     throw new LockConfigurationError(

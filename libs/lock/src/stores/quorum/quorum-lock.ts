@@ -1,7 +1,7 @@
 import type { Abstract, Type } from '@nestjs/common';
 import type { RedisOptions } from 'ioredis';
 import { withFacts } from '../../contracts/factory-facts.js';
-import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { checkKnownOptions, type OptionNames, type Usage } from '../../contracts/known-options.js';
 import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-strategy.js';
@@ -101,11 +101,11 @@ export interface QuorumTuning {
  * @param tune - returns what differs from the default tuning
  */
 export function quorumLock(
-  settings: QuorumLockSettings,
+  settings: QuorumLockSettings = { nodes: undefined },
   tune?: (retryDelay: number) => Partial<QuorumTuning>,
 ): LockStrategyFactory {
   const options = fromText(settings as Settings<QuorumLockOptions>, KINDS);
-  checkKnownOptions<CurrentOptions>('quorumLock', options, OPTIONS);
+  checkKnownOptions<CurrentOptions>('quorumLock', options, OPTIONS, undefined, USAGE);
   const { retryDelay = 100, nodeTimeout = 1_000, eviction = 'warn', resources = [] } = options;
   const nodes = listOf(options.nodes);
   if (nodes.length < 3 || nodes.length % 2 === 0) {
@@ -146,6 +146,12 @@ const OPTIONS: OptionNames<CurrentOptions> = {
   nodeTimeout: true,
   prefix: true,
   resources: true,
+};
+
+const USAGE: Usage = {
+  call: 'Write quorumLock({ nodes: [url1, url2, url3] })',
+  connection:
+    'Addresses go into nodes, and settings of ioredis into options: quorumLock({ nodes: [url1, url2, url3], options: { password } })',
 };
 
 const KINDS: SettingKinds<QuorumLockOptions> = {

@@ -1,6 +1,6 @@
 import type { RedisOptions } from 'ioredis';
 import { withFacts } from '../../contracts/factory-facts.js';
-import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { checkKnownOptions, type OptionNames, type Usage } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-strategy.js';
 import { addOldMembers } from '../../contracts/old-aliases.js';
@@ -109,6 +109,11 @@ const OPTIONS: OptionNames<Omit<RedisLockOptions, keyof DeprecatedRedisOptions>>
   resources: true,
 };
 
+const USAGE: Usage = {
+  call: 'Write redisLock({ url }), or redisLock({ client })',
+  connection: 'Settings of ioredis go into options: redisLock({ options: { host, port } })',
+};
+
 const KINDS: SettingKinds<RedisLockOptions> = {
   bypass: 'number',
   replicas: 'number',
@@ -125,7 +130,7 @@ export const MAX_BYPASS = 64;
 const MAX_REPLICAS = 100;
 
 /** The factory behind the public `redisLock()`, which is in `entries/redis.ts`. It takes today's options only. */
-export function redisLock(settings: RedisLockSettings): LockStrategyFactory {
+export function redisLock(settings: RedisLockSettings = {}): LockStrategyFactory {
   const options = fromText(settings as Settings<RedisLockOptions>, KINDS);
   check(options);
   const {
@@ -166,7 +171,7 @@ export function redisLock(settings: RedisLockSettings): LockStrategyFactory {
 }
 
 function check(options: Omit<RedisLockOptions, keyof DeprecatedRedisOptions>): void {
-  checkKnownOptions('redisLock', options, OPTIONS);
+  checkKnownOptions('redisLock', options, OPTIONS, undefined, USAGE);
   const given = SOURCES.filter((source) => options[source] !== undefined);
   const isUnset = given.length === 0 && 'url' in options;
   if (given.length !== 1 && given.join() !== 'url,options' && !isUnset) {

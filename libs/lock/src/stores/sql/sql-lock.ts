@@ -1,6 +1,6 @@
 import { withFacts } from '../../contracts/factory-facts.js';
 import { withJobStore } from '../../contracts/job-store.js';
-import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { checkKnownOptions, type OptionNames, type Usage } from '../../contracts/known-options.js';
 import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
@@ -63,6 +63,14 @@ const OPTIONS: OptionNames<SqlLockOptions> = {
   ...LEASE_OPTIONS,
 };
 
+const USAGE: Usage = {
+  call: 'Write sqlLock({ url }), or sqlLock({ pool })',
+  connection:
+    "Settings of pg or mysql2 go into options: sqlLock({ type: 'postgres', options: { host, port } })",
+};
+
+const NO_DATABASE = 'give url, or type and options, or pool';
+
 /**
  * A lock that is a renewed row in PostgreSQL, MySQL or MariaDB. It needs no ORM and keeps no transaction open, so a job's writes
  * are stored as it goes. The database's clock decides when a lease expires.
@@ -78,7 +86,8 @@ const OPTIONS: OptionNames<SqlLockOptions> = {
  * @publicApi
  */
 export function sqlLock(given: Settings<SqlLockOptions>): LockStrategyFactory {
-  checkKnownOptions('sqlLock', given, OPTIONS);
+  if (given === undefined) throw wrong(NO_DATABASE);
+  checkKnownOptions('sqlLock', given, OPTIONS, undefined, USAGE);
   const { timeout, ...polling } = leaseSettingsOf('sqlLock', given);
   const options = fromText<SqlLockOptions>(given, {
     createTable: 'boolean',
@@ -140,7 +149,7 @@ function driverOf(given: SqlLockOptions): { readonly driver: SqlDriver; readonly
       throw wrong("options need a url beside them, or type: 'postgres', 'mysql' or 'mariadb'");
     return { driver: (kind === 'postgres' ? pgDriver : mysqlDriver)({ options: withTls(options, kind) }) };
   }
-  if (!('url' in given) && among === undefined) throw wrong('give url, or type and options, or pool');
+  if (!('url' in given) && among === undefined) throw wrong(NO_DATABASE);
   const name = among === undefined ? 'url' : `options.${among.name}`;
   const read = readStoreUrl(`sqlLock: ${name}`, among?.url ?? url, ['postgres', 'mysql']);
   if (kind !== undefined && kind !== read.kind)

@@ -3,7 +3,7 @@ import * as nestTypeorm from '@nestjs/typeorm';
 import * as typeorm from 'typeorm';
 import type { EntityTarget, ObjectLiteral } from 'typeorm';
 import { withFacts } from '../../../contracts/factory-facts.js';
-import { checkKnownOptions, type OptionNames } from '../../../contracts/known-options.js';
+import { checkKnownOptions, type OptionNames, type Usage } from '../../../contracts/known-options.js';
 import { checkDuration } from '../../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import type { LockStrategyFactory } from '../../../contracts/lock-strategy.js';
@@ -28,7 +28,7 @@ export function typeormLock(
 ): LockStrategyFactory {
   checkTypeorm('typeormLock()');
   const options = fromText(settings as Settings<TypeormLockOptions>, KINDS);
-  checkKnownOptions<CurrentOptions>('typeormLock', options, OPTIONS);
+  checkKnownOptions<CurrentOptions>('typeormLock', options, OPTIONS, undefined, DATA_SOURCE_USAGE);
   const { resources = {}, maxConnections, connectTimeout = 1_000, connectionWaitTime = 15_000 } = options;
   if (maxConnections !== undefined && !(Number.isInteger(maxConnections) && maxConnections >= 1)) {
     throw new LockConfigurationError(
@@ -133,6 +133,12 @@ const OPTIONS: OptionNames<CurrentOptions> = {
   maxConnections: true,
   connectTimeout: true,
   connectionWaitTime: true,
+};
+
+export const DATA_SOURCE_USAGE: Usage = {
+  call: "Give nothing for the default data source, or { dataSource: 'name' }",
+  connection:
+    "Settings of the connection go into TypeOrmModule.forRoot. To use a named data source, give { dataSource: 'name' }",
 };
 
 const KINDS: SettingKinds<TypeormLockOptions> = {
