@@ -1,4 +1,4 @@
-import type { LockStrategyFactory } from './lock-strategy.js';
+import type { LockStrategy, LockStrategyFactory } from './lock-strategy.js';
 import type { LockTransactionsFactory } from './lock-transactions.js';
 import { sharedByCopies } from './shared-by-copies.js';
 
@@ -21,4 +21,18 @@ export function withFacts(given: FactoryFacts, factory: LockStrategyFactory): Lo
 /** Empty for a factory of the application's own. */
 export function factsOf(factory: LockStrategyFactory): FactoryFacts {
   return facts.get(factory) ?? {};
+}
+
+const names = sharedByCopies('strategy-names', () => new WeakMap<LockStrategy, string>());
+
+/** Notes what users write to get a strategy, such as `sqlLock()`, and returns the strategy. */
+export function named<Strategy extends LockStrategy>(name: string, strategy: Strategy): Strategy {
+  names.set(strategy, name);
+  return strategy;
+}
+
+/** For the log. A strategy of the application's own has the name of its class. */
+export function strategyNameOf(strategy: LockStrategy): string {
+  const name = names.get(strategy) ?? strategy.constructor?.name;
+  return name && name !== 'Object' ? name : 'a strategy of your own';
 }

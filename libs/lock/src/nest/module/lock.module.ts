@@ -16,6 +16,7 @@ import {
   DistributedLockExceptionFilter,
   LOCK_HTTP_OPTIONS,
 } from '../http/distributed-lock-exception.filter.js';
+import { strategyNameOf } from '../../contracts/factory-facts.js';
 import { INTEGRATIONS } from '../../contracts/integrations.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { LockEvents } from '../../contracts/lock-events.js';
@@ -294,7 +295,7 @@ export class LockModule
         { strict: 'in strict order', process: 'in order within a process', none: 'in no order' }[order],
         fencing ? 'with fencing tokens' : 'without fencing tokens',
       ];
-      return `${name} = ${strategy.constructor.name} (${facts.join(', ')})`;
+      return `${name} = ${strategyNameOf(strategy)} (${facts.join(', ')})`;
     });
     return `Locks: ${strategies.join('; ')}; transactions: ${this.transactions === undefined ? 'none' : 'configured'}`;
   }

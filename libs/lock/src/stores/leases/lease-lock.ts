@@ -1,4 +1,4 @@
-import { withFacts } from '../../contracts/factory-facts.js';
+import { named, withFacts } from '../../contracts/factory-facts.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -62,7 +62,7 @@ export function leaseLock(
       (name) => typeof store?.[name] !== 'function',
     );
     if (missing !== undefined) throw noStore(`, but its store has no ${missing}()`);
-    return new LeaseStrategy(nest.strategy, store as LeaseStore, settings);
+    return named('leaseLock()', new LeaseStrategy(nest.strategy, store as LeaseStore, settings));
   });
 }
 

@@ -1,4 +1,4 @@
-import { withFacts } from '../../contracts/factory-facts.js';
+import { named, withFacts } from '../../contracts/factory-facts.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
@@ -24,7 +24,7 @@ export function memoryLock(settings: Settings<MemoryLockOptions> = {}): LockStra
     );
   }
   return withFacts({ resources }, (nest) =>
-    addOldMembers(new MemoryLockStrategy(nest.strategy, resources), nest),
+    addOldMembers(named('memoryLock()', new MemoryLockStrategy(nest.strategy, resources)), nest),
   );
 }
 

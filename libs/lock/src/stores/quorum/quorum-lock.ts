@@ -1,6 +1,6 @@
 import type { Abstract, Type } from '@nestjs/common';
 import type { RedisOptions } from 'ioredis';
-import { withFacts } from '../../contracts/factory-facts.js';
+import { named, withFacts } from '../../contracts/factory-facts.js';
 import { checkKnownOptions, type OptionNames, type Usage } from '../../contracts/known-options.js';
 import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -132,7 +132,7 @@ export function quorumLock(
       resources,
       ...tuning,
     });
-    return addOldMembers(built, nest);
+    return addOldMembers(named('quorumLock()', built), nest);
   });
 }
 

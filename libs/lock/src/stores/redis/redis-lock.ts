@@ -1,5 +1,5 @@
 import type { RedisOptions } from 'ioredis';
-import { withFacts } from '../../contracts/factory-facts.js';
+import { named, withFacts } from '../../contracts/factory-facts.js';
 import { checkKnownOptions, type OptionNames, type Usage } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-strategy.js';
@@ -166,7 +166,7 @@ export function redisLock(settings: RedisLockSettings = {}): LockStrategyFactory
       afterRestart,
       eviction,
     });
-    return addOldMembers(built, nest);
+    return addOldMembers(named('redisLock()', built), nest);
   });
 }
 

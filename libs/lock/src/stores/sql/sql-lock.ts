@@ -1,4 +1,4 @@
-import { withFacts } from '../../contracts/factory-facts.js';
+import { named, withFacts } from '../../contracts/factory-facts.js';
 import { withJobStore } from '../../contracts/job-store.js';
 import { checkKnownOptions, type OptionNames, type Usage } from '../../contracts/known-options.js';
 import { checkDuration } from '../../contracts/lock-call-options.js';
@@ -112,7 +112,8 @@ export function sqlLock(given: Settings<SqlLockOptions>): LockStrategyFactory {
       idleTimeout,
       maxPause: polling.maxPause,
     });
-    return addOldMembers(withJobStore(new LeaseStrategy(strategy, store, polling), store.jobs), nest);
+    const built = named('sqlLock()', new LeaseStrategy(strategy, store, polling));
+    return addOldMembers(withJobStore(built, store.jobs), nest);
   });
 }
 

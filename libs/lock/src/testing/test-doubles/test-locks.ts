@@ -7,6 +7,7 @@ import {
   type LockTraits,
   type StrategyLease,
 } from '../../contracts/lock-strategy.js';
+import { named } from '../../contracts/factory-facts.js';
 import { asFinalRefusal } from '../../contracts/final-refusals.js';
 import { withJobStore, type JobStore } from '../../contracts/job-store.js';
 import { LockBusyError, LockUnavailableError, shutdownError } from '../../contracts/lock-error.js';
@@ -66,7 +67,7 @@ export class TestLocks extends DeprecatedTestLocks {
   private readonly troubles: Trouble[] = [];
   private readonly store = new TestStore((key) => this.troubleWith(key), this.recorded);
   /** @internal The strategy of the first application. */
-  readonly strategy = new TestLockStrategy(this.store);
+  readonly strategy = named('TestLocks', new TestLockStrategy(this.store));
   private applications = 0;
 
   /** What happened to the locks so far, in order. */
@@ -117,7 +118,7 @@ export class TestLocks extends DeprecatedTestLocks {
   /** @internal The strategy of one more application. */
   nextStrategy(): LockStrategy {
     this.applications += 1;
-    return this.applications === 1 ? this.strategy : new TestLockStrategy(this.store);
+    return this.applications === 1 ? this.strategy : named('TestLocks', new TestLockStrategy(this.store));
   }
 
   /** The latest trouble of this lock, or of all. */

@@ -2,7 +2,7 @@ import { inspect } from 'node:util';
 import * as nestTypeorm from '@nestjs/typeorm';
 import * as typeorm from 'typeorm';
 import type { EntityTarget, ObjectLiteral } from 'typeorm';
-import { withFacts } from '../../../contracts/factory-facts.js';
+import { named, withFacts } from '../../../contracts/factory-facts.js';
 import { checkKnownOptions, type OptionNames, type Usage } from '../../../contracts/known-options.js';
 import { checkDuration } from '../../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
@@ -53,7 +53,7 @@ export function typeormLock(
       resources: Object.keys(resources),
       transactions: (nest) => new LocklessTransactions(nest, options.dataSource),
     },
-    (nest) => addOldMembers(new TypeormLockStrategy(nest, resolved), nest),
+    (nest) => addOldMembers(named('typeormLock()', new TypeormLockStrategy(nest, resolved)), nest),
   );
 }
 
