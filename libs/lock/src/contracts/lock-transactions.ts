@@ -52,6 +52,9 @@ export abstract class LockTransactions {
   /** @internal TypeORM's data source of this name, if the application has it. Tests run the transactions on SQLite themselves. */
   typeormSourceOf?(dataSource?: string): object | undefined;
 
+  /** @internal Why the application has no such data source. Undefined if it has it, or if that is uncertain. */
+  whyMissing?(dataSource?: string): string | undefined;
+
   /** Whether a transaction is open in this async context: one of `run`, or one that was begun elsewhere. */
   abstract isActive(dataSource?: string): boolean;
 }

@@ -55,7 +55,8 @@ export function clsTransactions(settings: Settings<ClsTransactionsOptions> = {})
     throw unfitHost('has another TransactionHost');
   return (nest) => {
     assertIntegration(nest, 'cls', USER);
-    return new LayerTransactions(USER, waitTime, (name) => fenced(findHost(nest, name), query));
+    const lookUp = (name?: string): TransactionHost => findHost(nest, name);
+    return new LayerTransactions(USER, waitTime, (name) => fenced(lookUp(name), query), lookUp);
   };
 }
 

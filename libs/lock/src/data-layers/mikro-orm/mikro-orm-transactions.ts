@@ -29,9 +29,8 @@ export function mikroOrmTransactions(settings: Settings<DataLayerOptions> = {}):
   const waitTime = waitTimeOf(USER, settings);
   return (nest) => {
     assertIntegration(nest, 'mikroOrm', USER);
-    return new LayerTransactions(USER, waitTime, (name) =>
-      sourceOfOrm(nest.get<MikroORM>(name === undefined ? MikroORM : `${name}_MikroORM`), layerOf),
-    );
+    const lookUp = (name?: string): MikroORM => nest.get(name === undefined ? MikroORM : `${name}_MikroORM`);
+    return new LayerTransactions(USER, waitTime, (name) => sourceOfOrm(lookUp(name), layerOf), lookUp);
   };
 }
 

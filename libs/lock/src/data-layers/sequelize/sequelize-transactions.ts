@@ -30,11 +30,13 @@ export function sequelizeTransactions(settings: Settings<DataLayerOptions> = {})
   const waitTime = waitTimeOf(USER, settings);
   return (nest) => {
     assertIntegration(nest, 'sequelize', USER);
-    return new LayerTransactions(USER, waitTime, (name) =>
-      sourceOfOrm(
-        checked(name === undefined ? findDefault(nest) : nest.get(`${name}Connection`)),
-        (orm) => new SequelizeLayer(orm),
-      ),
+    const lookUp = (name?: string): unknown =>
+      name === undefined ? findDefault(nest) : nest.get(`${name}Connection`);
+    return new LayerTransactions(
+      USER,
+      waitTime,
+      (name) => sourceOfOrm(checked(lookUp(name)), (orm) => new SequelizeLayer(orm)),
+      lookUp,
     );
   };
 }

@@ -58,6 +58,15 @@ export class TypeormTransactions extends LockTransactions {
     }
   }
 
+  override whyMissing(name?: string): string | undefined {
+    try {
+      findDataSource(this.nest, name ?? this.options.dataSource, 'typeormTransactions()');
+      return undefined;
+    } catch (error) {
+      return (error as Error).message;
+    }
+  }
+
   override isActive(name?: string): boolean {
     const database = this.databases.get(name ?? this.options.dataSource);
     return database !== undefined && levelAround(database.record)?.transaction.isOpen === true;

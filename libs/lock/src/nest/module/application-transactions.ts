@@ -71,6 +71,20 @@ export class LazyTransactions extends LockTransactions {
     }
   }
 
+  /**
+   * Warns of missing data sources. No error, because an application works until a call needs one.
+   *
+   * @param used - the data sources of locked methods
+   * @param others - all names that calls of `LockService` can give
+   */
+  warnings(used: ReadonlySet<string | undefined>, others: readonly string[]): readonly string[] {
+    const whyMissing = (name?: string): string | undefined => this.build()?.whyMissing?.(name);
+    const hasNone = (): boolean => [undefined, ...others].every((name) => whyMissing(name) !== undefined);
+    return [...(used.size === 0 && hasNone() ? [undefined] : used)]
+      .flatMap((name) => whyMissing(name) ?? [])
+      .map((reason) => `${reason} Until then, calls with a transaction there fail.`);
+  }
+
   override async close(): Promise<void> {
     await this.built?.close?.();
   }

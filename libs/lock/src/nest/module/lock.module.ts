@@ -42,6 +42,7 @@ import {
   type LockModuleOptions,
   type OPTIONS_TYPE,
 } from './lock-module-options.js';
+import { dataSourceNames } from './data-source-names.js';
 import { HOOK_MODULES, setFirstHooks } from './first-hooks.js';
 import { Leaders } from './leaders.js';
 import { hasConsumer, prepareLockedMethods } from './locked-methods.js';
@@ -233,7 +234,7 @@ export class LockModule
   async onModuleInit(): Promise<void> {
     const { modules, host, strategies, options, transactions, tableChecks } = this;
     try {
-      const { methods, warnings, fencedDataSources } = prepareLockedMethods({
+      const { methods, warnings, dataSources, fencedDataSources } = prepareLockedMethods({
         modules,
         host,
         strategies,
@@ -248,11 +249,18 @@ export class LockModule
       await tableChecks.attempt(() => strategies.connect());
       for (const dataSource of fencedDataSources)
         await tableChecks.attempt(async () => transactions?.connect(dataSource));
+      const missing = transactions?.warnings(dataSources, dataSourceNames(modules)) ?? [];
       const orms = watchOtherOrms(modules, options, methods);
       this.logger.log(this.summary());
       if (patched !== undefined) this.logger.log(patched);
       for (const note of orms.notes) this.logger.log(note);
-      for (const warning of [...this.scopeWarnings(), ...warnings, ...jobWarnings, ...orms.warnings])
+      for (const warning of [
+        ...this.scopeWarnings(),
+        ...missing,
+        ...warnings,
+        ...jobWarnings,
+        ...orms.warnings,
+      ])
         this.logger.warn(warning);
     } catch (error) {
       await this.failStart(error);

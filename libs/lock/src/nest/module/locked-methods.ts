@@ -21,7 +21,9 @@ export interface LockedApplication {
 export interface Findings {
   readonly methods: readonly LockedMethod[];
   readonly warnings: readonly string[];
-  /** Data sources in which locked methods have fenced transactions. Undefined is the default one. */
+  /** Data sources in which locked methods have transactions. Undefined is the default one. */
+  readonly dataSources: ReadonlySet<string | undefined>;
+  /** Those of them with fenced transactions. */
   readonly fencedDataSources: ReadonlySet<string | undefined>;
 }
 
@@ -66,7 +68,11 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
       ...shortLeases(application, methods),
       ...limitedEvents(application, [...eventHandlers]),
     ],
-    fencedDataSources: fencedDataSources(application, methods),
+    dataSources: dataSourcesOf(application, methods),
+    fencedDataSources: dataSourcesOf(
+      application,
+      methods.filter((method) => isFenced(application, method)),
+    ),
   };
 }
 
@@ -207,20 +213,22 @@ function checkBatchScopes(modules: ModulesContainer): void {
   }
 }
 
-function fencedDataSources(
-  { strategies, options }: LockedApplication,
+function isFenced({ strategies }: LockedApplication, method: LockedMethod): boolean {
+  // The resource of a key function is unknown here. Most likely it has the default strategy.
+  return (method.resources.length === 0 ? [''] : method.resources).some((resource) => {
+    const name = strategies.nameForResource(resource, method.options.strategy);
+    if (name === undefined) return false;
+    const { scope, fencing } = strategies.get(name).traits;
+    return scope === 'shared' && fencing;
+  });
+}
+
+function dataSourcesOf(
+  { options }: LockedApplication,
   methods: readonly LockedMethod[],
 ): ReadonlySet<string | undefined> {
-  // The resource of a key function is unknown here. Most likely it has the default strategy.
-  const isFenced = (method: LockedMethod): boolean =>
-    (method.resources.length === 0 ? [''] : method.resources).some((resource) => {
-      const name = strategies.nameForResource(resource, method.options.strategy);
-      if (name === undefined) return false;
-      const { scope, fencing } = strategies.get(name).traits;
-      return scope === 'shared' && fencing;
-    });
   return new Set(
-    methods.filter(isFenced).flatMap((method) => {
+    methods.flatMap((method) => {
       const { transaction } = resolveLockOptions(method.options, options.defaults);
       if (transaction === false) return [];
       return [transaction === true ? undefined : transaction];

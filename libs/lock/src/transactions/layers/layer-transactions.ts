@@ -85,11 +85,15 @@ function checked<Tx extends object>(layer: DataLayer<Tx>): DataLayer {
 export class LayerTransactions extends LockTransactions {
   private readonly layers = new Map<string | undefined, FencedLayer>();
 
-  /** @param find - throws if the application has no such data source */
+  /**
+   * @param find - throws if the application has no such data source
+   * @param lookUp - throws likewise, but patches nothing. A layer of the application's own has none, because it may work later.
+   */
   constructor(
     private readonly user: DatabaseUser,
     private readonly waitTime: number,
     private readonly find: (dataSource: string | undefined) => LayerSource,
+    private readonly lookUp?: (dataSource: string | undefined) => unknown,
   ) {
     super();
     try {
@@ -110,6 +114,16 @@ export class LayerTransactions extends LockTransactions {
 
   override async close(): Promise<void> {
     await Promise.all([...this.layers.values()].map((layer) => layer.close()));
+  }
+
+  override whyMissing(dataSource?: string): string | undefined {
+    try {
+      this.lookUp?.(dataSource);
+      return undefined;
+    } catch (error) {
+      const { message } = error as Error;
+      return message.includes(this.user) ? message : `${this.user} has no data source. ${message}`;
+    }
   }
 
   override isActive(dataSource?: string): boolean {

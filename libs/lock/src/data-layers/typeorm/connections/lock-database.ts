@@ -55,7 +55,7 @@ export class LockDatabase {
   ) {
     const { strategy } = nest;
     this.strategy = strategy;
-    const dataSource = findDataSource(nest, name);
+    const dataSource = findDataSource(nest, name, user);
     assertIntegration(nest, 'typeorm', user);
     this.dataSource = dataSource;
     this.dialect = dialectOf(dataSource, user);
@@ -295,13 +295,17 @@ const CLOSE_LIMIT_MS = 11_000;
 /** Short, because a non-waiting call waits for the answer. */
 const SHORT_POOL_LIMIT_MS = 20;
 
-export function findDataSource(nest: StrategyContext, name: string | undefined): DataSource {
+export function findDataSource(
+  nest: StrategyContext,
+  name: string | undefined,
+  user: DatabaseUser = 'typeormLock()',
+): DataSource {
   try {
     return nest.get<DataSource>(nestTypeorm.getDataSourceToken(name));
   } catch (error) {
     const [what, how] = name === undefined ? ['', ''] : [` named "${name}"`, ` with name: '${name}'`];
     throw new LockConfigurationError(
-      `The application has no data source${what}, which the lock "${nest.strategy}" needs. Import TypeOrmModule.forRoot(…)${how}, ` +
+      `The application has no data source${what}, which ${user} needs. Import TypeOrmModule.forRoot(…)${how}, ` +
         'or say with the option dataSource which one to use.',
       { strategy: nest.strategy, cause: error },
     );
