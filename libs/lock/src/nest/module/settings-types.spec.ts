@@ -11,7 +11,7 @@ function fromEnvironment(text: string | undefined, locks: LockService): unknown[
     redisLock({ options: { url: text } }),
     quorumLock({ nodes: text, eviction: text }),
     quorumLock({ nodes: [text, { url: text }, Symbol('client')] }),
-    LockModule.forRoot({ isGlobal: text }),
+    LockModule.forRoot({ isGlobal: text, defaults: { whenLost: text, whenUnavailable: text } }),
     LockDashboardModule.forRoot({ guards: 'none', release: text }),
   ];
 }
