@@ -18,8 +18,6 @@ const MAX_PAUSE_MS = 1_000;
 /** An event that waits in the strategy. */
 export interface Attempt {
   readonly wait: EventWait;
-  /** Rises in order of arrival. */
-  readonly order: number;
   /** Ends the wait in the strategy. */
   readonly controller: AbortController;
 }
@@ -60,7 +58,8 @@ export class EventLines {
   pause(key: string, order: number, failure: Error): void {
     this.paused.set(key, { failure, parked: this.paused.get(key)?.parked ?? new Set() });
     for (const attempt of [...(this.attempts.get(key) ?? [])].reverse()) {
-      if (attempt.order <= order) continue;
+      // An event with a limit of its own is never parked, so nothing may take it out of the strategy.
+      if (!attempt.wait.isPatient || attempt.wait.order <= order) continue;
       this.delete(key, attempt);
       attempt.controller.abort(failure);
     }

@@ -104,7 +104,7 @@ export class EventWaits {
     { request, event }: CallFacts,
     ask: (request: LockRequest) => Promise<StrategyLease>,
   ): Promise<StrategyLease> {
-    const { key, order, isPatient } = wait;
+    const { key, isPatient } = wait;
     const lines = this.linesOf(wait);
     const endsAt = performance.now() + request.waitTime;
     let parked = isPatient ? lines.park(wait, endsAt) : undefined;
@@ -114,8 +114,7 @@ export class EventWaits {
       if (typeof instruction !== 'string') throw instruction;
       const isProbe = instruction === 'probe';
       const left = isFirst && parked === undefined ? request.waitTime : Math.ceil(endsAt - performance.now());
-      // An event with a limit of its own is never parked, so nothing may take it out of the strategy.
-      const attempt = { wait, order: isPatient ? order : -Infinity, controller: new AbortController() };
+      const attempt = { wait, controller: new AbortController() };
       const own = attempt.controller.signal;
       const signal = request.signal === undefined ? own : AbortSignal.any([request.signal, own]);
       let isAnswered = true;
