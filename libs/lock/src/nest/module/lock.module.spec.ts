@@ -1,4 +1,5 @@
 import {
+  Inject,
   Injectable,
   Module,
   type DynamicModule,
@@ -12,6 +13,7 @@ import {
   DistributedLock,
   DistributedLockInterceptor,
   LockConfigurationError,
+  LockEvents,
   LockModule,
   LockService,
   LockStrategy,
@@ -606,4 +608,22 @@ describe('warnings at the start', () => {
       expect.stringContaining('Hasty.work has a ttl of 500 ms'),
     ]);
   });
+});
+
+it('starts a subclass of LockModule that passes on the released parameters', async () => {
+  class OwnLockModule extends LockModule {
+    constructor(...parts: ConstructorParameters<typeof LockModule>) {
+      super(...parts);
+      expect(parts[10]).toBeInstanceOf(LockEvents);
+    }
+  }
+  Inject(LockEvents)(OwnLockModule, undefined, 10);
+
+  const app = await core.NestFactory.createApplicationContext(OwnLockModule.forRoot(), {
+    logger: false,
+    abortOnError: false,
+  });
+
+  expect(await app.get(LockService).run('stock:1', () => 'done')).toBe('done');
+  await app.close();
 });

@@ -175,6 +175,7 @@ export class LockModule
 {
   private readonly logger = new Logger('DistributedLock');
   private readonly jobs: JobApplication;
+  private readonly tickJobs: TickJobs;
   private readonly tableChecks = new TableChecks();
 
   constructor(
@@ -188,13 +189,16 @@ export class LockModule
     @Inject(ApplicationConfig) application: ApplicationConfig,
     @Inject(DistributedLockExceptionFilter) filter: DistributedLockExceptionFilter,
     @Inject(LockStrategies) private readonly built: LockStrategies,
-    @Inject(TickJobs) private readonly tickJobs: TickJobs,
+    // Subclasses pass these parameters on, so the list stays as it was released.
+    @Inject(LockEvents) events: LockEvents,
     @Inject(Leaders) private readonly leaders: Leaders,
   ) {
     super();
     refuseSecondModule(modules);
     host.bind(executor);
-    this.jobs = { ...tickJobs.app, host, jobs: tickJobs };
+    const tickJobs = tickJobsOf(modules);
+    this.tickJobs = tickJobs;
+    this.jobs = { ...tickJobs.app, events, host, jobs: tickJobs };
     claimTicks(this.jobs);
     setFirstHooks(modules, {
       beforeBootstrap: () => this.tableChecks.repeatFailed().catch((error: unknown) => this.failStart(error)),
@@ -374,6 +378,12 @@ function isProduction(): boolean {
 
 export function nameOf(token: unknown): string {
   return typeof token === 'function' ? token.name : String(token);
+}
+
+/** Nest has made them before the module, because its `LockWatch` needs them. */
+function tickJobsOf(modules: ModulesContainer): TickJobs {
+  const owner = [...modules.values()].find(({ providers }) => providers.has(TickJobs));
+  return owner?.providers.get(TickJobs)?.instance as TickJobs;
 }
 
 function refuseSecondModule(modules: ModulesContainer): void {
