@@ -8,6 +8,7 @@ import {
   LockModule,
   memoryLock,
   type LockModuleSettings,
+  type LockTransactionsFactory,
 } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { LockDashboardModule } from 'nestjs-distributed-lock/dashboard';
@@ -67,7 +68,8 @@ describe('the error of a first mistake', () => {
     ['strategy is missing', createLocks, undefined],
   ])('says %j (%#)', async (advice, call, options) => {
     const error = await (async () => call(options as never))().catch((thrown: unknown) => thrown);
-    expect(error).toMatchObject({ code: 'LOCK_CONFIGURATION', message: expect.stringContaining(advice) });
+    expect(error).toMatchObject({ code: 'LOCK_CONFIGURATION' });
+    expect(String(error)).toContain(advice);
     expect(String(error)).not.toContain('s3cret');
   });
 });
@@ -80,7 +82,7 @@ describe('transactions without their data source', () => {
   }
   const reports = { provide: 'reportsDataSource', useValue: new DataSource({ type: 'postgres' }) };
 
-  it.each([
+  it.each<[() => LockTransactionsFactory, RegExp]>([
     [typeormTransactions, /no data source, which typeormTransactions\(\) needs/],
     [clsTransactions, /clsTransactions\(\).*TransactionHost/],
     [sequelizeTransactions, /sequelizeTransactions\(\) needs one default instance/],

@@ -12,7 +12,7 @@ const url = 'postgres://127.0.0.1/shop';
 
 describe('sqlLock', () => {
   it.each<[string, unknown, RegExp]>([
-    ['no options', undefined, /must be an object/],
+    ['no options', undefined, /give url/],
     ['no database', {}, /give url, or type and options, or pool/],
     ['a variable that is not set', { url: undefined }, /url is undefined/],
     ['that beside options', { url: undefined, options: {} }, /url is undefined/],
