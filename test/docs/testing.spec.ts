@@ -1,6 +1,6 @@
 import { Module } from '@nestjs/common';
 import type { INestApplicationContext } from '@nestjs/common';
-import { LockBusyError, LockModule, LockService } from 'nestjs-distributed-lock';
+import { DistributedLock, LockBusyError, LockModule, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import type { TestLocks } from 'nestjs-distributed-lock/testing';
 import { loaderOf } from './page';
@@ -14,6 +14,18 @@ class AppModule {}
 const load = loaderOf('docs/testing.md', { '../app.module': { AppModule } });
 
 describe('the page about tests', () => {
+  it('shows a setup file that lets a class made with new run', async () => {
+    class Shop {
+      @DistributedLock('shop')
+      async buy() {
+        return 'sold';
+      }
+    }
+    await expect(new Shop().buy()).rejects.toThrow("can't take its lock");
+    load('./setup-locks');
+    await expect(new Shop().buy()).resolves.toBe('sold');
+  });
+
   it('shows how to start a whole application without its Redis', async () => {
     const { startForTest } = load('./start-for-test') as {
       startForTest(): Promise<{ readonly app: INestApplicationContext; readonly locks: TestLocks }>;

@@ -25,6 +25,7 @@ export {
   LockTestingModule,
   replaceLocks,
   withoutLocks,
+  withoutLocksByDefault,
   type LockTestingOptions,
   type ReplacesProviders,
 } from '../testing/test-doubles/lock-testing.module.js';

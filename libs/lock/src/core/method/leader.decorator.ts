@@ -1,4 +1,3 @@
-import { Inject } from '@nestjs/common';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import {
   readLockOptions,
@@ -11,7 +10,7 @@ import { DEFAULT_RETRY_DELAY_MS } from '../calls/campaign.js';
 import type { Lease } from '../calls/lease.js';
 import type { LeadOptions } from '../calls/lock.service.js';
 import { copyFunctionMetadata, labelOf, lockableMethod } from './distributed-lock.decorator.js';
-import { LOCK_HOST } from './lock-host.js';
+import { injectHost } from './lock-host.js';
 import { compileKey, type MethodKey } from './method-key.js';
 
 /**
@@ -114,6 +113,6 @@ function addLeaderMethod(prototype: object, label: string, method: LeaderMethod)
   Reflect.defineMetadata(LEADER_METHODS, true, prototype, propertyKey);
   const others = leaderMethodsOf(prototype).filter((other) => other.propertyKey !== propertyKey);
   Reflect.defineMetadata(LEADER_METHODS, [...others, method], prototype);
-  Inject(LOCK_HOST)(prototype, NEEDS_MODULE);
+  injectHost(prototype, NEEDS_MODULE);
   Object.defineProperty(prototype, NEEDS_MODULE, { configurable: true, set: () => undefined });
 }

@@ -1,10 +1,10 @@
-import { Inject } from '@nestjs/common';
+import { Inject, Optional } from '@nestjs/common';
 import { typedKeys } from '../calls/call-keys.js';
 import type { LockCall } from '../calls/lock-call.js';
 import type { LockExecutor } from '../calls/lock-executor.js';
 import { LOCK_DEFAULTS, type LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
+import { sharedByAllVersions, sharedByCopies } from '../../contracts/shared-by-copies.js';
 
 /** The longest time that a call waits for the module while the application starts, in milliseconds. */
 const MAX_START_WAIT = 30_000;
@@ -70,8 +70,9 @@ const HOST = Symbol.for(`LockHost, which methods with @DistributedLock need. Add
   root module of the application   imports: [LockModule.forRoot({ strategy: … })]
   testing module                   imports: [LockTestingModule.forTest()]
   test without a module            withoutLocks(new MyService(…))
+  setup file of all unit tests     withoutLocksByDefault()
 
-Import the last two from 'nestjs-distributed-lock/testing'.
+Import the last three from 'nestjs-distributed-lock/testing'.
 `);
 
 /** What runs the locked methods of an object: a {@link LockHost}, or its replacement in a test. */
@@ -85,6 +86,19 @@ export const UNLOCKED: Host = {
   },
 };
 
+/** The host of objects that have none. Only tests set it. */
+const fallback = sharedByCopies<{ host?: Host }>('fallback-host', () => ({}));
+
+export function setFallbackHost(host: Host): void {
+  fallback.host = host;
+}
+
+/** Lets Nest inject the host into a property. A module without one fails to start, unless there is a fallback. */
+export function injectHost(prototype: object, property: symbol): void {
+  Inject(LOCK_HOST)(prototype, property);
+  if (fallback.host !== undefined) Optional()(prototype, property);
+}
+
 /** Sets the host of an object that Nest did not make. */
 export function setHost(instance: object, host: Host): void {
   Object.defineProperty(instance, HOST, { value: host, configurable: true, writable: true });
@@ -94,6 +108,7 @@ export function setHost(instance: object, host: Host): void {
 export function hostOf(instance: object | undefined, label: string): Host {
   const host = (instance as { readonly [HOST]?: Host } | undefined)?.[HOST];
   if (host !== undefined) return host;
+  if (instance !== undefined && fallback.host !== undefined) return fallback.host;
   throw new LockConfigurationError(
     instance === undefined
       ? `${label} was called without its object, so its lock can't be found. Call it on the instance, or bind it first.`
@@ -121,7 +136,7 @@ const LOCKED_METHODS = Symbol.for('nestjs-distributed-lock:locked-methods');
 export function addLockedMethod(prototype: object, method: LockedMethod): void {
   const owner = prototype.constructor;
   Reflect.defineMetadata(LOCKED_METHODS, [...lockedMethodsOf(owner), method], owner);
-  Inject(LOCK_HOST)(prototype, HOST);
+  injectHost(prototype, HOST);
   // Nest assigns the property. The setter hides it from code that inspects, spreads or compares the object.
   Object.defineProperty(prototype, HOST, {
     configurable: true,

@@ -2,6 +2,7 @@
  * Locks for tests of an application, without a store:
  *
  *     new StockService(…)                   withoutLocks(…)               runs methods without a lock
+ *     all unit tests, from a setup file     withoutLocksByDefault()       the same, wherever a test provides no locks
  *     a testing module with StockService    LockTestingModule.forTest()   locks with TestLocks
  *     the whole AppModule                   replaceLocks(builder)         puts TestLocks in place of every strategy
  *
@@ -34,7 +35,7 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategy, StrategyContext } from '../../contracts/lock-strategy.js';
 import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import { isUnset } from '../../contracts/settings.js';
-import { setHost, UNLOCKED } from '../../core/method/lock-host.js';
+import { setFallbackHost, setHost, UNLOCKED } from '../../core/method/lock-host.js';
 import { ImplicitTransactions } from './implicit-transactions.js';
 import { allowingSqlite } from './sqlite-transactions.js';
 import { SHUTDOWN_TIMEOUT, TestLocks } from './test-locks.js';
@@ -197,4 +198,15 @@ class NoTransactions extends LockTransactions {
 export function withoutLocks<T extends object>(instance: T): T {
   setHost(instance, UNLOCKED);
   return instance;
+}
+
+/**
+ * Lets locked methods run without locks wherever a test provides none: in objects made by `new`, and in testing modules without
+ * `LockModule`. Keys are still checked, and an application that has locks keeps them. Call it in the setup file of the test runner,
+ * because it must run before the classes are loaded.
+ *
+ * @publicApi
+ */
+export function withoutLocksByDefault(): void {
+  setFallbackHost(UNLOCKED);
 }
