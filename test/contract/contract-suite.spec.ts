@@ -52,6 +52,8 @@ const CAUGHT_IN_ONE_PROCESS: readonly Catch[] = [
   ['extends a lost lease', 'tells the old holder after', /its extension fails/],
   ['fails on a late release', 'tells the old holder after', /belongs to another holder/],
   ['reports a forced release of a free lock', 'tells the old holder after', /the lock was free/],
+  ['ignores the token of a forced release', 'frees only the holder with', /another token frees nothing/],
+  ['frees all holders for the token of one', 'frees only the holder with', /the holder keeps its lock/],
   ['releases the lock of another holder', 'can be released again', /later holder is busy/],
   ['fails on a second release', 'can be released again', /released before/],
   ['aborts its signal when it releases', 'can be released again', /a release is no loss/],

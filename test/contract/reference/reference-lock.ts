@@ -91,6 +91,10 @@ class ReferenceStrategy extends LockStrategy {
     return (await this.store.ask({ do: 'forceRelease', key }).reply).done;
   }
 
+  override async forceReleaseByToken(key: string, token: number): Promise<boolean> {
+    return (await this.store.ask({ do: 'forceRelease', key, token }).reply).done;
+  }
+
   override rejectWaiters(): void {
     void this.flaw().then((flaw) => {
       if (flaw === 'releases held locks when it shuts down') {

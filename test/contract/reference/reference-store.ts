@@ -57,6 +57,8 @@ export const FLAWS = [
   'extends a lost lease',
   'has no token',
   'claims other traits',
+  'ignores the token of a forced release',
+  'frees all holders for the token of one',
   'keeps its waiters when it shuts down',
   'releases held locks when it shuts down',
   'leaves a listener on the signal of its caller',
@@ -172,7 +174,7 @@ export class ReferenceStore {
         return { done: this.release(command) };
       case 'forceRelease':
         return {
-          done: this.forceRelease(command.key) || this.flaw === 'reports a forced release of a free lock',
+          done: this.forceRelease(command) || this.flaw === 'reports a forced release of a free lock',
         };
       case 'flaw':
         return { done: true, flaw: this.flaw };
@@ -232,9 +234,12 @@ export class ReferenceStore {
     return holder !== undefined;
   }
 
-  private forceRelease(key: string): boolean {
+  private forceRelease({ key, token }: StoreCommand): boolean {
     const lock = this.lockOf(key);
-    const { holders } = lock;
+    const isForAll = token === undefined || this.flaw === 'ignores the token of a forced release';
+    const named = lock.holders.filter((holder) => isForAll || holder.token === token);
+    const holders =
+      named.length > 0 && this.flaw === 'frees all holders for the token of one' ? lock.holders : named;
     const taken =
       this.flaw === 'forces a release on one of several holders only' ? holders.slice(0, 1) : holders;
     for (const holder of taken) this.handOn(key, lock, holder);

@@ -217,6 +217,13 @@ export abstract class LockStrategy {
    * held it. A strategy may ignore the token.
    */
   forceRelease?(key: string, token?: number): Promise<boolean>;
+
+  /**
+   * Takes a lock from the holder with this token, and from no other, however late or often it is called. Resolves to whether
+   * that holder had it. By this method a strategy declares that it checks tokens. A trait would not do, because a wrapper that
+   * copies the traits may drop the token.
+   */
+  forceReleaseByToken?(key: string, token: number): Promise<boolean>;
 }
 
 /** How long a shut-down waits for holders, unless `shutdownTimeout` says otherwise (milliseconds). */

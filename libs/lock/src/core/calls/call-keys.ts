@@ -76,7 +76,10 @@ export function keysToTake(
   ];
 }
 
-function normalOf({ options, keys, normalKeys }: LockCall, key: string): string {
+export function normalOf(
+  { options, keys, normalKeys }: Pick<LockCall, 'options' | 'keys' | 'normalKeys'>,
+  key: string,
+): string {
   if (options.normalize !== true) return withLowerCaseUuids(key);
   return withLowerCaseUuids(normalKeys?.[keys.indexOf(key)] ?? normalKey(key));
 }

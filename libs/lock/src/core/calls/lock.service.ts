@@ -15,6 +15,8 @@ import { fromText, isUnset, type Settings } from '../../contracts/settings.js';
 import { withOldFields } from '../../contracts/old-aliases.js';
 import { forgetJob, listJobs } from '../jobs/job-records.js';
 import { Campaign, DEFAULT_RETRY_DELAY_MS } from './campaign.js';
+import { normalOf } from './call-keys.js';
+import { namesToken, readToken, tokensUnchecked, type ForceReleaseOptions } from './force-release.js';
 import type { Lease } from './lease.js';
 import type { LockCall } from './lock-call.js';
 import type { LockExecutor } from './lock-executor.js';
@@ -279,15 +281,29 @@ export class LockService {
 
   /**
    * Takes a lock away from its holder, whose signal aborts as soon as it notices. For emergencies: the holder may still be
-   * running.
+   * running. With a `token`, only that holder loses the lock, so another process can end it, and may do so late or twice.
    *
-   * @returns whether a call held it.
-   * @throws {LockConfigurationError} the strategy can't do so.
+   * @returns whether a call held it, or with a `token` whether that holder did.
+   * @throws {LockConfigurationError} the strategy can't do so, or the token is none. Nothing was released.
+   * @throws {LockUnavailableError} the store did not answer. The lock may have been released.
    */
-  async forceRelease(key: string, options: Pick<LockOptions, 'strategy'> = {}): Promise<boolean> {
+  async forceRelease(key: string, options: ForceReleaseOptions = {}): Promise<boolean> {
+    const isByToken = namesToken(options);
     const strategy = this.strategyOf(key, options);
-    if (strategy.forceRelease === undefined) throw unsupported('forceRelease', key);
-    return strategy.forceRelease(key);
+    if (!isByToken) {
+      if (strategy.forceRelease === undefined) throw unsupported('forceRelease', key);
+      return strategy.forceRelease(key);
+    }
+    if (strategy.forceReleaseByToken === undefined) throw tokensUnchecked(key);
+    const { normalize } = readLockOptions<LockOptions>(
+      { normalize: options.normalize },
+      'LockService.forceRelease',
+    );
+    // The token of a lease is that of its key's normal form.
+    return strategy.forceReleaseByToken(
+      normalOf({ keys: [key], options: { normalize } }, key),
+      readToken(key, options.token),
+    );
   }
 
   private strategyOf(key: string, { strategy }: Pick<LockOptions, 'strategy'>): LockStrategy {

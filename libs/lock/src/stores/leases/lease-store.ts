@@ -69,6 +69,11 @@ export interface LeaseStore {
   inspect?(key: string): Promise<LockState>;
   /** The locks that are held, as in `LockStrategy.list`. */
   list?(options: { search?: string; limit: number }): Promise<readonly LockState[]>;
-  /** Frees the lock, or with a `token` only that of the holder with this token. Resolves to whether it was held. */
+  /** Frees the lock, or with a `token` only that of the holder with this token. Resolves to whether it was held. A store may ignore the token. */
   forceRelease?(key: string, token?: number): Promise<boolean>;
+  /**
+   * Frees the lock only if its holder has this token, and refuses that holder's renewals from then on. Resolves to whether it
+   * did. By this method a store declares that it checks tokens.
+   */
+  forceReleaseByToken?(key: string, token: number): Promise<boolean>;
 }

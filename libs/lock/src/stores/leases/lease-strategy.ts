@@ -63,20 +63,15 @@ export class LeaseStrategy extends LockStrategy {
     // The library offers these to users only if the strategy has them.
     const [inspect, list] = [store.inspect?.bind(store), store.list?.bind(store)];
     const forceRelease = store.forceRelease?.bind(store);
+    const byToken = store.forceReleaseByToken?.bind(store);
     if (inspect) this.inspect = async (key) => this.withWaiters(await access.ask(key, () => inspect(key)));
     if (list) {
       this.list = async (options) =>
         (await access.ask(undefined, () => list(options))).map((lock) => this.withWaiters(lock));
     }
-    if (forceRelease) {
-      this.forceRelease = async (key, token) => {
-        const lease = this.calls.get(key)?.lease;
-        const wasHeld = await access.ask(key, () => forceRelease(key, token));
-        // A holder in another process learns it at its next renewal.
-        if (wasHeld && (token === undefined || token === lease?.token)) lease?.lose(RELEASED_BY_FORCE);
-        return wasHeld;
-      };
-    }
+    if (forceRelease)
+      this.forceRelease = (key, token) => this.force(key, token, () => forceRelease(key, token));
+    if (byToken) this.forceReleaseByToken = (key, token) => this.force(key, token, () => byToken(key, token));
   }
 
   override async connect(): Promise<void> {
@@ -149,6 +144,18 @@ export class LeaseStrategy extends LockStrategy {
     const endsAt = performance.now() + MAX_SHUTDOWN_MS;
     while (this.calls.size > 0 && performance.now() < endsAt) await sleep(SHUTDOWN_POLL_MS);
     await this.polling.store.close(Math.max(0, endsAt - performance.now()));
+  }
+
+  /** A holder in this process learns of its loss at once, and one in another process at its next renewal. */
+  private async force(
+    key: string,
+    token: number | undefined,
+    free: () => Promise<boolean>,
+  ): Promise<boolean> {
+    const lease = this.calls.get(key)?.lease;
+    const wasHeld = await this.polling.store.ask(key, free);
+    if (wasHeld && (token === undefined || token === lease?.token)) lease?.lose(RELEASED_BY_FORCE);
+    return wasHeld;
   }
 
   private withWaiters(lock: LockState): LockState {

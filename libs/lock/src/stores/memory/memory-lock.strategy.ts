@@ -70,9 +70,10 @@ export class MemoryLockStrategy extends LockStrategy {
     });
   }
 
-  /** Whether a call holds the lock, and not only its `holdAtLeast`. */
-  isHeld(key: string): boolean {
-    return this.locks.get(key)?.holders.some(({ reopening }) => reopening === undefined) === true;
+  /** Whether a call, or the one with this token, holds the lock, and not only its `holdAtLeast`. */
+  isHeld(key: string, token?: number): boolean {
+    const { holders = NO_HOLDERS } = this.locks.get(key) ?? {};
+    return holders.some((each) => each.reopening === undefined && (token ?? each.token) === each.token);
   }
 
   override inspect(key: string): Promise<LockInspection> {
@@ -94,6 +95,10 @@ export class MemoryLockStrategy extends LockStrategy {
       if (holder.lock.holders.includes(holder)) this.handOff(holder);
     }
     return Promise.resolve(holders.length > 0);
+  }
+
+  override forceReleaseByToken(key: string, token: number): Promise<boolean> {
+    return this.forceRelease(key, token);
   }
 
   override rejectWaiters(): void {

@@ -121,6 +121,12 @@ export class LockRoute implements Outputs {
     this.afterInput();
   }
 
+  forceRelease(token: number): boolean {
+    const wasHeld = this.core.forceRelease(token, this.clock.now());
+    this.afterInput();
+    return wasHeld;
+  }
+
   remaining(call: Caller): number {
     return this.core.remaining(call, this.clock.now());
   }

@@ -17,13 +17,13 @@ import type { AfterRestart, Connector } from './connection/connector.js';
 import { SingleRouter, type Router, type RouterUser } from './connection/router.js';
 import { Code, sixteenDigits } from './core/wire.js';
 import { explainFailure } from './explain-failure.js';
-import { newInstanceId } from './instance-id.js';
+import { describeInstance, newInstanceId } from './instance-id.js';
 import { LocalClock } from './local-clock.js';
 import { inspectionOf } from './lock-inspection.js';
 import { LockRoute, stateKey, unreachable, type RouteSettings } from './lock-route.js';
 import { RedisCall } from './redis-call.js';
 import { RedisJobStore } from './redis-job-store.js';
-import { RedisPeers } from './redis-peers.js';
+import { RedisPeers, RELEASE_TIMEOUT } from './redis-peers.js';
 
 export type RedisSource =
   | { readonly isCluster: false; readonly source: ConnectionSource }
@@ -108,7 +108,13 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
     this.router = settings.isCluster
       ? new ClusterRouter(settings.source, routerSettings, this)
       : new SingleRouter(settings.source, routerSettings, this);
-    this.peers = new RedisPeers(this.prefix, process, this.router, clock);
+    this.peers = new RedisPeers(
+      this.prefix,
+      process,
+      this.router,
+      clock,
+      (key, token) => this.routes.get(stateKey(this.prefix, key))?.forceRelease(token) ?? false,
+    );
     withJobStore(this, new RedisJobStore(prefix, settings.strategy, this.router));
     let lastId = 0;
     this.routeSettings = {
@@ -161,11 +167,26 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
     return inspectionOf(key, await this.run('inspect', key), this.settings.bypass > 0);
   }
 
+  /** A token stands for its whole batch, as in `inspect`. So an operator can take a lock from a process that doesn't answer. */
   override async forceRelease(key: string, token?: number): Promise<boolean> {
-    const reply = await this.run('forceRelease', key, token === undefined ? [] : [sixteenDigits(token)]);
-    if (reply === Code.FREE) return false;
-    this.routeOf(stateKey(this.prefix, key)).received(reply);
-    return true;
+    const more = token === undefined ? [] : [sixteenDigits(token)];
+    return this.noteForced(key, await this.run('forceRelease', key, more));
+  }
+
+  /** The calls of a batch hand the lock off inside their process. Redis doesn't know which one has it, so that process decides. */
+  override async forceReleaseByToken(key: string, token: number): Promise<boolean> {
+    const reply = await this.run('forceRelease', key, [sixteenDigits(token), 'alone']);
+    if (!reply.startsWith(Code.BATCH)) return this.noteForced(key, reply);
+    const [isLast, process] = [reply[1] === '+', reply.slice(2)];
+    const wasHeld = await this.peers.askToRelease(process, key, token);
+    if (wasHeld !== undefined) return wasHeld;
+    // When the last call of a batch has got its token, the grant can have no other holder.
+    if (isLast) return this.forceRelease(key, token);
+    throw new LockUnavailableError(
+      `only ${describeInstance(process)} knows whether token ${token} still holds it, and gave no answer within ${RELEASE_TIMEOUT} ms. ` +
+        'That process may have ended, be paused, or run an earlier release. Try again later: no other holder loses the lock by that.',
+      { key, strategy: this.settings.strategy },
+    );
   }
 
   override rejectWaiters(): void {
@@ -258,6 +279,13 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
     const reply = await this.routeOf(stateKey(this.prefix, key)).run(script, more);
     if (typeof reply === 'string') return reply;
     throw explainFailure(this.unavailable(key, reply));
+  }
+
+  /** Reads the reply to a forced release, which may hand the lock off to this process. Returns whether a grant has ended. */
+  private noteForced(key: string, reply: string): boolean {
+    if (reply === Code.FREE) return false;
+    this.routeOf(stateKey(this.prefix, key)).received(reply);
+    return true;
   }
 
   /** One line for all locks, or a restart of Redis would fill the log. */

@@ -11,6 +11,11 @@ import type { Alarm } from './lock-route.types.js';
 /** How long processes have to answer (milliseconds). */
 const ANSWER_TIMEOUT = 500;
 
+/** How long the process of a batch has to release one of its calls (milliseconds). */
+export const RELEASE_TIMEOUT = 2_000;
+
+const RELEASE_QUESTION = /^release (\S+) (\d+) (.*)$/s;
+
 interface Inquiry {
   readonly answers: Map<string, string>;
   /** How many processes can answer. Infinity until Redis reports how many listen. */
@@ -26,6 +31,8 @@ interface Inquiry {
  *
  * - question: `asker number text`
  * - answer: `process number text`
+ *
+ * The text `release process token key` is for one process, which answers `true` or `false`. Earlier releases don't know it.
  */
 export class RedisPeers implements LockPeers {
   readonly name: string;
@@ -44,6 +51,8 @@ export class RedisPeers implements LockPeers {
     private readonly process: string,
     private readonly router: Router,
     private readonly clock: LocalClock,
+    /** Takes a lock from the call of this process that has the token. Returns whether it held the lock. */
+    private readonly releaseOwn: (key: string, token: number) => boolean,
   ) {
     this.name = describeInstance(process);
     this.questions = `${prefix}{processes}:questions:`;
@@ -55,7 +64,19 @@ export class RedisPeers implements LockPeers {
     this.listenAgain();
   }
 
-  async ask(question: string, names?: readonly string[]): Promise<ReadonlyMap<string, string>> {
+  /** Asks a process to take a lock from its call with this token. Resolves to whether that held it, or to undefined without an answer. */
+  async askToRelease(process: string, key: string, token: number): Promise<boolean | undefined> {
+    if (process === this.process) return this.releaseOwn(key, token);
+    const name = describeInstance(process);
+    const answer = (await this.ask(`release ${process} ${token} ${key}`, [name], RELEASE_TIMEOUT)).get(name);
+    return answer === 'true' || answer === 'false' ? answer === 'true' : undefined;
+  }
+
+  async ask(
+    question: string,
+    names?: readonly string[],
+    patience = ANSWER_TIMEOUT,
+  ): Promise<ReadonlyMap<string, string>> {
     await this.router.start();
     const connection = this.current;
     if (connection === undefined) throw this.unavailable(this.router.lastError);
@@ -89,7 +110,7 @@ export class RedisPeers implements LockPeers {
           if (inquiry.isComplete()) return end();
           if (!this.inquiries.has(number)) return;
           // This process may have been paused, so it first reads what has arrived.
-          timeout = this.clock.at(this.clock.now() + ANSWER_TIMEOUT, () => setImmediate(end));
+          timeout = this.clock.at(this.clock.now() + patience, () => setImmediate(end));
         },
       );
     });
@@ -134,8 +155,11 @@ export class RedisPeers implements LockPeers {
 
   private reply(asker: string, number: string, question: string): void {
     if (asker === this.process || this.answer === undefined) return;
+    const [, holder, token, key = ''] = RELEASE_QUESTION.exec(question) ?? [];
+    if (holder !== undefined && holder !== this.process) return;
     try {
-      const message = `${this.process} ${number} ${this.answer(question)}`;
+      const answer = holder === undefined ? this.answer(question) : this.releaseOwn(key, Number(token));
+      const message = `${this.process} ${number} ${answer}`;
       this.current?.publish(this.answers + asker, message, () => undefined);
     } catch (error) {
       // Another version may ask what this one can't answer. That must not end the process.

@@ -311,6 +311,17 @@ describeOnSql('sqlLock', (scene) => {
       expect([proxy.pending, await reasonOf(lease)]).toEqual([0, FORCED]);
     });
 
+    it('keeps the lock when the release of an earlier token is repeated', async () => {
+      const proxy = await scene.openProxy();
+      const [lock, operator] = [await open(), await open({ url: proxy.url, timeout: 60_000 })];
+      const { token = 0 } = await lock.acquire(wish('job', LONG));
+      proxy.cause('lose the reply', /UPDATE[^]*expires_at = 0/);
+      expect(await operator.forceReleaseByToken?.('job', token)).toBe(true);
+      const next = await operator.acquire(wish('job', LONG));
+      expect(await operator.forceReleaseByToken?.('job', token)).toBe(false);
+      expect([proxy.pending, await reasonOf(next)]).toEqual([0, undefined]);
+    });
+
     it('learns why until its lease would have ended, then no row remains', async () => {
       const [lock, operator] = [await open(), await open()];
       const lease = await lock.acquire(wish('job', { ttl: DAY }));

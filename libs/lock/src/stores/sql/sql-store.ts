@@ -180,6 +180,10 @@ export class SqlStore implements LeaseStore {
     });
   }
 
+  forceReleaseByToken(key: string, token: number): Promise<boolean> {
+    return this.forceRelease(key, token);
+  }
+
   close(): Promise<void> {
     this.idle.stop();
     this.purge.stop();

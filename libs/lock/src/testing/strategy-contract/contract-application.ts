@@ -75,6 +75,8 @@ export interface ContractApplication {
   readonly transactions: ContractTransactions;
   /** Whether the strategy has `drain`, which refuses all calls once the shut-down begins. */
   readonly drains: boolean;
+  /** Whether the strategy has `forceReleaseByToken`. */
+  readonly checksTokens: boolean;
   close(): Promise<void>;
 }
 
@@ -102,11 +104,13 @@ export async function openApplication(recipe: StrategyRecipe): Promise<ContractA
     logger: ['error'],
     abortOnError: false,
   });
+  const strategy = application.get(LockStrategyProvider).get(DEFAULT_STRATEGY);
   return {
     locks: application.get(LockService),
     methods: application.get(LockedMethods),
     transactions,
-    drains: isDrainedAtShutDown(application.get(LockStrategyProvider).get(DEFAULT_STRATEGY)),
+    drains: isDrainedAtShutDown(strategy),
+    checksTokens: strategy.forceReleaseByToken !== undefined,
     close: async () => {
       await application.close();
       await setup.dispose?.();

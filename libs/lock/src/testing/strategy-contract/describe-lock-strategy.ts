@@ -17,6 +17,7 @@ import { exclusionCases } from './exclusion.cases.js';
 import { leaseCases } from './lease.cases.js';
 import { limitsCases } from './limits.cases.js';
 import type { StrategyUnderTest } from './strategy-under-test.js';
+import { tokensCases } from './tokens.cases.js';
 import { waitingCases } from './waiting.cases.js';
 
 /** Every promise of the contract. */
@@ -25,6 +26,7 @@ export const CONTRACT_CASES: readonly ContractCase[] = [
   ...waitingCases,
   ...leaseCases,
   ...limitsCases,
+  ...tokensCases,
   ...applicationCases,
 ];
 

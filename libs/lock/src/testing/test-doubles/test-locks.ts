@@ -195,7 +195,7 @@ class TestStore {
   }
 
   forceRelease(key: string, token?: number): Promise<boolean> {
-    if (this.isHeld(key)) this.log.push({ what: 'lost', key });
+    if (this.memory.isHeld(key, token)) this.log.push({ what: 'lost', key });
     return this.memory.forceRelease(key, token);
   }
 
@@ -246,8 +246,12 @@ class TestLockStrategy extends LockStrategy {
     return this.store.memory.inspect(key);
   }
 
-  override forceRelease(key: string): Promise<boolean> {
-    return this.store.forceRelease(key);
+  override forceRelease(key: string, token?: number): Promise<boolean> {
+    return this.store.forceRelease(key, token);
+  }
+
+  override forceReleaseByToken(key: string, token: number): Promise<boolean> {
+    return this.store.forceRelease(key, token);
   }
 
   override rejectWaiters(): void {

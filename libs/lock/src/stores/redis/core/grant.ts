@@ -68,6 +68,8 @@ export class Grant {
   /** How many calls it has served: all, once a holder has extended it. */
   served = 0;
   holder: Holder | undefined;
+  /** The fencing token of its holder, or of the last one. */
+  holderToken: number | undefined;
   /** The end of the last holder's `holdAtLeast`. Until then the lock stays closed for other processes. */
   keptUntil = 0;
   /** From then on another process may have the lock. */
@@ -119,6 +121,7 @@ export class Grant {
   serve(call: Caller, now: number): number {
     const token = Number(this.token) + this.served;
     this.served += 1;
+    this.holderToken = token;
     this.holder = { call, grantToken: this.token, extendUntil: 0 };
     this.keptUntil = call.holdAtLeast === 0 ? 0 : now + call.holdAtLeast;
     this.scheduleRenewal();
@@ -137,8 +140,9 @@ export class Grant {
   }
 
   /** Takes over the holder of a grant that Redis has lost. */
-  takeOver({ holder, keptUntil }: Grant, now: number): void {
+  takeOver({ holder, holderToken, keptUntil }: Grant, now: number): void {
     this.holder = holder;
+    this.holderToken = holderToken;
     this.keptUntil = keptUntil;
     this.scheduleRenewal();
     if (holder !== undefined && holder.extendUntil > 0) this.extend(holder.extendUntil, now);

@@ -237,6 +237,24 @@ export class LockCore {
     this.flush(now);
   }
 
+  /**
+   * Takes the lock from one call of a batch, and ends its `holdAtLeast`. The grant goes on to its next call. Returns whether
+   * that call had the lock.
+   */
+  forceRelease(token: number, now: number): boolean {
+    this.expire(now);
+    const grant = this.exclusive;
+    const isHeld = grant?.holderToken === token && grant.isInUse(now);
+    if (isHeld) {
+      grant.endHolder('it was released by force');
+      grant.keptUntil = 0;
+    }
+    // The release leaves before the answer to the process that has asked.
+    this.isGathering = false;
+    this.flush(now);
+    return isHeld;
+  }
+
   /** Milliseconds for which the holder can rely on the lock. */
   remaining(call: Caller, now: number): number {
     return Math.max(0, (this.heldBy(call)?.deadline ?? now) - now);

@@ -36,6 +36,8 @@ export const Code = {
   RELEASED: 'R',
   /** A forced release found the lock free. */
   FREE: 'N',
+  /** A forced release left a grant alone, because it serves several calls. */
+  BATCH: 'B',
   /** A message: the lock was released by force. */
   FORCED: 'L',
 } as const;

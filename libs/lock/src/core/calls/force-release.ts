@@ -1,0 +1,55 @@
+/** The options of `LockService.forceRelease`. A token that is lost or misplaced is refused, because without one any holder loses the lock. */
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { printable } from '../../contracts/lock-key.js';
+
+/** The options of {@link LockService.forceRelease}. */
+export interface ForceReleaseOptions {
+  /** The `strategy` of the holder's call, if it has named one. */
+  readonly strategy?: string;
+  /**
+   * Frees only the holder with this `lease.token`, which may have become text or a bigint on its way. `token: undefined` is
+   * refused. `redisLock()`, `sqlLock()` and `memoryLock()` check tokens.
+   *
+   * @defaultValue all holders lose the lock
+   */
+  readonly token?: number | string | bigint | undefined;
+  /** With a `token`: the `normalize` of the holder's call. */
+  readonly normalize?: boolean;
+}
+
+/**
+ * Whether the caller means one holder. Other unknown options pass, because earlier releases took all the options of a call.
+ *
+ * @throws {LockConfigurationError} the token is in the wrong place.
+ */
+export function namesToken(options: ForceReleaseOptions): boolean {
+  const isObject = typeof options === 'object' && options !== null && !Array.isArray(options);
+  if (isObject && 'token' in options) return true;
+  if (isObject && !Object.keys(options).some((name) => /token/i.test(name))) return false;
+  throw new LockConfigurationError(
+    'LockService.forceRelease takes its token as an option with that name: forceRelease(key, { token }). Nothing was released.',
+  );
+}
+
+/** @throws {LockConfigurationError} it is no whole number, nor the digits of one. */
+export function readToken(key: string, token: unknown): number {
+  const isText = typeof token === 'string';
+  const isNumber = typeof token === 'number' || typeof token === 'bigint';
+  if ((isText || isNumber) && /^\d+$/.test(String(token)) && Number.isSafeInteger(Number(token)))
+    return Number(token);
+  const isPlain = isNumber || token === undefined || token === null;
+  const got = isText ? `"${printable(token)}"` : isPlain ? String(token) : `a value of type ${typeof token}`;
+  throw new LockConfigurationError(
+    `LockService.forceRelease: the token for "${key}" must be a whole number or its digits, but is ${got}. Nothing was released. ` +
+      "Pass the holder's lease.token. To take the lock from any holder, leave the option out.",
+    { key },
+  );
+}
+
+export function tokensUnchecked(key: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `The strategy that locks "${key}" doesn't check tokens, so forceRelease could free the wrong holder. Nothing was released. ` +
+      'Use redisLock() or sqlLock() for this key, or implement forceReleaseByToken in your own strategy or store.',
+    { key },
+  );
+}

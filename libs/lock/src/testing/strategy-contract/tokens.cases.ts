@@ -1,0 +1,121 @@
+import type { Lease } from '../../core/calls/lease.js';
+import type { LockAcquireOptions, LockService } from '../../core/calls/lock.service.js';
+import type { Arena } from './arena.js';
+import { answerOf, eventually, promise, promiseEqual } from './checks.js';
+import { type ContractCase, everyStrategy } from './contract-case.js';
+
+/** Milliseconds. No case waits for its end. */
+const LONG = 60_000;
+
+/** `forceRelease(key, { token })`. A strategy without `forceReleaseByToken` passes, because the library refuses the call. */
+export const tokensCases: readonly ContractCase[] = [
+  {
+    title: 'frees only the holder with the token, or refuses tokens',
+    appliesTo: everyStrategy,
+    run: async (arena) => {
+      const [one, two] = await arena.applications();
+      const checks = one.checksTokens
+        ? [servesNeighbours, ...(arena.traits.limits ? [keepsReaders] : [])]
+        : [refuses];
+      for (const check of checks) {
+        const calls = new Calls(arena, arena.key(`token-${checks.indexOf(check)}`), one.locks, two.locks);
+        await check(calls).finally(() => calls.end());
+      }
+    },
+  },
+];
+
+async function refuses(calls: Calls): Promise<void> {
+  calls.ask();
+  const holder = await calls.next();
+  promiseEqual('the token is refused', await answerOf(calls.force(holder.token ?? 1)), 'LOCK_CONFIGURATION');
+  await calls.isUnharmed(holder);
+}
+
+/** The waiters are of one process, because a strategy may hand the lock off among them without telling its store. */
+async function servesNeighbours(calls: Calls): Promise<void> {
+  calls.ask({ holdAtLeast: LONG });
+  const first = await calls.next();
+  for (let waiter = 0; waiter < 3; waiter += 1) calls.ask();
+  promiseEqual('another token frees nothing', await calls.force(Number(first.token) + 1), false);
+  await calls.isUnharmed(first);
+  await calls.takeFrom(first);
+
+  const second = await calls.next();
+  await calls.isLate(first, second);
+  await second.release();
+  const third = await calls.next();
+  await calls.isLate(second, third);
+  await calls.takeFrom(third);
+  await calls.isLate(third, await calls.next());
+}
+
+async function keepsReaders(calls: Calls): Promise<void> {
+  calls.ask({ shared: true });
+  calls.ask({ shared: true });
+  const [one, other] = [await calls.next(), await calls.next()];
+  await calls.takeFrom(one);
+  await calls.isLate(one, other);
+}
+
+/** Calls of one application for one key, and another application that ends them. */
+class Calls {
+  private readonly granted: Lease[] = [];
+  private readonly asked: Promise<Lease>[] = [];
+  private readonly over = new AbortController();
+
+  constructor(
+    private readonly arena: Arena,
+    private readonly key: string,
+    private readonly own: LockService,
+    private readonly other: LockService,
+  ) {}
+
+  ask(options: LockAcquireOptions = {}): void {
+    const asked = this.own.acquire(this.key, {
+      waitTime: LONG,
+      ttl: LONG,
+      signal: this.over.signal,
+      ...options,
+    });
+    this.asked.push(asked);
+    asked.then(
+      (lease) => this.granted.push(lease),
+      () => undefined,
+    );
+  }
+
+  async next(): Promise<Lease> {
+    await eventually('the next call gets the lock', this.arena.patience, () => this.granted.length > 0);
+    return this.granted.shift() as Lease;
+  }
+
+  /** Passes the token as text, as a message may have it. */
+  force(token: number | undefined): Promise<boolean> {
+    return this.arena.soon('forceRelease ends', this.other.forceRelease(this.key, { token: String(token) }));
+  }
+
+  async takeFrom(holder: Lease): Promise<void> {
+    promiseEqual('the token frees its holder', await this.force(holder.token), true);
+    promiseEqual('no extension brings it back', await answerOf(holder.extend(2 * LONG)), 'LOCK_LOST');
+    promise('its signal aborts', holder.signal.aborted);
+    await holder.release();
+  }
+
+  async isLate(earlier: Lease, holder: Lease): Promise<void> {
+    promiseEqual('the token of an earlier holder frees nothing', await this.force(earlier.token), false);
+    await this.isUnharmed(holder);
+  }
+
+  /** Doesn't extend the lease, because that would end a batch of `redisLock()`. */
+  async isUnharmed(holder: Lease): Promise<void> {
+    const probe = await this.other.tryAcquire(this.key);
+    await probe?.release();
+    promise('the holder keeps its lock', probe === null && !holder.isLost);
+  }
+
+  async end(): Promise<void> {
+    this.over.abort();
+    await Promise.allSettled(this.asked.map(async (asked) => (await asked).release()));
+  }
+}
