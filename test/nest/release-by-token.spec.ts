@@ -8,7 +8,6 @@ import {
   LockService,
   memoryLock,
   type Lease,
-  type LockStrategy,
   type LockStrategyFactory,
 } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
@@ -20,7 +19,10 @@ import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { TcpProxy } from '../support/tcp-proxy';
 
 const LONG = { ttl: 60_000, waitTime: 60_000 };
-const REFUSED = { code: 'LOCK_CONFIGURATION', message: expect.stringContaining('Nothing was released') };
+const REFUSED = {
+  code: 'LOCK_CONFIGURATION',
+  message: expect.stringContaining('Nothing was released') as string,
+};
 
 let redis: RedisServer;
 let key: string;
@@ -111,7 +113,7 @@ describe('a strategy or store of an earlier release', () => {
     const forceRelease = jest.fn(() => Promise.resolve(true));
     const wrapper: LockStrategyFactory = (nest) => {
       const inner = memoryLock()(nest);
-      return { traits: inner.traits, acquire: inner.acquire.bind(inner), forceRelease } as LockStrategy;
+      return { traits: inner.traits, acquire: inner.acquire.bind(inner), forceRelease };
     };
     const store = leaseLock(() => ({
       fencing: true,
@@ -191,7 +193,7 @@ describe('with redisLock()', () => {
     const last = await calls[2];
     await expect(other.forceRelease(key, { token: first.token })).rejects.toMatchObject({
       code: 'LOCK_UNAVAILABLE',
-      message: expect.stringContaining('gave no answer'),
+      message: expect.stringContaining('gave no answer') as string,
     });
     expect(last.isLost).toBe(false);
     expect(await other.forceRelease(key, { token: last.token })).toBe(true);

@@ -195,6 +195,17 @@ describe('the lock in a Cluster', () => {
     expect(await a.forceRelease?.('stock:1')).toBe(true);
   });
 
+  it('tells a holder without an inbox of the release of its token', async () => {
+    const [a, b] = [await connected(), await connected()];
+    for (const { peers } of [a, b]) peers?.join(() => '');
+    await eventually('it listens', async () => (await b.peers?.ask(''))?.size === 1);
+    for (const operator of [a, b]) {
+      const lease = await a.acquire(request({ ttl: 600_000, waitTime: 0 }));
+      expect(await operator.forceReleaseByToken?.('stock:1', Number(lease.token))).toBe(true);
+      await eventually('it has lost the lock', () => lease.isLost === true);
+    }
+  });
+
   it('writes nothing to a node that its slot has left, when that comes back', async () => {
     const a = await connected();
     const source = await servers.serverOf(SLOT);

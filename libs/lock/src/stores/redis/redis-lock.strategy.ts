@@ -173,10 +173,17 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
     return this.noteForced(key, await this.run('forceRelease', key, more));
   }
 
-  /** The calls of a batch hand the lock off inside their process. Redis doesn't know which one has it, so that process decides. */
   override async forceReleaseByToken(key: string, token: number): Promise<boolean> {
     const reply = await this.run('forceRelease', key, [sixteenDigits(token), 'alone']);
-    if (!reply.startsWith(Code.BATCH)) return this.noteForced(key, reply);
+    if (reply.startsWith(Code.BATCH)) return this.releaseInBatch(key, token, reply);
+    const wasHeld = this.noteForced(key, reply);
+    // On a Cluster, a holder that has not waited has no inbox. It would take the next grant of its process for its own, as after data loss.
+    if (wasHeld && this.router.isCluster) await this.peers.tellOfRelease(key, token);
+    return wasHeld;
+  }
+
+  /** The calls of a batch hand the lock off inside their process. Redis doesn't know which one has it, so that process decides. */
+  private async releaseInBatch(key: string, token: number, reply: string): Promise<boolean> {
     const [isLast, process] = [reply[1] === '+', reply.slice(2)];
     const wasHeld = await this.peers.askToRelease(process, key, token);
     if (wasHeld !== undefined) return wasHeld;

@@ -14,7 +14,7 @@ const ANSWER_TIMEOUT = 500;
 /** How long the process of a batch has to release one of its calls (milliseconds). */
 export const RELEASE_TIMEOUT = 2_000;
 
-const RELEASE_QUESTION = /^release (\S+) (\d+) (.*)$/s;
+const RELEASE_QUESTION = /^release (\d+) (.*)$/s;
 
 interface Inquiry {
   readonly answers: Map<string, string>;
@@ -32,7 +32,8 @@ interface Inquiry {
  * - question: `asker number text`
  * - answer: `process number text`
  *
- * The text `release process token key` is for one process, which answers `true` or `false`. Earlier releases don't know it.
+ * The text `release token key` takes a lock from the call with this token. Its process answers `true`, and others `false`.
+ * Earlier releases don't know it.
  */
 export class RedisPeers implements LockPeers {
   readonly name: string;
@@ -68,8 +69,18 @@ export class RedisPeers implements LockPeers {
   async askToRelease(process: string, key: string, token: number): Promise<boolean | undefined> {
     if (process === this.process) return this.releaseOwn(key, token);
     const name = describeInstance(process);
-    const answer = (await this.ask(`release ${process} ${token} ${key}`, [name], RELEASE_TIMEOUT)).get(name);
+    const answer = (await this.ask(`release ${token} ${key}`, [name], RELEASE_TIMEOUT)).get(name);
     return answer === 'true' || answer === 'false' ? answer === 'true' : undefined;
+  }
+
+  /** Tells the holder with this token that it has lost its lock. It waits for no answer, and never rejects. */
+  async tellOfRelease(key: string, token: number): Promise<void> {
+    const connection = this.current;
+    if (this.releaseOwn(key, token) || connection === undefined) return;
+    const question = `${this.process} 0 release ${token} ${key}`;
+    await new Promise((resolve) =>
+      connection.publish(this.questions + connection.database, question, resolve),
+    );
   }
 
   async ask(
@@ -155,10 +166,9 @@ export class RedisPeers implements LockPeers {
 
   private reply(asker: string, number: string, question: string): void {
     if (asker === this.process || this.answer === undefined) return;
-    const [, holder, token, key = ''] = RELEASE_QUESTION.exec(question) ?? [];
-    if (holder !== undefined && holder !== this.process) return;
+    const [, token, key = ''] = RELEASE_QUESTION.exec(question) ?? [];
     try {
-      const answer = holder === undefined ? this.answer(question) : this.releaseOwn(key, Number(token));
+      const answer = token === undefined ? this.answer(question) : this.releaseOwn(key, Number(token));
       const message = `${this.process} ${number} ${answer}`;
       this.current?.publish(this.answers + asker, message, () => undefined);
     } catch (error) {

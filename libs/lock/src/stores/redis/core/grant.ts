@@ -139,6 +139,12 @@ export class Grant {
     if (holder.extendUntil > 0) holder.call.extended(lostBy === undefined ? undefined : new Error(lostBy));
   }
 
+  /** Takes the lock from its holder, and ends the `holdAtLeast` of that call. */
+  forceHolder(): void {
+    this.endHolder('it was released by force');
+    this.keptUntil = 0;
+  }
+
   /** Takes over the holder of a grant that Redis has lost. */
   takeOver({ holder, holderToken, keptUntil }: Grant, now: number): void {
     this.holder = holder;

@@ -245,10 +245,7 @@ export class LockCore {
     this.expire(now);
     const grant = this.exclusive;
     const isHeld = grant?.holderToken === token && grant.isInUse(now);
-    if (isHeld) {
-      grant.endHolder('it was released by force');
-      grant.keptUntil = 0;
-    }
+    if (isHeld) grant.forceHolder();
     // The release leaves before the answer to the process that has asked.
     this.isGathering = false;
     this.flush(now);
@@ -336,7 +333,7 @@ export class LockCore {
       this.wake(this.grantOf(token));
       for (const grant of this.grants) {
         if (grant.token === token) this.endGrant(grant, 'it was released by force');
-        else if (grant.holder?.grantToken === token) grant.endHolder('it was released by force');
+        else if (grant.holder?.grantToken === token) grant.forceHolder();
       }
       // The reply with this grant may still be on its way.
       this.addRelease(token);
