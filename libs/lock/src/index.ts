@@ -37,6 +37,7 @@ export {
   type LockRunOptions,
   type RunSettings,
 } from './core/calls/lock.service.js';
+export { assertLocked } from './core/calls/assert-locked.js';
 export type { ForceReleaseOptions } from './core/calls/force-release.js';
 export { currentLease, Lease } from './core/calls/lease.js';
 export type { LockDefaults, LockOptions } from './contracts/lock-call-options.js';

@@ -137,8 +137,8 @@ export class Lease implements AsyncDisposable {
 }
 
 /**
- * The lease that the running method is inside: the innermost one, or the one that holds `key`. It may be lost, so check it with
- * `assertHeld()`. Undefined outside every lock, and in an un-awaited call that outlived its lock.
+ * The lease that the running method is inside: the innermost one, or the one that holds `key`. It may be lost. Undefined outside
+ * every lock, and in an un-awaited call that outlived its lock. There `currentLease()?.assertHeld()` passes, and `assertLocked()` throws.
  *
  * @publicApi
  */

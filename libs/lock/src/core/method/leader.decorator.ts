@@ -6,11 +6,12 @@ import {
 } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
+import { pretendLocks } from '../calls/assert-locked.js';
 import { DEFAULT_RETRY_DELAY_MS } from '../calls/campaign.js';
 import type { Lease } from '../calls/lease.js';
 import type { LeadOptions } from '../calls/lock.service.js';
 import { copyFunctionMetadata, labelOf, lockableMethod } from './distributed-lock.decorator.js';
-import { injectHost } from './lock-host.js';
+import { injectHost, isUnlocked } from './lock-host.js';
 import { compileKey, type MethodKey } from './method-key.js';
 
 /**
@@ -79,16 +80,22 @@ export function Leader(key: string, settings: Settings<LeaderOptions> = {}): Lea
     }
     checkKnownOptions(label, settings, OPTIONS, '');
     const { retryDelay, ...options } = settings;
+    const methodKey = compileKey(key, { label, parameters: [] });
     addLeaderMethod(target, label, {
       propertyKey,
-      key: compileKey(key, { label, parameters: [] }),
+      key: methodKey,
       options: readLockOptions<LockOptions>(options, label),
       retryDelay: readOptionalDuration(label, 'retryDelay', retryDelay) ?? DEFAULT_RETRY_DELAY_MS,
     });
 
     // A route, a listener or a schedule on the same method would otherwise run it in every process.
     const guarded = function (this: unknown, ...args: unknown[]): unknown {
-      if (args[0] instanceof AbortSignal) return method.apply(this, args);
+      const [signal] = args;
+      if (signal instanceof AbortSignal) {
+        if (!isUnlocked(this)) return method.apply(this, args);
+        const keys = (): readonly string[] => methodKey.resolve(this as object, []);
+        return pretendLocks({ keys, isOver: () => signal.aborted }, () => method.apply(this, args));
+      }
       throw new LockConfigurationError(
         `${label} was called without a signal. @Leader calls it in the leading process, and keeps no other caller out. ` +
           'Move shared work to a method of its own. In a unit test, pass the signal of an AbortController.',

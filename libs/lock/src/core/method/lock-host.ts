@@ -1,5 +1,6 @@
 import { Inject, Optional } from '@nestjs/common';
-import { typedKeys } from '../calls/call-keys.js';
+import { pretendLocks } from '../calls/assert-locked.js';
+import { keysToTake, typedKeys } from '../calls/call-keys.js';
 import type { LockCall } from '../calls/lock-call.js';
 import type { LockExecutor } from '../calls/lock-executor.js';
 import { LOCK_DEFAULTS, type LockOptions } from '../../contracts/lock-call-options.js';
@@ -78,11 +79,17 @@ Import the last three from 'nestjs-distributed-lock/testing'.
 /** What runs the locked methods of an object: a {@link LockHost}, or its replacement in a test. */
 export type Host = Pick<LockHost, 'run'>;
 
-/** Runs methods without their locks. It refuses the keys that a real host refuses. */
+/** Runs methods without their locks. It refuses the keys that a real host refuses, and `assertLocked` passes as with that. */
 export const UNLOCKED: Host = {
-  run: (call, work) => {
-    typedKeys(call);
-    return work();
+  run: async (call, work) => {
+    const typed = typedKeys(call);
+    const keys = (): readonly string[] => keysToTake(call, typed, () => false).map(({ key }) => key);
+    let isOver = false;
+    try {
+      return await pretendLocks({ keys, isOver: () => isOver }, work);
+    } finally {
+      isOver = true;
+    }
   },
 };
 
@@ -97,6 +104,11 @@ export function setFallbackHost(host: Host): void {
 export function injectHost(prototype: object, property: symbol): void {
   Inject(LOCK_HOST)(prototype, property);
   if (fallback.host !== undefined) Optional()(prototype, property);
+}
+
+/** Whether a test runs the methods of this object without their locks. */
+export function isUnlocked(instance: unknown): boolean {
+  return ((instance as { readonly [HOST]?: Host } | undefined)?.[HOST] ?? fallback.host) === UNLOCKED;
 }
 
 /** Sets the host of an object that Nest did not make. */

@@ -185,7 +185,8 @@ class NoTransactions extends LockTransactions {
 }
 
 /**
- * Lets the locked methods of an object that Nest did not make run without locks, for unit tests. Keys are still checked.
+ * Lets the locked methods of an object that Nest did not make run without locks, for unit tests. Keys are still checked, and
+ * `assertLocked` passes inside these methods.
  *
  * @example
  * ```ts
