@@ -1,9 +1,9 @@
 import os from 'node:os';
 import { mongo } from 'mongoose';
 import { runTool } from '../../../demo/databases/run-tool';
-import { throwawayFolder } from '../../../demo/databases/unprivileged-user';
 import { eventually } from '../eventually';
 import { notRun } from '../not-run';
+import { serverFolder } from './server-data';
 import { requireServer } from './server-package';
 import type { ServerCommand } from './server-process';
 import { ThrowawayServer } from './throwaway-server';
@@ -28,7 +28,7 @@ export async function startMongodb(): Promise<MongodbServer> {
 
 export class MongodbServer extends ThrowawayServer {
   constructor(private readonly program: string) {
-    super(throwawayFolder('mongodb'));
+    super(serverFolder('mongodb'));
   }
 
   get url(): string {
@@ -48,7 +48,13 @@ export class MongodbServer extends ThrowawayServer {
     const client = new mongo.MongoClient(`mongodb://${host}`, { ...DRIVER_OPTIONS, directConnection: true });
     try {
       const admin = client.db('admin');
-      await admin.command({ replSetInitiate: { _id: REPLICA_SET, members: [{ _id: 0, host }] } });
+      // No test restarts it, so a majority write need not wait for the journal.
+      const set = {
+        _id: REPLICA_SET,
+        members: [{ _id: 0, host }],
+        writeConcernMajorityJournalDefault: false,
+      };
+      await admin.command({ replSetInitiate: set });
       const isPrimary = async (): Promise<boolean> =>
         (await admin.command({ hello: 1 }))['isWritablePrimary'] === true;
       await eventually('MongoDB is the primary', isPrimary, MAX_ELECTION_MS);
