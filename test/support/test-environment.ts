@@ -6,7 +6,10 @@ import { NotRun, notRun } from './not-run';
 import { disableAsyncStorages } from './sandbox/async-storages';
 import { declareBuiltIns } from './sandbox/built-ins';
 import { reuseCompiledModules } from './sandbox/compiled-modules';
+import { optimizeLate } from './sandbox/late-optimizer';
 import { stopServersOf } from './servers/throwaway-server';
+
+optimizeLate();
 
 /**
  * Jest's environment for Node, with three additions:
