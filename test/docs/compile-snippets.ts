@@ -1,5 +1,6 @@
 import { join } from 'node:path';
 import * as ts from 'typescript';
+import { compilerHost } from '../support/compiler';
 import { PRISMA_FOLDER, ROOT, SNIPPET_FOLDER, type Snippet } from './page';
 
 /** Compiles each snippet as a module of its own, with the settings of the project. @returns what the compiler says. */
@@ -17,7 +18,7 @@ export function problemsOf(snippets: readonly Snippet[]): readonly string[] {
     noUnusedParameters: false,
     rootDirs: [SNIPPET_FOLDER, PRISMA_FOLDER],
   };
-  const host = ts.createCompilerHost(checks);
+  const host = compilerHost(checks);
   const { fileExists, readFile } = host;
   host.fileExists = (path) => files.has(path) || fileExists(path);
   host.readFile = (path) => files.get(path) ?? readFile(path);

@@ -2,6 +2,7 @@ import { cpSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'nod
 import { join } from 'node:path';
 import { runTool } from '../../demo/databases/run-tool';
 import { throwawayFolder } from '../../demo/databases/unprivileged-user';
+import { compileProject } from '../support/compiler';
 import type { ServerCommand } from '../support/servers/server-process';
 import { ThrowawayServer } from '../support/servers/throwaway-server';
 import { Undertaker } from '../support/servers/undertaker';
@@ -94,7 +95,7 @@ export class TutorialReader {
 
   private async restart(): Promise<void> {
     await this.stopShops();
-    await this.tool('typescript/bin/tsc', '-p', 'tsconfig.build.json', '--types', 'node');
+    compileProject(join(this.cwd, 'tsconfig.build.json'));
     await this.start('3000');
   }
 

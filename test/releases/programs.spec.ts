@@ -2,6 +2,7 @@ import { join } from 'node:path';
 import ts from 'typescript';
 import { ROOT } from '../package/packed-library';
 import { compiledWorker } from '../support/compiled-worker';
+import { compilerHost } from '../support/compiler';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { startTlsRedis, type TlsRedisServer } from '../support/servers/tls-redis';
@@ -19,7 +20,7 @@ it('compiles the program of each release', () => {
     ts.sys,
     ROOT,
   );
-  const program = ts.createProgram(files, options);
+  const program = ts.createProgram(files, options, compilerHost(options));
   const problems = files.flatMap((file) => program.getSemanticDiagnostics(program.getSourceFile(file)));
   expect(problems.map(({ messageText }) => ts.flattenDiagnosticMessageText(messageText, '\n'))).toEqual([]);
 }, 300_000);
