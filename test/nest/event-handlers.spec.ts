@@ -1,5 +1,5 @@
 import { once } from 'node:events';
-import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
+import { setImmediate as turn } from 'node:timers/promises';
 import { OnQueueEvent, OnWorkerEvent } from '@nestjs/bullmq';
 import { Controller, Get, Injectable, Scope, type Provider } from '@nestjs/common';
 import { EventsHandler } from '@nestjs/cqrs';
@@ -21,6 +21,7 @@ import {
   type LockRequest,
 } from 'nestjs-distributed-lock';
 import { LockTestingModule, TestLocks } from 'nestjs-distributed-lock/testing';
+import { ShutDown } from '../../libs/lock/src/core/calls/shut-down';
 import { eventually } from '../support/eventually';
 
 const log: string[] = [];
@@ -321,11 +322,15 @@ describe('at a shut-down, an event', () => {
       if (event === 'first') outsideLocks(() => void emit('changed', 2, 'follow-up'));
     };
     void emit('changed', 1, 'first');
+    const finishEvents = jest.spyOn(ShutDown.prototype, 'finishEvents');
     const closing = app.close();
-    await sleep(2_000);
+    await eventually('the servers have closed', () => finishEvents.mock.calls.length > 0);
+    finishEvents.mockRestore();
     await first.release();
-    // Longer than other calls wait.
-    await sleep(1_500);
+    await eventually('the follow-up is emitted', () => handled.includes('first'));
+    // It outlasts a call that began to wait later.
+    const ordinary = app.get(LockService).run('account:2', () => undefined, { waitTime: 60_000 });
+    expect(await outcomeOf(ordinary)).toBe('LOCK_SHUTDOWN');
     await second.release();
     await closing;
     expect(handled).toEqual(['first', 'follow-up', 'closed']);
