@@ -5,7 +5,7 @@ import { DistributedLock, LockModule } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { ORMS } from '../support/orms/orms';
 
-/** A server that says when it is ready, and gets one order: a number of buyers, or `pause`. It answers how that has ended. */
+/** A server that says when it is ready, and gets orders: a number of buyers, `pause` or `close`. It answers how each has ended. */
 async function serve(name: keyof typeof ORMS, database: string, redis: string): Promise<void> {
   const orm = await ORMS[name](database);
 
@@ -34,14 +34,18 @@ async function serve(name: keyof typeof ORMS, database: string, redis: string): 
   // As a guard would, each request reads the stock before the lock.
   const buy = () => orm.request(() => orm.add(0).then(() => shop.sell()));
   process.send?.('ready');
-  const [order] = (await once(process, 'message')) as [number | 'pause'];
-  const answer =
-    order === 'pause'
-      ? await shop.sellSlowly().catch(({ code }: { code: string }) => code)
-      : (await Promise.all(Array.from({ length: order }, buy))).filter(Boolean).length;
+  for (;;) {
+    const [order] = (await once(process, 'message')) as [number | 'pause' | 'close'];
+    if (order === 'close') break;
+    const answer =
+      order === 'pause'
+        ? await shop.sellSlowly().catch(({ code }: { code: string }) => code)
+        : (await Promise.all(Array.from({ length: order }, buy))).filter(Boolean).length;
+    process.send?.(answer);
+  }
   await app.close();
   await orm.close();
-  process.send?.(answer);
+  process.send?.('closed');
 }
 
 const [name, database = '', redis = ''] = (process.env.SELLER ?? '').split(' ');

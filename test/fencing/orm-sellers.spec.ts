@@ -19,15 +19,18 @@ describeOnDatabases('two servers', (bench) => {
     const answerOf = async (seller: ChildProcess) => (await once(seller, 'message'))[0] as unknown;
     const ask = (seller: ChildProcess, order: number | string) => (seller.send(order), answerOf(seller));
 
-    beforeEach(async () => {
-      await createStock(bench, 100);
+    beforeAll(async () => {
       redis = await startRedis();
       const env = { ...process.env, SELLER: [name, bench.server.url, redis.url].join(' ') };
       [first, second] = [fork(WORKER, [], { execArgv: [], env }), fork(WORKER, [], { execArgv: [], env })];
       await Promise.all([first, second].map(answerOf));
     });
 
-    afterEach(() => {
+    beforeEach(() => createStock(bench, 100));
+
+    afterAll(() => Promise.all([first, second].map((seller) => ask(seller, 'close'))));
+
+    afterAll(() => {
       for (const seller of [first, second]) seller.kill('SIGKILL');
       return redis.stop();
     });
