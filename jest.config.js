@@ -44,7 +44,7 @@ module.exports = {
   // It ends a test that hangs. It must never measure speed.
   testTimeout: 120_000,
   // Tests mostly wait for leases to end. A worker needs a third of a core on average, but more in bursts, and up to 1.5 GB.
-  maxWorkers: Math.min(sharesServers ? 5 : 8, 2 * availableParallelism() + 1, Math.ceil(totalmem() / 1.5e9)),
+  maxWorkers: Math.min(sharesServers ? 5 : 8, 3 * availableParallelism(), Math.ceil(totalmem() / 1.5e9)),
   // On a busy machine, a worker without any leak needs more than Jest's 500 ms to exit.
   workerGracefulExitTimeout: 10_000,
   coverageProvider: 'v8',
