@@ -4,7 +4,9 @@
  *
  *     open: its events wait in the strategy ── one is refused ──► paused: that event and all later ones are parked here
  *       ▲                                                           │
- *       └─────────────── the store has answered a probe ◄───────────┘
+ *       │                                                the store has answered a probe
+ *       │                                                           ▼
+ *       └───────────────── none is parked ◄──────────── opening: its events ask again, oldest first. A refusal pauses it
  *
  * A **probe** is a non-waiting request of the oldest event of a line. All paused lines share one probe at a time, in rotation. So
  * the load on a store that is down doesn't grow with the number of events or keys.
@@ -14,6 +16,12 @@ import type { EventWait } from '../lock-call.js';
 /** The pause before a probe. It doubles until the method of an event begins. */
 const MIN_PAUSE_MS = 50;
 const MAX_PAUSE_MS = 1_000;
+
+/**
+ * The most events that ask again before the event loop goes on. A whole backlog could block it for longer than a `ttl`. Then the
+ * first event would lose its lock and pause the line, again and again.
+ */
+const MAX_WAKES = 100;
 
 /** An event that waits in the strategy. */
 export interface Attempt {
@@ -34,12 +42,15 @@ interface Parked {
 interface PausedLine {
   failure: Error;
   readonly parked: Set<Parked>;
+  isOpening: boolean;
 }
 
 export class EventLines {
   private readonly attempts = new Map<string, Set<Attempt>>();
   /** The line of the next probe comes first. */
   private readonly paused = new Map<string, PausedLine>();
+  /** The events of opening lines, with the oldest last. */
+  private toWake: Parked[] = [];
   private timer: NodeJS.Timeout | undefined;
   private isProbing = false;
   private nextPause = MIN_PAUSE_MS;
@@ -56,7 +67,7 @@ export class EventLines {
 
   /** An event was refused. Later ones leave the strategy, because they would overtake it. */
   pause(key: string, order: number, failure: Error): void {
-    this.paused.set(key, { failure, parked: this.paused.get(key)?.parked ?? new Set() });
+    this.paused.set(key, { failure, parked: this.paused.get(key)?.parked ?? new Set(), isOpening: false });
     for (const attempt of [...(this.attempts.get(key) ?? [])].reverse()) {
       // An event with a limit of its own is never parked, so nothing may take it out of the strategy.
       if (!attempt.wait.isPatient || attempt.wait.order <= order) continue;
@@ -94,9 +105,30 @@ export class EventLines {
   private open(): void {
     clearTimeout(this.timer);
     this.timer = undefined;
-    const all = [...this.paused.values()].flatMap(({ parked }) => [...parked]);
-    this.paused.clear();
-    for (const { wake } of all.sort((one, other) => one.wait.order - other.wait.order)) wake('ask');
+    for (const [key, line] of this.paused) {
+      if (line.parked.size === 0) this.paused.delete(key);
+      else line.isOpening = true;
+    }
+    this.toWake = this.openingEvents();
+    this.wakeSome();
+  }
+
+  private wakeSome(): void {
+    for (const event of this.toWake.splice(-MAX_WAKES).reverse()) {
+      const line = this.paused.get(event.wait.key);
+      if (line?.isOpening !== true || !line.parked.delete(event)) continue;
+      if (line.parked.size === 0) this.paused.delete(event.wait.key);
+      event.wake('ask');
+    }
+    // More may have been parked meanwhile.
+    if (this.toWake.length === 0) this.toWake = this.openingEvents();
+    if (this.toWake.length > 0) setImmediate(() => this.wakeSome());
+  }
+
+  private openingEvents(): Parked[] {
+    return [...this.paused.values()]
+      .flatMap(({ isOpening, parked }) => (isOpening ? [...parked] : []))
+      .sort((one, other) => other.wait.order - one.wait.order);
   }
 
   private planProbe(): void {
@@ -109,7 +141,7 @@ export class EventLines {
     this.timer = undefined;
     const now = performance.now();
     this.refuse(({ endsAt }) => endsAt <= now);
-    const [first] = this.paused;
+    const first = [...this.paused].find(([, { isOpening }]) => !isOpening);
     if (first === undefined) return;
     const [key, line] = first;
     // To the end, because the store may fail for this key only.
