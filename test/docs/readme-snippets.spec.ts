@@ -93,11 +93,14 @@ describe('the documents', () => {
     ).toEqual([]);
   });
 
-  it.each(['mongo-lock.ts', 'mongo-lock.worker.ts'])('show %s as it is tried by the contract suite', (file) => {
-    const tried = readFileSync(join(__dirname, 'own-strategy', file), 'utf8');
-    const shown = snippets.map(({ code }) => code).find((code) => code.startsWith(`// ${file}\n`));
-    expect(shown).toBe(`// ${file}\n${tried}`);
-  });
+  it.each(['mongo-lock.ts', 'mongo-lock.worker.ts'])(
+    'show %s as it is tried by the contract suite',
+    (file) => {
+      const tried = readFileSync(join(__dirname, 'own-strategy', file), 'utf8');
+      const shown = snippets.map(({ code }) => code).find((code) => code.startsWith(`// ${file}\n`));
+      expect(shown).toBe(`// ${file}\n${tried}`);
+    },
+  );
 });
 
 describe('the compiler', () => {
