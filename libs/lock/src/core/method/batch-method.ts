@@ -3,7 +3,7 @@ import { inspect, types as kinds } from 'node:util';
 import { canEmptyContext } from '../calls/batches/empty-context.js';
 import type { BatchMethod, BatchPart } from '../calls/lock-call.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { isUnset, valueOf } from '../../contracts/settings.js';
+import { valueOf } from '../../contracts/settings.js';
 import type { BatchOption } from './lock-decorator-types.js';
 import { parameterNames, parametersInClass } from './parameter-names.js';
 
@@ -35,7 +35,8 @@ export function batchMethodOf(
   declared: Declared,
   apply: (self: object, args: unknown[]) => Promise<unknown>,
 ): BatchMethod | undefined {
-  if (isUnset(size)) return undefined;
+  // An empty text is refused below, because the method expects a list and would get one item.
+  if (size === undefined) return undefined;
   const { label } = declared;
   const maxItems = valueOf(size, 'number');
   if (typeof maxItems !== 'number' || !Number.isSafeInteger(maxItems) || maxItems < 1) {

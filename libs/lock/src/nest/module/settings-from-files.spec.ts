@@ -111,7 +111,7 @@ describe.each(['', ' \r'])('the empty text %j', (empty) => {
   it('is unset in decorators', () => {
     expect(() => {
       class Jobs {
-        @DistributedLock('a', all('batch'))
+        @DistributedLock('a', all('waitTime limit'))
         async sell() {}
         @ExclusiveJob('b', all('oncePerTick catchUp'))
         async settle() {}
