@@ -1,6 +1,6 @@
 /** MikroORM and Sequelize, each with the table `Stock`, behind one interface. */
 import { setTimeout as sleep } from 'node:timers/promises';
-import { EntitySchema, MikroORM, RequestContext, type Options } from '@mikro-orm/core';
+import { EntitySchema, MikroORM, RequestContext, Utils, type Options } from '@mikro-orm/core';
 import { MariaDbDriver } from '@mikro-orm/mariadb';
 import { MySqlDriver } from '@mikro-orm/mysql';
 import { PostgreSqlDriver, type EntityManager } from '@mikro-orm/postgresql';
@@ -29,6 +29,9 @@ export const StockSchema = new EntitySchema<{ id: number; quantity: number }>({
   properties: { id: { type: 'integer', primary: true, autoincrement: false }, quantity: { type: 'integer' } },
 });
 
+/** The package `mariadb` gives a login one second, which is too short on a busy machine. MikroORM 7 doesn't use it. */
+const PATIENT_LOGIN = { connectTimeout: 30_000 };
+
 export function mikroOrmOptions(url: string, more: Partial<Options> = {}): Options {
   const driver = url.startsWith('postgres')
     ? PostgreSqlDriver
@@ -40,12 +43,15 @@ export function mikroOrmOptions(url: string, more: Partial<Options> = {}): Optio
     clientUrl: url,
     entities: [StockSchema, LockTableSchema],
     pool: { min: 0, max: 30 },
+    ...(driver === MariaDbDriver &&
+      Utils.getORMVersion().startsWith('6.') && { driverOptions: { connection: PATIENT_LOGIN } }),
     ...more,
   };
 }
 
 export function openSequelize(url: string, more: object = {}): Sequelize {
-  return new Sequelize(url, { logging: false, pool: { max: 30 }, ...more });
+  const login = url.startsWith('mariadb') && { dialectOptions: { ...PATIENT_LOGIN } };
+  return new Sequelize(url, { logging: false, pool: { max: 30 }, ...login, ...more });
 }
 
 export const ORMS = {
