@@ -14,7 +14,7 @@ export interface ForceReleaseOptions {
    */
   readonly token?: number | string | bigint | undefined;
   /** With a `token`: the `normalize` of the holder's call. */
-  readonly normalize?: boolean;
+  readonly normalize?: boolean | string;
 }
 
 /**

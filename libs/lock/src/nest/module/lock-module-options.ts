@@ -65,10 +65,7 @@ export interface LockModuleSettings extends Settings<
   /** Leaves TypeORM or `@nestjs-cls/transactional` unpatched: `{ typeorm: false, cls: false }`. */
   readonly integrations?: Settings<LockIntegrations>;
   /** Options of every lock, unless its method sets them. */
-  readonly defaults?: Settings<Omit<LockDefaults, 'whenLost' | 'whenUnavailable'>> & {
-    readonly whenLost?: LockDefaults['whenLost'] | (string & {});
-    readonly whenUnavailable?: LockDefaults['whenUnavailable'] | (string & {});
-  };
+  readonly defaults?: Settings<LockDefaults>;
   /** The HTTP answers to errors of locks. */
   readonly http?: Settings<LockHttpOptions>;
 }
@@ -170,9 +167,7 @@ export function checkModuleOptions(
   const integrations = ifGiven(options.integrations, (given) =>
     readIntegrations(given, `${where}({ integrations })`),
   );
-  const defaults = ifGiven(options.defaults, (given) =>
-    readLockDefaults(given as Settings<LockDefaults>, `${where}({ defaults })`),
-  );
+  const defaults = ifGiven(options.defaults, (given) => readLockDefaults(given, `${where}({ defaults })`));
   if (transactionOf(defaults?.transaction) && options.transactions === undefined) {
     throw new LockConfigurationError(
       `${where}({ defaults }): transaction needs something that begins transactions. ${ADD_TRANSACTIONS}`,

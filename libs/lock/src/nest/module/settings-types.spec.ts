@@ -1,4 +1,13 @@
-import { LockModule, type LockService } from 'nestjs-distributed-lock';
+import {
+  createLocks,
+  LockModule,
+  memoryLock,
+  type LockDefaults,
+  type LockModuleSettings,
+  type LockOptions,
+  type LockService,
+  type Settings,
+} from 'nestjs-distributed-lock';
 import { LockDashboardModule, type LockDashboardOptions } from 'nestjs-distributed-lock/dashboard';
 import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { redisLock } from 'nestjs-distributed-lock/redis';
@@ -11,7 +20,7 @@ function fromEnvironment(text: string | undefined, locks: LockService): unknown[
     redisLock({ options: { url: text } }),
     quorumLock({ nodes: text, eviction: text }),
     quorumLock({ nodes: [text, { url: text }, Symbol('client')] }),
-    LockModule.forRoot({ isGlobal: text, defaults: { whenLost: text, whenUnavailable: text } }),
+    LockModule.forRoot({ isGlobal: text }),
     LockDashboardModule.forRoot({ guards: 'none', release: text }),
   ];
 }
@@ -20,6 +29,16 @@ it('keeps the released type of the live page’s options', () => {
   const given: Parameters<typeof LockDashboardModule.forRoot>[0] = { guards: 'none', release: true };
   const read = (options: typeof given): LockDashboardOptions => options;
   expect(LockDashboardModule.forRoot(read(given)).controllers).toHaveLength(2);
+});
+
+it('keeps the released types of the defaults and of forceRelease', async () => {
+  const read = ({ defaults }: LockModuleSettings): Settings<LockDefaults> => defaults ?? {};
+  const options: Settings<LockOptions> = { ...read({ defaults: { ttl: '30s' } }), normalize: 'true' };
+  const locks = await createLocks({ strategy: memoryLock() });
+  const lease = await locks.acquire('stock:1');
+  expect(await locks.forceRelease('stock:1', options)).toBe(true);
+  await lease.release();
+  await locks.close();
 });
 
 it('refuses at the start what the types let pass', () => {
