@@ -35,8 +35,6 @@ function describeOn(name: string, count: number, { away, begin }: Trouble = NONE
     describeLockStrategy({
       name: `quorumLock on ${name}`,
       traits: { scope: 'shared', order: 'none', fencing: false },
-      // The suite runs three times here, and waits until many leases expire.
-      ttl: 800,
       create: () => quorumLock({ nodes: masters.urls }),
       leftovers: () => keysOf(masters.urls.slice(away)),
       worker: {

@@ -157,13 +157,16 @@ describe('the live page', () => {
   });
 
   it('asks for nothing while its tab is hidden', async () => {
+    await page.clock.install();
     await page.goto(url);
     await page.getByText('northwind is stuck.').waitFor();
     await hide(page, true);
-    const asked = pictures.searches.length;
+    await page.evaluate(
+      '{ const ask = fetch; window.asked = 0; window.fetch = (...all) => (asked++, ask(...all)); } 0',
+    );
     pictures.show(CALM);
-    await new Promise((resolve) => setTimeout(resolve, 3_000));
-    expect(pictures.searches).toHaveLength(asked);
+    await page.clock.runFor(10_000);
+    expect(await page.evaluate('asked')).toBe(0);
     await hide(page, false);
     await page.getByText('Nothing is stuck.').waitFor();
   });

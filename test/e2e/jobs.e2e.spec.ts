@@ -1,6 +1,7 @@
 import { join } from 'node:path';
 import { Redis } from 'ioredis';
 import { throwawayFolder } from '../../demo/databases/unprivileged-user';
+import { beforeTimer } from '../support/before-timer';
 import { compiledWorker } from '../support/compiled-worker';
 import { eventually } from '../support/eventually';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
@@ -86,10 +87,8 @@ describe('two batch servers with the same job, and one leader', () => {
   it('elect another leader within a ttl when the leader is killed', async () => {
     const [first] = await untilSomebody('leads', 1);
     await named(first).kill();
-    const killedAt = performance.now();
-    const leaders = await untilSomebody('leads', 2);
-    // One ttl, and generous time for a busy machine.
-    expect(performance.now() - killedAt).toBeLessThan(1_500 + 5_000);
+    // Its ttl is 1.5 s, and the default is 10 s.
+    const leaders = await beforeTimer(6_500, untilSomebody('leads', 2));
     expect(leaders).toEqual([first, both.find(({ name }) => name !== first)?.name]);
   });
 

@@ -3,6 +3,7 @@ import { Test, type TestingModule } from '@nestjs/testing';
 import { LockModule, LockService, type LockList } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { throwawayFolder } from '../../demo/databases/unprivileged-user';
+import { beforeTimer } from '../support/before-timer';
 import { compiledWorker } from '../support/compiled-worker';
 import { eventually } from '../support/eventually';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
@@ -76,9 +77,7 @@ describe('the list of locks', () => {
     const { pid } = killed;
     paused.pause();
     await killed.kill();
-    const startedAt = performance.now();
-    const after = await list();
-    expect(performance.now() - startedAt).toBeLessThan(5_000);
+    const after = await beforeTimer(5_000, list());
     expect(after.processes).toBe(1);
     expect(answers('import', after)).toEqual({
       holders: [[paused.pid, false]],

@@ -1,4 +1,3 @@
-import { setTimeout as sleep } from 'node:timers/promises';
 import { Redis } from 'ioredis';
 import {
   createLocks,
@@ -59,7 +58,7 @@ describe('createLocks', () => {
     const lease = await locks.acquire('a');
 
     const closing = locks.close().then(() => story.push('closed'));
-    await sleep(50);
+    await expect(locks.acquire('a', { waitTime: '1m' })).rejects.toThrow(LockShutdownError);
     lease.assertHeld();
     await lease.release();
     await Promise.all([closing, locks.close()]);

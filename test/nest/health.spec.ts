@@ -146,10 +146,10 @@ it('says that a paused database is down, to all who ask at once', async () => {
   })
   class App {}
   const app = await NestFactory.createApplicationContext(App, { logger: false, abortOnError: false });
-  const check = async (): Promise<string | undefined> =>
-    (await app.get(LockHealthIndicator).isHealthy('locks', { timeout: 500 })).locks.status;
+  const check = async (timeout = 500): Promise<string | undefined> =>
+    (await app.get(LockHealthIndicator).isHealthy('locks', { timeout })).locks.status;
   try {
-    expect(await check()).toBe('up');
+    expect(await check(60_000)).toBe('up');
     postgres.pause();
     expect(await Promise.all([check(), check(), check()])).toEqual(['down', 'down', 'down']);
   } finally {

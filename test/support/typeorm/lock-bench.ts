@@ -1,4 +1,9 @@
-import type { LockRequest, LockStrategy, LockTransactions } from 'nestjs-distributed-lock';
+import {
+  type LockRequest,
+  type LockStrategy,
+  type LockTransactions,
+  outsideLocks,
+} from 'nestjs-distributed-lock';
 import {
   typeormLock,
   type TypeormLockSettings,
@@ -6,6 +11,7 @@ import {
   type TypeormTransactionsOptions,
 } from 'nestjs-distributed-lock/typeorm';
 import type { DataSource } from 'typeorm';
+import { eventually } from '../eventually';
 import { startMariadb } from '../servers/mariadb-server';
 import { startMysql } from '../servers/mysql-server';
 import { startPostgres } from '../servers/postgres-server';
@@ -108,6 +114,16 @@ export class LockBench {
       mariadb: "concat_ws(' ', @@innodb_lock_wait_timeout, @@max_statement_time, @@idle_transaction_timeout)",
       mysql: "concat_ws(' ', @@innodb_lock_wait_timeout, @@wait_timeout, @@transaction_isolation)",
     }[typeOf(this.server.url)];
+  }
+
+  /** Resolves when a session waits for a lock in the server. MySQL and MariaDB show only which statement runs. */
+  untilWaiting(statement = 'FOR UPDATE( /[*].*/)?$'): Promise<void> {
+    const sql =
+      typeOf(this.server.url) === 'postgres'
+        ? 'SELECT 1 FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE datname = current_database() AND NOT granted'
+        : `SELECT 1 FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND ID <> CONNECTION_ID() AND INFO REGEXP '${statement}'`;
+    const sessions = () => outsideLocks(() => this.dataSource.query<unknown[]>(sql));
+    return eventually('a session waits', async () => (await sessions()).length > 0);
   }
 
   async openDataSource(options: LockDataSourceOptions = {}): Promise<DataSource> {

@@ -39,8 +39,9 @@ describeOnDatabases('typeormTransactions', (bench, isPostgres) => {
     const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation(() => undefined);
     const runner = dataSource.createQueryRunner();
     await runner.connect();
-    setTimeout(() => void runner.release(), 2_500);
-    await bench.transactions({}, dataSource).run(request(), () => Promise.resolve());
+    const call = bench.transactions({ waitTime: 60_000 }, dataSource).run(request(), () => Promise.resolve());
+    await eventually('it warns', () => warn.mock.calls.length > 0).finally(() => runner.release());
+    await call;
     expect(warn).toHaveBeenCalledWith(expect.stringContaining('the pool may be used up'));
     warn.mockRestore();
   });

@@ -1,4 +1,3 @@
-import { setTimeout as sleep } from 'node:timers/promises';
 import { Test, type TestingModule } from '@nestjs/testing';
 import { LockModule, LockService, type LockStrategyFactory } from 'nestjs-distributed-lock';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
@@ -93,7 +92,9 @@ describeOnDatabases('the watch over the locks of two servers', (bench, isPostgre
     const first = await here.locks.acquire('report');
     const waiting = there.locks.acquire('report', LONG);
     await eventually('it waits', async () => (await here.locks.inspect('report')).waiters.length === 1);
-    await sleep(500);
+    await expect(here.locks.acquire('report', { waitTime: 500 })).rejects.toMatchObject({
+      code: 'LOCK_BUSY',
+    });
     const releasedAt = Date.now();
     await first.release();
     const second = await waiting;

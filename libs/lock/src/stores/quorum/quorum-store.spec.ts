@@ -106,9 +106,10 @@ describe('a lease of quorumLock', () => {
   });
 
   it('is kept when one of three masters refuses it', async () => {
-    const lease = await lock.acquire(wish({ ttl: 1_000, waitTime: 5_000 }));
+    const lease = await lock.acquire(wish({ ttl: TTL, waitTime: 5_000 }));
     await masters.occupy(lease.key, ['somebody', null, null]);
-    await new Promise((resolve) => setTimeout(resolve, 1_500));
+    const before = await scriptsRun(masters);
+    await eventually('it was renewed for a ttl', async () => (await scriptsRun(masters)) - before > 3);
     expect(lease.signal.aborted).toBe(false);
     expect(lease.remaining).toBeGreaterThan(0);
     await lease.release();
@@ -143,15 +144,15 @@ describe('a lease of quorumLock', () => {
   });
 
   it('is extended on the masters, and never shortened', async () => {
-    const lease = await lock.acquire(wish({ ttl: 300, waitTime: 5_000 }));
+    const lease = await lock.acquire(wish({ ttl: TTL, waitTime: 5_000 }));
     const askedAt = performance.now();
     await lease.extend(60_000);
     expect(lease.remaining).toBeGreaterThan(59_900 - (performance.now() - askedAt));
     await lease.extend(10);
     // Longer than until the next renewal.
-    await new Promise((resolve) => setTimeout(resolve, 300));
-    expect(lease.remaining).toBeGreaterThan(58_000);
-    expect(Math.min(...(await lifetimesOf(masters, lease.key)))).toBeGreaterThan(58_000);
+    expect(await outcome(other.acquire(wish({ key: lease.key, waitTime: TTL / 2 })))).toBe('LOCK_BUSY');
+    const shortest = Math.min(...(await lifetimesOf(masters, lease.key)), lease.remaining);
+    expect(shortest).toBeGreaterThan(59_000 - (performance.now() - askedAt));
     await lease.release();
     await expect(lease.extend(10)).rejects.toMatchObject({ code: 'LOCK_NOT_OWNED' });
     await masters.untilFree(lease.key);
@@ -294,10 +295,12 @@ describe('a lease of quorumLock', () => {
     const takenAt = performance.now();
     const lease = await lock.acquire(request);
     await lease.release();
-    expect(await outcome(lock.acquire({ ...request, holdAtLeast: 0 }))).toBe('LOCK_BUSY');
-    const next = await other.acquire({ ...request, holdAtLeast: 0, waitTime: 5_000 });
-    expect(performance.now() - takenAt).toBeGreaterThanOrEqual(500);
-    await next.release();
+    const take = async (strategy: LockStrategy) => {
+      const next = await strategy.acquire({ ...request, holdAtLeast: 0, waitTime: 30_000 });
+      expect(performance.now() - takenAt).toBeGreaterThanOrEqual(500);
+      await next.release();
+    };
+    await Promise.all([lock, other].map(take));
   });
 
   it('keeps others out for holdAtLeast when the application of its holder ends', async () => {

@@ -135,16 +135,16 @@ describe('the lock in a Cluster', () => {
 
   it('renews, waits and hands off while a slot is moving', async () => {
     const [a, b] = [await connected(), await connected()];
-    const held = await a.acquire(request({ ttl: 900 }));
-    const waiting = b.acquire(request({ ttl: 900 }));
+    const held = await a.acquire(request({ ttl: 3_000 }));
+    const waiting = b.acquire(request({ ttl: 3_000 }));
     await untilQueued(1);
     const source = await servers.serverOf(SLOT);
     const target = servers.servers.find((server) => server !== source) ?? source;
     const newcomer: Promise<unknown>[] = [];
     await servers.moveSlot(SLOT, target, async () => {
-      newcomer.push(a.acquire(request({ ttl: 900 })).then((lease) => lease.release()));
+      newcomer.push(a.acquire(request({ ttl: 3_000 })).then((lease) => lease.release()));
       const start = performance.now();
-      await eventually('more than a lease has passed', () => performance.now() - start > 1_500);
+      await eventually('more than a lease has passed', () => performance.now() - start > 3_500);
       expect(held.signal.aborted).toBe(false);
     });
     await held.release();

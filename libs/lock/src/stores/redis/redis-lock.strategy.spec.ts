@@ -2,6 +2,7 @@ import { setMaxListeners } from 'node:events';
 import { Logger } from '@nestjs/common';
 import { Redis } from 'ioredis';
 import { TcpProxy } from 'test/support/tcp-proxy';
+import { beforeTimer } from 'test/support/before-timer';
 import { eventually } from 'test/support/eventually';
 import { blockFor, outcome } from 'test/support/masters';
 import { openChannels, RedisLocks, request } from 'test/support/redis-locks';
@@ -119,16 +120,16 @@ describe('the lock in Redis', () => {
 
     it('asks for nothing while it waits, but at most twice a lease', async () => {
       const [a, b] = [await connected(), await connected()];
-      const held = await a.acquire(request({ ttl: 400 }));
-      const waiting = b.acquire(request({ ttl: 400 }));
+      const held = await a.acquire(request({ ttl: 1_500 }));
+      const waiting = b.acquire(request({ ttl: 1_500 }));
       await untilQueued(1);
-      await redis.config('RESETSTAT');
       const start = performance.now();
-      await eventually('five leases', () => performance.now() - start > 2_000);
-      const stats = await redis.info('commandstats');
-      const sent = Number(/cmdstat_evalsha:calls=(\d+)/.exec(stats)?.[1]);
-      const renewals = 3 * 5 + 3;
-      expect(sent).toBeLessThanOrEqual(renewals + 2 * 5 + 2);
+      await redis.config('RESETSTAT');
+      const sent = async () =>
+        Number(/cmdstat_evalsha:calls=(\d+)/.exec(await redis.info('commandstats'))?.[1]);
+      await eventually('ten scripts have run', async () => (await sent()) >= 10);
+      // Per lease, three renewals of the holder and two sweeps of the waiter.
+      expect(await sent()).toBeLessThanOrEqual((3 + 2) * ((performance.now() - start) / 1_500 + 1));
       await held.release();
       await (await waiting).release();
     });
@@ -209,8 +210,8 @@ describe('the lock in Redis', () => {
   describe('holding', () => {
     it('renews for as long as it is held', async () => {
       const [a, b] = [await connected(), await connected()];
-      const held = await a.acquire(request({ ttl: 600 }));
-      await expect(b.acquire(request({ waitTime: 1_500 }))).rejects.toBeInstanceOf(LockBusyError);
+      const held = await a.acquire(request({ ttl: 2_000 }));
+      await expect(b.acquire(request({ waitTime: 3_000 }))).rejects.toBeInstanceOf(LockBusyError);
       expect(held.signal.aborted).toBe(false);
       expect(held.remaining).toBeGreaterThan(0);
       await held.release();
@@ -316,15 +317,14 @@ describe('the lock in Redis', () => {
     });
 
     it.each([
-      ['extended', (lease: StrategyLease) => lease.extend(20_000), {}],
-      ['held for holdAtLeast', () => Promise.resolve(), { holdAtLeast: 20_000 }],
+      ['extended', (lease: StrategyLease) => lease.extend(600_000), {}],
+      ['held for holdAtLeast', () => Promise.resolve(), { holdAtLeast: 600_000 }],
     ])('reclaims a lost lock within its ttl when it is %s', async (_how, prolong, options) => {
       const [a, b] = [await connected(), await connected()];
-      const held = await a.acquire(request({ ttl: 600, ...options }));
+      const held = await a.acquire(request({ ttl: 2_000, ...options }));
       await prolong(held);
       await redis.flushall();
-      // Generous: a third of the ttl is what it takes.
-      await eventually('written again', async () => (await redis.exists(KEY)) === 1, 5_000);
+      await eventually('written again', async () => (await redis.exists(KEY)) === 1);
       expect(held.remaining).toBeGreaterThan(10_000);
       expect(await redis.pttl(KEY)).toBeGreaterThan(3_600_000 + 10_000);
       await expect(b.acquire(request({ waitTime: 0 }))).rejects.toBeInstanceOf(LockBusyError);
@@ -370,6 +370,7 @@ describe('the lock in Redis', () => {
 
     it('shows holder and waiters, and releases by force', async () => {
       const [a, b] = [await connected(), await connected()];
+      const askedAt = Date.now();
       const held = await a.acquire(request());
       const waiting = b.acquire(request());
       await untilQueued(1);
@@ -377,9 +378,10 @@ describe('the lock in Redis', () => {
       expect(seen).toMatchObject({ held: true, holders: [{ token: held.token }] });
       const [holder] = seen?.holders ?? [];
       expect(holder?.name).toContain(`process ${process.pid}`);
-      expect(Math.abs((holder?.since?.getTime() ?? 0) - Date.now())).toBeLessThan(5_000);
+      const passed = Date.now() - askedAt + 1_000;
+      expect(Math.abs(Number(holder?.since) - askedAt)).toBeLessThan(passed);
       expect(holder?.heldFor).toBeGreaterThanOrEqual(0);
-      expect(holder?.heldFor).toBeLessThan(5_000);
+      expect(holder?.heldFor).toBeLessThan(passed);
       expect(holder?.remaining).toBeGreaterThan(0);
       expect(holder?.remaining).toBeLessThanOrEqual(request().ttl);
       expect(seen?.waiters).toHaveLength(1);
@@ -716,10 +718,11 @@ describe('the lock in Redis', () => {
       const gone = await startRedis();
       await gone.kill();
       const strategy = await connected({ url: gone.url });
-      const start = performance.now();
-      await expect(strategy.acquire(request({ waitTime: 100 }))).rejects.toBeInstanceOf(LockUnavailableError);
-      await expect(strategy.acquire(request({ waitTime: 0 }))).rejects.toBeInstanceOf(LockUnavailableError);
-      expect(performance.now() - start).toBeLessThan(1_000);
+      for (const waitTime of [100, 0]) {
+        await expect(beforeTimer(1_000, strategy.acquire(request({ waitTime })))).rejects.toBeInstanceOf(
+          LockUnavailableError,
+        );
+      }
       const waiting = strategy.acquire(request());
       await gone.restart({ keepData: false });
       await (await waiting).release();
@@ -836,9 +839,7 @@ describe('the lock in Redis', () => {
       const strategy = await connected({ url: gone.url });
       await strategy.acquire(request());
       await gone.stop();
-      const start = performance.now();
-      await strategy.close?.();
-      expect(performance.now() - start).toBeLessThan(2_500);
+      await expect(beforeTimer(2_500, strategy.close?.())).resolves.toBeUndefined();
     });
   });
 });

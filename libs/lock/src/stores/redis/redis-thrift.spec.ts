@@ -3,11 +3,12 @@ import { Test } from '@nestjs/testing';
 import { Redis } from 'ioredis';
 import { LockModule, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
+import { beforeTimer } from 'test/support/before-timer';
 import { eventually } from 'test/support/eventually';
 import { request, RedisLocks } from 'test/support/redis-locks';
 import { startRedis, type RedisServer } from 'test/support/servers/redis-server';
 import { LockBusyError, LockUnavailableError } from '../../contracts/lock-error.js';
-import type { LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
+import type { LockStrategy } from '../../contracts/lock-strategy.js';
 
 // Connections break here on purpose, which is warned of.
 Logger.overrideLogger(['error']);
@@ -48,16 +49,12 @@ describe('the lock in Redis is thrifty', () => {
 
   it('renews three times a lease and no more, however short the lease', async () => {
     const strategy = await connected();
-    let held: StrategyLease;
-    // A busy machine can lose so short a lease. Then it tries again.
-    do {
-      held = await strategy.acquire(request({ ttl: 100 }));
-      const [before, beganAt] = [await sent(), performance.now()];
-      const renewals = async (): Promise<number> => (await sent()) - before;
-      await eventually('it was renewed ten times', async () => held.isLost || (await renewals()) >= 10);
-      const leases = (performance.now() - beganAt) / 100;
-      expect(await renewals()).toBeLessThanOrEqual(3 * leases + 3);
-    } while (held.isLost);
+    const [before, beganAt] = [await sent(), performance.now()];
+    const held = await strategy.acquire(request({ ttl: 100 }));
+    const scripts = async (): Promise<number> => (await sent()) - before;
+    // A busy machine can lose so short a lease. The bound holds until then.
+    await eventually('it was renewed ten times', async () => held.isLost || (await scripts()) > 10);
+    expect(await scripts()).toBeLessThanOrEqual((3 * (performance.now() - beganAt)) / 100 + 4);
     await held.release();
   });
 
@@ -107,10 +104,8 @@ describe('the lock in Redis is thrifty', () => {
     server.pause();
     // A call that gave up is no reason to resolve the release before Redis has answered.
     await expect(strategy.acquire(request({ waitTime: 20 }))).rejects.toBeInstanceOf(LockBusyError);
-    const startedAt = performance.now();
-    await expect(held.release()).rejects.toBeInstanceOf(LockUnavailableError);
     // Given up once, by the limit of the connection, and never retried while the caller waits.
-    expect(performance.now() - startedAt).toBeLessThan(5_000);
+    await expect(beforeTimer(5_000, held.release())).rejects.toBeInstanceOf(LockUnavailableError);
     server.resume();
     await eventually('it is released all the same', async () => {
       return (await redis.strlen('lock:{stock:1}')) === 16;
@@ -121,10 +116,11 @@ describe('the lock in Redis is thrifty', () => {
     const imports = [LockModule.forRoot({ strategy: redisLock({ url: server.url }) })];
     const application = await Test.createTestingModule({ imports }).compile();
     await application.init();
-    const startedAt = performance.now();
-    await application.get(LockService).run('stock:1', () => Promise.resolve(server.pause()));
     // A paused server is given up after 2 seconds.
-    expect(performance.now() - startedAt).toBeLessThan(1_900);
+    await beforeTimer(
+      1_900,
+      application.get(LockService).run('stock:1', () => Promise.resolve(server.pause())),
+    );
     server.resume();
     await application.close();
     expect(await redis.strlen('lock:{stock:1}')).toBe(16);

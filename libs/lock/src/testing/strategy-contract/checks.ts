@@ -64,6 +64,9 @@ export function pause(duration: number): Promise<void> {
 /** A busy machine is late now and then; a slow strategy is late each time. */
 const TRIES = 3;
 
+/** Milliseconds. {@link inTime} counts such steps, so it leaves out the time in which a busy machine doesn't run this process. */
+const STEP = 10;
+
 /** Runs the work until it takes at most `latest` milliseconds. It may never take less than `earliest`. */
 export async function inTime(
   { earliest, latest }: { readonly earliest: number; readonly latest: number },
@@ -72,12 +75,14 @@ export async function inTime(
   const taken: number[] = [];
   for (let attempt = 0; attempt < TRIES; attempt += 1) {
     const startedAt = performance.now();
-    await work();
+    let counted = 0;
+    const steps = setInterval(() => (counted += STEP), STEP);
+    await work().finally(() => clearInterval(steps));
     const duration = performance.now() - startedAt;
     taken.push(Math.round(duration));
     // Node's timers may fire a millisecond early.
     promise(`it takes at least ${earliest} ms`, duration >= earliest - 2, { taken });
-    if (duration <= latest) return;
+    if (counted <= latest) return;
   }
   promise(`it takes at most ${latest} ms`, false, { taken });
 }

@@ -124,7 +124,7 @@ describeOnDatabases('a query that takes long under typeormLock', (bench, isPostg
     const dataSource = await openThroughProxy();
     const lease = await bench.strategy({}, dataSource).acquire(wish('silent', { ttl: TTL }));
     proxy.fallSilent();
-    await new Promise((resolve) => setTimeout(resolve, TTL / 2)); // A renewal is under way.
+    await eventually('a renewal is under way', () => lease.remaining < TTL / 2);
     const committed = lease.transaction?.commit() ?? Promise.resolve();
     await expect(committed).rejects.toThrow(/longer than the ttl/);
     proxy.speakAgain();

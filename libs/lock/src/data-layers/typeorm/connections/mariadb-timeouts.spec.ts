@@ -2,7 +2,7 @@ import { startMariadb } from 'test/support/servers/mariadb-server';
 import { LockBench, outcome, wish } from 'test/support/typeorm/lock-bench';
 import { Order, Stock } from 'test/support/typeorm/stock.entity';
 
-describe('typeormLock on a MariaDB whose commits take two seconds', () => {
+describe('typeormLock on a MariaDB whose commits are slow', () => {
   let bench: LockBench;
 
   beforeAll(async () => {
@@ -10,9 +10,10 @@ describe('typeormLock on a MariaDB whose commits take two seconds', () => {
     const [end] = await bench.dataSource.query<{ body: string }[]>(
       "SELECT ROUTINE_DEFINITION AS body FROM information_schema.ROUTINES WHERE ROUTINE_NAME = 'distributed_lock_end'",
     );
-    // Waits for a second before the COMMIT, and another one after it. A single SLEEP would not fail when it is killed.
-    const second = 'SET @second = (SELECT COUNT(*) FROM seq_1_to_100 WHERE SLEEP(0.01) = 0)';
-    const body = end?.body.replace('COMMIT;', `${second}; COMMIT; ${second};`);
+    // Waits before the COMMIT and after it, for as long as the session says. A single SLEEP would not fail when it is killed.
+    const wait = (when: string) =>
+      `SET @waits_${when} = (SELECT COUNT(*) FROM seq_1_to_100 WHERE SLEEP(IFNULL(@${when}, 0) / 100) = 0)`;
+    const body = end?.body.replace('COMMIT;', `${wait('before')}; COMMIT; ${wait('after')};`);
     await bench.dataSource.query(
       `CREATE OR REPLACE PROCEDURE distributed_lock_end(is_done boolean) SQL SECURITY INVOKER ${body}`,
     );
@@ -21,10 +22,10 @@ describe('typeormLock on a MariaDB whose commits take two seconds', () => {
   afterAll(() => bench.close());
 
   it.each([
-    { killed: 'never', killAfter: undefined, committed: 'fine', orders: 1 },
-    { killed: 'before the COMMIT', killAfter: 500, committed: 'LOCK_LOST', orders: 0 },
-    { killed: 'after the COMMIT', killAfter: 1_500, committed: 'LOCK_LOST', orders: 1 },
-  ])('reports no false rollback (query killed: $killed)', async ({ killAfter, committed, orders }) => {
+    { killed: 'never', when: undefined, committed: 'fine', orders: 1 },
+    { killed: 'before the COMMIT', when: 'before', committed: 'LOCK_LOST', orders: 0 },
+    { killed: 'after the COMMIT', when: 'after', committed: 'LOCK_LOST', orders: 1 },
+  ])('reports no false rollback (query killed: $killed)', async ({ when, committed, orders }) => {
     await bench.dataSource.query('DELETE FROM stock_order');
     const dataSource = await bench.openDataSource({ poolSize: 1 });
     const strategy = bench.strategy({}, dataSource);
@@ -32,16 +33,18 @@ describe('typeormLock on a MariaDB whose commits take two seconds', () => {
     const session = await lease.transaction?.run(async () => {
       await dataSource.getRepository(Order).insert({ buyer: 'a' });
       await dataSource.query('SET SESSION max_statement_time = 0.5'); // must not interrupt the COMMIT
+      await dataSource.query(when === undefined ? 'SET @before = 1, @after = 1' : `SET @${when} = 60`);
       const [row] = await dataSource.query<{ id: number }[]>('SELECT CONNECTION_ID() AS id');
       return row?.id;
     });
     const committing = outcome(lease.transaction?.commit() ?? Promise.resolve());
-    if (killAfter !== undefined) {
-      await new Promise((resolve) => setTimeout(resolve, killAfter));
+    if (when !== undefined) {
+      await bench.untilWaiting(`@${when}`);
       await bench.dataSource.query(`KILL QUERY ${session}`);
     }
     expect(await committing).toBe(committed);
     await outcome(lease.release());
+    await dataSource.query('SET @before = 0, @after = 0');
     // Its transaction begins on the same connection.
     const next = await strategy.acquire(wish('next'));
     await next.release();

@@ -88,12 +88,12 @@ describe('typeormLock on PostgreSQL', () => {
   });
 
   it('rejects when the commit is refused behind a query that has timed out', async () => {
-    const source = await bench.openDataSource({ more: { extra: { query_timeout: 300 } } });
+    const source = await bench.openDataSource({ more: { extra: { query_timeout: 2_000 } } });
     await source.query('CREATE TABLE late (id int REFERENCES stock (id) DEFERRABLE INITIALLY DEFERRED)');
     const lease = await bench.strategy({}, source).acquire(wish('refused'));
     await lease.transaction?.run(async () => {
       await source.query('INSERT INTO late VALUES (404)');
-      expect(await outcome(source.query('SELECT pg_sleep(1)'))).toBe('Query read timeout');
+      expect(await outcome(source.query('SELECT pg_sleep(5)'))).toBe('Query read timeout');
     });
     expect(await outcome(lease.transaction?.commit() ?? Promise.resolve())).toBe('23503');
     await lease.release();

@@ -1,4 +1,3 @@
-import { setTimeout as sleep } from 'node:timers/promises';
 import { eventually } from 'test/support/eventually';
 import { type PgbouncerServer, startPgbouncer } from 'test/support/servers/pgbouncer-server';
 import { anyPostgres, LockBench, outcome, wish } from 'test/support/typeorm/lock-bench';
@@ -69,7 +68,7 @@ it('sends no setting that would pin RDS Proxy, to lock, fence and renew', async 
   const lease = await bench
     .strategy({ resources: { stock: Stock } }, dataSource)
     .acquire(wish('stock:1', { ttl: 3_000 }));
-  while (!sent.includes('SELECT 1') && !lease.isLost) await sleep(20);
+  await eventually('the lease is renewed', () => sent.includes('SELECT 1'));
   await lease.release();
   const request = { fences: [{ key: 'a', token: 1 }], signal: new AbortController().signal };
   const limits: unknown = await bench

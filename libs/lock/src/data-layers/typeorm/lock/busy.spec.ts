@@ -1,4 +1,4 @@
-import { setTimeout as sleep } from 'node:timers/promises';
+import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises';
 import { notRun } from 'test/support/not-run';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
 
@@ -41,7 +41,7 @@ describeOnDatabases('a call of typeormLock for a lock without a holder', (bench,
     const abort = new AbortController();
     const first = outcome(strategy.acquire(wish('b', { signal: abort.signal })));
     const others = [1, 2].map(() => outcome(strategy.acquire(wish('b', TRY))));
-    await sleep(20);
+    await nextTurn();
     abort.abort(new Error('enough'));
     expect(await first).toBe('enough');
     await holder.release();
@@ -70,7 +70,7 @@ describeOnDatabases('a call of typeormLock for a lock without a holder', (bench,
     await other.startTransaction();
     await other.query("SELECT 1 FROM distributed_lock WHERE id = SHA2('row', 256) FOR UPDATE");
     const delayed = outcome(strategy.acquire(wish('row', TRY)));
-    await sleep(100);
+    await bench.untilWaiting('distributed_lock');
     await other.commitTransaction();
     await other.release();
     expect(await delayed).toBe('fine');

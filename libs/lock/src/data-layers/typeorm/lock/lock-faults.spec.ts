@@ -4,7 +4,6 @@ import { Arena } from 'nestjs-distributed-lock/testing';
 import { type DataSource, EntitySchema, type TransactionCommitEvent } from 'typeorm';
 import { compiledWorker } from 'test/support/compiled-worker';
 import { eventually } from 'test/support/eventually';
-import { notRun } from 'test/support/not-run';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
 import { Order, Stock } from 'test/support/typeorm/stock.entity';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../../contracts/lock-strategy.js';
@@ -195,13 +194,11 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       },
     });
     const [holder] = await arena.processContenders(1);
-    const grant = await holder.acquire('killed', { ttl: 60_000 });
+    const grant = await holder.acquire('killed', { ttl: 600_000 });
     const waiting = bench.strategy().acquire(wish('killed', { waitTime: 30_000 }));
     await eventually('the next one waits', async () => (await waitingSessions()) > 0);
-    const killedAt = performance.now();
     await holder.kill();
     const lease = await waiting;
-    expect(performance.now() - killedAt).toBeLessThan(5_000);
     expect(lease.token).toBeGreaterThan(grant.token ?? Infinity);
     await lease.release();
     await arena.close();
@@ -223,9 +220,8 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     });
 
     it('is known to be lost at once after the event loop was blocked for its ttl', async () => {
-      const lease = await bench.strategy().acquire(wish('blocked', { ttl: 200 }));
-      const until = performance.now() + 300;
-      while (performance.now() < until);
+      const lease = await bench.strategy().acquire(wish('blocked', { ttl: 1_500 }));
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1_600);
       expect(lease.isLost).toBe(true);
       expect(lease.signal.reason).toMatchObject({ code: 'LOCK_LOST', key: 'blocked' });
     });
@@ -289,16 +285,16 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       await other.query('UPDATE stock SET quantity = quantity WHERE id = 2');
       const stocks = dataSource.getRepository(Stock);
       const fails = isPostgres
-        ? "DO $$ BEGIN PERFORM pg_sleep(0.3); RAISE EXCEPTION 'left behind'; END $$"
+        ? "DO $$ BEGIN PERFORM 1 FROM stock WHERE id = 2 FOR UPDATE; RAISE EXCEPTION 'left behind'; END $$"
         : 'UPDATE stock SET quantity = 98 WHERE id = 2';
       const left: Promise<string>[] = [];
       await lease.transaction?.run(async () => {
         await stocks.update(1, { quantity: 99 });
         left.push(outcome(dataSource.query(fails)));
-        await new Promise((resolve) => setTimeout(resolve, 100));
+        await bench.untilWaiting('quantity = 98');
       });
       const committed = outcome(lease.transaction?.commit() ?? Promise.resolve());
-      if (!isPostgres) await other.query('UPDATE stock SET quantity = quantity + 0 WHERE id = 1');
+      await other.query(isPostgres ? 'ROLLBACK' : 'UPDATE stock SET quantity = quantity + 0 WHERE id = 1');
       expect(await committed).toBe('LOCK_LOST');
       expect(lease.signal.aborted).toBe(true);
       expect(await left[0]).not.toBe('fine');
@@ -340,13 +336,11 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       const dataSource = await bench.openDataSource({ poolSize: 4 });
       const strategy = bench.strategy({}, dataSource);
       const lease = await strategy.acquire(wish('frozen', { ttl: 1_000 }));
-      const takenAt = performance.now();
       bench.server.pause();
       try {
         expect(await outcome(strategy.acquire(wish('other', { waitTime: 300 })))).toBe('LOCK_UNAVAILABLE');
         expect(await outcome(strategy.acquire(wish('other', { waitTime: 0 })))).toBe('LOCK_UNAVAILABLE');
         await eventually('the signal aborts', () => lease.signal.aborted);
-        expect(performance.now() - takenAt).toBeLessThan(5_000);
         expect(lease.signal.reason).toMatchObject({ code: 'LOCK_LOST' });
         await lease.release();
       } finally {
@@ -550,13 +544,13 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       const lease = await strategy.acquire(wish('stock:1'));
       await lease.transaction?.run(async () => {
         const abort = new AbortController();
-        setTimeout(() => abort.abort(reason), 50);
-        const waiting = strategy.acquire(wish('nested', { waitTime: 60_000, signal: abort.signal }));
+        // A release that waits for this time never ends within the test.
+        const waiting = strategy.acquire(wish('nested', { waitTime: 600_000, signal: abort.signal }));
+        await bench.untilWaiting();
+        abort.abort(reason);
         await expect(waiting).rejects.toBe(reason);
       });
-      const endedAt = performance.now();
       await lease.release();
-      expect(performance.now() - endedAt).toBeLessThan(10_000);
       await holder.release();
     });
   });

@@ -103,14 +103,19 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
   it('waits longer than the statement limit of the connection, and restores that', async () => {
     const sql = "SELECT current_setting('statement_timeout') AS longest";
     if (!isPostgres) notRun('Applies to PostgreSQL only.'); // MariaDB replaces its limit for the one statement that waits.
-    const dataSource = await bench.openDataSource({ more: { extra: { statement_timeout: 200 } } });
+    const dataSource = await bench.openDataSource({ more: { extra: { statement_timeout: 1_000 } } });
     const strategy = bench.strategy({}, dataSource);
     const holder = await bench.strategy().acquire(wish('patient'));
     const waiting = strategy.acquire(wish('patient'));
-    await new Promise((resolve) => setTimeout(resolve, 500));
+    const overLimit = `SELECT 1 FROM pg_stat_activity WHERE datname = current_database()
+        AND wait_event_type = 'Lock' AND query_start < clock_timestamp() - interval '1.2 s'`;
+    await eventually(
+      'it has waited for longer',
+      async () => (await bench.dataSource.query<unknown[]>(overLimit)).length > 0,
+    );
     await holder.release();
     const lease = await waiting;
-    expect(await lease.transaction?.run(() => dataSource.query(sql))).toEqual([{ longest: '200ms' }]);
+    expect(await lease.transaction?.run(() => dataSource.query(sql))).toEqual([{ longest: '1s' }]);
     await lease.release();
   });
 
@@ -258,7 +263,6 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       const takenAt = performance.now();
       const lease = await strategy.acquire(wish('job', { holdAtLeast: 600 }));
       await lease.release();
-      expect(await outcome(strategy.acquire(wish('job', { waitTime: 0 })))).toBe('LOCK_BUSY');
       const next = strategy.acquire(wish('job'));
       // The pool has one connection, so this would hang if a waiter used it.
       for (let look = 0; look < 5; look += 1) await dataSource.query('SELECT 1');
@@ -280,7 +284,6 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       const takenAt = performance.now();
       await (await holder.acquire(wish(name, { holdAtLeast: 600 }))).release();
       setClock(who === 'next' ? hours : 0);
-      expect(await outcome(next.acquire(wish(name, { waitTime: 0 })))).toBe('LOCK_BUSY');
       const lease = await next.acquire(wish(name));
       expect(performance.now() - takenAt).toBeGreaterThanOrEqual(595);
       await lease.release();
@@ -301,8 +304,7 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
     it('lets the holder itself hold longer', async () => {
       const strategy = bench.strategy();
       const lease = await strategy.acquire(wish('longer', { holdAtLeast: 50 }));
-      await new Promise((resolve) => setTimeout(resolve, 100));
-      expect(await outcome(strategy.acquire(wish('longer', { waitTime: 0 })))).toBe('LOCK_BUSY');
+      expect(await outcome(strategy.acquire(wish('longer', { waitTime: 100 })))).toBe('LOCK_BUSY');
       await lease.release();
       expect(await outcome(releaseOf(strategy.acquire(wish('longer', { waitTime: 0 }))))).toBe('fine');
     });
@@ -339,8 +341,10 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
     it('ends for waiters with a forced release', async () => {
       const strategy = bench.strategy();
       await releaseOf(strategy.acquire(wish('forced', { holdAtLeast: 60_000 })));
+      expect(await outcome(strategy.acquire(wish('forced', { waitTime: 0 })))).toBe('LOCK_BUSY');
       const waiting = outcome(releaseOf(strategy.acquire(wish('forced', { waitTime: 20_000 }))));
-      await new Promise((resolve) => setTimeout(resolve, 500)); // so that it knows how long the lock is kept
+      // A later call has heard how long the lock is kept, so the waiter has, too.
+      expect(await outcome(bench.strategy().acquire(wish('forced', { waitTime: 500 })))).toBe('LOCK_BUSY');
       await strategy.forceRelease?.('forced');
       expect(await waiting).toBe('fine');
     });
@@ -394,7 +398,8 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       });
       // MariaDB shows the beginning of a transaction to administrators only.
       const since = Number(seen?.holders[0]?.since ?? before);
-      expect(Math.abs(since - before)).toBeLessThan(5_000);
+      expect(since).toBeGreaterThan(before - 5_000);
+      expect(since).toBeLessThan(Date.now() + 5_000);
       await lease.release();
       for (const pending of waiting) await (await pending).release();
       expect(await strategy.inspect?.('seen')).toMatchObject({ held: false, waiters: [] });

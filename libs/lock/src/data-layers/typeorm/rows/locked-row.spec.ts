@@ -173,7 +173,7 @@ describeOnDatabases('lockedRow', (bench, isPostgres) => {
     await bench.dataSource.transaction(async (manager) => {
       await manager.update(Stock, 1, { quantity: 7 });
       waiting = outsideLocks(() => locks.run('stock:1', () => quantity()));
-      await new Promise((resolve) => setTimeout(resolve, 100));
+      await bench.untilWaiting('FOR UPDATE');
     });
     expect(await waiting).toBe(7);
   });
