@@ -22,11 +22,12 @@ const swc = [
 /** The servers of `docker-compose.yml` have connections for five workers. */
 const sharesServers = ['POSTGRES_URL', 'MARIADB_URL', 'MYSQL_URL'].some((name) => process.env[name]);
 
-module.exports = {
+/** What both tiers have in common. */
+const project = {
   rootDir: __dirname,
   roots: ['<rootDir>/libs', '<rootDir>/src', '<rootDir>/demo', '<rootDir>/test'],
   testRegex: '\\.spec\\.ts$',
-  globalSetup: '<rootDir>/test/support/servers/global-setup.ts',
+  globalSetup: '<rootDir>/test/support/global-setup.ts',
   setupFiles: ['<rootDir>/test/support/host-name.ts'],
   testEnvironment: '<rootDir>/test/support/test-environment.ts',
   testSequencer: '<rootDir>/test/support/long-files-first.sequencer.js',
@@ -40,6 +41,25 @@ module.exports = {
     '^test/(.*)$': '<rootDir>/test/$1',
     '^(\\.{1,2}/.*)\\.js$': '$1',
   },
+};
+
+/** The tests of `npm test` are in these folders. They need no server but Redis and PostgreSQL. */
+const QUICK = '<rootDir>/(libs|src|demo|test/(contract|nest|shop|simulator))/';
+/** A file with this ending is in the slow tier, in whichever folder. */
+const SLOW = '\\.slow\\.spec\\.ts$';
+
+module.exports = {
+  // For the scripts that run some tests with settings of their own, without the projects.
+  ...project,
+  projects: [
+    {
+      ...project,
+      displayName: 'quick',
+      testPathIgnorePatterns: [`^(?!${QUICK})`, SLOW],
+      globals: { IS_QUICK_TIER: true },
+    },
+    { ...project, displayName: 'slow', globalSetup: '<rootDir>/test/support/servers/provide-all.ts', testPathIgnorePatterns: [`^${QUICK}(?!.*${SLOW})`] },
+  ],
   reporters: ['default', '<rootDir>/test/support/closing-line.reporter.js'],
   // It ends a test that hangs. It must never measure speed.
   testTimeout: 120_000,
@@ -48,4 +68,5 @@ module.exports = {
   // On a busy machine, a worker without any leak needs more than Jest's 500 ms to exit.
   workerGracefulExitTimeout: 10_000,
   coverageProvider: 'v8',
+  collectCoverageFrom: ['libs/lock/src/**/*.ts', '!**/*.spec.ts', '!**/*.generated.ts'],
 };

@@ -16,6 +16,7 @@ const withServers = execFileSync(
 
 module.exports = {
   ...all,
+  projects: undefined,
   roots: ['<rootDir>/libs', '<rootDir>/src', '<rootDir>/demo'],
   testPathIgnorePatterns: JSON.parse(withServers).map((file) => file.replace(/[.*+?^${}()|[\]\\]/g, '\\$&')),
   globalSetup: '<rootDir>/test/support/build-page.ts',

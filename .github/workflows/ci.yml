@@ -47,6 +47,7 @@ jobs:
       - uses: ./.github/actions/servers
       - run: npm ci
       - run: npm test
+      - run: npm run test:slow
 
   # The contract of the strategies on the servers that people run. These files need only the server of the variable.
   redis:
@@ -69,7 +70,7 @@ jobs:
       - uses: actions/setup-node@v4
         with: { node-version: 22, cache: npm }
       - run: npm run tools
-      - run: npx jest test/contract/redis.contract.spec.ts test/contract/redis-ioredis5.contract.spec.ts
+      - run: npx jest test/contract/redis.contract.spec.ts test/contract/redis-ioredis5.contract.slow.spec.ts
 
   postgres:
     name: Contract on PostgreSQL ${{ matrix.version }}
@@ -115,7 +116,7 @@ jobs:
       - uses: actions/setup-node@v4
         with: { node-version: 22, cache: npm }
       - run: npm run tools
-      - run: npx jest test/contract/typeorm-mysql.contract.spec.ts
+      - run: npx jest test/contract/typeorm-mysql.contract.slow.spec.ts
 
   # The library as it would be published, installed in projects of users.
   package:

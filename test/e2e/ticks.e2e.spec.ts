@@ -8,7 +8,7 @@ import { sharedMysql, sharedPostgres, type SharedServer } from '../support/serve
 import { openDataSource } from '../support/typeorm/lock-data-source';
 
 const WORKER = compiledWorker(join(__dirname, 'ticks.worker.ts'));
-/** For a longer run: `TICKS=60 npx jest test/e2e/ticks`. */
+/** For a longer run: `TICKS=60 npx jest test/e2e/ticks --silent=false`. */
 const TICKS = Number(process.env['TICKS'] ?? 6);
 const PATIENCE = 60_000 + TICKS * 1_000;
 

@@ -9,6 +9,7 @@ import { createRequire } from 'node:module';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { run } from '../package/program.js';
+import provideAll from '../support/servers/provide-all.js';
 
 const ROOT = join(__dirname, '../..');
 /** The first has `prepareRelationalQuery` for every database. The second binds `transaction()` on PostgreSQL. The third has a driver of its own. */
@@ -27,6 +28,7 @@ async function passes(version: string, folder: string): Promise<boolean> {
   };
   const config = {
     ...ours,
+    projects: undefined,
     modulePaths: [join(ROOT, 'node_modules')],
     moduleNameMapper: {
       '^drizzle-orm(/.*)?$': ['index.cjs', 'index.js'].map((file) =>
@@ -45,6 +47,7 @@ async function passes(version: string, folder: string): Promise<boolean> {
 }
 
 async function main(): Promise<void> {
+  await provideAll();
   for (const version of process.argv.length > 2 ? process.argv.slice(2) : VERSIONS) {
     console.log(`Drizzle ${version}`);
     const folder = mkdtempSync(join(tmpdir(), 'drizzle-'));

@@ -9,12 +9,14 @@ import { createRequire } from 'node:module';
 import { join } from 'node:path';
 import { nodeVersions } from '../package/node-versions.js';
 import { run } from '../package/program.js';
+import provideAll from '../support/servers/provide-all.js';
 
 const ROOT = join(__dirname, '../..');
 const FOLDER = join(ROOT, 'node_modules/.cache/mikro-orm-7');
 const SPECS = ['test/orms', 'test/contract/transactions', 'test/programs/programs.spec'];
 
 async function main(): Promise<void> {
+  await provideAll();
   const packages = ['core', 'decorators', 'nestjs', 'postgresql', 'mysql', 'mariadb'].map(
     (name) => `@mikro-orm/${name}@7`,
   );
@@ -37,6 +39,7 @@ async function main(): Promise<void> {
   const mikroOrm = join(FOLDER, 'node_modules/@mikro-orm');
   const config = {
     ...ours,
+    projects: undefined,
     moduleNameMapper: {
       'mikro-orm-decorators$': join(mikroOrm, 'decorators/legacy/index.js'),
       '^@mikro-orm/([a-z]+)$': join(mikroOrm, '$1/index.js'),

@@ -167,7 +167,7 @@ export const CONSUMERS: readonly Consumer[] = [
     },
     without: NO_REDIS,
     // Runs every kind of query on every database, because TypeORM 0.3 passes them to the driver in another way.
-    spec: 'libs/lock/src/data-layers/typeorm/joining/joined-queries.spec.ts',
+    spec: 'libs/lock/src/data-layers/typeorm/joining/joined-queries.slow.spec.ts',
   },
   {
     name: 'Nest 12, TypeORM 1',

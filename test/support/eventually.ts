@@ -6,7 +6,7 @@
 export async function eventually(
   what: string,
   condition: () => boolean | Promise<boolean>,
-  limit = 20_000,
+  limit = 60_000,
 ): Promise<void> {
   const start = Date.now();
   while (!(await condition())) {

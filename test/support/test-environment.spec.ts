@@ -1,11 +1,13 @@
+import { readdirSync } from 'node:fs';
 import { join } from 'node:path';
-import { endingOf } from '../package/program';
+import { endingOf, run } from '../package/program';
 
 const ROOT = join(__dirname, '../..');
 
 function runSample(name: string, CI = '') {
   const config = {
     ...jest.requireActual<object>('../../jest.config'),
+    projects: undefined,
     globalSetup: undefined,
     testRegex: `sample-tests/${name}\\.ts$`,
   };
@@ -32,6 +34,26 @@ describe('a test run', () => {
     const { code, stdout } = await runSample('skipped');
     expect(stdout).toContain('left out without a reason');
     expect(code).toBe(1);
+  });
+
+  it('shows what a failed test has printed, and nothing of the others', async () => {
+    const { output } = await runSample('printing');
+    expect(output).toMatch(/log of FAILS.*console of FAILS/s);
+    expect(output).not.toContain('of PASSES');
+    expect(output).toContain('1 passed, 1 failed');
+  });
+
+  it('has each file in exactly one tier', async () => {
+    const filesOf = async (tier: string) => {
+      const args = ['node_modules/jest/bin/jest.js', '--listTests', '--json', '--selectProjects', tier];
+      return JSON.parse(await run({ file: process.execPath, args, cwd: ROOT, limit: 100_000 })) as string[];
+    };
+    const files = ['libs', 'src', 'demo', 'test'].flatMap((folder) =>
+      readdirSync(join(ROOT, folder), { recursive: true, encoding: 'utf8' }).map((file) => join(ROOT, folder, file)),
+    );
+    expect([...(await filesOf('quick')), ...(await filesOf('slow'))].sort()).toEqual(
+      files.filter((file) => file.endsWith('.spec.ts')).sort(),
+    );
   });
 
   it('lets a late test end before the next one begins', async () => {

@@ -3,6 +3,7 @@ import type { Circus } from '@jest/types';
 import type { EnvironmentContext, JestEnvironmentConfig } from '@jest/environment';
 import { TestEnvironment } from 'jest-environment-node';
 import { NotRun, notRun } from './not-run';
+import { catchPrinted } from './printed';
 import { disableAsyncStorages } from './sandbox/async-storages';
 import { declareBuiltIns } from './sandbox/built-ins';
 import { reuseCompiledModules } from './sandbox/compiled-modules';
@@ -12,11 +13,12 @@ import { stopServersOf } from './servers/throwaway-server';
 optimizeLate();
 
 /**
- * Jest's environment for Node, with three additions:
+ * Jest's environment for Node, with four additions:
  *
  * - A test or hook that throws `NotRun` is skipped, with the reason in its title. Jest can't skip a test that has begun.
  * - A test that ran out of time must end before the next one begins. Jest would let it run on beside the next.
  * - Servers that a file has not stopped are stopped. A hook would run too early, before the file's own `afterAll`.
+ * - What a test prints is shown only if the test fails, or with `--silent=false`. A test asserts on it with `printed()`.
  *
  * The files in `sandbox` make it faster.
  */
@@ -25,9 +27,16 @@ export default class LockTestEnvironment extends TestEnvironment {
   /** Resolves when the body of the latest test has ended. */
   private latestBody: Promise<unknown> = Promise.resolve();
   private isStuck = false;
+  private printed: string[] = [];
+  private readonly console: Console;
+  private readonly showsAll: boolean;
 
   constructor(config: JestEnvironmentConfig, context: EnvironmentContext) {
     super(config, context);
+    this.console = context.console;
+    this.showsAll = config.globalConfig.silent === false;
+    // Node prints these outside of the sandbox. `pg` has one for parallel queries, which tests send on purpose.
+    process.noDeprecation = !this.showsAll;
     if (this.context === null) return;
     declareBuiltIns(this.context);
     // Coverage counts positions in the code as Jest compiles it.
@@ -36,6 +45,7 @@ export default class LockTestEnvironment extends TestEnvironment {
 
   override async setup(): Promise<void> {
     await super.setup();
+    this.printed = catchPrinted(this.global);
     // `describeLockStrategy` finds it among the globals.
     this.global.notRun = notRun;
   }
@@ -47,12 +57,14 @@ export default class LockTestEnvironment extends TestEnvironment {
       // Later errors come from `afterEach`, which clears up what was never set up.
       const reason = reasonNotToRun([event.test.errors[0]].flat()[0]);
       if (reason !== undefined) skipTest(event.test, reason);
+      this.showPrinted(event.test.name, event.test.errors.length > 0);
     } else if (event.name === 'hook_failure') {
       const { type, parent } = event.hook;
       const reason = reasonNotToRun(event.error);
       if (type === 'beforeAll' && reason !== undefined) this.skipBlock(parent, reason);
       if (type === 'afterAll' && this.blocksNotRun.has(parent)) state.unhandledErrors.pop();
     } else if (event.name === 'run_finish') {
+      this.showPrinted('afterAll', state.unhandledErrors.length > 0);
       // Dropping a database loads modules, which Jest refuses in `teardown`.
       await stopServersOf(this.global);
     }
@@ -62,6 +74,11 @@ export default class LockTestEnvironment extends TestEnvironment {
     await stopServersOf(this.global);
     disableAsyncStorages();
     await super.teardown();
+  }
+
+  private showPrinted(title: string, hasFailed: boolean): void {
+    const text = this.printed.splice(0).join('');
+    if (text !== '' && (hasFailed || this.showsAll)) this.console.log(`Printed by "${title}":\n${text}`);
   }
 
   private skipBlock(block: Circus.DescribeBlock, reason: string): void {

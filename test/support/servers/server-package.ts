@@ -67,6 +67,9 @@ export const SERVER_PACKAGES: Readonly<Record<ServerKind, ServerPackage>> = {
   },
 };
 
+/** All that the quick tier may need. */
+export const QUICK_SERVERS: readonly ServerKind[] = ['redis', 'postgresql'];
+
 /** Keeps the programs of conda-forge, and the data of empty databases, between runs. */
 export const CACHE = join(process.env.XDG_CACHE_HOME || join(homedir(), '.cache'), 'nestjs-distributed-lock');
 
@@ -127,6 +130,8 @@ export function isInstalled(kind: ServerKind): boolean {
  * @throws {MissingServer}
  */
 export function requireServer(kind: ServerKind): string {
+  if ('IS_QUICK_TIER' in globalThis && !QUICK_SERVERS.includes(kind))
+    throw new Error(`"npm test" must run without ${SERVER_PACKAGES[kind].name}. Name this file *.slow.spec.ts.`);
   const file = programOf(kind);
   if (file === undefined) throw new MissingServer(kind);
   return file;

@@ -1,0 +1,8 @@
+import { Logger } from '@nestjs/common';
+import { printed } from '../printed';
+
+it.each(['passes', 'fails'])('%s', (end) => {
+  Logger.warn(`log of ${end.toUpperCase()}`);
+  console.error(`console of ${end.toUpperCase()}`);
+  expect(printed().includes('log of PASSES')).toBe(true);
+});
