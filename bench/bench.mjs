@@ -9,7 +9,7 @@ const bench = fileURLToPath(new URL('.', import.meta.url));
 const root = join(bench, '..');
 const library = join(bench, 'node_modules/nestjs-distributed-lock');
 
-run(process.execPath, ['tools/install.mjs'], root);
+run('npm', ['run', '-s', 'tools'], root);
 install();
 buildLibrary();
 rmSync(join(bench, 'dist'), { recursive: true, force: true });

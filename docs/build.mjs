@@ -14,7 +14,7 @@ if (
   !existsSync(installed) ||
   statSync(installed).mtimeMs < statSync(join(docs, 'package-lock.json')).mtimeMs
 ) {
-  run('npm', 'ci', '--ignore-scripts');
+  run('npm', 'ci', '--ignore-scripts', '--no-legacy-peer-deps');
 }
 // VitePress finds its own modules only from pages below this folder.
 rmSync(pages, { recursive: true, force: true });

@@ -24,6 +24,7 @@ jobs:
       - uses: actions/setup-node@v4
         with: { node-version: 22, cache: npm }
       - run: npm ci
+      - run: npm run tools
       - run: npm run manifest:check
       - run: npm run format:check
       - run: npm run lint

@@ -22,6 +22,7 @@ jobs:
         with: { node-version: 22, cache: npm }
       - uses: ./.github/actions/servers
       - run: npm ci
+      - run: npm run tools
       - run: npm run test:soak -- --minutes "$MINUTES" --seed "$SEED"
         env:
           MINUTES: ${{ inputs.minutes || '60' }}

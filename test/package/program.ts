@@ -35,7 +35,8 @@ export function endingOf({ file, args, cwd, env, limit }: Program): Promise<Endi
     // A process group of its own, because npm starts further programs, which must end with it.
     const child = spawn(file, args, {
       cwd,
-      env: { ...process.env, ...env },
+      // `npm run` passes on this setting of our .npmrc. A user's project checks its peers.
+      env: { ...process.env, npm_config_legacy_peer_deps: undefined, ...env },
       stdio: ['ignore', 'pipe', 'pipe'],
       detached: true,
     });
