@@ -30,7 +30,6 @@ const project = {
   globalSetup: '<rootDir>/test/support/global-setup.ts',
   setupFiles: ['<rootDir>/test/support/host-name.ts'],
   testEnvironment: '<rootDir>/test/support/test-environment.ts',
-  testSequencer: '<rootDir>/test/support/long-files-first.sequencer.js',
   transform: { '^.+\\.(t|ct|j|mj)s$': swc },
   transformIgnorePatterns: ['/node_modules/(?!@nestjs/|wasmoon/|(?:.*/)?content-disposition/)'],
   moduleNameMapper: {
@@ -58,8 +57,14 @@ module.exports = {
       testPathIgnorePatterns: [`^(?!${QUICK})`, SLOW],
       globals: { IS_QUICK_TIER: true },
     },
-    { ...project, displayName: 'slow', globalSetup: '<rootDir>/test/support/servers/provide-all.ts', testPathIgnorePatterns: [`^${QUICK}(?!.*${SLOW})`] },
+    {
+      ...project,
+      displayName: 'slow',
+      globalSetup: '<rootDir>/test/support/servers/provide-all.ts',
+      testPathIgnorePatterns: [`^${QUICK}(?!.*${SLOW})`],
+    },
   ],
+  testSequencer: '<rootDir>/test/support/long-files-first.sequencer.js',
   reporters: ['default', '<rootDir>/test/support/closing-line.reporter.js'],
   // It ends a test that hangs. It must never measure speed.
   testTimeout: 120_000,

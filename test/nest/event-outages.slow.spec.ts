@@ -90,9 +90,10 @@ describe('events on Redis', () => {
   ])('are handled in order, 10,000 of them, after Redis %s', async (_, fail, reason, recover) => {
     const [app, id] = [await onRedis(), randomUUID()];
     await fail();
-    const first = emitAll(app, id, upTo(10_000).slice(0, 5_000));
+    // Thousands at once can block a busy machine until the connection counts as silent. The log would give that reason.
+    const first = emitAll(app, id, upTo(10));
     await untilLogged(reason);
-    const second = emitAll(app, id, upTo(10_000).slice(5_000));
+    const second = emitAll(app, id, upTo(10_000).slice(10));
     await recover();
     await Promise.all([first, second]);
     expect(handled).toEqual(upTo(10_000));

@@ -10,7 +10,8 @@ const LONG = [
 module.exports = class LongFilesFirst extends Sequencer {
   sort(tests) {
     const sorted = super.sort(tests);
-    const rankOf = ({ path, duration }) => (duration === undefined ? LONG.findIndex((folders) => folders.test(path)) : -1);
+    const rankOf = ({ path, duration }) =>
+      duration === undefined ? LONG.findIndex((folders) => folders.test(path)) : -1;
     const early = LONG.flatMap((_, rank) => sorted.filter((test) => rankOf(test) === rank));
     const others = sorted.filter((test) => rankOf(test) === -1);
     // In turns, because the largest of the others take long, too.

@@ -49,7 +49,9 @@ describe('a test run', () => {
       return JSON.parse(await run({ file: process.execPath, args, cwd: ROOT, limit: 100_000 })) as string[];
     };
     const files = ['libs', 'src', 'demo', 'test'].flatMap((folder) =>
-      readdirSync(join(ROOT, folder), { recursive: true, encoding: 'utf8' }).map((file) => join(ROOT, folder, file)),
+      readdirSync(join(ROOT, folder), { recursive: true, encoding: 'utf8' }).map((file) =>
+        join(ROOT, folder, file),
+      ),
     );
     expect([...(await filesOf('quick')), ...(await filesOf('slow'))].sort()).toEqual(
       files.filter((file) => file.endsWith('.spec.ts')).sort(),

@@ -131,7 +131,9 @@ export function isInstalled(kind: ServerKind): boolean {
  */
 export function requireServer(kind: ServerKind): string {
   if ('IS_QUICK_TIER' in globalThis && !QUICK_SERVERS.includes(kind))
-    throw new Error(`"npm test" must run without ${SERVER_PACKAGES[kind].name}. Name this file *.slow.spec.ts.`);
+    throw new Error(
+      `"npm test" must run without ${SERVER_PACKAGES[kind].name}. Name this file *.slow.spec.ts.`,
+    );
   const file = programOf(kind);
   if (file === undefined) throw new MissingServer(kind);
   return file;

@@ -17,7 +17,7 @@ export interface ServerCommand {
 }
 
 /** Milliseconds that a server may take to start on a busy machine. */
-const START_LIMIT = 60_000;
+const START_LIMIT = 110_000;
 const STOP_LIMIT = 10_000;
 const KEPT_LOG_LENGTH = 20_000;
 

@@ -1,5 +1,7 @@
 import { setImmediate as turn, setTimeout as pause } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
+import { beforeTimer } from 'test/support/before-timer';
+import { printed } from 'test/support/printed';
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { LockEvents } from '../../contracts/lock-events.js';
 import { LockStrategyProvider } from '../lock-strategy.provider.js';
@@ -60,9 +62,7 @@ describe('the shut-down', () => {
       while (!isOver) await run('stock:1', 20);
     };
     const workers = [busy(), busy(), busy()];
-    const began = performance.now();
-    await executor.shutDown.finishCalls();
-    expect(performance.now() - began).toBeLessThan(5_000);
+    await expect(beforeTimer(5_000, executor.shutDown.finishCalls())).resolves.toBeUndefined();
     isOver = true;
     await Promise.all(workers);
   });
@@ -76,6 +76,7 @@ describe('the shut-down', () => {
     await executor.shutDown.close();
     expect(await run('stock:2')).toBe('LOCK_SHUTDOWN');
     void holding;
+    expect(printed()).toContain('The shut-down ends the locks of Test.run');
   });
 
   it('names the methods that it cuts off, and only those', async () => {
@@ -143,9 +144,7 @@ describe('the shut-down', () => {
   it('does not wait for a holder that lost its lock', async () => {
     void run('stock:1', 60_000);
     await strategies.get('default').forceRelease?.('stock:1');
-    const began = performance.now();
-    await executor.shutDown.finishCalls();
-    expect(performance.now() - began).toBeLessThan(5_000);
+    await expect(beforeTimer(5_000, executor.shutDown.finishCalls())).resolves.toBeUndefined();
   });
 
   it('lets no call run without its lock because the store closes', async () => {

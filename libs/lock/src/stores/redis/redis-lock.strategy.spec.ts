@@ -7,6 +7,7 @@ import { eventually } from 'test/support/eventually';
 import { blockFor, outcome } from 'test/support/masters';
 import { openChannels, RedisLocks, request } from 'test/support/redis-locks';
 import { startRedis, type RedisServer } from 'test/support/servers/redis-server';
+import { printed } from 'test/support/printed';
 import {
   LockBusyError,
   LockLostError,
@@ -263,6 +264,7 @@ describe('the lock in Redis', () => {
         await redis.config('SET', 'maxmemory', '0');
       }
       expect(await redis.strlen(KEY)).toBe(16);
+      expect(printed()).toContain('Redis rejects commands of locks: OOM');
     });
 
     it('hands the lock to a call that waits already when the memory of Redis is full', async () => {
@@ -728,6 +730,8 @@ describe('the lock in Redis', () => {
       await (await waiting).release();
       await strategy.close?.();
       await gone.stop();
+      expect(printed()).toContain("can't be reached");
+      expect(printed()).toContain('is back');
     });
 
     it('serves calls on more keys than it remembers, after all of them were aborted at once', async () => {
@@ -765,6 +769,7 @@ describe('the lock in Redis', () => {
       await (await a.acquire(request({ key: 'other' }))).release();
       await server.restart({ keepData: false });
       await (await a.acquire(request({ ttl: 500, holdAtLeast: 3_600_000, waitTime: 20_000 }))).release();
+      expect(printed()).toContain('Redis restarted or lost data');
     });
 
     it('says how long the lock stays closed, and why', async () => {
