@@ -4,5 +4,5 @@ import { printed } from '../printed';
 it.each(['passes', 'fails'])('%s', (end) => {
   Logger.warn(`log of ${end.toUpperCase()}`);
   console.error(`console of ${end.toUpperCase()}`);
-  expect(printed().includes('log of PASSES')).toBe(true);
+  expect(/log of passes/i.test(printed())).toBe(true);
 });

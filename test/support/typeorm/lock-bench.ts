@@ -117,7 +117,7 @@ export class LockBench {
   }
 
   /** Resolves when a session waits for a lock in the server. MySQL and MariaDB show only which statement runs. */
-  untilWaiting(statement = 'FOR UPDATE( /[*].*/)?$'): Promise<void> {
+  untilWaiting(statement: string): Promise<void> {
     const sql =
       typeOf(this.server.url) === 'postgres'
         ? 'SELECT 1 FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE datname = current_database() AND NOT granted'

@@ -39,9 +39,8 @@ describeOnDatabases('typeormTransactions', (bench, isPostgres) => {
     const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation(() => undefined);
     const runner = dataSource.createQueryRunner();
     await runner.connect();
-    const call = bench.transactions({ waitTime: 60_000 }, dataSource).run(request(), () => Promise.resolve());
-    await eventually('it warns', () => warn.mock.calls.length > 0).finally(() => runner.release());
-    await call;
+    setTimeout(() => void runner.release(), 2_500);
+    await bench.transactions({ waitTime: 60_000 }, dataSource).run(request(), () => Promise.resolve());
     expect(warn).toHaveBeenCalledWith(expect.stringContaining('the pool may be used up'));
     warn.mockRestore();
   });

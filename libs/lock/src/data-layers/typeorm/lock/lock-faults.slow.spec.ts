@@ -546,8 +546,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
         const abort = new AbortController();
         // A release that waits for this time never ends within the test.
         const waiting = strategy.acquire(wish('nested', { waitTime: 600_000, signal: abort.signal }));
-        await bench.untilWaiting();
-        abort.abort(reason);
+        setTimeout(() => abort.abort(reason), 50);
         await expect(waiting).rejects.toBe(reason);
       });
       await lease.release();

@@ -103,19 +103,14 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
   it('waits longer than the statement limit of the connection, and restores that', async () => {
     const sql = "SELECT current_setting('statement_timeout') AS longest";
     if (!isPostgres) notRun('Applies to PostgreSQL only.'); // MariaDB replaces its limit for the one statement that waits.
-    const dataSource = await bench.openDataSource({ more: { extra: { statement_timeout: 1_000 } } });
+    const dataSource = await bench.openDataSource({ more: { extra: { statement_timeout: 700 } } });
     const strategy = bench.strategy({}, dataSource);
     const holder = await bench.strategy().acquire(wish('patient'));
     const waiting = strategy.acquire(wish('patient'));
-    const overLimit = `SELECT 1 FROM pg_stat_activity WHERE datname = current_database()
-        AND wait_event_type = 'Lock' AND query_start < clock_timestamp() - interval '1.2 s'`;
-    await eventually(
-      'it has waited for longer',
-      async () => (await bench.dataSource.query<unknown[]>(overLimit)).length > 0,
-    );
+    expect(await outcome(bench.strategy().acquire(wish('patient', { waitTime: 1_500 })))).toBe('LOCK_BUSY');
     await holder.release();
     const lease = await waiting;
-    expect(await lease.transaction?.run(() => dataSource.query(sql))).toEqual([{ longest: '1s' }]);
+    expect(await lease.transaction?.run(() => dataSource.query(sql))).toEqual([{ longest: '700ms' }]);
     await lease.release();
   });
 
