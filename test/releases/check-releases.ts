@@ -13,6 +13,7 @@ import { provideServer } from '../support/servers/provide-servers';
 import { startRedis } from '../support/servers/redis-server';
 import { startTlsRedis } from '../support/servers/tls-redis';
 import { InstalledRelease, type ReleaseProcess } from './installed-release';
+import { openJobs, shareJobs } from './job-checks';
 import { leaveFences, leaveLeases, leaveLocks, leaveTable } from './leave-data';
 import type { Store } from './release.worker';
 import type { SceneDatabase, Servers } from './scene';
@@ -114,7 +115,22 @@ async function checkStoredData(
       });
     }
   }
+  for (const kind of jobStoresOf(commit)) {
+    await check(`the job records of ${commit} open in ${kind}`, async () => {
+      const jobs = await openJobs(release, current, await emptyStore(kind, databases));
+      stored = { ...stored, jobs: { ...stored.jobs, [kind]: jobs } };
+    });
+  }
   return stored;
+}
+
+function jobStoresOf(commit: Release): readonly (Database | 'redis')[] {
+  const { jobRecords, databases } = SUPPORT[commit];
+  return jobRecords === undefined ? [] : ['redis', ...databases];
+}
+
+async function emptyStore(kind: Database | 'redis', databases: Databases): Promise<string> {
+  return kind === 'redis' ? (await started(startRedis())).url : databases[kind]();
 }
 
 /** Runs processes of a release beside those of the working tree. */
@@ -159,6 +175,11 @@ async function checkSideBySide(
         });
       });
     }
+  }
+  for (const kind of jobStoresOf(commit)) {
+    await check(`${commit} shares ticks and job records in ${kind}`, async () =>
+      shareJobs([release, current], await emptyStore(kind, databases)),
+    );
   }
   if (lockTable < 3) {
     await check(`${commit} doesn't start on version 3 in postgres, even with synchronize`, async () => {

@@ -17,10 +17,15 @@ import {
   type StoredTable,
 } from './stored-data';
 
-const CREATE = 'CreateDistributedLock1767225600000';
-const INSTALL = 'InstallDistributedLock1798156800000';
+/** The migration to each version of the lock table, from 1 on. */
+const MIGRATIONS = [
+  'CreateDistributedLock1767225600000',
+  'CreateDistributedLock1767225600000',
+  'InstallDistributedLock1798156800000',
+  'SpeedUpDistributedLock1798243200000',
+  'SpeedUpDistributedLockRows1798329600000',
+] as const;
 const FINISH = 'FinishDistributedLockUpgrade1798156800001';
-const SPEED_UP = 'SpeedUpDistributedLock1798243200000';
 
 /** Lets a release create its table and use it, and kills its processes. */
 export async function leaveTable(
@@ -30,12 +35,9 @@ export async function leaveTable(
   redis: string,
 ): Promise<StoredTable> {
   const locking = await release.start();
-  const migration = await locking.ask(
-    'migration',
-    database,
-    version < 3 ? CREATE : version < 4 ? INSTALL : SPEED_UP,
-  );
-  const revert = version < 4 ? undefined : await locking.ask('migration', database, SPEED_UP, 'down');
+  const name = MIGRATIONS[version - 1];
+  const migration = await locking.ask('migration', database, name);
+  const revert = version < 4 ? undefined : await locking.ask('migration', database, name, 'down');
   const finish =
     version < 3
       ? undefined

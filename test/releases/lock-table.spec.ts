@@ -57,7 +57,8 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
   /** Their tables have the routine that executes a text, until the last step. */
   const unfinished: readonly string[] = RELEASES.filter((release) => SUPPORT[release].lockTable < 3);
   const tableOf = (release: string) => storedDataOf(release)[word] as StoredTable;
-  const fencesOf = (orm: Orm) => storedDataOf('c32f39a').fences?.[`${orm} in ${word}`] as StoredFences;
+  const fencesOf = (orm: Orm, release = 'c32f39a') =>
+    storedDataOf(release).fences?.[`${orm} in ${word}`] as StoredFences;
   const existing = (...origins: string[]) =>
     origins.filter((origin) => ['nothing', 'five columns', ...releases].includes(origin));
   let url: string;
@@ -253,7 +254,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     );
   });
 
-  it.each(existing('nothing', 'fa1cf2c', '062b516', 'c32f39a'))(
+  it.each(existing('nothing', 'fa1cf2c', '062b516', 'c32f39a', '401c7e78'))(
     'locks mapped rows with any characters, installed on %s',
     async (origin) => {
       await restore(origin);
@@ -348,6 +349,12 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     expect(await statementsOf(new SpeedUp(), 'down')).toEqual(revert);
   });
 
+  it('keeps the migration SpeedUpRows as it was released', async () => {
+    const { migration, revert } = tableOf('401c7e78');
+    expect(await statementsOf(new SpeedUpRows())).toEqual(migration);
+    expect(await statementsOf(new SpeedUpRows(), 'down')).toEqual(revert);
+  });
+
   it('keeps the migration for Sequelize as it was released', async () => {
     const sequelize = new Sequelize(url);
     const query = jest.spyOn(sequelize, 'query').mockResolvedValue([[], 0]);
@@ -355,19 +362,25 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     expect(query.mock.calls).toEqual([[fencesOf('sequelize').creation]]);
   });
 
-  it.each(['062b516', 'c32f39a'])('works as %s has left it, without a migration', async (origin) => {
-    await restore(origin);
-    await expectIntact(origin, await rowsOf(url));
-  });
+  it.each(['062b516', 'c32f39a', '401c7e78'])(
+    'works as %s has left it, without a migration',
+    async (origin) => {
+      await restore(origin);
+      await expectIntact(origin, await rowsOf(url));
+    },
+  );
 
-  it.each(['mikro-orm', 'sequelize'] as const)('keeps the fences that c32f39a wrote with %s', async (orm) => {
-    const { creation, rows } = fencesOf(orm);
-    await sql(creation);
-    for (const row of rows) await insertRow(url, 'distributed_lock', row);
-    await migrate(new SpeedUp());
-    expect(await rowsOf(url)).toMatchObject(rows);
-    expect(await fence(await open(), 'fenced', Number(rows[0].token) - 1)).toBe('LOCK_STALE');
-  });
+  it.each(RELEASES.flatMap((release) => SUPPORT[release].orms?.map((orm) => [release, orm] as const) ?? []))(
+    'keeps the fences that %s wrote with %s',
+    async (release, orm) => {
+      const { creation, rows } = fencesOf(orm, release);
+      await sql(creation);
+      for (const row of rows) await insertRow(url, 'distributed_lock', row);
+      await migrate(new SpeedUp());
+      expect(await rowsOf(url)).toMatchObject(rows);
+      expect(await fence(await open(), 'fenced', Number(rows[0].token) - 1)).toBe('LOCK_STALE');
+    },
+  );
 
   if (isMysql) return;
 

@@ -35,7 +35,7 @@ async function restore({ state, queue }: { state: string; queue: string[] }, res
   return ends;
 }
 
-const [first, second, third, fourth] = RELEASES.map((release) => storedDataOf(release).redis);
+const [first, second] = RELEASES.map((release) => storedDataOf(release).redis);
 const closedBy = (holder: string) => ({
   state: `${'0'.repeat(16)}-${'0'.repeat(29)}${holder.repeat(32)};;`,
   queue: [],
@@ -46,12 +46,9 @@ const batch = {
 };
 
 describe.each<readonly [string, { state: string; queue: string[] }]>([
-  ...['held', 'job', 'wanted'].flatMap((key) => [
-    [`"${key}" of format 1`, first[key]] as const,
-    [`"${key}" of format 2`, second[key]] as const,
-    [`"${key}" of format 2, by 062b516`, third[key]] as const,
-    [`"${key}" of format 2, by c32f39a`, fourth[key]] as const,
-  ]),
+  ...['held', 'job', 'wanted'].flatMap((key) =>
+    RELEASES.map((release) => [`"${key}" of ${release}`, storedDataOf(release).redis[key]] as const),
+  ),
   ['a batch with bypass and a suspect, of format 1', batch],
   ['a released holdAtLeast of format 1', closedBy('.')],
   ['a grace period of format 1', closedBy('!')],

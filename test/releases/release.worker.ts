@@ -5,10 +5,12 @@ import os from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { MikroORM } from '@mikro-orm/core';
-import type { DynamicModule } from '@nestjs/common';
+import type { DynamicModule, INestApplicationContext } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
+import { Cron, ScheduleModule } from '@nestjs/schedule';
 import { TypeOrmModule } from '@nestjs/typeorm';
 import {
+  ExclusiveJob,
   LockModule,
   type LockOptions,
   LockService,
@@ -31,6 +33,8 @@ export interface Store {
   readonly masters?: readonly string[];
   /** The database of `sqlLock()`. */
   readonly leases?: string;
+  /** Schedules all methods of `Jobs` for a time that is half a day away, or `settle` for every second. */
+  readonly jobs?: 'daily' | 'every second';
 }
 
 type Migration = Extract<keyof typeof typeorm, `${'Create' | 'Install' | 'Finish' | 'SpeedUp'}${string}`>;
@@ -43,7 +47,37 @@ os.hostname = () => 'web-1';
 syncBuiltinESMExports();
 
 const load = createRequire(__filename);
+let app: INestApplicationContext;
 let locks: LockService;
+let runs = 0;
+
+class Jobs {
+  async export(): Promise<void> {
+    await new Promise(() => undefined);
+  }
+
+  async invoice(): Promise<void> {
+    throw Object.assign(new RangeError('declined'), { code: 'E_BANK' });
+  }
+
+  async report(): Promise<void> {}
+
+  async settle(): Promise<void> {
+    runs += 1;
+  }
+}
+
+/** Decorates on demand, because the first releases refuse these options. */
+function scheduleJobs(isDaily: boolean): DynamicModule {
+  const time = isDaily ? `0 ${(new Date().getUTCHours() + 12) % 24} * * *` : '* * * * * *';
+  for (const method of isDaily ? ['export', 'invoice', 'report', 'settle'] : ['settle']) {
+    const job = ExclusiveJob(`${method}:서울's`, { oncePerTick: true, ttl: 5_000 }) as MethodDecorator;
+    const plain = Object.getOwnPropertyDescriptor(Jobs.prototype, method);
+    const decorated = Reflect.decorate([Cron(time, { timeZone: 'UTC' }), job], Jobs.prototype, method, plain);
+    Object.defineProperty(Jobs.prototype, method, decorated);
+  }
+  return { module: class Scheduled {}, imports: [ScheduleModule.forRoot()], providers: [Jobs] };
+}
 
 const actions = {
   /** The statements that a migration sends. */
@@ -70,11 +104,24 @@ const actions = {
     const { module, transactions } = await clientOf(store);
     const imports = [LockModule.forRoot({ strategy: strategyOf(store), transactions })];
     if (module !== undefined) imports.push(module);
+    if (store.jobs !== undefined) imports.push(scheduleJobs(store.jobs === 'daily'));
     const options = { logger: false, abortOnError: false } as const;
-    locks = (await NestFactory.createApplicationContext({ module: class Root {}, imports }, options)).get(
-      LockService,
-    );
+    app = await NestFactory.createApplicationContext({ module: class Root {}, imports }, options);
+    locks = app.get(LockService);
   },
+
+  /** Resolves to the id of this process, as the job's record has it. */
+  async tick(method: keyof Jobs): Promise<number> {
+    const testing = load(
+      'nestjs-distributed-lock/testing',
+    ) as typeof import('nestjs-distributed-lock/testing');
+    await testing.fireTick([app], Jobs, method);
+    return process.pid;
+  },
+
+  jobs: () => locks.jobs(),
+
+  runs: async () => runs,
 
   run: (key: string, options: LockOptions<number>) => locks.run(key, ({ token }) => token ?? 0, options),
 

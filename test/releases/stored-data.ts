@@ -1,10 +1,11 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { createConnection } from 'mysql2/promise';
+import type { JobRecord } from 'nestjs-distributed-lock';
 import { Client } from 'pg';
 
 /** The commits of all releases, the oldest first. Each has a folder here. */
-export const RELEASES = ['098ebc2', 'fa1cf2c', '062b516', 'c32f39a'] as const;
+export const RELEASES = ['098ebc2', 'fa1cf2c', '062b516', 'c32f39a', '401c7e78'] as const;
 
 export type Release = (typeof RELEASES)[number];
 
@@ -20,6 +21,8 @@ interface Support {
   /** The version of the table of `sqlLock()`. Absent if it has no `sqlLock()`. */
   readonly leaseTable?: number;
   readonly orms?: readonly Orm[];
+  /** The format of its records of jobs. Absent if it keeps none. */
+  readonly jobRecords?: number;
 }
 
 /** What each release runs on, and which tables it has there. */
@@ -33,6 +36,13 @@ export const SUPPORT: Readonly<Record<Release, Support>> = {
     leaseTable: 1,
     orms: ['mikro-orm', 'sequelize'],
   },
+  '401c7e78': {
+    databases: ['postgres', 'mariadb', 'mysql'],
+    lockTable: 5,
+    leaseTable: 1,
+    orms: ['mikro-orm', 'sequelize'],
+    jobRecords: 1,
+  },
 };
 
 /** What a release has left in its stores. `npm run check:releases -- --record` writes it for a release that has none. */
@@ -40,6 +50,7 @@ export interface StoredData extends Partial<Record<Database, StoredTable>> {
   readonly redis: StoredLocks;
   readonly leases?: Partial<Record<Database, StoredLeases>>;
   readonly fences?: Partial<Record<`${Orm} in ${Database}`, StoredFences>>;
+  readonly jobs?: Partial<Record<Database | 'redis', StoredJobs>>;
 }
 
 /** With the rows `job`, which `holdAtLeast` keeps closed, and `fenced`. */
@@ -48,7 +59,7 @@ export interface StoredTable {
   readonly migration: readonly string[];
   /** The statements of the last step of an upgrade, since version 3. */
   readonly finish?: { readonly up: readonly string[]; readonly down: readonly string[] };
-  /** The statements that undo version 4. */
+  /** The statements that undo its version, since version 4. */
   readonly revert?: readonly string[];
   readonly rows: readonly Row[];
   /** The last token of `typeormLock()`. */
@@ -68,6 +79,20 @@ export interface StoredFences {
   readonly rows: readonly Row[];
 }
 
+/** Four jobs: one was interrupted, one has failed, one has never run, and one has succeeded. */
+export interface StoredJobs {
+  /** The statement that created the job table, without the schema. */
+  readonly creation?: string;
+  /** Those of Redis have the same columns. */
+  readonly rows: readonly Row[];
+  /** What `jobs()` of the release answered at `readAt`, as JSON. */
+  readonly records: readonly JobRecord[];
+  readonly readAt: number;
+}
+
+/** Where Redis has the records of jobs. A record's key ends with its id. */
+export const JOB_KEYS = { index: 'lock:{@tick:jobs}:records', record: 'lock:{@tick:jobs}:record:' };
+
 /** By key: `free`, `held`, `job` (closed by `holdAtLeast`), and `wanted`, which is held and has a waiter. */
 export type StoredLocks = Record<string, { state: string; queue: string[]; token: number }>;
 
@@ -86,7 +111,7 @@ export function databaseOf(url: string): Database {
   return url.startsWith('mysql') ? 'mysql' : 'mariadb';
 }
 
-/** Finds the statement that created the lease table in what a client has sent, and removes its schema. */
+/** Finds the statement that created a table of `sqlLock()` in what a client has sent, and removes its schema. */
 export function creationIn(sent: readonly string[]): string {
   const [statement = ''] = /(?:DO \$|CREATE TABLE)[^\0]*/.exec(sent.join('\0')) ?? [];
   // On MySQL and MariaDB, the check of read_only follows in the same message.
