@@ -43,7 +43,11 @@ describe('the watch over all locks', () => {
   it('has the holders and waiters of all processes, in their order', async () => {
     const held = await locks(0).acquire('stock:1');
     const other = await locks(0).acquire('stock:2');
-    const waiting = [locks(1).run('stock:1', () => undefined), locks(2).acquire('stock:1')] as const;
+    const long = { waitTime: 100_000 };
+    const waiting = [
+      locks(1).run('stock:1', () => undefined, long),
+      locks(2).acquire('stock:1', long),
+    ] as const;
     await eventually('two wait', async () => (await locks(2).inspect('stock:1')).waiters.length === 2);
 
     const { locks: listed, more } = await locks(2).list();
@@ -61,9 +65,11 @@ describe('the watch over all locks', () => {
     ]);
 
     expect((await watch(0).overview()).longestWait).toBeGreaterThan(0);
-    const { processes, templates, found } = await watch(1).overview('stock:2');
+    const { processes, templates, troubled, found } = await watch(1).overview('stock:2');
     expect(processes).toBe(3);
-    expect(templates).toMatchObject([{ template: 'stock:<…>', holding: 2, waiting: 2, held: undefined }]);
+    expect(templates).toMatchObject([{ template: 'stock:<…>', holding: 2, held: undefined }]);
+    // After a second, the lock counts as crowded, and its waiters move to a row of its own.
+    expect([...templates, ...troubled].reduce((sum, row) => sum + row.waiting, 0)).toBe(2);
     expect(found).toMatchObject([{ key: 'stock:2', holders: [{ token: other.token }] }]);
 
     await Promise.all([held.release(), other.release()]);
