@@ -116,14 +116,17 @@ export class LockBench {
     }[typeOf(this.server.url)];
   }
 
-  /** Resolves when a session waits for a lock in the server. MySQL and MariaDB show only which statement runs. */
-  untilWaiting(statement: string): Promise<void> {
+  /** How many sessions wait for a lock in the server. MySQL and MariaDB show only which statement runs. */
+  async waitingSessions(statement: string): Promise<number> {
     const sql =
       typeOf(this.server.url) === 'postgres'
         ? 'SELECT 1 FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE datname = current_database() AND NOT granted'
         : `SELECT 1 FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND ID <> CONNECTION_ID() AND INFO REGEXP '${statement}'`;
-    const sessions = () => outsideLocks(() => this.dataSource.query<unknown[]>(sql));
-    return eventually('a session waits', async () => (await sessions()).length > 0);
+    return (await outsideLocks(() => this.dataSource.query<unknown[]>(sql))).length;
+  }
+
+  untilWaiting(statement: string): Promise<void> {
+    return eventually('a session waits', async () => (await this.waitingSessions(statement)) > 0);
   }
 
   async openDataSource(options: LockDataSourceOptions = {}): Promise<DataSource> {

@@ -4,6 +4,7 @@ import { Test, type TestingModule } from '@nestjs/testing';
 import { Redis } from 'ioredis';
 import { eventually } from 'test/support/eventually';
 import { startRedis, type RedisServer } from 'test/support/servers/redis-server';
+import { beforeTimer } from 'test/support/before-timer';
 import { LockModule } from '../nest/module/lock.module.js';
 import { LockService } from '../core/calls/lock.service.js';
 import { redisLock } from '../entries/redis.js';
@@ -352,7 +353,10 @@ describe('the command', () => {
     it('when it is paused, within the time limit', async () => {
       const paused = await startRedis();
       paused.pause();
-      const outcome = await outcomeOf(['inspect', 'a', '--redis', paused.url, '--timeout', '300']);
+      const outcome = await beforeTimer(
+        4_000,
+        outcomeOf(['inspect', 'a', '--redis', paused.url, '--timeout', '300']),
+      );
       expectUnreachable(outcome, /No answer from .* within 300 ms/);
       paused.resume();
     });

@@ -326,7 +326,10 @@ describe('the lock in Redis', () => {
       const held = await a.acquire(request({ ttl: 2_000, ...options }));
       await prolong(held);
       await redis.flushall();
-      await eventually('written again', async () => (await redis.exists(KEY)) === 1);
+      await beforeTimer(
+        5_000,
+        eventually('written again', async () => (await redis.exists(KEY)) === 1),
+      );
       expect(held.remaining).toBeGreaterThan(10_000);
       expect(await redis.pttl(KEY)).toBeGreaterThan(3_600_000 + 10_000);
       await expect(b.acquire(request({ waitTime: 0 }))).rejects.toBeInstanceOf(LockBusyError);

@@ -6,6 +6,7 @@ import { compiledWorker } from 'test/support/compiled-worker';
 import { eventually } from 'test/support/eventually';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
 import { Order, Stock } from 'test/support/typeorm/stock.entity';
+import { beforeTimer } from 'test/support/before-timer';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../../contracts/lock-strategy.js';
 import { lockIdentity } from '../../../sql/lock-table.js';
 import { typeormLock } from './typeorm-lock.js';
@@ -47,14 +48,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     return Number(rows?.[0]?.id);
   }
 
-  /** How many sessions wait for a lock in the server. */
-  async function waitingSessions(): Promise<number> {
-    const sql = isPostgres
-      ? 'SELECT count(*) AS waiting FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE datname = current_database() AND NOT granted'
-      : "SELECT count(*) AS waiting FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND INFO REGEXP 'FOR UPDATE( /[*].*/)?$'";
-    const [row] = await bench.dataSource.query<{ waiting: string }[]>(sql);
-    return Number(row?.waiting);
-  }
+  const waitingSessions = () => bench.waitingSessions('FOR UPDATE( /[*].*/)?$');
 
   async function acquireAndRelease(strategy: LockStrategy, request: LockRequest): Promise<void> {
     await (await strategy.acquire(request)).release();
@@ -198,7 +192,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     const waiting = bench.strategy().acquire(wish('killed', { waitTime: 30_000 }));
     await eventually('the next one waits', async () => (await waitingSessions()) > 0);
     await holder.kill();
-    const lease = await waiting;
+    const lease = await beforeTimer(5_000, waiting);
     expect(lease.token).toBeGreaterThan(grant.token ?? Infinity);
     await lease.release();
     await arena.close();
@@ -338,9 +332,12 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       const lease = await strategy.acquire(wish('frozen', { ttl: 1_000 }));
       bench.server.pause();
       try {
-        expect(await outcome(strategy.acquire(wish('other', { waitTime: 300 })))).toBe('LOCK_UNAVAILABLE');
-        expect(await outcome(strategy.acquire(wish('other', { waitTime: 0 })))).toBe('LOCK_UNAVAILABLE');
-        await eventually('the signal aborts', () => lease.signal.aborted);
+        const fail = async () => {
+          expect(await outcome(strategy.acquire(wish('other', { waitTime: 300 })))).toBe('LOCK_UNAVAILABLE');
+          expect(await outcome(strategy.acquire(wish('other', { waitTime: 0 })))).toBe('LOCK_UNAVAILABLE');
+          await eventually('the signal aborts', () => lease.signal.aborted);
+        };
+        await beforeTimer(5_000, fail());
         expect(lease.signal.reason).toMatchObject({ code: 'LOCK_LOST' });
         await lease.release();
       } finally {
@@ -544,12 +541,11 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       const lease = await strategy.acquire(wish('stock:1'));
       await lease.transaction?.run(async () => {
         const abort = new AbortController();
-        // A release that waits for this time never ends within the test.
         const waiting = strategy.acquire(wish('nested', { waitTime: 600_000, signal: abort.signal }));
         setTimeout(() => abort.abort(reason), 50);
         await expect(waiting).rejects.toBe(reason);
       });
-      await lease.release();
+      await beforeTimer(10_000, lease.release());
       await holder.release();
     });
   });
