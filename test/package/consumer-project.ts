@@ -5,6 +5,7 @@ import { snippetsOf } from '../docs/page.js';
 import type { Consumer, Format, Installer, Resolution } from './consumers.js';
 import { ROOT } from './packed-library.js';
 import { endingOf, type Program, run } from './program.js';
+import provideAll from '../support/servers/provide-all.js';
 
 const LIBRARY = 'nestjs-distributed-lock';
 const JEST_PROGRAM = join(ROOT, 'node_modules/jest/bin/jest.js');
@@ -142,8 +143,10 @@ export class ConsumerProject {
     const ours = createRequire(join(ROOT, 'package.json'))('./jest.config.js') as {
       readonly moduleNameMapper: object;
     };
+    await provideAll();
     const config = {
       ...ours,
+      projects: undefined,
       moduleNameMapper: { ...ours.moduleNameMapper, '^typeorm$': join(this.folder, 'node_modules/typeorm') },
     };
     await run({
