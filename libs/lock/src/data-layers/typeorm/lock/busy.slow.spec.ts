@@ -1,6 +1,8 @@
 import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises';
+import { eventually } from 'test/support/eventually';
 import { notRun } from 'test/support/not-run';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
+import { LockDatabase } from '../connections/lock-database';
 
 const TRY = { waitTime: 0 };
 
@@ -64,13 +66,17 @@ describeOnDatabases('a call of typeormLock for a lock without a holder', (bench,
 
   it('gets the lock after a statement that has its row, such as a purge', async () => {
     if (isPostgres) notRun('Applies to MySQL and MariaDB only.');
-    const strategy = bench.strategy({ connectTimeout: 10_000 });
+    const strategy = bench.strategy({ connectTimeout: 60_000 });
     await (await strategy.acquire(wish('row', { holdAtLeast: 1 }))).release();
+    await eventually('its hold is over', async () => (await strategy.inspect?.('row'))?.held === false);
     const other = bench.dataSource.createQueryRunner();
     await other.startTransaction();
     await other.query("SELECT 1 FROM distributed_lock WHERE id = SHA2('row', 256) FOR UPDATE");
+    // The call doesn't wait in the database. After each refusal, it asks whether the lock has a holder.
+    const asks = jest.spyOn(LockDatabase.prototype, 'hasHolder');
     const delayed = outcome(strategy.acquire(wish('row', TRY)));
-    await bench.untilWaiting('distributed_lock');
+    await eventually('the call was refused twice', () => asks.mock.calls.length >= 2);
+    asks.mockRestore();
     await other.commitTransaction();
     await other.release();
     expect(await delayed).toBe('fine');
