@@ -1,8 +1,20 @@
 /** The entities of a call on MikroORM: what `em.transactional()` can't be the yardstick for. `entity-programs` compares the rest. */
-import { Collection, EntitySchema, MikroORM, RequestContext, Utils } from '@mikro-orm/core';
+import {
+  Collection,
+  EntitySchema,
+  LockMode,
+  MikroORM,
+  RequestContext,
+  UnitOfWork,
+  Utils,
+} from '@mikro-orm/core';
 import type { EntityManager } from '@mikro-orm/postgresql';
+import { Logger } from '@nestjs/common';
+import { DistributedLock } from 'nestjs-distributed-lock';
 import { LockTableSchema, mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { eventually } from '../support/eventually';
+import { notRun } from '../support/not-run';
 import { startWithOrm, times, type OrmApplication } from '../support/orms/orm-application';
 import { mikroOrmOptions } from '../support/orms/orms';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
@@ -77,7 +89,7 @@ const TABLES = {
   wish: ['cart_id int, product_id int, PRIMARY KEY (cart_id, product_id)', '(1, 1)'],
 };
 
-describeOnDatabases(`the entities of a call on MikroORM ${Utils.getORMVersion()}`, (bench) => {
+describeOnDatabases(`the entities of a call on MikroORM ${Utils.getORMVersion()}`, (bench, isPostgres) => {
   let orm: MikroORM;
   let em: EntityManager;
   let app: OrmApplication;
@@ -187,6 +199,56 @@ describeOnDatabases(`the entities of a call on MikroORM ${Utils.getORMVersion()}
         null,
       ]);
       await expect(locked(() => (second.stock -= 1))).rejects.toThrow('that row was deleted');
+    });
+
+    inRequest('refuses a change to JSON that another writer has replaced, also later', async () => {
+      const own = await cart();
+      const { extras } = own;
+      await sql(`UPDATE cart SET extras = '{"tags":["theirs"]}'`);
+      await expect(locked(() => extras.tags.push('x'))).rejects.toThrow('Cart.extras got a new object');
+      expect(await locked(() => own.extras)).toEqual({ tags: ['theirs'] });
+      extras.tags.push('y');
+      await expect(em.flush()).rejects.toThrow('Cart.extras got a new object');
+    });
+
+    inRequest('refuses the use of a collection whose load it cannot repeat', async () => {
+      const query = em.createQueryBuilder(Cart, 'c').select('*');
+      const [own] = await query.leftJoinAndSelect('c.lines', 'l', { 'l.id': { $gt: 0 } }).getResultList();
+      const { lines } = own;
+      expect(await locked(() => lines.length)).toBe(2);
+      await sql('INSERT INTO cart_line VALUES (3, 1, 2)');
+      for (const use of [() => lines.length, () => [...lines], () => lines.removeAll()])
+        await expect(locked<unknown>(use)).rejects.toThrow('Cart.lines lacks rows');
+      await locked(() => (own.status = 'paid'));
+      expect(ids(lines)).toEqual([1, 2]);
+      expect(await locked(async () => ids(await lines.init()))).toEqual([1, 2, 3]);
+    });
+
+    inRequest('repeats a load with the filters of its time', async () => {
+      const cond = ({ id }: Record<string, unknown>) => ({ product: id });
+      // MikroORM 7 takes one object.
+      const args = Utils.getORMVersion().startsWith('6.')
+        ? ['of', cond, [Line]]
+        : [{ name: 'of', cond, entity: [Line] }];
+      em.addFilter(...(args as [never, never]));
+      em.setFilterParams('of', { id: 1 });
+      const own = await em.findOneOrFail(Cart, 1, { populate: ['lines'] });
+      em.setFilterParams('of', { id: 2 });
+      await sql('INSERT INTO cart_line VALUES (3, 1, 2), (4, 1, 1)');
+      expect(await locked(() => ids(own.lines))).toEqual([1, 2, 4]);
+    });
+
+    inRequest('finds the changes among more rows than one query names', async () => {
+      await sql(
+        `INSERT INTO cart_line VALUES ${Array.from({ length: 1_200 }, (_, n) => `(${n + 3}, 1, 1)`).join()}`,
+      );
+      const own = await em.findOneOrFail(Cart, 1, { populate: ['lines'], strategy: 'select-in' });
+      const second = () => locked(() => own.lines.filter((line) => line.product.id === 2).length);
+      expect(await second()).toBe(0);
+      await sql('INSERT INTO cart_line VALUES (2000, 1, 2)');
+      expect(await second()).toBe(1);
+      await sql('UPDATE cart_line SET product_id = 2 WHERE id = 1200');
+      expect(await second()).toBe(2);
     });
 
     inRequest('counts a collection again', async () => {
@@ -329,6 +391,76 @@ describeOnDatabases(`the entities of a call on MikroORM ${Utils.getORMVersion()}
       expect(await stocks()).toEqual([98, 100]);
     });
 
+    inRequest('lets no refresh() beside the call discard its change', async () => {
+      const own = await product();
+      const call = await paused(take);
+      await em.refresh(own);
+      await call.end();
+      expect(await stocks()).toEqual([99, 100]);
+    });
+
+    for (const end of [() => undefined, fails]) {
+      inRequest(`gives a query beside the call its answer (rollback: ${end === fails})`, async () => {
+        const own = await product(2);
+        await sql('UPDATE product SET stock = 50 WHERE id = 2');
+        const call = await paused(take, end);
+        await sql('UPDATE product SET stock = 7 WHERE id = 2');
+        await em.refresh(own);
+        await call.end().catch(() => undefined);
+        own.stock += 1;
+        await em.flush();
+        expect(await stocks()).toEqual([end === fails ? 100 : 99, 8]);
+      });
+    }
+
+    /** Adds one to the first product under a row lock, and lets the call go on before its own flush. */
+    const addBeside = (call: { end(): Promise<unknown> }) =>
+      em.transactional(async () => {
+        (await em.findOneOrFail(Product, 1, { lockMode: LockMode.PESSIMISTIC_WRITE })).stock += 1;
+        call.end().catch(() => undefined);
+      });
+
+    inRequest('leaves the change of a parallel transaction to that transaction', async () => {
+      await product();
+      const call = await paused(() => take(2));
+      await addBeside(call);
+      await call.end();
+      expect(await stocks()).toEqual([101, 99]);
+    });
+
+    inRequest('refuses a flush whose row lock the call waits for', async () => {
+      if (!isPostgres) notRun('Applies to PostgreSQL only.');
+      await product();
+      const call = await paused(product, () => em.nativeUpdate(Product, 1, { note: 'call' }));
+      await expect(addBeside(call)).rejects.toThrow('A flush was refused');
+      await call.end();
+      expect([await stocks(), await column('note', 'product')]).toEqual([
+        [100, 100],
+        ['call', null],
+      ]);
+    });
+
+    inRequest('lets a flush and a call wait for a slow call, with a warning', async () => {
+      const own = await product();
+      const call = await paused(take);
+      const waiters = Promise.all([em.flush(), locked(() => (own.stock -= 1), 'other')]);
+      const now = performance.now.bind(performance);
+      let lead = 0;
+      const clock = jest.spyOn(performance, 'now').mockImplementation(() => now() + lead);
+      const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
+      const hasWarned = (text: string) => warn.mock.calls.some(([line]) => String(line).startsWith(text));
+      try {
+        await eventually(
+          'both have warned',
+          () => ((lead += 5_000), ['A flush waits', 'A call waits'].every(hasWarned)),
+        );
+      } finally {
+        for (const spy of [clock, warn]) spy.mockRestore();
+      }
+      await Promise.all([call.end(), waiters]);
+      expect(await stocks()).toEqual([98, 100]);
+    });
+
     inRequest('goes on if the running call wants the key of the waiting one', async () => {
       const [own, held] = [await product(), gate()];
       const call = await paused(
@@ -401,6 +533,31 @@ describeOnDatabases(`the entities of a call on MikroORM ${Utils.getORMVersion()}
       await em.flush();
       expect([await stocks(), await wishes()]).toEqual([[100, 100], [1]]);
     });
+  });
+
+  inRequest('stores each change of a loop with a request context per id', async () => {
+    for (const { id } of await em.find(Product, {})) await request(() => locked(() => take(id)));
+    expect(await stocks()).toEqual([99, 99]);
+  });
+
+  it('refuses to start with a version that lacks a private member', async () => {
+    class Shop {
+      @DistributedLock('shop', { transaction: true })
+      async sell() {}
+    }
+    const url = bench.server.url.replace(/^mariadb/, 'mysql');
+    const other = await MikroORM.init(mikroOrmOptions(url));
+    const providers = [Shop, { provide: MikroORM, useValue: other }];
+    const member = Object.getOwnPropertyDescriptor(UnitOfWork.prototype, 'unsetIdentity');
+    Reflect.deleteProperty(UnitOfWork.prototype, 'unsetIdentity');
+    try {
+      await expect(startWithOrm({ transactions: mikroOrmTransactions() }, { providers })).rejects.toThrow(
+        '@mikro-orm/core has no unsetIdentity',
+      );
+    } finally {
+      Object.defineProperty(UnitOfWork.prototype, 'unsetIdentity', { ...member });
+      await other.close();
+    }
   });
 
   it('locks no other rows in a transaction that has read before', async () => {

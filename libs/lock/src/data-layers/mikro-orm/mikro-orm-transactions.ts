@@ -13,6 +13,8 @@ import {
 } from '../../transactions/layers/layer-transactions.js';
 import { TABLE_NAME } from './lock-table.schema.js';
 import { MikroOrmLayer } from './mikro-orm-layer.js';
+import { watchLoads } from './patches.js';
+import { checkMembers } from './private-members.js';
 
 /**
  * `transaction: true` for MikroORM 6 and 7. It begins a transaction, writes the lock's fencing token into it, reads the
@@ -50,6 +52,8 @@ function layerOf(orm: MikroORM): MikroOrmLayer {
   const isMysql = /^(mysql|mariadb):/.test(url);
   if (!isMysql && !url.startsWith('postgres'))
     throw unsupportedDatabase(USER, `the driver ${em.getDriver().constructor.name.toLowerCase()}`);
+  checkMembers(em);
+  watchLoads(em);
   const all = orm.getMetadata();
   const isKnown = [...all].some(({ tableName }) => tableName === TABLE_NAME);
   if (!isKnown && !String(config.get('schemaGenerator').skipTables).includes(TABLE_NAME))

@@ -4,7 +4,8 @@
  * collection gets methods of its own. They report the use, and then do what they did before. Classes stay as they are.
  */
 import type { Collection, EntityProperty } from '@mikro-orm/core';
-import { isCollection, propertiesOf } from './entity-state.js';
+import { slotOf } from '../private-members.js';
+import { isCollection, isNew, propertiesOf } from './entity-state.js';
 
 /**
  * Called before a property is read or written, and before its collection changes.
@@ -16,40 +17,68 @@ export type UseListener = (entity: object, property: EntityProperty, isEdit: boo
 /** The getters and collections that report already. */
 const reporting = new WeakSet<object>();
 
+/** The listener of each entity, and the values of those properties that were plain ones. */
+const reports = slotOf<{
+  readonly entity: object;
+  readonly listener: UseListener;
+  readonly values: Record<string, unknown>;
+}>();
+
 /** Call it again for each locked call, because MikroORM replaces accessors and collections. */
 export function reportUses(entity: object, listener: UseListener): void {
+  if (reports.get(entity) === undefined) reports.set(entity, { entity, listener, values: {} });
   for (const property of propertiesOf(entity)) {
-    const value: unknown = Reflect.get(entity, property.name);
+    if (property.primary === true && !isNew(entity)) continue;
+    const value: unknown = property.targetMeta && Reflect.get(entity, property.name);
     if (isCollection(value) && !reporting.has(value)) wrapCollection(value, property, listener);
-    wrapProperty(entity, property, listener);
+    wrapProperty(entity, property);
   }
 }
 
-function wrapProperty(entity: object, property: EntityProperty, listener: UseListener): void {
+type Descriptor = TypedPropertyDescriptor<unknown>;
+
+/** Per property: the last descriptor that was wrapped, and its wrapper. Functions per entity would double the time of a call. */
+const wrappers = new WeakMap<EntityProperty, readonly [Descriptor | undefined, Descriptor]>();
+
+function wrapProperty(entity: object, property: EntityProperty): void {
+  const own: Descriptor | undefined = Object.getOwnPropertyDescriptor(entity, property.name);
+  const report = reports.get(entity);
+  if (!report || own?.writable === false || (own?.get !== undefined && reporting.has(own.get))) return;
+  if (own?.writable === true) report.values[property.name] = own.value;
+  let last = wrappers.get(property);
+  if (
+    !last ||
+    last[0]?.get !== own?.get ||
+    last[0]?.set !== own?.set ||
+    last[0]?.enumerable !== own?.enumerable
+  ) {
+    const kind = own && { ...own, value: undefined };
+    wrappers.set(property, (last = [kind, wrapperOf(property, kind)]));
+  }
+  Reflect.defineProperty(entity, property.name, last[1]);
+}
+
+function wrapperOf(property: EntityProperty, own: Descriptor | undefined): Descriptor {
   const { name } = property;
-  const own: TypedPropertyDescriptor<unknown> | undefined = Object.getOwnPropertyDescriptor(entity, name);
-  if (own?.writable === false || (own?.get !== undefined && reporting.has(own.get))) return;
-  const get = (): unknown => {
-    listener(entity, property, false);
-    if (own === undefined) return Reflect.get(Object.getPrototypeOf(entity) as object, name, entity);
-    return own.get === undefined ? own.value : own.get.call(entity);
-  };
-  const set = (value: unknown): void => {
-    listener(entity, property, false);
-    if (own?.writable === true) return void (own.value = value);
-    if (own !== undefined) return own.set?.call(entity, value);
+  function get(this: object): unknown {
+    const report = reports.get(this);
+    report?.listener(report.entity, property, false);
+    if (own === undefined)
+      return Reflect.get(Object.getPrototypeOf(report?.entity ?? this) as object, name, this);
+    return own.get === undefined ? report?.values[name] : own.get.call(this);
+  }
+  function set(this: object, value: unknown): void {
+    const report = reports.get(this);
+    report?.listener(report.entity, property, false);
+    if (report && own?.writable === true) return void (report.values[name] = value);
+    if (own !== undefined) return own.set?.call(this, value);
     // The first value makes the property: as a plain one, or through a setter of the class.
-    Reflect.deleteProperty(entity, name);
-    Reflect.set(entity, name, value);
-    wrapProperty(entity, property, listener);
-  };
+    Reflect.deleteProperty(this, name);
+    Reflect.set(this, name, value);
+    wrapProperty(this, property);
+  }
   reporting.add(get);
-  Reflect.defineProperty(entity, name, {
-    get,
-    set,
-    enumerable: own?.enumerable === true,
-    configurable: true,
-  });
+  return { get, set, enumerable: own?.enumerable === true, configurable: true };
 }
 
 /** Code can keep a collection across an `await`, as in `tags.add(await …)`. The entity's accessor misses that change. */
@@ -58,16 +87,35 @@ function wrapCollection(
   property: EntityProperty,
   listener: UseListener,
 ): void {
-  const wrapMethod = (name: string, before: (args: unknown[]) => unknown[]): void => {
-    const native = Reflect.get(collection, name) as (...args: unknown[]) => unknown;
-    const value = (...args: unknown[]): unknown => native.apply(collection, before(args));
-    Reflect.defineProperty(collection, name, { value, writable: true, configurable: true });
-  };
   reporting.add(collection);
   for (const name of ['add', 'hydrate', 'remove', 'removeAll', 'set'])
-    wrapMethod(name, (args) => (listener(collection.owner, property, true), args));
+    wrapMethod(collection, name, (args) => (listener(collection.owner, property, true), args));
   // A collection that is not loaded remembers its count, and the refresh can't reset that.
-  wrapMethod('loadCount', ([options = {}]) => [
+  wrapMethod(collection, 'loadCount', ([options = {}]) => [
     typeof options === 'object' ? { refresh: !collection.isInitialized(), ...options } : options,
   ]);
+}
+
+/** The methods whose result or effect depends on all items. The iterator and `length` use the first two. */
+const READS =
+  'getItems count contains exists filter find indexBy isEmpty loadCount loadItems map reduce removeAll set slice'.split(
+    ' ',
+  );
+
+/** Runs a check before each read of a collection, until the returned function is called. MikroORM's own reads pass `false`. */
+export function guardReads(collection: Collection<object>, check: () => void): () => void {
+  const before = Object.getOwnPropertyDescriptors(collection);
+  for (const name of READS) wrapMethod(collection, name, (args) => (args.at(-1) === false || check(), args));
+  return () =>
+    READS.forEach((name) =>
+      Object.hasOwn(before, name)
+        ? Reflect.defineProperty(collection, name, before[name])
+        : Reflect.deleteProperty(collection, name),
+    );
+}
+
+function wrapMethod(collection: object, name: string, before: (args: unknown[]) => unknown[]): void {
+  const native = Reflect.get(collection, name) as (...args: unknown[]) => unknown;
+  const value = (...args: unknown[]): unknown => native.apply(collection, before(args));
+  Reflect.defineProperty(collection, name, { value, writable: true, configurable: true });
 }

@@ -1,20 +1,15 @@
-import {
-  TransactionContext,
-  wrap,
-  type EntityProperty,
-  type EntityManager,
-  type EventArgs,
-  type FlushEventArgs,
-} from '@mikro-orm/core';
+import { TransactionContext, type EntityManager, type EventArgs, type FlushEventArgs } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { holderAround, currentFrame, type CallNode } from '../../../core/tree/frames.js';
 import { Latch } from '../../../core/tree/waits.js';
 import type { Transaction } from '../../../transactions/transaction.js';
-import { entitiesOf, isNew } from './entity-state.js';
+import { isManaged, managerOf, setManager } from '../private-members.js';
+import { dataOf, differences, entitiesOf, isNew, keysOf, setStored, storedOf } from './entity-state.js';
 import { HandOver, type WhenFree } from './hand-over.js';
-import { OwnCollections } from './own-collections.js';
-import { Refresh } from './refresh.js';
-import { SavedEntity } from './saved-entity.js';
+import { forgetRestored } from './refresh/outdated.js';
+import { OwnCollections } from './refresh/own-collections.js';
+import { Refresh } from './refresh/refresh.js';
+import { SavedEntity, SavedProperty } from './saved-entity.js';
 
 /** What a call needs of the calls around it. */
 export interface CallSurroundings {
@@ -45,7 +40,11 @@ export class CallEntities {
   refusal: Error | undefined;
   /** Runs when it has ended, before any waiter goes on. */
   readonly afterEnd: (() => void)[] = [];
-  private readonly ofCaller = new WeakSet<object>();
+  /** Its caller's entities, if its code must not change them. */
+  private forbidden: WeakSet<object> | undefined;
+  /** What parallel transactions have changed. Its flushes leave that out, because those transactions may have locked the rows. */
+  private readonly ofOthers: SavedProperty[] = [];
+  private leftOut: readonly SavedProperty[] = [];
   /** Each entity that it has inserted, as it was before. Weak, because a method may insert any number and clear its identity map. */
   private readonly inserted = new WeakMap<object, SavedEntity>();
   private insertedRefs: WeakRef<object>[] = [];
@@ -58,7 +57,7 @@ export class CallEntities {
 
   /** @param whyAlone - why it has objects of its own, and what to do about that. Undefined if it has those of its caller. */
   constructor(
-    private readonly caller: EntityManager,
+    readonly caller: EntityManager,
     readonly parent: CallEntities | undefined,
     readonly whyAlone: string | undefined,
     private readonly around: CallSurroundings,
@@ -71,8 +70,9 @@ export class CallEntities {
 
   /** The call, this one or one around it, that forbids its code to change an entity. */
   guardOf(entity: object): CallEntities | undefined {
-    const isForbidden = this.state === 'undone' || (this.state === 'running' && this.whyAlone !== undefined);
-    return isForbidden && this.ofCaller.has(entity) ? this : this.parent?.guardOf(entity);
+    return this.state !== 'kept' && this.forbidden?.has(entity) === true
+      ? this
+      : this.parent?.guardOf(entity);
   }
 
   /** @param entities - all that its caller has */
@@ -82,36 +82,38 @@ export class CallEntities {
     const options = { cloneEventManager: true, disableContextResolution: true, disableTransactions: false };
     this.em = caller.fork({ ...options, clear: !isShared });
     this.em.getEventManager().registerSubscriber(this);
-    this.handOver = new HandOver(this.em, caller);
+    this.handOver = new HandOver(this.em, caller, (entity) => this.saved.has(entity));
     this.orphans = [...this.em.getUnitOfWork(false).getOrphanRemoveStack()];
     let router: EntityManager | undefined;
-    for (const entity of entities) {
-      const wrapped = wrap(entity, true);
-      if (isShared || !isNew(entity)) this.ofCaller.add(entity);
-      if (!isShared) continue;
+    if (!isShared) this.forbidden = new WeakSet(entities.filter((entity) => !isNew(entity)));
+    for (const entity of isShared ? entities : []) {
       this.saved.set(entity, new SavedEntity(entity));
       // An entity loads its relations, and removes its orphans, through its entity manager. That must be the one of the running code.
-      if (wrapped.__em) wrapped.__em = router ??= caller.fork({ ...options, useContext: true });
+      if (managerOf(entity)) setManager(entity, (router ??= caller.fork({ ...options, useContext: true })));
     }
   }
 
   /** Runs after the fence. */
   async beforeMethod(): Promise<void> {
     if (this.saved.size === 0) return;
-    const { whole, partial } = (this.refresh = await this.readAgain(entitiesOf(this.em)));
-    if (whole.size + partial.size > 0)
-      this.ownCollections = new OwnCollections(this.em, whole, partial, (work) => this.around.quietly(work));
+    const { collections, outdated } = (this.refresh = this.newRefresh());
+    await this.refresh.run(entitiesOf(this.em));
+    this.afterEnd.push(...outdated.guard(() => this.isRunningHere && !this.isFlushing));
+    if (collections.size > 0)
+      this.ownCollections = new OwnCollections(this.em, collections, (work) => this.around.quietly(work));
   }
 
-  private async readAgain(entities: readonly object[]): Promise<Refresh> {
-    const refresh = new Refresh(this.em, (entity) => this.isRemoved(entity));
-    await refresh.run(entities, (work) => this.around.quietly(work));
-    return refresh;
+  private newRefresh(): Refresh {
+    return new Refresh(
+      this.em,
+      (entity) => this.isRemoved(entity),
+      (work) => this.around.quietly(work),
+    );
   }
 
   /** Whether the next flush of its caller, or of one further out, deletes an entity. */
   private isRemoved(entity: object): boolean {
-    const home = this.saved.get(entity)?.status['__em'] as EntityManager | undefined;
+    const home = this.saved.get(entity)?.state.manager;
     const removes = (em: EntityManager | undefined): boolean => {
       const unit = em?.getUnitOfWork(false);
       return (
@@ -121,13 +123,45 @@ export class CallEntities {
     return removes(this.caller) || removes(home) || this.parent?.isRemoved(entity) === true;
   }
 
-  noteUse(entity: object, { name }: EntityProperty): void {
-    if (this.refresh !== undefined && !this.isFlushing) this.passUse(entity, name);
+  /** Whether a query beside the call has taken back what the call had written, or what it had read after its fence. */
+  isSetBack(before: SavedProperty): boolean {
+    const { entity, property } = before;
+    const saved = this.saved.get(entity)?.get(property);
+    if (saved === undefined || before.isEmpty || saved.equals(before)) return false;
+    return (
+      !this.hasRead(before) ||
+      differences(this.em, entity, saved.stored, storedOf(entity), [...keysOf(property)]).length === 0
+    );
   }
 
-  private passUse(entity: object, name: string): void {
-    this.refresh?.noteUse(entity, name);
-    this.parent?.passUse(entity, name);
+  private hasRead(value: SavedProperty): boolean {
+    return (
+      this.refresh?.overtaken
+        .get(value.entity)
+        ?.some((each) => each.property === value.property && each.equals(value)) === true
+    );
+  }
+
+  /** Keeps what code beside the call has done to a property since `before`, also after a rollback. */
+  keepBeside(before: SavedProperty, by: 'query' | 'transaction' | 'task'): void {
+    const { entity, property } = before;
+    const keys = [...keysOf(property)];
+    // Nothing tells which of the two reads is the newer one.
+    if (
+      by === 'query' &&
+      this.hasRead(before) &&
+      differences(this.em, entity, before.stored, storedOf(entity), keys).length > 0
+    )
+      this.refresh?.outdated.freeze(entity, 'readBeside', keys);
+    if (by === 'transaction' && this.saved.get(entity)?.get(property)?.equals(before) === true)
+      this.ofOthers.push(new SavedProperty(entity, property));
+    this.saved.get(entity)?.keep(before, by === 'query');
+  }
+
+  private leaveOut(changes: readonly SavedProperty[]): void {
+    for (const { entity, property, stored } of this.leftOut) setStored(entity, property, stored);
+    this.leftOut = changes.filter((each) => !each.hasChanged);
+    for (const { entity, property } of this.leftOut) setStored(entity, property, dataOf(this.em, entity));
   }
 
   /** @throws {LockConfigurationError} the method has put another entity manager in place of that of its transaction. */
@@ -142,8 +176,9 @@ export class CallEntities {
 
   beforeFlush(): void {
     if (this.around.current()?.isInside(this) !== true) return;
-    this.around.quietly(() => this.state === 'running' && this.refresh?.check());
+    this.around.quietly(() => this.state === 'running' && this.refresh?.outdated.check());
     if (this.refusal !== undefined) throw this.refusal;
+    this.around.quietly(() => this.leaveOut(this.ofOthers));
     this.isFlushing = true;
   }
 
@@ -162,7 +197,7 @@ export class CallEntities {
   afterFlush({ em, uow }: FlushEventArgs): void {
     if (!this.isRunningHere) return;
     this.isFlushing = false;
-    this.around.quietly(() => this.refresh?.flushed());
+    this.around.quietly(() => (this.leaveOut([]), this.refresh?.outdated.flushed()));
     // A nested call flushes this entity manager before it begins. Its own flushes count only if it succeeds.
     if (em === this.em || this.around.current() === this)
       for (const changeSet of uow.getChangeSets()) this.handOver?.note(changeSet);
@@ -180,8 +215,8 @@ export class CallEntities {
   async beforeCommit(): Promise<void> {
     const collections = this.around.quietly(() => this.ownCollections?.putBack() ?? []);
     if (collections.length > 0) {
-      const refresh = await this.readAgain([...new Set(collections.map(({ owner }) => owner))]);
-      for (const { owner, property } of collections) refresh.noteUse(owner, property.name);
+      const refresh = this.newRefresh();
+      await refresh.run([...new Set(collections.map(({ owner }) => owner))]);
       this.around.quietly(() => refresh.end());
     }
     this.around.quietly(() => this.handOver?.check());
@@ -192,8 +227,7 @@ export class CallEntities {
   keep(whenFree: WhenFree): void {
     const { caller, refresh, handOver, parent } = this;
     refresh?.end();
-    for (const [entity, { status }] of this.saved)
-      wrap(entity, true).__em = (status['__em'] as EntityManager | undefined) ?? caller;
+    for (const [entity, { state }] of this.saved) setManager(entity, state.manager ?? caller);
     // The call has deleted them, or has found them a new owner.
     for (const entity of this.orphans) caller.getUnitOfWork(false).getOrphanRemoveStack().delete(entity);
     if (handOver !== undefined && parent?.state === 'running') parent.handOver?.include(handOver);
@@ -208,20 +242,20 @@ export class CallEntities {
     this.ownCollections?.putBack();
     for (const ref of this.insertedRefs) this.inserted.get(ref.deref() ?? ref)?.restore();
     for (const [entity, saved] of this.saved) {
-      const wasDeleted = saved.status['__managed'] === true && !wrap(entity, true).__managed;
+      const wasDeleted = saved.state.wasManaged && !isManaged(entity);
       saved.restore();
+      forgetRestored(entity);
       // `em.transactional()` takes a deleted entity out of the entity manager around it at the flush.
-      if (wasDeleted)
-        (saved.status['__em'] as EntityManager | undefined)
-          ?.getUnitOfWork(false)
-          .getIdentityMap()
-          .store(entity);
+      if (wasDeleted) saved.state.manager?.getUnitOfWork(false).getIdentityMap().store(entity);
     }
   }
 
   end(state: 'kept' | 'undone'): void {
     this.state = state;
+    if (state === 'undone') this.forbidden ??= new WeakSet(this.saved.keys());
     this.saved.clear();
+    this.ofOthers.length = 0;
+    this.leftOut = [];
     this.insertedRefs = [];
     this.refresh = this.ownCollections = this.handOver = undefined;
     for (const work of this.afterEnd.splice(0)) work();

@@ -2,25 +2,39 @@
  * Reads and writes what MikroORM knows of an entity. The writes here don't propagate: MikroORM's setters and `Collection.add()` also
  * change the other side of a relation, and schedule the removal of orphans.
  */
-import { isDeepStrictEqual } from 'node:util';
 import { Collection, Reference, Utils, wrap, type EntityManager, type EntityProperty } from '@mikro-orm/core';
+import {
+  accessorValuesOf,
+  loadedNamesOf,
+  metaOf,
+  nameOf,
+  setItems,
+  snapshotOf,
+  tableOf,
+  type Data,
+} from '../private-members.js';
+import { isSameValue } from './values.js';
 
-/** The values of an entity as a flush would send them, by the names of its properties. */
-export type Data = Readonly<Record<string, unknown>>;
+/** The entities that a flush has written. */
+export const flushed = new WeakMap<object, 'inserted' | 'updated'>();
 
 export function entitiesOf(em: EntityManager): object[] {
   return em.getUnitOfWork(false).getIdentityMap().values();
 }
 
-/** The same for all objects of one row. */
-export function rowOf(entity: object): string {
+/** The same for all objects of one row. A reference by `targetKey` has no primary key, so it stands only for itself. */
+export function rowOf(entity: object): unknown {
   const wrapped = wrap(entity, true);
-  const { _id: kind, schema = wrapped.__platform.getDefaultSchemaName() } = wrapped.__meta.root;
-  return `${kind} ${wrapped.__schema ?? schema} ${String(wrapped.getSerializedPrimaryKey())}`;
+  return wrapped.hasPrimaryKey() ? `${tableOf(entity)} ${String(wrapped.getSerializedPrimaryKey())}` : entity;
+}
+
+/** The unique properties by which relations of MikroORM 7 refer to an entity. */
+export function targetKeysOf(entity: object): readonly string[] {
+  return (Reflect.get(metaOf(entity).root, 'targetKeys') as string[] | undefined) ?? [];
 }
 
 /** Entities by {@link rowOf}. */
-export function rowsOf(entities: Iterable<object>): Map<string, object> {
+export function rowsOf(entities: Iterable<object>): Map<unknown, object> {
   return new Map(Array.from(entities, (entity) => [rowOf(entity), entity]));
 }
 
@@ -31,12 +45,12 @@ export function isLoaded(entity: object): boolean {
 
 /** Whether a flush would insert it. */
 export function isNew(entity: object): boolean {
-  return isLoaded(entity) && wrap(entity, true).__originalEntityData === undefined;
+  return snapshotOf(entity) === undefined && isLoaded(entity);
 }
 
 /** The properties that can have a value, without pure getters and the columns of embeddables. */
 export function propertiesOf(entity: object): readonly EntityProperty[] {
-  const { props } = wrap(entity, true).__meta;
+  const { props } = metaOf(entity);
   let properties = propertiesByKind.get(props);
   if (properties === undefined) {
     properties = props.filter(({ embedded, getter, setter }) => !embedded && (!getter || setter === true));
@@ -50,7 +64,7 @@ const propertiesByKind = new WeakMap<object, readonly EntityProperty[]>();
 
 /** The properties that a flush compares with the row, to notice another writer. */
 export function versionsOf(entity: object): readonly string[] {
-  const { versionProperty, concurrencyCheckKeys } = wrap(entity, true).__meta;
+  const { versionProperty, concurrencyCheckKeys } = metaOf(entity);
   return [...(versionProperty ? [versionProperty] : []), ...concurrencyCheckKeys];
 }
 
@@ -60,33 +74,84 @@ export function dataOf(em: EntityManager, entity: object): Data {
 
 /** The values that its row had when it was last read or flushed. */
 export function storedOf(entity: object): Record<string, unknown> {
-  return wrap(entity, true).__originalEntityData ?? {};
+  return snapshotOf(entity) ?? {};
 }
 
-/** The properties that the next flush would write, or else those in which `data` differs from {@link storedOf}. */
-export function changesOf(em: EntityManager, entity: object, data = dataOf(em, entity)): readonly string[] {
-  const meta = wrap(entity, true).__meta;
-  // MikroORM 6 finds an entity by the name of its class, and 7 by the class.
-  const name = (HAS_CLASS_KEYS ? meta.class : meta.className) as string;
-  const keys = Object.keys(em.getComparator().diffEntities(name, storedOf(entity), data));
-  return keys.map((key) => ownerOf(entity, key));
+/** The keys that the next flush would change, or else those in which `data` differs from {@link storedOf}. */
+export function changedKeysOf(
+  em: EntityManager,
+  entity: object,
+  data = dataOf(em, entity),
+): readonly string[] {
+  const stored = storedOf(entity);
+  const keys = Object.keys(em.getComparator().diffEntities(nameOf(metaOf(entity)), stored, data));
+  return keys.filter(
+    (key) => stored[key] === undefined || differences(em, entity, stored, data, [key]).length > 0,
+  );
 }
 
-const HAS_CLASS_KEYS = Number.parseInt(Utils.getORMVersion(), 10) >= 7;
+/** The properties of {@link changedKeysOf}. */
+export function changesOf(em: EntityManager, entity: object, data?: Data): readonly string[] {
+  return changedKeysOf(em, entity, data).map((key) => ownerOf(entity, key));
+}
 
-/** The properties in which two states of an entity differ. */
-export function differences(entity: object, one: Data, other: Data): readonly string[] {
-  return Object.keys({ ...one, ...other })
-    .filter((key) => !isDeepStrictEqual(one[key] ?? null, other[key] ?? null))
-    .map((key) => ownerOf(entity, key));
+/** The keys in which two states of an entity differ. */
+export function differences(
+  em: EntityManager,
+  entity: object,
+  one: Data,
+  other: Data,
+  keys = Object.keys({ ...one, ...other }),
+): readonly string[] {
+  return keys.filter((key) => {
+    const column = propertyOf(entity, key);
+    return column !== undefined && !isSameValue(column, one[key], other[key], em.getPlatform());
+  });
+}
+
+export function propertyOf(entity: object, key: string): EntityProperty | undefined {
+  return Reflect.get(metaOf(entity).properties, key) as EntityProperty | undefined;
 }
 
 /** The property that a key of {@link Data} belongs to. Each column of an embeddable has a key of its own. */
 export function ownerOf(entity: object, key: string): string {
-  const properties: Readonly<Record<string, EntityProperty | undefined>> = wrap(entity, true).__meta
-    .properties;
-  const around = properties[key]?.embedded?.[0];
+  const around = propertyOf(entity, key)?.embedded?.[0];
   return around === undefined ? key : ownerOf(entity, around);
+}
+
+/** What a row has for an entity, apart from its primary key. */
+export function columnsOf(entity: object): readonly EntityProperty[] {
+  const leaves = (each: EntityProperty): EntityProperty[] =>
+    isInline(each) ? Object.values(each.embeddedProps).flatMap(leaves) : [each];
+  return propertiesOf(entity)
+    .flatMap(leaves)
+    .filter(
+      ({ primary, hydrate, kind, name, userDefined }) =>
+        !primary &&
+        hydrate !== false &&
+        !['1:m', 'm:n'].includes(kind) &&
+        (userDefined !== false || name !== metaOf(entity).root.discriminatorColumn),
+    );
+}
+
+/** Whether a property is an embeddable with a column per value. */
+export function isInline({ embeddable, object, array }: EntityProperty): boolean {
+  return embeddable !== undefined && !object && !array;
+}
+
+/** The properties that the query of an entity has left out. */
+export function unloadedOf(entity: object): string[] {
+  const isLeftOut = ({ name, lazy, persist, mappedBy }: EntityProperty): boolean =>
+    !lazy &&
+    persist !== false &&
+    !mappedBy &&
+    !loadedNamesOf(entity).has(name) &&
+    Reflect.get(entity, ownerOf(entity, name)) === undefined;
+  return flushed.get(entity) === 'inserted'
+    ? []
+    : columnsOf(entity)
+        .filter(isLeftOut)
+        .map(({ name }) => ownerOf(entity, name));
 }
 
 /** The keys of {@link Data} that belong to a property. */
@@ -108,17 +173,14 @@ export function targetOf(value: unknown): object | undefined {
   return Utils.isEntity(value, true) ? Reference.unwrapReference(value) : undefined;
 }
 
-/** The entities that an entity refers to, or has in its collections. */
-export function neighboursOf(entity: object): readonly object[] {
-  return wrap(entity, true).__meta.relations.flatMap(({ name }) => {
-    const value: unknown = Reflect.get(entity, name);
-    return isCollection(value) ? value.getItems(false) : (targetOf(value) ?? []);
-  });
+/** The entity that a relation refers to, or the items of its collection. */
+export function targetsOf(entity: object, name: string): readonly object[] {
+  const value: unknown = Reflect.get(entity, name);
+  return isCollection(value) ? value.getItems(false) : [targetOf(value)].filter((each) => each !== undefined);
 }
 
 export function write(entity: object, { name, inversedBy, mappedBy }: EntityProperty, value: unknown): void {
-  // MikroORM's accessors keep their values there.
-  const hidden = wrap(entity, true).__data;
+  const hidden = accessorValuesOf(entity);
   if (name in hidden || (!isCollection(value) && (inversedBy || mappedBy))) hidden[name] = value;
   if (!Object.is(Reflect.get(entity, name), value)) Reflect.set(entity, name, value);
 }
@@ -139,7 +201,7 @@ export function isPartial(collection: Partial<Pick<Collection<object>, 'isPartia
 
 /** The collections of an entity that are loaded. */
 export function collectionsOf(entity: object): readonly Collection<object>[] {
-  const values = wrap(entity, true).__meta.relations.map(({ name }): unknown => Reflect.get(entity, name));
+  const values = metaOf(entity).relations.map(({ name }): unknown => Reflect.get(entity, name));
   return values.filter(isCollection).filter((collection) => collection.isInitialized());
 }
 
@@ -155,13 +217,17 @@ export function fill(
   stored: readonly object[],
   isDirty: boolean,
 ): void {
-  const wanted = new Set(items);
-  const kept = collection.getItems(false).filter((item) => wanted.has(item));
-  const isInOrder = kept.every((item, index) => item === items[index]);
-  for (const item of collection.getItems(false).reverse())
-    if (!isInOrder || !wanted.has(item)) collection.removeWithoutPropagation(item);
-  for (const item of items) collection.addWithoutPropagation(item);
+  setItems(collection, items);
   // Not `takeSnapshot()`, which also forgets the changes of the other side.
   Object.assign(collection.getSnapshot() ?? [], [...stored], { length: stored.length });
   collection.setDirty(isDirty);
+}
+
+export function groupBy<T>(items: readonly T[], keyOf: (item: T) => unknown): T[][] {
+  const groups = new Map<unknown, T[]>();
+  for (const item of items) {
+    const key = keyOf(item);
+    if (groups.get(key)?.push(item) === undefined) groups.set(key, [item]);
+  }
+  return [...groups.values()];
 }

@@ -5,6 +5,7 @@
  */
 import { wrap, type ChangeSet, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import { ALIASED_STATE, isManaged, metaOf } from '../private-members.js';
 import {
   changesOf,
   differences,
@@ -23,6 +24,7 @@ import {
   targetOf,
   versionsOf,
 } from './entity-state.js';
+import { saveNote } from './refresh/loads.js';
 import { Merge } from './merge.js';
 
 /** Runs work when no other call uses these entities. */
@@ -34,11 +36,12 @@ export class HandOver {
   private readonly updated = new WeakMap<object, Set<string>>();
   /** Those entities whose rows the caller had. The method may clear its identity map. */
   private readonly known = new Set<object>();
-  private rows: ReadonlyMap<string, object> | undefined;
+  private rows: ReadonlyMap<unknown, object> | undefined;
 
   constructor(
     private readonly em: EntityManager,
     private readonly caller: EntityManager,
+    private readonly isShared: (entity: object) => boolean,
   ) {}
 
   note({ type, entity, payload }: ChangeSet<object>): void {
@@ -50,25 +53,34 @@ export class HandOver {
 
   private noteUpdate(entity: object, names: Iterable<string>): void {
     this.updated.set(entity, new Set([...(this.updated.get(entity) ?? []), ...names]));
-    if ((this.rows ??= rowsOf(entitiesOf(this.caller))).has(rowOf(entity))) this.known.add(entity);
+    if (this.isShared(entity) || (this.rows ??= rowsOf(entitiesOf(this.caller))).has(rowOf(entity)))
+      this.known.add(entity);
   }
 
   /** Takes over the notes of a nested call that has succeeded. */
   include(nested: HandOver): void {
     for (const entity of nested.deleted) this.deleted.add(entity);
-    for (const entity of nested.entities) {
+    for (const entity of [...nested.known, ...nested.entities]) {
       const names = nested.updated.get(entity);
       if (names !== undefined) this.noteUpdate(entity, names);
     }
   }
 
+  /** The call's objects that its caller doesn't have. */
   private get entities(): readonly object[] {
-    return [...new Set([...this.known, ...entitiesOf(this.em)])].filter((entity) => !isNew(entity));
+    const ofCaller = new Set(entitiesOf(this.caller));
+    return [
+      ...new Set(
+        [...this.known, ...entitiesOf(this.em)].filter((entity) => !ofCaller.has(entity) && !isNew(entity)),
+      ),
+    ];
   }
 
   /** @throws {LockConfigurationError} the caller's next flush would overwrite what the call has written through another object. */
   check(): void {
-    const updated = this.entities.filter((entity) => this.updated.has(entity));
+    const updated = [...this.known, ...entitiesOf(this.em)].filter(
+      (entity) => this.updated.has(entity) && !this.isShared(entity),
+    );
     const rows = rowsOf(updated.length === 0 ? [] : entitiesOf(this.caller));
     for (const entity of updated) {
       const own = rows.get(rowOf(entity)) ?? entity;
@@ -78,7 +90,7 @@ export class HandOver {
           : changesOf(this.em, own).find((each) => this.updated.get(entity)?.has(each));
       if (name === undefined) continue;
       throw new LockConfigurationError(
-        `${wrap(own, true).__meta.className}.${name} has changed in two objects of the same row: that of a locked method, and that of ` +
+        `${metaOf(own).className}.${name} has changed in two objects of the same row: that of a locked method, and that of ` +
           'its caller. One change would be lost, so nothing was stored. Make both changes inside the locked method.',
       );
     }
@@ -87,11 +99,12 @@ export class HandOver {
   /** @param gone - the caller's entities whose rows were deleted before the lock */
   run(gone: Iterable<object>, whenFree: WhenFree): void {
     const { caller, entities } = this;
+    if (entities.length + this.deleted.size === 0) return;
     const unit = caller.getUnitOfWork(false);
-    const [ours, theirs] = [rowsOf(entities), rowsOf(entitiesOf(caller))];
+    const [ours, theirs] = [rowsOf(entities), rowsOf(this.deleted.size === 0 ? [] : entitiesOf(caller))];
     for (const entity of gone) if (ours.has(rowOf(entity))) unit.getIdentityMap().delete(entity);
     // Those that are managed again were inserted again, or their deletion was rolled back.
-    const deleted = [...this.deleted].filter((entity) => !wrap(entity, true).__managed);
+    const deleted = [...this.deleted].filter((entity) => !isManaged(entity));
     const ownDeleted = deleted.flatMap((entity) => theirs.get(rowOf(entity)) ?? []);
     for (const own of ownDeleted) unit.getIdentityMap().delete(own);
     const merge = new Merge(
@@ -110,7 +123,11 @@ export class HandOver {
         const own = merge.ownOf(twin);
         // A call that had the entity meanwhile may have newer values.
         if (isLoaded(twin))
-          this.takeValues(merge, twin, differences(own, before.get(twin) ?? {}, storedOf(own)));
+          this.takeValues(
+            merge,
+            twin,
+            differences(caller, own, before.get(twin) ?? {}, storedOf(own)).map((key) => ownerOf(own, key)),
+          );
       }
       for (const twin of twins) takeCollections(merge, twin);
       for (const twin of twins) makeAlias(twin, merge.ownOf(twin));
@@ -157,7 +174,7 @@ function relateBack(entity: object, { name, inversedBy, targetMeta }: EntityProp
 }
 
 function takeCollections(merge: Merge, twin: object): void {
-  for (const { name } of wrap(twin, true).__meta.relations) {
+  for (const { name } of metaOf(twin).relations) {
     const [mine, theirs] = [merge.ownOf(twin), twin].map((each): unknown => Reflect.get(each, name));
     if (!isCollection(mine) || !isCollection(theirs)) continue;
     const items = theirs.getItems(false).map((item) => merge.ownOf(item));
@@ -165,6 +182,7 @@ function takeCollections(merge: Merge, twin: object): void {
       const added = mine.getItems(false);
       mine.hydrate([], false, isPartial(theirs));
       fill(mine, added, [], added.length > 0);
+      saveNote(theirs)(mine);
     }
     if (!mine.isInitialized()) continue;
     // One that is not loaded, or only in part, shows what was added at least.
@@ -184,6 +202,5 @@ function makeAlias(twin: object, own: object): void {
       configurable: true,
     });
   for (const { name } of propertiesOf(own)) forward(twin, own, name, Reflect.get(own, name) !== undefined);
-  for (const name of ['__em', '__initialized', '__originalEntityData'])
-    forward(wrap(twin, true), wrap(own, true), name, true);
+  for (const name of ALIASED_STATE) forward(wrap(twin, true), wrap(own, true), name, true);
 }

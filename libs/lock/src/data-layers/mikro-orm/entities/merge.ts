@@ -1,18 +1,21 @@
-/** Brings what one entity manager has read into the objects of another. Changes that are not flushed yet stay. */
+/** Gives the objects of an entity manager chosen values and items of their rows. Changes that are not flushed yet stay. */
 import { isDeepStrictEqual } from 'node:util';
 import {
   ScalarReference,
-  wrap,
+  Utils,
   type Collection,
   type EntityManager,
   type EntityProperty,
 } from '@mikro-orm/core';
+import { loadedNamesOf, metaOf, setLoaded, tableOf } from '../private-members.js';
 import {
+  changedKeysOf,
   changesOf,
   dataOf,
   entitiesOf,
   fill,
   isCollection,
+  isInline,
   isLoaded,
   isNew,
   keysOf,
@@ -23,35 +26,44 @@ import {
   rowsOf,
   setStored,
   storedOf,
+  targetKeysOf,
   targetOf,
+  targetsOf,
   write,
 } from './entity-state.js';
 
 /** An **own** entity is the one that the entity manager has for a row. A **twin** is another object of that row. */
 export class Merge {
-  private readonly rows: Map<string, object>;
+  private known: Map<unknown, object> | undefined;
   private readonly changes = new Map<object, readonly string[]>();
 
   /** @param isRemoved - whether the next flush deletes an entity */
   constructor(
     private readonly em: EntityManager,
     private readonly isRemoved: (entity: object) => boolean,
-  ) {
-    this.rows = rowsOf(entitiesOf(em));
+  ) {}
+
+  /** Made on demand, because most calls meet no twin. */
+  private get rows(): Map<unknown, object> {
+    return (this.known ??= new Map(
+      entitiesOf(this.em).flatMap((own) => namesOf(own).map((name) => [name, own])),
+    ));
   }
 
   ownOf(entity: object): object {
-    return this.rows.get(rowOf(entity)) ?? entity;
+    return this.rows.get(namesOf(entity)[0]) ?? entity;
   }
 
   /** Takes those entities as its own whose rows it lacks, and returns them. */
   adopt(entities: Iterable<object>): readonly object[] {
-    const adopted = [...rowsOf(entities)].filter(([row]) => !this.rows.has(row));
-    for (const [row, entity] of adopted) {
-      this.rows.set(row, entity);
-      this.em.getUnitOfWork(false).merge(entity, new Set([entity]));
+    const unit = this.em.getUnitOfWork(false);
+    const adopted = [...rowsOf(entities).values()].filter((entity) => !this.rows.has(namesOf(entity)[0]));
+    for (const entity of adopted) {
+      for (const name of namesOf(entity)) this.rows.set(name, entity);
+      unit.merge(entity, new Set([entity]));
+      if (targetKeysOf(entity).length > 0) unit.getIdentityMap().store(entity);
     }
-    return adopted.map(([, entity]) => entity);
+    return adopted;
   }
 
   /** Replaces the twins in the relations of an entity. */
@@ -60,9 +72,17 @@ export class Merge {
     for (const property of propertiesOf(entity)) {
       const value: unknown = Reflect.get(entity, property.name);
       const target = targetOf(value);
+      if (property.embeddable !== undefined) this.relateEmbedded(value);
       if (target !== undefined && ownOf(target) !== target) pointAt(entity, property, ownOf(target));
       if (!isCollection(value)) continue;
       fill(value, value.getItems(false).map(ownOf), (value.getSnapshot() ?? []).map(ownOf), value.isDirty());
+    }
+  }
+
+  private relateEmbedded(value: unknown): void {
+    for (const each of Utils.asArray(value ?? []).filter((item) => item && metaOf(item))) {
+      this.adopt(propertiesOf(each).flatMap(({ name }) => targetsOf(each, name)));
+      this.relate(each);
     }
   }
 
@@ -82,7 +102,7 @@ export class Merge {
 
   /** The properties that a twin has loaded, and in which it differs from what the own entity has read. No collection is among them. */
   newsOf(own: object, twin: object): readonly EntityProperty[] {
-    const { __meta: meta, __loadedProperties: loaded } = wrap(twin, true);
+    const [meta, loaded] = [metaOf(twin), loadedNamesOf(twin)];
     const compared = changesOf(this.em, own, dataOf(this.em, twin));
     return propertiesOf(twin).filter((property) => {
       const { name, primary, persist, embeddable } = property;
@@ -107,13 +127,19 @@ export class Merge {
       const [mine, theirs] = [Reflect.get(own, name) as unknown, Reflect.get(twin, name) as unknown];
       const target = targetOf(theirs) && this.ownOf(targetOf(theirs) as object);
       const isMoved = (other?: object): boolean => other !== undefined && this.isMoved(other, mappedBy);
-      if (changes.includes(name) || (mappedBy && (isMoved(target) || isMoved(targetOf(mine))))) continue;
+      if (mappedBy && (isMoved(target) || isMoved(targetOf(mine)))) continue;
+      if (changes.includes(name) && !(isInline(property) && mine && theirs)) continue;
+      if (changes.includes(name))
+        carryOver(property, mine as object, theirs as object, changedKeysOf(this.em, own));
+      if (property.embeddable !== undefined) this.relateEmbedded(theirs);
       if (target !== undefined) pointAt(own, property, target);
       else if (theirs instanceof ScalarReference)
         write(own, property, scalarRefOf(own, name, theirs.unwrap()));
       else write(own, property, theirs);
       setStored(own, property, storedOf(twin));
-      for (const key of keysOf(property)) wrap(own, true).__loadedProperties.add(key);
+      for (const key of keysOf(property)) if (loadedNamesOf(twin).has(key)) loadedNamesOf(own).add(key);
+      // The other side of a one-to-one relation may still refer to the twin.
+      if (target !== undefined && !isLoaded(target)) this.relate(target);
     }
   }
 
@@ -145,14 +171,36 @@ export class Merge {
   }
 }
 
+/** All by which other objects may name the row of an entity: its primary key first, and then its target keys. */
+function namesOf(entity: object): readonly unknown[] {
+  const keys = targetKeysOf(entity).filter((key) => Reflect.get(entity, key) !== undefined);
+  const [row, others] = [
+    rowOf(entity),
+    keys.map((key) => `${tableOf(entity)}[${key}] ${String(Reflect.get(entity, key))}`),
+  ];
+  return row === entity ? [...others, row] : [row, ...others];
+}
+
+/** Copies the changed columns of an embeddable into the object that replaces it. */
+function carryOver(
+  { embeddedProps }: EntityProperty,
+  from: object,
+  to: object,
+  changed: readonly string[],
+): void {
+  for (const [name, part] of Object.entries(embeddedProps)) {
+    const [mine, theirs] = [from, to].map((each): unknown => Reflect.get(each, name));
+    if (isInline(part) && mine && theirs) carryOver(part, mine, theirs, changed);
+    else if (keysOf(part).some((key) => changed.includes(key))) Reflect.set(to, name, mine);
+  }
+}
+
 /** Makes a reference an entity without values. */
 function load(own: object, twin: object): void {
   // A reference may have the base class of its entity.
   Object.setPrototypeOf(own, Object.getPrototypeOf(twin) as object);
-  const wrapped = wrap(own, true);
-  wrapped.__initialized = true;
-  wrapped.__originalEntityData = { ...storedOf(twin), ...storedOf(own) };
-  for (const key of wrap(twin, true).__loadedProperties) wrapped.__loadedProperties.add(key);
+  setLoaded(own, { ...storedOf(twin), ...storedOf(own) });
+  for (const key of loadedNamesOf(twin)) loadedNamesOf(own).add(key);
   for (const property of propertiesOf(twin)) {
     const [mine, theirs] = [own, twin].map((each): unknown => Reflect.get(each, property.name));
     if (mine !== undefined) continue;
@@ -160,12 +208,12 @@ function load(own: object, twin: object): void {
     else if (isUnloadedRef(theirs)) write(own, property, scalarRefOf(own, property.name));
   }
   // What hooks have added.
-  const known = wrapped.__meta.properties;
+  const known = metaOf(own).properties;
   for (const key of Object.keys(twin))
     if (!(key in known || key in own)) Reflect.set(own, key, Reflect.get(twin, key));
 }
 
-export function isUnloadedRef(value: unknown): boolean {
+function isUnloadedRef(value: unknown): boolean {
   return value instanceof ScalarReference && !value.isInitialized();
 }
 

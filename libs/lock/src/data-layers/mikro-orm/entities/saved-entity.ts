@@ -1,6 +1,7 @@
 /** The state of an entity at one moment, and the way back to it. */
 import { types } from 'node:util';
-import { ScalarReference, Utils, wrap, type Collection, type EntityProperty } from '@mikro-orm/core';
+import { ScalarReference, Utils, type Collection, type EntityProperty } from '@mikro-orm/core';
+import { loadedNamesOf, SavedState, type Data } from '../private-members.js';
 import {
   fill,
   isCollection,
@@ -10,76 +11,63 @@ import {
   setStored,
   storedOf,
   write,
-  type Data,
 } from './entity-state.js';
+import { saveNote } from './refresh/loads.js';
 
 export class SavedEntity {
-  readonly properties: Map<string, SavedProperty>;
-  /** The {@link STATUS} of the entity. */
-  readonly status: Record<string, unknown>;
-  private readonly loadedNames: Set<string>;
-  private readonly hasRow: boolean;
+  readonly state: SavedState;
+  private readonly properties: SavedProperty[];
+  private readonly loadedNames: string[];
 
   constructor(readonly entity: object) {
-    const wrapped = wrap(entity, true);
-    this.status = Object.fromEntries(STATUS.map((name) => [name, Reflect.get(wrapped, name)]));
-    this.loadedNames = new Set(wrapped.__loadedProperties);
-    this.hasRow = wrapped.__originalEntityData !== undefined;
-    this.properties = new Map(
-      propertiesOf(entity).map((each) => [each.name, new SavedProperty(entity, each)]),
-    );
+    const stored = { ...storedOf(entity) };
+    this.state = new SavedState(entity);
+    this.loadedNames = [...loadedNamesOf(entity)];
+    this.properties = propertiesOf(entity).map((each) => new SavedProperty(entity, each, stored));
+  }
+
+  get({ name }: EntityProperty): SavedProperty | undefined {
+    return this.properties.find(({ property }) => property.name === name);
   }
 
   /** Keeps what other code has done to a property since `before`, as if that had happened before the entity was saved. */
-  keep(before: SavedProperty): void {
-    const { name } = before.property;
-    if (before.isEmpty) {
-      this.properties.set(name, new SavedProperty(this.entity, before.property));
-      this.loadedNames.add(name);
+  keep(before: SavedProperty, isRead: boolean): void {
+    const saved = this.get(before.property);
+    if (saved !== undefined && (isRead || before.isEmpty)) {
+      this.properties[this.properties.indexOf(saved)] = new SavedProperty(this.entity, before.property);
+      this.loadedNames.push(before.property.name);
     } else {
-      this.properties.get(name)?.keep(before);
+      saved?.keep(before);
     }
-    // MikroORM 6 flushes a reference only with this flag.
-    this.status['__touched'] ||= Reflect.get(wrap(this.entity, true), '__touched');
+    this.state.keepTouch();
   }
 
   restore(): void {
-    const wrapped = wrap(this.entity, true);
-    wrapped.__originalEntityData = this.hasRow ? storedOf(this.entity) : undefined;
-    for (const property of this.properties.values()) property.restore();
-    Object.assign(wrapped, this.status, { __loadedProperties: new Set(this.loadedNames) });
+    // Before the properties, which need the snapshot, and after them, because their setters mark the entity as changed.
+    this.state.restore();
+    for (const property of this.properties) property.restore();
+    this.state.restore();
+    const names = loadedNamesOf(this.entity);
+    names.clear();
+    for (const name of this.loadedNames) names.add(name);
   }
 }
-
-const STATUS = [
-  '__em',
-  '__identifier',
-  '__initialized',
-  '__managed',
-  '__onLoadFired',
-  '__pk',
-  '__populated',
-  '__touched',
-];
 
 export class SavedProperty {
   private value: unknown;
   /** What was in the objects inside the value, such as those of JSON. */
   private contents: Contents | undefined;
   private readonly members: SavedMembers | undefined;
-  private readonly stored: Data;
   /** Whether the value had not been loaded. */
   readonly isEmpty: boolean;
 
   constructor(
     readonly entity: object,
     readonly property: EntityProperty,
+    readonly stored: Data = { ...storedOf(entity) },
   ) {
     const value: unknown = Reflect.get(entity, property.name);
-    const stored = storedOf(entity);
-    const keys = keysOf(property).filter((key) => key in stored);
     this.value = value;
-    this.stored = Object.fromEntries(keys.map((key) => [key, stored[key]]));
     this.members = isCollection(value) ? new SavedMembers(value) : undefined;
     this.contents = contentsOf(value);
     const isLazy = value instanceof ScalarReference || isCollection(value);
@@ -90,8 +78,26 @@ export class SavedProperty {
     return (
       !Object.is(this.value, Reflect.get(this.entity, this.property.name)) ||
       this.members?.hasChanged === true ||
-      [...(this.contents ?? [])].some(([object, content]) => !isSameList(content, contentOf(object)))
+      this.hasChangedInside
     );
+  }
+
+  get hasChangedInside(): boolean {
+    return [...(this.contents ?? [])].some(([object, content]) => !isSameList(content, contentOf(object)));
+  }
+
+  /** Whether the value is an object that code can change in place, and the entity has another value now. */
+  get isReplacedObject(): boolean {
+    return this.contents !== undefined && this.value !== Reflect.get(this.entity, this.property.name);
+  }
+
+  /** Whether nothing has happened to the property between the two moments. */
+  equals(other: SavedProperty): boolean {
+    const partsOf = ({ value, contents, members, stored, property }: SavedProperty): unknown[] =>
+      members
+        ? [...members.items]
+        : [value, ...[...(contents?.values() ?? [])].flat(), ...keysOf(property).map((key) => stored[key])];
+    return isSameList(partsOf(this), partsOf(other));
   }
 
   /** Whether the property was read from the database since, or flushed. */
@@ -115,25 +121,30 @@ export class SavedProperty {
     if (!this.hasChanged && !this.wasSynced) return;
     write(entity, property, value);
     this.members?.restore(property);
-    for (const [object, content] of this.contents ?? [])
-      if (!isSameList(content, contentOf(object))) setContent(object, content);
-    // Nothing makes a loaded one empty again.
+    this.restoreInside();
+    // A loaded `Ref` can't be emptied, so the entity gets a new `Ref`.
     if (this.isEmpty && value instanceof ScalarReference && value.isInitialized()) {
       const empty = new ScalarReference();
       empty.bind(entity, property.name as never);
       write(entity, property, empty);
     }
   }
+
+  restoreInside(): void {
+    for (const [object, content] of this.contents ?? [])
+      if (!isSameList(content, contentOf(object))) setContent(object, content);
+  }
 }
 
 /** The items of a collection. */
 class SavedMembers {
-  private items: readonly object[];
+  items: readonly object[];
   private isDirty: boolean;
   private readonly isLoaded: boolean;
   /** MikroORM replaces it with each read and flush. Undefined if the collection was overwritten without a read. */
   private readonly snapshot: readonly object[] | undefined;
   private readonly stored: readonly object[];
+  private readonly restoreNote: ((to: Collection<object>) => void) | undefined;
 
   constructor(private readonly collection: Collection<object>) {
     this.items = collection.getItems(false);
@@ -141,6 +152,7 @@ class SavedMembers {
     this.isLoaded = collection.isInitialized();
     this.snapshot = collection.getSnapshot();
     this.stored = [...(this.snapshot ?? [])];
+    this.restoreNote = this.isLoaded ? saveNote(collection) : undefined;
   }
 
   get hasChanged(): boolean {
@@ -172,6 +184,7 @@ class SavedMembers {
       if (isOverwritten) collection.set([]);
     }
     fill(collection, this.items, this.stored, this.isDirty);
+    this.restoreNote?.(collection);
   }
 }
 

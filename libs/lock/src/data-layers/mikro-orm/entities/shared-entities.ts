@@ -2,7 +2,7 @@
  * MikroORM's collections, cascades and `===` need one object per row. So a call with `transaction: true` has the objects of its caller,
  * as in `em.transactional()`, and three rules make that safe:
  *
- * 1. **After the fence, they are read again** (`refresh.ts`).
+ * 1. **After the fence, they get what other writers have stored** (`refresh/`).
  * 2. **After a rollback, they lose the call's changes** (`saved-entity.ts`), or the next flush would store those without a lock. They
  *    keep what other tasks have changed meanwhile (`accessors.ts`, and {@link SharedEntities.settle}).
  * 3. **One call at a time uses them.** Other calls and flushes wait (`waiting.ts`), or they would store its changes.
@@ -11,12 +11,19 @@
  * {@link ALONE} lists those cases. Either way, the caller gets the call's other entities afterwards (`hand-over.ts`).
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
-import { wrap, type EntityManager, type EntityProperty, type FlushEventArgs } from '@mikro-orm/core';
+import {
+  TransactionContext,
+  type EntityManager,
+  type EntityProperty,
+  type FlushEventArgs,
+} from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import type { Transaction } from '../../../transactions/transaction.js';
+import { managerOf, metaOf, slotOf } from '../private-members.js';
 import { reportUses } from './accessors.js';
 import { CallEntities, type CallSurroundings } from './call-entities.js';
-import { changesOf, isCollection, isLoaded, isNew, neighboursOf } from './entity-state.js';
+import { changesOf, entitiesOf, flushed, isCollection, isLoaded, isNew, targetsOf } from './entity-state.js';
+import { checkReplaced } from './refresh/outdated.js';
 import { SavedEntity, SavedProperty } from './saved-entity.js';
 import { waitForCall, waitForFlushes } from './waiting.js';
 
@@ -41,6 +48,7 @@ export interface Joined {
 interface Use {
   readonly before: SavedProperty;
   readonly wasLoaded: boolean;
+  readonly isInTransaction: boolean;
   isEdit: boolean;
 }
 
@@ -48,8 +56,8 @@ interface Use {
 export class SharedEntities implements CallSurroundings {
   private readonly calls = new AsyncLocalStorage<CallEntities | undefined>();
   /** The calls that have shared an entity. Some may have ended. */
-  private readonly users = new WeakMap<object, readonly CallEntities[]>();
-  /** Number of running calls that share entities. While it is 0, a flush pays nothing. */
+  private readonly users = slotOf<readonly CallEntities[]>();
+  /** Number of running calls that share entities. While it is 0, no flush has to wait. */
   private sharing = 0;
   /** The uses that are not settled yet. All are by one call, or by code outside every call. */
   private readonly uses = new Map<object, Map<EntityProperty, Use>>();
@@ -95,13 +103,13 @@ export class SharedEntities implements CallSurroundings {
   private async admit(caller: EntityManager, joined: Joined | undefined): Promise<CallEntities> {
     const parent = this.current();
     const alone = (why: string): CallEntities => new CallEntities(caller, parent, why, this);
-    if (caller.global || [...membersOf(caller)].some(isGlobal)) return alone(ALONE.global);
+    if (caller.global || membersOf(caller).some(isGlobal)) return alone(ALONE.global);
     if (joined?.locksReads === true && parent?.transaction !== joined.transaction)
       return alone(ALONE.snapshot);
     for (;;) {
       const holder = this.holderOf(membersOf(caller), parent);
       if (holder === undefined) break;
-      if (!(await waitForCall(holder, 'call'))) return alone(ALONE.busy);
+      if (!(await waitForCall(holder, 'call', caller))) return alone(ALONE.busy);
     }
     const entities = this.quietly(() => entitiesFrom(caller));
     // The objects show what that transaction has not committed yet. A wait could deadlock with its row locks.
@@ -113,33 +121,26 @@ export class SharedEntities implements CallSurroundings {
     this.sharing += 1;
     call.afterEnd.push(() => (this.sharing -= 1));
     this.claim(call, entities);
-    if (await waitForFlushes(caller, entities)) return call;
+    if (await waitForFlushes(caller, entities, joined !== undefined)) return call;
     call.end('kept');
     return alone(ALONE.busy);
   }
 
   private claim(call: CallEntities, entities: readonly object[]): void {
+    const only = [call];
     for (const entity of entities) {
-      const others =
-        this.users.get(entity)?.filter((each) => each.state === 'running' && each !== call) ?? [];
-      this.users.set(entity, [...others, call]);
+      const users = this.users.get(entity);
+      if (users?.includes(call) === true) continue;
+      const others = users?.filter((each) => each.state === 'running');
+      this.users.set(entity, others?.length ? [...others, call] : only);
     }
   }
 
   /** A running call that uses one of these entities, and is not around the given one. */
   private holderOf(entities: Iterable<object>, call: CallEntities | undefined): CallEntities | undefined {
-    for (const entity of this.sharing === 0 ? [] : entities) {
-      const [holder] = this.holdersOf(entity, call);
-      if (holder !== undefined) return holder;
-    }
+    for (const entity of this.sharing === 0 ? [] : entities)
+      for (const user of this.users.get(entity) ?? []) if (isBeside(user, call)) return user;
     return undefined;
-  }
-
-  private holdersOf(entity: object, call: CallEntities | undefined): readonly CallEntities[] {
-    return (
-      this.users.get(entity)?.filter((each) => each.state === 'running' && call?.isInside(each) !== true) ??
-      []
-    );
   }
 
   private begin(call: CallEntities, caller: EntityManager): void {
@@ -172,19 +173,25 @@ export class SharedEntities implements CallSurroundings {
     });
   }
 
-  /** @throws {LockConfigurationError} the flush would wait for ever. */
+  /** @throws {LockConfigurationError} the flush would wait for ever, or lose a change. */
   beforeFlush({ em }: FlushEventArgs): Promise<void> | undefined {
+    checkReplaced(em.getUnitOfWork(false).getIdentityMap());
     return this.sharing === 0 ? undefined : this.waitToFlush(em);
+  }
+
+  afterFlush({ uow }: FlushEventArgs): void {
+    for (const { type, entity } of uow.getChangeSets())
+      if (!flushed.has(entity)) flushed.set(entity, String(type) === 'create' ? 'inserted' : 'updated');
   }
 
   private async waitToFlush(em: EntityManager): Promise<void> {
     for (;;) {
       const holder = this.holderOf(membersOf(em), this.current());
       if (holder === undefined) return;
-      if (await waitForCall(holder, 'flush')) continue;
+      if (await waitForCall(holder, 'flush', em)) continue;
       throw new LockConfigurationError(
         `A flush was refused, because it would store the changes of ${holder.node?.label ?? 'a locked call'} outside its transaction. ` +
-          'That call uses the same entities, and seems to wait for the code that flushes. Await one after the other, or give each ' +
+          'That call uses the same entities, and waits for the code that flushes. Await one after the other, or give each ' +
           'a request context of its own.',
       );
     }
@@ -201,14 +208,18 @@ export class SharedEntities implements CallSurroundings {
     }
   }
 
+  private readonly settleNow = (): void => this.quietly(() => undefined);
+
   /** Saves a property before code uses it that is not free to change it. */
   private readonly noteUse = (entity: object, property: EntityProperty, isEdit: boolean): void => {
     if (this.isQuiet) return;
     const call = this.current();
-    if (this.uses.size > 0 && this.usesBy !== call) this.quietly(() => undefined);
-    const isFree = call?.guardOf(entity) === undefined && this.holderOf([entity], call) === undefined;
-    if (isFree) return call?.noteUse(entity, property);
-    if (this.uses.size === 0) queueMicrotask(() => this.quietly(() => undefined));
+    if (this.uses.size > 0 && this.usesBy !== call) this.settleNow();
+    const isFree =
+      call?.guardOf(entity) === undefined &&
+      this.users.get(entity)?.some((user) => isBeside(user, call)) !== true;
+    if (isFree) return;
+    if (this.uses.size === 0) queueMicrotask(this.settleNow);
     this.usesBy = call;
     const uses = this.uses.get(entity) ?? new Map<EntityProperty, Use>();
     this.isQuiet = true;
@@ -216,6 +227,7 @@ export class SharedEntities implements CallSurroundings {
       const use = uses.get(property) ?? {
         before: new SavedProperty(entity, property),
         wasLoaded: isLoaded(entity),
+        isInTransaction: TransactionContext.currentTransactionContext() !== undefined,
         isEdit,
       };
       use.isEdit ||= isEdit;
@@ -232,13 +244,14 @@ export class SharedEntities implements CallSurroundings {
    * | the change was made by                       | it is                                                        |
    * | -------------------------------------------- | ------------------------------------------------------------ |
    * | a call that is alone, or was rolled back     | undone, and the next flush of that call is refused           |
-   * | a query beside the call that uses the entity | undone, because it may have read before the call's own write |
+   * | a query beside the call that uses the entity | kept, unless it takes back a write or a read of that call    |
    * | other code beside that call                  | kept, also after that call's rollback                        |
    */
   private settle(): void {
     const { usesBy: call } = this;
     for (const [entity, uses] of this.uses) {
-      const [guard, holders] = [call?.guardOf(entity), this.holdersOf(entity, call)];
+      const guard = call?.guardOf(entity);
+      const holders = this.users.get(entity)?.filter((user) => isBeside(user, call)) ?? [];
       if (
         [...uses.values()].some(({ wasLoaded }) => !wasLoaded) &&
         isLoaded(entity) &&
@@ -248,22 +261,39 @@ export class SharedEntities implements CallSurroundings {
         reportUses(entity, this.noteUse);
         continue;
       }
-      for (const { before, isEdit } of uses.values()) {
+      for (const { before, isEdit, isInTransaction } of uses.values()) {
         const isRead = before.wasSynced;
         if (!isRead && !before.hasChanged) continue;
         if (guard !== undefined && (!isRead || guard.state === 'undone')) {
           if (!isRead && isMeant(guard.em, before, isEdit)) guard.refusal ??= refusalOf(guard, before);
           before.restore();
-        } else if (isRead && !before.isEmpty && holders.length > 0) {
-          before.restore();
-        } else {
-          for (const { saved } of holders) saved.get(entity)?.keep(before);
+          continue;
         }
+        // `em.refresh()` also discards a change without a new value in the snapshot.
+        const isQuery = isRead || (holders.length > 0 && isAsStored(holders[0].caller, before));
+        // A call that is alone may have read what it rolls back later.
+        const isHarmful = (holder: CallEntities): boolean =>
+          guard === undefined ? holder.isSetBack(before) : !before.isEmpty;
+        if (isQuery && holders.some(isHarmful)) before.restore();
+        else
+          for (const holder of holders)
+            holder.keepBeside(before, isQuery ? 'query' : isInTransaction ? 'transaction' : 'task');
       }
     }
     this.uses.clear();
     this.usesBy = undefined;
   }
+}
+
+/** Whether a call runs, and is not around the other call. */
+function isBeside(user: CallEntities, call: CallEntities | undefined): boolean {
+  return user.state === 'running' && call?.isInside(user) !== true;
+}
+
+/** Whether a property has its stored value, or a collection that a join has made. */
+function isAsStored(em: EntityManager, { entity, property: { name } }: SavedProperty): boolean {
+  const value: unknown = Reflect.get(entity, name);
+  return isCollection(value) ? !value.isDirty() : !changesOf(em, entity).includes(name);
 }
 
 /** Whether a change would be flushed, and is more than the other side of a relation. */
@@ -278,28 +308,30 @@ function refusalOf(
 ): Error | undefined {
   if (state === 'undone') return transaction?.refusal();
   return new LockConfigurationError(
-    `The locked method has changed ${wrap(entity, true).__meta.className}.${property.name} of an entity from before the lock, so ` +
+    `The locked method has changed ${metaOf(entity).className}.${property.name} of an entity from before the lock, so ` +
       `nothing was stored. That entity was not read again, because ${whyAlone}.`,
   );
 }
 
 function isGlobal(entity: object): boolean {
-  const em: { readonly global: boolean } | undefined = wrap(entity, true).__em;
+  const em: { readonly global: boolean } | undefined = managerOf(entity);
   return em?.global === true;
 }
 
 /** The entities from which a flush of an entity manager starts. */
-function* membersOf(em: EntityManager): Generator<object> {
-  const unit = em.getUnitOfWork(false);
-  yield* unit.getIdentityMap();
-  yield* unit.getPersistStack();
+function membersOf(em: EntityManager): readonly object[] {
+  return [...entitiesOf(em), ...em.getUnitOfWork(false).getPersistStack()];
 }
 
 /** Those, and the new entities that its flush would find through their relations. */
 function entitiesFrom(em: EntityManager): readonly object[] {
-  const entities = new Set(membersOf(em));
+  const entities = entitiesOf(em);
+  const added = new Set<object>();
+  const add = (entity: object): unknown => added.has(entity) || (added.add(entity), entities.push(entity));
+  em.getUnitOfWork(false).getPersistStack().forEach(add);
   // The loop also visits the entities that it adds.
   for (const entity of entities)
-    for (const other of neighboursOf(entity)) if (isNew(other)) entities.add(other);
-  return [...entities];
+    for (const { name } of metaOf(entity).relations)
+      for (const other of targetsOf(entity, name)) if (isNew(other)) add(other);
+  return added.size === 0 ? entities : [...new Set(entities)];
 }

@@ -3,8 +3,10 @@
  * has chosen with `populateWhere`, and its own `populateWhere` would have no effect. In these two cases, the entity gets another
  * collection until the method ends. MikroORM has no hook for a read, so this wraps the loader of the call's own entity manager.
  */
-import { Utils, type Collection, type EntityLoader, type EntityManager } from '@mikro-orm/core';
-import { newCollection, write } from './entity-state.js';
+import { Utils, type Collection, type EntityManager } from '@mikro-orm/core';
+import { loaderOf } from '../../private-members.js';
+import { isPartial, newCollection, write } from '../entity-state.js';
+import { partFor } from './loads.js';
 
 /** The options with which MikroORM populates the result of a query. */
 interface LoadOptions {
@@ -21,20 +23,15 @@ export class OwnCollections {
   private readonly replaced: Collection<object>[] = [];
   private isOver = false;
 
-  /**
-   * @param whole - the loaded collections of the caller that have all their items
-   * @param partial - the others
-   */
+  /** @param isChosen - per loaded collection of the caller, whether a condition has chosen its items */
   constructor(
     em: EntityManager,
-    whole: Iterable<Collection<object>>,
-    private readonly partial: ReadonlySet<Collection<object>>,
+    private readonly isChosen: ReadonlyMap<Collection<object>, boolean>,
     quietly: (work: () => void) => void,
   ) {
-    for (const each of [...whole, ...partial])
+    for (const each of isChosen.keys())
       this.owned.set(each.owner, new Set(this.owned.get(each.owner)).add(each));
-    // MikroORM 6.4 has no getter for it.
-    const loader = (Reflect.get(em, 'entityLoader') as EntityLoader | undefined) ?? em.getEntityLoader();
+    const loader = loaderOf(em);
     const populate = loader.populate.bind(loader);
     loader.populate = (kind, entities, hints, options) => {
       if (!this.isOver) quietly(() => this.setAside(entities, Utils.asArray<unknown>(hints), options));
@@ -43,13 +40,15 @@ export class OwnCollections {
   }
 
   private setAside(entities: readonly object[], hints: readonly unknown[], options: LoadOptions): void {
-    const fields = hints.map((hint) => (hint as { readonly field?: string }).field);
-    const chosen = fields.filter((field) => names(options.where, field) || names(options.orderBy, field));
+    const fields = hints.map((hint) => (hint as { readonly field?: string }).field ?? '');
+    const chosen = fields.filter((field) => partFor([options.where, options.orderBy], field));
     for (const collection of entities.flatMap((entity) => [...(this.owned.get(entity) ?? [])])) {
       const { owner, property } = collection;
+      const isWanted =
+        options.ignoreLazyScalarProperties === true &&
+        (fields.includes(property.name) || isPartial(collection));
       const isInTheWay =
-        chosen.includes(property.name) ||
-        (this.partial.has(collection) && options.ignoreLazyScalarProperties === true);
+        chosen.includes(property.name) || (isWanted && this.isChosen.get(collection) === true);
       if (!isInTheWay || collection.isDirty()) continue;
       this.owned.get(owner)?.delete(collection);
       this.replaced.push(collection);
@@ -64,12 +63,4 @@ export class OwnCollections {
     for (const collection of this.replaced) write(collection.owner, collection.property, collection);
     return this.replaced;
   }
-}
-
-/** Whether a condition or an order has a part for a relation. */
-function names(part: unknown, relation: string | undefined): boolean {
-  if (Array.isArray(part)) return part.some((each) => names(each, relation));
-  if (!Utils.isPlainObject<Record<string, unknown>>(part) || relation === undefined) return false;
-  const own = Utils.asArray(part[relation]).filter((each) => !Utils.isEmpty(each));
-  return own.length > 0 || names(part['$and'], relation) || names(part['$or'], relation);
 }

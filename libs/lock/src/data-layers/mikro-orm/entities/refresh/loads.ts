@@ -1,0 +1,231 @@
+/**
+ * How each relation was loaded. A row that a collection lacks may be another writer's, or the caller's condition may have left it out.
+ * Only that condition can tell. `../../patches.ts` reports each load, and `relations.ts` repeats it.
+ */
+import { inspect } from 'node:util';
+import { Utils, type Collection, type EntityManager, type EntityProperty } from '@mikro-orm/core';
+import { IS_VERSION_6, managerOf, type Hint, type Join, type Query } from '../../private-members.js';
+import { isCollection, targetsOf } from '../entity-state.js';
+
+/** Options of `em.populate()`. Conditions and names begin at the owner of the relation. */
+export interface LoadOptions {
+  readonly where?: unknown;
+  readonly populateFilter?: unknown;
+  readonly orderBy?: unknown;
+  readonly filters?: unknown;
+  readonly fields?: readonly string[];
+  readonly exclude?: readonly string[];
+  readonly refresh?: boolean;
+}
+
+export interface Load extends LoadOptions {
+  readonly hint: Hint;
+  /** Whether it had a condition that can't be repeated. */
+  readonly isUnknown?: boolean;
+  readonly isJoined?: boolean;
+  readonly period?: FilterPeriod;
+}
+
+/** The time in which the filters of an entity manager stay the same. At its end, it gets a fork that keeps them. */
+interface FilterPeriod {
+  em?: EntityManager;
+}
+
+interface Note {
+  readonly load: Load;
+  /** The entities that the load has found. MikroORM adds others later, without regard to the condition. */
+  found?: readonly object[];
+}
+
+/** Per collection, or else per entity, by the name of the relation. */
+const notes = new WeakMap<object, Map<string, Note>>();
+const periods = new WeakMap<EntityManager, FilterPeriod>();
+
+export function noteOf(entity: object, name: string): Note | undefined {
+  return notes.get(holderOf(entity, name))?.get(name);
+}
+
+/** Returns a function that gives a collection the note that this one has now. */
+export function saveNote(collection: Collection<object>): (to: Collection<object>) => void {
+  const saved = [...(notes.get(collection) ?? [])];
+  return (to) => void notes.set(to, new Map(saved));
+}
+
+function holderOf(entity: object, name: string): object {
+  const value: unknown = Reflect.get(entity, name);
+  return isCollection(value) ? value : entity;
+}
+
+function note(entity: object, name: string, load: Load): Note {
+  const [holder, made] = [holderOf(entity, name), { load }];
+  notes.set(holder, (notes.get(holder) ?? new Map<string, Note>()).set(name, made));
+  return made;
+}
+
+function loadOf(entity: object, hint: Hint, options: LoadOptions): Load {
+  const em = managerOf(entity)?.getContext(false);
+  if (em !== undefined && !periods.has(em)) periods.set(em, {});
+  let isUnknown = false;
+  const partOf = (value: unknown): unknown => {
+    let isRaw = false;
+    // MikroORM 6 forgets the SQL behind such a key after the query.
+    const copy = copyOf(
+      partFor(value, hint.field.split(':')[0]),
+      (key) => (isRaw ||= key.startsWith('[raw]')),
+    );
+    isUnknown ||= isRaw && value !== options.orderBy;
+    return isRaw ? undefined : copy;
+  };
+  const [where, orderBy] = [options.where, options.orderBy].map(partOf);
+  const populateFilter = IS_VERSION_6 ? undefined : partOf(options.populateFilter);
+  const { fields, exclude, filters } = options;
+  return {
+    hint,
+    where,
+    populateFilter,
+    orderBy,
+    fields,
+    exclude,
+    isUnknown,
+    filters: copyOf(filters),
+    period: em && periods.get(em),
+  };
+}
+
+/** A condition or an order without what doesn't concern a relation. Undefined if nothing is left. */
+export function partFor(value: unknown, relation: string): unknown {
+  if (Array.isArray(value)) {
+    const parts = value.map((each) => partFor(each, relation));
+    return parts.some(Boolean) ? parts.map((each) => each ?? {}) : undefined;
+  }
+  if (!Utils.isPlainObject<Record<string, unknown>>(value)) return undefined;
+  const parts = [
+    [relation, Utils.asArray(value[relation]).every(isBlank) ? undefined : value[relation]],
+    ...['$and', '$or'].map((key) => [key, partFor(value[key], relation)]),
+  ].filter(([, part]) => part !== undefined);
+  return parts.length === 0 ? undefined : Object.fromEntries(parts);
+}
+
+/** In MikroORM 7, raw SQL is a symbol among the keys. */
+export function isBlank(condition: unknown): boolean {
+  return (
+    condition === undefined || (Utils.isPlainObject(condition) && Reflect.ownKeys(condition).length === 0)
+  );
+}
+
+/** Both the application and MikroORM may change a condition in place. Its values, such as entities, stay the same objects. */
+export function copyOf<T>(value: T, onKey?: (key: string) => unknown): T {
+  if (Array.isArray(value)) return value.map((each: unknown) => copyOf(each, onKey)) as T;
+  if (!Utils.isPlainObject(value)) return value;
+  const copies = Object.entries(value).map(
+    ([key, each]): [string, unknown] => (onKey?.(key), [key, copyOf(each, onKey)]),
+  );
+  return { ...value, ...Object.fromEntries(copies) };
+}
+
+export function notePopulate(
+  entities: readonly object[],
+  hint: Hint,
+  options: LoadOptions,
+): (() => void) | undefined {
+  if (entities.length === 0) return undefined;
+  const [name, ref] = hint.field.split(':') as [string, string?];
+  const load = loadOf(entities[0], hint, options);
+  const joined = { ...load, isJoined: true };
+  const made = new Map<Note, Collection<object>>();
+  for (const entity of entities) {
+    const value: unknown = Reflect.get(entity, name);
+    const isFirst = noteOf(entity, name) === undefined;
+    if (!isCollection(value)) {
+      if (isFirst || (ref === undefined && value !== null)) note(entity, name, load);
+    } else if (options.refresh === true || !value.isInitialized(ref === undefined)) {
+      made.set(note(entity, name, load), value);
+    } else if (isFirst) {
+      // MikroORM skips a loaded collection. One without a note comes from the join of this query.
+      made.set(note(entity, name, joined), value);
+    }
+  }
+  return () => made.forEach((collection, each) => (each.found = collection.getItems(false)));
+}
+
+export function noteCollectionLoad(
+  collection: Collection<object>,
+  options: LoadOptions & Pick<Hint, 'limit' | 'offset'> & { readonly populate?: unknown } = {},
+): () => void {
+  const {
+    owner,
+    property: { name },
+  } = collection;
+  const { where, orderBy, filters, limit, offset, populate } = options;
+  const hint = { field: name, children: hintsOf(populate), limit, offset };
+  const load = loadOf(owner, hint, { where: { [name]: where }, orderBy: { [name]: orderBy }, filters });
+  const before = noteOf(owner, name);
+  return () => void (noteOf(owner, name) === before && note(owner, name, load));
+}
+
+export function noteRefresh(
+  entity: object,
+  options: LoadOptions & { readonly populate?: unknown; readonly populateWhere?: unknown } = {},
+): () => void {
+  const hints = hintsOf(options.populate);
+  const isUnknown = typeof options.populateWhere === 'object';
+  return () => noteTree([entity], hints, (hint) => ({ hint, filters: options.filters, isUnknown }));
+}
+
+/** A query builder applies no filters by itself. */
+export function noteQuery(query: Query): ((entities: readonly object[]) => void) | undefined {
+  if (query.populate.length === 0) return undefined;
+  const chosen = Object.values(query.joins)
+    .filter((join) => mayLeaveOut(query, join))
+
+    // The property of a many-to-many join is that of its pivot table.
+    .map(({ prop, path = prop.name }) => path.split('.').at(-1)?.split('[')[0]);
+  const hints = [...query.populate];
+  return (entities) =>
+    noteTree(entities, hints, (hint) => ({ hint, filters: false, isUnknown: chosen.includes(hint.field) }));
+}
+
+/** Whether a join may lack rows. The answer is yes if the query's condition so much as names it, or one of its columns. */
+function mayLeaveOut({ joins, cond, groupBy }: Query, join: Join): boolean {
+  const text = inspect(cond, { depth: 12, maxStringLength: null, maxArrayLength: null });
+  const words = new Set(text.replace(/["`]/g, '').match(/(?<![\w.])\w+/g));
+  const isNamed = ({ alias, prop }: Join): boolean =>
+    words.has(alias) ||
+    prop.targetMeta?.props.some(({ fieldNames = [] }) => fieldNames.some((each) => words.has(each))) === true;
+  const hasCondition = (each: Join): boolean => !isBlank(each.cond) || each.subquery !== undefined;
+  const dropsOwner = (each: Join): boolean =>
+    each.type.includes('inner') && (hasCondition(each) || !isRequired(each.prop));
+  const below = Object.values(joins).filter(({ path }) => path?.startsWith(`${join.path}.`) ?? true);
+  return groupBy.length > 0 || hasCondition(join) || [join, ...below].some(isNamed) || below.some(dropsOwner);
+}
+
+/** Whether each row has exactly one target in a relation. */
+export function isRequired({ kind, owner, nullable }: EntityProperty): boolean {
+  return (String(kind) === 'm:1' || (String(kind) === '1:1' && owner)) && nullable !== true;
+}
+
+function noteTree(entities: readonly object[], hints: readonly Hint[], describe: (hint: Hint) => Load): void {
+  for (const hint of hints) {
+    const [load, [name]] = [describe(hint), hint.field.split(':')];
+    for (const entity of entities) note(entity, name, load);
+    noteTree(
+      [...new Set(entities.flatMap((entity) => targetsOf(entity, name)))],
+      hint.children ?? [],
+      describe,
+    );
+  }
+}
+
+function hintsOf(populate: unknown): Hint[] {
+  const paths = Utils.asArray(populate).filter((each) => typeof each === 'string');
+  return paths.flatMap((path) =>
+    path.split('.').reduceRight<Hint[]>((children, field) => [{ field, children }], []),
+  );
+}
+
+export function keepFilters(changed: EntityManager): undefined {
+  const em = changed.getContext(false);
+  const period = periods.get(em);
+  if (period !== undefined) period.em = em.fork();
+  periods.delete(em);
+}

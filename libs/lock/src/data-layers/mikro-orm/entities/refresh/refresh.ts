@@ -1,0 +1,243 @@
+/**
+ * After the fence, gives the caller's objects what other writers have stored. **An object whose row is equal is left alone.**
+ *
+ * 1. Read the rows, and compare them by value (`rows.ts`).
+ * 2. Read the keys in each loaded collection, with the condition of its load (`relations.ts`).
+ * 3. Set the properties and items that differ. Changes that are not flushed yet stay, which MikroORM's `refresh()` would discard.
+ * 4. Load the entities that are new in a relation, and run `onLoad` for the rows that have changed.
+ *
+ * What can't be brought up to date is refused when the method relies on it (`outdated.ts`).
+ */
+import { EventType, wrap, type Collection, type EntityManager } from '@mikro-orm/core';
+import { isManaged, loadedNamesOf, metaOf, nameOf, schemaOf } from '../../private-members.js';
+import {
+  changedKeysOf,
+  collectionsOf,
+  flushed,
+  isLoaded,
+  isNew,
+  ownerOf,
+  propertiesOf,
+  rowOf,
+  storedOf,
+  targetOf,
+  targetsOf,
+  unloadedOf,
+  versionsOf,
+  write,
+} from '../entity-state.js';
+import { noteOf } from './loads.js';
+import { Merge } from '../merge.js';
+import { noteReplaced, Outdated } from './outdated.js';
+import {
+  areComplete,
+  groupsOf,
+  loadGains,
+  readTargets,
+  relationOf,
+  type Gain,
+  type Relation,
+} from './relations.js';
+import { Rows, type ChangedRow } from './rows.js';
+import { SavedProperty } from '../saved-entity.js';
+
+export class Refresh {
+  /** The entities whose rows were deleted. */
+  readonly gone = new Set<object>();
+  /** The loaded collections, and whether the caller has chosen their items with a condition. */
+  readonly collections = new Map<Collection<object>, boolean>();
+  /** The entities whose rows another writer has changed, with the properties that they have got. */
+  readonly overtaken = new Map<object, readonly SavedProperty[]>();
+  readonly outdated: Outdated;
+  /** The changed entities that the active filters leave out. */
+  private hidden: readonly object[] = [];
+  /** Values that only the method gets, before and after the refresh. */
+  private readonly lent: (readonly [SavedProperty, SavedProperty])[] = [];
+  private readonly gains: Gain[] = [];
+  private readonly merge: Merge;
+
+  /**
+   * @param em - that of the call, with the entities of its caller
+   * @param quietly - runs the library's own uses of the entities
+   */
+  constructor(
+    private readonly em: EntityManager,
+    isRemoved: (entity: object) => boolean,
+    private readonly quietly: <T>(work: () => T) => T,
+  ) {
+    this.outdated = new Outdated(em);
+    this.merge = new Merge(em, isRemoved);
+  }
+
+  async run(all: readonly object[]): Promise<void> {
+    const { em, quietly } = this;
+    const entities = all.filter((entity) => isLoaded(entity) && !isNew(entity));
+    const rows = quietly(() => new Rows(em, entities));
+    await rows.read();
+    for (const entity of entities) if (!rows.found.has(entity)) quietly(() => this.forget(entity));
+    const changes = await this.withoutFiltered(
+      quietly(() => rows.changes()),
+      rows,
+    );
+    quietly(() => changes.forEach((change) => this.takeRow(change)));
+
+    const collections = quietly(() => [...rows.found.keys()].flatMap(collectionsOf));
+    for (const collection of collections) this.collections.set(collection, false);
+    for (const group of groupsOf(collections.map(({ owner, property }) => relationOf(owner, property)))) {
+      if (
+        await areComplete(em, group, (item) => (this.overtaken.has(item) ? undefined : rows.found.get(item)))
+      )
+        continue;
+      await readTargets(em, group, rows.found);
+      const unmatched = await this.unmatchedOf(group, rows);
+      quietly(() => group.forEach((relation, index) => this.takeItems(relation, unmatched[index])));
+    }
+
+    await loadGains(em, this.gains);
+    this.hidden = await rows.hiddenOf(new Set(this.overtaken.keys()));
+    // A read by id then asks the database, which applies the filters.
+    for (const entity of this.hidden) loadedNamesOf(entity).delete(metaOf(entity).primaryKeys[0]);
+    for (const entity of this.overtaken.keys())
+      await em.getEventManager().dispatchEvent(EventType.onLoad, { entity, meta: metaOf(entity), em });
+  }
+
+  /** A row that is gone reads as null, and a change to it is refused. */
+  private forget(entity: object): void {
+    const unit = this.em.getUnitOfWork(false);
+    unit.getIdentityMap().delete(entity);
+    unit.getPersistStack().delete(entity);
+    this.gone.add(entity);
+    this.outdated.freeze(entity, 'deleted');
+  }
+
+  /** A filter empties a relation in the object, though the row has the key. Such a relation stays empty, or becomes so. */
+  private async withoutFiltered(changes: readonly ChangedRow[], rows: Rows): Promise<readonly ChangedRow[]> {
+    const byEntity = new Map(changes.map((change) => [change.entity, change]));
+    const relations = changes.flatMap(({ entity, columns, twin }) =>
+      columns
+        .filter(({ name }) => noteOf(entity, name) && targetOf(Reflect.get(twin, name)))
+        .map((column) => relationOf(entity, column)),
+    );
+    for (const group of groupsOf(relations)) await readTargets(this.em, group, rows.found);
+    for (const { owner, property } of relations.filter(({ twins }) => twins.length === 0)) {
+      const change = byEntity.get(owner) as ChangedRow;
+      if (targetsOf(owner, property.name).length === 0) {
+        byEntity.set(owner, { ...change, columns: change.columns.filter((each) => each !== property) });
+      } else if (property.nullable === true) {
+        write(change.twin, property, null);
+        storedOf(change.twin)[property.name] = null;
+      }
+    }
+    return [...byEntity.values()].filter(({ columns }) => columns.length > 0);
+  }
+
+  private takeRow({ entity, columns, twin }: ChangedRow): void {
+    const { merge } = this;
+    const pending = changedKeysOf(this.em, entity);
+    const clashes = columns.map(({ name }) => name).filter((key) => pending.includes(key));
+    const names = columns
+      .filter(({ name }) => !clashes.includes(name))
+      .map(({ name }) => ownerOf(entity, name));
+    const isVersion = (name: string): boolean => versionsOf(entity).includes(name);
+    // With its old version, the flush of the caller's changes fails as it must.
+    const keepsVersion = merge.changesOf(entity).length > 0;
+    const taken: SavedProperty[] = [];
+    for (const property of propertiesOf(entity)) {
+      const { name } = property;
+      if (!names.includes(name) || (keepsVersion && isVersion(name))) continue;
+      const [before, [model]] = [new SavedProperty(entity, property), targetsOf(entity, name)];
+      merge.adopt(targetsOf(twin, name));
+      merge.takeValues(entity, twin, [property]);
+      const [after, load] = [new SavedProperty(entity, property), noteOf(entity, name)?.load];
+      taken.push(after);
+      noteReplaced(before);
+      // A new version would defeat the caller's optimistic lock, and an unknown condition may have emptied the relation.
+      if (isVersion(name) || (load?.isUnknown === true && model === undefined))
+        this.lent.push([before, after]);
+      else if (load !== undefined || (model !== undefined && isLoaded(model)))
+        this.gains.push({ relation: relationOf(entity, property), targets: targetsOf(entity, name), model });
+    }
+    this.overtaken.set(entity, taken);
+    if (clashes.length > 0) this.outdated.freeze(entity, 'unflushed', clashes);
+  }
+
+  /**
+   * Per collection, the items that stay though the condition of its load doesn't find them. The request itself has added or changed
+   * those, and the database still has them in the relation.
+   */
+  private async unmatchedOf(group: readonly Relation[], rows: Rows): Promise<readonly (readonly object[])[]> {
+    const [{ property }] = group;
+    const unmatched = this.quietly(() =>
+      group.map(({ owner, twins }) => {
+        const [now, atLoad] = [new Set(twins.map(rowOf)), new Set(noteOf(owner, property.name)?.found)];
+        const collection = Reflect.get(owner, property.name) as Collection<object>;
+        // Its object lacks the column that another writer has changed.
+        const isChangedUnseen = (item: object): boolean =>
+          atLoad.has(item) && !flushed.has(item) && unloadedOf(item).length > 0;
+        return [...knownItemsOf(collection)].filter(
+          (item) =>
+            !now.has(rowOf(item)) &&
+            isManaged(item) &&
+            !this.gone.has(item) &&
+            !this.overtaken.has(item) &&
+            !isChangedUnseen(item),
+        );
+      }),
+    );
+    const load = { hint: { field: property.name }, filters: false };
+    const whole = group.map((relation) => ({ ...relation, load }));
+    const pointsAt = (owner: object, item: object): boolean =>
+      rows.found.has(item) && targetOf(Reflect.get(item, property.mappedBy)) === owner;
+    if (group.every(({ owner }, index) => unmatched[index].every((item) => pointsAt(owner, item))))
+      return unmatched;
+    await readTargets(this.em, whole, rows.found);
+    const linked = whole.map(({ twins }) => new Set(twins.map(rowOf)));
+    return unmatched.map((items, index) => items.filter((item) => linked[index].has(rowOf(item))));
+  }
+
+  private takeItems(relation: Relation, unmatched: readonly object[]): void {
+    const { owner, property, load, twins } = relation;
+    const collection = Reflect.get(owner, property.name) as Collection<object>;
+    const known = knownItemsOf(collection);
+    const { limit = Infinity, offset = 0 } = load.hint;
+    const mayGain = load.isUnknown !== true && limit === Infinity && offset === 0;
+    const found = twins.map((twin) => this.merge.ownOf(twin));
+    const lacksItems = found.slice(offset, offset + limit).some((item) => !known.has(item));
+    this.collections.set(collection, !mayGain || load.where !== undefined);
+    // The caller has overwritten it without a read, so no stored item counts.
+    if (collection.getSnapshot() === undefined) return;
+    if (lacksItems && !mayGain) this.outdated.collections.add(collection);
+    const stored = mayGain
+      ? found.map((item, index) => (item === twins[index] ? this.referenceTo(item) : item))
+      : found.filter((item) => known.has(item));
+    const targets = stored.filter((item) => !known.has(item));
+    const isOrdered =
+      (load.orderBy ??
+        load.hint.orderBy ??
+        property.orderBy ??
+        Reflect.get(property.targetMeta ?? {}, 'orderBy')) !== undefined || property.fixedOrder === true;
+    const mayMove = isOrdered && (targets.length > 0 || stored.some((item) => this.overtaken.has(item)));
+    if (targets.length === 0 && !mayMove && stored.length + unmatched.length === known.size) return;
+    if (targets.length > 0)
+      this.gains.push({ relation, targets, model: [...known].find((item) => !isNew(item)) });
+    this.merge.takeItems(collection, [...stored, ...unmatched], mayMove);
+  }
+
+  private referenceTo(twin: object): object {
+    return this.em.getReference<object>(nameOf(metaOf(twin)), wrap(twin, true).getPrimaryKey() as never, {
+      schema: schemaOf(twin),
+    });
+  }
+
+  /** After the commit, the caller gets back what was lent to the method, unless the call has written it. */
+  end(): void {
+    for (const [before, after] of this.lent) if (!after.hasChanged) before.restore();
+    for (const entity of this.hidden) loadedNamesOf(entity).add(metaOf(entity).primaryKeys[0]);
+  }
+}
+
+/** With those whose removal is not flushed yet. The snapshot of a one-to-many collection is not kept up to date. */
+function knownItemsOf(collection: Collection<object>): ReadonlySet<object> {
+  const removed = String(collection.property.kind) === '1:m' ? [] : (collection.getSnapshot() ?? []);
+  return new Set([...collection.getItems(false), ...removed]);
+}

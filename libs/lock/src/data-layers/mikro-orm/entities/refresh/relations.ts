@@ -1,0 +1,216 @@
+/** Asks the database which entities a relation has now, with the condition of its load (`loads.ts`), and loads those that are new. */
+import { DriverException, FlushMode, Utils, type EntityManager, type EntityProperty } from '@mikro-orm/core';
+import { loaderOf, metaOf, nameOf, schemaOf, tableOf, type Data, type Hint } from '../../private-members.js';
+import { groupBy, isLoaded, propertyOf, targetKeysOf, targetsOf, unloadedOf } from '../entity-state.js';
+import { copyOf, isBlank, isRequired, noteOf, type Load } from './loads.js';
+import { chunksOf, keyOf, readerOf, twinOf } from './rows.js';
+
+/** One relation of one entity. */
+export interface Relation {
+  readonly owner: object;
+  readonly property: EntityProperty;
+  load: Load;
+  /** What the database has, as twins with their keys. Set by {@link readTargets}. */
+  twins: readonly object[];
+}
+
+/** A relation without a note had no load, such as the collection of an entity that the request has created. */
+export function relationOf(owner: object, property: EntityProperty): Relation {
+  return { owner, property, load: noteOf(owner, property.name)?.load ?? PLAIN, twins: [] };
+}
+
+const PLAIN: Load = { hint: { field: '' } };
+
+/** Relations that one query can read. */
+export function groupsOf(relations: readonly Relation[]): Relation[][] {
+  const conditionOf = ({ load }: Relation): unknown => {
+    const parts = [load.where, load.populateFilter, load.orderBy, load.filters, load.hint.orderBy];
+    return parts.every(isBlank) ? load.period?.em : load;
+  };
+  return groupBy(relations, ({ owner }) => metaOf(owner))
+    .flatMap((group) => groupBy(group, ({ owner, property }) => `${property.name} ${schemaOf(owner)}`))
+    .flatMap((group) => groupBy(group, conditionOf))
+    .flatMap(chunksOf);
+}
+
+/** @param group - one of {@link groupsOf} */
+export async function readTargets(
+  em: EntityManager,
+  group: readonly Relation[],
+  rows: ReadonlyMap<object, Data>,
+): Promise<void> {
+  const [{ owner: first, property, load }] = group;
+  const { name, targetMeta } = property;
+  const reader = readerOf(em, load.period?.em);
+  const keys = [...metaOf(first).primaryKeys, ...targetKeysOf(first), name];
+  const owners = group.map(({ owner }) =>
+    twinOf(reader, owner, Object.fromEntries(keys.map((key) => [key, rows.get(owner)?.[key]]))),
+  );
+  // A filter on the target of a required relation hides the row, too.
+  const columns = (targetMeta?.props ?? []).filter(
+    (each) =>
+      each.primary ||
+      (isRequired(each) && !each.embedded) ||
+      each.name === Reflect.get(property, 'targetKey') ||
+      (each.name === property.mappedBy && !property.pivotTable),
+  );
+  const { filters, populateFilter, hint } = load;
+  const orderBy = hint.orderBy === undefined ? load.orderBy : { [name]: hint.orderBy };
+  const options = {
+    filters,
+    populateFilter,
+    orderBy,
+    where: conditionOf(property, load),
+    schema: schemaOf(first),
+  };
+  try {
+    const fields = columns.map((each) => `${name}.${each.name}`);
+    await loaderOf(reader).populate(
+      nameOf(metaOf(first)),
+      owners,
+      [{ field: name }] as never,
+      { ...copyOf(options), fields, lookup: false, populateWhere: 'all' } as never,
+    );
+  } catch (error) {
+    // A filter throws without its arguments.
+    if (error instanceof DriverException || filters === false) throw error;
+    for (const relation of group) relation.load = { hint, filters: false, isUnknown: true };
+    return readTargets(em, group, rows);
+  }
+  group.forEach((relation, index) => (relation.twins = targetsOf(owners[index], name).filter(isLoaded)));
+}
+
+/** Below this, a count saves less than its round trip may cost. */
+const MIN_ITEMS_TO_COUNT = 100;
+
+/**
+ * Whether a count proves that one-to-many collections have all their rows. That saves making a twin per item.
+ *
+ * @param rowOf - the row of an item, if it is unchanged
+ */
+export async function areComplete(
+  em: EntityManager,
+  group: readonly Relation[],
+  rowOf: (item: object) => Data | undefined,
+): Promise<boolean> {
+  const [{ owner: first, property }] = group;
+  const { name, kind, mappedBy, targetMeta } = property;
+  const items = group.map(({ owner }) => targetsOf(owner, name));
+  const all = items.flat();
+  if (
+    String(kind) !== '1:m' ||
+    !targetMeta ||
+    all.length < MIN_ITEMS_TO_COUNT ||
+    unloadedOf(all[0]).length > 0
+  )
+    return false;
+  const keys = group.map(({ owner }) => keyOf(owner));
+  if (!items.every((each, index) => each.every((item) => rowOf(item)?.[mappedBy] === keys[index])))
+    return false;
+  const options = { ctx: em.getTransactionContext<object>(), schema: schemaOf(all[0]) ?? schemaOf(first) };
+  return (
+    (await em.getDriver().count(nameOf(targetMeta), { [mappedBy]: { $in: keys } }, options)) === all.length
+  );
+}
+
+/** In a join, the condition for a deeper relation chooses among the rows of that relation only. */
+function conditionOf({ name, targetMeta }: EntityProperty, { where, hint, isJoined }: Load): unknown {
+  const own = (where as Data | undefined)?.[name];
+  if (isJoined !== true || own === undefined || targetMeta === undefined) return where;
+  // A join also takes keys in place of a condition.
+  if (!Utils.isPlainObject<Data>(own)) return { [name]: { $in: Utils.asArray(own) } };
+  const left = { ...own };
+  for (const { field } of hint.children ?? []) {
+    const deeper = targetMeta.relations.find((each) => each.name === field);
+    if (deeper && !isRequired(deeper) && Utils.isPlainObject(own[field])) Reflect.deleteProperty(left, field);
+  }
+  return { ...(where as Data), [name]: left };
+}
+
+/** The entities that have joined a relation. */
+export interface Gain {
+  readonly relation: Relation;
+  readonly targets: readonly object[];
+  /** An entity that the relation had before. It shows what the caller has loaded of each. */
+  readonly model: object | undefined;
+}
+
+/** Loads as much of each new entity as the caller has asked for, with hooks and subscribers. */
+export async function loadGains(em: EntityManager, gains: readonly Gain[]): Promise<void> {
+  for (const group of groupBy(gains, ({ relation }) => relation.load).flatMap((each) =>
+    groupBy(each, ({ relation }) => relation.property),
+  )) {
+    const { property, load } = group[0].relation;
+    const model = group.map((gain) => gain.model).find((each) => each && isLoaded(each));
+    if (model === undefined && load.hint.field.endsWith(':ref')) continue;
+    const below = (paths: readonly string[] = []): string[] =>
+      paths
+        .filter((path) => String(path).startsWith(`${property.name}.`))
+        .map((path) => path.slice(property.name.length + 1));
+    const [chosen, populate] = [below(load.fields), pathsOf(load.hint.children)];
+    const fields = chosen.length > 0 ? chosen : undefined;
+    const exclude = fields ? undefined : [...below(load.exclude), ...(model ? unloadedOf(model) : [])];
+    const deeper = {
+      filters: load.filters,
+      fields,
+      exclude,
+      where: (load.where as Data | undefined)?.[property.name],
+    };
+    for (const targets of groupBy([...new Set(group.flatMap((gain) => gain.targets))], tableOf).flatMap(
+      chunksOf,
+    )) {
+      // The filters may have changed since the load.
+      for (const filters of [load.filters, false])
+        await loadReferences(em, targets, property, { filters, fields, exclude });
+      const loaded = targets.filter(isLoaded);
+      const options = { ...READ, schema: schemaOf(targets[0]) };
+      if (populate.length > 0)
+        await em.populate(loaded, populate as never, { ...copyOf(deeper), ...options } as never);
+      // The caller may have populated more in later queries.
+      for (const later of model
+        ? metaOf(model).props.flatMap(({ name }) => noteOf(model, name)?.load ?? [])
+        : []) {
+        const { hint, where, orderBy, filters, isUnknown } = later;
+        const able = loaded.filter((target) => propertyOf(target, hint.field.split(':')[0]) !== undefined);
+        if (!isUnknown)
+          await em.populate(
+            able,
+            pathsOf([hint]) as never,
+            {
+              ...copyOf({ where, orderBy, filters }),
+              fields: later.fields,
+              exclude: later.exclude,
+              ...options,
+            } as never,
+          );
+      }
+    }
+  }
+}
+
+/** A join would fill the caller's other objects anew, and a flush is the method's to make. */
+const READ = { strategy: 'select-in', flushMode: FlushMode.COMMIT, disableIdentityMap: false };
+
+async function loadReferences(
+  em: EntityManager,
+  targets: readonly object[],
+  property: EntityProperty,
+  options: object,
+): Promise<void> {
+  const references = targets.filter((target) => !isLoaded(target));
+  if (references.length === 0) return;
+  const key = Reflect.get(property, 'targetKey') as string | undefined;
+  const where =
+    key === undefined ? references : { [key]: references.map((each): unknown => Reflect.get(each, key)) };
+  await em.find<object>(nameOf(metaOf(references[0]).root), where, {
+    ...options,
+    ...READ,
+    schema: schemaOf(references[0]),
+  } as never);
+}
+
+function pathsOf(hints: readonly Hint[] = []): string[] {
+  return hints
+    .filter(({ field, filter }) => !(filter && field.endsWith(':ref')))
+    .flatMap(({ field, children }) => [field, ...pathsOf(children).map((path) => `${field}.${path}`)]);
+}

@@ -1,0 +1,61 @@
+/**
+ * Everything that `mikroOrmTransactions()` changes in MikroORM. Nothing is patched without it, and a patch is never removed.
+ *
+ * | where                                    | what                                | file                                |
+ * | ---------------------------------------- | ----------------------------------- | ----------------------------------- |
+ * | the ORM's connection and result cache    | `begin`; `get` and `set`            | `mikro-orm-layer.ts`                |
+ * | the handle of each transaction           | the methods that send queries       | `route-knex.ts`, `route-kysely.ts`  |
+ * | the entities that a call's caller has    | their properties and collections    | `entities/accessors.ts`             |
+ * | the loader of a call's entity manager    | `populate`                          | `own-collections.ts`                |
+ * | MikroORM's classes                       | the methods that load a relation    | below                               |
+ *
+ * No event and no collection tells with which condition a relation was loaded. So the wrappers below take a note of that
+ * (`entities/refresh/loads.ts`). They change no argument and no result, and send no query.
+ */
+import { Collection, EntityLoader, EntityManager } from '@mikro-orm/core';
+import { POPULATE_FIELD, queryOf, sampleBuilder } from './private-members.js';
+import {
+  keepFilters,
+  noteCollectionLoad,
+  notePopulate,
+  noteQuery,
+  noteRefresh,
+} from './entities/refresh/loads.js';
+
+export function watchLoads(em: EntityManager): void {
+  /** `find()`, `findOne()` and `populate()`, with every strategy. */
+  listen(EntityLoader.prototype, POPULATE_FIELD, (_loader, _name, entities, hint, options) =>
+    notePopulate(entities, hint, options),
+  );
+  /** With the dataloader, it passes the loader by. */
+  listen(Collection.prototype, 'init', noteCollectionLoad);
+  /** With `store: true`, it fills the collection. */
+  listen(Collection.prototype, 'matching', (collection, options: { readonly store?: boolean } | undefined) =>
+    options?.store === true ? noteCollectionLoad(collection, options as never) : undefined,
+  );
+  /** It loads other objects, and copies from them. */
+  listen(EntityManager.prototype, 'refresh', (_em, entity, options) => noteRefresh(entity, options));
+  /** Earlier loads had the filters as they are before these two. */
+  for (const name of ['addFilter', 'setFilterParams']) listen(EntityManager.prototype, name, keepFilters);
+  /** `joinAndSelect()`. Every method of the query builder that returns entities comes here. */
+  const builder = sampleBuilder(em);
+  if (builder)
+    listen(Object.getPrototypeOf(builder) as object, 'getResultList', (each) => noteQuery(queryOf(each)));
+}
+
+/** Gets the object and the arguments before the method runs. It may return a function, which gets the method's result. */
+type Listener = (self: never, ...args: never[]) => ((result: never) => void) | undefined;
+
+const wrappers = new WeakSet<object>();
+
+function listen(prototype: object, name: string, listener: Listener): void {
+  const native = Reflect.get(prototype, name) as (...args: never[]) => Promise<never>;
+  if (wrappers.has(native)) return;
+  const value = function (this: never, ...args: never[]): unknown {
+    const after = listener(this, ...args);
+    const result = native.apply(this, args);
+    return after === undefined ? result : result.then((loaded) => (after(loaded), loaded));
+  };
+  wrappers.add(value);
+  Object.defineProperty(prototype, name, { value, writable: true, configurable: true });
+}

@@ -1,0 +1,226 @@
+/** All that the library uses of MikroORM beyond its documented API. {@link checkMembers} refuses a version that lacks any of it. */
+import {
+  Collection,
+  EntityFactory,
+  EntityLoader,
+  UnitOfWork,
+  Utils,
+  wrap,
+  WrappedEntity,
+  type EntityManager,
+  type EntityMetadata,
+  type EntityProperty,
+} from '@mikro-orm/core';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { missingMembers, missingMembersText } from '../../contracts/private-members.js';
+
+export const IS_VERSION_6 = Utils.getORMVersion().startsWith('6.');
+
+/** The values of an entity as a flush would send them, by the names of its properties. */
+export type Data = Record<string, unknown>;
+
+/** What MikroORM knows of one entity. */
+interface State {
+  readonly __meta: EntityMetadata<object>;
+  readonly __platform: { getDefaultSchemaName(): string | undefined };
+  readonly __schema: string | undefined;
+  readonly __processing: boolean;
+  readonly __data: Data;
+  readonly __loadedProperties: Set<string>;
+  __originalEntityData: Data | undefined;
+  __em: EntityManager | undefined;
+  __initialized: boolean;
+  __managed: boolean | undefined;
+  __identifier: unknown;
+  __onLoadFired: unknown;
+  __pk: unknown;
+  __populated: unknown;
+  /** MikroORM 6 flushes a reference only with this flag. */
+  __touched: unknown;
+}
+
+const STATE: readonly (keyof State)[] = [
+  ...(['__meta', '__platform', '__schema', '__processing', '__data', '__loadedProperties'] as const),
+  ...(['__originalEntityData', '__em', '__initialized', '__managed', '__identifier'] as const),
+  ...(['__onLoadFired', '__pk', '__populated'] as const),
+  ...(IS_VERSION_6 ? (['__touched'] as const) : []),
+];
+
+const stateOf = (entity: object): State => wrap(entity, true) as unknown as State;
+
+/** One value per entity, kept in its state. With a `WeakMap` of thousands of entities, garbage collection takes much of a call's time. */
+export function slotOf<T>(): { get(entity: object): T | undefined; set(entity: object, value: T): void } {
+  const key = Symbol('nestjs-distributed-lock');
+  const slotsOf = (entity: object): Record<symbol, T | undefined> => wrap(entity, true) as never;
+  return {
+    get: (entity) => slotsOf(entity)[key],
+    set: (entity, value) => void (slotsOf(entity)[key] = value),
+  };
+}
+
+export const metaOf = (entity: object): EntityMetadata<object> => stateOf(entity).__meta;
+export const managerOf = (entity: object): EntityManager | undefined => stateOf(entity).__em;
+export const setManager = (entity: object, em: EntityManager): void => void (stateOf(entity).__em = em);
+export const isManaged = (entity: object): boolean => stateOf(entity).__managed === true;
+export const isBeingFlushed = (entity: object): boolean => stateOf(entity).__processing;
+/** Where MikroORM's accessors keep their values. */
+export const accessorValuesOf = (entity: object): Data => stateOf(entity).__data;
+/** A read by id asks the database if one of its properties is not among these names. */
+export const loadedNamesOf = (entity: object): Set<string> => stateOf(entity).__loadedProperties;
+/** The values that the row had when it was last read or flushed. A new entity has none. */
+export const snapshotOf = (entity: object): Data | undefined => stateOf(entity).__originalEntityData;
+export const schemaOf = (entity: object): string | undefined => stateOf(entity).__schema;
+
+/** The same for all entities of one table in one schema. */
+export function tableOf(entity: object): string {
+  const { __meta: meta, __schema: schema, __platform: platform } = stateOf(entity);
+  return `${meta.root._id} ${schema ?? meta.root.schema ?? platform.getDefaultSchemaName()}`;
+}
+
+/** Makes a reference a loaded entity. */
+export function setLoaded(entity: object, snapshot: Data): void {
+  Object.assign(stateOf(entity), { __initialized: true, __originalEntityData: snapshot });
+}
+
+/** The part of the state that an alias shares with its entity. */
+export const ALIASED_STATE: readonly (keyof State)[] = ['__em', '__initialized', '__originalEntityData'];
+
+/** What a rollback puts back of MikroORM's state. */
+export class SavedState {
+  private readonly state: Omit<
+    State,
+    '__meta' | '__platform' | '__schema' | '__processing' | '__data' | '__loadedProperties'
+  >;
+
+  constructor(private readonly entity: object) {
+    const { __em, __initialized, __managed, __identifier, __onLoadFired, __pk, __populated, __touched } =
+      stateOf(entity);
+    const __originalEntityData = snapshotOf(entity);
+    this.state = {
+      __em,
+      __initialized,
+      __managed,
+      __identifier,
+      __onLoadFired,
+      __pk,
+      __populated,
+      __touched,
+      __originalEntityData,
+    };
+  }
+
+  get manager(): EntityManager | undefined {
+    return this.state.__em;
+  }
+
+  get wasManaged(): boolean {
+    return this.state.__managed === true;
+  }
+
+  /** Other code has changed the entity, and that change stays. */
+  keepTouch(): void {
+    this.state.__touched ||= stateOf(this.entity).__touched;
+  }
+
+  restore(): void {
+    Object.assign(stateOf(this.entity), this.state);
+  }
+}
+
+/** Sets the items of a collection, and leaves the other side of the relation alone. */
+export function setItems(collection: Collection<object>, items: readonly object[]): void {
+  const wanted = new Set(items);
+  const kept = collection.getItems(false).filter((item) => wanted.has(item));
+  const isInOrder = kept.every((item, index) => item === items[index]);
+  for (const item of collection.getItems(false).reverse())
+    if (!isInOrder || !wanted.has(item)) collection.removeWithoutPropagation(item);
+  for (const item of items) collection.addWithoutPropagation(item);
+}
+
+/** MikroORM 6.4 has no getter for it. */
+export function loaderOf(em: EntityManager): EntityLoader {
+  return (Reflect.get(em, 'entityLoader') as EntityLoader | undefined) ?? em.getEntityLoader();
+}
+
+/** The method of `EntityLoader` that runs once per populated relation, also after a join. */
+export const POPULATE_FIELD = 'populateField';
+
+/** One relation to populate. */
+export interface Hint {
+  /** Ends with `:ref` if only keys are wanted. */
+  readonly field: string;
+  readonly children?: readonly Hint[];
+  /** Whether MikroORM has added the hint, to apply a filter. */
+  readonly filter?: boolean;
+  readonly limit?: number;
+  readonly offset?: number;
+  readonly orderBy?: unknown;
+}
+
+export interface Join {
+  readonly prop: EntityProperty;
+  readonly path?: string;
+  readonly alias: string;
+  readonly type: string;
+  readonly cond: object;
+  readonly subquery?: string;
+}
+
+/** The parts of a query builder that decide which items a joined collection gets. */
+export interface Query {
+  readonly populate: readonly Hint[];
+  readonly joins: Readonly<Record<string, Join>>;
+  readonly cond: object;
+  readonly groupBy: readonly unknown[];
+}
+
+const QUERY = ['populate', 'joins', 'cond', 'groupBy'];
+
+export function queryOf(builder: object): Query {
+  const ofVersion6 = (): unknown =>
+    Object.fromEntries(QUERY.map((name) => [name, Reflect.get(builder, `_${name}`)]));
+  return (Reflect.get(builder, 'state') ?? ofVersion6()) as Query;
+}
+
+/** Any query builder, because the package of its class differs by version. An ORM without entities has none. */
+export function sampleBuilder(em: EntityManager): object | undefined {
+  const meta = [...em.getMetadata()].find(({ primaryKeys, abstract }) => primaryKeys.length > 0 && !abstract);
+  const driver = em.getDriver() as unknown as { createQueryBuilder(name: unknown): object };
+  return meta && driver.createQueryBuilder(nameOf(meta));
+}
+
+/** MikroORM 6 finds an entity by the name of its class, and 7 by the class. */
+export function nameOf(meta: EntityMetadata): string {
+  return (IS_VERSION_6 ? meta.className : meta.class) as string;
+}
+
+/** @throws {LockConfigurationError} this version of MikroORM lacks a member. */
+export function checkMembers(global: EntityManager): void {
+  const em = global.fork();
+  // An entity gets most of its state only in use, so the names are looked up in the code that sets them. Bytecode shows no code.
+  const words = new Set([WrappedEntity, UnitOfWork, EntityFactory].join().match(/\w+/g));
+  const builder = sampleBuilder(em);
+  const missing = [
+    ...STATE.filter((name) => words.has('getPrimaryKey') && !words.has(name)),
+    ...missingMembers(Collection.prototype, [
+      'addWithoutPropagation',
+      'removeWithoutPropagation',
+      'getSnapshot',
+      'hydrate',
+    ]),
+    ...missingMembers(UnitOfWork.prototype, [
+      'getOrphanRemoveStack',
+      'shouldAutoFlush',
+      'unsetIdentity',
+      'merge',
+    ]),
+    ...missingMembers(EntityLoader.prototype, [POPULATE_FIELD]),
+    ...missingMembers(em, ['applyFilters', 'entityLoader' in em ? 'entityLoader' : 'getEntityLoader']),
+    ...[...em.getMetadata()].slice(0, 1).flatMap((meta) => missingMembers(meta, ['_id', 'comparableProps'])),
+    ...(builder === undefined ? [] : missingMembers(queryOf(builder), QUERY)),
+  ];
+  if (missing.length === 0) return;
+  const loss =
+    'A method with transaction: true could get old rows, so mikroOrmTransactions() refuses to run.';
+  throw new LockConfigurationError(missingMembersText('@mikro-orm/core', missing, loss));
+}
