@@ -213,7 +213,7 @@ describeOnDatabases(`the entities of a call on MikroORM ${Utils.getORMVersion()}
 
     inRequest('refuses the use of a collection whose load it cannot repeat', async () => {
       const query = em.createQueryBuilder(Cart, 'c').select('*');
-      const [own] = await query.leftJoinAndSelect('c.lines', 'l', { 'l.id': { $gt: 0 } }).getResultList();
+      const [own] = await query.leftJoinAndSelect('c.lines', 'l').where('l.id > 0').getResultList();
       const { lines } = own;
       expect(await locked(() => lines.length)).toBe(2);
       await sql('INSERT INTO cart_line VALUES (3, 1, 2)');

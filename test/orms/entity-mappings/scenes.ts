@@ -90,14 +90,23 @@ export const LOADS: Record<string, Load> = {
   'two steps': later(async (shelf, em) => em.populate(await itemsOf(shelf, 'books').loadItems(), ['tag'])),
   'select()': (em, mapping) =>
     first(query(em, mapping).select([...Object.keys(mapping.shelf.keyOf(1)), 'n'])),
+  'a join with a condition': (em, mapping) =>
+    first(query(em, mapping).leftJoinAndSelect('s.books', 'b', { 'b.owner': 'ann' })),
+  'a join with columns': (em, mapping) =>
+    first(
+      query(em, mapping).leftJoinAndSelect('s.tags', 't', {}, [...Object.keys(mapping.tag.keyOf(1)), 'n']),
+    ),
+  'a deeper condition': find(() => ({
+    populate: ['books'],
+    populateWhere: { books: { tag: { n: { $lt: 50 } } } },
+    filters: false,
+  })),
   'a join': (em, mapping) =>
     first(query(em, mapping).leftJoinAndSelect('s.books', 'b').leftJoinAndSelect('s.tags', 't')),
 };
 
 /** Loads whose condition can't be repeated. */
 export const UNKNOWN_LOADS: Record<string, Load> = {
-  'a join with a condition': (em, mapping) =>
-    first(query(em, mapping).leftJoinAndSelect('s.books', 'b', { 'b.owner': 'ann' })),
   'a join with raw SQL': (em, mapping) =>
     first(query(em, mapping).leftJoinAndSelect('s.tags', 't').andWhere("t.owner = 'ann'")),
   'a page of matching()': later((shelf) => itemsOf(shelf, 'books').matching({ limit: 2, store: true })),

@@ -13,14 +13,9 @@
  * (`entities/refresh/loads.ts`). They change no argument and no result, and send no query.
  */
 import { Collection, EntityLoader, EntityManager } from '@mikro-orm/core';
-import { POPULATE_FIELD, queryOf, sampleBuilder } from './private-members.js';
-import {
-  keepFilters,
-  noteCollectionLoad,
-  notePopulate,
-  noteQuery,
-  noteRefresh,
-} from './entities/refresh/loads.js';
+import { noteJoins } from './entities/refresh/joins.js';
+import { POPULATE_FIELD, sampleBuilder } from './private-members.js';
+import { keepFilters, noteCollectionLoad, notePopulate, noteRefresh } from './entities/refresh/loads.js';
 
 export function watchLoads(em: EntityManager): void {
   /** `find()`, `findOne()` and `populate()`, with every strategy. */
@@ -39,8 +34,7 @@ export function watchLoads(em: EntityManager): void {
   for (const name of ['addFilter', 'setFilterParams']) listen(EntityManager.prototype, name, keepFilters);
   /** `joinAndSelect()`. Every method of the query builder that returns entities comes here. */
   const builder = sampleBuilder(em);
-  if (builder)
-    listen(Object.getPrototypeOf(builder) as object, 'getResultList', (each) => noteQuery(queryOf(each)));
+  if (builder) listen(Object.getPrototypeOf(builder) as object, 'getResultList', noteJoins);
 }
 
 /** Gets the object and the arguments before the method runs. It may return a function, which gets the method's result. */

@@ -69,7 +69,9 @@ export const accessorValuesOf = (entity: object): Data => stateOf(entity).__data
 export const loadedNamesOf = (entity: object): Set<string> => stateOf(entity).__loadedProperties;
 /** The values that the row had when it was last read or flushed. A new entity has none. */
 export const snapshotOf = (entity: object): Data | undefined => stateOf(entity).__originalEntityData;
-export const schemaOf = (entity: object): string | undefined => stateOf(entity).__schema;
+/** The schema that the query of an entity has named. An entity with a schema of its own doesn't show that. */
+export const schemaOf = (entity: object): string | undefined =>
+  (metaOf(entity).schema ?? '*') === '*' ? stateOf(entity).__schema : undefined;
 
 /** The same for all entities of one table in one schema. */
 export function tableOf(entity: object): string {

@@ -4,7 +4,7 @@ import { holderAround, currentFrame, type CallNode } from '../../../core/tree/fr
 import { Latch } from '../../../core/tree/waits.js';
 import type { Transaction } from '../../../transactions/transaction.js';
 import { isManaged, managerOf, setManager } from '../private-members.js';
-import { dataOf, differences, entitiesOf, isNew, keysOf, setStored, storedOf } from './entity-state.js';
+import { dataOf, differences, isNew, keysOf, setStored, storedOf } from './entity-state.js';
 import { HandOver, type WhenFree } from './hand-over.js';
 import { forgetRestored } from './refresh/outdated.js';
 import { OwnCollections } from './refresh/own-collections.js';
@@ -97,7 +97,7 @@ export class CallEntities {
   async beforeMethod(): Promise<void> {
     if (this.saved.size === 0) return;
     const { collections, outdated } = (this.refresh = this.newRefresh());
-    await this.refresh.run(entitiesOf(this.em));
+    await this.refresh.run([...this.saved.keys()]);
     this.afterEnd.push(...outdated.guard(() => this.isRunningHere && !this.isFlushing));
     if (collections.size > 0)
       this.ownCollections = new OwnCollections(this.em, collections, (work) => this.around.quietly(work));
@@ -153,8 +153,9 @@ export class CallEntities {
       differences(this.em, entity, before.stored, storedOf(entity), keys).length > 0
     )
       this.refresh?.outdated.freeze(entity, 'readBeside', keys);
-    if (by === 'transaction' && this.saved.get(entity)?.get(property)?.equals(before) === true)
-      this.ofOthers.push(new SavedProperty(entity, property));
+    const isUntouched = this.saved.get(entity)?.get(property)?.equals(before) === true;
+    if (isUntouched) this.refresh?.outdated.accept(before);
+    if (by === 'transaction' && isUntouched) this.ofOthers.push(new SavedProperty(entity, property));
     this.saved.get(entity)?.keep(before, by === 'query');
   }
 
@@ -197,7 +198,7 @@ export class CallEntities {
   afterFlush({ em, uow }: FlushEventArgs): void {
     if (!this.isRunningHere) return;
     this.isFlushing = false;
-    this.around.quietly(() => (this.leaveOut([]), this.refresh?.outdated.flushed()));
+    this.around.quietly(() => (this.leaveOut([]), this.refresh?.outdated.accept()));
     // A nested call flushes this entity manager before it begins. Its own flushes count only if it succeeds.
     if (em === this.em || this.around.current() === this)
       for (const changeSet of uow.getChangeSets()) this.handOver?.note(changeSet);

@@ -151,7 +151,7 @@ export function unloadedOf(entity: object): string[] {
     ? []
     : columnsOf(entity)
         .filter(isLeftOut)
-        .map(({ name }) => ownerOf(entity, name));
+        .flatMap(({ name }) => [name, ownerOf(entity, name)]);
 }
 
 /** The keys of {@link Data} that belong to a property. */

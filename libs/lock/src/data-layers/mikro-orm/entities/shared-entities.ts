@@ -22,7 +22,16 @@ import type { Transaction } from '../../../transactions/transaction.js';
 import { managerOf, metaOf, slotOf } from '../private-members.js';
 import { reportUses } from './accessors.js';
 import { CallEntities, type CallSurroundings } from './call-entities.js';
-import { changesOf, entitiesOf, flushed, isCollection, isLoaded, isNew, targetsOf } from './entity-state.js';
+import {
+  changesOf,
+  entitiesOf,
+  flushed,
+  isCollection,
+  isLoaded,
+  isNew,
+  propertyOf,
+  targetsOf,
+} from './entity-state.js';
 import { checkReplaced } from './refresh/outdated.js';
 import { SavedEntity, SavedProperty } from './saved-entity.js';
 import { waitForCall, waitForFlushes } from './waiting.js';
@@ -332,6 +341,11 @@ function entitiesFrom(em: EntityManager): readonly object[] {
   // The loop also visits the entities that it adds.
   for (const entity of entities)
     for (const { name } of metaOf(entity).relations)
-      for (const other of targetsOf(entity, name)) if (isNew(other)) add(other);
+      for (const other of targetsOf(entity, name)) if (isNew(other) || hasDateKey(other)) add(other);
   return added.size === 0 ? entities : [...new Set(entities)];
+}
+
+/** MikroORM 7 can drop such an entity from its identity map when it loads a row that refers to the entity. */
+function hasDateKey(entity: object): boolean {
+  return metaOf(entity).primaryKeys.some((name) => propertyOf(entity, name)?.runtimeType === 'Date');
 }

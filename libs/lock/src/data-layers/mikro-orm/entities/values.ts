@@ -1,6 +1,13 @@
 /** Compares two values of a column as the database would. MikroORM's own comparison depends on the order of JSON keys, for example. */
 import { isDeepStrictEqual, types } from 'node:util';
-import { JsonType, type EntityProperty, type Platform, type Type } from '@mikro-orm/core';
+import {
+  DecimalType,
+  JsonType,
+  RawQueryFragment,
+  type EntityProperty,
+  type Platform,
+  type Type,
+} from '@mikro-orm/core';
 
 /** @param ours - from a snapshot. The database may have rounded it since. */
 export function isSameValue(
@@ -11,8 +18,17 @@ export function isSameValue(
 ): boolean {
   if (ours === theirs) return true;
   if (isNull(ours) || isNull(theirs)) return isNull(ours) && isNull(theirs);
+  if (ours instanceof RawQueryFragment)
+    return (
+      theirs instanceof RawQueryFragment &&
+      ours.sql === theirs.sql &&
+      isDeepStrictEqual(ours.params, theirs.params)
+    );
   const { customType, embeddable, targetMeta, columnTypes: [type = ''] = [] } = column;
   if (embeddable === undefined && targetMeta !== undefined) {
+    // A driver gives a foreign key that is a date as text.
+    if (types.isDate(ours) !== types.isDate(theirs))
+      return +new Date(ours as string) === +new Date(theirs as string);
     // When MikroORM 6 sets the other side of a relation, it leaves a custom key unconverted.
     const isConverted =
       typeof ours !== 'object' || Array.isArray(ours) || ArrayBuffer.isView(ours) || types.isDate(ours);
@@ -81,6 +97,7 @@ function isStoredAs(type: string, ours: unknown, theirs: unknown): boolean {
   // MySQL has 0 and 1, and a join leaves those in the snapshot.
   if (typeof ours === 'boolean' || typeof theirs === 'boolean') return Boolean(ours) === Boolean(theirs);
   if (type === 'uuid') return hashOf(ours).toLowerCase() === theirs;
+  if (/^char(acter)?\(/.test(type)) return hashOf(ours).trimEnd() === hashOf(theirs).trimEnd();
   if (type === 'real') return Math.fround(Number(ours)) === Math.fround(Number(theirs));
   const trim = (value: unknown): string =>
     hashOf(value).replace(/^(numeric|decimal)/.test(type) ? /\.0*$|(?<=\.\d+)0+$/ : /$/, '');
@@ -94,6 +111,9 @@ function isSameByType(
   theirs: unknown,
   platform: Platform,
 ): boolean {
+  // It compares floats. That helps only where the database has rounded our value.
+  const scaleOf = (value: unknown): number => hashOf(value).split('.')[1]?.length ?? 0;
+  if (type instanceof DecimalType && scaleOf(ours) <= scaleOf(theirs)) return false;
   if (type.compareValues !== undefined) return type.compareValues(ours, theirs);
   if (type instanceof JsonType || typeof ours !== typeof theirs) return false;
   const [one, other] = [ours, theirs].map((value) => type.convertToJSValue(value, platform));

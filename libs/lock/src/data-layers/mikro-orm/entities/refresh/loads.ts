@@ -2,9 +2,8 @@
  * How each relation was loaded. A row that a collection lacks may be another writer's, or the caller's condition may have left it out.
  * Only that condition can tell. `../../patches.ts` reports each load, and `relations.ts` repeats it.
  */
-import { inspect } from 'node:util';
 import { Utils, type Collection, type EntityManager, type EntityProperty } from '@mikro-orm/core';
-import { IS_VERSION_6, managerOf, type Hint, type Join, type Query } from '../../private-members.js';
+import { IS_VERSION_6, managerOf, type Hint } from '../../private-members.js';
 import { isCollection, targetsOf } from '../entity-state.js';
 
 /** Options of `em.populate()`. Conditions and names begin at the owner of the relation. */
@@ -132,20 +131,23 @@ export function notePopulate(
   const [name, ref] = hint.field.split(':') as [string, string?];
   const load = loadOf(entities[0], hint, options);
   const joined = { ...load, isJoined: true };
-  const made = new Map<Note, Collection<object>>();
+  const made = new Map<Note, object>();
   for (const entity of entities) {
     const value: unknown = Reflect.get(entity, name);
-    const isFirst = noteOf(entity, name) === undefined;
+    const earlier = noteOf(entity, name)?.load;
+    const isFirst = earlier === undefined;
     if (!isCollection(value)) {
-      if (isFirst || (ref === undefined && value !== null)) note(entity, name, load);
+      // The filters of an earlier load may have emptied the relation.
+      const latest = !isFirst && !value ? { ...load, filters: earlier.filters, where: earlier.where } : load;
+      if (isFirst || ref === undefined) made.set(note(entity, name, latest), entity);
     } else if (options.refresh === true || !value.isInitialized(ref === undefined)) {
-      made.set(note(entity, name, load), value);
+      made.set(note(entity, name, load), entity);
     } else if (isFirst) {
       // MikroORM skips a loaded collection. One without a note comes from the join of this query.
-      made.set(note(entity, name, joined), value);
+      made.set(note(entity, name, joined), entity);
     }
   }
-  return () => made.forEach((collection, each) => (each.found = collection.getItems(false)));
+  return () => made.forEach((entity, each) => (each.found = targetsOf(entity, name)));
 }
 
 export function noteCollectionLoad(
@@ -168,35 +170,15 @@ export function noteRefresh(
   options: LoadOptions & { readonly populate?: unknown; readonly populateWhere?: unknown } = {},
 ): () => void {
   const hints = hintsOf(options.populate);
-  const isUnknown = typeof options.populateWhere === 'object';
-  return () => noteTree([entity], hints, (hint) => ({ hint, filters: options.filters, isUnknown }));
-}
-
-/** A query builder applies no filters by itself. */
-export function noteQuery(query: Query): ((entities: readonly object[]) => void) | undefined {
-  if (query.populate.length === 0) return undefined;
-  const chosen = Object.values(query.joins)
-    .filter((join) => mayLeaveOut(query, join))
-
-    // The property of a many-to-many join is that of its pivot table.
-    .map(({ prop, path = prop.name }) => path.split('.').at(-1)?.split('[')[0]);
-  const hints = [...query.populate];
-  return (entities) =>
-    noteTree(entities, hints, (hint) => ({ hint, filters: false, isUnknown: chosen.includes(hint.field) }));
-}
-
-/** Whether a join may lack rows. The answer is yes if the query's condition so much as names it, or one of its columns. */
-function mayLeaveOut({ joins, cond, groupBy }: Query, join: Join): boolean {
-  const text = inspect(cond, { depth: 12, maxStringLength: null, maxArrayLength: null });
-  const words = new Set(text.replace(/["`]/g, '').match(/(?<![\w.])\w+/g));
-  const isNamed = ({ alias, prop }: Join): boolean =>
-    words.has(alias) ||
-    prop.targetMeta?.props.some(({ fieldNames = [] }) => fieldNames.some((each) => words.has(each))) === true;
-  const hasCondition = (each: Join): boolean => !isBlank(each.cond) || each.subquery !== undefined;
-  const dropsOwner = (each: Join): boolean =>
-    each.type.includes('inner') && (hasCondition(each) || !isRequired(each.prop));
-  const below = Object.values(joins).filter(({ path }) => path?.startsWith(`${join.path}.`) ?? true);
-  return groupBy.length > 0 || hasCondition(join) || [join, ...below].some(isNamed) || below.some(dropsOwner);
+  const whereAt = (path: string): unknown =>
+    path
+      .split('.')
+      .slice(0, -1)
+      .reduce((where, name): unknown => Reflect.get(Object(where), name), options.populateWhere);
+  return () =>
+    noteTree([entity], hints, (hint, path) =>
+      loadOf(entity, hint, { filters: options.filters, where: whereAt(path) }),
+    );
 }
 
 /** Whether each row has exactly one target in a relation. */
@@ -204,15 +186,19 @@ export function isRequired({ kind, owner, nullable }: EntityProperty): boolean {
   return (String(kind) === 'm:1' || (String(kind) === '1:1' && owner)) && nullable !== true;
 }
 
-function noteTree(entities: readonly object[], hints: readonly Hint[], describe: (hint: Hint) => Load): void {
+/** @param describe - gets each hint with its path, such as `books.tag` */
+export function noteTree(
+  entities: readonly object[],
+  hints: readonly Hint[],
+  describe: (hint: Hint, path: string) => Load,
+  prefix = '',
+): void {
   for (const hint of hints) {
-    const [load, [name]] = [describe(hint), hint.field.split(':')];
+    const [name] = hint.field.split(':');
+    const load = describe(hint, prefix + name);
     for (const entity of entities) note(entity, name, load);
-    noteTree(
-      [...new Set(entities.flatMap((entity) => targetsOf(entity, name)))],
-      hint.children ?? [],
-      describe,
-    );
+    const targets = new Set(entities.flatMap((entity) => targetsOf(entity, name)));
+    noteTree([...targets], hint.children ?? [], describe, `${prefix}${name}.`);
   }
 }
 

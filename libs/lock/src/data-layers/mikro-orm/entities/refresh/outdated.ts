@@ -23,7 +23,7 @@ const REASONS = {
     'flush was refused. Pass the entity, and read that property inside the locked method or after it.',
   incomplete:
     "lacks rows that the database has. Another writer may have added them, but the collection's limit, raw SQL or query builder " +
-    "can't be repeated. Load it inside the locked method, for example with init(), or pass its items as an array.",
+    "can't be repeated. Load it inside the locked method, for example with init({ where }), or pass its items as an array.",
 } as const;
 
 type Reason = keyof typeof REASONS;
@@ -56,9 +56,12 @@ export class Outdated {
     }
   }
 
-  /** What a flush itself has changed is no change of the method. */
-  flushed(): void {
-    for (const frozen of this.frozen) frozen.data = dataOf(this.em, frozen.entity);
+  /** What a flush or parallel code has changed is no change of the method. The default is all frozen values. */
+  accept(only?: SavedProperty): void {
+    for (const frozen of this.frozen) {
+      const isMeant = !only || (only.entity === frozen.entity && frozen.keys?.includes(only.property.name));
+      if (isMeant) frozen.data = dataOf(this.em, frozen.entity);
+    }
   }
 
   /** Refuses the method's reads of the collections until it loads them again. Returns the functions that end this. */

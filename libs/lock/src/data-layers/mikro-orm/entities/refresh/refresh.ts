@@ -8,7 +8,14 @@
  *
  * What can't be brought up to date is refused when the method relies on it (`outdated.ts`).
  */
-import { EventType, wrap, type Collection, type EntityManager } from '@mikro-orm/core';
+import {
+  EventType,
+  Utils,
+  wrap,
+  type Collection,
+  type EntityManager,
+  type EntityProperty,
+} from '@mikro-orm/core';
 import { isManaged, loadedNamesOf, metaOf, nameOf, schemaOf } from '../../private-members.js';
 import {
   changedKeysOf,
@@ -80,6 +87,7 @@ export class Refresh {
       rows,
     );
     quietly(() => changes.forEach((change) => this.takeRow(change)));
+    if (changes.length > 0) await this.emptyHidden(rows);
 
     const collections = quietly(() => [...rows.found.keys()].flatMap(collectionsOf));
     for (const collection of collections) this.collections.set(collection, false);
@@ -94,11 +102,46 @@ export class Refresh {
     }
 
     await loadGains(em, this.gains);
-    this.hidden = await rows.hiddenOf(new Set(this.overtaken.keys()));
+    this.hidden = await rows.hiddenOf([...this.overtaken.keys()]);
     // A read by id then asks the database, which applies the filters.
     for (const entity of this.hidden) loadedNamesOf(entity).delete(metaOf(entity).primaryKeys[0]);
-    for (const entity of this.overtaken.keys())
+    for (const [entity, taken] of this.overtaken) {
+      // A hook that decodes a value in place must not decode it twice.
+      const isOld = (each: EntityProperty): boolean =>
+        each.persist !== false &&
+        !each.mappedBy &&
+        !each.pivotTable &&
+        !taken.some(({ property }) => property === each);
+      const old = propertiesOf(entity)
+        .filter(isOld)
+        .map((each) => new SavedProperty(entity, each));
       await em.getEventManager().dispatchEvent(EventType.onLoad, { entity, meta: metaOf(entity), em });
+      for (const each of old)
+        if (!each.isEmpty && each.hasChanged && !each.wasSynced) quietly(() => each.restore());
+    }
+  }
+
+  /** Empties each optional relation whose target another writer has hidden from the filters of its load, as by a soft delete. */
+  private async emptyHidden(rows: Rows): Promise<void> {
+    const relations: Relation[] = [];
+    for (const entity of rows.found.keys()) {
+      for (const property of metaOf(entity).relations) {
+        const note = property.nullable === true ? noteOf(entity, property.name) : undefined;
+        const target =
+          note?.load.hint.filter === true ? targetOf(Reflect.get(entity, property.name)) : undefined;
+        if (target && this.overtaken.has(target) && note?.found?.[0] === target)
+          relations.push(relationOf(entity, property));
+      }
+    }
+    for (const group of groupsOf(relations)) {
+      const [{ property, load }] = group;
+      const targets = group.map(({ owner }) => targetsOf(owner, property.name));
+      const hidden = new Set(
+        await rows.hiddenOf([...new Set(targets.flat())], load.filters, load.period?.em),
+      );
+      for (const { owner } of group.filter((_, index) => hidden.has(targets[index][0])))
+        this.quietly(() => setEmpty(owner, property));
+    }
   }
 
   /** A row that is gone reads as null, and a change to it is refused. */
@@ -124,8 +167,7 @@ export class Refresh {
       if (targetsOf(owner, property.name).length === 0) {
         byEntity.set(owner, { ...change, columns: change.columns.filter((each) => each !== property) });
       } else if (property.nullable === true) {
-        write(change.twin, property, null);
-        storedOf(change.twin)[property.name] = null;
+        setEmpty(change.twin, property);
       }
     }
     return [...byEntity.values()].filter(({ columns }) => columns.length > 0);
@@ -146,10 +188,24 @@ export class Refresh {
       const { name } = property;
       if (!names.includes(name) || (keepsVersion && isVersion(name))) continue;
       const [before, [model]] = [new SavedProperty(entity, property), targetsOf(entity, name)];
+      const inside = relationsInside(entity, property).flatMap((each) =>
+        targetsOf(each.owner, each.property.name)
+          .filter(isLoaded)
+          .map((target) => [each.property, target] as const),
+      );
       merge.adopt(targetsOf(twin, name));
       merge.takeValues(entity, twin, [property]);
       const [after, load] = [new SavedProperty(entity, property), noteOf(entity, name)?.load];
       taken.push(after);
+      for (const relation of relationsInside(entity, property)) {
+        const loaded = new Map(inside).get(relation.property);
+        if (loaded)
+          this.gains.push({
+            relation,
+            targets: targetsOf(relation.owner, relation.property.name),
+            model: loaded,
+          });
+      }
       noteReplaced(before);
       // A new version would defeat the caller's optimistic lock, and an unknown condition may have emptied the relation.
       if (isVersion(name) || (load?.isUnknown === true && model === undefined))
@@ -168,12 +224,12 @@ export class Refresh {
   private async unmatchedOf(group: readonly Relation[], rows: Rows): Promise<readonly (readonly object[])[]> {
     const [{ property }] = group;
     const unmatched = this.quietly(() =>
-      group.map(({ owner, twins }) => {
+      group.map(({ owner, twins, load }) => {
         const [now, atLoad] = [new Set(twins.map(rowOf)), new Set(noteOf(owner, property.name)?.found)];
         const collection = Reflect.get(owner, property.name) as Collection<object>;
-        // Its object lacks the column that another writer has changed.
+        // Another writer has changed a column that its object lacks, or another row that the condition names.
         const isChangedUnseen = (item: object): boolean =>
-          atLoad.has(item) && !flushed.has(item) && unloadedOf(item).length > 0;
+          atLoad.has(item) && !flushed.has(item) && (load.where !== undefined || unloadedOf(item).length > 0);
         return [...knownItemsOf(collection)].filter(
           (item) =>
             !now.has(rowOf(item)) &&
@@ -216,8 +272,18 @@ export class Refresh {
         load.hint.orderBy ??
         property.orderBy ??
         Reflect.get(property.targetMeta ?? {}, 'orderBy')) !== undefined || property.fixedOrder === true;
-    const mayMove = isOrdered && (targets.length > 0 || stored.some((item) => this.overtaken.has(item)));
-    if (targets.length === 0 && !mayMove && stored.length + unmatched.length === known.size) return;
+    const mayMove =
+      isOrdered &&
+      (targets.length > 0 ||
+        (property.fixedOrder === true && mayGain && load.filters !== false && !collection.isDirty()) ||
+        stored.some((item) => this.overtaken.has(item)));
+    if (
+      targets.length === 0 &&
+      !mayMove &&
+      !collection.isDirty() &&
+      stored.length + unmatched.length === known.size
+    )
+      return;
     if (targets.length > 0)
       this.gains.push({ relation, targets, model: [...known].find((item) => !isNew(item)) });
     this.merge.takeItems(collection, [...stored, ...unmatched], mayMove);
@@ -240,4 +306,22 @@ export class Refresh {
 function knownItemsOf(collection: Collection<object>): ReadonlySet<object> {
   const removed = String(collection.property.kind) === '1:m' ? [] : (collection.getSnapshot() ?? []);
   return new Set([...collection.getItems(false), ...removed]);
+}
+
+/** As MikroORM does for a filtered target: the next flush leaves the key in the row. */
+function setEmpty(entity: object, property: EntityProperty): void {
+  write(entity, property, null);
+  storedOf(entity)[property.name] = null;
+}
+
+/** The relations of the embeddables in a property. */
+function relationsInside(owner: object, { name, embeddable }: EntityProperty): Relation[] {
+  const parts = Utils.asArray<object>(
+    (embeddable && (Reflect.get(owner, name) as object | null)) ?? [],
+  ).filter((each) => each && metaOf(each));
+  return parts.flatMap((part) =>
+    propertiesOf(part).flatMap((each) =>
+      targetOf(Reflect.get(part, each.name)) ? relationOf(part, each) : relationsInside(part, each),
+    ),
+  );
 }

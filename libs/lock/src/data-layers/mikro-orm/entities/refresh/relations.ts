@@ -1,5 +1,5 @@
 /** Asks the database which entities a relation has now, with the condition of its load (`loads.ts`), and loads those that are new. */
-import { DriverException, FlushMode, Utils, type EntityManager, type EntityProperty } from '@mikro-orm/core';
+import { DriverException, FlushMode, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 import { loaderOf, metaOf, nameOf, schemaOf, tableOf, type Data, type Hint } from '../../private-members.js';
 import { groupBy, isLoaded, propertyOf, targetKeysOf, targetsOf, unloadedOf } from '../entity-state.js';
 import { copyOf, isBlank, isRequired, noteOf, type Load } from './loads.js';
@@ -54,16 +54,27 @@ export async function readTargets(
       each.name === Reflect.get(property, 'targetKey') ||
       (each.name === property.mappedBy && !property.pivotTable),
   );
-  const { filters, populateFilter, hint } = load;
+  const { where, filters, populateFilter, hint } = load;
   const orderBy = hint.orderBy === undefined ? load.orderBy : { [name]: hint.orderBy };
   const options = {
     filters,
     populateFilter,
     orderBy,
-    where: conditionOf(property, load),
-    schema: schemaOf(first),
+    where,
+    schema: [first, ...targetsOf(first, name)].map(schemaOf).find(Boolean) ?? em.schema,
   };
   try {
+    // A join reads some conditions otherwise. It misses an owner that a filter hides, and the loader then serves that owner.
+    if (load.isJoined === true && where !== undefined) {
+      const populate = pathsOf([{ ...hint, field: name }]);
+      const joined = { filters, populateFilter, populate, populateWhere: where, populateOrderBy: orderBy };
+      await reader.find<object>(nameOf(metaOf(first)), owners, {
+        ...copyOf(joined),
+        strategy: 'joined',
+        disableIdentityMap: false,
+        schema: schemaOf(first),
+      } as never);
+    }
     const fields = columns.map((each) => `${name}.${each.name}`);
     await loaderOf(reader).populate(
       nameOf(metaOf(first)),
@@ -93,7 +104,7 @@ export async function areComplete(
   group: readonly Relation[],
   rowOf: (item: object) => Data | undefined,
 ): Promise<boolean> {
-  const [{ owner: first, property }] = group;
+  const [{ property }] = group;
   const { name, kind, mappedBy, targetMeta } = property;
   const items = group.map(({ owner }) => targetsOf(owner, name));
   const all = items.flat();
@@ -107,24 +118,10 @@ export async function areComplete(
   const keys = group.map(({ owner }) => keyOf(owner));
   if (!items.every((each, index) => each.every((item) => rowOf(item)?.[mappedBy] === keys[index])))
     return false;
-  const options = { ctx: em.getTransactionContext<object>(), schema: schemaOf(all[0]) ?? schemaOf(first) };
+  const options = { ctx: em.getTransactionContext<object>(), schema: schemaOf(all[0]) };
   return (
     (await em.getDriver().count(nameOf(targetMeta), { [mappedBy]: { $in: keys } }, options)) === all.length
   );
-}
-
-/** In a join, the condition for a deeper relation chooses among the rows of that relation only. */
-function conditionOf({ name, targetMeta }: EntityProperty, { where, hint, isJoined }: Load): unknown {
-  const own = (where as Data | undefined)?.[name];
-  if (isJoined !== true || own === undefined || targetMeta === undefined) return where;
-  // A join also takes keys in place of a condition.
-  if (!Utils.isPlainObject<Data>(own)) return { [name]: { $in: Utils.asArray(own) } };
-  const left = { ...own };
-  for (const { field } of hint.children ?? []) {
-    const deeper = targetMeta.relations.find((each) => each.name === field);
-    if (deeper && !isRequired(deeper) && Utils.isPlainObject(own[field])) Reflect.deleteProperty(left, field);
-  }
-  return { ...(where as Data), [name]: left };
 }
 
 /** The entities that have joined a relation. */
@@ -148,8 +145,14 @@ export async function loadGains(em: EntityManager, gains: readonly Gain[]): Prom
         .filter((path) => String(path).startsWith(`${property.name}.`))
         .map((path) => path.slice(property.name.length + 1));
     const [chosen, populate] = [below(load.fields), pathsOf(load.hint.children)];
-    const fields = chosen.length > 0 ? chosen : undefined;
+    const fields =
+      chosen.length > 0
+        ? [...chosen, ...(String(property.kind) === '1:m' ? [property.mappedBy] : [])]
+        : undefined;
     const exclude = fields ? undefined : [...below(load.exclude), ...(model ? unloadedOf(model) : [])];
+    // MikroORM would leave out the whole relation for a path below it.
+    const isOwn = (path: string): boolean =>
+      property.targetMeta?.relations.some(({ name }) => path.startsWith(`${name}.`)) !== true;
     const deeper = {
       filters: load.filters,
       fields,
@@ -161,7 +164,7 @@ export async function loadGains(em: EntityManager, gains: readonly Gain[]): Prom
     )) {
       // The filters may have changed since the load.
       for (const filters of [load.filters, false])
-        await loadReferences(em, targets, property, { filters, fields, exclude });
+        await loadReferences(em, targets, property, { filters, fields, exclude: exclude?.filter(isOwn) });
       const loaded = targets.filter(isLoaded);
       const options = { ...READ, schema: schemaOf(targets[0]) };
       if (populate.length > 0)

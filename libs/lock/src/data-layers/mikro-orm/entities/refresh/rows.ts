@@ -95,7 +95,7 @@ export class Rows {
       .getDriver()
       .find(nameOf(meta), condition ? { $and: [where, condition] } : where, {
         ctx: this.em.getTransactionContext<object>(),
-        schema: schemaOf(entities[0]),
+        schema: schemaOf(entities[0]) ?? this.em.schema,
         fields: [...primaryKeys, ...columns.map(({ name }) => name)] as never,
         populate: joined as never,
       });
@@ -136,15 +136,19 @@ export class Rows {
     return this.converter;
   }
 
-  /** Those entities that the active filters leave out now. */
-  async hiddenOf(entities: ReadonlySet<object>): Promise<readonly object[]> {
+  /** Those entities that filters leave out now. The default is the active filters. */
+  async hiddenOf(
+    entities: readonly object[],
+    filters: unknown = {},
+    em = this.em,
+  ): Promise<readonly object[]> {
     const hidden: object[] = [];
-    for (const [group] of entities.size === 0 ? [] : this.groups) {
-      const asked = group.filter((entity) => entities.has(entity));
-      if (asked.length === 0) continue;
+    for (const asked of groupBy(entities, metaOf)
+      .flatMap((group) => groupBy(group, schemaOf))
+      .flatMap(chunksOf)) {
       // A filter throws without its arguments. The caller then passes them to each query, which always asks the database.
-      const condition = await this.em
-        .applyFilters(nameOf(metaOf(asked[0])), {}, {}, 'read')
+      const condition = await em
+        .applyFilters(nameOf(metaOf(asked[0])), {}, filters as never, 'read')
         .catch(() => undefined);
       if (Reflect.ownKeys(condition ?? {}).length === 0) continue;
       const rows = await this.select(asked, [], condition);
@@ -182,6 +186,11 @@ export function readerOf(em: EntityManager, withFiltersOf = em): EntityManager {
 }
 
 export function twinOf(reader: EntityManager, entity: object, row: Data): object {
-  const options = { merge: true, refresh: true, convertCustomTypes: true, schema: schemaOf(entity) };
+  const options = {
+    merge: true,
+    refresh: true,
+    convertCustomTypes: true,
+    schema: schemaOf(entity) ?? reader.schema,
+  };
   return reader.getEntityFactory().create<object>(nameOf(metaOf(entity)), row, options);
 }

@@ -1,0 +1,157 @@
+/** The refresh after the fence, with mappings that `entity-mappings` doesn't generate. */
+import { Collection, EntitySchema, MikroORM, raw, RequestContext, Utils } from '@mikro-orm/core';
+import { mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
+import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
+import { mikroOrmOptions } from '../support/orms/orms';
+import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { notRun } from '../support/not-run';
+
+const IS_7 = !Utils.getORMVersion().startsWith('6.');
+
+class Clerk {
+  id!: number;
+  code!: string;
+  gone!: boolean;
+}
+
+class Stamp {
+  clerk!: Clerk;
+}
+
+class Wallet {
+  id!: number;
+  uses!: number;
+  balance!: string;
+  secret!: string;
+  stamp!: Stamp;
+  payments = new Collection<Payment>(this);
+}
+
+class Payment {
+  id!: number;
+  wallet!: Wallet;
+  clerk!: Clerk;
+}
+
+const ID = { type: 'integer', primary: true, autoincrement: false } as const;
+const recode =
+  (from: BufferEncoding, to: BufferEncoding) =>
+  ({ entity }: { entity: Wallet }) =>
+    void (entity.secret = Buffer.from(entity.secret, from).toString(to));
+
+const schemas = (schema: string | undefined) => [
+  new EntitySchema({
+    class: Clerk,
+    filters: { live: { name: 'live', cond: { gone: false } } },
+    properties: { id: ID, code: { type: 'string', unique: true }, gone: { type: 'boolean' } },
+  }),
+  new EntitySchema({
+    class: Stamp,
+    embeddable: true,
+    properties: { clerk: { kind: 'm:1', entity: () => Clerk } },
+  }),
+  new EntitySchema({
+    class: Wallet,
+    schema,
+    hooks: { onLoad: [recode('hex', 'utf8')], beforeUpdate: [recode('utf8', 'hex')] },
+    properties: {
+      id: ID,
+      uses: { type: 'integer' },
+      balance: { type: 'decimal', precision: 36, scale: 18 },
+      secret: { type: 'string' },
+      stamp: { kind: 'embedded', entity: () => Stamp },
+      payments: { kind: '1:m', entity: () => Payment, mappedBy: 'wallet' },
+    },
+  }),
+  new EntitySchema({
+    class: Payment,
+    properties: {
+      id: ID,
+      wallet: { kind: 'm:1', entity: () => Wallet },
+      clerk: {
+        kind: 'm:1',
+        entity: () => Clerk,
+        fieldName: 'clerk_id',
+        nullable: true,
+        ...(IS_7 && { targetKey: 'code' }),
+      },
+    },
+  }),
+];
+
+describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (bench, isPostgres) => {
+  const wallets = isPostgres ? 'bank.wallet' : 'wallet';
+  let orm: MikroORM;
+  let app: OrmApplication;
+
+  const sql = (text: string) => bench.dataSource.query<object[]>(text);
+  const locked = <T>(work: () => T) => app.locks.run('wallet', work, { transaction: true });
+  const wallet = (...populate: string[]) => orm.em.findOneOrFail(Wallet, 1, { populate: populate as never });
+  const inRequest = (title: string, test: () => Promise<void>) =>
+    it(title, () => RequestContext.create(orm.em, test));
+
+  beforeAll(async () => {
+    orm = await MikroORM.init(
+      mikroOrmOptions(bench.server.url, { entities: schemas(isPostgres ? 'bank' : undefined) }),
+    );
+    // Version 7 has renamed the method.
+    const schema: { create?(): Promise<void>; createSchema(): Promise<void> } = orm.schema;
+    await (schema.create?.() ?? schema.createSchema());
+    await sql("INSERT INTO clerk VALUES (1, '1', false), (2, '2', false)");
+    app = await startWithOrm(
+      { transactions: mikroOrmTransactions() },
+      { providers: [{ provide: MikroORM, useValue: orm }] },
+    );
+  });
+  afterAll(() => app.module.close().then(() => orm.close()));
+  beforeEach(async () => {
+    for (const table of ['payment', wallets]) await sql(`DELETE FROM ${table}`);
+    await sql(`INSERT INTO ${wallets} VALUES (1, 1, 1.000000000000000001, '6869', 1)`);
+    await sql("INSERT INTO payment VALUES (1, 1, '1'), (2, 1, '2')");
+  });
+
+  inRequest('lets no hook decode a value twice', async () => {
+    const own = await wallet();
+    await sql(`UPDATE ${wallets} SET uses = 2`);
+    expect(await locked(() => [own.uses, own.secret])).toEqual([2, 'hi']);
+  });
+
+  inRequest('sees a change in the last digit of a long decimal', async () => {
+    const own = await wallet();
+    await sql(`UPDATE ${wallets} SET balance = 1.000000000000000002`);
+    expect(await locked(() => own.balance)).toBe('1.000000000000000002');
+  });
+
+  inRequest("flushes the caller's raw SQL on top of another writer's value", async () => {
+    (await wallet()).uses = raw<never, number>('uses + 1');
+    await sql(`UPDATE ${wallets} SET uses = 5`);
+    await locked(() => undefined);
+    expect(await sql(`SELECT uses FROM ${wallets}`)).toEqual([{ uses: 6 }]);
+  });
+
+  inRequest('loads the new target of a populated relation in an embeddable', async () => {
+    const own = await wallet('stamp.clerk');
+    await sql(`UPDATE ${wallets} SET stamp_clerk_id = 2`);
+    expect(await locked(() => own.stamp.clerk.code)).toBe('2');
+  });
+
+  inRequest('finds the items of a collection in another schema', async () => {
+    const own = await wallet('payments');
+    await sql("INSERT INTO payment VALUES (3, 1, '1')");
+    expect(await locked(() => own.payments.length)).toBe(3);
+  });
+
+  inRequest('empties a relation whose target another writer has hidden, and keeps its key', async () => {
+    const own = await orm.em.findOneOrFail(Payment, 2, { populate: ['clerk'], filters: { live: true } });
+    await sql('UPDATE clerk SET gone = true WHERE id = 2');
+    expect(await locked(() => own.clerk)).toBeNull();
+    expect(await sql('SELECT id FROM payment WHERE clerk_id IS NULL')).toEqual([]);
+  });
+
+  inRequest('keeps references by targetKey apart', async () => {
+    if (!IS_7) notRun('Applies to MikroORM 7 only.');
+    const payments = await locked(() => orm.em.find(Payment, {}, { orderBy: { id: 1 } }));
+    await orm.em.flush();
+    expect(await locked(() => payments.map(({ clerk }) => clerk.code))).toEqual(['1', '2']);
+  });
+});
