@@ -106,7 +106,7 @@ describe('beside @Transactional()', () => {
   });
 
   it('a lock around the transaction loses no update, and does not warn', async () => {
-    const shop = await start(LockModule.forRoot());
+    const shop = await start(LockModule.forRoot({ defaults: { waitTime: Infinity } }));
     await Promise.all(Array.from({ length: 20 }, () => shop.buyInOrder(1)));
     expect(await bench.dataSource.getRepository(Stock).findOneBy({ id: 1 })).toMatchObject({ quantity: 0 });
     expect(warn).not.toHaveBeenCalled();

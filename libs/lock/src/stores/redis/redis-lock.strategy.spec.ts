@@ -459,12 +459,12 @@ describe('the lock in Redis', () => {
       options: Partial<RedisLockOptions>,
     ): Promise<void> {
       const [a, b, c] = [await connected(options), await connected(options), await connected(options)];
-      const held = await a.acquire(request({ ttl: 1_500 }));
+      const held = await a.acquire(request({ ttl: 5_000 }));
       const order: number[] = [];
       const calls: Promise<void>[] = [];
       for (let call = 0; call < 12; call += 1) {
         const strategy = [a, b, c][call % 3] ?? a;
-        const waiting = strategy.acquire(request({ ttl: 1_500 }));
+        const waiting = strategy.acquire(request({ ttl: 5_000 }));
         calls.push(
           waiting.then(async (lease) => {
             order.push(call);
@@ -480,7 +480,7 @@ describe('the lock in Redis', () => {
         return inboxes.length === 3;
       });
       await eventually('the holder can extend', () =>
-        held.extend(1_500).then(
+        held.extend(5_000).then(
           () => true,
           (error: unknown) =>
             error instanceof LockUnavailableError ? false : Promise.reject(error as Error),

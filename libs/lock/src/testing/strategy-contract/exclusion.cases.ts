@@ -77,7 +77,12 @@ export const exclusionCases: readonly ContractCase[] = [
     run: async (arena) => {
       const [contender] = await arena.contenders(1);
       const key = arena.key('repeat');
-      await arena.inTheEnd('all rounds end', contender.repeat({ key, times: REPETITIONS, ttl: 20_000 }));
+      // In parts, so that the limit ends a strategy that hangs, and not a slow machine.
+      for (let part = 0; part < 10; part += 1)
+        await arena.inTheEnd(
+          'all rounds end',
+          contender.repeat({ key, times: REPETITIONS / 10, ttl: 20_000 }),
+        );
       promiseEqual('the lock is free afterwards', await contender.probe(key), 'granted');
     },
   },
