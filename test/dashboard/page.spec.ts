@@ -72,6 +72,17 @@ describe('the live page', () => {
     expect(await page.locator('.job .who').innerText()).toMatch(row);
   });
 
+  it('says how long the run of an overdue job has lasted', async () => {
+    const [failed] = JOB.jobs ?? [];
+    const last = { ...failed.last, from: 7_200_000, to: 0, outcome: undefined };
+    const jobs = [{ ...failed, last, record: { dueIn: 60_000, isStopped: false }, trouble: 'overdue' }];
+    pictures.show({ ...OVERVIEW, troubled: [], jobs });
+    await page.goto(url);
+    expect(await page.locator('.job .who').innerText()).toMatch(
+      /overdue, still running\s+for 2 h on worker-2/,
+    );
+  });
+
   it('draws a short run that failed in the colour of trouble', async () => {
     await page.goto(url);
     await page.locator('.job rect.stuck').waitFor();

@@ -36,16 +36,19 @@ describe('the commands for jobs', () => {
   }
 
   /** Stores jobs in format 1, which every later release must read. Each is due in that many milliseconds. */
-  async function store(key: string, ...dues: (readonly [label: string, dueIn: number])[]): Promise<void> {
+  async function store(
+    key: string,
+    ...dues: (readonly [label: string, dueIn: number, runs?: object[]])[]
+  ): Promise<void> {
     const [id, now] = [createHash('sha256').update(key).digest('hex'), Date.now()];
-    const jobs = dues.map(([label, dueIn], place) => ({
+    const jobs = dues.map(([label, dueIn, runs = []], place) => ({
       label,
       strategy: 'default',
       schedule: `0 ${place} * * *`,
       since: 0,
       due: { at: now + dueIn, tick: { at: now + dueIn, until: now + dueIn + 24 * HOUR } },
       usedUntil: 0,
-      runs: [],
+      runs,
       skew: 0,
       keepUntil: now + 24 * HOUR,
     }));
@@ -69,6 +72,25 @@ describe('the commands for jobs', () => {
       /^settle is overdue since .*\n {2}report .* not run yet .*\n! settle .* overdue /s,
     );
     expect((await run(['jobs', 'report'])).code).toBe(ExitCode.DONE);
+  });
+
+  it('say how long a run has lasted, and whether that is too long', async () => {
+    const startedAt = Date.now() - 48 * HOUR;
+    const running = {
+      id: 'a',
+      tick: startedAt,
+      startedAt,
+      server: { host: 'vm', pid: 7 },
+      outcome: 'running',
+      aliveUntil: Date.now() + HOUR,
+    };
+    await store('report', ['Reports.write', HOUR, [running]]);
+    await store('settle', ['Settlement.settle', HOUR, [{ ...running, overdueAt: startedAt + HOUR }]]);
+
+    const { code, printed } = await run(['jobs']);
+    expect(code).toBe(ExitCode.JOB_IN_TROUBLE);
+    expect(printed).toMatch(/^settle is overdue: its run on vm \(process 7\) has lasted 2 d so far/);
+    expect(printed).toMatch(/\n {2}report .* running .* 2 d so far/);
   });
 
   it('report no success without a record, or without a store', async () => {

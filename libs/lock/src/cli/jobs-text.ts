@@ -1,8 +1,8 @@
 import type { JobRecord, JobRun } from '../contracts/job-record.js';
-import { count } from '../observe/watch/words.js';
+import { count, duration } from '../observe/watch/words.js';
 import { textOf } from './text.js';
 
-const HEAD = ['  JOB', 'METHOD', 'STATE', 'LAST RUN (UTC)', 'LAST SUCCESS', 'NEXT DUE'] as const;
+const HEAD = ['  JOB', 'METHOD', 'STATE', 'LAST RUN (UTC)', 'LAST SUCCESS', 'NEXT DUE', 'TOOK'] as const;
 
 /** A job can have thousands of keys. `--json` has more of them. */
 const MAX_KEY_LENGTH = 60;
@@ -20,9 +20,10 @@ export function jobsText(jobs: readonly JobRecord[]): string {
 
 function troubleOf({ key, status, lastRun, nextDueAt }: JobRecord): string {
   const job = shortened(key);
-  if (status === 'overdue' || lastRun === undefined)
+  if (lastRun === undefined || (status === 'overdue' && lastRun.outcome !== 'running'))
     return `${job} is overdue since ${timeOf(nextDueAt)} UTC.`;
   const server = `on ${lastRun.server.host} (process ${lastRun.server.pid})`;
+  if (status === 'overdue') return `${job} is overdue: its run ${server} has lasted ${lengthOf(lastRun)}.`;
   return status === 'failed'
     ? `${job} has failed ${server}${errorOf(lastRun)}.`
     : `${job} was interrupted ${server}, which died or lost the lock.`;
@@ -42,7 +43,17 @@ function cellsOf(job: JobRecord): readonly string[] {
     timeOf(lastRun?.startedAt),
     timeOf(lastSuccess?.startedAt),
     isStopped ? 'stopped' : timeOf(nextDueAt),
+    lengthOf(lastRun),
   ];
+}
+
+/** The run of a server that died has no length. */
+function lengthOf(run: JobRun | undefined): string {
+  if (run?.outcome === 'running')
+    return `${duration(Math.max(0, Date.now() - run.startedAt.getTime()))} so far`;
+  return run?.endedAt === undefined
+    ? '-'
+    : duration(Math.max(0, run.endedAt.getTime() - run.startedAt.getTime()));
 }
 
 function shortened(key: string): string {

@@ -38,6 +38,11 @@ export function jobRow(job: JobRow, name: TemplateResult, now: number): Template
 
 function linesOf(job: JobRow, now: number): readonly [first: unknown, second?: unknown] {
   const { last, trouble, record } = job;
+  if (trouble === 'overdue' && last !== undefined && outcomeOf(last) === 'running')
+    return [
+      html`<b class="stuck-text">overdue</b>, still running`,
+      `for ${duration(last.from)} ${whenAndWhere(last, now)}`,
+    ];
   if (trouble === 'overdue') {
     const before =
       last === undefined ? 'no run yet' : `last run ${outcomeOf(last)} ${whenAndWhere(last, now)}`;
