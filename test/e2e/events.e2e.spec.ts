@@ -39,7 +39,10 @@ describe('two consumers of RabbitMQ, with 80 events of one account', () => {
     const story = (): string => readFileSync(file, 'utf8');
     const handled = (): number => new Set(story().match(/^ends \d+/gm)).size;
     const dropped = (): number =>
-      story().match(/^Accounts.changed dropped an event for "account:7"/gm)?.length ?? 0;
+      [...story().matchAll(/^Accounts.changed dropped (?:an|(\d+)) events? for "account:7"/gm)].reduce(
+        (sum, [, count = 1]) => sum + Number(count),
+        0,
+      );
     const settings: ConsumerSettings = {
       ...variant,
       rabbitmq: rabbitmq.url,

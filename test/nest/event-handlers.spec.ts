@@ -1,5 +1,6 @@
 import { once } from 'node:events';
 import { setImmediate as turn } from 'node:timers/promises';
+import v8 from 'node:v8';
 import { OnQueueEvent, OnWorkerEvent } from '@nestjs/bullmq';
 import { Controller, Get, Injectable, Scope, type Provider } from '@nestjs/common';
 import { EventsHandler } from '@nestjs/cqrs';
@@ -98,11 +99,12 @@ const hold = (key: string) => app.get(LockService).acquire(key);
 /** As another process does: the shut-down doesn't wait for this holder. */
 const holdElsewhere = (key: string) =>
   app.get(LockStrategyProvider).get('default').acquire({ key, waitTime: 0, ttl: 600_000, holdAtLeast: 0 });
-const drops = (): string[] => log.filter((line) => line.includes('dropped an event'));
+const drops = (): string[] => log.filter((line) => /dropped \w+ events? for/.test(line));
 
 beforeEach(() => (log.length = handled.length = 0));
 afterEach(async () => {
   jest.useRealTimers();
+  jest.restoreAllMocks();
   await app.close();
 });
 
@@ -166,16 +168,17 @@ describe('a locked method whose store fails once', () => {
     ['its own waitTime', [OnEvent('a'), lock({ waitTime: 5_000 })]],
     ['its own whenBusy', [OnEvent('a'), lock({ whenBusy: 'throw' })]],
     ['its own whenUnavailable', [OnEvent('a'), lock({ whenUnavailable: 'throw' })]],
-  ])('fails with %s', async (_, decorators, context = undefined) => {
+  ])('fails with %s', async (name, decorators, context = undefined) => {
     expect(await outcomeWith(classWith(decorators), {}, {}, context)).toBe('LOCK_UNAVAILABLE');
-    expect(log.filter((line) => line.includes('dropped'))).toEqual([]);
+    // The other methods have a caller that gets the error.
+    expect(drops()).toHaveLength(/its own|ExclusiveJob/.test(name) ? 1 : 0);
   });
 
   it.each([{ waitTime: 5_000 }, { whenUnavailable: 'throw' }])(
     'fails with the defaults %j, as the start says',
     async (defaults) => {
       expect(await outcomeWith(classWith([OnEvent('a'), lock()]), { defaults })).toBe('LOCK_UNAVAILABLE');
-      expect(log).toEqual([expect.stringMatching(/^Events of Handler.handle can be dropped/)]);
+      expect(log).toEqual([expect.stringMatching(/^Events of Handler.handle can be dropped/), ...drops()]);
     },
   );
 
@@ -296,6 +299,90 @@ describe('an event', () => {
   });
 });
 
+describe('a backlog with a heap of 5 MB', () => {
+  const BOUND = 100;
+  const flood = (count: number, call: () => Promise<unknown>): Promise<unknown[]> =>
+    Promise.all(Array.from({ length: count }, () => outcomeOf(call())));
+  let used: number;
+
+  class Consumer {
+    @EventPattern<string>('paid')
+    @DistributedLock('account:1')
+    async paid(): Promise<void> {}
+
+    @EventPattern<string>('seen')
+    @DistributedLock('account:1')
+    async seen(): Promise<void> {}
+
+    @OnEvent('polled')
+    @ExclusiveJob('account:1')
+    async polled(): Promise<void> {}
+  }
+
+  beforeEach(async () => {
+    used = 0;
+    jest.spyOn(v8, 'getHeapStatistics').mockReturnValue({ heap_size_limit: 5 * 2 ** 20 } as v8.HeapInfo);
+    jest
+      .spyOn(v8, 'getHeapSpaceStatistics')
+      .mockImplementation(() => [{ space_name: 'old_space', space_used_size: used } as v8.HeapSpaceInfo]);
+    await start([Accounts, Consumer]);
+    jest.useFakeTimers();
+  });
+
+  it.each(['changed', 'booked'] as const)(
+    'gives events of %s beyond the bound waitTime, and then no time',
+    async (name) => {
+      const lease = await hold('account:1');
+      const [old, beyond, last] = [BOUND, BOUND, 1].map((count) =>
+        flood(count, () => app.get(Accounts)[name](1, [1])),
+      );
+      expect(await last).toEqual(['LOCK_UNAVAILABLE']);
+      await jest.advanceTimersByTimeAsync(4_900);
+      expect(await Promise.race([beyond, Promise.resolve('waits')])).toBe('waits');
+      await jest.advanceTimersByTimeAsync(10_000);
+      await lease.release();
+      await jest.advanceTimersByTimeAsync(1_000);
+      expect(await beyond).not.toContain('handled');
+      expect(await old).toEqual(Array(BOUND).fill('handled'));
+    },
+  );
+
+  it("keeps room for a broker's prefetched events beside other floods", async () => {
+    const lease = await hold('account:1');
+    const consumer = app.get(Consumer);
+    const floods = [flood(300, () => consumer.seen()), flood(300, () => app.get(Accounts).changed(1))];
+    used = 4 * 2 ** 20;
+    const prefetched = flood(10, () => consumer.paid());
+    await jest.advanceTimersByTimeAsync(20_000);
+    await lease.release();
+    expect(await prefetched).toEqual(Array(10).fill('handled'));
+    expect((await Promise.all(floods)).flat().filter((outcome) => outcome === 'handled')).toHaveLength(BOUND);
+  });
+
+  it('forgets the events that were skipped', async () => {
+    const lease = await hold('account:1');
+    for (let round = 0; round < 3; round += 1) await flood(BOUND, () => app.get(Consumer).polled());
+    await lease.release();
+    expect(drops()).toEqual([]);
+  });
+
+  it('drops events when large ones fill the heap, and logs counts and keys', async () => {
+    const lease = await hold('account:0');
+    const old = flood(30, () => app.get(Accounts).changed(0));
+    used = 4 * 2 ** 20;
+    let id = 0;
+    await flood(1_100, () => app.get(Accounts).changed((id += 1)));
+    await jest.advanceTimersByTimeAsync(5_000);
+    await lease.release();
+    await old;
+    expect(drops()).toEqual([
+      expect.stringMatching(/^Accounts.changed dropped an event for "account:1", because too many/),
+      expect.stringMatching(/dropped 1099 events for "account:2", .*"account:1001", and more keys, because/),
+    ]);
+    expect(await outcomeOf(app.get(Accounts).changed(0))).toBe('handled');
+  });
+});
+
 describe('at a shut-down, an event', () => {
   it('waits longer than other calls, and runs before the application closes its database', async () => {
     let handledAtClose: unknown[] = [];
@@ -322,10 +409,10 @@ describe('at a shut-down, an event', () => {
       if (event === 'first') outsideLocks(() => void emit('changed', 2, 'follow-up'));
     };
     void emit('changed', 1, 'first');
-    const finishEvents = jest.spyOn(ShutDown.prototype, 'finishEvents');
+    const advanceTo = jest.spyOn(ShutDown.prototype, 'advanceTo');
     const closing = app.close();
-    await eventually('the servers have closed', () => finishEvents.mock.calls.length > 0);
-    finishEvents.mockRestore();
+    await eventually('the servers have closed', () => advanceTo.mock.lastCall?.[0] === 'events');
+    advanceTo.mockRestore();
     await first.release();
     await eventually('the follow-up is emitted', () => handled.includes('first'));
     // It outlasts a call that began to wait later.

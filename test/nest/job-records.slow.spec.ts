@@ -36,8 +36,8 @@ let apps: INestApplicationContext[];
 let reader: LockService;
 let runs: string[];
 let warn: jest.SpyInstance;
-const warnings = () =>
-  (warn.mock.calls as unknown[][]).filter(([line]) => /records of jobs/.test(String(line)));
+const warnings = (about = /records of jobs/) =>
+  (warn.mock.calls as unknown[][]).filter(([line]) => about.test(String(line)));
 const run = async (): Promise<void> => void runs.push(new Date().toISOString().slice(8, 16));
 const pass = (time: number) => jest.advanceTimersByTimeAsync(time);
 const passUntil = (day: number, time: string) => pass(on(day, time).getTime() - Date.now());
@@ -201,13 +201,18 @@ describe('the record of a job', () => {
   });
 
   it.each([false, true])(
-    'shows a run that outlasts ticks as running, waitForCompletion: %s',
+    'is overdue while a run outlasts a tick, waitForCompletion: %s',
     async (waitForCompletion) => {
       const slow = gate();
       await start(job(Cron('* * * * *', { waitForCompletion }), {}, () => slow.passed));
+      await pass(3 * MINUTE - 1);
+      expect([(await record()).status, warnings(/still running/)]).toEqual(['fine', []]);
       await passUntil(10, '01:36');
+      expect(warnings(/still running/)).toEqual([
+        [expect.stringContaining(`01:31:00.000Z on ${hostname()} (process ${process.pid}), after 2 min.`)],
+      ]);
       expect(await record()).toMatchObject({
-        status: 'fine',
+        status: 'overdue',
         lastRun: { tick: on(10, '01:31'), outcome: 'running' },
       });
       slow.open();
@@ -218,6 +223,28 @@ describe('the record of a job', () => {
         lastRun: { tick: on(10, '01:31'), outcome: 'succeeded' },
         nextDueAt: on(10, '01:37'),
       });
+    },
+  );
+
+  it('is overdue a minute after the next firing of a hung interval', async () => {
+    const slow = gate();
+    await start(job(Interval(10 * MINUTE), {}, () => slow.passed));
+    await passUntil(10, '01:52');
+    expect((await record()).status).toBe('overdue');
+    slow.open();
+  });
+
+  it.each([() => Cron('0-20 2 * * *', { timeZone: 'UTC' }), nightly])(
+    'is judged by holdAtMost alone',
+    async (schedule) => {
+      const slow = gate();
+      await start(job(schedule(), { holdAtMost: '30m' }, () => slow.passed));
+      await passUntil(10, '02:29');
+      expect([(await record()).status, warnings(/still running/)]).toEqual(['fine', []]);
+      await passUntil(10, '02:31');
+      expect((await record()).status).toBe('interrupted');
+      expect(warnings(/still running.* after 30 min.*holdAtMost/)).toHaveLength(1);
+      slow.open();
     },
   );
 
@@ -431,9 +458,9 @@ describe('the record of a job', () => {
     const realTimer = jest.spyOn(timers, 'setTimeout');
     await passUntil(10, '02:00');
     expect(runs).toEqual(['10T02:00']);
-    await stop(app);
 
     expect(realTimer).not.toHaveBeenCalled();
+    await stop(app);
   });
 
   it('has the end of a run before the application closes its connections', async () => {
@@ -548,6 +575,51 @@ describe('catchUp', () => {
 
     expect(runs).toEqual(['12T03:00']);
     expect(await record()).toMatchObject({ status: 'fine', lastSuccess: { tick: on(12, '02:00') } });
+  });
+
+  it.each([false, true])(
+    'leaves out a tick that a run has outlasted, waitForCompletion: %s',
+    async (waitForCompletion) => {
+      const slow = gate();
+      const Job = job(Cron('*/10 * * * *', { waitForCompletion }), { catchUp: '9m' }, () =>
+        run().then(() => slow.passed),
+      );
+      await start(Job);
+      await passUntil(10, '01:52');
+      await start(Job);
+      slow.open();
+      await pass(MINUTE);
+      await start(Job);
+      await passUntil(10, '01:59');
+
+      expect(runs).toEqual(['10T01:40']);
+    },
+  );
+
+  it.each(['01:55', '02:05'])('runs a missed tick after the initialDelay of a start at %s', async (time) => {
+    const Job = job(nightly({ initialDelay: 10 * MINUTE }), CATCH_UP);
+    await beDownUntil(10, time, Job);
+    await start(Job);
+    await pass(9 * MINUTE);
+    expect([runs, (await record()).isStopped]).toEqual([[], false]);
+    await pass(2 * MINUTE);
+
+    expect(runs).toHaveLength(1);
+  });
+
+  it.each([
+    { utcOffset: 120 },
+    { timeZone: 'Africa/Maputo', unrefTimeout: true, threshold: 5_000, waitForCompletion: true },
+  ])('works with the cron options %j', async (options) => {
+    const Job = job(Cron('0 4 * * *', options), CATCH_UP);
+    await beDownUntil(10, '02:30', Job);
+    await start(Job);
+    await pass(MINUTE);
+
+    expect(await record()).toMatchObject({
+      lastSuccess: { tick: on(10, '02:00') },
+      nextDueAt: on(11, '02:00'),
+    });
   });
 
   it('waits for the last hook of the start', async () => {
@@ -734,5 +806,47 @@ describe('catchUp', () => {
   ])('fails the start %s', async (_, settings, schedule, message) => {
     await expect(startOn(settings, job(schedule(), CATCH_UP))).rejects.toThrow(message);
     expect(jest.getTimerCount()).toBe(0);
+  });
+});
+
+describe('the start', () => {
+  it.each<[object, object, RegExp]>([
+    [{ catchUp: 2 }, {}, /catchUp: 2, which means 2 milliseconds/],
+    [{ catchUp: '7200' }, {}, /catchUp: 7200,/],
+    [{ holdAtMost: 3_600 }, {}, /holdAtMost: 3600,/],
+    [{ oncePerTick: false, holdAtLeast: 30 }, {}, /holdAtLeast: 30,/],
+    [{ waitTime: 5 }, {}, /waitTime: 5,/],
+    [{ holdAtLeast: '24h' }, {}, /holdAtLeast that lasts until its next tick/],
+    [{ catchUp: '5m' }, { initialDelay: HOUR }, /initialDelay that outlasts its catchUp/],
+  ])('warns of %j with the cron options %j', async (options, ofCron, warning) => {
+    await start(job(nightly(ofCron), options));
+    expect(warnings(/Job\.run/)).toEqual([[expect.stringMatching(warning)]]);
+  });
+
+  it('is silent about durations that are meant', async () => {
+    await start(
+      job(nightly({ initialDelay: MINUTE }), {
+        catchUp: HOUR,
+        waitTime: '500ms',
+        holdAtLeast: 0,
+        holdAtMost: 30_000,
+      }),
+    );
+    expect(warnings(/Job\.run/)).toEqual([]);
+  });
+
+  it.each([
+    ['0 0 2 * * *', {}, 1],
+    ['0 2 * * *', { disabled: true }, 0],
+    ['0 * * * *', {}, 0],
+  ])('warns if a second method of %s %j displaces the first', async (time, options, count) => {
+    class Other extends job(Cron(time, { timeZone: 'UTC', ...options })) {}
+    await start(job(nightly()), Other);
+    expect(warnings(/Job\.run and Other\.run .*only one of them/)).toHaveLength(count);
+  });
+
+  it('warns of a strategy that keeps no records', async () => {
+    await startOn({ strategy: ownStrategy() }, job(nightly()));
+    expect(warnings(/Job\.run keeps no record/)).toHaveLength(1);
   });
 });

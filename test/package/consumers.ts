@@ -1,5 +1,5 @@
 /** The application that a consumer runs: the file of that name in the folder `consumer`. */
-export type Play = 'redis' | 'typeorm' | 'every-entry' | 'old-packages';
+export type Play = 'redis' | 'typeorm' | 'every-entry' | 'old-packages' | 'events';
 
 export type Format = 'CommonJS' | 'ESM';
 
@@ -111,6 +111,25 @@ const FOREIGN_TERMINUS: Consumer = {
   without: ['redlock'],
 };
 
+/** Gateways and the order of closing differ between the versions of Nest. */
+function withEvents(version: number, nest: Consumer['dependencies']): Consumer {
+  const packages = ['microservices', 'platform-express', 'platform-socket.io', 'websockets'];
+  return {
+    name: `Nest ${version}, events`,
+    play: 'events',
+    formats: [version < 12 ? 'CommonJS' : 'ESM'],
+    resolutions: [NODENEXT],
+    dependencies: {
+      ...nest,
+      ...Object.fromEntries(packages.map((name) => [`@nestjs/${name}`, `^${version}.0.0`])),
+      '@nestjs/event-emitter': version < 12 ? '^3.0.0' : '^12.0.0',
+      'socket.io-client': '^4.8.0',
+      ioredis: '^5.4.0',
+    },
+    without: NO_TYPEORM,
+  };
+}
+
 /** Each Nest with Redis alone and with TypeORM alone. Then all optional packages, new and old. */
 export const CONSUMERS: readonly Consumer[] = [
   {
@@ -177,6 +196,8 @@ export const CONSUMERS: readonly Consumer[] = [
     dependencies: { ...NEST_12, '@nestjs/typeorm': '^12.0.0', typeorm: '^1.0.0', pg: '^8.0.0' },
     without: NO_REDIS,
   },
+  withEvents(11, NEST_11),
+  withEvents(12, NEST_12),
   EVERYTHING,
   { ...EVERYTHING, name: 'Nest 12, from git', fromGit: true, resolutions: [NODENEXT], without: NO_SHOP },
   OLD_PACKAGES,

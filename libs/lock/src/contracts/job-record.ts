@@ -25,8 +25,9 @@ export interface JobRecord {
 /**
  * Whether a job needs attention. The first that applies counts.
  * - `failed`, `interrupted`: the outcome of its last run.
- * - `overdue`: no run is recorded, a minute after a cron's tick or the end of an interval's slot.
- * - `fine`: all else, also before its first run and while it runs.
+ * - `overdue`: no run is recorded, a minute after a cron's tick or the end of an interval's slot. Or a run is still going a
+ *   minute after the job's next tick, and the job has no `holdAtMost`.
+ * - `fine`: all else, also before its first run.
  */
 export type JobStatus = 'failed' | 'interrupted' | 'overdue' | 'fine';
 

@@ -229,6 +229,9 @@ export abstract class LockStrategy {
 /** How long a shut-down waits for holders, unless `shutdownTimeout` says otherwise (milliseconds). */
 export const DEFAULT_SHUTDOWN_TIMEOUT = 10_000;
 
+/** The second that a shut-down gives to each short step: a waiter, a late holder, the records of jobs, a strategy's last releases. */
+export const LAST_WAIT_MS = 1_000;
+
 /** The application that a strategy is built for. */
 export interface StrategyContext {
   /** The name under which the strategy was registered, for its errors and log lines. */

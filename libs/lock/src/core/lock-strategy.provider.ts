@@ -119,16 +119,23 @@ export class LockStrategyProvider {
   }
 
   rejectWaiters(): void {
-    for (const strategy of this.built.values()) strategy.rejectWaiters?.();
+    for (const strategy of this.built.values()) {
+      try {
+        strategy.rejectWaiters?.();
+      } catch (error) {
+        // The shut-down must go on, and close the strategies.
+        new Logger('DistributedLock').error(error);
+      }
+    }
   }
 
   /**
-   * Begins the shut-down. Strategies that have `rejectWaiters` go on serving calls.
+   * Drains the strategies that have the deprecated `drain` in place of `rejectWaiters`.
    *
    * @internal
    */
   shutDown(): Promise<void> {
-    return this.finishAndDrain([...this.built.values()].filter(isDrainedAtShutDown));
+    return this.strategies.drainSome(isDrainedAtShutDown);
   }
 
   /**
@@ -137,19 +144,21 @@ export class LockStrategyProvider {
    * @deprecated Close the application.
    */
   drain(): Promise<void> {
-    return this.strategies.finishAndDrain([...this.strategies.built.values()]);
+    const { strategies } = this;
+    return settleAll([
+      strategies.finishCalls?.() ?? this.shutDown(),
+      strategies.drainSome((strategy) => !isDrainedAtShutDown(strategy)),
+    ]);
   }
 
   async close(): Promise<void> {
     await settleAll([...this.built.values()].map(async (strategy) => strategy.close?.()));
   }
 
-  private finishAndDrain(strategies: readonly LockStrategy[]): Promise<void> {
-    return settleAll([
-      this.finishCalls?.() ?? Promise.resolve(),
-      // One strategy can have several names.
-      ...[...new Set(strategies)].map(async (strategy) => strategy.drain?.()),
-    ]);
+  private drainSome(isChosen: (strategy: LockStrategy) => boolean): Promise<void> {
+    // One strategy can have several names.
+    const chosen = [...new Set(this.built.values())].filter(isChosen);
+    return settleAll(chosen.map(async (strategy) => strategy.drain?.()));
   }
 
   private readClaims(): ReadonlyMap<string, string> {

@@ -28,8 +28,8 @@ export interface LockCall {
   readonly wait?: EventWait;
 }
 
-/** Where an event comes from. Code of the application may await one of its own process. */
-export type EventSource = 'broker' | 'process';
+/** Where an event comes from. A request may await an event of the source `process`, as by `emitAsync()`. */
+export type EventSource = 'broker' | 'gateway' | 'queue' | 'process';
 
 /** One event, over all its attempts. */
 export interface EventWait {
@@ -41,10 +41,8 @@ export interface EventWait {
   readonly source: EventSource | undefined;
   /** When it came, by `performance.now()`. */
   readonly since: number;
-  /** Whether it waits for ten minutes, because no option limits its wait. */
+  /** Whether it asks again after a failure, because no option limits its wait. */
   readonly isPatient: boolean;
-  /** False if it came too late in a shut-down to get more time than other calls. */
-  readonly outlastsShutDown: boolean;
   /** Whether a strategy has rejected it because of the shut-down. */
   wasRejected: boolean;
 }

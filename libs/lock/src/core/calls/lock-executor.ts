@@ -139,9 +139,12 @@ export class LockExecutor {
           return work();
         };
         const { batch } = attempt;
-        return batch === undefined
-          ? this.run(attempt, begin)
-          : this.runBatched(attempt, { ...batch, onBegin }, begin);
+        if (batch === undefined) return this.run(attempt, begin);
+        const beginBatch = (): void => {
+          onBegin();
+          batch.onBegin?.();
+        };
+        return this.runBatched(attempt, { ...batch, onBegin: beginBatch }, begin);
       },
     });
   }

@@ -366,7 +366,7 @@ describe('locks without the decorator', () => {
       const shutDown = locks.lead('reports', work);
       stop.abort();
       await stopped;
-      await Promise.all([shutDown, executor.shutDown.finishCalls(), holder.release()]);
+      await Promise.all([shutDown, executor.shutDown.advanceTo('draining'), holder.release()]);
       expect(work).not.toHaveBeenCalled();
     });
 

@@ -37,20 +37,20 @@ describe('the shut-down', () => {
 
   it('lets calls finish that get their lock within a second', async () => {
     const calls = [run('stock:1', 50), run('stock:1', 50), run('stock:1', 50)];
-    await executor.shutDown.finishCalls();
-    await executor.shutDown.close();
+    await executor.shutDown.advanceTo('draining');
+    await executor.shutDown.advanceTo('closing');
     expect(await Promise.all(calls)).toEqual(['done', 'done', 'done']);
   });
 
   it('rejects calls that wait longer, and lets the holder finish', async () => {
     const calls = [run('stock:1', 1_500), run('stock:1')];
-    await executor.shutDown.finishCalls();
+    await executor.shutDown.advanceTo('draining');
     expect(await Promise.all(calls)).toEqual(['done', 'LOCK_SHUTDOWN']);
   });
 
   it('gives later calls free locks, and lets them wait for a second', async () => {
     void run('stock:1', 1_800);
-    const over = executor.shutDown.finishCalls();
+    const over = executor.shutDown.advanceTo('draining');
     const later = [run('stock:2'), run('stock:1'), run('stock:1', 0, 0), run('stock:1', 0, 50)];
     expect(await Promise.all(later)).toEqual(['done', 'LOCK_SHUTDOWN', 'LOCK_BUSY', 'LOCK_BUSY']);
     await over;
@@ -62,7 +62,7 @@ describe('the shut-down', () => {
       while (!isOver) await run('stock:1', 20);
     };
     const workers = [busy(), busy(), busy()];
-    await expect(beforeTimer(5_000, executor.shutDown.finishCalls())).resolves.toBeUndefined();
+    await expect(beforeTimer(5_000, executor.shutDown.advanceTo('draining'))).resolves.toBeUndefined();
     isOver = true;
     await Promise.all(workers);
   });
@@ -71,9 +71,9 @@ describe('the shut-down', () => {
     build(300);
     const holding = run('stock:1', 10_000);
     const began = performance.now();
-    await executor.shutDown.finishCalls();
+    await executor.shutDown.advanceTo('draining');
     expect(performance.now() - began).toBeGreaterThanOrEqual(299);
-    await executor.shutDown.close();
+    await executor.shutDown.advanceTo('closing');
     expect(await run('stock:2')).toBe('LOCK_SHUTDOWN');
     void holding;
     expect(printed()).toContain('The shut-down ends the locks of Test.run');
@@ -82,14 +82,14 @@ describe('the shut-down', () => {
   it('names the methods that it cuts off, and only those', async () => {
     const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation(() => undefined);
     await run('stock:1');
-    await executor.shutDown.close();
+    await executor.shutDown.advanceTo('closing');
     expect(warn).not.toHaveBeenCalled();
 
     build(0);
     void run('stock:1', 600_000);
     void run('stock:2', 600_000);
     await turn();
-    await executor.shutDown.close();
+    await executor.shutDown.advanceTo('closing');
     expect(warn.mock.calls).toEqual([[expect.stringMatching(/locks of Test\.run\. .*shutdownTimeout/)]]);
     warn.mockRestore();
   });
@@ -97,7 +97,7 @@ describe('the shut-down', () => {
   it('spares later calls when it rejects the waiters', async () => {
     void run('stock:1', 1_800);
     const waiting = run('stock:1');
-    const over = executor.shutDown.finishCalls();
+    const over = executor.shutDown.advanceTo('draining');
     await pause(900);
     const later = [run('stock:2', 300), run('stock:2')];
     expect(await waiting).toBe('LOCK_SHUTDOWN');
@@ -111,8 +111,8 @@ describe('the shut-down', () => {
       while (outcomes.at(-1) !== 'LOCK_SHUTDOWN') outcomes.push(await run('stock:1', 20));
     };
     const workers = [work(), work(), work()];
-    await executor.shutDown.finishCalls();
-    await executor.shutDown.close();
+    await executor.shutDown.advanceTo('draining');
+    await executor.shutDown.advanceTo('closing');
     await Promise.all(workers);
     const refused = outcomes.filter((outcome) => outcome !== 'done');
     expect(new Set(refused)).toEqual(new Set(['LOCK_SHUTDOWN']));
@@ -120,7 +120,7 @@ describe('the shut-down', () => {
   });
 
   it('gives a spared call only the rest of its wait', async () => {
-    await executor.shutDown.finishCalls();
+    await executor.shutDown.advanceTo('draining');
     void run('stock:1', 60_000);
     const acquire = jest.spyOn(strategies.get('default'), 'acquire');
     const waiting = run('stock:1');
@@ -131,8 +131,8 @@ describe('the shut-down', () => {
   });
 
   it('lets the process end though calls keep coming after the close', async () => {
-    await executor.shutDown.finishCalls();
-    await executor.shutDown.close();
+    await executor.shutDown.advanceTo('draining');
+    await executor.shutDown.advanceTo('closing');
     const first = run('stock:1');
     await pause(100);
     const second = run('stock:1');
@@ -141,14 +141,23 @@ describe('the shut-down', () => {
     expect(await Promise.race([second, turn('pending')])).toBe('LOCK_SHUTDOWN');
   });
 
+  it('ends though every step hangs', async () => {
+    build(0);
+    const hang = jest.fn(() => new Promise<void>(() => undefined));
+    executor.shutDown.application = { jobs: { endClaims: hang, flush: hang, close: hang } };
+    strategies.get('default').close = hang;
+    await Promise.all([executor.shutDown.advanceTo('closing'), executor.shutDown.advanceTo('closing')]);
+    expect(hang).toHaveBeenCalledTimes(4);
+  });
+
   it('does not wait for a holder that lost its lock', async () => {
     void run('stock:1', 60_000);
     await strategies.get('default').forceRelease?.('stock:1');
-    await expect(beforeTimer(5_000, executor.shutDown.finishCalls())).resolves.toBeUndefined();
+    await expect(beforeTimer(5_000, executor.shutDown.advanceTo('draining'))).resolves.toBeUndefined();
   });
 
   it('lets no call run without its lock because the store closes', async () => {
-    await executor.shutDown.finishCalls();
+    await executor.shutDown.advanceTo('draining');
     const away = new LockUnavailableError('the data source was destroyed', {});
     jest.spyOn(strategies.get('default'), 'acquire').mockRejectedValue(away);
     const options = { whenUnavailable: 'run' } as const;

@@ -1,6 +1,26 @@
+/**
+ * The end of an application. Locks work until Nest has closed the servers and workers, so that requests and jobs can finish.
+ * Nest's hooks move the shut-down through its phases, and `takeSteps` lists what happens in each phase.
+ *
+ *     Nest                              phase       the library
+ *     before all onModuleDestroy        retiring    begins no tick of a job and no leadership
+ *     onModuleDestroy                               tells methods with @Leader to stop (`leaders.ts`)
+ *     beforeApplicationShutdown         draining    gives waiters a second, and holders `shutdownTimeout`
+ *     closes servers and consumers                  lets events wait on, unless they keep a broker's consumer open
+ *     before all onApplicationShutdown  events      lets events finish, while the application's databases are still open
+ *     onApplicationShutdown             closing     refuses new calls, ends the last locks, and closes the stores
+ *
+ * A **waiter** is a call that waits for a lock, and a **holder** has a lock. An **event** is a call without a caller that could try
+ * again, so events may wait for half of `shutdownTimeout`.
+ *
+ * All waits count on one clock, `waited`, which stands still while Nest or the application works. So a store that hangs can't add
+ * up the limits. The longest shut-down is an event's wait, that event's run, and a second for each of the three last steps:
+ * 1.5 × `shutdownTimeout` + 3 s, as `docs/operations.md` promises.
+ */
 import { setMaxListeners } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
+import { atMost } from '../../contracts/at-most.js';
 import {
   LockBusyError,
   LockShutdownError,
@@ -8,33 +28,49 @@ import {
   shutdownError,
 } from '../../contracts/lock-error.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
-import type { LockRequest, StrategyLease } from '../../contracts/lock-strategy.js';
+import { LAST_WAIT_MS, type LockRequest, type StrategyLease } from '../../contracts/lock-strategy.js';
 import { currentFrame, heldKeys } from '../tree/frames.js';
 import type { EventWaits } from './events/event-waits.js';
 import type { CallFacts } from './lock-call.js';
 import type { CallList, RunningCall, RunningCalls } from './running-calls.js';
 
-/**
- * The end of an application. Locks work until its servers and workers are closed, so that requests and jobs can finish. But calls
- * wait for a lock for about a second at most. Only events wait longer: for half of `shutdownTimeout`, counted from `finishCalls`.
- *
- *     SIGTERM ─► endElections ─► finishCalls ──────────────────────► servers close ─► finishEvents ─► close
- *                                the waiters have another second     requests end     events wait     the last holders finish,
- *                                the holders have `shutdownTimeout`                   and run         the strategies close
- *
- * `finishCalls` doesn't wait for the backlog of events. Their consumer is still open then, and would fetch more than it can handle.
- */
+const PHASES = ['running', 'retiring', 'draining', 'events', 'closing'] as const;
+type Phase = (typeof PHASES)[number];
+
+/** Without a running request, Nest closes its consumers within this time. */
+const CONSUMERS_CLOSE_MS = 250;
+
+const POLL_INTERVAL_MS = 20;
+
+/** What a Nest application adds to the shut-down. `createLocks` has none of these parts. */
+interface ApplicationParts {
+  readonly jobs?: {
+    /** Claims no more ticks. Resolves when the jobs of the claimed ticks have been called. */
+    endClaims(): Promise<void>;
+    /** Writes the records of jobs, for a second at most. */
+    flush(): Promise<void>;
+    /** Like `flush`, and records the remaining runs as interrupted. */
+    close(): Promise<void>;
+  };
+  readonly transactions?: { close(): Promise<void> };
+  readonly consumers?: { readonly isAnyOpen: boolean };
+}
+
 export class ShutDown {
-  private readonly controller = new AbortController();
-  private readonly electionsController = new AbortController();
-  /** The timers that end the time of events. */
-  private eventTimers: readonly NodeJS.Timeout[] | undefined;
-  private hurry: NodeJS.Timeout | undefined;
-  /** How long the shut-down may still wait for holders (milliseconds). */
-  private timeLeft: number;
-  private hasFinishedEvents = false;
-  private isClosing = false;
-  /** Delays refused calls. They share it, because overlapping timers would keep the process alive for ever. */
+  application: ApplicationParts = {};
+  private phase: Phase = 'running';
+  private readonly steps = this.takeSteps();
+  /** Settles when the steps of the present phase are over. */
+  private progress: Promise<unknown> | undefined;
+  /** For how many milliseconds the steps have waited so far. */
+  private waited = 0;
+  private readonly retiring = new AbortController();
+  private readonly draining = new AbortController();
+  /** Aborts when no leadership may begin any more. */
+  readonly elections: AbortSignal = this.retiring.signal;
+  /** Aborts when the draining begins. From then on, calls ask for their locks by {@link askLate}. */
+  readonly signal: AbortSignal = this.draining.signal;
+  /** Delays refused calls. They share the pause, because overlapping timers would keep the process alive for ever. */
   private refusalPause: Promise<void> | undefined;
 
   constructor(
@@ -42,79 +78,85 @@ export class ShutDown {
     private readonly strategies: LockStrategyProvider,
     private readonly events: EventWaits,
   ) {
-    this.timeLeft = strategies.shutdownTimeout;
     // Every leader adds a listener, and Node warns of more than ten.
     setMaxListeners(0, this.signal);
   }
 
-  /** Aborts when the shut-down begins. */
-  get signal(): AbortSignal {
-    return this.controller.signal;
-  }
-
-  /** Aborts when no leadership may begin any more. */
-  get elections(): AbortSignal {
-    return this.electionsController.signal;
-  }
-
-  endElections(): void {
-    this.electionsController.abort();
-  }
-
-  async finishCalls(): Promise<void> {
-    const { calls, events, eventTime } = this;
-    const began = performance.now();
-    this.controller.abort();
-    this.eventTimers ??= [
-      // From then on, the second that every call gets is more.
-      setTimeout(() => events.refuseNew(), eventTime - LAST_WAIT).unref(),
-      setTimeout(() => events.end(), eventTime).unref(),
-    ];
-    const timeLeft = await waitFor(calls.waiting, LAST_WAIT);
-    // Not without need, because rejected events have to queue again, behind those of other processes.
-    if (timeLeft === 0 && hasCalls(calls.waiting, began, isOrdinary)) this.strategies.rejectWaiters();
-    await this.waitForCalls(isOrdinary);
-  }
-
-  /**
-   * For an application with a broker's consumer, after {@link finishCalls}. A request that awaits an event keeps the servers open, and
-   * the consumer would go on fetching events that it may lose. So while they stay open, only those of brokers wait longer than other calls.
-   */
-  hurryServers(): void {
-    const drop = (): void => this.events.dropOwn(performance.now() - LAST_WAIT);
-    this.hurry ??= setInterval(drop, SERVERS_CLOSE_MS).unref();
-  }
-
-  /** Lets the events that still wait or run finish, before the application closes what they need. Does nothing the second time. */
-  async finishEvents(): Promise<void> {
-    const { calls, events } = this;
-    if (this.hasFinishedEvents) return;
-    this.hasFinishedEvents = true;
-    clearInterval(this.hurry);
-    if (events.waiting.size > 0) {
-      await waitWhile(() => events.waiting.size > 0, this.eventTime);
-      // An event that has just begun gets as much time as any holder.
-      this.timeLeft = this.strategies.shutdownTimeout;
+  /** Takes the steps up to the end of a phase. No step is taken twice. */
+  async advanceTo(phase: Phase): Promise<void> {
+    while (this.progress !== undefined || PHASES.indexOf(this.phase) < PHASES.indexOf(phase)) {
+      if (this.progress === undefined) this.phase = PHASES[PHASES.indexOf(this.phase) + 1];
+      await (this.progress ??= this.steps.next().finally(() => (this.progress = undefined)));
     }
-    for (const timer of this.eventTimers ?? []) clearTimeout(timer);
-    events.end();
-    this.timeLeft = await waitFor(
-      calls.holding,
-      this.timeLeft,
-      (call) => call.facts.call.eventSource !== undefined,
-    );
   }
 
-  /** @param lastWrites - runs after the last holders, while the strategies are still open */
-  async close(lastWrites?: () => Promise<void>): Promise<void> {
-    this.isClosing = true;
-    await this.finishEvents();
-    // One holder may have used up the time of all.
-    this.timeLeft = Math.max(this.timeLeft, Math.min(this.strategies.shutdownTimeout, LAST_WAIT));
-    await this.waitForCalls();
-    warnOfHolders(this.calls.holding);
-    await lastWrites?.();
-    await this.strategies.close();
+  /** The whole shut-down. Each `yield` ends a phase, and lets Nest go on. */
+  private async *takeSteps(): AsyncGenerator<void, void> {
+    const { events, strategies } = this;
+    const { waiting, holding } = this.calls;
+    const { jobs, transactions, consumers } = this.application;
+    const holderTime = strategies.shutdownTimeout;
+    const eventTime = Math.max(LAST_WAIT_MS, holderTime / 2);
+
+    // Retiring. The application is about to close what its jobs and leaders need, so other servers must take over.
+    const claims = jobs?.endClaims();
+    this.retiring.abort();
+    yield;
+
+    // Draining. The backlog of events is not awaited yet, because an open consumer would keep refilling the backlog.
+    this.draining.abort();
+    const drainingSince = performance.now();
+    const hasOldWaiters = anyOf(waiting, isOrdinary);
+    // Later events are ordinary calls, so that they too get a whole second.
+    events.acceptsUntil = drainingSince + eventTime - LAST_WAIT_MS;
+    const eventTimer = setTimeout(() => events.drop(), eventTime).unref();
+    await this.waitFor(claims, LAST_WAIT_MS);
+    // Only for strategies with the deprecated `drain`, which have their own limit. Their failure must not skip the other steps.
+    const drained = strategies.shutDown();
+    const drainEnded = drained.catch(() => undefined);
+    await this.waitWhile(hasOldWaiters, LAST_WAIT_MS);
+    // Strategies also reject waiting events, which then queue again behind other processes. So reject only if a waiter is left.
+    if (hasOldWaiters()) strategies.rejectWaiters();
+    // No other server runs a tick that this server has claimed, and a rejected waiter must still leave the store's queue.
+    await this.waitFor(claims, holderTime);
+    await this.waitWhile(anyOf(waiting, isOrdinary), holderTime);
+    await this.waitWhile(anyOf(holding), holderTime);
+    await this.waitFor(drainEnded, Infinity);
+    // The application may close the store's connection in its next hook.
+    await this.waitFor(jobs?.flush(), this.waited + LAST_WAIT_MS);
+    // Nest closes consumers only after the last HTTP request, if it is older than 12.7 or has a Socket.IO gateway. An open consumer
+    // fetches events that it may lose, and a request may await an event of this process. So such events then get only a second.
+    const consumerTimer = setInterval(() => {
+      if (consumers?.isAnyOpen === true) events.dropOwn(performance.now() - LAST_WAIT_MS);
+    }, CONSUMERS_CLOSE_MS).unref();
+    yield;
+
+    // Events. An event that gets its lock at the last moment has as much time to run as any holder.
+    clearInterval(consumerTimer);
+    await this.waitWhile(() => events.backlog.size > 0, eventTime);
+    clearTimeout(eventTimer);
+    events.drop();
+    await this.waitWhile(anyOf(waiting, isEvent), eventTime + holderTime);
+    await this.waitWhile(anyOf(holding, isEvent), eventTime + holderTime);
+    yield;
+
+    // Closing. Calls that began during the shut-down get a second, even if an earlier holder has used up all the time.
+    const lastCallsEnd = Math.max(holderTime, this.waited + Math.min(holderTime, LAST_WAIT_MS));
+    await this.waitWhile(anyOf(waiting), lastCallsEnd);
+    await this.waitWhile(
+      anyOf(holding, ({ since }) => since > drainingSince),
+      lastCallsEnd,
+    );
+    warnOfHolders(holding);
+    events.drops.close();
+    await this.waitFor(jobs?.close(), this.waited + LAST_WAIT_MS);
+    // The stores get the time that is left, and at least half a second. The other half is for the application's own pools.
+    const closed = strategies.close().finally(() => transactions?.close());
+    await this.waitFor(
+      closed,
+      Math.max(eventTime + holderTime + 2 * LAST_WAIT_MS, this.waited + LAST_WAIT_MS / 2),
+    );
+    await drained;
   }
 
   /** Asks for the lock of a call that comes during the shut-down. */
@@ -123,13 +165,13 @@ export class ShutDown {
     ask: (request: LockRequest) => Promise<StrategyLease>,
   ): Promise<StrategyLease> {
     const refusal = shutdownError(event.key, event.strategy);
-    if (this.isClosing && heldKeys(currentFrame()).length === 0) {
+    if (this.phase === 'closing' && heldKeys(currentFrame()).length === 0) {
       // Failing at once would let a worker that still fetches jobs fail its whole queue.
-      this.refusalPause ??= sleep(LAST_WAIT).finally(() => (this.refusalPause = undefined));
+      this.refusalPause ??= sleep(LAST_WAIT_MS).finally(() => (this.refusalPause = undefined));
       await this.refusalPause;
       throw refusal;
     }
-    const waitTime = Math.min(request.waitTime, LAST_WAIT);
+    const waitTime = Math.min(request.waitTime, LAST_WAIT_MS);
     const endsAt = performance.now() + waitTime;
     try {
       return await ask({ ...request, waitTime }).catch((error: unknown) => {
@@ -144,17 +186,37 @@ export class ShutDown {
     }
   }
 
-  /** For how long events may wait (milliseconds). Never less than other calls. */
-  private get eventTime(): number {
-    return Math.max(LAST_WAIT, this.strategies.shutdownTimeout / 2);
+  /** Waits until the work is done, or the clock `waited` shows `until`. */
+  private async waitFor(work: Promise<unknown> | undefined, until: number): Promise<void> {
+    const began = performance.now();
+    if (work !== undefined) await atMost(Math.max(0, until - this.waited), work);
+    this.waited += Math.max(0, performance.now() - began);
   }
 
-  /** Waits for the calls that exist at this moment, until their time is over. */
-  private async waitForCalls(isAwaitedWaiter?: CallTest): Promise<void> {
-    // A rejected call must still leave the queue in the store.
-    this.timeLeft = await waitFor(this.calls.waiting, this.timeLeft, isAwaitedWaiter);
-    this.timeLeft = await waitFor(this.calls.holding, this.timeLeft);
+  /** Waits until the condition is false, or the clock `waited` shows `until`. */
+  private async waitWhile(isAnyLeft: () => boolean, until: number): Promise<void> {
+    while (this.waited < until && isAnyLeft()) {
+      const began = performance.now();
+      await sleep(POLL_INTERVAL_MS);
+      // Each pause counts, even if a test has stopped the time.
+      this.waited += Math.max(POLL_INTERVAL_MS, performance.now() - began);
+    }
   }
+}
+
+const isOrdinary = ({ facts }: RunningCall): boolean => facts.wait === undefined;
+const isEvent = ({ facts }: RunningCall): boolean => facts.call.eventSource !== undefined;
+
+/** Tells whether the list still has one of its present calls. Later calls and calls that have lost their locks don't count. */
+function anyOf(list: CallList, counts?: (call: RunningCall) => boolean): () => boolean {
+  const now = performance.now();
+  return () => {
+    // The first call is the oldest.
+    for (let call = list.first; call !== undefined && call.since <= now; call = call.next) {
+      if (!call.isLost && counts?.(call) !== false) return true;
+    }
+    return false;
+  };
 }
 
 /** The process may end before these calls can report their loss. */
@@ -168,42 +230,4 @@ function warnOfHolders(holding: CallList): void {
     `The shut-down ends the locks of ${[...labels].join(', ')}. To let such calls finish, raise shutdownTimeout in ` +
       'LockModule.forRoot(), or stop them when the application closes.',
   );
-}
-
-/** For how long calls may wait during the shut-down (milliseconds). */
-const LAST_WAIT = 1_000;
-
-/** Servers without a running request close sooner. */
-const SERVERS_CLOSE_MS = 250;
-
-const POLL_INTERVAL = 20;
-
-type CallTest = (call: RunningCall) => boolean;
-
-const isOrdinary: CallTest = ({ facts }) => facts.wait === undefined;
-
-/** Whether the list has calls from before a time that pass the test, and have not lost their locks. */
-function hasCalls(list: CallList, before: number, counts?: CallTest): boolean {
-  // The first call is the oldest.
-  for (let call = list.first; call !== undefined && call.since <= before; call = call.next) {
-    if (!call.isLost && counts?.(call) !== false) return true;
-  }
-  return false;
-}
-
-/** Waits until the calls that are in the list now have left it, or lost their locks. Returns what is left of the limit, in milliseconds. */
-function waitFor(list: CallList, limit: number, counts?: CallTest): Promise<number> {
-  const now = performance.now();
-  return waitWhile(() => hasCalls(list, now, counts), limit);
-}
-
-async function waitWhile(isAnyLeft: () => boolean, limit: number): Promise<number> {
-  let left = limit;
-  while (left > 0 && isAnyLeft()) {
-    const pausedAt = performance.now();
-    await sleep(Math.min(POLL_INTERVAL, left));
-    // Each pause counts, even if a test has stopped the clock.
-    left -= Math.max(POLL_INTERVAL, performance.now() - pausedAt);
-  }
-  return Math.max(0, left);
 }

@@ -4,7 +4,7 @@ import { dueOf, isAlive, type Clocks, type StoredJob, type StoredRun } from './s
 import { MAX_CLOCK_ERROR_MS, type Due } from './tick.js';
 
 /** For how long a tick may wait for its run. A claim is tried again for that long. */
-const OVERDUE_AFTER_MS = 60_000;
+export const OVERDUE_AFTER_MS = 60_000;
 
 /** From when on a tick without a run is overdue. */
 export function overdueAt(due: Due): number {
@@ -32,8 +32,9 @@ export function lifeLeft(job: StoredJob, now: Clocks): number {
 
 function isOverdue(job: StoredJob, now: Clocks): boolean {
   const due = awaitedTick(job);
-  if (due === null || job.runs.some((run) => isAlive(run, now))) return false;
-  return timeOf(job, now) > overdueAt(due);
+  const living = job.runs.filter((run) => isAlive(run, now));
+  if (living.length > 0) return living.some((run) => timeOf(job, now) > (run.overdueAt ?? Infinity));
+  return due !== null && timeOf(job, now) > overdueAt(due);
 }
 
 /** Whether the record allows a late run of a tick at all. The window and the claim decide the rest. */

@@ -2,9 +2,10 @@
 import { readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError, type LockBusyError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
+import type { EventSource } from '../calls/lock-call.js';
 import { watched } from '../jobs/watched-call.js';
 import { batchMethodOf, partOf, withoutBatch } from './batch-method.js';
-import { eventTestOf } from './event-handlers.js';
+import { eventTestOf, handleEvent } from './event-handlers.js';
 import { addLockedMethod, hostOf } from './lock-host.js';
 import type {
   BatchOption,
@@ -93,9 +94,13 @@ export function DistributedLock<
     const sourceOf = eventTestOf(propertyKey);
 
     // Not async, because every promise costs Node 20 a quarter of a microsecond once AsyncLocalStorage is in use.
-    const locked: Method = function (this: unknown, ...args) {
+    const run = (
+      self: object | undefined,
+      args: unknown[],
+      eventSource?: EventSource,
+      onBegin?: () => void,
+    ): Promise<unknown> => {
       try {
-        const self = this as object | undefined;
         const host = hostOf(self, label);
         const batch = batchMethod && partOf(batchMethod, self as object, args, label);
         if (batch !== undefined) args[args.length - 1] = batch.items;
@@ -108,18 +113,27 @@ export function DistributedLock<
           template: methodKey.template,
           options: optionsOf(args),
           args,
-          batch,
-          eventSource: sourceOf(self as object, args),
+          batch: batch && onBegin ? { ...batch, onBegin } : batch,
+          eventSource,
         };
-        const work = (): Promise<unknown> =>
-          batch === undefined
-            ? promised(method.apply(this, args), label)
+        const work = (): Promise<unknown> => {
+          onBegin?.();
+          return batch === undefined
+            ? promised(method.apply(self, args), label)
             : batch.method.run(batch.self, batch.others, batch.items);
+        };
         if (options.whenBusy !== 'skip') return host.run(call, work);
         return watched(label, work, (body) => host.run(call, body));
       } catch (error) {
         return Promise.reject(error);
       }
+    };
+    const locked: Method = function (this: unknown, ...args) {
+      const self = this as object | undefined;
+      const source = self ? sourceOf(self, args) : undefined;
+      if (source === undefined) return run(self, args);
+      const client = source === 'gateway' && propertyKey === 'handleConnection' ? args[0] : undefined;
+      return handleEvent(label, client, (onBegin) => run(self, args, source, onBegin));
     };
     // Decorators above it may demand an async function, as those of MikroORM do. It always returns a promise.
     Object.setPrototypeOf(locked, ASYNC_FUNCTION);
@@ -129,6 +143,7 @@ export function DistributedLock<
       propertyKey,
       resources: methodKey.resources,
       options,
+      settings,
       hasBatch: batchMethod !== undefined,
     });
     (descriptor as PropertyDescriptor).value = locked;

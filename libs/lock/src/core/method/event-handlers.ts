@@ -4,6 +4,10 @@
  * A handler counts if a refused lock loses its event: no caller gets the error, and nothing delivers the event again. So these
  * don't: `@MessagePattern` and `@SubscribeMessage`, whose client gets the error, and the processor of a queue, whose job fails.
  */
+import { Logger } from '@nestjs/common';
+import { LockError } from '../../contracts/lock-error.js';
+import { printable } from '../../contracts/lock-key.js';
+import { loggedErrors } from '../calls/events/drop-log.js';
 import type { EventSource } from '../calls/lock-call.js';
 
 /** Of `@nestjs/microservices`, with `PatternHandler.EVENT` and `Transport.KAFKA`. */
@@ -25,7 +29,14 @@ const QUEUE_EVENTS = [
   'bull:module_on_queue_event',
 ];
 
-/** `@Cron`, `@Interval` and `@Timeout` of `@nestjs/schedule`. Their ticks would pile up behind a long wait. */
+/** `@WebSocketGateway` of `@nestjs/websockets`. It stands on the class, whose hooks Nest finds by their names. */
+const GATEWAY = 'websockets:is_gateway';
+const GATEWAY_HOOKS: readonly unknown[] = ['handleConnection', 'handleDisconnect'];
+
+/** The close code of a WebSocket. */
+const TRY_AGAIN_LATER = 1013;
+
+/** `@Cron`, `@Interval` and `@Timeout` of `@nestjs/schedule`. A job has its own rules, and ticks would pile up in a long wait. */
 const SCHEDULE = 'SCHEDULER_TYPE';
 
 interface Listener {
@@ -39,10 +50,12 @@ export function eventSourceOf(prototype: object, propertyKey: string | symbol): 
   const read = (name: string): unknown => Reflect.getMetadata(name, method);
   if (read(SCHEDULE) !== undefined) return undefined;
   if (read(PATTERN_TYPE) === EVENT_PATTERN && read(TRANSPORT) !== KAFKA) return 'broker';
+  if (GATEWAY_HOOKS.includes(propertyKey) && Reflect.hasMetadata(GATEWAY, prototype.constructor))
+    return 'gateway';
+  if (QUEUE_EVENTS.some((name) => read(name) !== undefined)) return 'queue';
   const listeners = [read(LISTENERS) ?? []].flat() as readonly Listener[];
   const isHandler =
     listeners.some(({ options }) => options?.suppressErrors ?? true) ||
-    QUEUE_EVENTS.some((name) => read(name) !== undefined) ||
     (propertyKey === 'handle' && Reflect.hasMetadata(CQRS_HANDLER, prototype.constructor));
   return isHandler ? 'process' : undefined;
 }
@@ -65,4 +78,46 @@ export function eventTestOf(
 function isKafkaContext(argument: unknown): boolean {
   const context = argument as { readonly getTopic?: unknown; readonly getConsumer?: unknown } | null;
   return typeof context?.getTopic === 'function' && typeof context.getConsumer === 'function';
+}
+
+/**
+ * Makes the call of a handler, and logs each failure that the lock has caused, also a bad key or a lost lock.
+ *
+ * @param client - of a gateway's `handleConnection`, which may be what checks the client's rights
+ * @param call - calls `onBegin` before the method runs
+ */
+export function handleEvent(
+  label: string,
+  client: unknown,
+  call: (onBegin: () => void) => Promise<unknown>,
+): Promise<unknown> {
+  let hasBegun = false;
+  return withoutCrash(
+    call(() => (hasBegun = true)),
+    (error) => {
+      // Later, so that the gateway's filters can still tell the client.
+      if (!hasBegun && client) setImmediate(disconnect, client);
+      if (Object(error) !== error || loggedErrors.has(error) || (hasBegun && !(error instanceof LockError)))
+        return;
+      loggedErrors.add(error);
+      const what = hasBegun ? 'failed with an event' : 'dropped an event';
+      new Logger('DistributedLock').error(`${label} ${what}. ${printable(String(error), Infinity)}`);
+    },
+  );
+}
+
+/** Settles like the call. But a logged error is no unhandled rejection, because BullMQ and older gateways catch nothing. */
+export function withoutCrash(call: Promise<unknown>, onError?: (error: Error) => void): Promise<unknown> {
+  const result: Promise<unknown> = call.catch((error: Error) => {
+    onError?.(error);
+    if (loggedErrors.has(error)) result.catch(() => undefined);
+    throw error;
+  });
+  return result;
+}
+
+/** A socket of Socket.IO has `disconnect`, and a socket of `ws` has `close`. */
+function disconnect(client: { disconnect?(): void; close?(code: number): void }): void {
+  if (client.disconnect === undefined) client.close?.(TRY_AGAIN_LATER);
+  else client.disconnect();
 }

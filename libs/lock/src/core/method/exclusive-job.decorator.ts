@@ -84,6 +84,7 @@ export function ExclusiveJob<Key extends LockKey>(
       ? undefined
       : windowOf(label, catchUp, isOncePerTick, options.whenUnavailable);
     Reflect.defineMetadata(CATCH_UP, window, target, propertyKey);
+    Reflect.defineMetadata(WRITTEN_CATCH_UP, catchUp, target, propertyKey);
   };
 }
 
@@ -110,6 +111,13 @@ const CATCH_UP = Symbol.for('nestjs-distributed-lock:catch-up');
 /** The `catchUp` of a method, in milliseconds. */
 export function catchUpOf(instance: object, propertyKey: string | symbol): number | undefined {
   return Reflect.getMetadata(CATCH_UP, instance, propertyKey) as number | undefined;
+}
+
+const WRITTEN_CATCH_UP = Symbol.for('nestjs-distributed-lock:written-catch-up');
+
+/** The `catchUp` of a method as the user wrote it, with or without a unit. */
+export function writtenCatchUpOf(instance: object, propertyKey: string | symbol): unknown {
+  return Reflect.getMetadata(WRITTEN_CATCH_UP, instance, propertyKey);
 }
 
 const TICK_KEY = Symbol.for('nestjs-distributed-lock:tick-key');

@@ -138,6 +138,8 @@ export interface LockedMethod {
   /** The first segments of its keys that are the same at every call. */
   readonly resources: readonly string[];
   readonly options: Omit<LockOptions, 'whenBusy'>;
+  /** The options as the user wrote them, with or without units. */
+  readonly settings?: object;
   readonly hasBatch?: boolean;
 }
 

@@ -79,7 +79,6 @@ export async function createLocks(settings: CreateLocksOptions): Promise<Locks> 
   const events = new LockEvents();
   const executor = executorOf(strategies, events, options);
   const watch = new LockWatch({ calls: executor.calls, strategies });
-  strategies.finishCalls = () => executor.shutDown.finishCalls();
   try {
     watch.join();
     await strategies.connect();
@@ -89,9 +88,7 @@ export async function createLocks(settings: CreateLocksOptions): Promise<Locks> 
     throw refusal ?? error;
   }
 
-  let closing: Promise<void> | undefined;
-  const close = (): Promise<void> =>
-    (closing ??= strategies.shutDown().finally(() => executor.shutDown.close()));
+  const close = (): Promise<void> => executor.shutDown.advanceTo('closing');
   const service = new LockService({
     executor,
     strategies,

@@ -21,7 +21,7 @@ export interface FirstHooks {
   /** After all `onApplicationBootstrap`. It is called once. */
   afterBootstrap(): Promise<void>;
   /** Before the application closes anything in `onModuleDestroy`. */
-  beforeDestroy(): void;
+  beforeDestroy(): Promise<void>;
   /** After its servers and consumers have closed, and before it closes its databases in `onApplicationShutdown`. */
   beforeShutdown(): Promise<void>;
 }
@@ -49,8 +49,8 @@ function moduleAt(distance: number): Type {
       bootstrapping.add(this.modules);
     }
 
-    onModuleDestroy(): void {
-      applications.get(this.modules)?.beforeDestroy();
+    async onModuleDestroy(): Promise<void> {
+      await applications.get(this.modules)?.beforeDestroy();
     }
 
     async onApplicationShutdown(): Promise<void> {

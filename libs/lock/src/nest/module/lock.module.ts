@@ -45,8 +45,9 @@ import {
 import { dataSourceNames } from './data-source-names.js';
 import { HOOK_MODULES, setFirstHooks } from './first-hooks.js';
 import { Leaders } from './leaders.js';
-import { hasConsumer, prepareLockedMethods } from './locked-methods.js';
+import { prepareLockedMethods } from './locked-methods.js';
 import { watchOtherOrms } from './other-orms.js';
+import { Consumers, guardUncaughtHandlers } from './patches.js';
 import { TableChecks } from './table-checks.js';
 import { checkJobs, claimTicks, type JobApplication } from '../schedules/scheduled-jobs.js';
 import { OpenClaims } from '../schedules/tick-claims.js';
@@ -177,6 +178,7 @@ export class LockModule
   private readonly jobs: JobApplication;
   private readonly tickJobs: TickJobs;
   private readonly tableChecks = new TableChecks();
+  private readonly consumers = new Consumers();
 
   constructor(
     @Inject(CHECKED_OPTIONS) private readonly options: LockModuleOptions,
@@ -188,7 +190,7 @@ export class LockModule
     @Inject(ModulesContainer) private readonly modules: ModulesContainer,
     @Inject(ApplicationConfig) application: ApplicationConfig,
     @Inject(DistributedLockExceptionFilter) filter: DistributedLockExceptionFilter,
-    @Inject(LockStrategies) private readonly built: LockStrategies,
+    @Inject(LockStrategies) built: LockStrategies,
     // Subclasses pass these parameters on, so the list stays as it was released.
     @Inject(LockEvents) events: LockEvents,
     @Inject(Leaders) private readonly leaders: Leaders,
@@ -200,17 +202,16 @@ export class LockModule
     this.tickJobs = tickJobs;
     this.jobs = { ...tickJobs.app, events, host, jobs: tickJobs };
     claimTicks(this.jobs);
+    guardUncaughtHandlers(modules);
+    const { shutDown } = executor;
+    shutDown.application = { jobs: tickJobs, transactions, consumers: this.consumers };
     setFirstHooks(modules, {
       beforeBootstrap: () => this.tableChecks.repeatFailed().catch((error: unknown) => this.failStart(error)),
       afterBootstrap: () => this.startJobs(),
-      // Otherwise a server that has closed what its work needs could claim a tick or a leadership, and fail it.
-      beforeDestroy: () => {
-        tickJobs.beginShutDown();
-        executor.shutDown.endElections();
-      },
-      beforeShutdown: () => executor.shutDown.finishEvents(),
+      beforeDestroy: () => shutDown.advanceTo('retiring'),
+      beforeShutdown: () => shutDown.advanceTo('events'),
     });
-    built.finishCalls = () => executor.shutDown.finishCalls();
+    built.finishCalls = () => shutDown.advanceTo('draining');
     // Nest asks the last filter first. Filters of the application are added later than this one, so they win.
     application.addGlobalFilter(filter);
   }
@@ -238,12 +239,13 @@ export class LockModule
   async onModuleInit(): Promise<void> {
     const { modules, host, strategies, options, transactions, tableChecks } = this;
     try {
-      const { methods, warnings, dataSources, fencedDataSources } = prepareLockedMethods({
+      const { methods, hasEvents, warnings, dataSources, fencedDataSources } = prepareLockedMethods({
         modules,
         host,
         strategies,
         options,
       });
+      if (hasEvents) this.consumers.watch(modules);
       const jobWarnings = checkJobs(this.jobs);
       this.tickJobs.prepare();
       this.leaders.prepare();
@@ -273,20 +275,16 @@ export class LockModule
 
   /** Before the HTTP server closes. */
   async beforeApplicationShutdown(): Promise<void> {
-    await this.jobs.claims.close();
-    await this.built.shutDown();
-    // The application may close the store's connection next.
-    await this.tickJobs.flush();
-    if (hasConsumer(this.modules)) this.executor.shutDown.hurryServers();
+    await this.executor.shutDown.advanceTo('draining');
   }
 
   async onApplicationShutdown(): Promise<void> {
-    await this.executor.shutDown.close(() => this.tickJobs.close()).finally(() => this.transactions?.close());
+    await this.executor.shutDown.advanceTo('closing');
   }
 
   private async startJobs(): Promise<void> {
     try {
-      this.tickJobs.start();
+      for (const warning of this.tickJobs.start()) this.logger.warn(warning);
     } catch (error) {
       await this.failStart(error);
     }

@@ -1,4 +1,4 @@
-import { MetadataScanner, type ModulesContainer } from '@nestjs/core';
+import type { ModulesContainer } from '@nestjs/core';
 import { limitsWait } from '../../core/calls/events/event-waits.js';
 import { limitsMissing } from '../../core/calls/lock-acquirer.js';
 import { checkCombinations, resolveLockOptions, transactionOf } from '../../contracts/lock-call-options.js';
@@ -20,6 +20,8 @@ export interface LockedApplication {
 /** What the checks found. */
 export interface Findings {
   readonly methods: readonly LockedMethod[];
+  /** Whether one of the methods handles events. */
+  readonly hasEvents: boolean;
   readonly warnings: readonly string[];
   /** Data sources in which locked methods have transactions. Undefined is the default one. */
   readonly dataSources: ReadonlySet<string | undefined>;
@@ -63,6 +65,7 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
   checkBatchScopes(application.modules);
   return {
     methods,
+    hasEvents: eventHandlers.size > 0,
     warnings: [
       ...[...classes].flatMap(lostLocks),
       ...shortLeases(application, methods),
@@ -85,17 +88,6 @@ export function* providedBy(modules: ModulesContainer): Iterable<object> {
       if ((typeof each === 'object' || typeof each === 'function') && each !== null) yield each;
     }
   }
-}
-
-/** Whether a controller handles the events of a broker, with or without a lock. */
-export function hasConsumer(modules: ModulesContainer): boolean {
-  const scanner = new MetadataScanner();
-  return [...modules.values()]
-    .flatMap(({ controllers }) => [...controllers.values()])
-    .map(({ metatype }) => (metatype as LockableClass | null)?.prototype ?? {})
-    .some((prototype) =>
-      scanner.getAllMethodNames(prototype).some((name) => eventSourceOf(prototype, name) === 'broker'),
-    );
 }
 
 type Wrapper = ReturnType<Module['providers']['get']> & object;

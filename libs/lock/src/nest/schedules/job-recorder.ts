@@ -1,18 +1,16 @@
+import { atMost } from '../../contracts/at-most.js';
 import type { JobStore } from '../../contracts/job-store.js';
+import { LAST_WAIT_MS } from '../../contracts/lock-strategy.js';
 import type { JobFact } from '../../core/jobs/job-events.js';
 import { changeJobs } from '../../core/jobs/job-records.js';
 import { RecordWriter } from '../../core/jobs/record-writer.js';
 import type { StoredJob } from '../../core/jobs/stored-job.js';
 import type { Due } from '../../core/jobs/tick.js';
-import { atMost } from './at-most.js';
-import type { Schedule } from './nest-schedule.js';
+import { nextTickOf, type Schedule } from './nest-schedule.js';
 import { RecordedRun } from './recorded-run.js';
 
 /** How long a run waits for its start to be recorded. Without that, a crash in its first lines would leave no trace. */
 const MAX_START_DELAY_MS = 250;
-
-/** How long `jobs()` and the shut-down wait for the writes of this process. */
-const MAX_FLUSH_MS = 1_000;
 
 /** The schedule of a job that only `fireTick` fires. */
 const NO_SCHEDULE = 'none';
@@ -71,10 +69,14 @@ export class JobRecorder {
    *
    * @param tick - undefined for a tick of `fireTick`, which says nothing about the schedule
    */
-  async begin(tick: number | undefined): Promise<RecordedRun> {
+  async begin(tick: number | undefined, overdueAt: number | undefined): Promise<RecordedRun> {
     const { label, ttl } = this.job;
     const next = (): Due | null | undefined => (tick === undefined ? undefined : this.nextAfter(tick));
-    const run = new RecordedRun({ label, ttl, next, tell: (fact) => this.tell(fact) }, tick ?? Date.now());
+    const run = new RecordedRun(
+      { label, ttl, next, tell: (fact) => this.tell(fact) },
+      tick ?? Date.now(),
+      overdueAt,
+    );
     this.runs.add(run);
     void run.ended.then(() => this.runs.delete(run));
     const recorded = run.begin();
@@ -97,12 +99,7 @@ export class JobRecorder {
 
   /** The first tick that lies in the future and after a given one. Null if there is none. */
   nextAfter(tick: number): Due | null {
-    try {
-      return this.job.schedule()?.timetable.nextAfter(Math.max(Date.now(), tick)) ?? null;
-    } catch {
-      // The package `cron` looks only eight years ahead.
-      return null;
-    }
+    return nextTickOf(this.job.schedule(), tick);
   }
 
   /** The record, with all that this process has told it. Undefined if there is none for the present schedule. */
@@ -115,7 +112,7 @@ export class JobRecorder {
   flush(): Promise<void> {
     const ends = [...this.runs].filter((run) => run.isEnding).map((run) => run.ended);
     return this.waitFor(
-      MAX_FLUSH_MS,
+      LAST_WAIT_MS,
       Promise.all(ends).then(() => this.writer.flush()),
     );
   }

@@ -5,7 +5,7 @@
 import { randomUUID } from 'node:crypto';
 import type { ModulesContainer } from '@nestjs/core';
 import { sharedByAllVersions, sharedByCopies } from '../../contracts/shared-by-copies.js';
-import type { Tick } from '../../core/jobs/tick.js';
+import type { Due, Tick } from '../../core/jobs/tick.js';
 import { cronTimetable, tickOf, type CronJob } from './cron-ticks.js';
 import { IntervalTimetable, type Timetable } from './timetable.js';
 
@@ -28,7 +28,21 @@ export interface Schedule {
   readonly timetable: Timetable;
   /** False if the job is disabled, stopped or deleted. */
   readonly isOn: boolean;
+  /** The job's kind and name in the scheduler's registry: `@Cron settle`. */
+  readonly name: string;
+  /** During the `initialDelay` of a cron: a time by which the scheduler has started the job. Meanwhile the job counts as on. */
+  readonly startsAt?: number;
   stop(): void;
+}
+
+/** The first tick that this process will fire, after a given tick. Null if there is none. */
+export function nextTickOf(schedule: Schedule | undefined, tick: number): Due | null {
+  try {
+    return schedule?.timetable.nextAfter(Math.max(Date.now(), tick, schedule.startsAt ?? 0)) ?? null;
+  } catch {
+    // The package `cron` looks only eight years ahead.
+    return null;
+  }
 }
 
 /** What the library knows of one scheduled method. */
@@ -45,6 +59,8 @@ type Methods = Readonly<Record<string | symbol, Method>>;
 interface CronOptions {
   readonly name?: string;
   readonly waitForCompletion?: boolean;
+  readonly disabled?: boolean;
+  readonly initialDelay?: number;
 }
 
 interface Explorer {
@@ -176,11 +192,19 @@ function intervalTicks(scheduled: Method): Ticks {
     const registry = registriesOf(modules).find((each) => each.getIntervals?.().includes(name));
     wasOn ||= registry !== undefined;
     return wasOn
-      ? { timetable, isOn: registry !== undefined, stop: () => registry?.deleteInterval(name) }
+      ? {
+          timetable,
+          name: `@Interval ${name}`,
+          isOn: registry !== undefined,
+          stop: () => registry?.deleteInterval(name),
+        }
       : undefined;
   };
   return { now: () => Promise.resolve(timetable.fire(Date.now()).tick), schedule };
 }
+
+/** By how much the scheduler's timer may be late. */
+const MAX_TIMER_LAG_MS = 500;
 
 /** Asks the running job, because the application can change its time. So a job without a name gets one. */
 function cronTicks(scheduled: Method): Ticks {
@@ -210,6 +234,7 @@ function cronTicks(scheduled: Method): Ticks {
     if (!options.waitForCompletion) return;
     for (const firing of jobs.map((job) => job.lastDate())) if (firing) seen.add(firing);
   };
+  let delayEndsAt: number | undefined;
   let last: { readonly cronTime: object; readonly timetable: Timetable | undefined } | undefined;
   const schedule = (modules: ModulesContainer): Schedule | undefined => {
     const registered = jobsIn(modules);
@@ -217,7 +242,19 @@ function cronTicks(scheduled: Method): Ticks {
     if (job !== undefined && job.cronTime !== last?.cronTime)
       last = { cronTime: job.cronTime, timetable: timetableOf(job) };
     const stop = (): void => registered.forEach((each) => each.stop());
-    return last?.timetable && { timetable: last.timetable, isOn: registered.some(isOn), stop };
+    const isStarted = registered.some(isOn);
+    if (isStarted || options.disabled || !options.initialDelay) delayEndsAt = 0;
+    else if (job !== undefined) delayEndsAt ??= Date.now() + Number(options.initialDelay) + MAX_TIMER_LAG_MS;
+    const startsAt = job !== undefined && Date.now() < (delayEndsAt ?? 0) ? delayEndsAt : undefined;
+    return (
+      last?.timetable && {
+        timetable: last.timetable,
+        name: `@Cron ${name}`,
+        isOn: isStarted || startsAt !== undefined,
+        startsAt,
+        stop,
+      }
+    );
   };
   return { now, schedule, callEnded };
 }

@@ -31,7 +31,7 @@ export class RecordedRun implements CallWatcher {
   /** Resolves when it has told its end. */
   readonly ended: Promise<void>;
   private markEnded!: () => void;
-  private readonly facts: Pick<StoredRun, 'id' | 'tick' | 'server' | 'startedAt'>;
+  private readonly facts: Pick<StoredRun, 'id' | 'tick' | 'server' | 'startedAt' | 'overdueAt'>;
   private readonly ttl: number;
   private heartbeat: NodeJS.Timeout | undefined;
   private lease: Lease | undefined;
@@ -44,12 +44,13 @@ export class RecordedRun implements CallWatcher {
   constructor(
     private readonly job: RunRecorder,
     tick: number,
+    overdueAt: number | undefined,
   ) {
     this.label = job.label;
     this.ended = new Promise((resolve) => (this.markEnded = resolve));
     this.ttl = Math.max(job.ttl, MIN_TTL_MS);
     const server = { host: hostname(), pid: process.pid };
-    this.facts = { id: randomBytes(9).toString('base64url'), tick, server, startedAt: Date.now() };
+    this.facts = { id: randomBytes(9).toString('base64url'), tick, server, startedAt: Date.now(), overdueAt };
   }
 
   /** Whether its call is over or has released its locks, so that its end is about to be told. */

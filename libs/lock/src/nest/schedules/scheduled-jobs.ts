@@ -10,9 +10,10 @@ import { missingMembersText } from '../../contracts/private-members.js';
 import { resolveLockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
-import { isOverridden, tickKeyOf } from '../../core/method/exclusive-job.decorator.js';
+import { isOverridden, tickKeyOf, writtenCatchUpOf } from '../../core/method/exclusive-job.decorator.js';
 import { hostOf, type Host } from '../../core/method/lock-host.js';
 import { classOf, methodsOf, providedBy } from '../module/locked-methods.js';
+import { missingUnits } from './job-slips.js';
 import {
   filterTicks,
   hasScheduler,
@@ -51,7 +52,11 @@ export function checkJobs({ modules, defaults }: JobApplication): readonly strin
   for (const instance of providedBy(modules)) {
     // The scheduler itself warns of providers that are made per request.
     if (typeof instance === 'function') continue;
-    for (const { label, propertyKey, options } of methodsOf(classOf(instance))) {
+    for (const { label, propertyKey, options, settings } of methodsOf(classOf(instance))) {
+      if (isScheduled(instance, propertyKey) || hasTimeout(instance, propertyKey)) {
+        const catchUp = writtenCatchUpOf(instance, propertyKey);
+        for (const warning of missingUnits(label, { ...settings, catchUp })) warnings.add(warning);
+      }
       if (tickKeyOf(instance, propertyKey) !== undefined) {
         if (!isScheduled(instance, propertyKey) && !isOverridden(instance, propertyKey))
           throw hasTimeout(instance, propertyKey) ? timeoutHasNoTicks(label) : noSchedule(label);

@@ -51,14 +51,9 @@ export class OpenClaims {
     return claiming;
   }
 
-  /** Refuses further claims, and ends the retries. */
-  refuse(): void {
-    this.closing.abort();
-  }
-
-  /** The same, and resolves when the methods of the last claims have been called. */
+  /** Refuses further claims, and ends the retries. Resolves when the methods of the last claims have been called. */
   async close(): Promise<void> {
-    this.refuse();
+    this.closing.abort();
     if (this.open.size === 0) return;
     await Promise.allSettled(this.open);
     await nextTurn();

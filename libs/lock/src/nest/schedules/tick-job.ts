@@ -2,11 +2,13 @@
  * One method with `oncePerTick` in one process: it claims each tick that fires, and runs those that it gets. If its strategy keeps
  * records, `job-recorder.ts` writes the job's record, and `tick-review.ts` catches up missed ticks.
  */
+import { hostname } from 'node:os';
 import { Logger } from '@nestjs/common';
 import type { ModulesContainer } from '@nestjs/core';
 import type { OwnJob } from '../../contracts/job-record.js';
 import { jobStoreOf } from '../../contracts/job-store.js';
 import {
+  LONGEST_TIMER,
   resolveLockOptions,
   type LockDefaults,
   type ResolvedLockOptions,
@@ -16,12 +18,14 @@ import { eventOf, type LockEvent, type LockEvents } from '../../contracts/lock-e
 import { checkKey, withLowerCaseUuids } from '../../contracts/lock-key.js';
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import type { LockExecutor } from '../../core/calls/lock-executor.js';
+import { OVERDUE_AFTER_MS } from '../../core/jobs/job-status.js';
 import type { Due, Tick } from '../../core/jobs/tick.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import type { LockedMethod } from '../../core/method/lock-host.js';
 import type { MethodKey } from '../../core/method/method-key.js';
+import { duration } from '../../observe/watch/words.js';
 import { JobRecorder } from './job-recorder.js';
-import { scheduleOf, type Schedule } from './nest-schedule.js';
+import { nextTickOf, scheduleOf, type Schedule } from './nest-schedule.js';
 import { claimTick, isClaimKept, type OpenClaims } from './tick-claims.js';
 import { TickReview } from './tick-review.js';
 
@@ -115,7 +119,9 @@ export class TickJob {
   /** Looks for a change of the schedule. */
   look(): void {
     if (!this.hasStarted || this.app.claims.isClosed) return;
-    if (this.target?.recorder?.noteSchedule()) this.target.review?.start();
+    if (!this.target?.recorder?.noteSchedule()) return;
+    // A late run waits for the cron's `initialDelay`, too.
+    this.target.review?.start(Math.max(0, (this.schedule?.startsAt ?? 0) - Date.now()));
   }
 
   /** Calls the method if this process gets the tick. */
@@ -227,11 +233,40 @@ export class TickJob {
   ): Promise<void> {
     const begin = async (): Promise<(() => unknown) | undefined> => {
       if (!(await claiming)) return undefined;
-      const run = await target.recorder?.begin('isTest' in tick ? undefined : tick.at);
-      return run === undefined ? call : () => run.run(call);
+      const at = 'isTest' in tick ? undefined : tick.at;
+      // `holdAtMost` ends the lock of a run that hangs, so the record shows that run as interrupted.
+      const next =
+        at === undefined || this.options.holdAtMost !== undefined ? null : nextTickOf(this.schedule, at);
+      const overdueAt = next === null ? undefined : next.at + OVERDUE_AFTER_MS;
+      const run = await target.recorder?.begin(at, overdueAt);
+      return async () => {
+        const warning = this.planWarning(at, overdueAt);
+        try {
+          await (run === undefined ? call() : run.run(call));
+        } finally {
+          clearTimeout(warning);
+        }
+      };
     };
     const start = await this.app.claims.track(begin());
     await start?.();
+  }
+
+  /** Warns once of a run that may hang. By a timer, because with `waitForCompletion` the scheduler fires no further tick. */
+  private planWarning(tick: number | undefined, overdueAt: number | undefined): NodeJS.Timeout | undefined {
+    const startedAt = Date.now();
+    const limit = overdueAt === undefined ? this.options.holdAtMost : overdueAt - startedAt;
+    if (tick === undefined || limit === undefined) return undefined;
+    const verdict =
+      overdueAt === undefined
+        ? "That is the job's holdAtMost."
+        : 'The job is overdue, and skips its ticks until the run ends. If runs may outlast ticks, set holdAtMost: then only that limit counts.';
+    const warn = (): void =>
+      new Logger('DistributedLock').warn(
+        `${this.method.label} is still running its tick of ${new Date(tick).toISOString()} on ${hostname()} (process ${process.pid}), ` +
+          `after ${duration(Date.now() - startedAt)}. ${verdict} holdAtMost ends the lock, so it must be far above the longest run.`,
+      );
+    return setTimeout(warn, Math.min(limit, LONGEST_TIMER)).unref();
   }
 
   /** Resolves to whether this process has got the tick. It logs the error of the run, as the scheduler does. */

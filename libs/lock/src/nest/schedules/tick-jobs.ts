@@ -5,6 +5,7 @@ import { KEEPERS } from '../../core/jobs/job-records.js';
 import { MAX_CLOCK_ERROR_MS } from '../../core/jobs/tick.js';
 import { catchUpOf, tickKeyOf } from '../../core/method/exclusive-job.decorator.js';
 import { classOf, methodsOf, providedBy } from '../module/locked-methods.js';
+import { slipsOf } from './job-slips.js';
 import { isScheduled } from './nest-schedule.js';
 import { TickJob, type JobParts } from './tick-job.js';
 
@@ -49,11 +50,11 @@ export class TickJobs {
   }
 
   /**
-   * Called after all hooks `onApplicationBootstrap`, in which the application may set its schedules.
+   * Called after all hooks `onApplicationBootstrap`, in which the application may set its schedules. Returns warnings.
    *
    * @throws {LockConfigurationError} `catchUp` can't work for a job.
    */
-  start(): void {
+  start(): readonly string[] {
     try {
       for (const job of this.jobs) checkCatchUp(job);
     } catch (error) {
@@ -66,13 +67,14 @@ export class TickJobs {
     for (const job of this.jobs) job.start();
     // On the real timers, because a test that passes a month in fake time would wait for each second.
     if (this.jobs.length > 0) this.looking = setInterval(() => this.look(), LOOK_INTERVAL_MS).unref();
+    return slipsOf(this.jobs);
   }
 
   /** Claims no more ticks. Jobs that the application stops from now on don't count as stopped. */
-  beginShutDown(): void {
+  endClaims(): Promise<void> {
     this.look();
     clearInterval(this.looking);
-    this.app.claims.refuse();
+    return this.app.claims.close();
   }
 
   /** Writes the last events. Call it before the strategies close. */

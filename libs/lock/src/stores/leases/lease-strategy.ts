@@ -14,6 +14,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { RELEASED_BY_FORCE, shutdownError } from '../../contracts/lock-error.js';
 import {
+  LAST_WAIT_MS,
   LockStrategy,
   type LockRequest,
   type LockState,
@@ -29,9 +30,6 @@ import { type Polling, PollingCall } from './polling-call.js';
 
 /** Milliseconds between two checks for remaining holders and waiters during the shut-down. */
 const SHUTDOWN_POLL_MS = 10;
-
-/** How long a shut-down waits for the last answers of a silent store. Its locks then expire by themselves. */
-const MAX_SHUTDOWN_MS = 3_000;
 
 /** The checked options of a {@link LeaseStrategy}. */
 export interface LeaseSettings extends Pick<Polling, 'minPause' | 'maxPause'> {
@@ -141,7 +139,7 @@ export class LeaseStrategy extends LockStrategy {
   private async end(): Promise<void> {
     this.rejectWaiters();
     for (const { lease } of this.calls.values()) lease?.lose('the application ended while it was held');
-    const endsAt = performance.now() + MAX_SHUTDOWN_MS;
+    const endsAt = performance.now() + LAST_WAIT_MS;
     while (this.calls.size > 0 && performance.now() < endsAt) await sleep(SHUTDOWN_POLL_MS);
     await this.polling.store.close(Math.max(0, endsAt - performance.now()));
   }

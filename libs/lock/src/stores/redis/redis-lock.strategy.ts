@@ -3,6 +3,7 @@ import { Logger } from '@nestjs/common';
 import { withJobStore } from '../../contracts/job-store.js';
 import { LockConfigurationError, LockUnavailableError, shutdownError } from '../../contracts/lock-error.js';
 import {
+  LAST_WAIT_MS,
   LockStrategy,
   type LockInspection,
   type LockRequest,
@@ -42,9 +43,6 @@ export type RedisLockSettings = RedisSource & {
 
 /** Maximum number of idle locks in memory, about 1 KB each. Making one takes longer than taking a free lock. */
 const MAX_IDLE = 1_000;
-
-/** How long the shut-down waits for Redis to confirm releases (milliseconds). */
-const CLOSE_TIMEOUT = 1_000;
 
 /** Milliseconds between two log lines about errors of Redis. */
 const FAILURE_LOG_PAUSE = 60_000;
@@ -206,7 +204,7 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
     this.rejectWaiters();
     const routes = [...this.routes.values()];
     for (const route of routes) route.shutDown();
-    const end = this.clock.now() + CLOSE_TIMEOUT;
+    const end = this.clock.now() + LAST_WAIT_MS;
     const isWaiting = (): boolean => routes.some(({ isIdle, isConnected }) => !isIdle && isConnected);
     while (isWaiting() && this.clock.now() < end) await sleep(CLOSE_PAUSE);
     for (const route of routes) {

@@ -7,23 +7,26 @@
  * - An event is **patient** if no option limits its wait. It waits for ten minutes, and only a patient one asks again after a failure.
  * - Inside another lock or a transaction it is an ordinary call, because it would keep those for as long as it waits.
  * - A method that has begun is never run again.
- * - At a shut-down, events wait longer than other calls: see `ShutDown`. Each dropped event is logged.
+ * - `backlog.ts` bounds the number of waiting events, `ShutDown` ends their waits, and `drop-log.ts` logs the dropped ones.
  */
 import { Logger } from '@nestjs/common';
-import { isFinalRefusal } from '../../../contracts/final-refusals.js';
-import type { LockOptions } from '../../../contracts/lock-call-options.js';
+import { asFinalRefusal, isFinalRefusal } from '../../../contracts/final-refusals.js';
+import { LOCK_DEFAULTS, type LockOptions } from '../../../contracts/lock-call-options.js';
 import {
   LockBusyError,
+  LockConfigurationError,
+  LockError,
   LockLostError,
   LockShutdownError,
   LockUnavailableError,
   shutdownError,
   StaleLockError,
 } from '../../../contracts/lock-error.js';
-import { printable } from '../../../contracts/lock-key.js';
 import type { LockRequest, StrategyLease } from '../../../contracts/lock-strategy.js';
 import type { LockStrategyProvider } from '../../lock-strategy.provider.js';
 import type { CallFacts, EventWait, LockCall } from '../lock-call.js';
+import { Backlog, type Room } from './backlog.js';
+import { DropLog } from './drop-log.js';
 import { EventLines } from './event-lines.js';
 
 const MAX_WAIT_MS = 600_000;
@@ -51,13 +54,14 @@ export interface EventRunner<T> {
 
 export class EventWaits {
   private readonly logger = new Logger('DistributedLock');
-  /** The events whose method has not begun, if they go on at a shut-down. */
-  readonly waiting = new Set<EventWait>();
+  readonly backlog = new Backlog();
+  readonly drops = new DropLog();
+  /** Events that come after this time are ordinary calls, because the application shuts down. */
+  acceptsUntil = Infinity;
   /** By the name of the strategy. */
   private readonly lines = new Map<string, EventLines>();
   private lastOrder = 0;
   private warnedAt = -Infinity;
-  private state: 'open' | 'refusing' | 'ended' = 'open';
   /** Events of this process that came before this time have been dropped. */
   private droppedUntil = -Infinity;
 
@@ -68,32 +72,38 @@ export class EventWaits {
 
   async run<T>(call: LockCall, runner: EventRunner<T>): Promise<T> {
     const wait = this.waitOf(call);
-    const endsAt = performance.now() + MAX_WAIT_MS;
     let hasBegun = false;
+    /** What the backlog had for the event. Undefined while the event is an ordinary call. */
+    let room: Room | undefined;
     const begin = (): void => {
+      if (room !== undefined && !hasBegun) this.backlog.count(call, -1);
       hasBegun = true;
-      this.waiting.delete(wait);
       this.linesOf(wait).noteSuccess();
     };
-    let isOutermost = runner.isOutermost();
-    for (let waitTime = MAX_WAIT_MS; ; waitTime = endsAt - performance.now()) {
-      const goesOn = isOutermost && wait.outlastsShutDown;
-      if (goesOn) this.waiting.add(wait);
+    // The lock in which an un-awaited event was emitted may end during the first attempt.
+    const mayJoin = (): boolean =>
+      room === undefined && wait.since <= this.acceptsUntil && runner.isOutermost();
+    for (let now = wait.since; ; now = performance.now()) {
+      if (mayJoin()) room = this.backlog.roomFor(call);
+      if (room) this.backlog.count(call, 1);
+      const limit = room === 'little' ? LOCK_DEFAULTS.waitTime : MAX_WAIT_MS;
       try {
-        return await runner.attempt(goesOn ? withWait(call, wait, waitTime) : call, begin);
+        if (room === 'none') throw noRoom(wait);
+        return await runner.attempt(
+          room ? withWait(call, wait, Math.max(0, limit - (now - wait.since)), room) : call,
+          begin,
+        );
       } catch (error) {
         if (hasBegun) throw error;
-        // The lock in which an un-awaited event was emitted may have ended meanwhile.
-        isOutermost ||= runner.isOutermost();
-        const isPatient = isOutermost && wait.isPatient;
-        if (isPatient && wait.outlastsShutDown && this.asksAgain(wait, error, endsAt)) {
-          if (goesOn) this.pause(wait, error);
+        if (wait.isPatient && (room || mayJoin()) && this.asksAgain(wait, error, wait.since + limit)) {
+          if (room) this.pause(wait, error);
           continue;
         }
-        if (error instanceof LockShutdownError || (isPatient && mayPass(error))) this.logDrop(call, error);
+        if (error instanceof LockError && !(error instanceof LockConfigurationError))
+          this.drops.add(call, reasonOf(error, wait, room), error);
         throw error;
       } finally {
-        this.waiting.delete(wait);
+        if (room && !hasBegun) this.backlog.count(call, -1);
       }
     }
   }
@@ -136,18 +146,13 @@ export class EventWaits {
     }
   }
 
-  /** The shut-down treats events that come from now on like other calls. */
-  refuseNew(): void {
-    if (this.state === 'open') this.state = 'refusing';
-  }
-
-  /** The shut-down drops the events that still wait. */
-  end(): void {
-    this.state = 'ended';
+  /** The shut-down drops all waiting events, and accepts no more. */
+  drop(): void {
+    this.acceptsUntil = -Infinity;
     this.interrupt();
   }
 
-  /** The shut-down drops the events that came before a time, except those of brokers. */
+  /** The shut-down drops the events of the source `process` that came before a time. */
   dropOwn(until: number): void {
     this.droppedUntil = until;
     this.interrupt();
@@ -159,7 +164,7 @@ export class EventWaits {
   }
 
   private isOver({ source, since }: EventWait): boolean {
-    return this.state === 'ended' || (source !== 'broker' && since < this.droppedUntil);
+    return since > this.acceptsUntil || (source === 'process' && since < this.droppedUntil);
   }
 
   private waitOf({ keys, options, eventSource }: LockCall): EventWait {
@@ -171,7 +176,6 @@ export class EventWaits {
       source: eventSource,
       since: performance.now(),
       isPatient: !limitsWait(options) && !limitsWait(this.defaults),
-      outlastsShutDown: this.state === 'open',
       wasRejected: false,
     };
   }
@@ -199,22 +203,29 @@ export class EventWaits {
     this.warnedAt = now;
     this.logger.warn(`Events wait up to ten minutes for the strategy "${wait.strategy}". ${failure.message}`);
   }
-
-  /** With whole keys, because they are what is left to repair the loss with. */
-  private logDrop({ label, keys }: LockCall, error: unknown): void {
-    const shown = keys.map((key) => `"${printable(key, Infinity)}"`).join(', ');
-    const why =
-      error instanceof LockShutdownError ? 'the application shuts down' : 'it got no lock in ten minutes';
-    this.logger.error(
-      `${label} dropped an event for ${shown}, because ${why}. It is lost unless its broker delivers it again: see docs/events.md.`,
-    );
-  }
 }
 
-function withWait(call: LockCall, wait: EventWait, left: number): LockCall {
-  // The calls of a batch share their options.
-  const waitTime = call.batch === undefined ? left : MAX_WAIT_MS;
-  return { ...call, wait, options: wait.isPatient ? { ...call.options, waitTime } : call.options };
+function withWait(call: LockCall, wait: EventWait, left: number, room: Room): LockCall {
+  if (!wait.isPatient) return { ...call, wait };
+  if (call.batch === undefined) return { ...call, wait, options: { ...call.options, waitTime: left } };
+  // The calls of a batch share their options, so only a signal can end the wait of one call.
+  const own = room === 'little' ? new AbortController() : undefined;
+  if (own) setTimeout(() => own.abort(noRoom(wait)), left).unref();
+  return { ...call, wait, signal: own?.signal, options: { ...call.options, waitTime: MAX_WAIT_MS } };
+}
+
+const NO_ROOM = 'too many events are waiting in this process';
+
+function noRoom({ key, strategy }: EventWait): LockError {
+  return asFinalRefusal(new LockUnavailableError(`${NO_ROOM}. See docs/events.md.`, { key, strategy }));
+}
+
+function reasonOf(error: LockError, { isPatient }: EventWait, room: Room | undefined): string {
+  if (error instanceof LockShutdownError) return 'the application shuts down';
+  if (room === 'none' || (room === 'little' && isPatient)) return NO_ROOM;
+  return room && isPatient && mayPass(error)
+    ? 'it got no lock in ten minutes'
+    : `it got no lock (${error.code})`;
 }
 
 /** Whether a later attempt may succeed. A lock can be lost before the method begins, while the call waits for its next key or its fence. */

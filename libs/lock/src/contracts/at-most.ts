@@ -1,0 +1,10 @@
+import { clearTimeout, setTimeout } from 'node:timers';
+import { LONGEST_TIMER } from './lock-call-options.js';
+
+/** Waits for work, but no longer than `limit` milliseconds. On the real timers, which a test's fake ones don't stop. */
+export function atMost(limit: number, work: Promise<unknown>): Promise<void> {
+  return new Promise((resolve, reject) => {
+    const timer = setTimeout(resolve, Math.min(limit, LONGEST_TIMER));
+    work.finally(() => clearTimeout(timer)).then(() => resolve(), reject);
+  });
+}

@@ -1,0 +1,67 @@
+/** Warnings of job options that are valid, but hardly meant. They are no errors, because earlier releases start with them. */
+import { isDeepStrictEqual } from 'node:util';
+import { printable } from '../../contracts/lock-key.js';
+import { KEEPERS } from '../../core/jobs/job-records.js';
+import { labelOf } from '../../core/method/distributed-lock.decorator.js';
+import { nextTickOf } from './nest-schedule.js';
+import type { TickJob } from './tick-job.js';
+
+/** A short `ttl` has a warning of its own, for all methods. */
+const DURATIONS = ['catchUp', 'holdAtMost', 'holdAtLeast', 'waitTime'];
+
+/** Warns of bare numbers that look like seconds, minutes or hours: 2, 30 or 3600, but not 500 or 30000. */
+export function missingUnits(label: string, settings: Readonly<Record<string, unknown>>): readonly string[] {
+  return DURATIONS.flatMap((option) => {
+    const value = Number(settings[option]);
+    const isSlip = value % 250 !== 0 && (value < 1_000 || value % 600 === 0);
+    if (!isSlip) return [];
+    return `${label} has ${option}: ${value}, which means ${value} milliseconds. Write the unit that you mean, such as '${value}s' or '${value}ms'.`;
+  });
+}
+
+/** For the jobs with `oncePerTick`, once the scheduler has them. */
+export function slipsOf(all: readonly TickJob[]): readonly string[] {
+  const now = Date.now();
+  const jobs = all.flatMap((job) => {
+    const { schedule, options, method } = job;
+    if (schedule?.isOn !== true) return [];
+    const { instance, propertyKey, catchUp = Infinity } = method;
+    const claim = { key: job.tryTarget()?.key, tick: nextTickOf({ ...schedule, startsAt: now }, now)?.tick };
+    // Two subclasses may inherit one method.
+    return { label: labelOf(instance, propertyKey), schedule, options, catchUp, claim, ...job.home() };
+  });
+  const warnings = new Set<string>();
+  for (const [index, { label, schedule, options, catchUp, claim, strategy }] of jobs.entries()) {
+    for (const other of jobs.slice(0, index).filter((each) => each.label !== label)) {
+      const both = `${other.label} and ${label}`;
+      if (other.schedule.name === schedule.name)
+        warnings.add(
+          `${both} have the same name (${printable(schedule.name)}), so the scheduler runs only one of them. Give each its own name.`,
+        );
+      else if (claim.key && other.strategy === strategy && isDeepStrictEqual(other.claim, claim))
+        warnings.add(
+          `${both} have the key "${printable(claim.key)}" and the same ticks, so only one of them runs per tick. Give each its own key.`,
+        );
+    }
+    if (
+      claim.tick &&
+      options.holdAtLeast > 0 &&
+      options.holdAtLeast >= (schedule.timetable.shortestSpan() || Infinity)
+    )
+      warnings.add(
+        `${label} has a holdAtLeast that lasts until its next tick, which is then skipped. With oncePerTick, set holdAtLeast: 0.`,
+      );
+    if ((schedule.startsAt ?? now) - now >= catchUp)
+      warnings.add(
+        `${label} has an initialDelay that outlasts its catchUp, so no tick from before a start is caught up. Raise catchUp.`,
+      );
+  }
+  const unrecorded = new Set(jobs.filter(({ keepsRecords }) => !keepsRecords).map(({ label }) => label));
+  if (unrecorded.size > 0) {
+    warnings.add(
+      `The strategy of ${[...unrecorded].join(', ')} keeps no record of jobs, so jobs() and the command "jobs" show no failed or ` +
+        `missed run. Only ${KEEPERS} keep records.`,
+    );
+  }
+  return [...warnings];
+}
