@@ -8,6 +8,7 @@
  * | the classes of managers, query runners and query builders       | patch them (`patches.ts`), and extend the query runner    |
  * | `transactionDepth` of a query runner                            | keep TypeORM's names and depths of savepoints             |
  * | `master`, `slaves`, `pool`, `mysql`, `createConnectionOptions` of drivers | open one connection beside the pool, and listen to pools |
+ * | `ending`, `_clients`, `_closed`, `_allConnections` of pools, and their log-in state | end log-ins that keep a pool from closing |
  * | `broadcaster` of a query runner                                 | tell subscribers of the transactions that locks begin     |
  * | the constructor of a query runner, and that it calls `connect()` at once in `query()` | make joined runners                 |
  * | the read-only `queryRunner` of a manager                        | give one `save()` a joined runner, on a copy of the manager |
@@ -244,6 +245,21 @@ export function missingOfDriver(source: Source): readonly string[] {
 export function pgPoolsOf(source: Source): readonly EventEmitter[] {
   const { master, slaves = [] } = internalsOf(source);
   return master === undefined ? slaves : [master, ...slaves];
+}
+
+/** Undefined unless the primary's pool is closing. Then the sockets of its connections that have not logged in yet. */
+export function loginsOfClosingPool(source: Source): readonly (Readable | undefined)[] | undefined {
+  const { master, pool } = internalsOf(source) as {
+    master?: { ending?: boolean; _clients?: { _connecting?: boolean; connection?: { stream?: Readable } }[] };
+    pool?: {
+      _closed?: boolean;
+      _allConnections?: { toArray?(): { authorized?: boolean; stream?: Readable }[] };
+    };
+  };
+  if (master?.ending)
+    return master._clients?.filter((each) => each._connecting).map((each) => each.connection?.stream);
+  const all = pool?._closed ? pool._allConnections?.toArray?.() : undefined;
+  return all?.filter((each) => each.authorized === false).map((each) => each.stream);
 }
 
 /** Tells the listener of each new connection to the primary. MySQL with `replication` has no such pool, and tells nothing. */

@@ -1,10 +1,11 @@
 import type { EventEmitter } from 'node:events';
+import { clearInterval, setInterval } from 'node:timers';
 import * as nestTypeorm from '@nestjs/typeorm';
 import type { DataSource, QueryRunner } from 'typeorm';
 import type { RunnerLink } from '../joining/runner-link.js';
 import { assertIntegration } from '../../../contracts/integrations.js';
 import { LockConfigurationError, LockKeyError, LockUnavailableError } from '../../../contracts/lock-error.js';
-import type { StrategyContext } from '../../../contracts/lock-strategy.js';
+import { LAST_WAIT_MS, type StrategyContext } from '../../../contracts/lock-strategy.js';
 import { ALTERNATIVES, ASK_VERSION, type DatabaseUser } from '../../../sql/databases.js';
 import { errorText } from '../../../sql/failures.js';
 import type { LockIdentity } from '../../../sql/lock-table.js';
@@ -23,7 +24,7 @@ import { pause, WaitLimit } from './wait-limit.js';
 import type { DataSourceRecord, JoinedRunnerFactory } from '../data-source-record.js';
 import { joinedRunnerFactory } from '../joining/joined-runner.js';
 import { patchDataSource } from '../patches.js';
-import { missingOfDriver, pgPoolsOf, type Source } from '../private-members.js';
+import { loginsOfClosingPool, missingOfDriver, pgPoolsOf, type Source } from '../private-members.js';
 
 /** The database of one data source, as the lock uses it. */
 export class LockDatabase {
@@ -37,8 +38,9 @@ export class LockDatabase {
   readonly record: DataSourceRecord;
   readonly createJoinedRunner: JoinedRunnerFactory;
   private readonly spare: SpareConnection;
-  /** How many connections of the pool the lock uses: for calls, and for its own questions to the server. */
-  private used = 0;
+  /** The pool's connections that the lock uses, for calls and for its own questions. Undefined while the lock waits for one. */
+  private readonly used = new Map<QueryRunner, PooledConnection | undefined>();
+  private poolWatch: NodeJS.Timeout | undefined;
   private isIdentified: boolean;
   private hasCheckedMembers = false;
   private heard: { readonly at: number; readonly answer: Promise<unknown> } | undefined;
@@ -86,7 +88,7 @@ export class LockDatabase {
   }
 
   get isIdle(): boolean {
-    return this.used === 0;
+    return this.used.size === 0;
   }
 
   /** @throws {LockUnavailableError} the data source knows no entities and has no pool yet, or not any more. */
@@ -122,23 +124,47 @@ export class LockDatabase {
   async connect(wait: WaitLimit, key?: string, gate?: PoolGate): Promise<PooledConnection> {
     guardCheckouts(this.record.dataSource);
     const runner = this.record.createOwnRunner('master') as unknown as QueryRunner;
-    this.used += 1;
+    this.used.set(runner, undefined);
+    this.poolWatch ??= this.watchPool();
     const connecting = (async (): Promise<unknown> => await runner.connect())();
     try {
       const connected = await wait.until(connecting, wait.leftToReach);
-      return new PooledConnection(
+      const connection = new PooledConnection(
         this,
         runner,
         connected,
         (usable) => this.release(runner, usable, gate),
         gate,
       );
+      this.used.set(runner, connection);
+      return connection;
     } catch (error) {
       this.release(runner, connecting, gate);
       wait.throwIfAborted();
       const reason = `no connection to ${this.dialect.database} (${errorText(error)}). Check that it runs and has a large enough pool.`;
       throw this.unavailable(reason, key, error);
     }
+  }
+
+  /**
+   * Ends the lock's connections if they keep the pool from closing, as they would for ever while the server hangs. No hook tells
+   * that a data source is being destroyed, and Nest may do that before it closes the lock.
+   */
+  private watchPool(): NodeJS.Timeout {
+    let wasClosing = false;
+    return setInterval(() => {
+      if (this.isIdle || !this.dataSource.isInitialized) {
+        clearInterval(this.poolWatch);
+        this.poolWatch = undefined;
+        return;
+      }
+      const logins = loginsOfClosingPool(this.record.dataSource);
+      if (wasClosing && logins !== undefined) {
+        for (const socket of logins) socket?.destroy();
+        for (const connection of this.used.values()) connection?.destroy('its data source was destroyed');
+      }
+      wasClosing = logins !== undefined;
+    }, POOL_WATCH_MS).unref();
   }
 
   /** The connection of an application's transaction, which the application gives back itself. */
@@ -154,7 +180,7 @@ export class LockDatabase {
   /** Gives a connection back to the pool, as soon as the pool can take it. */
   private release(runner: QueryRunner, usable: Promise<unknown>, gate?: PoolGate): void {
     const gone = (): void => {
-      this.used -= 1;
+      this.used.delete(runner);
       gate?.gone();
     };
     usable.then(() => runner.release()).then(gone, gone);
@@ -283,14 +309,13 @@ export class LockDatabase {
    * if a connection ends meanwhile.
    */
   async close(): Promise<void> {
-    const wait = new WaitLimit(CLOSE_LIMIT_MS);
+    const wait = new WaitLimit(LAST_WAIT_MS);
     await this.purge.stop();
     while (!this.isIdle && wait.left > 0) await pause(POLL_INTERVAL_MS);
   }
 }
 
-/** Longer than the lock's own questions take: each has 5 s to get a connection, and 5 s to be answered. */
-const CLOSE_LIMIT_MS = 11_000;
+const POOL_WATCH_MS = 200;
 
 /** Short, because a non-waiting call waits for the answer. */
 const SHORT_POOL_LIMIT_MS = 20;
