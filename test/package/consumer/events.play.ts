@@ -17,6 +17,8 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import { readFileSync } from 'node:fs';
 import { io } from 'socket.io-client';
 
+/** Only the consumer's project has this package, and with it its types. */
+const connect = io as unknown as (url: string, options: object) => NodeJS.EventEmitter;
 const isNest12 = /"version": "12/.test(readFileSync('node_modules/@nestjs/core/package.json', 'utf8'));
 const strategy = () => redisLock({ url: process.env['REDIS_URL'], prefix: process.env['LOCK_PREFIX'] });
 const log: string[] = [];
@@ -82,7 +84,7 @@ async function playGateway(other: LockService): Promise<void> {
   rooms.present = 1;
   const lease = await other.acquire('room');
   const told: string[] = [];
-  const client = io(url, { transports: ['websocket'], reconnection: false });
+  const client = connect(url, { transports: ['websocket'], reconnection: false });
   client.on('exception', ({ code }: { code: string }) => told.push(code));
   assert.equal(await new Promise((resolve) => client.on('disconnect', resolve)), 'io server disconnect');
   assert.deepEqual(told, isNest12 ? ['LOCK_BUSY'] : []);
