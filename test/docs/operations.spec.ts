@@ -77,7 +77,8 @@ describe('the page about operations', () => {
     const night = (day: number) => new Date(Date.UTC(2026, 10, day, 2));
     const run = (day: number) => {
       const server = { host: 'worker-2', pid: 4711 };
-      return { tick: night(day), startedAt: night(day), server, outcome: 'succeeded' } as const;
+      const endedAt = new Date(night(day).getTime() + 252_000);
+      return { tick: night(day), startedAt: night(day), endedAt, server, outcome: 'succeeded' } as const;
     };
     const daily = { strategy: 'default', schedule: '0 2 * * *', nextDueAt: night(23), isStopped: false };
     const failed = {

@@ -48,8 +48,9 @@ export class DropLog {
       const shown = [...keys].map((key, at) =>
         at < MAX_KEYS_PER_LINE ? `"${printable(key, Infinity)}"` : 'and more keys',
       );
+      const dropped = count === 1 ? 'dropped an event for' : `dropped ${count} events for`;
       this.logger.error(
-        `${label} dropped ${count === 1 ? 'an event' : `${count} events`} for ${shown.join(', ')}, because ${why}. ` +
+        `${label} ${dropped} ${shown.join(', ')}, because ${why}. ` +
           'A dropped event is lost unless its broker delivers it again: see docs/events.md.',
       );
     }
