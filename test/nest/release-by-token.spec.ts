@@ -79,11 +79,22 @@ describe('the token', () => {
       [token],
       { tokens: lease.tokens },
       { fencingToken: token },
+      { tokn: token },
+      { tokn: undefined },
+      { token, stratgy: 'jobs' },
     ];
     for (const options of [...bad.map((each) => ({ token: each })), ...misplaced])
       await expect(locks.forceRelease(key, options as never)).rejects.toMatchObject(REFUSED);
     expect(lease.isLost).toBe(false);
-    expect(await locks.forceRelease(key, { strategy: undefined, ttl: 1 } as never)).toBe(true);
+    const ofHolders = {
+      ttl: 1,
+      signal: lease.signal,
+      batch: 2,
+      oncePerTick: true,
+      catchUp: 1,
+      retryDelay: 1,
+    };
+    expect(await locks.forceRelease(key, { strategy: undefined, ...ofHolders })).toBe(true);
   });
 
   it('frees one key of several, and one place of a limit', async () => {
@@ -218,6 +229,45 @@ describe('with redisLock()', () => {
       async () => (await operator.forceRelease(key, { token }).catch(() => undefined)) === false,
     );
     await next.extend(LONG.ttl);
+  });
+
+  it.each([1, 2, 20])(
+    'ends one of %i places under holdAtLeast after their process has ended',
+    async (limit) => {
+      const [one, other] = [await open(), await open()];
+      const options = { ...LONG, ...(limit > 1 && { limit }) };
+      const leases = await Promise.all(
+        Array.from({ length: limit }, () => one.acquire(key, { ...options, holdAtLeast: '1h' })),
+      );
+      for (const lease of leases) await lease.release();
+      await ends.shift()?.();
+      const waiter = other.acquire(key, options);
+      await eventually('it waits', async () => (await other.inspect(key)).waiters.length === 1);
+      const { token } = leases[limit - 1];
+      expect(await other.forceRelease(key, { token })).toBe(true);
+      await waiter;
+      expect(await other.forceRelease(key, { token })).toBe(false);
+      expect((await other.inspect(key)).holders).toHaveLength(limit);
+    },
+  );
+
+  it('ends the holdAtLeast of an ended batch only by its own token', async () => {
+    const [one, other] = [await open(), await open()];
+    const calls = await batchOf(other, () => one.acquire(key, { ...LONG, holdAtLeast: '1h' }));
+    const force = (token: number): Promise<boolean> => other.forceRelease(key, { token });
+    const first = Number((await calls[0]).token);
+    await force(first);
+    await (await calls[1]).release();
+    await ends.shift()?.();
+    await eventually(
+      'its process has left',
+      async () => (await other.inspect(key)).holders[0].token === undefined,
+    );
+    expect([await force(first), await force(first + 2), await force(first + 1)]).toEqual([
+      false,
+      false,
+      true,
+    ]);
   });
 
   it('takes no small token for that of a holdAtLeast without a process', async () => {

@@ -83,7 +83,7 @@ export class LockModel {
       const grant = lock.grants.find(({ token: own, holder }) => own === Number(token) && holder === caller);
       if (grant === undefined) continue;
       if (closed === '0') lock.grants = lock.grants.filter((other) => other !== grant);
-      else Object.assign(grant, { holder: NOBODY, token: 0, ends: this.now + Number(closed) });
+      else Object.assign(grant, { holder: NOBODY, ends: this.now + Number(closed) });
     }
     this.expire(caller);
     const cancelled = itemsOf(cancels).map((parts) => parts.join(':'));
@@ -137,7 +137,8 @@ export class LockModel {
     const { lock } = this;
     if (lock.grants.every(({ ends }) => ends <= this.now)) return 'N';
     this.expire(caller);
-    for (const { token, holder } of lock.grants) if (token > 0) this.publish(holder, `L-${sixteen(token)}`);
+    for (const { token, holder } of lock.grants)
+      if (token > 0 && holder !== NOBODY) this.publish(holder, `L-${sixteen(token)}`);
     lock.grants = [];
     this.handOff(caller);
     this.save();

@@ -1,5 +1,6 @@
 import { Logger } from '@nestjs/common';
 import { Redis } from 'ioredis';
+import { eventually } from '../support/eventually';
 import { RedisLocks, request } from '../support/redis-locks';
 import { startRedis } from '../support/servers/redis-server';
 import { RELEASES, storedDataOf } from './stored-data';
@@ -77,6 +78,15 @@ describe.each<readonly [string, { state: string; queue: string[] }]>([
 it.each(RELEASES)('counts on from a free lock of %s', async (release) => {
   await restore(storedDataOf(release).redis.free, 0);
   expect((await locks.instance().acquire(request())).token).toBe(COUNTER + 1);
+});
+
+it('ends a holdAtLeast by the token that a script of 401c7e78 has erased', async () => {
+  const holder = locks.instance();
+  const { token = 0 } = await holder.acquire(request({ holdAtLeast: HOUR }));
+  await holder.close?.();
+  await eventually('its process has left', async () => (await redis.get(STATE))?.[46] === '.');
+  await redis.setrange(STATE, 30, '0'.repeat(16));
+  expect(await locks.instance().forceReleaseByToken?.('stock:1', token)).toBe(true);
 });
 
 it('shows a holder of format 1, and releases it by its token', async () => {

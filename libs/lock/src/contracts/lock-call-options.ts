@@ -206,7 +206,7 @@ function readTransaction(typed: string, where: string): boolean | string {
  * @throws {LockConfigurationError} an option is unknown, out of its range, or contradicts another.
  */
 export function checkLockOptions(options: LockOptions, where: string): void {
-  checkKnown(options, where, OPTIONS);
+  checkKnown(options, where, LOCK_OPTIONS);
   for (const [name, limits] of DURATIONS) {
     if (options[name] !== undefined) checkDuration(where, name, options[name], limits);
   }
@@ -272,7 +272,7 @@ const DEFAULTS: OptionNames<LockDefaults> = {
   transaction: true,
 };
 
-const OPTIONS: OptionNames<LockOptions> = {
+export const LOCK_OPTIONS: OptionNames<LockOptions> = {
   ...DEFAULTS,
   strategy: true,
   whenBusy: true,
@@ -334,7 +334,7 @@ function checkKnown(options: object, where: string, known: Readonly<Record<strin
     if (Object.hasOwn(known, name)) continue;
     const here = ELSEWHERE.get(name);
     throw new LockConfigurationError(
-      Object.hasOwn(OPTIONS, name)
+      Object.hasOwn(LOCK_OPTIONS, name)
         ? `${where}: ${name} can't be a default, because it changes what a single method promises. Set it on the method.`
         : `${where}: there is no option "${name}". ${here === undefined ? `There are ${Object.keys(known).join(', ')}.` : `It is called "${here}" here.`}`,
     );

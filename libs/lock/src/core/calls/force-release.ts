@@ -1,4 +1,5 @@
 /** The options of `LockService.forceRelease`. A token that is lost or misplaced is refused, because without one any holder loses the lock. */
+import { LOCK_OPTIONS } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { printable } from '../../contracts/lock-key.js';
 
@@ -17,17 +18,30 @@ export interface ForceReleaseOptions {
   readonly normalize?: boolean | string;
 }
 
+/** Applications may pass on all the options of the holder's call, method, job or leader. */
+const KNOWN_OPTIONS: readonly string[] = [
+  ...Object.keys(LOCK_OPTIONS),
+  'token',
+  'signal',
+  'batch',
+  'oncePerTick',
+  'catchUp',
+  'retryDelay',
+];
+
 /**
- * Whether the caller means one holder. Other unknown options pass, because earlier releases took all the options of a call.
+ * Whether the caller means one holder.
  *
- * @throws {LockConfigurationError} the token is in the wrong place.
+ * @throws {LockConfigurationError} the token is in the wrong place, or an option is unknown.
  */
 export function namesToken(options: ForceReleaseOptions): boolean {
   const isObject = typeof options === 'object' && options !== null && !Array.isArray(options);
-  if (isObject && 'token' in options) return true;
-  if (isObject && !Object.keys(options).some((name) => /token/i.test(name))) return false;
+  const unknown = isObject ? Object.keys(options).find((name) => !KNOWN_OPTIONS.includes(name)) : undefined;
+  if (isObject && unknown === undefined) return 'token' in options;
+  const fault =
+    unknown === undefined ? 'takes an object of options' : `has no option "${printable(unknown)}"`;
   throw new LockConfigurationError(
-    'LockService.forceRelease takes its token as an option with that name: forceRelease(key, { token }). Nothing was released.',
+    `LockService.forceRelease ${fault}. Nothing was released. Write forceRelease(key, { token }), with the strategy and normalize of the holder's call if it has them.`,
   );
 }
 

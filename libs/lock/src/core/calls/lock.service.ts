@@ -284,7 +284,7 @@ export class LockService {
    * running. With a `token`, only that holder loses the lock, so another process can end it, and may do so late or twice.
    *
    * @returns whether a call held it, or with a `token` whether that holder did.
-   * @throws {LockConfigurationError} the strategy can't do so, or the token is none. Nothing was released.
+   * @throws {LockConfigurationError} the strategy can't do so, an option is unknown, or the token is none. Nothing was released.
    * @throws {LockUnavailableError} the store did not answer. The lock may have been released.
    */
   async forceRelease(key: string, options: ForceReleaseOptions = {}): Promise<boolean> {

@@ -98,6 +98,8 @@ interface Unconfirmed {
   attempts: number;
   /** A release: local time until which the lock stays closed, or 0. */
   readonly keptUntil: number;
+  /** A release: the token of the call whose `holdAtLeast` keeps the lock closed. */
+  readonly keptBy: number;
   /** A release: the call that waits for the answer. */
   caller: Caller | undefined;
 }
@@ -634,14 +636,18 @@ export class LockCore {
     const gracePeriod = Math.max(0, ...entries.map((entry) => entry.gracePeriod));
     const recentStart = entries.length === 0 ? '' : (conversation.server.recentStart(gracePeriod, now) ?? '');
     const mayHaveForgotten = recentStart !== '' || entries.some(({ ticket }) => ticket !== NO_TICKET);
-    const keptFor = (token: string): number =>
-      Math.max(0, Math.ceil((this.releases.get(token)?.keptUntil ?? 0) - now));
+    const releaseOf = (token: string): string => {
+      const { keptUntil, keptBy } = this.releases.get(token) ?? unconfirmed();
+      return keptUntil > now
+        ? `${token}:${Math.ceil(keptUntil - now)}:${sixteenDigits(keptBy)}`
+        : `${token}:0`;
+    };
     const args = [
       this.settings.process +
         (this.resting === undefined ? mode : mode.toLowerCase()) +
         entries.map((entry) => `${textOf(entry)}:${entry.ticket}`).join(','),
       conversation.inboxes,
-      releases.map((token) => `${token}:${keptFor(token)}`).join(','),
+      releases.map(releaseOf).join(','),
       cancels.join(','),
       mayHaveForgotten ? String(gracePeriod) : '',
       recentStart,
@@ -822,7 +828,7 @@ export class LockCore {
   /** However a grant ends, it is released, and its waiters get new entries. `lostBy`: why it ended too early. */
   private endGrant(grant: Grant, lostBy?: string): void {
     this.drop(grant);
-    this.addRelease(grant.token, grant.keptUntil);
+    this.addRelease(grant.token, grant.keptUntil, grant.holderToken);
     if (lostBy !== undefined) {
       grant.endHolder(lostBy);
       // If its lease ended first, a sweep that was on its way may have queued the entry again, and Redis dropped the others.
@@ -861,8 +867,8 @@ export class LockCore {
     (this.cancels ??= new Map()).set(entry, unconfirmed());
   }
 
-  private addRelease(token: string, keptUntil = 0): void {
-    if (!this.releases.has(token)) this.releases.set(token, unconfirmed(keptUntil));
+  private addRelease(token: string, keptUntil = 0, keptBy = 0): void {
+    if (!this.releases.has(token)) this.releases.set(token, unconfirmed(keptUntil, keptBy));
   }
 
   /** Redis refused releases or cancels. */
@@ -925,8 +931,8 @@ export class LockCore {
   }
 }
 
-function unconfirmed(keptUntil = 0): Unconfirmed {
-  return { isSent: false, attempts: 0, keptUntil, caller: undefined };
+function unconfirmed(keptUntil = 0, keptBy = 0): Unconfirmed {
+  return { isSent: false, attempts: 0, keptUntil, keptBy, caller: undefined };
 }
 
 /** Marks them as sent. */

@@ -26,6 +26,9 @@ local function lastToken(grant)
 end
 
 local function has(grant)
+  if grant.holder == NO_PROCESS then
+    return token ~= NO_TOKEN and (token == grant.token or token == string.match(grant.entry, '^%d+'))
+  end
   return grant.token ~= NO_TOKEN and token >= grant.token and token <= lastToken(grant)
 end
 
@@ -34,6 +37,7 @@ if not lock then return unknownFormat() end
 expire(lock, sender)
 for _, grant in ipairs(lock.grants) do
   if token and not has(grant) then kept[#kept + 1] = grant
+  elseif grant.holder == NO_PROCESS then -- There is no process to ask or to tell.
   elseif ARGV[4] and lastToken(grant) ~= grant.token then
     return 'B' .. (token == lastToken(grant) and '+' or '-') .. grant.holder
   elseif grant.token ~= NO_TOKEN then publish(grant.holder, 'L-' .. grant.token) end

@@ -8,7 +8,8 @@
 -- ARGV[1]  process (32), then 'W' to wait or 'T' to try once, then entries, id:count:lease:limit:ticket with commas between
 --          (ticket 0: none yet). 'w' or 't' if the lock may have many holders
 -- ARGV[2]  wire: 'S' or 'P' (sharded or plain channels), then the prefix of the inboxes
--- ARGV[3]  grants to release, token:closed with commas between; closed: milliseconds for which it still keeps others out
+-- ARGV[3]  grants to release, token:closed with commas between; closed: milliseconds for which it still keeps others out.
+--          If that is not 0, :kept follows: the token of the call whose holdAtLeast it is
 -- ARGV[4]  entries that leave the queue, id:count:lease:limit with commas between
 -- ARGV[5]  with a ticket or ARGV[6]: milliseconds of a grace period
 -- ARGV[6]  only while the server is young: microseconds of its start. It may have forgotten the holder of a lock that was
@@ -79,10 +80,14 @@ local known = lock.counter
 acquit(lock, sender)
 
 for _, grant in ipairs(lock.grants) do
-  local at = grant.holder == sender and string.find(ARGV[3] or '', grant.token, 1, true)
+  local at = grant.holder == sender and string.find(ARGV[3] or '', grant.token .. ':', 1, true)
   local closed = at and string.match(ARGV[3], '^:(%d+)', at + 16)
   if closed == '0' then grant.ends = NEVER
-  elseif closed then grant.holder, grant.token, grant.ends = NO_PROCESS, NO_TOKEN, after(closed) end
+  elseif closed then
+    grant.holder, grant.ends = NO_PROCESS, after(closed)
+    local kept = grant.limit == 1 and string.match(ARGV[3], '^:%d+:(%d+)', at + 16)
+    if kept then grant.token, grant.entry = kept, kept .. ':1:' .. closed .. ':1' end
+  end
 end
 expire(lock, sender)
 

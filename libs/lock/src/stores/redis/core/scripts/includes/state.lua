@@ -11,6 +11,9 @@
 -- An entry is for `count` calls that have the lock in turn. `limit` says how many grants there may be together, its own
 -- included. With more than one, it is for a single call.
 --
+-- A grant of NO_PROCESS has the token of the call whose holdAtLeast it is. Older scripts erase that token, but keep the entry.
+-- So an exclusive grant also has the token as the id of its entry.
+--
 -- With many grants there is a summary before them, which older scripts take for an expired grant: see summary.lua.
 --
 -- That is format 2. Format 1 has one exclusive grant, whose entries are lease:block;ids; with `block` tokens per id. It is
@@ -57,7 +60,7 @@ local function read(state)
     end
     local time, holder = string.sub(state, from, from + 12), string.sub(state, from + 29, from + 60)
     if time ~= NEVER then
-      local token = holder == NO_PROCESS and NO_TOKEN or string.sub(state, from + 13, from + 28)
+      local token = string.sub(state, from + 13, from + 28)
       lock.grants[#lock.grants + 1] = { ends = time, token = token, holder = holder, entry = entry, limit = limitOf(entry) }
     end
     from, ends = ends + 1, string.find(state, ';', ends + 1, true)
