@@ -10,7 +10,7 @@ import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../../support/eventually';
 import { notRun } from '../../support/not-run';
 import { outcome } from '../../support/typeorm/lock-bench';
-import { fails, stepsOf, times, type ApplicationBench } from './application-bench';
+import { fails, later, stepsOf, times, type ApplicationBench } from './application-bench';
 
 const ROLLED_BACK = { code: 'LOCK_LOST', isRolledBack: true, says: 'you can retry', stored: [] };
 const RULE_4 = { ...ROLLED_BACK, says: 'rule 4' };
@@ -108,6 +108,41 @@ export function endingCases(bench: ApplicationBench, database: string): void {
       expect((await errorOf(locked(duplicate)))?.message).toMatch(/^(?!.*INSERT).*duplicate key value/);
     });
   }
+
+  it.each<[string, (method: () => Promise<unknown>) => Promise<unknown>]>([
+    ['a call', (method) => locked(method)],
+    ['a nested call', (method) => locked(() => locked(method, 'inner'))],
+    ['a call in the application’s transaction', (method) => bench.inOwnTransaction(() => locked(method))],
+  ])('reads nothing from outside %s after a caught duplicate key', async (_where, around) => {
+    let seen: unknown;
+    const end = await endOf(
+      bench,
+      around(() => duplicate().then(async () => (seen = await notes()))),
+    );
+    expect([seen, end]).toEqual(isPostgres ? [undefined, RULE_4] : [[1], { code: 'fine', stored: [1] }]);
+  });
+
+  it('fails a read of the application’s transaction as without its lock', async () => {
+    const read = async (lock: () => unknown) => {
+      let hasRead = false;
+      await outcome(
+        bench.app.transaction(async (manager) => {
+          await lock();
+          await outcome(bench.app.query('SELECT 1 FROM missing', manager));
+          await bench.app.query('SELECT 1', manager);
+          hasRead = true;
+        }),
+      );
+      return hasRead;
+    };
+    expect(await read(() => locked(bump))).toBe(await read(() => undefined));
+  });
+
+  it('lets un-awaited work read after a failed query has ended its call', async () => {
+    let read!: () => Promise<string>;
+    await outcome(locked(() => ((read = later(notes)), note(1).then(() => note(1)))));
+    expect(await read()).toBe('fine');
+  });
 
   it('undoes only the nested call that has caught a duplicate key', async () => {
     await locked(() => outcome(locked(duplicate, 'inner')).then(() => note(2)));
@@ -286,7 +321,7 @@ const IDLE_LIMITS: Readonly<Record<string, string>> = {
 
 /** These come last, because they change or break connections of the pool. */
 export function brokenConnectionCases(bench: ApplicationBench, database: string): void {
-  const { locked, note } = stepsOf(bench);
+  const { locked, note, notes } = stepsOf(bench);
   const isPostgres = database === 'PostgreSQL';
 
   if (!isPostgres) {
@@ -332,6 +367,7 @@ export function brokenConnectionCases(bench: ApplicationBench, database: string)
 
   it.each([
     ['breaks, and the method catches that', () => outcome(cutQuery())],
+    ['breaks, and the method goes on to read', () => outcome(cutQuery()).then(notes).then(fails)],
     ['breaks in a query', cutQuery],
     ['breaks in a nested transaction', () => bench.app.transaction(cutQuery)],
     ['is ended in a query', async () => bench.query(endSession(await sessionId())).then(() => note(2))],

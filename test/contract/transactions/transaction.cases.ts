@@ -19,6 +19,7 @@ import { LockBench } from '../../support/typeorm/lock-bench';
 import { ApplicationBench } from './application-bench';
 import { brokenConnectionCases, endingCases } from './ending.cases';
 import { functionCases, insideCases } from './inside.cases';
+import { refusalCases } from './refusal.cases';
 
 /** The harder setting of MySQL and MariaDB: a lock wait that times out ends the whole transaction. */
 export const ROLLBACK_ON_TIMEOUT = { args: ['--innodb-rollback-on-timeout'] };
@@ -55,6 +56,7 @@ export function transactionCases(name: string, start: Parameters<LockBench['open
       insideCases(bench);
       functionCases(bench);
       endingCases(bench, name);
+      refusalCases(bench, name);
       brokenConnectionCases(bench, name);
     },
   );

@@ -89,6 +89,17 @@ export class Ending {
     return this.transaction.link.source !== undefined && !this.mayBeStored && level.isUndone;
   }
 
+  /**
+   * Whether a read must fail, because the server has ended the transaction and its work still runs. From outside, the read would miss
+   * the rows of that work. Exception: MySQL and MariaDB themselves answer a read after a statement for which they have rolled back.
+   */
+  refusesReads(level: Level): boolean {
+    const { link, root, failure } = this.transaction;
+    if (this.loss === undefined || this.loss !== failure) return false;
+    if (link.family === 'mysql' && this.culprit !== undefined) return false;
+    return (link.isEndedByApplication ?? (root.call ?? level.call)?.isDone) === false;
+  }
+
   /** Runs work in a transaction that a client begins and ends around a callback. */
   async around<T, Args extends unknown[]>(
     begin: (callback: (...args: Args) => Promise<T>) => Promise<T>,

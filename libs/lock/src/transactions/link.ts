@@ -12,6 +12,8 @@ interface EndingSteps {
   readonly strategy?: string | undefined;
   /** Whether its COMMIT waits for no work, because its queries pass no queue. */
   readonly commitsAtOnce?: boolean;
+  /** Whether the application has sent its COMMIT or ROLLBACK. Undefined if the link doesn't know that. */
+  readonly isEndedByApplication?: boolean;
   /** Whether the locks that were taken inside are released before its ROLLBACK is answered. */
   readonly releasesBeforeRollback?: boolean;
   /** Resolves when no query runs any more. It may end one by force. By default, or after undefined, `Ending` waits for the query. */

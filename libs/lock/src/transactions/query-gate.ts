@@ -70,6 +70,7 @@ export class QueueingGate<Handle> {
     level: Level,
   ): Promise<T> {
     const { link } = this;
+    if (link.transaction.ending.refusesReads(level)) return Promise.reject(link.transaction.refusal());
     if (isEffects(statement) || !link.transaction.refusesWrites(level)) return outside();
     return this.refusingWrites(level, link.readOnly(outside));
   }

@@ -98,6 +98,8 @@ export function isLevelFrame(frame: Frame): frame is LevelFrame {
  *     open ── settle, seal ──► ending ──► committed: later work begins afresh
  *       └─────── fail ───────────┴──────► undone: later reads run outside and read-only, later writes are refused
  *
+ * Reads are refused too, while `Ending.refusesReads`.
+ *
  * Three questions differ in how near a lock is:
  *
  * - {@link hasLocks}: a call inside it has wanted one.
@@ -752,7 +754,7 @@ export class Transaction implements TransactionScope {
       const { strategy, remedy } = failure;
       const context = { key: failure.key, strategy, remedy, isRolledBack, cause: failure };
       return new LockLostError(
-        `${failure.reason}. A later write was refused: only work in outsideLocks() outlives a lock`,
+        `${failure.reason}. A later query was refused: only work in outsideLocks() outlives a lock`,
         context,
       );
     }

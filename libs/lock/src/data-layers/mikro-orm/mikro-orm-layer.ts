@@ -86,8 +86,9 @@ export class MikroOrmLayer implements DataLayer {
     return result;
   }
 
+  /** Through the driver, which gives an error its class of MikroORM. */
   query(sql: string, tx?: object): Promise<unknown> {
-    return this.em.getConnection('write').execute(sql, [], 'all', tx);
+    return (this.em.getDriver() as unknown as Pick<Connection, 'execute'>).execute(sql, [], 'all', tx);
   }
 
   async enter<T>(tx: object, method: () => Promise<T>): Promise<T> {

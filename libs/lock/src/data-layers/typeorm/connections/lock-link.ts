@@ -1,3 +1,5 @@
+import { QueryFailedError } from 'typeorm';
+import { LockError } from '../../../contracts/lock-error.js';
 import { RunnerLink } from '../joining/runner-link.js';
 import type { SubscriberEvent } from '../private-members.js';
 import type { LeaseTransaction } from '../../../contracts/lock-strategy.js';
@@ -134,7 +136,8 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
       // Subscribers get neither event if the outcome is unknown.
       if (ending.mayBeStored) this.endFailure = (error as Error).cause as Error;
       else if (!isAnswered) await this.tellRollback(false);
-      throw error;
+      // The COMMIT went past TypeORM, which would have wrapped the driver's error.
+      throw error instanceof LockError ? error : new QueryFailedError('COMMIT', undefined, error as Error);
     } finally {
       decide();
     }

@@ -1,4 +1,5 @@
 import type { Readable } from 'node:stream';
+import { QueryFailedError } from 'typeorm';
 import { runnerLinkOf, type ConnectionGuard, type RunnerLink } from '../joining/runner-link.js';
 import { LockConfigurationError, LockLostError } from '../../../contracts/lock-error.js';
 import { errorText } from '../../../sql/failures.js';
@@ -277,6 +278,9 @@ export class LockSession implements ConnectionGuard {
     try {
       if (connection.endReason !== undefined) await this.endWork();
       else if (restore !== undefined) await connection.run(restore, ROLLBACK_LIMIT_MS);
+    } catch (error) {
+      // To the application, this step is a part of its COMMIT.
+      throw new QueryFailedError('COMMIT', undefined, error as Error);
     } finally {
       connection.giveBack();
     }

@@ -42,7 +42,7 @@ export class ApplicationLink extends RunnerLink {
   private hasSavepoints = false;
   /** Whether PostgreSQL rolls it back at its COMMIT, without an error. A guess by the last query, until the COMMIT is answered. */
   private isAborted = false;
-  private isEndedByApplication = false;
+  isEndedByApplication = false;
   /** The rollback that the library has sent, and the read-only transactions after it. */
   private rollingBack: Promise<unknown> | undefined;
 
