@@ -53,7 +53,12 @@ function lockSections({ database, schema, users, finish }: SchemaCommand): reado
   return [
     [
       'Creates the lock table of nestjs-distributed-lock, or upgrades it. Keeps all rows, and can run again.',
-      [...steps.install(table), ...steps.addVersion4(table), ...steps.addVersion5(table)].map(ended),
+      [
+        ...steps.install(table),
+        ...steps.addVersion4(table),
+        ...steps.addVersion5(table),
+        ...steps.addVersion6(table),
+      ].map(ended),
     ],
     // Before the last step, after which running applications need them at once.
     [RIGHTS, users.flatMap((user) => steps.grant(table, user)).map(ended)],

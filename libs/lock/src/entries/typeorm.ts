@@ -29,6 +29,7 @@ export {
   FinishDistributedLockUpgrade1798156800001,
   InstallDistributedLock1798156800000,
   SpeedUpDistributedLock1798243200000,
+  SpeedUpDistributedLockCommits1798416000000,
   SpeedUpDistributedLockRows1798329600000,
 } from '../data-layers/typeorm/table/migrations.js';
 export { lockedRow, withLockedRows } from '../data-layers/typeorm/rows/locked-row.js';

@@ -28,7 +28,7 @@ export abstract class Dialect {
   abstract readonly undoJoin: Statements;
   /** The version of the schema whose routines the statements call. The check of the lock table sets it. */
   schemaVersion = LATEST_SCHEMA_VERSION;
-  /** The procedures of versions 4 and 5 that the statements can't call. The check of the lock table sets it. */
+  /** The routines of versions 4 to 6 that the statements can't call. The check of the lock table sets it. */
   lacking: readonly OptionalProcedure[] = OPTIONAL_PROCEDURES;
   /** Whether that check has found the routines. Transactions without fences don't wait for it. */
   isChecked = false;

@@ -15,9 +15,10 @@ import type { Statements } from './script.js';
  *   MySQL begins here, with routines of its own.
  * - **Version 4** adds two procedures on MySQL, which save round trips. Processes that know only version 3 work beside them.
  * - **Version 5** adds a successor to one of them, which harms the application's pool when it locks an entity's row.
+ * - **Version 6** follows by `addVersion6`. It adds `distributed_lock_try` on PostgreSQL, which saves a commit two statements.
  *
  * A routine records the version, because ORMs offer to delete a table that they don't know. The recorded version rises only when
- * older processes can't use the schema any more, so it stays 3 in versions 4 and 5.
+ * older processes can't use the schema any more, so it stays 3 in versions 4 to 6.
  *
  * Every step keeps all rows, and can run again, in several sessions at once, and beside running applications. The statements of
  * a step need one connection. A released step never changes.
@@ -37,6 +38,9 @@ export interface LockSchema {
   /** Needs {@link addVersion4} before it. Empty where version 5 adds nothing. */
   addVersion5(table: LockTable): readonly string[];
   dropVersion5(table: LockTable): readonly string[];
+  /** Needs {@link install} before it. Empty where version 6 adds nothing. */
+  addVersion6(table: LockTable): readonly string[];
+  dropVersion6(table: LockTable): readonly string[];
   /** Gives a user the rights that locks need. Needs {@link addVersion5} before it. */
   grant(table: LockTable, user: string): readonly string[];
   /** Puts the statements of a step together, for one connection of a driver. */
@@ -54,7 +58,8 @@ export const LATEST_SCHEMA_VERSION = 3;
 
 /** The procedures of versions 4 and 5, without their prefix. Each saves round trips, and locks work without it. */
 export const OPTIONAL_PROCEDURES = ['acquire', 'fence', 'acquire_v5'] as const;
-export type OptionalProcedure = (typeof OPTIONAL_PROCEDURES)[number];
+/** One of those procedures, or the function of version 6. */
+export type OptionalProcedure = (typeof OPTIONAL_PROCEDURES)[number] | 'try';
 
 /** What a database has of the schema. */
 export interface SchemaState {
@@ -70,7 +75,8 @@ export function schemaStateOf(row: Readonly<Record<string, unknown>> | undefined
   const found = row?.['procedures'];
   const isLacking = (name: string): boolean =>
     typeof found === 'string' && !found.split(',').includes(`distributed_lock_${name}`);
-  return { ...versionOf(row ?? {}), lacking: OPTIONAL_PROCEDURES.filter(isLacking) };
+  const lacksTry = Number(row?.['tries']) === 0;
+  return { ...versionOf(row ?? {}), lacking: lacksTry ? ['try'] : OPTIONAL_PROCEDURES.filter(isLacking) };
 }
 
 function versionOf({ names, recorded }: Readonly<Record<string, unknown>>): Omit<SchemaState, 'lacking'> {

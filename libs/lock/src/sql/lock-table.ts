@@ -16,7 +16,8 @@ export interface LockTable {
 /** The quoted name of another part of the schema: `wait` for `distributed_lock_wait`. */
 export function partOf(
   { path }: LockTable,
-  part: 'begin' | 'wait' | 'grant' | 'draw' | 'acquire' | 'acquire_v5' | 'fence' | 'version' | 'sequence',
+  part:
+    'begin' | 'wait' | 'grant' | 'try' | 'draw' | 'acquire' | 'acquire_v5' | 'fence' | 'version' | 'sequence',
 ): string {
   return `${path.slice(0, -1)}_${part}${path.slice(-1)}`;
 }

@@ -71,6 +71,10 @@ export const MARIADB_SCHEMA: LockSchema = {
 
   dropVersion5: () => [],
 
+  addVersion6: () => [],
+
+  dropVersion6: () => [],
+
   grant(table, user) {
     const account = accountOf(user);
     const allow = (procedure: string): string => `GRANT EXECUTE ON PROCEDURE ${procedure} TO ${account}`;

@@ -43,6 +43,10 @@ export const MYSQL_SCHEMA: LockSchema = {
 
   dropVersion5: (table) => [`DROP PROCEDURE IF EXISTS ${partOf(table, 'acquire_v5')}`],
 
+  addVersion6: () => [],
+
+  dropVersion6: () => [],
+
   grant: (table, user) =>
     [
       `SELECT, INSERT, UPDATE, DELETE ON ${table.path}`,

@@ -47,6 +47,11 @@ export class PostgresDialect extends Dialect {
    * behind a REINDEX, for example. So the try fails after the shortest `lock_timeout`, and ends by restoring the user's.
    */
   commitAndTry(wish: LockWish): string {
+    // A function can limit only its own waits, and the server locks an entity's table before it calls any.
+    if (wish.row === undefined && this.hasSetters && !this.lacking.includes('try')) {
+      const parameters = [advisoryKey(wish.lock.id), literal(wish.lock.id), milliseconds(wish.ttl)];
+      return `COMMIT;${BEGIN};SELECT ${partOf(this.table, 'try')}(${parameters.join()}) AS taken`;
+    }
     const [limited, restored] = this.limitWaits(1);
     return `COMMIT;${BEGIN};SELECT ${limited};${this.take(wish, NO_WAIT)};SELECT ${restored}`;
   }

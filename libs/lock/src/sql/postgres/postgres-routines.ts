@@ -153,6 +153,19 @@ export function grantFunction(table: LockTable): string {
     END $$`;
 }
 
+/**
+ * Takes a lock if it is free, and answers as {@link grantFunction} does. It fails instead of waiting for the table, its index or the
+ * sequence. The server restores the user's `lock_timeout` when the function returns.
+ */
+export function tryFunction(table: LockTable): string {
+  const state = `pg_try_advisory_xact_lock(${keyOfTable(table, 'lock_key')})::int`;
+  return `CREATE OR REPLACE FUNCTION ${partOf(table, 'try')}(lock_key bigint, lock_id text, silence int)
+    RETURNS text LANGUAGE plpgsql${ownSchema(table)} SET lock_timeout = 1 AS $$
+    BEGIN
+      RETURN ${partOf(table, 'grant')}(${state}, lock_id, '', silence, 0, 0, false);
+    END $$`;
+}
+
 /** Binds a function to the table beside it. Otherwise callers with different search paths would not exclude each other. */
 function ownSchema({ schema }: LockTable): string {
   return schema === undefined ? ' SET search_path FROM CURRENT' : '';

@@ -1,7 +1,14 @@
 import { LOCK_COLUMNS, type LockTable, partOf } from '../lock-table.js';
 import { literal, POSTGRES } from './postgres.js';
 import type { LockSchema } from '../lock-schema.js';
-import { advisoryKey, grantFunction, keyOfTable, LIFTING, waitFunction } from './postgres-routines.js';
+import {
+  advisoryKey,
+  grantFunction,
+  keyOfTable,
+  LIFTING,
+  tryFunction,
+  waitFunction,
+} from './postgres-routines.js';
 import { takeFunction } from './postgres-version-2.js';
 
 /**
@@ -66,6 +73,9 @@ export const POSTGRES_SCHEMA: LockSchema = {
     EXECUTE format('GRANT USAGE ON SCHEMA %I TO %I', current_schema(), ${literal(user)});
   END IF;
   GRANT SELECT, INSERT, UPDATE, DELETE ON ${table.path} TO ${role};
+    IF to_regproc(${literal(partOf(table, 'try'))}) IS NOT NULL THEN
+      GRANT EXECUTE ON FUNCTION ${partOf(table, 'try')} TO ${role};
+    END IF;
   IF version = 3 THEN
     GRANT SELECT, UPDATE ON SEQUENCE ${partOf(table, 'sequence')} TO ${role};
     GRANT EXECUTE ON FUNCTION ${functionsOf(table)} TO ${role};
@@ -84,9 +94,23 @@ export const POSTGRES_SCHEMA: LockSchema = {
 
   dropVersion5: () => [],
 
+  // Version 2 gets the function too, because `finish` may come later.
+  addVersion6: (table) =>
+    step(
+      table,
+      `${tryFunction(table)};
+    IF version = 3 THEN ${allowWriters(table, partOf(table, 'try'), partOf(table, 'sequence'))};
+    ELSE ${allowWriters(table, partOf(table, 'try'), table.sequence)};
+    END IF`,
+    ),
+
+  dropVersion6: (table) => step(table, `DROP FUNCTION IF EXISTS ${partOf(table, 'try')}`),
+
   forDriver: (statements) => statements.join(';'),
 
-  describe: (table) => `SELECT string_agg(attname, ',') AS names, ${recordedVersion(table)} AS recorded
+  describe: (table) => `SELECT string_agg(attname, ',') AS names, ${recordedVersion(table)} AS recorded,
+      (SELECT count(*) FROM pg_proc p JOIN pg_class c ON c.relnamespace = p.pronamespace WHERE p.proname = 'distributed_lock_try'
+        AND c.oid = to_regclass(${literal(table.path)}) AND has_function_privilege(p.oid, 'EXECUTE')) AS tries
     FROM pg_attribute WHERE attrelid = to_regclass(${literal(table.path)})`,
 
   check(table, version) {

@@ -3,6 +3,7 @@ import { once } from 'node:events';
 import { type AddressInfo, connect, createServer } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { LockStrategy } from 'nestjs-distributed-lock';
+import { SpeedUpDistributedLockCommits1798416000000 as Version6 } from 'nestjs-distributed-lock/typeorm';
 import { type DataSource, EntitySchema } from 'typeorm';
 import { eventually } from 'test/support/eventually';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
@@ -144,6 +145,32 @@ describeOnDatabases('a call that commits before the next one', (bench, isPostgre
     });
     return;
   }
+
+  async function migrate(way: 'up' | 'down') {
+    const runner = bench.dataSource.createQueryRunner();
+    await new Version6()[way](runner).finally(() => runner.release());
+  }
+
+  it.each([
+    ['down', 5],
+    ['up', 3],
+  ] as const)('after the migration %s, hands a free lock off in %i statements', async (way, count) => {
+    await migrate(way);
+    const process = await openProcess({});
+    let rival: unknown;
+    const work = async () =>
+      void (rival = await outcome(bench.strategy().acquire(wish('plain', { waitTime: 0 }))));
+    const { result, next } = await commitBefore(process, 'plain', { work });
+    expect([...result, await next, rival]).toEqual(['fine', 1, 'fine', 'LOCK_BUSY']);
+    expect(process.sent.slice(-2).map((sql) => sql.split(';').length)).toEqual([count, 1]);
+  });
+
+  it('is stored when that migration is reverted under it', async () => {
+    const { result, next } = await commitBefore(await openProcess({}), 'plain', {
+      before: () => migrate('down'),
+    });
+    expect([...result, await next.finally(() => migrate('up'))]).toEqual(['fine', 1, 'fine']);
+  });
 
   it.each([
     ['REINDEX TABLE stock', 'stock:1'],

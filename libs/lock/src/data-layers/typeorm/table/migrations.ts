@@ -77,6 +77,24 @@ export class SpeedUpDistributedLockRows1798329600000 implements MigrationInterfa
 }
 
 /**
+ * Adds a function on PostgreSQL, with which `typeormLock()` hands a connection to the next call faster. It also does what
+ * {@link SpeedUpDistributedLockRows1798329600000} does. Processes of earlier releases keep working.
+ *
+ * @publicApi
+ */
+export class SpeedUpDistributedLockCommits1798416000000 implements MigrationInterface {
+  readonly name = 'SpeedUpDistributedLockCommits1798416000000';
+
+  up(queryRunner: QueryRunner): Promise<void> {
+    return runSteps(queryRunner, 'install', 'addVersion4', 'addVersion5', 'addVersion6');
+  }
+
+  down(queryRunner: QueryRunner): Promise<void> {
+    return runSteps(queryRunner, 'dropVersion6');
+  }
+}
+
+/**
  * Creates version 2 of the lock table. Keep it in `migrations` where it has run.
  *
  * @deprecated New applications use {@link InstallDistributedLock1798156800000} alone.
@@ -100,6 +118,8 @@ type Step =
   | 'dropVersion4'
   | 'addVersion5'
   | 'dropVersion5'
+  | 'addVersion6'
+  | 'dropVersion6'
   | 'finish'
   | 'undoFinish'
   | 'createVersion2'

@@ -131,6 +131,7 @@ export class TableCheck {
             ...schema.install(table),
             ...schema.addVersion4(table),
             ...schema.addVersion5(table),
+            ...schema.addVersion6(table),
           ]),
         )
         .then(() => (this.installs += 1))
