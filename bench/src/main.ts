@@ -81,7 +81,7 @@ interface CommandLine {
   readonly strategies: readonly string[] | undefined;
   readonly bypass: number;
   readonly delay: number;
-  /** The commit whose free locks are compared with today's. */
+  /** The commit whose free locks and sales are compared with today's. */
   readonly against: string | undefined;
   /** The folder for the pages and their pictures, in place of their own. */
   readonly out: string | undefined;

@@ -7,7 +7,7 @@ import { GOAL_NODE, measuredNodes } from '../workers/nodes';
 import { Worker } from '../workers/team';
 import type { Counts, MeasureInput, OpenInput, Way } from './one-sale.worker';
 import { checkBooks, openBooks, resetBooks } from './sale-books';
-import type { Stores } from './sale-shop';
+import { PEER, type Stores } from './sale-shop';
 
 const BASE = 'row lock';
 /** The most processor time on {@link GOAL_NODE}, in multiples of that by hand. */
@@ -45,7 +45,11 @@ async function run(settings: Settings): Promise<Report> {
     Array<NodeVersion>(node.name === GOAL_NODE ? GOAL_RUNS : 1).fill(node),
   );
   const goals = GOALS.filter(([way]) => isWanted(settings, way));
-  const ways: readonly Way[] = [BASE, ...goals.map(([way]) => way)];
+  const ways: readonly Way[] = [
+    BASE,
+    ...(isWanted(settings, PEER) ? ([PEER] as const) : []),
+    ...goals.map(([way]) => way),
+  ];
   const redis = await settings.startRedis();
   const server = await startPostgres();
   const costs = new Map<string, Costs[]>(nodes.map(({ name }) => [name, []]));

@@ -2,9 +2,9 @@ import { createdBy, type Created } from '../../../test/support/created-by';
 import { allocatedBy } from '../measuring/allocation';
 import { processorTime, serve } from '../workers/worker';
 import type { LockedWay } from './locked-shop';
-import { lockRow, openDataSource, sellFrom, STOCK_ID, type Stores } from './sale-shop';
+import { lockRow, openDataSource, PEER, sellFrom, STOCK_ID, type Stores } from './sale-shop';
 
-export type Way = 'row lock' | LockedWay;
+export type Way = 'row lock' | typeof PEER | LockedWay;
 
 export interface OpenInput extends Stores {
   readonly way: Way;
@@ -17,12 +17,19 @@ export interface MeasureInput {
   readonly salesPerKey: number;
 }
 
+export interface RateInput {
+  readonly keys: number;
+  readonly callers: number;
+  readonly seconds: number;
+}
+
 /** Per sale. */
 export interface Counts extends Created {
   readonly bytes: number;
 }
 
 let sell: (id: number, buyer: string) => Promise<unknown>;
+let sold = 0;
 let running: Promise<unknown>;
 let tellInside: () => void;
 let goOn: () => void;
@@ -45,8 +52,11 @@ serve({
   async open({ way, stops, ...stores }: OpenInput) {
     const pause = stops === true ? stop : undefined;
     if (way !== 'row lock') {
-      // Only here, because the yardstick's process must never load the library.
-      const shop = await (await import('./locked-shop.js')).openLockedShop(way, stores, pause);
+      // Only here, because the yardstick's process must never load either library.
+      const shop =
+        way === PEER
+          ? await (await import('./peer-shop.js')).openPeerShop(stores)
+          : await (await import('./locked-shop.js')).openLockedShop(way, stores, pause);
       sell = (id, buyer) => shop.sell(id, buyer);
       return;
     }
@@ -65,6 +75,22 @@ serve({
     const sales = await sellAll(input);
     return ((processorTime() - before) / sales) * 1_000;
   },
+
+  /** Resolves to the sales per second of callers that share the keys evenly. */
+  async rate({ keys, callers, seconds }: RateInput): Promise<number> {
+    const startedAt = performance.now();
+    let sales = 0;
+    const caller = async (_: unknown, index: number): Promise<void> => {
+      for (; performance.now() < startedAt + seconds * 1_000; sales += 1)
+        await sell((index % keys) + 1, 'buyer');
+    };
+    await Promise.all(Array.from({ length: callers }, caller));
+    sold += sales;
+    return (sales / (performance.now() - startedAt)) * 1_000;
+  },
+
+  /** The sales of all calls of `rate`. */
+  sold: () => Promise.resolve(sold),
 
   /** Sells twice, because counting allocates. The process stays slower after it. */
   async count(input: MeasureInput): Promise<Counts> {

@@ -22,6 +22,8 @@ export const OrderEntity = new EntitySchema<{ id: number; buyer: string }>({
 export const STOCK_ID = 1;
 export const BATCH = 100;
 export const POOL_SIZE = 10;
+/** The way of a team that wants a decorator, and has no lock library. */
+export const PEER = 'typeorm-transactional';
 
 /** The addresses of both stores, behind the network. */
 export interface Stores {

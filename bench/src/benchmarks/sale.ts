@@ -12,7 +12,7 @@ import { digits, times } from '../report/tables';
 import { Team } from '../workers/team';
 import { sentence } from '../workers/worker';
 import { checkBooks, openBooks, resetBooks } from './sale-books';
-import type { SaleRun, Stores, TurnInput, TurnResult } from './sale-shop';
+import { PEER, type SaleRun, type Stores, type TurnInput, type TurnResult } from './sale-shop';
 
 /** All with durable commits. */
 const DATABASES = [
@@ -29,7 +29,7 @@ const DATABASES = [
 ];
 
 const BASE = 'row lock';
-const BY_HAND = [BASE, 'redlock', 'batch by hand', 'one statement'];
+const BY_HAND = [BASE, PEER, 'redlock', 'batch by hand', 'one statement'];
 const OURS = ['redisLock', 'typeormLock', 'lockedRow'];
 const BATCHED = OURS.map((way) => `${way} + batch`);
 const PROCESSES = 2;
@@ -116,14 +116,16 @@ async function withMarket(
   const stores: Stores = { database: behind(database, networks[0]), redis: behind(redis, networks[1]) };
   const byHand = new Team('benchmarks/sale-by-hand.worker', PROCESSES);
   const ours = new Team('benchmarks/sale.worker', PROCESSES);
-  const teamOf = (way: string): Team => ([...OURS, ...BATCHED].includes(way) ? ours : byHand);
+  const peer = new Team('benchmarks/sale-peer.worker', PROCESSES);
+  const teamOf = (way: string): Team =>
+    [...OURS, ...BATCHED].includes(way) ? ours : way === PEER ? peer : byHand;
   try {
-    await Promise.all([byHand, ours].map((team) => team.ask('open', stores)));
+    await Promise.all([byHand, peer, ours].map((team) => team.ask('open', stores)));
     await warmUp({ books, teamOf, delay: 0 });
     for (const network of networks) network.slowDown(() => delay);
     await use({ books, teamOf, delay });
   } finally {
-    await Promise.all([byHand.end(), ours.end(), books.destroy()]);
+    await Promise.all([byHand.end(), peer.end(), ours.end(), books.destroy()]);
     await Promise.all(networks.map((network) => network.close()));
   }
 }

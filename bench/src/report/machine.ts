@@ -19,7 +19,7 @@ export interface Machine {
   readonly packages: Readonly<Record<string, string>>;
 }
 
-const OTHER_PACKAGES = ['async-mutex', 'typeorm', 'pg', 'mysql2'];
+const OTHER_PACKAGES = ['async-mutex', 'typeorm', 'typeorm-transactional', 'pg', 'mysql2'];
 
 export function describeMachine(): Machine {
   const processors = cpus();

@@ -1,0 +1,23 @@
+import {
+  addTransactionalDataSource,
+  initializeTransactionalContext,
+  StorageDriver,
+  Transactional,
+} from 'typeorm-transactional';
+import type { LockedShop } from './locked-shop';
+import { lockRow, openDataSource, sellFrom, type Stores } from './sale-shop';
+
+/** Sells with `@Transactional()` and `pessimistic_write`. The package patches TypeORM, so it needs a process of its own. */
+export async function openPeerShop({ database }: Stores): Promise<Pick<LockedShop, 'sell'>> {
+  initializeTransactionalContext({ storageDriver: StorageDriver.ASYNC_LOCAL_STORAGE });
+  const dataSource = addTransactionalDataSource(await openDataSource(database));
+
+  class Shop {
+    @Transactional()
+    async sell(id: number, buyer: string): Promise<string | undefined> {
+      const { manager } = dataSource;
+      return (await sellFrom(manager, await lockRow(manager, id), [buyer]))[0];
+    }
+  }
+  return new Shop();
+}
