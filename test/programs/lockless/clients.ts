@@ -14,6 +14,7 @@ import { DataSource, type EntityManager } from 'typeorm';
 import { isOrm, ORMS } from '../../support/orms/orms';
 import { openDataSource } from '../../support/typeorm/lock-data-source';
 import { LAYERS, RAW_QUERIES, type Setup } from '../applications';
+import { recordOf } from '../../../libs/lock/src/data-layers/typeorm/data-source-record';
 
 type Work = (handle: unknown) => Promise<void>;
 
@@ -43,6 +44,8 @@ async function start(metadata: ModuleMetadata) {
 
 async function openTypeorm(url: string, hasLibrary: boolean): Promise<Client> {
   const dataSource = await openDataSource(url, { poolSize: 1 });
+  // Otherwise the application beside it would patch the yardstick.
+  recordOf(dataSource as never).isSwitchedOff = !hasLibrary;
   const module = await start({
     imports: hasLibrary ? [LockModule.forRoot({ transactions: typeormTransactions() })] : [],
     providers: [{ provide: DataSource, useValue: dataSource }],

@@ -8,6 +8,8 @@ export interface FactoryFacts {
   readonly resources?: readonly string[] | undefined;
   /** Only where the lock is a transaction: the same transactions without a lock. */
   readonly transactions?: LockTransactionsFactory;
+  /** The name of the data source of those transactions. Undefined for the default one. */
+  readonly dataSource?: string | undefined;
 }
 
 const facts = sharedByCopies('factory-facts', () => new WeakMap<LockStrategyFactory, FactoryFacts>());

@@ -29,8 +29,8 @@ import type { ShutDown } from './shut-down.js';
 
 /** What a {@link LockExecutor} works with. */
 export interface LockExecutorParts extends LockAcquirerParts {
-  /** For `replaceLocks`: the `transaction` of a call whose lock is a transaction in production. */
-  readonly implicitTransaction?: (call: LockCall, options: ResolvedLockOptions) => string | undefined;
+  /** Replaces the `transaction` of a call whose lock is a transaction, or would be one without `replaceLocks`. */
+  readonly implicitTransaction?: (call: LockCall, options: ResolvedLockOptions) => string | false | undefined;
 }
 
 /**

@@ -38,6 +38,8 @@ export class DataSourceRecord extends TransactionSource {
   readonly family: SqlFamily | undefined;
   /** Whether `patches.ts` has changed it. The patches of shared classes leave other data sources alone. */
   isPatched = false;
+  /** Whether an application with `integrations: { typeorm: false }` provides it. Other applications then don't patch it at its use. */
+  isSwitchedOff = false;
   /** Creates a query runner with a connection of its own, also inside a lock's transaction. */
   createOwnRunner: Source['createQueryRunner'];
   /** Set once `typeormLock()` or `typeormTransactions()` uses it. Until then, no query joins a lock's transaction. */

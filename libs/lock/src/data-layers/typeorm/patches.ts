@@ -1,11 +1,11 @@
 /**
  * Everything that the library changes in TypeORM. TypeORM has no hook around a transaction or a query, so the table below wraps
- * 17 of its methods, each once.
+ * 17 of its methods.
  *
  * - **When**: `LockModule` patches each data source among the providers at its start, whichever strategy it has, unless it has
- *   `integrations: { typeorm: false }`. `typeormLock()` and `typeormTransactions()` patch theirs at their first use. MongoDB is left
- *   alone. A patch is never removed.
- * - **Where**: on the data source itself, and on TypeORM's classes. Other data sources of the process share those classes. For them,
+ *   `integrations: { typeorm: false }`. `typeormLock()` and `typeormTransactions()` patch theirs at their first use. While such an
+ *   application runs, every other data source is patched at its first query or transaction. MongoDB is left alone. A patch is never removed.
+ * - **Where**: on the data source itself, and on TypeORM's classes. Data sources that are not patched share those classes. For them,
  *   the patches only warn of a write that misses a lock's transaction, and keep a lock until a write inside it has ended. They
  *   don't keep it for a raw `query()` of theirs.
  * - **Without any lock**, no query is rewritten, and late work is left to TypeORM. A nested `transaction()` gets a proxy of the manager, and has the
@@ -27,6 +27,7 @@
  *   (`drivers/pg.ts`).
  * - `read` of a stream in a transaction with locks is wrapped, to notice a reader that has stopped (`connections/lock-session.ts`).
  * - An error of a subscriber after the commit gets a note in its message (`connections/lock-link.ts`).
+ * - If TypeORM is unused at the start, its global gets a setter until its first use (`loaded-typeorm.ts`).
  * - `AsyncLocalStorage.prototype.getStore` is wrapped for one synchronous call, to find the storage of `typeorm-transactional`
  *   (`joining/manager-contexts.ts`).
  *
@@ -47,10 +48,12 @@ import { keepingLocks } from './joining/unawaited-writes.js';
 import {
   missingOfRunners,
   prototypeOf,
+  sourceOf,
   textOfQuery,
   withQueryText,
   type Manager,
   type ManagerMethod,
+  type Prototypes,
   type ResultCache,
   type Runner,
   type Source,
@@ -69,8 +72,7 @@ function dataSourcePatches(record: DataSourceRecord): Patches<Source> {
      * primary in place of a replica, because a replica may lack what the last holder wrote.
      */
     createQueryRunner(native) {
-      record.createOwnRunner = (mode) =>
-        native.call(dataSource, mode === 'slave' && isInsideLock() ? 'master' : mode);
+      record.createOwnRunner = (mode) => native.call(dataSource, modeFor(mode));
       return (mode) => {
         const frame = record.createJoinedRunner && levelAround(record);
         const joined =
@@ -84,6 +86,18 @@ function dataSourcePatches(record: DataSourceRecord): Patches<Source> {
       keepingLocks(native.call(dataSource, sql, parameters, runner)),
   };
 }
+
+function modeFor(mode?: 'master' | 'slave'): typeof mode {
+  return mode === 'slave' && isInsideLock() ? 'master' : mode;
+}
+
+const DATA_SOURCE_CLASS_PATCHES: Patches<Source> = {
+  /** Patches a data source that was no provider at the start, such as that of a tenant. Every query asks for a runner first. */
+  createQueryRunner: (native) =>
+    function (this: Source, mode) {
+      return native.call(this, patchAtUse(this).isPatched ? modeFor(mode) : mode);
+    },
+};
 
 function cachePatches(cache: ResultCache): Patches<ResultCache> {
   return {
@@ -118,6 +132,7 @@ const MANAGER_PATCHES: Patches<Manager> = {
    */
   transaction: (native) =>
     function (...request) {
+      patchAtUse(sourceOf(this));
       return keepingLocks(runTransaction(this, native, request));
     },
 
@@ -214,4 +229,22 @@ export function patchDataSource(source: Source): DataSourceRecord {
   const runners = prototypeOf(source.driver.createQueryRunner('master'));
   apply(runners, runnerPatches(runners));
   return record;
+}
+
+/** The running applications that have not switched TypeORM's patches off. A data source doesn't show whose it is. */
+export const patchingApplications = sharedByCopies('patching-applications', () => new Set<object>());
+
+/** Makes one copy of TypeORM show each of its data sources at its first use. */
+export function patchClasses([sources, managers]: Prototypes): void {
+  apply(managers, MANAGER_PATCHES);
+  apply(sources, DATA_SOURCE_CLASS_PATCHES);
+  // A data source inherits this replacement, and still needs its own.
+  patched.delete(sources.createQueryRunner);
+}
+
+function patchAtUse(source: Source): DataSourceRecord {
+  const record = recordOf(source);
+  return record.isPatched || record.isSwitchedOff || patchingApplications.size === 0
+    ? record
+    : patchDataSource(source);
 }

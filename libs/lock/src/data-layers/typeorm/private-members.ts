@@ -6,6 +6,7 @@
  * | --------------------------------------------------------------- | --------------------------------------------------------- |
  * | `@instanceof` of data sources and managers                      | find them among the providers                             |
  * | the classes of managers, query runners and query builders       | patch them (`patches.ts`), and extend the query runner    |
+ * | the global `typeormMetadataArgsStorage`, and the path of `index.js` | find TypeORM without loading it (`loaded-typeorm.ts`) |
  * | `transactionDepth` of a query runner                            | keep TypeORM's names and depths of savepoints             |
  * | `master`, `slaves`, `pool`, `mysql`, `createConnectionOptions` of drivers | open one connection beside the pool, and listen to pools |
  * | `ending`, `_clients`, `_closed`, `_allConnections` of pools, and their log-in state | end log-ins that keep a pool from closing |
@@ -148,6 +149,15 @@ export function looksLikeDataSource(instance: unknown): boolean {
 /** TypeORM doesn't export the classes of its query runners, so each prototype is found by an object. */
 export function prototypeOf<Part extends object>(part: Part): Part {
   return Object.getPrototypeOf(part) as Part;
+}
+
+/** The prototypes of `DataSource` and `EntityManager` in one copy of TypeORM. */
+export type Prototypes = readonly [sources: Source, managers: Manager];
+
+export function prototypesOf(source: Source): Prototypes {
+  const baseOf = <Part extends object>(part: Part): Part =>
+    'transaction' in prototypeOf(part) ? baseOf(prototypeOf(part)) : part;
+  return [baseOf(source), baseOf(source.createEntityManager())];
 }
 
 interface WithDepth {

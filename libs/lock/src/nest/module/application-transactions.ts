@@ -7,20 +7,22 @@ import {
   missingOfHost,
   type TransactionHost,
 } from '../../data-layers/cls/private-members.js';
-import type { DataSourceRecord } from '../../data-layers/typeorm/data-source-record.js';
-import { patchDataSource } from '../../data-layers/typeorm/patches.js';
+import { findTypeorm } from '../../data-layers/typeorm/loaded-typeorm.js';
+import { recordOf, type DataSourceRecord } from '../../data-layers/typeorm/data-source-record.js';
+import { patchClasses, patchDataSource, patchingApplications } from '../../data-layers/typeorm/patches.js';
 import {
   isDataSource,
   isManager,
   looksLikeDataSource,
   MARK,
+  prototypesOf,
   sourceOf,
   type Source,
 } from '../../data-layers/typeorm/private-members.js';
 import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import { isTableError } from '../../contracts/table-errors.js';
 import { withFenceNames } from '../../contracts/old-aliases.js';
-import { Logger } from '@nestjs/common';
+import { Logger, type OnApplicationShutdown, type OnModuleInit } from '@nestjs/common';
 import { EARLY_RELEASE, missingMembersText } from '../../contracts/private-members.js';
 import {
   transactionOfManager,
@@ -107,6 +109,7 @@ export function watchTransactions(
 ): string | undefined {
   const patched = { typeorm: new Set<object>(), cls: new Set<object>() };
   const watchSource = (source: Source): DataSourceRecord => {
+    patchClasses(prototypesOf(source));
     const record = patchDataSource(source);
     if (record.isPatched) patched.typeorm.add(source);
     return record;
@@ -134,6 +137,7 @@ export function watchTransactions(
     const instance: unknown = provider.instance;
     if (isDataSource(instance)) {
       if (typeorm) warnOfUnknownContext(watchSource(instance));
+      else recordOf(instance).isSwitchedOff = true;
     } else if (looksLikeDataSource(instance)) {
       if (typeorm) warnOfEarlyRelease('TypeORM', [MARK]);
     } else if (isTransactionHost(provider.metatype?.prototype) && provider.isDependencyTreeStatic()) {
@@ -141,6 +145,28 @@ export function watchTransactions(
     }
   }
   return patchedText(patched.typeorm.size, patched.cls.size);
+}
+
+/** While the application runs, data sources that are no providers at its start are patched at their first use. */
+export class LateDataSources implements OnModuleInit, OnApplicationShutdown {
+  constructor(private readonly integrations: LockIntegrations) {}
+
+  onModuleInit(): void {
+    if (this.integrations.typeorm === false) return;
+    patchingApplications.add(this);
+    findTypeorm((prototypes) => patchingApplications.size > 0 && patchClasses(prototypes));
+  }
+
+  onApplicationShutdown(): void {
+    patchingApplications.delete(this);
+  }
+}
+
+/** Takes what a factory has made after the start. In a bundle, nothing else may lead to TypeORM. */
+export function watchMade(made: unknown, { typeorm = true }: LockIntegrations = {}): void {
+  if (!isDataSource(made)) return;
+  if (typeorm) patchClasses(prototypesOf(made));
+  else recordOf(made).isSwitchedOff = true;
 }
 
 function patchedText(dataSources: number, hosts: number): string | undefined {

@@ -1,6 +1,7 @@
 import { ConfigurableModuleBuilder, Logger, type Provider } from '@nestjs/common';
 import type { ModulesContainer } from '@nestjs/core';
 import { readHttpOptions, type LockHttpOptions } from '../http/lock-http-answers.js';
+import { factsOf } from '../../contracts/factory-facts.js';
 import type { LockIntegrations } from '../../contracts/integrations.js';
 import { checkKnownOptions, type OptionNames, type Usage } from '../../contracts/known-options.js';
 import {
@@ -168,7 +169,10 @@ export function checkModuleOptions(
     readIntegrations(given, `${where}({ integrations })`),
   );
   const defaults = ifGiven(options.defaults, (given) => readLockDefaults(given, `${where}({ defaults })`));
-  if (transactionOf(defaults?.transaction) && options.transactions === undefined) {
+  const hasTransactions =
+    options.transactions !== undefined ||
+    [options.strategy, ...Object.values(strategies)].some((each) => each && factsOf(each).transactions);
+  if (transactionOf(defaults?.transaction) && !hasTransactions) {
     throw new LockConfigurationError(
       `${where}({ defaults }): transaction needs something that begins transactions. ${ADD_TRANSACTIONS}`,
     );

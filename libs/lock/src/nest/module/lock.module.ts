@@ -30,7 +30,7 @@ import { LockTransactions } from '../../contracts/lock-transactions.js';
 import { LOCK_HOST, LockHost } from '../../core/method/lock-host.js';
 import { LockWatch } from '../../observe/watch/lock-watch.js';
 import { TransactionCoordinator } from '../../transactions/coordinator.js';
-import { LazyTransactions, watchTransactions } from './application-transactions.js';
+import { LateDataSources, LazyTransactions, watchTransactions } from './application-transactions.js';
 import {
   ConfigurableModuleClass,
   MODULE_OPTIONS_TOKEN,
@@ -48,6 +48,7 @@ import { Leaders } from './leaders.js';
 import { prepareLockedMethods } from './locked-methods.js';
 import { watchOtherOrms } from './other-orms.js';
 import { Consumers, guardUncaughtHandlers } from './patches.js';
+import { OwnTransactions } from './own-transactions.js';
 import { TableChecks } from './table-checks.js';
 import { checkJobs, claimTicks, type JobApplication } from '../schedules/scheduled-jobs.js';
 import { OpenClaims } from '../schedules/tick-claims.js';
@@ -73,6 +74,11 @@ const PROVIDERS: Provider[] = [
   {
     provide: INTEGRATIONS,
     useFactory: ({ integrations = {} }: LockModuleOptions) => integrations,
+    inject: [CHECKED_OPTIONS],
+  },
+  {
+    provide: LateDataSources,
+    useFactory: ({ integrations = {} }: LockModuleOptions) => new LateDataSources(integrations),
     inject: [CHECKED_OPTIONS],
   },
   { provide: LOCK_HOST, useClass: LockHost },
@@ -325,10 +331,12 @@ export class LockModule
 export function executorOf(
   strategies: LockStrategyProvider,
   events: LockEvents,
-  { defaults, instrumentation }: LockModuleOptions,
+  options: LockModuleOptions,
   transactions?: LockTransactions,
   implicitTransaction?: LockExecutorParts['implicitTransaction'],
 ): LockExecutor {
+  const { defaults, instrumentation } = options;
+  const own = new OwnTransactions(options, strategies);
   const order = isProduction() ? undefined : new LockOrderCheck();
   const coordinator = new TransactionCoordinator(transactions);
   return new LockExecutor({
@@ -338,7 +346,10 @@ export function executorOf(
     coordinator,
     instrumentation,
     order,
-    implicitTransaction,
+    implicitTransaction: (call, resolved) =>
+      own.covers(call.keys, resolved)
+        ? (implicitTransaction?.(call, { ...resolved, transaction: false }) ?? false)
+        : implicitTransaction?.(call, resolved),
   });
 }
 

@@ -1,13 +1,15 @@
 import type { ModulesContainer } from '@nestjs/core';
 import { limitsWait } from '../../core/calls/events/event-waits.js';
 import { limitsMissing } from '../../core/calls/lock-acquirer.js';
-import { checkCombinations, resolveLockOptions, transactionOf } from '../../contracts/lock-call-options.js';
+import { checkCombinations, resolveLockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { ADD_TRANSACTIONS } from '../../contracts/lock-transactions.js';
 import { eventSourceOf } from '../../core/method/event-handlers.js';
 import { lockedMethodsOf, setHost, type LockHost, type LockedMethod } from '../../core/method/lock-host.js';
 import type { LockModuleOptions } from './lock-module-options.js';
+import { watchMade } from './application-transactions.js';
+import { OwnTransactions } from './own-transactions.js';
 
 /** The parts of an application that its locked methods need. */
 export interface LockedApplication {
@@ -54,7 +56,7 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
         eventHandlers.add(method);
     }
   }
-  for (const provider of factoriesOf(application.modules)) hostWhatItMakes(provider, application.host);
+  for (const provider of factoriesOf(application.modules)) hostWhatItMakes(provider, application);
 
   const methods = [...inUse];
   for (const method of methods) {
@@ -109,11 +111,12 @@ function* factoriesOf(modules: ModulesContainer): Iterable<Wrapper> {
 }
 
 /** Sets the host of what a factory makes, because Nest injects nothing there. Nest calls the function in `metatype`. */
-function hostWhatItMakes(provider: Wrapper, host: LockHost): void {
+function hostWhatItMakes(provider: Wrapper, { host, options }: LockedApplication): void {
   const factory = provider.metatype as (...dependencies: unknown[]) => unknown;
   provider.metatype = async (...dependencies: unknown[]) => {
     const made: unknown = await factory(...dependencies);
     if (typeof made === 'object' && made !== null && isLockable(classOf(made))) giveHost(made, host);
+    watchMade(made, options.integrations);
     return made;
   };
 }
@@ -163,8 +166,9 @@ function giveHost(instance: object, host: LockHost): void {
 
 function checkOptions({ strategies, options }: LockedApplication, method: LockedMethod): void {
   const { strategy } = method.options;
-  const transaction = transactionOf(method.options.transaction, options.defaults);
+
   const together = resolveLockOptions(method.options, options.defaults);
+  const { transaction } = together;
   checkCombinations(together, `${method.label}, together with the defaults of LockModule`);
   if (strategy !== undefined && !strategies.names.includes(strategy)) {
     throw new LockConfigurationError(
@@ -173,7 +177,11 @@ function checkOptions({ strategies, options }: LockedApplication, method: Locked
       { strategy },
     );
   }
-  if (transaction !== undefined && transaction !== false && options.transactions === undefined) {
+  if (
+    transaction !== false &&
+    options.transactions === undefined &&
+    !new OwnTransactions(options, strategies).mayCover(method.resources, together)
+  ) {
     throw new LockConfigurationError(
       `${method.label} has transaction: ${typeof transaction === 'string' ? `'${transaction}'` : 'true'}, and LockModule has no transactions. ` +
         ADD_TRANSACTIONS,

@@ -37,10 +37,14 @@ function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
   const { sql, runner, own, send } = query;
   if (own?.begunBy === 'lock') return send();
   const others = otherLevels(own);
-  if (others.length === 0 || CONTROL.test(sql)) return send();
+  if ((others.length === 0 && own?.hasLocks !== true) || CONTROL.test(sql)) return send();
   const record = recordOf(sourceOf(runner));
   const isTransactional = own?.frame?.joinsAllQueries === true;
-  const isInLocks = others.some(({ joinsAllQueries, transaction }) => joinsAllQueries && transaction.isOpen);
+  // A call inside the query's transaction may have its own transaction on another data source.
+  const foreign = levelsAround().filter(({ transaction }) => (transaction.link.source ?? record) !== record);
+  const isInLocks = [...others, ...foreign].some(
+    ({ joinsAllQueries, transaction }) => joinsAllQueries && transaction.isOpen,
+  );
   if (isInLocks && !isTransactional && !isRead(sql)) warnOfWrite(record);
   const around = others.find(({ transaction }) => transaction.link.source === record)?.transaction.link;
   if (around === undefined || !isApplicationLink(around)) return send();
@@ -91,6 +95,8 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   const { functions = [] } = source;
   const reads = isRead(sql) && !mayCall(sql, functions);
   const isTransactional = own?.frame?.joinsAllQueries === true;
+  // The server has undone the writes for which this read would join.
+  if (reads && around.transaction.isLost) return send();
   const missed = isTransactional ? missedKey(sql, own, around) : undefined;
   if (missed !== undefined) return Promise.reject(missesWrites(missed));
   const isNeeded = !isTransactional && needs(source.dataSource, sql, lockedWrites);

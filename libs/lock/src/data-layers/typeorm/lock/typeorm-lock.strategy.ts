@@ -102,6 +102,8 @@ export class TypeormLockStrategy extends LockStrategy {
       const ending = levelAround(database.record)?.transaction;
       if (ending?.isEnding === true) await ending.decided();
       const around = levelAround(database.record)?.transaction;
+      if (around === undefined && levelAround()?.transaction.begunBy === 'application')
+        database.record.warnOnce(OTHER_DATABASE);
       const taken = await (around === undefined
         ? acquisition.begin()
         : acquisition.join(runnerLinkOf(around)));
@@ -200,6 +202,10 @@ export class TypeormLockStrategy extends LockStrategy {
 }
 
 const POLL_INTERVAL_MS = 5;
+
+const OTHER_DATABASE =
+  'A lock of typeormLock() is taken inside a transaction of another data source. The lock ends with its own transaction, before that ' +
+  'other commit, so an update there can be lost. Take the lock first, or use sqlLock() or redisLock(): see rule 5 in docs/five-rules.md.';
 
 const TAKEN_AWAY = 'it was released by force';
 

@@ -51,6 +51,7 @@ export function typeormLock(
   return withFacts(
     {
       resources: Object.keys(resources),
+      dataSource: options.dataSource,
       transactions: (nest) => new LocklessTransactions(nest, options.dataSource),
     },
     (nest) => addOldMembers(named('typeormLock()', new TypeormLockStrategy(nest, resolved)), nest),

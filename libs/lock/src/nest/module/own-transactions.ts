@@ -1,0 +1,53 @@
+import { factsOf } from '../../contracts/factory-facts.js';
+import type { LockOptions } from '../../contracts/lock-call-options.js';
+import { resourceOf } from '../../contracts/lock-key.js';
+import { DEFAULT_STRATEGY, type LockStrategyProvider } from '../../core/lock-strategy.provider.js';
+import { strategyFactories, type LockModuleOptions } from './lock-module-options.js';
+
+type Wish = Pick<LockOptions, 'strategy' | 'transaction'>;
+
+/**
+ * The lock of `typeormLock()` is a transaction. So in an application without `transactions`, its calls may have the option
+ * `transaction`, and run as they do without that option. The facts of the factories tell this also under `replaceLocks`.
+ */
+export class OwnTransactions {
+  private readonly factories: ReturnType<typeof strategyFactories>;
+
+  constructor(
+    private readonly options: LockModuleOptions,
+    private readonly strategies: LockStrategyProvider,
+  ) {
+    this.factories = strategyFactories(options);
+  }
+
+  /** Whether each lock of a call is the transaction that the call asks for. */
+  covers(keys: readonly string[], wish: Wish): boolean {
+    if (wish.transaction === false || this.options.transactions !== undefined) return false;
+    return keys.every((key) =>
+      this.isWanted(this.strategies.nameFor(key, wish.strategy), resourceOf(key), wish),
+    );
+  }
+
+  /** The same for a method, at the start. Where only a call shows the strategy, any strategy will do. */
+  mayCover(resources: readonly string[], wish: Wish): boolean {
+    const { strategies } = this;
+    return (resources.length === 0 ? [''] : resources).every((resource) => {
+      const name = resource === '' ? wish.strategy : strategies.nameForResource(resource, wish.strategy);
+      return (name === undefined ? strategies.names : [name]).some((each) =>
+        this.isWanted(each, resource, wish),
+      );
+    });
+  }
+
+  private isWanted(name: string, resource: string, { strategy, transaction }: Wish): boolean {
+    const { factories } = this;
+    // `TestLocks` claim no resources.
+    const claimants = name === DEFAULT_STRATEGY && strategy === undefined ? Object.values(factories) : [];
+    const facts =
+      claimants.map(factsOf).find(({ resources }) => resources?.includes(resource)) ??
+      factsOf(factories[name]);
+    if (facts.transactions === undefined)
+      return transaction === true && this.strategies.get(name).locksInTransaction === true;
+    return transaction === true || transaction === (facts.dataSource ?? 'default');
+  }
+}
