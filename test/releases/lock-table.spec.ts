@@ -9,6 +9,7 @@ import {
   FinishDistributedLockUpgrade1798156800001 as Finish,
   InstallDistributedLock1798156800000 as Install,
   SpeedUpDistributedLock1798243200000 as SpeedUp,
+  SpeedUpDistributedLockCommits1798416000000 as SpeedUpCommits,
   SpeedUpDistributedLockRows1798329600000 as SpeedUpRows,
 } from 'nestjs-distributed-lock/typeorm';
 import { Sequelize } from 'sequelize';
@@ -183,6 +184,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
   const ways: Record<string, () => Promise<unknown>> = {
     migration: () => migrate(new Install()),
     'the migration to version 5': () => migrate(new SpeedUpRows()),
+    'the migration to version 6': () => migrate(new SpeedUpCommits()),
     synchronize: async () => (await strategyOn({ synchronize: true })).connect?.(),
     script: async () => (isMysql ? runInConsole : sql)(await script()),
   };

@@ -55,7 +55,7 @@ serve({
       // Only here, because the yardstick's process must never load either library.
       const shop =
         way === PEER
-          ? await (await import('./peer-shop.js')).openPeerShop(stores)
+          ? await (await import('./peer-shop.js')).openPeerShop(stores, pause)
           : await (await import('./locked-shop.js')).openLockedShop(way, stores, pause);
       sell = (id, buyer) => shop.sell(id, buyer);
       return;

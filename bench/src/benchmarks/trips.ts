@@ -22,6 +22,7 @@ type Trips = readonly [alone: number, hot: number];
 /** `redisLock` comes before the others, because it refuses the rows that they leave in the lock table. */
 const WAYS: readonly { readonly way: Way; readonly goal?: Trips }[] = [
   { way: 'row lock' },
+  { way: 'typeorm-transactional' },
   { way: 'redisLock', goal: [7, 7] },
   { way: 'typeormLock', goal: [6, 5] },
   { way: 'mapped row', goal: [6, 5] },
