@@ -49,7 +49,8 @@ function copyWithLibraryOf(commit) {
     cpSync(join(checkout, 'libs/lock', name), join(earlier, 'node_modules/nestjs-distributed-lock', name), {
       recursive: true,
     });
-  cpSync(join(bench, 'dist/bench/src'), earlier, { recursive: true });
+  for (const name of ['bench', 'test'])
+    cpSync(join(bench, 'dist', name), join(earlier, name), { recursive: true });
   rmSync(checkout, { recursive: true });
 }
 

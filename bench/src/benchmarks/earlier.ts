@@ -10,7 +10,7 @@ import { checkBooks, openBooks } from './sale-books';
 import type { LoopInput, LoopResult } from './uncontended.worker';
 
 /** Where `bench.mjs` has put the workers that load the earlier library. */
-const EARLIER = '../../earlier';
+const EARLIER = '../../earlier/bench/src';
 /** How often both get a new process, because two processes of the same code differ. */
 const RUNS = 5;
 const TURN_SECONDS = 0.1;
