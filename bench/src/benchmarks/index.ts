@@ -2,6 +2,7 @@ import type { Benchmark } from '../benchmark';
 import { cost } from './cost';
 import { database } from './database';
 import { decorator } from './decorator';
+import { entities } from './entities';
 import { herd } from './herd';
 import { hot } from './hot';
 import { lease } from './lease';
@@ -32,6 +33,7 @@ export const ALL_BENCHMARKS: readonly Benchmark[] = [
   memory,
   decorator,
   lockless,
+  entities,
   database,
   lease,
   pool,
