@@ -6,7 +6,7 @@ import type { Transaction } from '../../../transactions/transaction.js';
 import { isManaged, managerOf, setManager } from '../private-members.js';
 import { dataOf, differences, isNew, keysOf, setStored, storedOf } from './entity-state.js';
 import { HandOver, type WhenFree } from './hand-over.js';
-import { forgetRestored } from './refresh/outdated.js';
+import { forgetRestored, guardIncomplete } from './refresh/outdated.js';
 import { OwnCollections } from './refresh/own-collections.js';
 import { Refresh } from './refresh/refresh.js';
 import { SavedEntity, SavedProperty } from './saved-entity.js';
@@ -96,11 +96,11 @@ export class CallEntities {
   /** Runs after the fence. */
   async beforeMethod(): Promise<void> {
     if (this.saved.size === 0) return;
-    const { collections, outdated } = (this.refresh = this.newRefresh());
+    const { items } = (this.refresh = this.newRefresh());
     await this.refresh.run([...this.saved.keys()]);
-    this.afterEnd.push(...outdated.guard(() => this.isRunningHere && !this.isFlushing));
-    if (collections.size > 0)
-      this.ownCollections = new OwnCollections(this.em, collections, (work) => this.around.quietly(work));
+    this.afterEnd.push(...guardIncomplete(items.incomplete, () => this.isRunningHere && !this.isFlushing));
+    if (items.isChosen.size > 0)
+      this.ownCollections = new OwnCollections(this.em, items.isChosen, (work) => this.around.quietly(work));
   }
 
   private newRefresh(): Refresh {

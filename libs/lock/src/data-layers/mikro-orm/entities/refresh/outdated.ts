@@ -34,8 +34,6 @@ function refusalOf(entity: object, name: string, reason: Reason): Error {
 
 /** What is outdated in one call. */
 export class Outdated {
-  /** The collections that may lack another writer's items. */
-  readonly collections = new Set<Collection<object>>();
   /** What the method must not change, with the values of the last flush. */
   private readonly frozen: { entity: object; reason: Reason; keys?: readonly string[]; data: Data }[] = [];
 
@@ -63,20 +61,23 @@ export class Outdated {
       if (isMeant) frozen.data = dataOf(this.em, frozen.entity);
     }
   }
+}
 
-  /** Refuses the method's reads of the collections until it loads them again. Returns the functions that end this. */
-  guard(isMethod: () => boolean): (() => void)[] {
-    return [...this.collections].map((collection) => {
-      const {
-        owner,
-        property: { name },
-      } = collection;
-      const note = noteOf(owner, name);
-      return guardReads(collection, () => {
-        if (isMethod() && noteOf(owner, name) === note) throw refusalOf(owner, name, 'incomplete');
-      });
+/** Refuses the method's reads of collections until it loads them again. Returns the functions that end this. */
+export function guardIncomplete(
+  collections: Iterable<Collection<object>>,
+  isMethod: () => boolean,
+): (() => void)[] {
+  return [...collections].map((collection) => {
+    const {
+      owner,
+      property: { name },
+    } = collection;
+    const note = noteOf(owner, name);
+    return guardReads(collection, () => {
+      if (isMethod() && noteOf(owner, name) === note) throw refusalOf(owner, name, 'incomplete');
     });
-  }
+  });
 }
 
 /** The objects that a refresh has taken out of each entity, such as those of JSON. Code may hold them beyond the call. */

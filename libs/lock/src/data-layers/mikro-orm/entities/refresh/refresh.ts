@@ -2,60 +2,41 @@
  * After the fence, gives the caller's objects what other writers have stored. **An object whose row is equal is left alone.**
  *
  * 1. Read the rows, and compare them by value (`rows.ts`).
- * 2. Read the keys in each loaded collection, with the condition of its load (`relations.ts`).
- * 3. Set the properties and items that differ. Changes that are not flushed yet stay, which MikroORM's `refresh()` would discard.
- * 4. Load the entities that are new in a relation, and run `onLoad` for the rows that have changed.
+ * 2. Set the properties that differ. Changes that are not flushed yet stay, which MikroORM's `refresh()` would discard.
+ * 3. Give each loaded collection the items that its condition finds now (`items.ts`).
+ * 4. Load the entities that are new in a relation (`relations.ts`), and run `onLoad` for the rows that have changed.
  *
  * What can't be brought up to date is refused when the method relies on it (`outdated.ts`).
  */
-import {
-  EventType,
-  Utils,
-  wrap,
-  type Collection,
-  type EntityManager,
-  type EntityProperty,
-} from '@mikro-orm/core';
-import { isManaged, loadedNamesOf, metaOf, nameOf, schemaOf } from '../../private-members.js';
+import { EventType, Utils, type EntityManager, type EntityProperty } from '@mikro-orm/core';
+import { loadedNamesOf, metaOf } from '../../private-members.js';
 import {
   changedKeysOf,
-  collectionsOf,
-  flushed,
   isLoaded,
   isNew,
   ownerOf,
   propertiesOf,
-  rowOf,
   storedOf,
   targetOf,
   targetsOf,
-  unloadedOf,
   versionsOf,
   write,
 } from '../entity-state.js';
+import { Items } from './items.js';
 import { noteOf } from './loads.js';
 import { Merge } from '../merge.js';
 import { noteReplaced, Outdated } from './outdated.js';
-import {
-  areComplete,
-  groupsOf,
-  loadGains,
-  readTargets,
-  relationOf,
-  type Gain,
-  type Relation,
-} from './relations.js';
+import { groupsOf, loadGains, readTargets, relationOf, type Gain, type Relation } from './relations.js';
 import { Rows, type ChangedRow } from './rows.js';
 import { SavedProperty } from '../saved-entity.js';
 
 export class Refresh {
   /** The entities whose rows were deleted. */
   readonly gone = new Set<object>();
-  /** The loaded collections, and whether the caller has chosen their items with a condition. */
-  readonly collections = new Map<Collection<object>, boolean>();
   /** The entities whose rows another writer has changed, with the properties that they have got. */
   readonly overtaken = new Map<object, readonly SavedProperty[]>();
   readonly outdated: Outdated;
+  readonly items: Items;
   /** The changed entities that the active filters leave out. */
   private hidden: readonly object[] = [];
   /** Values that only the method gets, before and after the refresh. */
@@ -74,6 +55,12 @@ export class Refresh {
   ) {
     this.outdated = new Outdated(em);
     this.merge = new Merge(em, isRemoved);
+    this.items = new Items(
+      em,
+      this.merge,
+      (item) => this.gone.has(item) || this.overtaken.has(item),
+      quietly,
+    );
   }
 
   async run(all: readonly object[]): Promise<void> {
@@ -89,36 +76,29 @@ export class Refresh {
     quietly(() => changes.forEach((change) => this.takeRow(change)));
     if (changes.length > 0) await this.emptyHidden(rows);
 
-    const collections = quietly(() => [...rows.found.keys()].flatMap(collectionsOf));
-    for (const collection of collections) this.collections.set(collection, false);
-    for (const group of groupsOf(collections.map(({ owner, property }) => relationOf(owner, property)))) {
-      if (
-        await areComplete(em, group, (item) => (this.overtaken.has(item) ? undefined : rows.found.get(item)))
-      )
-        continue;
-      await readTargets(em, group, rows.found);
-      const unmatched = await this.unmatchedOf(group, rows);
-      quietly(() => group.forEach((relation, index) => this.takeItems(relation, unmatched[index])));
-    }
-
-    await loadGains(em, this.gains);
+    await this.items.refresh(rows);
+    await loadGains(em, [...this.gains, ...this.items.gains]);
     this.hidden = await rows.hiddenOf([...this.overtaken.keys()]);
     // A read by id then asks the database, which applies the filters.
     for (const entity of this.hidden) loadedNamesOf(entity).delete(metaOf(entity).primaryKeys[0]);
-    for (const [entity, taken] of this.overtaken) {
-      // A hook that decodes a value in place must not decode it twice.
-      const isOld = (each: EntityProperty): boolean =>
-        each.persist !== false &&
-        !each.mappedBy &&
-        !each.pivotTable &&
-        !taken.some(({ property }) => property === each);
-      const old = propertiesOf(entity)
-        .filter(isOld)
-        .map((each) => new SavedProperty(entity, each));
-      await em.getEventManager().dispatchEvent(EventType.onLoad, { entity, meta: metaOf(entity), em });
-      for (const each of old)
-        if (!each.isEmpty && each.hasChanged && !each.wasSynced) quietly(() => each.restore());
-    }
+    for (const [entity, taken] of this.overtaken) await this.runOnLoad(entity, taken);
+  }
+
+  private async runOnLoad(entity: object, taken: readonly SavedProperty[]): Promise<void> {
+    const { em, quietly } = this;
+    if (!em.getEventManager().hasListeners(EventType.onLoad, metaOf(entity))) return;
+    // A hook that decodes a value in place must not decode it twice.
+    const isOld = (each: EntityProperty): boolean =>
+      each.persist !== false &&
+      !each.mappedBy &&
+      !each.pivotTable &&
+      !taken.some(({ property }) => property === each);
+    const old = propertiesOf(entity)
+      .filter(isOld)
+      .map((each) => new SavedProperty(entity, each));
+    await em.getEventManager().dispatchEvent(EventType.onLoad, { entity, meta: metaOf(entity), em });
+    for (const each of old)
+      if (!each.isEmpty && each.hasChanged && !each.wasSynced) quietly(() => each.restore());
   }
 
   /** Empties each optional relation whose target another writer has hidden from the filters of its load, as by a soft delete. */
@@ -217,95 +197,11 @@ export class Refresh {
     if (clashes.length > 0) this.outdated.freeze(entity, 'unflushed', clashes);
   }
 
-  /**
-   * Per collection, the items that stay though the condition of its load doesn't find them. The request itself has added or changed
-   * those, and the database still has them in the relation.
-   */
-  private async unmatchedOf(group: readonly Relation[], rows: Rows): Promise<readonly (readonly object[])[]> {
-    const [{ property }] = group;
-    const unmatched = this.quietly(() =>
-      group.map(({ owner, twins, load }) => {
-        const [now, atLoad] = [new Set(twins.map(rowOf)), new Set(noteOf(owner, property.name)?.found)];
-        const collection = Reflect.get(owner, property.name) as Collection<object>;
-        // Another writer has changed a column that its object lacks, or another row that the condition names.
-        const isChangedUnseen = (item: object): boolean =>
-          atLoad.has(item) && !flushed.has(item) && (load.where !== undefined || unloadedOf(item).length > 0);
-        return [...knownItemsOf(collection)].filter(
-          (item) =>
-            !now.has(rowOf(item)) &&
-            isManaged(item) &&
-            !this.gone.has(item) &&
-            !this.overtaken.has(item) &&
-            !isChangedUnseen(item),
-        );
-      }),
-    );
-    const load = { hint: { field: property.name }, filters: false };
-    const whole = group.map((relation) => ({ ...relation, load }));
-    const pointsAt = (owner: object, item: object): boolean =>
-      rows.found.has(item) && targetOf(Reflect.get(item, property.mappedBy)) === owner;
-    if (group.every(({ owner }, index) => unmatched[index].every((item) => pointsAt(owner, item))))
-      return unmatched;
-    await readTargets(this.em, whole, rows.found);
-    const linked = whole.map(({ twins }) => new Set(twins.map(rowOf)));
-    return unmatched.map((items, index) => items.filter((item) => linked[index].has(rowOf(item))));
-  }
-
-  private takeItems(relation: Relation, unmatched: readonly object[]): void {
-    const { owner, property, load, twins } = relation;
-    const collection = Reflect.get(owner, property.name) as Collection<object>;
-    const known = knownItemsOf(collection);
-    const { limit = Infinity, offset = 0 } = load.hint;
-    const mayGain = load.isUnknown !== true && limit === Infinity && offset === 0;
-    const found = twins.map((twin) => this.merge.ownOf(twin));
-    const lacksItems = found.slice(offset, offset + limit).some((item) => !known.has(item));
-    this.collections.set(collection, !mayGain || load.where !== undefined);
-    // The caller has overwritten it without a read, so no stored item counts.
-    if (collection.getSnapshot() === undefined) return;
-    if (lacksItems && !mayGain) this.outdated.collections.add(collection);
-    const stored = mayGain
-      ? found.map((item, index) => (item === twins[index] ? this.referenceTo(item) : item))
-      : found.filter((item) => known.has(item));
-    const targets = stored.filter((item) => !known.has(item));
-    const isOrdered =
-      (load.orderBy ??
-        load.hint.orderBy ??
-        property.orderBy ??
-        Reflect.get(property.targetMeta ?? {}, 'orderBy')) !== undefined || property.fixedOrder === true;
-    const mayMove =
-      isOrdered &&
-      (targets.length > 0 ||
-        (property.fixedOrder === true && mayGain && load.filters !== false && !collection.isDirty()) ||
-        stored.some((item) => this.overtaken.has(item)));
-    if (
-      targets.length === 0 &&
-      !mayMove &&
-      !collection.isDirty() &&
-      stored.length + unmatched.length === known.size
-    )
-      return;
-    if (targets.length > 0)
-      this.gains.push({ relation, targets, model: [...known].find((item) => !isNew(item)) });
-    this.merge.takeItems(collection, [...stored, ...unmatched], mayMove);
-  }
-
-  private referenceTo(twin: object): object {
-    return this.em.getReference<object>(nameOf(metaOf(twin)), wrap(twin, true).getPrimaryKey() as never, {
-      schema: schemaOf(twin),
-    });
-  }
-
   /** After the commit, the caller gets back what was lent to the method, unless the call has written it. */
   end(): void {
     for (const [before, after] of this.lent) if (!after.hasChanged) before.restore();
     for (const entity of this.hidden) loadedNamesOf(entity).add(metaOf(entity).primaryKeys[0]);
   }
-}
-
-/** With those whose removal is not flushed yet. The snapshot of a one-to-many collection is not kept up to date. */
-function knownItemsOf(collection: Collection<object>): ReadonlySet<object> {
-  const removed = String(collection.property.kind) === '1:m' ? [] : (collection.getSnapshot() ?? []);
-  return new Set([...collection.getItems(false), ...removed]);
 }
 
 /** As MikroORM does for a filtered target: the next flush leaves the key in the row. */
