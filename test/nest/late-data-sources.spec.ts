@@ -47,6 +47,20 @@ it('keeps a lock in the transaction of its first query runner', async () => {
   expect([wasKept, await isHeld()]).toEqual([true, false]);
 });
 
+it('keeps a lock in the onModuleInit of a global module that comes first', async () => {
+  let wasKept: boolean | undefined;
+  const onModuleInit = async () => (wasKept = await (await bench.openDataSource()).transaction(isKept));
+  const tenants = {
+    module: class Tenants {},
+    global: true,
+    providers: [{ provide: 'tenants', useValue: { onModuleInit } }],
+  };
+  const app = await Test.createTestingModule({ imports: [tenants, LockModule.forRoot()] }).compile();
+  [locks, close] = [app.get(LockService), () => app.close()];
+  await app.init();
+  expect(wasKept).toBe(true);
+});
+
 it('is switched off, also after an application that had it on', async () => {
   await start().then(() => close());
   await start({ integrations: { typeorm: false } });

@@ -22,7 +22,7 @@ import {
 import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import { isTableError } from '../../contracts/table-errors.js';
 import { withFenceNames } from '../../contracts/old-aliases.js';
-import { Logger, type OnApplicationShutdown, type OnModuleInit } from '@nestjs/common';
+import { Logger } from '@nestjs/common';
 import { EARLY_RELEASE, missingMembersText } from '../../contracts/private-members.js';
 import {
   transactionOfManager,
@@ -147,19 +147,15 @@ export function watchTransactions(
   return patchedText(patched.typeorm.size, patched.cls.size);
 }
 
-/** While the application runs, data sources that are no providers at its start are patched at their first use. */
-export class LateDataSources implements OnModuleInit, OnApplicationShutdown {
-  constructor(private readonly integrations: LockIntegrations) {}
+/** Until {@link endLatePatches}, data sources that are no providers at the start are patched at their first use. */
+export function beginLatePatches(application: object, { typeorm = true }: LockIntegrations = {}): void {
+  if (!typeorm || patchingApplications.has(application)) return;
+  patchingApplications.add(application);
+  findTypeorm((prototypes) => patchingApplications.size > 0 && patchClasses(prototypes));
+}
 
-  onModuleInit(): void {
-    if (this.integrations.typeorm === false) return;
-    patchingApplications.add(this);
-    findTypeorm((prototypes) => patchingApplications.size > 0 && patchClasses(prototypes));
-  }
-
-  onApplicationShutdown(): void {
-    patchingApplications.delete(this);
-  }
+export function endLatePatches(application: object): void {
+  patchingApplications.delete(application);
 }
 
 /** Takes what a factory has made after the start. In a bundle, nothing else may lead to TypeORM. */

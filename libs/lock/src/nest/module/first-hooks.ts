@@ -16,6 +16,8 @@ import { ModulesContainer } from '@nestjs/core';
 
 /** Each step must do nothing the second time. */
 export interface FirstHooks {
+  /** Before any `onModuleInit` of the application, where locked methods work already. */
+  beforeInit(): void;
   /** After all `onModuleInit`, and before leaders, scheduled jobs and requests begin. */
   beforeBootstrap(): Promise<void>;
   /** After all `onApplicationBootstrap`. It is called once. */
@@ -40,6 +42,10 @@ function moduleAt(distance: number): Type {
   class LockHooksModule implements OnApplicationBootstrap, OnModuleDestroy, OnApplicationShutdown {
     constructor(@Inject(ModulesContainer) private readonly modules: ModulesContainer) {
       for (const each of modules.values()) if (each.metatype === LockHooksModule) each.distance = distance;
+    }
+
+    onModuleInit(): void {
+      applications.get(this.modules)?.beforeInit();
     }
 
     async onApplicationBootstrap(): Promise<void> {

@@ -30,7 +30,12 @@ import { LockTransactions } from '../../contracts/lock-transactions.js';
 import { LOCK_HOST, LockHost } from '../../core/method/lock-host.js';
 import { LockWatch } from '../../observe/watch/lock-watch.js';
 import { TransactionCoordinator } from '../../transactions/coordinator.js';
-import { LateDataSources, LazyTransactions, watchTransactions } from './application-transactions.js';
+import {
+  beginLatePatches,
+  endLatePatches,
+  LazyTransactions,
+  watchTransactions,
+} from './application-transactions.js';
 import {
   ConfigurableModuleClass,
   MODULE_OPTIONS_TOKEN,
@@ -74,11 +79,6 @@ const PROVIDERS: Provider[] = [
   {
     provide: INTEGRATIONS,
     useFactory: ({ integrations = {} }: LockModuleOptions) => integrations,
-    inject: [CHECKED_OPTIONS],
-  },
-  {
-    provide: LateDataSources,
-    useFactory: ({ integrations = {} }: LockModuleOptions) => new LateDataSources(integrations),
     inject: [CHECKED_OPTIONS],
   },
   { provide: LOCK_HOST, useClass: LockHost },
@@ -212,6 +212,7 @@ export class LockModule
     const { shutDown } = executor;
     shutDown.application = { jobs: tickJobs, transactions, consumers: this.consumers };
     setFirstHooks(modules, {
+      beforeInit: () => beginLatePatches(modules, options.integrations),
       beforeBootstrap: () => this.tableChecks.repeatFailed().catch((error: unknown) => this.failStart(error)),
       afterBootstrap: () => this.startJobs(),
       beforeDestroy: () => shutDown.advanceTo('retiring'),
@@ -285,7 +286,7 @@ export class LockModule
   }
 
   async onApplicationShutdown(): Promise<void> {
-    await this.executor.shutDown.advanceTo('closing');
+    await this.executor.shutDown.advanceTo('closing').finally(() => endLatePatches(this.modules));
   }
 
   private async startJobs(): Promise<void> {
@@ -298,6 +299,7 @@ export class LockModule
 
   /** Nest calls no shutdown hook of an application that could not start. */
   private async failStart(error: unknown): Promise<never> {
+    endLatePatches(this.modules);
     await this.strategies.close().catch(() => undefined);
     throw error;
   }
