@@ -56,6 +56,13 @@ describe('the shut-down', () => {
     await over;
   });
 
+  it('lets a later call finish before the application closes its databases', async () => {
+    await executor.shutDown.advanceTo('draining');
+    const later = run('stock:1', 200);
+    await executor.shutDown.advanceTo('events');
+    expect(await Promise.race([later, turn('running')])).toBe('done');
+  });
+
   it('is not prolonged by later calls', async () => {
     let isOver = false;
     const busy = async (): Promise<void> => {

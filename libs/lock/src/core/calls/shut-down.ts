@@ -7,15 +7,15 @@
  *     onModuleDestroy                               tells methods with @Leader to stop (`leaders.ts`)
  *     beforeApplicationShutdown         draining    gives waiters a second, and holders `shutdownTimeout`
  *     closes servers and consumers                  lets events wait on, unless they keep a broker's consumer open
- *     before all onApplicationShutdown  events      lets events finish, while the application's databases are still open
+ *     before all onApplicationShutdown  events      lets events and late calls finish, while the databases are still open
  *     onApplicationShutdown             closing     refuses new calls, ends the last locks, and closes the stores
  *
  * A **waiter** is a call that waits for a lock, and a **holder** has a lock. An **event** is a call without a caller that could try
  * again, so events may wait for half of `shutdownTimeout`.
  *
- * All waits count on one clock, `waited`, which stands still while Nest or the application works. So a store that hangs can't add
- * up the limits. The longest shut-down is an event's wait, that event's run, and a second for each of the three last steps:
- * 1.5 × `shutdownTimeout` + 3 s, as `docs/operations.md` promises.
+ * The steps count their waits on one clock, `waited`, which stands still while Nest or the application works. So a store that hangs
+ * can't add up the limits. The longest shut-down is an event's wait and that event's run, and then a second each for late calls, the
+ * records of jobs and the stores. That is 1.5 × `shutdownTimeout` + 3 s, if `shutdownTimeout` is at least 2 s.
  */
 import { setMaxListeners } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -107,7 +107,7 @@ export class ShutDown {
     this.draining.abort();
     const drainingSince = performance.now();
     const hasOldWaiters = anyOf(waiting, isOrdinary);
-    // Later events are ordinary calls, so that they too get a whole second.
+    // An event that comes in the last second of `eventTime`, or after it, is an ordinary call. So it still gets a whole second.
     events.acceptsUntil = drainingSince + eventTime - LAST_WAIT_MS;
     const eventTimer = setTimeout(() => events.drop(), eventTime).unref();
     await this.waitFor(claims, LAST_WAIT_MS);
@@ -115,17 +115,18 @@ export class ShutDown {
     const drained = strategies.shutDown();
     const drainEnded = drained.catch(() => undefined);
     await this.waitWhile(hasOldWaiters, LAST_WAIT_MS);
-    // Strategies also reject waiting events, which then queue again behind other processes. So reject only if a waiter is left.
+    // `rejectWaiters` also costs each waiting event its place in the store's queue, so it runs only if an ordinary waiter is left.
     if (hasOldWaiters()) strategies.rejectWaiters();
-    // No other server runs a tick that this server has claimed, and a rejected waiter must still leave the store's queue.
+    // No other server runs a tick that this server has claimed.
     await this.waitFor(claims, holderTime);
+    // A rejected waiter must still leave the store's queue.
     await this.waitWhile(anyOf(waiting, isOrdinary), holderTime);
     await this.waitWhile(anyOf(holding), holderTime);
     await this.waitFor(drainEnded, Infinity);
     // The application may close the store's connection in its next hook.
     await this.waitFor(jobs?.flush(), this.waited + LAST_WAIT_MS);
-    // Nest closes consumers only after the last HTTP request, if it is older than 12.7 or has a Socket.IO gateway. An open consumer
-    // fetches events that it may lose, and a request may await an event of this process. So such events then get only a second.
+    // Before Nest 12.7, or with a Socket.IO gateway, consumers close only after the last HTTP request, and fetch events that they may lose.
+    // A request may be awaiting an in-process event. So while a consumer is open, in-process events get only a second.
     const consumerTimer = setInterval(() => {
       if (consumers?.isAnyOpen === true) events.dropOwn(performance.now() - LAST_WAIT_MS);
     }, CONSUMERS_CLOSE_MS).unref();
@@ -138,19 +139,24 @@ export class ShutDown {
     events.drop();
     await this.waitWhile(anyOf(waiting, isEvent), eventTime + holderTime);
     await this.waitWhile(anyOf(holding, isEvent), eventTime + holderTime);
+    // Calls that began during the shut-down get a second, even if an earlier holder has used up all the time.
+    const lastCallsEnd = Math.max(holderTime, this.waited + Math.min(holderTime, LAST_WAIT_MS));
+    const finishLateCalls = async (): Promise<void> => {
+      await this.waitWhile(anyOf(waiting), lastCallsEnd);
+      await this.waitWhile(
+        anyOf(holding, ({ since }) => since > drainingSince),
+        lastCallsEnd,
+      );
+    };
+    await finishLateCalls();
     yield;
 
-    // Closing. Calls that began during the shut-down get a second, even if an earlier holder has used up all the time.
-    const lastCallsEnd = Math.max(holderTime, this.waited + Math.min(holderTime, LAST_WAIT_MS));
-    await this.waitWhile(anyOf(waiting), lastCallsEnd);
-    await this.waitWhile(
-      anyOf(holding, ({ since }) => since > drainingSince),
-      lastCallsEnd,
-    );
+    // Closing. New calls are refused from here on.
+    await finishLateCalls();
     warnOfHolders(holding);
     events.drops.close();
     await this.waitFor(jobs?.close(), this.waited + LAST_WAIT_MS);
-    // The stores get the time that is left, and at least half a second. The other half is for the application's own pools.
+    // The stores get at least half a second. The rest of the last second is for the application's own pools.
     const closed = strategies.close().finally(() => transactions?.close());
     await this.waitFor(
       closed,

@@ -5,7 +5,7 @@ import type { DataSource, QueryRunner } from 'typeorm';
 import type { RunnerLink } from '../joining/runner-link.js';
 import { assertIntegration } from '../../../contracts/integrations.js';
 import { LockConfigurationError, LockKeyError, LockUnavailableError } from '../../../contracts/lock-error.js';
-import { LAST_WAIT_MS, type StrategyContext } from '../../../contracts/lock-strategy.js';
+import type { StrategyContext } from '../../../contracts/lock-strategy.js';
 import { ALTERNATIVES, ASK_VERSION, type DatabaseUser } from '../../../sql/databases.js';
 import { errorText } from '../../../sql/failures.js';
 import type { LockIdentity } from '../../../sql/lock-table.js';
@@ -309,11 +309,14 @@ export class LockDatabase {
    * if a connection ends meanwhile.
    */
   async close(): Promise<void> {
-    const wait = new WaitLimit(LAST_WAIT_MS);
+    const wait = new WaitLimit(CLOSE_LIMIT_MS);
     await this.purge.stop();
     while (!this.isIdle && wait.left > 0) await pause(POLL_INTERVAL_MS);
   }
 }
+
+/** Longer than the lock's own questions take: each has 5 s to get a connection, and 5 s to be answered. A shut-down may go on sooner. */
+const CLOSE_LIMIT_MS = 11_000;
 
 const POOL_WATCH_MS = 200;
 
