@@ -815,6 +815,7 @@ describe('the start', () => {
     [{ catchUp: '7200' }, {}, /catchUp: 7200,/],
     [{ holdAtMost: 3_600 }, {}, /holdAtMost: 3600,/],
     [{ oncePerTick: false, holdAtLeast: 30 }, {}, /holdAtLeast: 30,/],
+    [{ holdAtMost: 18_000 }, {}, /holdAtMost: 18000,/],
     [{ waitTime: 5 }, {}, /waitTime: 5,/],
     [{ holdAtLeast: '24h' }, {}, /holdAtLeast that lasts until its next tick/],
     [{ catchUp: '5m' }, { initialDelay: HOUR }, /initialDelay that outlasts its catchUp/],

@@ -2,6 +2,7 @@ import type { JobStore } from '../../contracts/job-store.js';
 import { afterEvent, type JobFact } from './job-events.js';
 import { changeJobs } from './job-records.js';
 import { isMissed, recordOf } from './job-status.js';
+import { RecordWriter } from './record-writer.js';
 import type { StoredJob, StoredRun } from './stored-job.js';
 
 // An hourly job. Times are those of the store's clock.
@@ -71,6 +72,29 @@ describe('the record of a job', () => {
     const [job] = tell(scheduled, run(1, 'running'), HOUR);
 
     expect([isMissed(job, due(1)), isMissed(job, due(2))]).toEqual([false, true]);
+  });
+
+  it('shows the living run when the server of a waiting tick dies', () => {
+    const waiting = tell(scheduled, run(2, 'running'), 2 * HOUR);
+    const jobs = tell(waiting, run(1, 'running'), 2 * HOUR + TTL - 1);
+
+    expect(read(jobs, 2 * HOUR + TTL).lastRun).toMatchObject({ tick: new Date(HOUR), outcome: 'running' });
+  });
+
+  it('takes back the start of each tick that is skipped during one write', async () => {
+    let text: string | undefined;
+    const store: JobStore = {
+      read: async () => ({ text, now: Date.now() }),
+      list: async () => [],
+      replace: async (_, __, next) => (text = next) === next,
+    };
+    const writer = new RecordWriter(store, 'job');
+    const job = { label: 'Job.run', strategy: 'default', schedule: 'hourly' };
+    const add = (fact: JobFact) => writer.add({ ...fact, job, siblings: [], at: Date.now(), next: null });
+    await add(run(1, 'running'));
+    await Promise.all([1, 2].map((hour) => add({ ...run(hour, 'running'), kind: 'skipped' } as JobFact)));
+
+    expect((await writer.read()).jobs.map(({ runs }) => runs)).toEqual([[]]);
   });
 
   it('loses no change of processes that write at once', async () => {

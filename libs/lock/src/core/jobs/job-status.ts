@@ -47,8 +47,8 @@ export function isMissed(job: StoredJob, { tick, at }: Due): boolean {
 export function recordOf(key: string, job: StoredJob, now: Clocks): JobRecord {
   const { label, strategy, schedule, runs, lastSuccess } = job;
   const newest = runs.at(-1);
-  // Of several living runs, the oldest has the key.
-  const last = newest && isAlive(newest, now) ? runs.find((run) => isAlive(run, now)) : newest;
+  // Of several living runs, the oldest has the key. A later run whose server has died was only waiting for that key.
+  const last = (newest?.outcome === 'running' && runs.find((run) => isAlive(run, now))) || newest;
   const lastRun = last && runOf(last, now);
   const due = awaitedTick(job);
   return {

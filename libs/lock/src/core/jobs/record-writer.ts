@@ -9,6 +9,8 @@ import { changeJobs, type KeyRecords } from './job-records.js';
 const MIN_PAUSE_MS = 500;
 const MAX_PAUSE_MS = 30_000;
 
+const MAX_WAITING_SKIPS = 20;
+
 /** The writers of each store whose last write has failed. The first of them logs a line for all. */
 const failingWriters = new WeakMap<JobStore, Set<RecordWriter>>();
 
@@ -50,7 +52,9 @@ export class RecordWriter {
   async add(event: JobEvent): Promise<void> {
     if (this.isClosed) return;
     if ('run' in event) this.waiting.delete(event.run.id);
-    const topic = topicOf(event);
+    // The store may have the start of each skipped run, and only that run's own event takes the start back.
+    const topic =
+      event.kind === 'skipped' && this.waiting.size < MAX_WAITING_SKIPS ? event.run.id : topicOf(event);
     const older = this.waiting.get(topic);
     if (older !== undefined && tickOf(older) > tickOf(event)) return;
     this.waiting.delete(topic);

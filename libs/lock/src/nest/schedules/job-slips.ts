@@ -13,7 +13,10 @@ const DURATIONS = ['catchUp', 'holdAtMost', 'holdAtLeast', 'waitTime'];
 export function missingUnits(label: string, settings: Readonly<Record<string, unknown>>): readonly string[] {
   return DURATIONS.flatMap((option) => {
     const value = Number(settings[option]);
-    const isSlip = value % 250 !== 0 && (value < 1_000 || value % 600 === 0);
+    const isHoursInSeconds = value > 0 && value <= 86_400 && value % 3_600 === 0;
+    const isSlip = isHoursInSeconds || (value % 250 !== 0 && (value < 1_000 || value % 60 === 0));
+    // These two are usual waits.
+    if (option === 'waitTime' && [100, 200].includes(value)) return [];
     if (!isSlip) return [];
     return `${label} has ${option}: ${value}, which means ${value} milliseconds. Write the unit that you mean, such as '${value}s' or '${value}ms'.`;
   });
@@ -28,11 +31,19 @@ export function slipsOf(all: readonly TickJob[]): readonly string[] {
     const { instance, propertyKey, catchUp = Infinity } = method;
     const claim = { key: job.tryTarget()?.key, tick: nextTickOf({ ...schedule, startsAt: now }, now)?.tick };
     // Two subclasses may inherit one method.
-    return { label: labelOf(instance, propertyKey), schedule, options, catchUp, claim, ...job.home() };
+    return {
+      label: labelOf(instance, propertyKey),
+      owner: instance.constructor,
+      schedule,
+      options,
+      catchUp,
+      claim,
+      ...job.home(),
+    };
   });
   const warnings = new Set<string>();
-  for (const [index, { label, schedule, options, catchUp, claim, strategy }] of jobs.entries()) {
-    for (const other of jobs.slice(0, index).filter((each) => each.label !== label)) {
+  for (const [index, { label, owner, schedule, options, catchUp, claim, strategy }] of jobs.entries()) {
+    for (const other of jobs.slice(0, index).filter((each) => each.label !== label || each.owner !== owner)) {
       const both = `${other.label} and ${label}`;
       if (other.schedule.name === schedule.name)
         warnings.add(
