@@ -91,9 +91,9 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
     it(title, () => RequestContext.create(orm.em, test));
 
   beforeAll(async () => {
-    orm = await MikroORM.init(
-      mikroOrmOptions(bench.server.url, { entities: schemas(isPostgres ? 'bank' : undefined) }),
-    );
+    // The MariaDB driver reads a decimal as a float.
+    const url = bench.server.url.replace(/^mariadb/, 'mysql');
+    orm = await MikroORM.init(mikroOrmOptions(url, { entities: schemas(isPostgres ? 'bank' : undefined) }));
     // Version 7 has renamed the method.
     const schema: { create?(): Promise<void>; createSchema(): Promise<void> } = orm.schema;
     await (schema.create?.() ?? schema.createSchema());

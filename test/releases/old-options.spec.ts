@@ -87,7 +87,8 @@ describeOnDatabases('old options of TypeORM', (bench) => {
   it('loses no update in the transactions of currentManager, which fill the pool', async () => {
     await bench.dataSource.manager.save(Stock, { id: 1, sku: 'tea', quantity: 0 });
     const strategy = bench.strategy({ currentManager, resources: { stock: Stock } });
-    await inApplication({ imports: [LockModule.forRoot({ strategy: () => strategy })] }, async (app) => {
+    const locks = LockModule.forRoot({ strategy: () => strategy, defaults: { waitTime: 60_000 } });
+    await inApplication({ imports: [locks] }, async (app) => {
       const add = async (manager: EntityManager) => {
         const { quantity } = await app
           .get(LockService)

@@ -29,7 +29,7 @@ async function run(settings: Settings): Promise<Report> {
         rows: Math.max(...SIZES),
       } satisfies EntitiesInput);
     for (const size of SIZES) {
-      settings.progress(`${digits(size)} loaded rows`);
+      settings.progress(`${size} loaded rows`);
       const rounds = await play(workers, size, settings.seconds / SIZES.length);
       const of = (index: number, figure: keyof CallCost): number[] =>
         rounds.map((round) => round[index][figure]);

@@ -52,6 +52,9 @@ class ReferenceStrategy extends LockStrategy {
     const flaw = await this.flaw();
     if (flaw === 'fails on spaces in keys' && key.includes(' ')) throw new Error('a space');
     if (flaw === 'fails on long keys' && key.length > 1_000) throw new Error('too long');
+    // In the steps that the contract counts, so that a busy machine can't hide the wait.
+    if (flaw === 'waits although waitTime is 0' && request.waitTime === 0)
+      for (let step = 0; step < 80; step += 1) await pause(10);
     const waitTime = flawedWaitTime(request.waitTime, flaw);
     const askedAt = performance.now();
     if (flaw !== 'takes a lock with an aborted signal') signal?.throwIfAborted();
@@ -163,7 +166,6 @@ class ReferenceStrategy extends LockStrategy {
 
 function flawedWaitTime(waitTime: number, flaw: Flaw | undefined): number {
   if (flaw === 'waits for ever' && waitTime > 0) return Infinity;
-  if (flaw === 'waits although waitTime is 0' && waitTime === 0) return 700;
   return flaw === 'gives up too early' ? waitTime / 100 : waitTime;
 }
 
