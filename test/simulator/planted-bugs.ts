@@ -135,7 +135,9 @@ export const PLANTED_BUGS: readonly PlantedBug[] = [
   },
   {
     name: 'releases a later grant of the same process',
-    edits: [sync("string.find(ARGV[3] or '', grant.token, 1, true)", "string.find(ARGV[3] or '', '%d')")],
+    edits: [
+      sync("string.find(ARGV[3] or '', grant.token .. ':', 1, true)", "string.find(ARGV[3] or '', '%d')"),
+    ],
   },
   {
     name: 'counts tokens without the clock',
