@@ -48,7 +48,7 @@ const STATE: readonly (keyof State)[] = [
 
 const stateOf = (entity: object): State => wrap(entity, true) as unknown as State;
 
-/** One value per entity, kept in its state. With a `WeakMap` of thousands of entities, garbage collection takes much of a call's time. */
+/** One value per entity, kept in its state, so that a call with thousands of entities fills no `WeakMap`. */
 export function slotOf<T>(): { get(entity: object): T | undefined; set(entity: object, value: T): void } {
   const key = Symbol('nestjs-distributed-lock');
   const slotsOf = (entity: object): Record<symbol, T | undefined> => wrap(entity, true) as never;

@@ -37,7 +37,7 @@ export function reportUses(entity: object, listener: UseListener): void {
 
 type Descriptor = TypedPropertyDescriptor<unknown>;
 
-/** Per property: the last descriptor that was wrapped, and its wrapper. Functions per entity would double the time of a call. */
+/** Per property: the last descriptor that was wrapped, and its wrapper. All entities share it, which saves two functions each. */
 const wrappers = new WeakMap<EntityProperty, readonly [Descriptor | undefined, Descriptor]>();
 
 function wrapProperty(entity: object, property: EntityProperty): void {
