@@ -56,6 +56,8 @@ export interface Link extends EndingSteps, MethodHooks {
    * microtask after the begin.
    */
   isSuspended?: (() => boolean) | undefined;
+  /** The running call wants a lock in the transaction. */
+  expectLock?(key: string): void;
   /** See `TransactionScope.noteNewLock`. */
   noteNewLock?(label: string, key: string): Promise<void>;
 }

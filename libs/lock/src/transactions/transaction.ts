@@ -541,6 +541,7 @@ export class Transaction implements TransactionScope {
 
   expectLock(call: CallNode, key: string): void {
     this.noteKey(key);
+    this.link.expectLock?.(key);
     if (!call.isReleasedByCaller || !isHoldingCall(call)) return;
     this.acquiredCalls.add(call);
     void call.done().then(() => this.acquiredCalls.delete(call));

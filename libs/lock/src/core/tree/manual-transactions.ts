@@ -58,8 +58,9 @@ export class Mark implements TreeNode {
     readonly isSure: boolean,
   ) {}
 
+  /** A mark lasts while the COMMIT is under way, because borrowers can't see the transaction's writes until then. */
   get isOver(): boolean {
-    return !this.transaction.isOpen;
+    return !this.transaction.isOpen && !this.transaction.isEnding;
   }
 
   sharedKey(strategy: LockStrategy, key: string): SharedKey {
@@ -149,7 +150,8 @@ export function enterManual(transaction: TransactionScope, source: object, isSur
 export function marksAround(frame: Frame | undefined): readonly Mark[] {
   const marks: Mark[] = [];
   for (const node of nodesOf(frame)) {
-    if (isMark(node) && !node.isOver && !marks.some(({ source }) => source === node.source)) marks.push(node);
+    if (isMark(node) && node.transaction.isOpen && !marks.some(({ source }) => source === node.source))
+      marks.push(node);
   }
   return marks;
 }

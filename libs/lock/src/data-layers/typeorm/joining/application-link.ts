@@ -1,5 +1,6 @@
 import type { Readable } from 'node:stream';
-import { currentFrame } from '../../../core/tree/frames.js';
+import { currentFrame, nodesOf } from '../../../core/tree/frames.js';
+import { isMark } from '../../../core/tree/manual-transactions.js';
 import { plainEndOf } from '../../../sql/statements.js';
 import { carriers } from '../../../transactions/carriers.js';
 import type { Link } from '../../../transactions/link.js';
@@ -12,6 +13,7 @@ import {
 import type { SavepointMaker } from '../../../transactions/level.js';
 import { savepointBySql } from '../../../transactions/savepoint.js';
 import { Snapshot } from '../../../transactions/snapshot.js';
+import { levelsAround, type Transaction } from '../../../transactions/transaction.js';
 import { isJoined, type DataSourceRecord, type ManagerContext } from '../data-source-record.js';
 import { listenToCommands } from '../drivers/pg.js';
 import { depthOf, setDepth, type Runner } from '../private-members.js';
@@ -34,6 +36,8 @@ export class ApplicationLink extends RunnerLink {
   lockedWrites: LockedWrites | undefined;
   /** Whether it reads a snapshot of PostgreSQL that is older than one of its locks. */
   hasOldSnapshot = false;
+  /** The snapshots of transactions inside this one, on other connections, and a key that each has wanted. */
+  private innerSnapshots: Set<{ readonly snapshot: Snapshot; readonly key: string }> | undefined;
   isSuspended: (() => boolean) | undefined;
   /** One entry per open savepoint that TypeORM's depth includes: the number of savepoints that were open before it. */
   private readonly counted: number[] = [];
@@ -180,6 +184,18 @@ export class ApplicationLink extends RunnerLink {
     setDepth(this.runner, Math.max(1, depthOf(this.runner) - 1));
   }
 
+  /** A transaction around this one may lend the key, and commit its own writes under that key only after this snapshot. */
+  expectLock(key: string): void {
+    if (this.family !== 'mysql' || !keepsSnapshot(this.isolation ?? 'repeatable', 'mysql')) return;
+    const inner = { snapshot: this.snapshot, key };
+    for (const { transaction } of [...levelsAround(), ...nodesOf(currentFrame()).filter(isMark)]) {
+      const { link } = transaction as Transaction;
+      if (link === this || link.source !== this.source || !isApplicationLink(link)) continue;
+      (link.innerSnapshots ??= new Set()).add(inner);
+      this.transaction.onEnd(() => void link.innerSnapshots?.delete(inner));
+    }
+  }
+
   async noteNewLock(label: string, key: string): Promise<void> {
     const { source, family, snapshot } = this;
     const { isTaken } = snapshot;
@@ -267,6 +283,9 @@ export class ApplicationLink extends RunnerLink {
   private async commitWatched(): Promise<unknown> {
     const { ending } = this.transaction;
     await ending.prepare();
+    // Before the COMMIT, so that no read can pass between its answer and this.
+    for (const { snapshot, key } of this.innerSnapshots ?? [])
+      snapshot.isOld ||= this.lockedWrites?.mayHaveWritesUnder(key) === true;
     const send = async (): Promise<unknown> => {
       await this.guard?.leave();
       const stopListening = this.family === 'postgres' ? await this.listenToCommit() : undefined;

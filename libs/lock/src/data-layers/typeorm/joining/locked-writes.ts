@@ -62,6 +62,10 @@ export class LockedWrites {
     return this.tables.has(table);
   }
 
+  mayHaveWritesUnder(key: string): boolean {
+    return [...this.tables.values(), ...this.reads.values()].some((keys) => keys.has(key));
+  }
+
   /** Whether a statement names one of the known tables. */
   areNamedIn(sql: string): boolean {
     return [...this.tables.keys()].some((table) => table !== undefined && mayRead(sql, table));

@@ -46,9 +46,19 @@ function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
     ({ joinsAllQueries, transaction }) => joinsAllQueries && transaction.isOpen,
   );
   if (isInLocks && !isTransactional && !isRead(sql)) warnOfWrite(record);
-  const around = others.find(({ transaction }) => transaction.link.source === record)?.transaction.link;
+  const [around, ...farther] = others.flatMap(({ transaction: { link } }) =>
+    link.source === record ? link : [],
+  );
   if (around === undefined || !isApplicationLink(around)) return send();
-  return withFunctions(query, around, () => sendBeside(query, around));
+  // A query can join only the nearest transaction, so a read that needs the writes of a farther one is refused.
+  const pass = ([link, ...rest]: readonly ApplicationLink[]): Promise<T> => {
+    if (link === undefined) return withFunctions(query, around, () => sendBeside(query, around));
+    return withFunctions(query, link, () => {
+      const missed = missedKey(sql, link.laterKeys, link);
+      return missed === undefined ? pass(rest) : Promise.reject(missesWrites(missed));
+    });
+  };
+  return pass(farther.filter(isApplicationLink).filter((link) => link !== around));
 }
 
 /** Sends the query of a call whose key a manual transaction keeps. It may join that, unless it belongs to another one too. */
@@ -97,7 +107,9 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   const isTransactional = own?.frame?.joinsAllQueries === true;
   // The server has undone the writes for which this read would join.
   if (reads && around.transaction.isLost) return send();
-  const missed = isTransactional ? missedKey(sql, own, around) : undefined;
+  // A transactional call can't join, because its writes belong to its own transaction.
+  const missed =
+    isTransactional && isApplicationLink(own.link) ? missedKey(sql, own.link.laterKeys, around) : undefined;
   if (missed !== undefined) return Promise.reject(missesWrites(missed));
   const isNeeded = !isTransactional && needs(source.dataSource, sql, lockedWrites);
   // A locked SELECT that calls a function may only read.
@@ -146,12 +158,12 @@ function needs(source: Source, sql: string, tables: LockedWrites | undefined): b
 }
 
 /**
- * A key under which the transaction around has written a table that a transactional call reads under the same key. That call
- * can't join, because its writes belong to its own transaction, and it can't see those rows from there.
+ * One of the keys under which the transaction around has written a table that this query reads. Other connections can't see those
+ * rows until its COMMIT is answered.
  */
-function missedKey(sql: string, { link: own }: Transaction, around: ApplicationLink): string | undefined {
-  if (!isApplicationLink(own) || !around.transaction.isOpen || !/\bSELECT\b/i.test(sql)) return undefined;
-  return own.laterKeys.find((key) => around.lockedWrites?.mayBeMissedBy(sql, key));
+function missedKey(sql: string, keys: readonly string[], around: ApplicationLink): string | undefined {
+  if (around.transaction.root.isUndone || !/\bSELECT\b/i.test(sql)) return undefined;
+  return keys.find((key) => around.lockedWrites?.mayBeMissedBy(sql, key));
 }
 
 function missesWrites(key: string): LockConfigurationError {
