@@ -28,7 +28,7 @@ export class ServerStartError extends Error {
   constructor(command: ServerCommand, reason: string, log: string) {
     super(`${command.file} ${reason}:\n${log.trim()}`);
     this.name = 'ServerStartError';
-    this.portTaken = /address already in use|in use by another/i.test(log);
+    this.portTaken = /address already in use|in use by another|eaddrinuse/i.test(log);
   }
 }
 
