@@ -3,7 +3,15 @@ import { defineConfig, type MarkdownRenderer } from 'vitepress';
 
 /** The pages by kind. `test/docs/links.spec.ts` fails when one is missing. */
 const GROUPS = {
-  Start: ['README', 'docs/tutorial', 'docs/five-rules', 'docs/choosing-a-strategy', 'docs/troubleshooting'],
+  Start: [
+    'README',
+    'docs/README',
+    'docs/tutorial',
+    'docs/recipes',
+    'docs/five-rules',
+    'docs/choosing-a-strategy',
+    'docs/troubleshooting',
+  ],
   Guides: [
     'docs/jobs',
     'docs/leaders',
@@ -45,7 +53,7 @@ const GROUPS = {
 
     'docs/benchmarks',
   ],
-  Reference: ['docs/reference', 'docs/inside-a-lock', 'docs/guarantees', 'docs/api/index'],
+  Reference: ['docs/reference', 'docs/glossary', 'docs/inside-a-lock', 'docs/guarantees', 'docs/api/index'],
 };
 
 const PAGES = new URL('../pages/', import.meta.url);

@@ -16,6 +16,7 @@ import { fileURLToPath } from 'node:url';
 import { parse } from 'acorn';
 import { rollup } from 'rollup';
 import { buildPage } from './build-page.mjs';
+import { isGitInstall, shipManual } from './ship-manual.mjs';
 
 const library = dirname(fileURLToPath(import.meta.url));
 const root = join(library, '../..');
@@ -35,7 +36,8 @@ const target = resolve(process.argv[2] ?? join(library, 'dist'));
 // A file whose source is gone or renamed would be published for ever.
 for (const format of ['esm', 'cjs']) rmSync(join(target, format), { recursive: true, force: true });
 cpSync(built, target, { recursive: true });
-for (const text of ['README.md', 'LICENSE']) cpSync(join(root, text), join(library, text));
+cpSync(join(root, 'LICENSE'), join(library, 'LICENSE'));
+shipManual(root, isGitInstall(root) ? root : library);
 
 /**
  * Resolves to a folder with the build of today's files. It is kept, because npm runs `prepare` twice in a git install.
@@ -106,7 +108,20 @@ async function bundle(modules, dir, format, entries) {
     // As tsc writes CommonJS. Jest can't run `import()` there.
     ...{ interop: 'auto', esModule: true, dynamicImportInCjs: false },
     paths: (id) => (id.endsWith('.cjs') ? `../${id}` : id),
+    footer: ({ isEntry, name }) =>
+      format === 'cjs' && isEntry && ENTRIES.includes(name) ? twinOf(name) : '',
   });
+}
+
+/**
+ * Code that names the ES module of a CommonJS entry, and never runs. Node 20.19 gives `require` that module (`module-sync`), but
+ * `@vercel/nft` expects so only from Node 22 on. It follows this path, and bundlers don't, so they get no second copy.
+ *
+ * @type {(entry: string) => string}
+ */
+function twinOf(entry) {
+  const path = `${'/..'.repeat(entry.split('/').length)}/esm/${entry}.js`;
+  return `// For @vercel/nft: Node loads this file instead.\nfunction tracedTwin() { return __dirname + '${path}'; }`;
 }
 
 /**

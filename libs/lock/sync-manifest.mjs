@@ -15,6 +15,8 @@ const COPIED = [
 ];
 /** Fields whose values are paths. */
 const MOVED = ['bin', 'main', 'module', 'types', 'exports', 'typesVersions', 'files'];
+/** Paths that are the same in both packages. */
+const AT_TOP = ['./package.json', 'docs/*.md'];
 
 const isCheck = process.argv.includes('--check');
 const root = read('package.json');
@@ -47,7 +49,7 @@ function read(path) {
 
 /** @type {(key: string, value: unknown) => unknown} */
 function fromRoot(_key, value) {
-  return typeof value === 'string' && value !== './package.json'
+  return typeof value === 'string' && !AT_TOP.includes(value)
     ? value.replace(/^(\.\/)?/, '$1libs/lock/')
     : value;
 }

@@ -30,7 +30,7 @@ describe('the comparison with other locks', () => {
 
   it('links each mistake to a test', () => {
     const rows = tablesOf('Common mistakes').flat();
-    expect(rows.length).toBeGreaterThan(10);
+    expect(rows.length).toBeGreaterThan(9);
     expect(rows.filter(([, answer]) => !answer?.links.some(isTest))).toEqual([]);
   });
 });

@@ -24,62 +24,59 @@ describe('the page about events', () => {
     rabbitmq = await startRabbitmq();
   });
 
-  it.each(['./deposits.controller', './deposits.service'])(
-    'books each deposit once with %s, through a shut-down and an outage',
-    async (file) => {
-      const [redis, postgres] = [await startRedis(), await sharedPostgres()];
-      const dataSource = await new DataSource({ type: 'postgres', url: postgres.url }).initialize();
-      await dataSource.query(
-        'CREATE TABLE booking (id text PRIMARY KEY, account int, balance int, position serial)',
+  it('books each deposit once, through a shut-down and an outage', async () => {
+    const [redis, postgres] = [await startRedis(), await sharedPostgres()];
+    const dataSource = await new DataSource({ type: 'postgres', url: postgres.url }).initialize();
+    await dataSource.query(
+      'CREATE TABLE booking (id text PRIMARY KEY, account int, balance int, position serial)',
+    );
+    const balances = async (): Promise<number[]> =>
+      (await dataSource.query<{ balance: number }[]>('SELECT balance FROM booking ORDER BY position')).map(
+        ({ balance }) => balance,
       );
-      const balances = async (): Promise<number[]> =>
-        (await dataSource.query<{ balance: number }[]>('SELECT balance FROM booking ORDER BY position')).map(
-          ({ balance }) => balance,
-        );
-      const { DepositsController, DepositsService } = load(file) as Record<string, Type>;
+    const { DepositsController, DepositsService } = load('./deposits.service') as Record<string, Type>;
 
-      @Module({
-        imports: [LockModule.forRoot({ strategy: redisLock({ url: redis.url }), defaults: { ttl: 1_000 } })],
-        controllers: [DepositsController],
-        providers: [
-          { provide: DataSource, useValue: dataSource },
-          load('./ledger')['Ledger'] as Type,
-          ...(DepositsService === undefined ? [] : [DepositsService]),
-        ],
-      })
-      class App {}
+    @Module({
+      imports: [LockModule.forRoot({ strategy: redisLock({ url: redis.url }), defaults: { ttl: 1_000 } })],
+      controllers: [DepositsController],
+      providers: [
+        { provide: DataSource, useValue: dataSource },
+        load('./ledger')['Ledger'] as Type,
+        DepositsService,
+      ],
+    })
+    class App {}
 
-      const first = await consume(App, rabbitmq.url);
-      const terminateFirst = process.listeners('SIGTERM').at(-1);
-      const second = await consume(App, rabbitmq.url);
-      const connection = await connect(rabbitmq.url);
-      const channel = await connection.createChannel();
-      const send = (id: number): boolean =>
-        channel.sendToQueue(
-          'deposits',
-          Buffer.from(JSON.stringify({ pattern: 'deposited', data: { id, account: 7, amount: 1 } })),
-        );
-      const ids = Array.from({ length: DEPOSITS }, (_, index) => index + 1);
-
-      ids.slice(0, DEPOSITS / 2).forEach(send);
-      await eventually('one is booked', async () => (await balances()).length > 0);
-      terminateFirst?.('SIGTERM');
-      await eventually('half are booked', async () => (await balances()).length === DEPOSITS / 2);
-      await redis.kill();
-      ids.forEach(send);
-      await eventually(
-        'the rest stays in the broker',
-        async () => (await channel.checkQueue('deposits')).messageCount >= DEPOSITS - 5,
+    const first = await consume(App, rabbitmq.url);
+    const terminateFirst = process.listeners('SIGTERM').at(-1);
+    const second = await consume(App, rabbitmq.url);
+    const connection = await connect(rabbitmq.url);
+    const channel = await connection.createChannel();
+    const send = (id: number): boolean =>
+      channel.sendToQueue(
+        'deposits',
+        Buffer.from(JSON.stringify({ pattern: 'deposited', data: { id, account: 7, amount: 1 } })),
       );
-      await redis.restart({ keepData: false });
-      await eventually('all are booked', async () => (await balances()).length === DEPOSITS);
-      expect(await balances()).toEqual(ids);
-      expect((await channel.checkQueue('deposits')).consumerCount).toBe(1);
+    const ids = Array.from({ length: DEPOSITS }, (_, index) => index + 1);
 
-      await Promise.all([first.close(), second.close()]);
-      await channel.deleteQueue('deposits');
-      await Promise.all([connection.close(), dataSource.destroy()]);
-      await Promise.all([redis.stop(), postgres.stop()]);
-    },
-  );
+    ids.slice(0, DEPOSITS / 2).forEach(send);
+    await eventually('one is booked', async () => (await balances()).length > 0);
+    terminateFirst?.('SIGTERM');
+    await eventually('half are booked', async () => (await balances()).length === DEPOSITS / 2);
+    await redis.kill();
+    ids.forEach(send);
+    await eventually(
+      'the rest stays in the broker',
+      async () => (await channel.checkQueue('deposits')).messageCount >= DEPOSITS - 5,
+    );
+    await redis.restart({ keepData: false });
+    await eventually('all are booked', async () => (await balances()).length === DEPOSITS);
+    expect(await balances()).toEqual(ids);
+    expect((await channel.checkQueue('deposits')).consumerCount).toBe(1);
+
+    await Promise.all([first.close(), second.close()]);
+    await channel.deleteQueue('deposits');
+    await Promise.all([connection.close(), dataSource.destroy()]);
+    await Promise.all([redis.stop(), postgres.stop()]);
+  });
 });

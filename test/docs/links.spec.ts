@@ -1,87 +1,69 @@
-import { existsSync, readdirSync, readFileSync } from 'node:fs';
-import { dirname, join, posix } from 'node:path';
-import MarkdownIt, { type Token } from 'markdown-it';
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
+import { deadLinksOf, linksOf, manualIn, targetOf, tokensOf } from './links';
 import { ROOT } from './page';
 
-const markdown = new MarkdownIt();
-
 const DOCUMENTS = [
-  ...['README.md', 'README.ko.md', 'CONTRIBUTING.md', 'SECURITY.md'],
-  ...['libs/lock/CHANGELOG.md', 'bench/targets.md'],
-  ...readdirSync(join(ROOT, 'docs'))
-    .filter((file) => file.endsWith('.md'))
-    .map((file) => `docs/${file}`),
+  ...manualIn(ROOT),
+  'CONTRIBUTING.md',
+  'SECURITY.md',
+  'libs/lock/CHANGELOG.md',
+  'bench/targets.md',
 ];
+const GUIDES = DOCUMENTS.filter((document) => document.startsWith('docs/'));
+
+/** The entries of the glossary that a reader can't guess, and how a page spells them. */
+const TERMS = {
+  'data-layer': /\bdata layers?\b/i,
+  fence: /\bfence[ds]?\b/i,
+  'fencing-token': /\bfencing tokens?\b/i,
+  holder: /\bholders?\b/i,
+  lease: /\bleases?\b/i,
+  'mapped-row': /\bmapped rows?\b/i,
+  outbox: /\boutbox\b/i,
+  resource: /^`resources`$/,
+  tick: /\bticks?\b/i,
+  'transactional-call': /\btransactional calls?\b/i,
+  ttl: /^`ttl`$/,
+  waiter: /\bwaiters?\b/i,
+};
 
 describe('a link', () => {
   it.each(DOCUMENTS)('of %s leads to an existing file and heading', (document) => {
-    const missing = linksOf(document).filter((link) => !leadsSomewhere(document, link));
-    expect(missing).toEqual([]);
+    expect(deadLinksOf(join(ROOT, document))).toEqual([]);
   });
 
-  it('leads to each guide from another one', () => {
-    const guides = DOCUMENTS.filter((document) => document.startsWith('docs/'));
-    const linked = new Set(
-      DOCUMENTS.flatMap((document) =>
-        linksOf(document)
-          .map((link) => targetOf(document, link).file)
-          .filter((file) => file !== document),
-      ),
-    );
-    expect(guides.filter((guide) => !linked.has(guide))).toEqual([]);
+  it('leads to each guide from the index', () => {
+    const index = join(ROOT, 'docs/README.md');
+    const linked = [index, ...linksOf(index).map((link) => targetOf(index, link).file)];
+    expect(GUIDES.filter((guide) => !linked.includes(join(ROOT, guide)))).toEqual([]);
   });
 
   it('leads to each guide from the sidebar of the site', () => {
     const sidebar = readFileSync(join(ROOT, 'docs/.vitepress/config.mts'), 'utf8');
-    const guides = DOCUMENTS.filter((document) => document.startsWith('docs/'));
-    expect(guides.filter((guide) => !sidebar.includes(`'${guide.slice(0, -3)}'`))).toEqual([]);
+    expect(GUIDES.filter((guide) => !sidebar.includes(`'${guide.slice(0, -3)}'`))).toEqual([]);
+  });
+
+  it('leads to the glossary from the first use of a term', () => {
+    const pages = ['README.md', ...GUIDES.filter((guide) => guide !== 'docs/glossary.md')];
+    expect(pages.flatMap((page) => unlinkedTermsOf(page).map((term) => `${page}: ${term}`))).toEqual([]);
   });
 });
 
-function leadsSomewhere(document: string, link: string): boolean {
-  if (/^[a-z]+:/.test(link)) return true;
-  const { file, anchor } = targetOf(document, link);
-  if (!existsSync(join(ROOT, file))) return false;
-  return anchor === undefined || !file.endsWith('.md') || anchorsOf(file).has(anchor);
-}
-
-function targetOf(
-  document: string,
-  link: string,
-): { readonly file: string; readonly anchor: string | undefined } {
-  const [path = '', anchor] = decodeURIComponent(link).split('#', 2);
-  return { file: path === '' ? document : posix.normalize(posix.join(dirname(document), path)), anchor };
-}
-
-function linksOf(document: string): readonly string[] {
-  return inlineOf(document).flatMap((token) => [
-    ...(token.type === 'link_open' ? [String(token.attrGet('href'))] : []),
-    ...(token.type === 'image' ? [String(token.attrGet('src'))] : []),
-  ]);
-}
-
-function inlineOf(document: string): readonly Token[] {
-  return tokensOf(document).flatMap(({ children }) => children ?? []);
-}
-
-/** As GitHub makes them: the second heading of a name has `-1` behind it. */
-function anchorsOf(document: string): ReadonlySet<string> {
-  const tokens = tokensOf(document);
-  const anchors = new Set<string>();
-  for (const [at, { type }] of tokens.entries()) {
-    if (type !== 'heading_open') continue;
-    const text = (tokens[at + 1]?.children ?? []).map(({ content }) => content).join('');
-    const anchor = text
-      .toLowerCase()
-      .replace(/[^\p{L}\p{M}\p{N}\s_-]/gu, '')
-      .replace(/\s/g, '-');
-    let unique = anchor;
-    for (let again = 1; anchors.has(unique); again += 1) unique = `${anchor}-${again}`;
-    anchors.add(unique);
-  }
-  return anchors;
-}
-
-function tokensOf(document: string): readonly Token[] {
-  return markdown.parse(readFileSync(join(ROOT, document), 'utf8'), {});
+/** Headings, and the texts of other links, don't count as a use. */
+function unlinkedTermsOf(page: string): readonly string[] {
+  const tokens = tokensOf(join(ROOT, page));
+  const inline = tokens.flatMap(({ children }, at) =>
+    tokens[at - 1]?.type === 'heading_open' ? [] : (children ?? []),
+  );
+  return Object.entries(TERMS).flatMap(([term, spelling]) => {
+    const linkAt = inline.findIndex((token) => String(token.attrGet('href')).endsWith(`glossary.md#${term}`));
+    let isInLink = false;
+    const isUsed = inline.slice(0, linkAt < 0 ? undefined : linkAt).some(({ type, content }) => {
+      if (type.startsWith('link_')) isInLink = type === 'link_open';
+      if (type === 'code_inline') return !isInLink && spelling.source === `^\`${content}\`$`;
+      return !isInLink && type === 'text' && spelling.test(content);
+    });
+    return isUsed ? term : [];
+  });
 }

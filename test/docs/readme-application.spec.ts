@@ -1,68 +1,61 @@
 import { mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
+import { Client } from 'pg';
 import { runTool } from '../../demo/databases/run-tool';
 import { throwawayFolder } from '../../demo/databases/unprivileged-user';
+import { compileProject } from '../support/compiler';
+import { eventually } from '../support/eventually';
 import { startRedis } from '../support/servers/redis-server';
 import type { ServerCommand } from '../support/servers/server-process';
-import { sharedPostgres } from '../support/servers/shared-server';
+import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { ThrowawayServer } from '../support/servers/throwaway-server';
-import { ROOT, snippetsOf } from './page';
+import { ROOT } from './page';
+import { sectionsOf } from './readme-parts';
 
 const MODULES = join(ROOT, 'node_modules');
 const LIBRARY = join(ROOT, 'libs/lock');
 
-/** The starter's main.ts, with what the README says of JobsModule, and the module that reads REDIS_URL tried first. */
+/** The starter's main.ts, on loopback. */
 const MAIN = `import { NestFactory } from '@nestjs/core';
-import { LockService } from 'nestjs-distributed-lock';
 import { AppModule } from './app.module.js';
-import { AppModule as ConfiguredModule } from './configured.module.js';
-import { JobsModule } from './jobs.module.js';
 
-const configured = await NestFactory.createApplicationContext(ConfiguredModule);
-await configured.get(LockService).run('stock:42', () => undefined);
-await configured.close();
-
-const app = await NestFactory.create({ module: class {}, imports: [AppModule, JobsModule] });
-await app.listen(Number(process.env.PORT), '127.0.0.1');
+const app = await NestFactory.create(AppModule);
+await app.enableShutdownHooks().listen(Number(process.env.PORT), '127.0.0.1');
 console.log('Listening');
 `;
 
-/** Sells the last item in a transaction. The lock table is created by `synchronize`. */
-const SALE = `import { NestFactory } from '@nestjs/core';
-import { TypeOrmModule } from '@nestjs/typeorm';
-import { LockModule } from 'nestjs-distributed-lock';
-import { redisLock } from 'nestjs-distributed-lock/redis';
-import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
-import { DataSource } from 'typeorm';
-import { Stock } from './stock.entity.js';
-import { StockService } from './stock.service.js';
-
-const { POSTGRES_URL: url, REDIS_URL } = process.env;
-const locks = { strategy: redisLock({ url: REDIS_URL }), transactions: typeormTransactions() };
-const app = await NestFactory.createApplicationContext({
-  module: class {},
-  imports: [
-    TypeOrmModule.forRoot({ type: 'postgres', url, entities: [Stock], synchronize: true }),
-    TypeOrmModule.forFeature([Stock]),
-    LockModule.forRoot(locks),
-  ],
-  providers: [StockService],
-});
-await app.get(DataSource).getRepository(Stock).insert({ id: 1, name: 'ticket', quantity: 1 });
-const sales = await Promise.allSettled([1, 2].map(() => app.get(StockService).decrease(1)));
-console.log(sales.map((sale) => (sale.status === 'fulfilled' ? 'sold' : sale.reason.message)).join(', '));
-await app.close();
-`;
-
-/** The README's files without a name, by a word in their code. */
-const UNNAMED = { ConfigService: 'configured.module.ts', InjectRepository: 'stock.service.ts' };
-
-/** A new Nest application with the packed library and the files of the README. */
+/** A new Nest application with the packed library, into which the README is pasted from top to bottom. */
 class ReadmeApplication extends ThrowawayServer {
   readonly project = join(this.folder, 'shop');
 
-  constructor(readonly redisUrl: string) {
+  /** The sections with files that are not pasted yet. */
+  readonly sections = sectionsOf('README.md').filter(({ code }) =>
+    code.some((block) => block.startsWith('ts')),
+  );
+
+  constructor(
+    private readonly redisUrl: string,
+    private readonly databaseUrl: string,
+  ) {
     super(throwawayFolder('readme'));
+  }
+
+  pasteNext(heading: string): void {
+    const section = this.sections.shift();
+    expect(section?.heading).toBe(heading);
+    for (const block of section?.code.filter((code) => !code.startsWith('sh')) ?? []) {
+      const [, code = '', file = ''] = /^\w+\n((?:\/\/|#) (\S+)\n[^]*)/.exec(block) ?? [];
+      const own = code
+        .replace('redis://localhost:6379', this.redisUrl)
+        .replace(/postgres:\/\/\S+/, this.databaseUrl);
+      this.write(file === '.env' ? '../.env' : file, own);
+    }
+  }
+
+  async restart(): Promise<void> {
+    await this.shutDown();
+    compileProject(join(this.project, 'tsconfig.build.json'));
+    await this.launch();
   }
 
   protected override async prepare(): Promise<void> {
@@ -72,7 +65,7 @@ class ReadmeApplication extends ThrowawayServer {
     const installed = join(this.project, 'node_modules/nestjs-distributed-lock');
     mkdirSync(installed, { recursive: true });
     await run('tar', ['-xzf', tarball, '--strip-components=1'], installed);
-    await runNode('typescript/bin/tsc', ['-p', 'tsconfig.build.json', '--types', 'node'], this.project);
+    compileProject(join(this.project, 'tsconfig.build.json'));
   }
 
   protected command(port: number): ServerCommand {
@@ -80,51 +73,66 @@ class ReadmeApplication extends ThrowawayServer {
       file: process.execPath,
       args: ['dist/main.js'],
       cwd: this.project,
-      env: { PORT: String(port), REDIS_URL: this.redisUrl, NODE_OPTIONS: '' },
-      ready: /Listening[^]*Report written/, // the job has run
+      env: { PORT: String(port), REDIS_URL: undefined, DATABASE_URL: undefined, NODE_OPTIONS: '' },
+      ready: /Listening/,
     };
   }
 
   private async createProject(): Promise<void> {
     const options = ['--skip-install', '--skip-git', '--skip-tests', '--package-manager', 'npm'];
     await runNode('@nestjs/cli/bin/nest.js', ['new', 'shop', ...options], this.folder);
-    for (const { file, code } of snippetsOf('README.md')) {
-      const [, name = ''] = Object.entries(UNNAMED).find(([word]) => code.includes(word)) ?? [];
-      this.write(file ?? name, code.replace('redis://localhost:6379', this.redisUrl));
-    }
     this.write('main.ts', MAIN);
-    this.write('sale.ts', SALE);
-    this.write('stock.entity.ts', readFileSync(join(ROOT, 'src/stock/stock.entity.ts'), 'utf8'));
+    this.pasteNext('nestjs-distributed-lock');
   }
 
-  private write(file: string, code: string): void {
+  write(file: string, code: string): void {
     writeFileSync(join(this.project, 'src', file), code);
   }
 }
 
-describe('a new Nest application with the code of the README', () => {
+jest.setTimeout(600_000);
+
+describe('the README, pasted into one application,', () => {
   let app: ReadmeApplication;
+  let redis: SharedServer;
+  let postgres: SharedServer;
 
   beforeAll(async () => {
-    const redis = await startRedis();
-    app = new ReadmeApplication(redis.url);
+    [redis, postgres] = [await startRedis(), await sharedPostgres()];
+    app = new ReadmeApplication(redis.url, postgres.url);
     await app.start();
-  }, 600_000);
-
-  it('answers over HTTP and runs its job', async () => {
-    const answer = await fetch(`http://127.0.0.1:${app.port}/shop/42`, { method: 'POST' });
-    expect(await answer.text()).toBe('Sold 42');
+  });
+  afterAll(async () => {
+    await app.stop();
+    await postgres.stop();
   });
 
-  it('sells the last item once in a transaction', async () => {
-    const postgres = await sharedPostgres();
-    const env = { POSTGRES_URL: postgres.url, REDIS_URL: app.redisUrl, NODE_OPTIONS: '' };
-    const output = await runTool({ file: process.execPath, args: ['dist/sale.js'], cwd: app.project, env });
-    expect(output).toContain('sold, Sold out');
-    await postgres.stop();
-  }, 120_000);
+  const post = (path: string) => fetch(`http://127.0.0.1:${app.port}/${path}`, { method: 'POST' });
+
+  async function expectShopAndJob(store: string): Promise<void> {
+    expect(await (await post('shop/42')).text()).toBe('Sold 42');
+    await eventually('the job has run', () => app.output.includes('Report written'));
+    const command = 'node_modules/nestjs-distributed-lock/dist/cjs/cli/main.js';
+    expect(await run(process.execPath, [command, 'jobs', '--url', store], app.project)).toContain(
+      'Jobs.report',
+    );
+    expect(app.output).not.toMatch(/WARN|ERROR/);
+  }
+
+  async function expectLastItemSoldOnce(id: number): Promise<void> {
+    const client = new Client(postgres.url);
+    await client.connect();
+    await client.query('INSERT INTO stock VALUES ($1, 1)', [id]).finally(() => client.end());
+    const answers = await Promise.all([1, 2, 3].map(() => post(`stock/${id}`)));
+    expect(answers.map(({ status }) => status).sort()).toEqual([201, 409, 409]);
+  }
+
+  it('answers over HTTP', async () => {
+    expect(await (await post('shop/42')).text()).toBe('Sold 42');
+  });
 
   it('passes its unit test', async () => {
+    app.pasteNext('Write unit tests');
     const { transform } = jest.requireActual<{ transform: object }>(join(ROOT, 'jest.config.js'));
     const config = {
       rootDir: join(app.project, 'src'),
@@ -135,7 +143,36 @@ describe('a new Nest application with the code of the README', () => {
     };
     const output = await runNode('jest/bin/jest.js', ['--config', JSON.stringify(config)], app.project);
     expect(output).toContain('1 passed');
-  }, 120_000);
+  });
+
+  it('runs and records its job', async () => {
+    app.pasteNext('Run a job on one server');
+    const module = readFileSync(join(app.project, 'src/app.module.ts'), 'utf8').replace(
+      '})],',
+      '}), JobsModule],',
+    );
+    app.write('app.module.ts', `import { JobsModule } from './jobs.module.js';\n${module}`);
+    await app.restart();
+    await expectShopAndJob(redis.url);
+  });
+
+  it('sells in a transaction, and keeps its route and job', async () => {
+    app.pasteNext('Add a TypeORM transaction');
+    await app.restart();
+    await expectShopAndJob(redis.url);
+    await expectLastItemSoldOnce(1);
+  });
+
+  it('does all that without Redis or its client', async () => {
+    app.pasteNext('Leave Redis out');
+    mkdirSync(join(app.project, 'node_modules/ioredis'));
+    app.write('../node_modules/ioredis/index.js', "throw new Error('ioredis is not installed.');");
+    await redis.stop();
+    await app.restart();
+    await expectShopAndJob(postgres.url);
+    await expectLastItemSoldOnce(2);
+    expect(app.sections).toEqual([]);
+  });
 });
 
 /** @returns the path of the tarball */

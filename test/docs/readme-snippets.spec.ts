@@ -3,17 +3,14 @@ import { join } from 'node:path';
 import { problemsOf } from './compile-snippets';
 import { ROOT, snippetsOf, type Snippet } from './page';
 
-const DOCUMENTS = [
-  'README.md',
-  ...readdirSync(join(ROOT, 'docs'))
-    // The tutorial is a project of its own, which `tutorial.spec.ts` compiles.
-    .filter((file) => file.endsWith('.md') && file !== 'tutorial.md')
-    .map((file) => `docs/${file}`),
-];
+/** The README and the tutorial are projects of their own, which their own tests compile. */
+const DOCUMENTS = readdirSync(join(ROOT, 'docs'))
+  .filter((file) => file.endsWith('.md') && file !== 'tutorial.md')
+  .map((file) => `docs/${file}`);
 
 /** These sections show how to use the library. The others say how it works, and how well. */
 const GUIDES = [
-  'README.md',
+  'docs/recipes.md',
   ...[
     'choosing-a-strategy',
     'cluster-and-sentinel',

@@ -1,5 +1,6 @@
-import { mkdirSync, writeFileSync } from 'node:fs';
-import { join } from 'node:path';
+import { cpSync, mkdirSync, realpathSync, writeFileSync } from 'node:fs';
+import { join, relative } from 'node:path';
+import { nodeFileTrace } from '@vercel/nft';
 import { build } from 'esbuild';
 import webpack from 'webpack';
 
@@ -26,6 +27,17 @@ export async function bundle(bundler: Bundler, entry: string, folder: string): P
   if (bundler === 'esbuild') await bundleWithEsbuild(entry, join(folder, file));
   else await bundleWithWebpack(entry, folder, file);
   return join(folder, file);
+}
+
+/**
+ * Copies the files of a project that `@vercel/nft` finds, as Vercel and Netlify do.
+ *
+ * @returns the path of the entry's copy
+ */
+export async function trace(project: string, entry: string, folder: string): Promise<string> {
+  const { fileList } = await nodeFileTrace([realpathSync(entry)], { base: realpathSync(project) });
+  for (const file of fileList) cpSync(join(project, file), join(folder, file), { recursive: true });
+  return join(folder, relative(project, entry));
 }
 
 async function bundleWithEsbuild(entry: string, outfile: string): Promise<void> {

@@ -1,5 +1,5 @@
 import { join } from 'node:path';
-import { BUNDLERS, bundle } from './bundles.js';
+import { BUNDLERS, bundle, trace } from './bundles.js';
 import { commandExplains, commandWorks } from './command-check.js';
 import { ConsumerProject } from './consumer-project.js';
 import type { Consumer, Format } from './consumers.js';
@@ -34,6 +34,7 @@ export async function checkConsumer(
   let version = '';
   await findings.add(consumer.name, 'installed', async () => (version = await project.install(source)));
   if (version === '') return;
+  await findings.add(consumer.name, 'manual', () => Promise.resolve(project.checkManual()));
   for (const format of consumer.formats) {
     await new FormatCheck(project, format, surroundings, say).run();
   }
@@ -69,6 +70,7 @@ class FormatCheck {
     }
     await this.look('jest', async () => project.jest(format, await this.environment()));
     if (this.isBundled) await this.checkBundles();
+    if (project.consumer.isTraced) await this.look('@vercel/nft', () => this.playTraced());
   }
 
   /** @returns whether the compiler has written code to run */
@@ -101,6 +103,13 @@ class FormatCheck {
         return project.withoutModules(() => project.playFile(file, process.execPath, environment));
       });
     }
+  }
+
+  private async playTraced(): Promise<string> {
+    const { project, format } = this;
+    const file = await trace(project.folder, project.main(format), `${project.folder}-traced-${format}`);
+    const environment = await this.environment();
+    return project.withoutModules(() => project.playFile(file, process.execPath, environment));
   }
 
   private environment() {

@@ -1,6 +1,7 @@
 import { cpSync, existsSync, mkdirSync, readFileSync, renameSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
-import { join } from 'node:path';
+import { dirname, join } from 'node:path';
+import { deadLinksOf, manualIn } from '../docs/links.js';
 import { snippetsOf } from '../docs/page.js';
 import type { Consumer, Format, Installer, Resolution } from './consumers.js';
 import { ROOT } from './packed-library.js';
@@ -35,8 +36,8 @@ declare function it(title: string, test: () => Promise<void>, limit: number): vo
 it('plays', () => play(), 60_000);
 `;
 
-/** The files of the README's application. */
-const README_FILES = ['app.module.ts'];
+/** The files of the README's first example. */
+const README_FILES = ['shop.controller.ts', 'app.module.ts'];
 
 /** The addresses of the servers, and what only this scene uses on them. */
 export type SceneEnvironment = Readonly<
@@ -68,6 +69,17 @@ export class ConsumerProject {
     return version;
   }
 
+  /** Follows the links of the installed manual. */
+  checkManual(): string {
+    const installed = join(this.folder, 'node_modules', LIBRARY);
+    const pages = manualIn(ROOT);
+    const dead = pages.flatMap((page) =>
+      deadLinksOf(join(installed, page)).map((link) => `${page}: ${link}`),
+    );
+    if (dead.length > 0) throw new Error(`Dead links:\n${dead.join('\n')}`);
+    return `${pages.length} pages`;
+  }
+
   /** Compiles the scene, and checks its types. */
   async compile(format: Format): Promise<string> {
     const [resolution] = this.consumer.resolutions;
@@ -97,7 +109,7 @@ export class ConsumerProject {
 
   /** Runs the scene in a process of its own, which must end by itself. */
   async play(format: Format, node: string, environment: SceneEnvironment): Promise<string> {
-    return this.playFile(join(folderOf(format), 'main.js'), node, environment);
+    return this.playFile(this.main(format), node, environment);
   }
 
   async playFile(file: string, node: string, environment: SceneEnvironment): Promise<string> {
@@ -105,7 +117,7 @@ export class ConsumerProject {
     const output = await run({
       file: node,
       args: [file],
-      cwd: this.folder,
+      cwd: dirname(file),
       env: { ...environment, NODE_OPTIONS: '--unhandled-rejections=strict' },
       limit: 90_000,
     });
@@ -180,7 +192,7 @@ export class ConsumerProject {
     cpSync(join(__dirname, `consumer/${this.consumer.play}.play.ts`), join(folder, 'play.ts'));
     writeFileSync(join(folder, 'main.ts'), MAIN);
     writeFileSync(join(folder, 'play.jest.ts'), JEST);
-    for (const { file = '', code } of snippetsOf('README.md')) {
+    for (const { file = '', code } of snippetsOf('README.md').slice(0, README_FILES.length)) {
       if (!this.readmeFiles.includes(file)) continue;
       writeFileSync(join(folder, file), code.replace("'redis://localhost:6379'", 'process.env.REDIS_URL'));
     }

@@ -44,6 +44,8 @@ export interface Consumer {
   readonly spec?: string;
   /** Installs the repository by its git URL, instead of the tarball. */
   readonly fromGit?: boolean;
+  /** Also runs from the files that `@vercel/nft` finds. */
+  readonly isTraced?: boolean;
   /** @defaultValue npm */
   readonly installer?: Installer;
 }
@@ -73,6 +75,7 @@ const NO_SHOP = [
 
 const EVERYTHING: Consumer = {
   name: 'Nest 12, everything',
+  isTraced: true,
   play: 'every-entry',
   formats: ['CommonJS', 'ESM'],
   resolutions: [NODENEXT, NODE16_ESM, BUNDLER],
@@ -150,6 +153,7 @@ export const CONSUMERS: readonly Consumer[] = [
   },
   {
     name: 'Nest 11, ioredis 6',
+    isTraced: true,
     play: 'redis',
     formats: ['CommonJS'],
     resolutions: [NODENEXT, NODE16, BUNDLER],

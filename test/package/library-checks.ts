@@ -9,13 +9,20 @@ import { run } from './program.js';
 const SUBJECT = 'the package';
 
 /** Maximum size: a larger package probably contains something useless. */
-const MOST_BYTES = 3_600_000;
+const MOST_BYTES = 4_000_000;
 
 /** All files that belong in the package: code, types and texts. */
 const WANTED =
-  /^(dist\/(esm|cjs)\/.+\.(c?js|d\.c?ts)|dist\/esm\/package\.json|package\.json|README\.md|LICENSE|CHANGELOG\.md)$/;
+  /^(dist\/(esm|cjs)\/.+\.(c?js|d\.c?ts)|dist\/esm\/package\.json|package\.json|README(\.ko)?\.md|docs\/[\w-]+\.md|LICENSE|CHANGELOG\.md)$/;
 const UNWANTED = /\.spec\.|-types\.test|__tests__/;
-const NEEDED = ['README.md', 'LICENSE', 'dist/esm/package.json', 'dist/esm/index.js', 'dist/cjs/index.js'];
+const NEEDED = [
+  'README.md',
+  'docs/README.md',
+  'LICENSE',
+  'dist/esm/package.json',
+  'dist/esm/index.js',
+  'dist/cjs/index.js',
+];
 
 /** Checks the package itself: its files, its manifest, and its types under every module resolution. */
 export async function checkLibrary(library: PackedLibrary, findings: Findings): Promise<void> {

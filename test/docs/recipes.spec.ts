@@ -1,0 +1,231 @@
+import { once } from 'node:events';
+import { createServer } from 'node:http';
+import type { AddressInfo } from 'node:net';
+import { text } from 'node:stream/consumers';
+import type { INestApplication, Type } from '@nestjs/common';
+import { WsAdapter } from '@nestjs/platform-ws';
+import { ScheduleModule } from '@nestjs/schedule';
+import { Test, type TestingModule } from '@nestjs/testing';
+import { TypeOrmModule } from '@nestjs/typeorm';
+import { Deployment, type IDeployment } from 'kubernetes-models/apps/v1/Deployment';
+import { LockEvents, LockModule, LockService } from 'nestjs-distributed-lock';
+import { redisLock } from 'nestjs-distributed-lock/redis';
+import { LockTestingModule, TestLocks } from 'nestjs-distributed-lock/testing';
+import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { DataSource } from 'typeorm';
+import { WebSocket } from 'ws';
+import { parse } from 'yaml';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { startRedis } from '../support/servers/redis-server';
+import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
+import { problemsOf } from './compile-snippets';
+import { blocksOf, loaderOf } from './page';
+
+const PAGE = 'docs/recipes.md';
+const load = loaderOf(PAGE);
+
+type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
+const [Payments, Nightly, Imports, Rooms, Tokens, Checkout] = [
+  ...['payments', 'nightly.controller', 'imports.controller', 'rooms.gateway', 'tokens', 'checkout'],
+].map((file) => Object.values(load(`./${file}`))[0] as Type<Methods>);
+
+describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s', (strategy) => {
+  let servers: readonly SharedServer[];
+  let db: DataSource;
+  const apps: INestApplication[] = [];
+  const onBoth = <T>(length: number, call: (app: INestApplication, index: number) => Promise<T>) =>
+    Promise.all(Array.from({ length }, (_, index) => call(apps[index % 2], index)));
+
+  beforeAll(async () => {
+    const [redis, postgres] = (servers = [await startRedis(), await sharedPostgres()]);
+    while (apps.length < 2) {
+      const module = await Test.createTestingModule({
+        imports: [
+          TypeOrmModule.forRoot({ type: 'postgres', url: postgres.url, synchronize: true }),
+          LockModule.forRoot({
+            defaults: { waitTime: '1m' },
+            ...(strategy === 'typeormLock'
+              ? { strategy: typeormLock({ connectTimeout: '1m' }) }
+              : { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() }),
+          }),
+        ],
+        controllers: [Imports],
+        providers: [Payments, Rooms, Tokens, Checkout],
+      }).compile();
+      const app = module.createNestApplication();
+      await app.useWebSocketAdapter(new WsAdapter(app)).listen(0, '127.0.0.1');
+      apps.push(app);
+    }
+    db = apps[0].get(DataSource);
+    for (const sql of blocksOf(PAGE, 'sql')) await db.query(sql);
+  });
+  afterAll(async () => {
+    await Promise.all(apps.map((app) => app.close()));
+    await Promise.all(servers.map((server) => server.stop()));
+  });
+
+  it('book each payment once, when its deliveries come together', async () => {
+    await db.query('INSERT INTO wallet VALUES (1, 0)');
+    await onBoth(20, (app, index) => app.get(Payments).receive(`payment ${index % 5}`, 1, 100));
+    expect(await db.query('SELECT balance FROM wallet WHERE id = 1')).toEqual([{ balance: 500 }]);
+  });
+
+  it('book a payment whose first delivery has failed', async () => {
+    await expect(apps[0].get(Payments).receive('early', 2, 100)).rejects.toThrow();
+    await db.query('INSERT INTO wallet VALUES (2, 0)');
+    await apps[1].get(Payments).receive('early', 2, 100);
+    expect(await db.query('SELECT balance FROM wallet WHERE id = 2')).toEqual([{ balance: 100 }]);
+  });
+
+  it('refuse a second import of one tenant, while the first runs', async () => {
+    const post = async (app: INestApplication, tenant: string) =>
+      (await fetch(`${await app.getUrl()}/tenants/${tenant}/import`, { method: 'POST' })).status;
+    const [begun, end] = [gate(), gate()];
+    jest.spyOn(apps[0].get(Imports), 'load').mockImplementationOnce(() => (begun.open(), end.passed));
+    const first = post(apps[0], '7');
+    await begun.passed;
+    const others = [...(await onBoth(2, (app) => post(app, '07'))), await post(apps[1], '8')];
+    end.open();
+    expect([await first, ...others]).toEqual([201, 409, 409, 201]);
+  });
+
+  describe('in a gateway', () => {
+    async function join(app: INestApplication, data: object) {
+      const socket = new WebSocket((await app.getUrl()).replace('http', 'ws'));
+      await once(socket, 'open');
+      socket.send(JSON.stringify({ event: 'join', data }));
+      const answer = String((await once(socket, 'message'))[0]);
+      socket.close();
+      return JSON.parse(answer) as { event: string };
+    }
+
+    it('seat four of twelve players', async () => {
+      const answers = await onBoth(12, (app, player) => join(app, { room: 'hall', player }));
+      expect(answers.filter(({ event }) => event === 'full')).toHaveLength(8);
+      expect(await db.query('SELECT FROM seat')).toHaveLength(4);
+    });
+
+    it('tell the client why it got no lock', async () => {
+      expect(await join(apps[0], { player: 'ann' })).toMatchObject({
+        event: 'exception',
+        data: { code: 'LOCK_KEY' },
+      });
+    });
+  });
+
+  describe('for an OAuth token', () => {
+    const used: unknown[] = [];
+    const provider = createServer((request, response) => {
+      void text(request).then((body) => {
+        const number = used.push(new URLSearchParams(body).get('refresh_token'));
+        response.end(
+          JSON.stringify({ access_token: `a${number}`, refresh_token: `r${number}`, expires_in: 3_600 }),
+        );
+      });
+    });
+    beforeAll(async () => {
+      await once(provider.listen(0, '127.0.0.1'), 'listening');
+      process.env['TOKEN_URL'] = `http://127.0.0.1:${(provider.address() as AddressInfo).port}`;
+    });
+    beforeEach(async () => {
+      used.length = 0;
+      await db.query("DELETE FROM oauth; INSERT INTO oauth VALUES ('crm', 'a0', 'r0', now())");
+    });
+    afterAll(() => void provider.close());
+
+    it('refresh once for twenty callers', async () => {
+      expect(new Set(await onBoth(20, (app) => app.get(Tokens).get('crm')))).toEqual(new Set(['a1']));
+      expect(used).toEqual(['r0']);
+    });
+
+    it('keep the new token when the caller rolls back', async () => {
+      const work = async () => Promise.reject(new Error(String(await apps[0].get(Tokens).get('crm'))));
+      await expect(apps[0].get(LockService).run('order:1', work, { transaction: true })).rejects.toThrow(
+        'a1',
+      );
+      expect(await db.query('SELECT refresh FROM oauth')).toEqual([{ refresh: 'r1' }]);
+    });
+  });
+
+  it('lock a coupon only if there is one', async () => {
+    const keys: string[] = [];
+    apps[0].get(LockEvents).on('acquired', ({ key }) => keys.push(key));
+    await apps[0].get(Checkout).pay(1);
+    await apps[0].get(Checkout).pay(2, 'a:b');
+    expect(keys).toEqual(['cart:1', 'cart:2', 'coupon:a%3Ab']);
+  });
+});
+
+describe('the alert for a nightly job', () => {
+  let locks: TestLocks;
+  let app: TestingModule;
+  const start = async () => {
+    const imports = [
+      LockTestingModule.forTest({ locks, defaults: { ttl: '10m' } }),
+      ScheduleModule.forRoot(),
+    ];
+    app = await (await Test.createTestingModule({ imports, controllers: [Nightly] }).compile()).init();
+  };
+  const pass = (minutes: number) => jest.advanceTimersByTimeAsync(minutes * 60_000);
+  const check = () => app.get(Nightly).check();
+
+  beforeEach(async () => {
+    jest.useFakeTimers({
+      now: new Date('2027-01-05T01:59Z'),
+      doNotFake: ['nextTick', 'setImmediate', 'queueMicrotask'],
+    });
+    locks = new TestLocks();
+    await start();
+  });
+  afterEach(async () => {
+    await Promise.all([app.close(), pass(1)]);
+    jest.useRealTimers();
+  });
+
+  it('is silent after a success', async () => {
+    await pass(5);
+    await expect(check()).resolves.toBeUndefined();
+  });
+
+  it('reports a run that has failed', async () => {
+    jest.spyOn(app.get(Nightly), 'settle').mockRejectedValue(new Error('no'));
+    await pass(5);
+    await expect(check()).rejects.toMatchObject({ status: 503, message: 'failed' });
+  });
+
+  it('reports a night without a server', async () => {
+    await Promise.all([app.close(), pass(5)]);
+    await start();
+    await expect(check()).rejects.toMatchObject({ status: 503, message: 'overdue' });
+  });
+
+  it('reports a run that hangs, after two hours', async () => {
+    jest.spyOn(app.get(Nightly), 'settle').mockReturnValue(gate().passed);
+    await pass(120);
+    await expect(check()).resolves.toBeUndefined();
+    await pass(2);
+    await expect(check()).rejects.toMatchObject({ status: 503, message: 'interrupted' });
+  });
+});
+
+describe('the Deployment', () => {
+  const [shown = ''] = blocksOf(PAGE, 'yaml');
+
+  it('fits the schema of Kubernetes', () => {
+    const validate = (yaml: string) => () => new Deployment(parse(yaml) as IDeployment).validate();
+    expect(validate(shown)).not.toThrow();
+    expect(validate(shown.replace("'5'", '5'))).toThrow('preStop');
+  });
+
+  // The schema allows unknown fields, but its types don't.
+  it('has no unknown field', () => {
+    const snippets = Object.entries({ shown, misspelled: shown.replace('preStop', 'prestop') }).map(
+      ([name, yaml]) => ({
+        name,
+        file: undefined,
+        code: `export const it: import('kubernetes-models/apps/v1/Deployment').IDeployment = ${JSON.stringify(parse(yaml))};`,
+      }),
+    );
+    expect(problemsOf(snippets)).toEqual([expect.stringMatching(/^misspelled: .*prestop/)]);
+  }, 240_000);
+});
