@@ -66,6 +66,7 @@ function relink(markdown, page, places) {
     .replace(CODE_OR_LINK, (all, text, inline, name) => {
       const target = inline ?? defined.get(name);
       if (target === undefined) return all;
+      if (all.startsWith('!') && !shipped(target)) return `(Picture in the repository. ${text})`;
       return shipped(target) ? all.replace(`](${target}`, () => `](${shipped(target)}`) : text;
     });
 }

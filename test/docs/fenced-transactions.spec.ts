@@ -24,7 +24,7 @@ describe('the page about fenced transactions', () => {
   beforeAll(async () => {
     [redis, postgres] = await Promise.all([startRedis(), sharedPostgres()]);
     process.env.REDIS_URL = redis.url;
-    process.env.POSTGRES_URL = postgres.url;
+    process.env.DATABASE_URL = postgres.url;
     const { AccountsModule, Accounts, Account } = load('./accounts') as Record<string, Type>;
     database = new DataSource({
       type: 'postgres',

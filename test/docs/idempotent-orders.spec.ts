@@ -18,7 +18,7 @@ describe('the idempotent order endpoint', () => {
   beforeAll(async () => {
     [redis, postgres] = await Promise.all([startRedis(), sharedPostgres()]);
     process.env.REDIS_URL = redis.url;
-    process.env.POSTGRES_URL = postgres.url;
+    process.env.DATABASE_URL = postgres.url;
     await layTables(postgres.url);
     const { PurchasesModule } = loaderOf('docs/idempotent-orders.md')('./purchases.module');
     // One after the other, because both run the migration.

@@ -9,20 +9,11 @@ import { startRedis } from '../support/servers/redis-server';
 import type { ServerCommand } from '../support/servers/server-process';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { ThrowawayServer } from '../support/servers/throwaway-server';
-import { ROOT } from './page';
+import { blocksOf, ROOT } from './page';
 import { sectionsOf } from './readme-parts';
 
 const MODULES = join(ROOT, 'node_modules');
 const LIBRARY = join(ROOT, 'libs/lock');
-
-/** The starter's main.ts, on loopback. */
-const MAIN = `import { NestFactory } from '@nestjs/core';
-import { AppModule } from './app.module.js';
-
-const app = await NestFactory.create(AppModule);
-await app.enableShutdownHooks().listen(Number(process.env.PORT), '127.0.0.1');
-console.log('Listening');
-`;
 
 /** A new Nest application with the packed library, into which the README is pasted from top to bottom. */
 class ReadmeApplication extends ThrowawayServer {
@@ -79,9 +70,17 @@ class ReadmeApplication extends ThrowawayServer {
   }
 
   private async createProject(): Promise<void> {
-    const options = ['--skip-install', '--skip-git', '--skip-tests', '--package-manager', 'npm'];
-    await runNode('@nestjs/cli/bin/nest.js', ['new', 'shop', ...options], this.folder);
-    this.write('main.ts', MAIN);
+    const [, command = ''] = /^npx @nestjs\/cli (.+) &&/.exec(blocksOf('README.md', 'sh')[0]) ?? [];
+    await runNode(
+      '@nestjs/cli/bin/nest.js',
+      [...command.split(' '), '--skip-install', '--skip-git'],
+      this.folder,
+    );
+    const main = readFileSync(join(this.project, 'src/main.ts'), 'utf8');
+    const onLoopback =
+      "enableShutdownHooks().listen(Number(process.env.PORT), '127.0.0.1'); console.log('Listening');";
+    expect(main).toMatch(/listen\(.*/);
+    this.write('main.ts', main.replace(/listen\(.*/, onLoopback));
     this.pasteNext('nestjs-distributed-lock');
   }
 

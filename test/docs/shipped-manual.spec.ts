@@ -54,6 +54,11 @@ function call(name: string, ...args: string[]): string {
 
 function textOf(document: string): readonly string[] {
   return tokensOf(document).map(
-    ({ children, content }) => children?.map((each) => each.content).join('') ?? content,
+    ({ children, content }) =>
+      children
+        ?.map((each) =>
+          each.type === 'image' ? `(Picture in the repository. ${each.content})` : each.content,
+        )
+        .join('') ?? content,
   );
 }

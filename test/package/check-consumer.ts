@@ -107,9 +107,9 @@ class FormatCheck {
 
   private async playTraced(): Promise<string> {
     const { project, format } = this;
-    const file = await trace(project.folder, project.main(format), `${project.folder}-traced-${format}`);
-    const environment = await this.environment();
-    return project.withoutModules(() => project.playFile(file, process.execPath, environment));
+    const folder = `${project.folder}-traced-${format}`;
+    const file = await trace(project.folder, project.main(format), folder);
+    return project.playFile(file, process.execPath, await this.environment(), folder);
   }
 
   private environment() {

@@ -1,6 +1,6 @@
 import { cpSync, existsSync, mkdirSync, readFileSync, renameSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
-import { dirname, join } from 'node:path';
+import { join } from 'node:path';
 import { deadLinksOf, manualIn } from '../docs/links.js';
 import { snippetsOf } from '../docs/page.js';
 import type { Consumer, Format, Installer, Resolution } from './consumers.js';
@@ -112,12 +112,17 @@ export class ConsumerProject {
     return this.playFile(this.main(format), node, environment);
   }
 
-  async playFile(file: string, node: string, environment: SceneEnvironment): Promise<string> {
+  async playFile(
+    file: string,
+    node: string,
+    environment: SceneEnvironment,
+    cwd = this.folder,
+  ): Promise<string> {
     const started = performance.now();
     const output = await run({
       file: node,
       args: [file],
-      cwd: dirname(file),
+      cwd,
       env: { ...environment, NODE_OPTIONS: '--unhandled-rejections=strict' },
       limit: 90_000,
     });
