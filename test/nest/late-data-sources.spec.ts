@@ -3,7 +3,7 @@ import { Logger, type Provider } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
 import { LockModule, LockService, type LockModuleSettings } from 'nestjs-distributed-lock';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
-import { DataSource, type EntityManager } from 'typeorm';
+import { DataSource, type DataSourceOptions, type EntityManager } from 'typeorm';
 import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
 import { Order } from '../support/typeorm/stock.entity';
 
@@ -45,6 +45,46 @@ it('keeps a lock in the transaction of its first query runner', async () => {
   const wasKept = await isKept(runner.manager);
   await runner.commitTransaction().finally(() => runner.release());
   expect([wasKept, await isHeld()]).toEqual([true, false]);
+});
+
+it.each<[string, (tenant: DataSource) => DataSource]>([
+  [
+    'a proxy',
+    (tenant) => new Proxy({} as DataSource, { get: (_, name) => Reflect.get(tenant, name) as unknown }),
+  ],
+  ['an object that inherits from it', (tenant) => Object.create(tenant) as DataSource],
+])('keeps a lock in the first query runner that comes from %s', async (_, standInFor) => {
+  await start();
+  const runner = standInFor(await bench.openDataSource()).createQueryRunner();
+  await runner.connect();
+  await runner.startTransaction();
+  const wasKept = await isKept(runner.manager);
+  await runner.commitTransaction().finally(() => runner.release());
+  expect([wasKept, await isHeld()]).toEqual([true, false]);
+});
+
+it.each([false, true])('keeps tenants apart behind a proxy that forwards writes: %s', async (forwards) => {
+  await start();
+  const names = ['main', 'oak', 'elm'];
+  const sources = await Promise.all(
+    names.map((applicationName) =>
+      new DataSource({ ...bench.dataSource.options, applicationName } as DataSourceOptions).initialize(),
+    ),
+  );
+  let current = sources[1];
+  const tenant = new Proxy(sources[0], {
+    get: (_, name) => Reflect.get(current, name) as unknown,
+    ...(forwards && { set: (_, name, value) => Reflect.set(current, name, value) }),
+  });
+  const nameOf = async (source: DataSource) =>
+    (await source.query<{ application_name: string }[]>('SHOW application_name'))[0].application_name;
+  try {
+    expect(await nameOf(tenant)).toBe('oak');
+    current = sources[2];
+    expect(await Promise.all([...sources, tenant].map(nameOf))).toEqual([...names, 'elm']);
+  } finally {
+    await Promise.all(sources.map((source) => source.destroy()));
+  }
 });
 
 it('keeps a lock in the onModuleInit of a global module that comes first', async () => {

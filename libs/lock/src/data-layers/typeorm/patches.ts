@@ -95,7 +95,8 @@ const DATA_SOURCE_CLASS_PATCHES: Patches<Source> = {
   /** Patches a data source that was no provider at the start, such as that of a tenant. Every query asks for a runner first. */
   createQueryRunner: (native) =>
     function (this: Source, mode) {
-      return native.call(this, patchAtUse(this).isPatched ? modeFor(mode) : mode);
+      const { isPatched, dataSource } = patchAtUse(this);
+      return isPatched ? native.call(dataSource, modeFor(mode)) : native.call(this, mode);
     },
 };
 
@@ -242,7 +243,9 @@ export function patchClasses([sources, managers]: Prototypes): void {
   patched.delete(sources.createQueryRunner);
 }
 
-function patchAtUse(source: Source): DataSourceRecord {
+/** @param used - may be a proxy that stands for another tenant at each call, so the patches go to the driver's data source */
+function patchAtUse(used: Source): DataSourceRecord {
+  const source = sourceOf(used.driver);
   const record = recordOf(source);
   return record.isPatched || record.isSwitchedOff || patchingApplications.size === 0
     ? record

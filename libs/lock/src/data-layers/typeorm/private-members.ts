@@ -7,6 +7,7 @@
  * | `@instanceof` of data sources and managers                      | find them among the providers                             |
  * | the classes of managers, query runners and query builders       | patch them (`patches.ts`), and extend the query runner    |
  * | the global `typeormMetadataArgsStorage`, and the path of `index.js` | find TypeORM without loading it (`loaded-typeorm.ts`) |
+ * | the `dataSource` or `connection` of a driver                    | find the data source behind a proxy                       |
  * | `transactionDepth` of a query runner                            | keep TypeORM's names and depths of savepoints             |
  * | `master`, `slaves`, `pool`, `mysql`, `createConnectionOptions` of drivers | open one connection beside the pool, and listen to pools |
  * | `ending`, `_clients`, `_closed`, `_allConnections` of pools, and their log-in state | end log-ins that keep a pool from closing |
@@ -27,7 +28,7 @@ import type { SqlFamily } from '../../sql/statements.js';
 /** A `DataSource`. */
 export interface Source {
   readonly options: { readonly type: string; readonly isolationLevel?: string };
-  readonly driver: { createQueryRunner(mode: 'master'): Runner };
+  readonly driver: OfSource & { createQueryRunner(mode: 'master'): Runner };
   readonly manager: Manager;
   readonly entityMetadatas: readonly Entity[];
   readonly queryResultCache?: ResultCache;
