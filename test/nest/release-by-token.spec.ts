@@ -117,6 +117,20 @@ describe('the token', () => {
     expect(await other.forceRelease(typed, { token, ...options })).toBe(true);
     await (await other.acquire(typed, { waitTime: 15_000, ...options })).release();
   });
+
+  it.each([
+    ['runs', true],
+    ['has ended', true],
+    ['has ended', false],
+  ])('ends the holdAtLeast of a UUID in capitals whose call %s, with a token: %s', async (state, byToken) => {
+    const [one, other] = [await open(), await open()];
+    const typed = `user:${randomUUID().toUpperCase()}`;
+    const lease = await one.acquire(typed, { ...LONG, holdAtLeast: 600_000 });
+    if (state === 'has ended') await lease.release();
+    await expect(other.acquire(typed, { waitTime: 0 })).rejects.toMatchObject({ code: 'LOCK_BUSY' });
+    expect(await other.forceRelease(typed, byToken ? { token: lease.token } : {})).toBe(true);
+    await (await other.acquire(typed, { waitTime: 10_000 })).release();
+  });
 });
 
 describe('a strategy or store of an earlier release', () => {

@@ -11,7 +11,7 @@ import {
   replaceAdvice,
 } from '../../contracts/lock-error.js';
 import { eventOf, type LockEvents, type LockInstrumentation } from '../../contracts/lock-events.js';
-import { resourceOf } from '../../contracts/lock-key.js';
+import { resourceOf, withLowerCaseUuids } from '../../contracts/lock-key.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
 import { heldKeys, runAt, runInside, type Frame } from '../tree/frames.js';
@@ -296,11 +296,13 @@ export class LockAcquirer {
   private factsOf(
     call: LockCall,
     options: ResolvedLockOptions,
-    { key, typed }: CallKey,
+    { key, typed, normal }: CallKey,
     waitTime: number,
     signal: AbortSignal | undefined,
   ): CallFacts {
-    const { holdAtMost, holdAtLeast, limit, strategy: requested, ttl: wanted } = options;
+    const { holdAtMost, limit, strategy: requested, ttl: wanted } = options;
+    // Every call takes a UUID in lower case first, so that lock keeps the key closed. The lease's token ends only that lock.
+    const holdAtLeast = normal !== undefined && normal === withLowerCaseUuids(key) ? 0 : options.holdAtLeast;
     const name = this.app.strategies.nameFor(typed, requested);
     const ttl = holdAtMost === undefined ? wanted : Math.max(SHORTEST_TTL, Math.min(wanted, holdAtMost));
     return {

@@ -7,7 +7,7 @@ import {
 } from '../../contracts/lock-call-options.js';
 import { LockBusyError, LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockEvents } from '../../contracts/lock-events.js';
-import { checkKey } from '../../contracts/lock-key.js';
+import { checkKey, withLowerCaseUuids } from '../../contracts/lock-key.js';
 import type { LockList, LockListOptions } from '../../contracts/lock-list.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
 import type { LockState, LockStrategy } from '../../contracts/lock-strategy.js';
@@ -292,7 +292,9 @@ export class LockService {
     const strategy = this.strategyOf(key, options);
     if (!isByToken) {
       if (strategy.forceRelease === undefined) throw unsupported('forceRelease', key);
-      return strategy.forceRelease(key);
+      // The `holdAtLeast` of a UUID in capitals is kept in lower case.
+      const lowerCase = withLowerCaseUuids(key);
+      return (await strategy.forceRelease(key)) || (lowerCase !== key && strategy.forceRelease(lowerCase));
     }
     if (strategy.forceReleaseByToken === undefined) throw tokensUnchecked(key);
     const { normalize } = readLockOptions<LockOptions>(
