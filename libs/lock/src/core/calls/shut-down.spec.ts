@@ -48,6 +48,14 @@ describe('the shut-down', () => {
     expect(await Promise.all(calls)).toEqual(['done', 'LOCK_SHUTDOWN']);
   });
 
+  it('logs the counts and keys of the waiters that it rejects', async () => {
+    for (const key of ['stock:1', 'stock:2']) void run(key, 600_000);
+    const waiters = [run('stock:1'), run('stock:1'), run('stock:2')];
+    void executor.shutDown.advanceTo('draining');
+    await Promise.all(waiters);
+    expect(printed()).toContain('refuses 3 waiting calls of Test.run, for "stock:1", "stock:2"');
+  });
+
   it('gives later calls free locks, and lets them wait for a second', async () => {
     void run('stock:1', 1_800);
     const over = executor.shutDown.advanceTo('draining');

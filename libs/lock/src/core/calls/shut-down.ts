@@ -6,12 +6,12 @@
  *     before all onModuleDestroy        retiring    begins no tick of a job and no leadership
  *     onModuleDestroy                               tells methods with @Leader to stop (`leaders.ts`)
  *     beforeApplicationShutdown         draining    gives waiters a second, and holders `shutdownTimeout`
- *     closes servers and consumers                  lets events wait on, unless they keep a broker's consumer open
+ *     closes servers and consumers                  lets events wait; in-process events get only a second while a consumer is open
  *     before all onApplicationShutdown  events      lets events and late calls finish, while the databases are still open
  *     onApplicationShutdown             closing     refuses new calls, ends the last locks, and closes the stores
  *
- * A **waiter** is a call that waits for a lock, and a **holder** has a lock. An **event** is a call without a caller that could try
- * again, so events may wait for half of `shutdownTimeout`.
+ * A **waiter** is a call that waits for a lock, and a **holder** has a lock. A **late call** begins after the draining has begun.
+ * An **event** is a call of an event handler. Nobody repeats a refused event, so events may wait for half of `shutdownTimeout`.
  *
  * The steps count their waits on one clock, `waited`, which stands still while Nest or the application works. So a store that hangs
  * can't add up the limits. The longest shut-down is an event's wait and that event's run, and then a second each for late calls, the
@@ -19,7 +19,6 @@
  */
 import { setMaxListeners } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Logger } from '@nestjs/common';
 import { atMost } from '../../contracts/at-most.js';
 import {
   LockBusyError,
@@ -33,6 +32,7 @@ import { currentFrame, heldKeys } from '../tree/frames.js';
 import type { EventWaits } from './events/event-waits.js';
 import type { CallFacts } from './lock-call.js';
 import type { CallList, RunningCall, RunningCalls } from './running-calls.js';
+import { warnOfHolders, warnOfWaiters } from './shut-down-log.js';
 
 const PHASES = ['running', 'retiring', 'draining', 'events', 'closing'] as const;
 type Phase = (typeof PHASES)[number];
@@ -107,7 +107,7 @@ export class ShutDown {
     this.draining.abort();
     const drainingSince = performance.now();
     const hasOldWaiters = anyOf(waiting, isOrdinary);
-    // An event that comes in the last second of `eventTime`, or after it, is an ordinary call. So it still gets a whole second.
+    // An event that comes later than this counts as a late call, which may wait for a second. The event would have less time left.
     events.acceptsUntil = drainingSince + eventTime - LAST_WAIT_MS;
     const eventTimer = setTimeout(() => events.drop(), eventTime).unref();
     await this.waitFor(claims, LAST_WAIT_MS);
@@ -116,8 +116,11 @@ export class ShutDown {
     const drainEnded = drained.catch(() => undefined);
     await this.waitWhile(hasOldWaiters, LAST_WAIT_MS);
     // `rejectWaiters` also costs each waiting event its place in the store's queue, so it runs only if an ordinary waiter is left.
-    if (hasOldWaiters()) strategies.rejectWaiters();
-    // No other server runs a tick that this server has claimed.
+    if (hasOldWaiters()) {
+      warnOfWaiters(waiting, drainingSince);
+      strategies.rejectWaiters();
+    }
+    // The jobs of claimed ticks must begin here, because other servers skip a tick that this server has claimed.
     await this.waitFor(claims, holderTime);
     // A rejected waiter must still leave the store's queue.
     await this.waitWhile(anyOf(waiting, isOrdinary), holderTime);
@@ -223,17 +226,4 @@ function anyOf(list: CallList, counts?: (call: RunningCall) => boolean): () => b
     }
     return false;
   };
-}
-
-/** The process may end before these calls can report their loss. */
-function warnOfHolders(holding: CallList): void {
-  const labels = new Set<string>();
-  for (let call = holding.first; call !== undefined; call = call.next) {
-    if (!call.isLost) labels.add(call.facts.event.label);
-  }
-  if (labels.size === 0) return;
-  new Logger('DistributedLock').warn(
-    `The shut-down ends the locks of ${[...labels].join(', ')}. To let such calls finish, raise shutdownTimeout in ` +
-      'LockModule.forRoot(), or stop them when the application closes.',
-  );
 }

@@ -45,15 +45,19 @@ export class DropLog {
     this.timer = undefined;
     this.writtenAt = performance.now();
     for (const { label, why, keys, count } of this.pending.values()) {
-      const shown = [...keys].map((key, at) =>
-        at < MAX_KEYS_PER_LINE ? `"${printable(key, Infinity)}"` : 'and more keys',
-      );
       const dropped = count === 1 ? 'dropped an event for' : `dropped ${count} events for`;
       this.logger.error(
-        `${label} ${dropped} ${shown.join(', ')}, because ${why}. ` +
+        `${label} ${dropped} ${keyList(keys)}, because ${why}. ` +
           'A dropped event is lost unless its broker delivers it again: see docs/events.md.',
       );
     }
     this.pending.clear();
   }
+}
+
+export function keyList(keys: ReadonlySet<string>): string {
+  return [...keys]
+    .slice(0, MAX_KEYS_PER_LINE + 1)
+    .map((key, at) => (at < MAX_KEYS_PER_LINE ? `"${printable(key, Infinity)}"` : 'and more keys'))
+    .join(', ');
 }

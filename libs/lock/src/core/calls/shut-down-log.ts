@@ -1,0 +1,34 @@
+/** Names the calls that a shut-down cuts off. `events/drop-log.ts` does so for events. */
+import { Logger } from '@nestjs/common';
+import { keyList } from './events/drop-log.js';
+import type { CallList } from './running-calls.js';
+
+/** A waiter may have no caller that sees its error, such as the command of a saga. Later waiters ask again, and are left out. */
+export function warnOfWaiters(waiting: CallList, until: number): void {
+  const keysByLabel = new Map<string, string[]>();
+  for (let call = waiting.first; call !== undefined && call.since <= until; call = call.next) {
+    if (call.facts.wait !== undefined) continue;
+    const { label, key } = call.facts.event;
+    if (!keysByLabel.has(label)) keysByLabel.set(label, []);
+    keysByLabel.get(label)?.push(key);
+  }
+  for (const [label, keys] of keysByLabel) {
+    new Logger('DistributedLock').warn(
+      `The shut-down refuses ${keys.length} waiting call${keys.length === 1 ? '' : 's'} of ${label}, for ${keyList(new Set(keys))}. ` +
+        'Such a call is lost unless its caller tries again: see docs/events.md.',
+    );
+  }
+}
+
+/** The process may end before these calls can report their loss. */
+export function warnOfHolders(holding: CallList): void {
+  const labels = new Set<string>();
+  for (let call = holding.first; call !== undefined; call = call.next) {
+    if (!call.isLost) labels.add(call.facts.event.label);
+  }
+  if (labels.size === 0) return;
+  new Logger('DistributedLock').warn(
+    `The shut-down ends the locks of ${[...labels].join(', ')}. To let such calls finish, raise shutdownTimeout in ` +
+      'LockModule.forRoot(), or stop them when the application closes.',
+  );
+}
