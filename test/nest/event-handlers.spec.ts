@@ -359,6 +359,19 @@ describe('a backlog with a heap of 5 MB', () => {
     expect((await Promise.all(floods)).flat().filter((outcome) => outcome === 'handled')).toHaveLength(BOUND);
   });
 
+  it("drops a broker's events that fill the heap behind many small ones", async () => {
+    const lease = await hold('account:1');
+    const small = flood(90, () => app.get(Accounts).changed(1));
+    used = 2 * 2 ** 20;
+    const large = flood(25, () => app.get(Consumer).paid());
+    used = 4 * 2 ** 20;
+    const last = flood(1, () => app.get(Consumer).paid());
+    await jest.advanceTimersByTimeAsync(100);
+    await lease.release();
+    expect(await last).toEqual(['LOCK_UNAVAILABLE']);
+    expect([...(await small), ...(await large)]).toEqual(Array(115).fill('handled'));
+  });
+
   it('forgets the events that were skipped', async () => {
     const lease = await hold('account:1');
     for (let round = 0; round < 3; round += 1) await flood(BOUND, () => app.get(Consumer).polled());
