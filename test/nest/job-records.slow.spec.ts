@@ -846,6 +846,23 @@ describe('the start', () => {
     expect(warnings(/Job\.run and Other\.run .*only one of them/)).toHaveLength(count);
   });
 
+  it.each<[string, () => MethodDecorator, object, number]>([
+    ['the same ticks', hourly, {}, 1],
+    ['the same ticks and oncePerTick', hourly, { oncePerTick: true }, 1],
+    ['other ticks', () => Cron('30 * * * *', { timeZone: 'UTC' }), {}, 0],
+    ['a disabled job', () => Cron('0 * * * *', { timeZone: 'UTC', disabled: true }), {}, 0],
+  ])('looks at the key of a job with holdAtLeast beside %s', async (_, schedule, options, count) => {
+    const held = { oncePerTick: false, holdAtLeast: '1m' };
+    class Other extends job(schedule(), { ...held, ...options }) {}
+    await start(job(hourly(), held), Other);
+    expect(warnings(/Job\.run and Other\.run .*only one of them/)).toHaveLength(count);
+  });
+
+  it('warns of a holdAtMost without a unit that a job gets from the defaults', async () => {
+    await startOn({ defaults: { holdAtMost: 3_600 } }, job(nightly()));
+    expect(warnings(/defaults.* has holdAtMost: 3600, which means/)).toHaveLength(1);
+  });
+
   it('warns of a strategy that keeps no records', async () => {
     await startOn({ strategy: ownStrategy() }, job(nightly()));
     expect(warnings(/Job\.run keeps no record/)).toHaveLength(1);

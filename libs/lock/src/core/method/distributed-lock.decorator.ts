@@ -142,6 +142,7 @@ export function DistributedLock<
       label,
       propertyKey,
       resources: methodKey.resources,
+      template: methodKey.template,
       options,
       settings,
       hasBatch: batchMethod !== undefined,

@@ -137,6 +137,8 @@ export interface LockedMethod {
   readonly propertyKey: string | symbol;
   /** The first segments of its keys that are the same at every call. */
   readonly resources: readonly string[];
+  /** Its keys as written. Undefined for a function. */
+  readonly template?: string | undefined;
   readonly options: Omit<LockOptions, 'whenBusy'>;
   /** The options as the user wrote them, with or without units. */
   readonly settings?: object;

@@ -1,10 +1,17 @@
 /** Warnings of job options that are valid, but hardly meant. They are no errors, because earlier releases start with them. */
 import { isDeepStrictEqual } from 'node:util';
+import { resolveLockOptions } from '../../contracts/lock-call-options.js';
 import { printable } from '../../contracts/lock-key.js';
 import { KEEPERS } from '../../core/jobs/job-records.js';
 import { labelOf } from '../../core/method/distributed-lock.decorator.js';
-import { nextTickOf } from './nest-schedule.js';
+import { tickKeyOf } from '../../core/method/exclusive-job.decorator.js';
+import type { LockedMethod } from '../../core/method/lock-host.js';
+import { nextTickOf, writtenTimesOf } from './nest-schedule.js';
 import type { TickJob } from './tick-job.js';
+
+export interface ScheduledMethod extends LockedMethod {
+  readonly instance: object;
+}
 
 /** A short `ttl` has a warning of its own, for all methods. */
 const DURATIONS = ['catchUp', 'holdAtMost', 'holdAtLeast', 'waitTime'];
@@ -20,6 +27,35 @@ export function missingUnits(label: string, settings: Readonly<Record<string, un
     if (!isSlip) return [];
     return `${label} has ${option}: ${value}, which means ${value} milliseconds. Write the unit that you mean, such as '${value}s' or '${value}ms'.`;
   });
+}
+
+/**
+ * For methods with the same key and times, unless both have `oncePerTick`: see {@link slipsOf}. The library doesn't follow the
+ * schedules of other methods, so it compares what the decorators say. Methods that wait for each other all run, and are no slip.
+ */
+export function twinJobs(methods: readonly ScheduledMethod[]): readonly string[] {
+  const jobs = methods.flatMap(({ instance, propertyKey, template, options, settings }) => {
+    const times = writtenTimesOf(instance, propertyKey);
+    const { holdAtLeast, limit } = resolveLockOptions(options);
+    const turnsAway = holdAtLeast > 0 || Reflect.get(settings ?? {}, 'whenBusy') === 'skip';
+    if (!times || !turnsAway || limit !== undefined || template === undefined || template.includes('<'))
+      return [];
+    const hasTicks = tickKeyOf(instance, propertyKey) !== undefined;
+    return { label: labelOf(instance, propertyKey), hasTicks, wish: { template, times } };
+  });
+  return jobs.flatMap(({ label, hasTicks, wish }, index) =>
+    jobs
+      .slice(0, index)
+      .filter(
+        (other) =>
+          other.label !== label && !(other.hasTicks && hasTicks) && isDeepStrictEqual(other.wish, wish),
+      )
+      .map((other) => sameTicks(`${other.label} and ${label}`, wish.template)),
+  );
+}
+
+function sameTicks(both: string, key: string): string {
+  return `${both} have the key "${printable(key)}" and the same ticks, so only one of them runs per tick. Give each its own key.`;
 }
 
 /** For the jobs with `oncePerTick`, once the scheduler has them. */
@@ -50,9 +86,7 @@ export function slipsOf(all: readonly TickJob[]): readonly string[] {
           `${both} have the same name (${printable(schedule.name)}), so the scheduler runs only one of them. Give each its own name.`,
         );
       else if (claim.key && other.strategy === strategy && isDeepStrictEqual(other.claim, claim))
-        warnings.add(
-          `${both} have the key "${printable(claim.key)}" and the same ticks, so only one of them runs per tick. Give each its own key.`,
-        );
+        warnings.add(sameTicks(both, claim.key));
     }
     if (
       claim.tick &&

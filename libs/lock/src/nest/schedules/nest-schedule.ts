@@ -83,6 +83,16 @@ export function hasTimeout(instance: object, propertyKey: string | symbol): bool
   return hasAny([TIMEOUT], instance, propertyKey);
 }
 
+/** What a method's `@Cron` or `@Interval` says of its times. Undefined without either, and for a disabled job. */
+export function writtenTimesOf(instance: object, propertyKey: string | symbol): object | undefined {
+  if (!isScheduled(instance, propertyKey)) return undefined;
+  const method = (instance as Methods)[propertyKey];
+  const { cronTime, timeZone, utcOffset, timeout, disabled } = Object(
+    Reflect.getMetadata(isCron(method) ? CRON : INTERVAL, method),
+  ) as Readonly<Record<string, unknown>>;
+  return disabled ? undefined : { cronTime, timeZone, utcOffset, timeout };
+}
+
 function hasAny(metadata: readonly string[], instance: object, propertyKey: string | symbol): boolean {
   const method: unknown = (instance as Methods)[propertyKey];
   return typeof method === 'function' && metadata.some((name) => Reflect.hasMetadata(name, method));

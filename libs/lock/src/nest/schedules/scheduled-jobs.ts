@@ -13,7 +13,7 @@ import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
 import { isOverridden, tickKeyOf, writtenCatchUpOf } from '../../core/method/exclusive-job.decorator.js';
 import { hostOf, type Host } from '../../core/method/lock-host.js';
 import { classOf, methodsOf, providedBy } from '../module/locked-methods.js';
-import { missingUnits } from './job-slips.js';
+import { missingUnits, twinJobs, type ScheduledMethod } from './job-slips.js';
 import {
   filterTicks,
   hasScheduler,
@@ -49,11 +49,14 @@ export function claimTicks(application: JobApplication): void {
 export function checkJobs({ modules, defaults }: JobApplication): readonly string[] {
   const warnings = new Set<string>();
   const tickJobs = new Set<string>();
+  const scheduled: ScheduledMethod[] = [];
   for (const instance of providedBy(modules)) {
     // The scheduler itself warns of providers that are made per request.
     if (typeof instance === 'function') continue;
-    for (const { label, propertyKey, options, settings } of methodsOf(classOf(instance))) {
+    for (const method of methodsOf(classOf(instance))) {
+      const { label, propertyKey, options, settings } = method;
       if (isScheduled(instance, propertyKey) || hasTimeout(instance, propertyKey)) {
+        scheduled.push({ ...method, instance });
         const catchUp = writtenCatchUpOf(instance, propertyKey);
         for (const warning of missingUnits(label, { ...settings, catchUp })) warnings.add(warning);
       }
@@ -74,7 +77,15 @@ export function checkJobs({ modules, defaults }: JobApplication): readonly strin
     }
   }
   if (tickJobs.size > 0 && !hasScheduler(modules)) warnings.add(noScheduler([...tickJobs]));
-  return [...warnings];
+  // The units of defaults are not kept. Only with `holdAtMost` does nobody mean a few milliseconds.
+  const holdAtMost = scheduled.some(({ options }) => options.holdAtMost === undefined)
+    ? defaults?.holdAtMost
+    : undefined;
+  return [
+    ...warnings,
+    ...twinJobs(scheduled),
+    ...missingUnits('LockModule.forRoot({ defaults })', { holdAtMost }),
+  ];
 }
 
 /** What decides whether this process runs a tick of a method. Undefined without `oncePerTick`. */
