@@ -85,6 +85,11 @@ describe.each(['in production', 'under replaceLocks'])(
       await expect(start(settings, options)).rejects.toThrow('has no transactions');
     });
 
+    it('says that the defaults have asked for a transaction that it lacks', async () => {
+      const settings = { ...ONLY, strategies: { local: memoryLock() }, defaults: { transaction: true } };
+      await expect(start(settings, { strategy: 'local' })).rejects.toThrow('give it transaction: false');
+    });
+
     it('refuses a call with a key of another strategy', async () => {
       await start(BESIDE, {});
       const call = app.get(LockService).run(['stock:1', 'mail'], fail, { transaction: true });

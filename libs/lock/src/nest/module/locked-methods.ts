@@ -182,9 +182,14 @@ function checkOptions({ strategies, options }: LockedApplication, method: Locked
     options.transactions === undefined &&
     !new OwnTransactions(options, strategies).mayCover(method.resources, together)
   ) {
+    const remedy =
+      method.options.transaction === undefined
+        ? ' The option comes from the defaults. If this method needs no transaction, give it transaction: false.'
+        : '';
     throw new LockConfigurationError(
       `${method.label} has transaction: ${typeof transaction === 'string' ? `'${transaction}'` : 'true'}, and LockModule has no transactions. ` +
-        ADD_TRANSACTIONS,
+        ADD_TRANSACTIONS +
+        remedy,
     );
   }
 }
