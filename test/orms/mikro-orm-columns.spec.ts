@@ -1,5 +1,14 @@
 /** The refresh after the fence, with mappings that `entity-mappings` doesn't generate. */
-import { Collection, EntitySchema, MikroORM, raw, RequestContext, Utils } from '@mikro-orm/core';
+import {
+  Collection,
+  EntitySchema,
+  MikroORM,
+  raw,
+  RequestContext,
+  Utils,
+  wrap,
+  type Ref,
+} from '@mikro-orm/core';
 import { mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { mikroOrmOptions } from '../support/orms/orms';
@@ -31,6 +40,19 @@ class Payment {
   id!: number;
   wallet!: Wallet;
   clerk!: Clerk;
+}
+
+class Zoo {
+  id!: number;
+  keeper!: Ref<Clerk>;
+  pets = new Collection<Pet>(this);
+}
+
+class Pet {
+  id!: number;
+  name!: string;
+  chip!: string;
+  zoo!: Zoo;
 }
 
 const ID = { type: 'integer', primary: true, autoincrement: false } as const;
@@ -77,6 +99,23 @@ const schemas = (schema: string | undefined) => [
       },
     },
   }),
+  new EntitySchema({
+    class: Zoo,
+    properties: {
+      id: ID,
+      keeper: { kind: 'm:1', entity: () => Clerk, ref: true },
+      pets: { kind: '1:m', entity: () => Pet, mappedBy: 'zoo' },
+    },
+  }),
+  new EntitySchema({
+    class: Pet,
+    properties: {
+      id: ID,
+      name: { type: 'string' },
+      chip: { type: 'string' },
+      zoo: { kind: 'm:1', entity: () => Zoo },
+    },
+  }),
 ];
 
 describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (bench, isPostgres) => {
@@ -87,6 +126,8 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
   const sql = (text: string) => bench.dataSource.query<object[]>(text);
   const locked = <T>(work: () => T) => app.locks.run('wallet', work, { transaction: true });
   const wallet = (...populate: string[]) => orm.em.findOneOrFail(Wallet, 1, { populate: populate as never });
+  const zoo = (options: object = {}) => orm.em.findOneOrFail(Zoo, 1, options);
+  const addPet = () => sql("INSERT INTO pet (id, name, chip, zoo_id) VALUES (1, 'rex', 'x1', 1)");
   const inRequest = (title: string, test: () => Promise<void>) =>
     it(title, () => RequestContext.create(orm.em, test));
 
@@ -105,9 +146,10 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
   });
   afterAll(() => app.module.close().then(() => orm.close()));
   beforeEach(async () => {
-    for (const table of ['payment', wallets]) await sql(`DELETE FROM ${table}`);
+    for (const table of ['payment', wallets, 'pet', 'zoo']) await sql(`DELETE FROM ${table}`);
     await sql(`INSERT INTO ${wallets} VALUES (1, 1, 1.000000000000000001, '6869', 1)`);
     await sql("INSERT INTO payment VALUES (1, 1, '1'), (2, 1, '2')");
+    await sql('INSERT INTO zoo (id, keeper_id) VALUES (1, 1), (2, 1)');
   });
 
   inRequest('lets no hook decode a value twice', async () => {
@@ -147,6 +189,36 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
     expect(await locked(() => own.clerk)).toBeNull();
     expect(await sql('SELECT id FROM payment WHERE clerk_id IS NULL')).toEqual([]);
   });
+
+  const withoutChip: Record<string, (own: Zoo) => Promise<unknown>> = {
+    'matching() with fields': (own) => own.pets.matching({ store: true, fields: ['name'] as never }),
+    'matching() with exclude': (own) => own.pets.matching({ store: true, exclude: ['chip'] as never }),
+    'refresh() with fields': (own) => orm.em.refresh(own, { fields: ['pets.name'] }),
+    'refresh() with exclude': (own) => orm.em.refresh(own, { populate: ['pets'], exclude: ['pets.chip'] }),
+  };
+  for (const [name, load] of Object.entries(withoutChip)) {
+    inRequest(`gives a new item only the columns of ${name}`, async () => {
+      const own = await zoo();
+      await load(own);
+      await addPet();
+      expect(await locked(() => own.pets.map((pet) => [pet.name, pet.chip]))).toEqual([['rex', undefined]]);
+    });
+  }
+
+  const withoutGone: Record<string, (keeper: Ref<Clerk>) => Promise<unknown>> = {
+    'load()': (keeper) => keeper.load({ fields: ['code'] }),
+    'init()': (keeper) => wrap(keeper.unwrap()).init({ exclude: ['gone'] }),
+  };
+  for (const [name, load] of Object.entries(withoutGone)) {
+    inRequest(`gives a new target only the columns of ${name}`, async () => {
+      await orm.em.findOneOrFail(Clerk, 1);
+      const own = await zoo();
+      await load(own.keeper);
+      await sql('UPDATE zoo SET keeper_id = 2');
+      const keeper = await locked(() => own.keeper.getEntity());
+      expect([keeper.code, keeper.gone]).toEqual(['2', undefined]);
+    });
+  }
 
   inRequest('keeps references by targetKey apart', async () => {
     if (!IS_7) notRun('Applies to MikroORM 7 only.');

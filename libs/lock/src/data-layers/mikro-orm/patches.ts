@@ -12,10 +12,16 @@
  * No event and no collection tells with which condition a relation was loaded. So the wrappers below take a note of that
  * (`entities/refresh/loads.ts`). They change no argument and no result, and send no query.
  */
-import { Collection, EntityLoader, EntityManager } from '@mikro-orm/core';
+import { Collection, EntityLoader, EntityManager, Reference, WrappedEntity } from '@mikro-orm/core';
 import { noteJoins } from './entities/refresh/joins.js';
 import { POPULATE_FIELD, sampleBuilder } from './private-members.js';
-import { keepFilters, noteCollectionLoad, notePopulate, noteRefresh } from './entities/refresh/loads.js';
+import {
+  keepFilters,
+  noteCollectionLoad,
+  notePopulate,
+  noteRefresh,
+  noteTargetLoad,
+} from './entities/refresh/loads.js';
 
 export function watchLoads(em: EntityManager): void {
   /** `find()`, `findOne()` and `populate()`, with every strategy. */
@@ -30,6 +36,13 @@ export function watchLoads(em: EntityManager): void {
   );
   /** It loads other objects, and copies from them. */
   listen(EntityManager.prototype, 'refresh', (_em, entity, options) => noteRefresh(entity, options));
+  /** These two load the target of a relation, and leave no trace of their `fields` in an entity that was loaded before. */
+  listen(Reference.prototype, 'load', (reference: Reference<object>, options) =>
+    noteTargetLoad(reference.unwrap(), options),
+  );
+  listen(WrappedEntity.prototype, 'init', (wrapped: WrappedEntity<object>, options) =>
+    noteTargetLoad(wrapped.toReference().unwrap(), options),
+  );
   /** Earlier loads had the filters as they are before these two. */
   for (const name of ['addFilter', 'setFilterParams']) listen(EntityManager.prototype, name, keepFilters);
   /** `joinAndSelect()`. Every method of the query builder that returns entities comes here. */

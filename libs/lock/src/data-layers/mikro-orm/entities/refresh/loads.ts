@@ -2,18 +2,23 @@
  * How each relation was loaded. A row that a collection lacks may be another writer's, or the caller's condition may have left it out.
  * Only that condition can tell. `../../patches.ts` reports each load, and `relations.ts` repeats it.
  */
+import { isDeepStrictEqual } from 'node:util';
 import { Utils, type Collection, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 import { IS_VERSION_6, managerOf, type Hint } from '../../private-members.js';
-import { isCollection, targetsOf } from '../entity-state.js';
+import { groupBy, isCollection, isLoaded, targetsOf } from '../entity-state.js';
+
+/** The columns that a load has chosen. */
+export interface Columns {
+  readonly fields?: readonly string[];
+  readonly exclude?: readonly string[];
+}
 
 /** Options of `em.populate()`. Conditions and names begin at the owner of the relation. */
-export interface LoadOptions {
+export interface LoadOptions extends Columns {
   readonly where?: unknown;
   readonly populateFilter?: unknown;
   readonly orderBy?: unknown;
   readonly filters?: unknown;
-  readonly fields?: readonly string[];
-  readonly exclude?: readonly string[];
   readonly refresh?: boolean;
 }
 
@@ -39,6 +44,8 @@ interface Note {
 /** Per collection, or else per entity, by the name of the relation. */
 const notes = new WeakMap<object, Map<string, Note>>();
 const periods = new WeakMap<EntityManager, FilterPeriod>();
+/** Per entity, what a load by its reference has asked for, if its own columns don't show that. */
+const asked = new WeakMap<object, Columns>();
 
 export function noteOf(entity: object, name: string): Note | undefined {
   return notes.get(holderOf(entity, name))?.get(name);
@@ -160,7 +167,16 @@ export function noteCollectionLoad(
   } = collection;
   const { where, orderBy, filters, limit, offset, populate } = options;
   const hint = { field: name, children: hintsOf(populate), limit, offset };
-  const load = loadOf(owner, hint, { where: { [name]: where }, orderBy: { [name]: orderBy }, filters });
+  const [fields, exclude] = [options.fields, options.exclude].map((paths) =>
+    paths?.map((path) => `${name}.${path}`),
+  );
+  const load = loadOf(owner, hint, {
+    where: { [name]: where },
+    orderBy: { [name]: orderBy },
+    filters,
+    fields,
+    exclude,
+  });
   const before = noteOf(owner, name);
   return () => void (noteOf(owner, name) === before && note(owner, name, load));
 }
@@ -169,16 +185,43 @@ export function noteRefresh(
   entity: object,
   options: LoadOptions & { readonly populate?: unknown; readonly populateWhere?: unknown } = {},
 ): () => void {
-  const hints = hintsOf(options.populate);
-  const whereAt = (path: string): unknown =>
-    path
-      .split('.')
-      .slice(0, -1)
-      .reduce((where, name): unknown => Reflect.get(Object(where), name), options.populateWhere);
-  return () =>
-    noteTree([entity], hints, (hint, path) =>
-      loadOf(entity, hint, { filters: options.filters, where: whereAt(path) }),
+  const { fields, exclude, filters } = options;
+  // A path in `fields` populates the relations on its way.
+  const implied = fields?.flatMap((path) => /^.+(?=\.)/.exec(path) ?? []);
+  const hints = hintsOf([...Utils.asArray(options.populate), ...(implied ?? [])]);
+  const describe = (hint: Hint, path: string): Load => {
+    const above = path.split('.').slice(0, -1);
+    const where = above.reduce(
+      (part, name): unknown => Reflect.get(Object(part), name),
+      options.populateWhere,
     );
+    return loadOf(entity, hint, {
+      ...above.reduce<Columns>(columnsBelow, { fields, exclude }),
+      filters,
+      where,
+    });
+  };
+  return () => noteTree([entity], hints, describe);
+}
+
+/** The columns that a load has chosen for the targets of a relation. */
+export function columnsBelow(columns: Columns, relation: string): Columns {
+  const [fields, exclude] = [columns.fields, columns.exclude].map((paths = []) =>
+    paths
+      .filter((path) => String(path).startsWith(`${relation}.`))
+      .map((path) => path.slice(relation.length + 1)),
+  );
+  return fields.length > 0 ? { fields } : { exclude };
+}
+
+/** An entity that was loaded before has more columns than this load asks for. If two loads differ, the entity's columns count. */
+export function noteTargetLoad(target: object, { fields, exclude }: Columns = {}): undefined {
+  const columns = isLoaded(target) ? { fields, exclude } : {};
+  asked.set(target, isDeepStrictEqual(asked.get(target) ?? columns, columns) ? columns : {});
+}
+
+export function askedOf(target: object): Columns | undefined {
+  return asked.get(target);
 }
 
 /** Whether each row has exactly one target in a relation. */
@@ -204,9 +247,11 @@ export function noteTree(
 
 function hintsOf(populate: unknown): Hint[] {
   const paths = Utils.asArray(populate).filter((each) => typeof each === 'string');
-  return paths.flatMap((path) =>
-    path.split('.').reduceRight<Hint[]>((children, field) => [{ field, children }], []),
-  );
+  const split = paths.map((path) => path.split(/\.(.+)/));
+  return groupBy(split, ([field]) => field).map((group) => ({
+    field: group[0][0],
+    children: hintsOf(group.map(([, rest]) => rest)),
+  }));
 }
 
 export function keepFilters(changed: EntityManager): undefined {

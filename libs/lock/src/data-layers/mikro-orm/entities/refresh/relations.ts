@@ -2,7 +2,16 @@
 import { DriverException, FlushMode, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 import { loaderOf, metaOf, nameOf, schemaOf, tableOf, type Data, type Hint } from '../../private-members.js';
 import { groupBy, isLoaded, propertyOf, targetKeysOf, targetsOf, unloadedOf } from '../entity-state.js';
-import { copyOf, isBlank, isRequired, noteOf, type Load } from './loads.js';
+import {
+  askedOf,
+  columnsBelow,
+  copyOf,
+  isBlank,
+  isRequired,
+  noteOf,
+  type Columns,
+  type Load,
+} from './loads.js';
 import { chunksOf, keyOf, readerOf, twinOf } from './rows.js';
 
 /** One relation of one entity. */
@@ -20,6 +29,11 @@ export function relationOf(owner: object, property: EntityProperty): Relation {
 }
 
 const PLAIN: Load = { hint: { field: '' } };
+
+/** Whether the load of a relation has asked for more than the keys of its targets. */
+function isPopulated({ load }: Relation): boolean {
+  return load !== PLAIN && !load.hint.field.endsWith(':ref');
+}
 
 /** Relations that one query can read. */
 export function groupsOf(relations: readonly Relation[]): Relation[][] {
@@ -134,22 +148,22 @@ export interface Gain {
 
 /** Loads as much of each new entity as the caller has asked for, with hooks and subscribers. */
 export async function loadGains(em: EntityManager, gains: readonly Gain[]): Promise<void> {
-  for (const group of groupBy(gains, ({ relation }) => relation.load).flatMap((each) =>
+  const sourceOf = ({ relation, model }: Gain): Columns =>
+    (!isPopulated(relation) && model && askedOf(model)) || relation.load;
+  for (const group of groupBy(gains, sourceOf).flatMap((each) =>
     groupBy(each, ({ relation }) => relation.property),
   )) {
     const { property, load } = group[0].relation;
     const model = group.map((gain) => gain.model).find((each) => each && isLoaded(each));
     if (model === undefined && load.hint.field.endsWith(':ref')) continue;
-    const below = (paths: readonly string[] = []): string[] =>
-      paths
-        .filter((path) => String(path).startsWith(`${property.name}.`))
-        .map((path) => path.slice(property.name.length + 1));
-    const [chosen, populate] = [below(load.fields), pathsOf(load.hint.children)];
-    const fields =
-      chosen.length > 0
-        ? [...chosen, ...(String(property.kind) === '1:m' ? [property.mappedBy] : [])]
-        : undefined;
-    const exclude = fields ? undefined : [...below(load.exclude), ...(model ? unloadedOf(model) : [])];
+    const source = sourceOf(group[0]);
+    const chosen = source === load ? columnsBelow(load, property.name) : source;
+    const populate = pathsOf(load.hint.children);
+    const fields = chosen.fields && [
+      ...chosen.fields,
+      ...(String(property.kind) === '1:m' ? [property.mappedBy] : []),
+    ];
+    const exclude = fields ? undefined : [...(chosen.exclude ?? []), ...(model ? unloadedOf(model) : [])];
     // MikroORM would leave out the whole relation for a path below it.
     const isOwn = (path: string): boolean =>
       property.targetMeta?.relations.some(({ name }) => path.startsWith(`${name}.`)) !== true;
