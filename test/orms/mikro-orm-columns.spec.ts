@@ -53,6 +53,12 @@ class Pet {
   name!: string;
   chip!: string;
   zoo!: Zoo;
+  toys = new Collection<Toy>(this);
+}
+
+class Toy {
+  id!: number;
+  pet!: Pet;
 }
 
 const ID = { type: 'integer', primary: true, autoincrement: false } as const;
@@ -114,8 +120,10 @@ const schemas = (schema: string | undefined) => [
       name: { type: 'string' },
       chip: { type: 'string' },
       zoo: { kind: 'm:1', entity: () => Zoo },
+      toys: { kind: '1:m', entity: () => Toy, mappedBy: 'pet' },
     },
   }),
+  new EntitySchema({ class: Toy, properties: { id: ID, pet: { kind: 'm:1', entity: () => Pet } } }),
 ];
 
 describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (bench, isPostgres) => {
@@ -127,7 +135,8 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
   const locked = <T>(work: () => T) => app.locks.run('wallet', work, { transaction: true });
   const wallet = (...populate: string[]) => orm.em.findOneOrFail(Wallet, 1, { populate: populate as never });
   const zoo = (options: object = {}) => orm.em.findOneOrFail(Zoo, 1, options);
-  const addPet = () => sql("INSERT INTO pet (id, name, chip, zoo_id) VALUES (1, 'rex', 'x1', 1)");
+  const addPet = (id = 1, zooId = 1) =>
+    sql(`INSERT INTO pet (id, name, chip, zoo_id) VALUES (${id}, 'rex', 'x${id}', ${zooId})`);
   const inRequest = (title: string, test: () => Promise<void>) =>
     it(title, () => RequestContext.create(orm.em, test));
 
@@ -146,7 +155,7 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
   });
   afterAll(() => app.module.close().then(() => orm.close()));
   beforeEach(async () => {
-    for (const table of ['payment', wallets, 'pet', 'zoo']) await sql(`DELETE FROM ${table}`);
+    for (const table of ['payment', wallets, 'toy', 'pet', 'zoo']) await sql(`DELETE FROM ${table}`);
     await sql(`INSERT INTO ${wallets} VALUES (1, 1, 1.000000000000000001, '6869', 1)`);
     await sql("INSERT INTO payment VALUES (1, 1, '1'), (2, 1, '2')");
     await sql('INSERT INTO zoo (id, keeper_id) VALUES (1, 1), (2, 1)');
@@ -219,6 +228,18 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
       expect([keeper.code, keeper.gone]).toEqual(['2', undefined]);
     });
   }
+
+  inRequest("keeps a new target out of a collection whose condition it doesn't meet", async () => {
+    for (const id of [1, 2]) await addPet(id);
+    await sql('INSERT INTO toy VALUES (1, 1)');
+    const { pets } = await zoo({
+      populate: ['pets.toys'],
+      populateWhere: { pets: { chip: 'x1' } },
+      strategy: 'joined',
+    });
+    await sql('UPDATE toy SET pet_id = 2');
+    expect(await locked(() => [pets.getIdentifiers(), pets.isDirty()])).toEqual([[1], false]);
+  });
 
   inRequest('keeps references by targetKey apart', async () => {
     if (!IS_7) notRun('Applies to MikroORM 7 only.');

@@ -1,7 +1,7 @@
 /** The refresh of collections. Each gains the rows that the condition of its load finds now, and loses those that another writer took out. */
 import { wrap, type Collection, type EntityManager } from '@mikro-orm/core';
 import { isManaged, metaOf, nameOf, schemaOf } from '../../private-members.js';
-import { collectionsOf, flushed, isNew, rowOf, targetOf, unloadedOf } from '../entity-state.js';
+import { collectionsOf, fill, flushed, isNew, rowOf, targetOf, unloadedOf } from '../entity-state.js';
 import type { Merge } from '../merge.js';
 import { noteOf } from './loads.js';
 import { areComplete, groupsOf, readTargets, relationOf, type Gain, type Relation } from './relations.js';
@@ -101,6 +101,29 @@ export class Items {
     if (targets.length > 0)
       this.gains.push({ relation, targets, model: [...known].find((item) => !isNew(item)) });
     this.merge.takeItems(collection, [...stored, ...unmatched], mayMove);
+  }
+
+  /**
+   * Returns a function that takes out what later loads have added. MikroORM adds each entity that it loads to the other side of its
+   * relations, without regard to the condition of that collection. What a parallel task has added stays.
+   */
+  save(): (merge: Merge) => void {
+    const saved = [...this.isChosen.keys()].map((collection) => ({
+      collection,
+      items: new Set(collection.getItems(false)),
+      snapshot: [...(collection.getSnapshot() ?? [])],
+      isDirty: collection.isDirty(),
+    }));
+    return (merge) => {
+      for (const { collection, items, snapshot, isDirty } of saved) {
+        const isAsSaved = (): boolean =>
+          collection.getItems(false).length === items.size &&
+          collection.getItems(false).every((item) => items.has(item));
+        if (isAsSaved()) continue;
+        merge.takeItems(collection, String(collection.property.kind) === '1:m' ? [...items] : snapshot);
+        if (isAsSaved()) fill(collection, [...items], snapshot, isDirty);
+      }
+    };
   }
 
   private referenceTo(twin: object): object {

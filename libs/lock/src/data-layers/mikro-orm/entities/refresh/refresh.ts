@@ -50,7 +50,7 @@ export class Refresh {
    */
   constructor(
     private readonly em: EntityManager,
-    isRemoved: (entity: object) => boolean,
+    private readonly isRemoved: (entity: object) => boolean,
     private readonly quietly: <T>(work: () => T) => T,
   ) {
     this.outdated = new Outdated(em);
@@ -77,7 +77,12 @@ export class Refresh {
     if (changes.length > 0) await this.emptyHidden(rows);
 
     await this.items.refresh(rows);
-    await loadGains(em, [...this.gains, ...this.items.gains]);
+    const gains = [...this.gains, ...this.items.gains];
+    if (gains.length > 0) {
+      const dropAdded = quietly(() => this.items.save());
+      await loadGains(em, gains);
+      quietly(() => dropAdded(new Merge(em, this.isRemoved)));
+    }
     this.hidden = await rows.hiddenOf([...this.overtaken.keys()]);
     // A read by id then asks the database, which applies the filters.
     for (const entity of this.hidden) loadedNamesOf(entity).delete(metaOf(entity).primaryKeys[0]);
