@@ -56,12 +56,19 @@ class Pet {
   toys = new Collection<Toy>(this);
 }
 
+class Dog extends Pet {
+  walker!: Clerk;
+}
+
+class Cat extends Pet {}
+
 class Toy {
   id!: number;
   pet!: Pet;
 }
 
 const ID = { type: 'integer', primary: true, autoincrement: false } as const;
+const PET = (IS_7 ? Pet : 'Pet') as string;
 const recode =
   (from: BufferEncoding, to: BufferEncoding) =>
   ({ entity }: { entity: Wallet }) =>
@@ -115,6 +122,8 @@ const schemas = (schema: string | undefined) => [
   }),
   new EntitySchema({
     class: Pet,
+    discriminatorColumn: 'kind',
+    discriminatorValue: 'pet',
     properties: {
       id: ID,
       name: { type: 'string' },
@@ -123,6 +132,13 @@ const schemas = (schema: string | undefined) => [
       toys: { kind: '1:m', entity: () => Toy, mappedBy: 'pet' },
     },
   }),
+  new EntitySchema<Dog, Pet>({
+    class: Dog,
+    extends: PET,
+    discriminatorValue: 'dog',
+    properties: { walker: { kind: 'm:1', entity: () => Clerk, nullable: true } },
+  }),
+  new EntitySchema<Cat, Pet>({ class: Cat, extends: PET, discriminatorValue: 'cat' }),
   new EntitySchema({ class: Toy, properties: { id: ID, pet: { kind: 'm:1', entity: () => Pet } } }),
 ];
 
@@ -135,8 +151,10 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
   const locked = <T>(work: () => T) => app.locks.run('wallet', work, { transaction: true });
   const wallet = (...populate: string[]) => orm.em.findOneOrFail(Wallet, 1, { populate: populate as never });
   const zoo = (options: object = {}) => orm.em.findOneOrFail(Zoo, 1, options);
-  const addPet = (id = 1, zooId = 1) =>
-    sql(`INSERT INTO pet (id, name, chip, zoo_id) VALUES (${id}, 'rex', 'x${id}', ${zooId})`);
+  const addPet = (id = 1, zooId = 1, kind = 'pet') =>
+    sql(
+      `INSERT INTO pet (id, name, chip, zoo_id, kind) VALUES (${id}, 'rex', 'x${id}', ${zooId}, '${kind}')`,
+    );
   const inRequest = (title: string, test: () => Promise<void>) =>
     it(title, () => RequestContext.create(orm.em, test));
 
@@ -239,6 +257,21 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
     });
     await sql('UPDATE toy SET pet_id = 2');
     expect(await locked(() => [pets.getIdentifiers(), pets.isDirty()])).toEqual([[1], false]);
+  });
+
+  inRequest('populates a relation only in the new items whose subclass has it', async () => {
+    const { pets } = await zoo({ populate: ['pets.walker'], strategy: 'select-in' });
+    for (const [index, kind] of ['cat', 'dog', 'cat'].entries()) await addPet(index + 1, 1, kind);
+    await sql("UPDATE pet SET walker_id = 2 WHERE kind = 'dog'");
+    const walkers = await locked(() => pets.map((pet) => (pet instanceof Dog ? pet.walker.code : 'none')));
+    expect(walkers.sort()).toEqual(['2', 'none', 'none']);
+  });
+
+  inRequest('adds no subclass that a join has left out, without another writer', async () => {
+    await addPet(1, 1, 'cat');
+    const { pets } = await zoo({ populate: ['pets.walker'], strategy: 'joined' });
+    const before = pets.getIdentifiers();
+    expect(await locked(() => pets.getIdentifiers())).toEqual(before);
   });
 
   inRequest('keeps references by targetKey apart', async () => {

@@ -1,6 +1,15 @@
 /** Asks the database which entities a relation has now, with the condition of its load (`loads.ts`), and loads those that are new. */
 import { DriverException, FlushMode, type EntityManager, type EntityProperty } from '@mikro-orm/core';
-import { loaderOf, metaOf, nameOf, schemaOf, tableOf, type Data, type Hint } from '../../private-members.js';
+import {
+  IS_VERSION_6,
+  loaderOf,
+  metaOf,
+  nameOf,
+  schemaOf,
+  tableOf,
+  type Data,
+  type Hint,
+} from '../../private-members.js';
 import { groupBy, isLoaded, propertyOf, targetKeysOf, targetsOf, unloadedOf } from '../entity-state.js';
 import {
   askedOf,
@@ -11,6 +20,7 @@ import {
   noteOf,
   type Columns,
   type Load,
+  type LoadOptions,
 } from './loads.js';
 import { chunksOf, keyOf, readerOf, twinOf } from './rows.js';
 
@@ -35,11 +45,18 @@ function isPopulated({ load }: Relation): boolean {
   return load !== PLAIN && !load.hint.field.endsWith(':ref');
 }
 
+/** A join reads some conditions otherwise than the loader. In MikroORM 6, it also leaves out the subclasses of a concrete class. */
+function needsJoin({ load, property }: Relation): boolean {
+  const isNarrowed = IS_VERSION_6 && property.targetMeta?.discriminatorValue !== undefined;
+  return load.isJoined === true && (load.where !== undefined || isNarrowed);
+}
+
 /** Relations that one query can read. */
 export function groupsOf(relations: readonly Relation[]): Relation[][] {
-  const conditionOf = ({ load }: Relation): unknown => {
+  const conditionOf = (relation: Relation): unknown => {
+    const { load } = relation;
     const parts = [load.where, load.populateFilter, load.orderBy, load.filters, load.hint.orderBy];
-    return parts.every(isBlank) ? load.period?.em : load;
+    return parts.every(isBlank) && !needsJoin(relation) ? load.period?.em : load;
   };
   return groupBy(relations, ({ owner }) => metaOf(owner))
     .flatMap((group) => groupBy(group, ({ owner, property }) => `${property.name} ${schemaOf(owner)}`))
@@ -78,10 +95,16 @@ export async function readTargets(
     schema: [first, ...targetsOf(first, name)].map(schemaOf).find(Boolean) ?? em.schema,
   };
   try {
-    // A join reads some conditions otherwise. It misses an owner that a filter hides, and the loader then serves that owner.
-    if (load.isJoined === true && where !== undefined) {
-      const populate = pathsOf([{ ...hint, field: name }]);
-      const joined = { filters, populateFilter, populate, populateWhere: where, populateOrderBy: orderBy };
+    // A join misses an owner that a filter hides, and the loader then serves that owner.
+    if (needsJoin(group[0])) {
+      const paths = pathsOf([{ ...hint, field: name }]);
+      const joined = {
+        filters,
+        populateFilter,
+        populate: paths,
+        populateWhere: where,
+        populateOrderBy: orderBy,
+      };
       await reader.find<object>(nameOf(metaOf(first)), owners, {
         ...copyOf(joined),
         strategy: 'joined',
@@ -158,7 +181,6 @@ export async function loadGains(em: EntityManager, gains: readonly Gain[]): Prom
     if (model === undefined && load.hint.field.endsWith(':ref')) continue;
     const source = sourceOf(group[0]);
     const chosen = source === load ? columnsBelow(load, property.name) : source;
-    const populate = pathsOf(load.hint.children);
     const fields = chosen.fields && [
       ...chosen.fields,
       ...(String(property.kind) === '1:m' ? [property.mappedBy] : []),
@@ -180,28 +202,42 @@ export async function loadGains(em: EntityManager, gains: readonly Gain[]): Prom
       for (const filters of [load.filters, false])
         await loadReferences(em, targets, property, { filters, fields, exclude: exclude?.filter(isOwn) });
       const loaded = targets.filter(isLoaded);
-      const options = { ...READ, schema: schemaOf(targets[0]) };
-      if (populate.length > 0)
-        await em.populate(loaded, populate as never, { ...copyOf(deeper), ...options } as never);
+      await populate(em, loaded, load.hint.children, deeper);
       // The caller may have populated more in later queries.
       for (const later of model
         ? metaOf(model).props.flatMap(({ name }) => noteOf(model, name)?.load ?? [])
         : []) {
         const { hint, where, orderBy, filters, isUnknown } = later;
-        const able = loaded.filter((target) => propertyOf(target, hint.field.split(':')[0]) !== undefined);
         if (!isUnknown)
-          await em.populate(
-            able,
-            pathsOf([hint]) as never,
-            {
-              ...copyOf({ where, orderBy, filters }),
-              fields: later.fields,
-              exclude: later.exclude,
-              ...options,
-            } as never,
-          );
+          await populate(em, loaded, [hint], {
+            where,
+            orderBy,
+            filters,
+            fields: later.fields,
+            exclude: later.exclude,
+          });
       }
     }
+  }
+}
+
+/** `em.populate()` takes the class of the first entity for all, and a subclass may lack a relation. */
+async function populate(
+  em: EntityManager,
+  entities: readonly object[],
+  hints: readonly Hint[] | undefined,
+  options: LoadOptions,
+): Promise<void> {
+  for (const group of groupBy(entities, metaOf)) {
+    const paths = pathsOf(
+      hints?.filter(({ field }) => field === '*' || propertyOf(group[0], field.split(':')[0])),
+    );
+    if (paths.length > 0)
+      await em.populate(
+        group,
+        paths as never,
+        { ...copyOf(options), ...READ, schema: schemaOf(group[0]) } as never,
+      );
   }
 }
 
