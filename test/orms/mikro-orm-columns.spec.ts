@@ -9,6 +9,7 @@ import {
   wrap,
   type Ref,
 } from '@mikro-orm/core';
+import type { EntityManager } from '@mikro-orm/postgresql';
 import { mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { mikroOrmOptions } from '../support/orms/orms';
@@ -52,6 +53,7 @@ class Pet {
   id!: number;
   name!: string;
   chip!: string;
+  story!: string;
   zoo!: Zoo;
   toys = new Collection<Toy>(this);
 }
@@ -128,6 +130,7 @@ const schemas = (schema: string | undefined) => [
       id: ID,
       name: { type: 'string' },
       chip: { type: 'string' },
+      story: { type: 'string', lazy: true, default: 'long' },
       zoo: { kind: 'm:1', entity: () => Zoo },
       toys: { kind: '1:m', entity: () => Toy, mappedBy: 'pet' },
     },
@@ -272,6 +275,33 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
     const { pets } = await zoo({ populate: ['pets.walker'], strategy: 'joined' });
     const before = pets.getIdentifiers();
     expect(await locked(() => pets.getIdentifiers())).toEqual(before);
+  });
+
+  inRequest(
+    'gives a partly loaded new item the columns of its collection, and keeps its changes',
+    async () => {
+      await addPet(1, 2);
+      const query = (orm.em as EntityManager).createQueryBuilder(Pet).select(['id', 'kind', 'name'] as never);
+      const [[pet], { pets }] = [await query.getResultList(), await zoo({ populate: ['pets'] })];
+      pet.name = 'mine';
+      await sql('UPDATE pet SET zoo_id = 1');
+      expect(await locked(() => pets.toArray())).toMatchObject([{ name: 'mine', chip: 'x1' }]);
+      expect(await sql('SELECT name FROM pet')).toEqual([{ name: 'mine' }]);
+    },
+  );
+
+  inRequest('gives a partly loaded new item no column that both loads left out', async () => {
+    await addPet(1, 2);
+    await orm.em.findOneOrFail(Pet, 1, { fields: ['zoo'] });
+    const { pets } = await zoo({ populate: ['pets'], exclude: ['pets.chip'] });
+    await sql('UPDATE pet SET zoo_id = 1');
+    expect(await locked(() => pets.map((pet) => [pet.name, pet.chip]))).toEqual([['rex', undefined]]);
+  });
+
+  inRequest("gives a new item its lazy columns and relations after populate: ['*']", async () => {
+    const { pets } = await zoo({ populate: ['*'] });
+    await addPet();
+    expect(await locked(() => pets.map((pet) => [pet.story, pet.toys.length]))).toEqual([['long', 0]]);
   });
 
   inRequest('keeps references by targetKey apart', async () => {

@@ -152,6 +152,8 @@ export interface Hint {
   /** Ends with `:ref` if only keys are wanted. */
   readonly field: string;
   readonly children?: readonly Hint[];
+  /** Whether `*` has asked for everything below the relation. */
+  readonly all?: boolean;
   /** Whether MikroORM has added the hint, to apply a filter. */
   readonly filter?: boolean;
   readonly limit?: number;

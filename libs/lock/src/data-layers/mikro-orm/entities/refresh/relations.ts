@@ -1,7 +1,8 @@
 /** Asks the database which entities a relation has now, with the condition of its load (`loads.ts`), and loads those that are new. */
-import { DriverException, FlushMode, type EntityManager, type EntityProperty } from '@mikro-orm/core';
+import { DriverException, FlushMode, wrap, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 import {
   IS_VERSION_6,
+  loadedNamesOf,
   loaderOf,
   metaOf,
   nameOf,
@@ -10,7 +11,15 @@ import {
   type Data,
   type Hint,
 } from '../../private-members.js';
-import { groupBy, isLoaded, propertyOf, targetKeysOf, targetsOf, unloadedOf } from '../entity-state.js';
+import {
+  columnsOf,
+  groupBy,
+  isLoaded,
+  propertyOf,
+  targetKeysOf,
+  targetsOf,
+  unloadedOf,
+} from '../entity-state.js';
 import {
   askedOf,
   columnsBelow,
@@ -198,11 +207,24 @@ export async function loadGains(em: EntityManager, gains: readonly Gain[]): Prom
     for (const targets of groupBy([...new Set(group.flatMap((gain) => gain.targets))], tableOf).flatMap(
       chunksOf,
     )) {
+      const earlier = isPopulated(group[0].relation) ? targets.filter(isLoaded) : [];
       // The filters may have changed since the load.
-      for (const filters of [load.filters, false])
-        await loadReferences(em, targets, property, { filters, fields, exclude: exclude?.filter(isOwn) });
+      for (const filters of [load.filters, false]) {
+        const options = { filters, fields, exclude: exclude?.filter(isOwn) };
+        await find(
+          em,
+          targets.filter((target) => !isLoaded(target)),
+          property,
+          options,
+        );
+        await loadMissing(em, earlier, property, options);
+      }
       const loaded = targets.filter(isLoaded);
-      await populate(em, loaded, load.hint.children, deeper);
+      const lazy = property.targetMeta?.props
+        .filter((each) => each.lazy)
+        .map(({ name }) => ({ field: name }));
+      for (const hints of load.hint.all === true ? [lazy, [{ field: '*' }]] : [load.hint.children])
+        await populate(em, loaded, hints, deeper);
       // The caller may have populated more in later queries.
       for (const later of model
         ? metaOf(model).props.flatMap(({ name }) => noteOf(model, name)?.load ?? [])
@@ -244,21 +266,54 @@ async function populate(
 /** A join would fill the caller's other objects anew, and a flush is the method's to make. */
 const READ = { strategy: 'select-in', flushMode: FlushMode.COMMIT, disableIdentityMap: false };
 
-async function loadReferences(
+/** Gives partly loaded entities the chosen columns that they lack. A read of their other columns could replace objects that code holds. */
+async function loadMissing(
   em: EntityManager,
   targets: readonly object[],
   property: EntityProperty,
-  options: object,
+  { filters, fields, exclude = [] }: LoadOptions,
 ): Promise<void> {
-  const references = targets.filter((target) => !isLoaded(target));
-  if (references.length === 0) return;
+  const isChosen = (path: string): boolean => {
+    const overlaps = (other: string): boolean =>
+      `${path}.`.startsWith(`${other}.`) || other.startsWith(`${path}.`);
+    return fields ? fields.includes('*') || fields.some(overlaps) : !exclude.some(overlaps);
+  };
+  const missingOf = (target: object): string[] => {
+    const unloaded = unloadedOf(target);
+    const pathOf = (name: string): string => {
+      const embedded = propertyOf(target, name)?.embedded;
+      return embedded ? `${pathOf(embedded[0])}.${embedded[1]}` : name;
+    };
+    return columnsOf(target)
+      .filter(({ name, formula, lazy }) =>
+        formula && !lazy ? !loadedNamesOf(target).has(name) : unloaded.includes(name),
+      )
+      .map(({ name }) => pathOf(name))
+      .filter(isChosen);
+  };
+  for (const group of groupBy(targets, (target) => missingOf(target).join())) {
+    const missing = missingOf(group[0]);
+    if (missing.length === 0) continue;
+    await find(em, group, property, { filters, fields: missing });
+    // Otherwise `toJSON()` may show only the columns of this read.
+    for (const target of group) wrap(target).setSerializationContext({ fields } as never);
+  }
+}
+
+async function find(
+  em: EntityManager,
+  targets: readonly object[],
+  property: EntityProperty,
+  options: LoadOptions,
+): Promise<void> {
+  if (targets.length === 0) return;
   const key = Reflect.get(property, 'targetKey') as string | undefined;
   const where =
-    key === undefined ? references : { [key]: references.map((each): unknown => Reflect.get(each, key)) };
-  await em.find<object>(nameOf(metaOf(references[0]).root), where, {
+    key === undefined ? targets : { [key]: targets.map((each): unknown => Reflect.get(each, key)) };
+  await em.find<object>(nameOf(metaOf(targets[0]).root), where, {
     ...options,
     ...READ,
-    schema: schemaOf(references[0]),
+    schema: schemaOf(targets[0]),
   } as never);
 }
 
