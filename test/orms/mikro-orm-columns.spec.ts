@@ -46,6 +46,7 @@ class Payment {
 class Zoo {
   id!: number;
   keeper!: Ref<Clerk>;
+  rules!: unknown;
   pets = new Collection<Pet>(this);
 }
 
@@ -119,6 +120,7 @@ const schemas = (schema: string | undefined) => [
     properties: {
       id: ID,
       keeper: { kind: 'm:1', entity: () => Clerk, ref: true },
+      rules: { type: 'json', nullable: true },
       pets: { kind: '1:m', entity: () => Pet, mappedBy: 'zoo' },
     },
   }),
@@ -302,6 +304,15 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
     const { pets } = await zoo({ populate: ['*'] });
     await addPet();
     expect(await locked(() => pets.map((pet) => [pet.story, pet.toys.length]))).toEqual([['long', 0]]);
+  });
+
+  inRequest('sees a number in JSON become a string', async () => {
+    await sql("UPDATE zoo SET rules = '1'");
+    const own = await zoo();
+    await sql(`UPDATE zoo SET rules = '"1"'`);
+    const { rules } = await orm.em.fork().findOneOrFail(Zoo, 1);
+    expect(rules).not.toBe(own.rules);
+    expect(await locked(() => own.rules)).toBe(rules);
   });
 
   inRequest('keeps references by targetKey apart', async () => {

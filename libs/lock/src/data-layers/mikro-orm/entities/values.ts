@@ -37,7 +37,7 @@ export function isSameValue(
       hashOf(theirs)
     );
   }
-  if (embeddable !== undefined || type.startsWith('json') || customType instanceof JsonType) {
+  if (isJson(column)) {
     if (textOf(parsed(ours)) === textOf(parsed(theirs))) return true;
   } else if (textOf(ours) === textOf(theirs) || isStoredAs(type, ours, theirs)) {
     return true;
@@ -48,6 +48,15 @@ export function isSameValue(
     // A type that converts in SQL may not read what it sends.
     return false;
   }
+}
+
+function isJson({ embeddable, customType, columnTypes: [type = ''] = [] }: EntityProperty): boolean {
+  return embeddable !== undefined || type.startsWith('json') || customType instanceof JsonType;
+}
+
+/** Whether a driver's value may be JSON as text or a string in JSON, as `'1'` may. Only MikroORM's conversion tells. */
+export function isAmbiguous(column: EntityProperty, value: unknown): boolean {
+  return typeof value === 'string' && isJson(column) && typeof parsed(value) !== 'object';
 }
 
 export function isNull(value: unknown): value is null | undefined {

@@ -9,7 +9,7 @@ import {
 } from '@mikro-orm/core';
 import { loadedNamesOf, metaOf, nameOf, schemaOf, type Data } from '../../private-members.js';
 import { columnsOf, dataOf, flushed, groupBy, storedOf, targetOf } from '../entity-state.js';
-import { hashOf, isNull, isSameValue, partsOf } from '../values.js';
+import { hashOf, isAmbiguous, isNull, isSameValue, partsOf } from '../values.js';
 
 /** A row that differs from what its entity has read. */
 export interface ChangedRow {
@@ -115,7 +115,9 @@ export class Rows {
         const row = this.found.get(entity);
         if (row === undefined) continue;
         const suspects = loaded.filter(
-          (column) => row[column.name] !== undefined && differs(entity, column, row[column.name]),
+          (column) =>
+            row[column.name] !== undefined &&
+            (isAmbiguous(column, row[column.name]) || differs(entity, column, row[column.name])),
         );
         if (suspects.length === 0) continue;
         // A snapshot may have a value after MikroORM's conversions, so the row goes through them, too.
