@@ -47,6 +47,7 @@ class Zoo {
   id!: number;
   keeper!: Ref<Clerk>;
   rules!: unknown;
+  fed!: Date;
   pets = new Collection<Pet>(this);
 }
 
@@ -121,6 +122,7 @@ const schemas = (schema: string | undefined) => [
       id: ID,
       keeper: { kind: 'm:1', entity: () => Clerk, ref: true },
       rules: { type: 'json', nullable: true },
+      fed: { type: 'Date', columnType: 'timestamp', nullable: true },
       pets: { kind: '1:m', entity: () => Pet, mappedBy: 'zoo' },
     },
   }),
@@ -313,6 +315,14 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
     const { rules } = await orm.em.fork().findOneOrFail(Zoo, 1);
     expect(rules).not.toBe(own.rules);
     expect(await locked(() => own.rules)).toBe(rules);
+  });
+
+  inRequest('sees a change of less than a second in a timestamp without a length', async () => {
+    if (!isPostgres) notRun('Applies to PostgreSQL only.');
+    await sql("UPDATE zoo SET fed = '2020-01-01 10:00:00.6'");
+    const own = await zoo();
+    await sql("UPDATE zoo SET fed = '2020-01-01 10:00:01'");
+    expect(await locked(() => own.fed.getMilliseconds())).toBe(0);
   });
 
   inRequest('keeps references by targetKey apart', async () => {

@@ -39,7 +39,7 @@ export function isSameValue(
   }
   if (isJson(column)) {
     if (textOf(parsed(ours)) === textOf(parsed(theirs))) return true;
-  } else if (textOf(ours) === textOf(theirs) || isStoredAs(type, ours, theirs)) {
+  } else if (textOf(ours) === textOf(theirs) || isStoredAs(type, ours, theirs, platform)) {
     return true;
   }
   try {
@@ -96,9 +96,10 @@ function parsed(value: unknown): unknown {
 }
 
 /** Whether a column of this type makes `theirs` of `ours`. */
-function isStoredAs(type: string, ours: unknown, theirs: unknown): boolean {
+function isStoredAs(type: string, ours: unknown, theirs: unknown, platform: Platform): boolean {
   if (types.isDate(ours) && types.isDate(theirs)) {
-    const digits = Number(/\((\d)\)/.exec(type)?.[1] ?? (/^(datetime|timestamp)$/.test(type) ? 0 : 3));
+    const usual = /^(datetime|timestamp)$/.test(type) ? platform.getDefaultDateTimeLength() : 3;
+    const digits = Number(/\((\d)\)/.exec(type)?.[1] ?? usual);
     const unit = 10 ** (3 - Math.min(digits, 3));
     return +theirs % unit === 0 && Math.abs(+ours - +theirs) < unit;
   }
