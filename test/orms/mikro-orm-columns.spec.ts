@@ -325,6 +325,25 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
     expect(await locked(() => own.fed.getMilliseconds())).toBe(0);
   });
 
+  for (const kind of ['pet', 'dog']) {
+    inRequest(`refuses a call if another writer has made a ${kind} a cat`, async () => {
+      await addPet(1, 1, kind);
+      await orm.em.findOneOrFail(Pet, 1);
+      await locked(() => undefined);
+      await sql("UPDATE pet SET kind = 'cat'");
+      await expect(locked(() => undefined)).rejects.toThrow('kind has changed in the row');
+      orm.em.clear();
+      expect(await locked(() => orm.em.findOneOrFail(Pet, 1))).toBeInstanceOf(Cat);
+    });
+  }
+
+  inRequest('reads a deleted row of a subclass as null', async () => {
+    await addPet(1, 1, 'dog');
+    await orm.em.findOneOrFail(Pet, 1);
+    await sql('DELETE FROM pet');
+    expect(await locked(() => orm.em.findOne(Pet, 1))).toBeNull();
+  });
+
   inRequest('keeps references by targetKey apart', async () => {
     if (!IS_7) notRun('Applies to MikroORM 7 only.');
     const payments = await locked(() => orm.em.find(Payment, {}, { orderBy: { id: 1 } }));

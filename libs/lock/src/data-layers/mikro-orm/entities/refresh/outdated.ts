@@ -21,6 +21,9 @@ const REASONS = {
   replaced:
     "got a new object in a locked call, because another writer had changed it. A change to the old object can't be stored, so the " +
     'flush was refused. Pass the entity, and read that property inside the locked method or after it.',
+  otherClass:
+    "has changed in the row of a loaded entity, and an object can't change its class, so the method did not run. Call em.clear() " +
+    'or use a new request context, and read the entity again.',
   incomplete:
     "lacks rows that the database has. Another writer may have added them, but the collection's limit, raw SQL or query builder " +
     "can't be repeated. Load it inside the locked method, for example with init({ where }), or pass its items as an array.",
@@ -28,7 +31,7 @@ const REASONS = {
 
 type Reason = keyof typeof REASONS;
 
-function refusalOf(entity: object, name: string, reason: Reason): Error {
+export function refusalOf(entity: object, name: string, reason: Reason): Error {
   return new LockConfigurationError(`${metaOf(entity).className}.${name} ${REASONS[reason]}`);
 }
 

@@ -10,6 +10,7 @@ import {
 import { loadedNamesOf, metaOf, nameOf, schemaOf, type Data } from '../../private-members.js';
 import { columnsOf, dataOf, flushed, groupBy, storedOf, targetOf } from '../entity-state.js';
 import { hashOf, isAmbiguous, isNull, isSameValue, partsOf } from '../values.js';
+import { refusalOf } from './outdated.js';
 
 /** A row that differs from what its entity has read. */
 export interface ChangedRow {
@@ -64,6 +65,7 @@ export class Rows {
     return flushed.get(entity) === 'inserted' && isComputed === false;
   }
 
+  /** @throws {LockConfigurationError} a row belongs to another class now. */
   async read(): Promise<void> {
     for (const [entities, columns] of this.groups) {
       const rows = await this.select(entities, columns);
@@ -74,6 +76,23 @@ export class Rows {
       // The database spells some keys otherwise than their entities do, such as a UUID in capitals.
       for (const entity of rows.size > entities.length - missing.length ? missing : [])
         for (const row of (await this.select([entity], columns)).values()) this.found.set(entity, row);
+      await this.checkClass(entities);
+    }
+  }
+
+  /** With single-table inheritance, a writer can move a row to another class. A query for a subclass then misses that row. */
+  private async checkClass(entities: readonly object[]): Promise<void> {
+    const { root } = metaOf(entities[0]);
+    const { discriminatorColumn: name, discriminatorMap: classes } = root;
+    if (name === undefined || classes === undefined) return;
+    const missing = entities.filter((entity) => !this.found.has(entity));
+    const others = missing.length === 0 ? undefined : await this.select(missing, [], undefined, root);
+    for (const entity of entities) {
+      const row = this.found.get(entity) ?? others?.get(hashOf(keyOf(entity)));
+      const isKnown = loadedNamesOf(entity).has(name) || flushed.get(entity) === 'inserted';
+      const [before, now] = [storedOf(entity)[name], row?.[name]];
+      if (isKnown && now !== undefined && classes[hashOf(before)] !== classes[hashOf(now)])
+        throw refusalOf(entity, name, 'otherClass');
     }
   }
 
@@ -82,8 +101,8 @@ export class Rows {
     entities: readonly object[],
     columns: readonly EntityProperty[],
     condition?: object,
+    meta = metaOf(entities[0]),
   ): Promise<Map<string, Data>> {
-    const meta = metaOf(entities[0]);
     const { primaryKeys } = meta;
     const keys = entities.map(keyOf);
     const isComposite = partsOf(keys[0]).length > 1;
