@@ -11,6 +11,7 @@ import {
 } from '@mikro-orm/core';
 import type { EntityManager } from '@mikro-orm/postgresql';
 import { mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { mikroOrmOptions } from '../support/orms/orms';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
@@ -47,6 +48,7 @@ class Zoo {
   id!: number;
   keeper!: Ref<Clerk>;
   rules!: unknown;
+  motto!: Ref<string>;
   fed!: Date;
   pets = new Collection<Pet>(this);
 }
@@ -123,6 +125,7 @@ const schemas = (schema: string | undefined) => [
       keeper: { kind: 'm:1', entity: () => Clerk, ref: true },
       rules: { type: 'json', nullable: true },
       fed: { type: 'Date', columnType: 'timestamp', nullable: true },
+      motto: { type: 'string', lazy: true, ref: true, default: 'old' },
       pets: { kind: '1:m', entity: () => Pet, mappedBy: 'zoo' },
     },
   }),
@@ -342,6 +345,25 @@ describeOnDatabases(`unusual columns on MikroORM ${Utils.getORMVersion()}`, (ben
     await orm.em.findOneOrFail(Pet, 1);
     await sql('DELETE FROM pet');
     expect(await locked(() => orm.em.findOne(Pet, 1))).toBeNull();
+  });
+
+  inRequest("rolls back only the call's change to the held Ref of a scalar", async () => {
+    const [mine, theirs] = (await orm.em.find(Zoo, {}, { populate: ['motto'], orderBy: { id: 1 } })).map(
+      ({ motto }) => motto,
+    );
+    const [reached, go] = [gate(), gate()];
+    const call = locked(async () => {
+      mine.set('call');
+      reached.open();
+      await go.passed;
+      throw new Error('no');
+    });
+    await reached.passed;
+    theirs.set('beside');
+    go.open();
+    await expect(call).rejects.toThrow(/^no$/);
+    await orm.em.flush();
+    expect(await sql('SELECT motto FROM zoo ORDER BY id')).toEqual([{ motto: 'old' }, { motto: 'beside' }]);
   });
 
   inRequest('keeps references by targetKey apart', async () => {

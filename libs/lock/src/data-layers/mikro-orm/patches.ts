@@ -5,7 +5,7 @@
  * | ---------------------------------------- | ----------------------------------- | ----------------------------------- |
  * | the ORM's connection and result cache    | `begin`; `get` and `set`            | `mikro-orm-layer.ts`                |
  * | the handle of each transaction           | the methods that send queries       | `route-knex.ts`, `route-kysely.ts`  |
- * | the entities that a call's caller has    | their properties and collections    | `entities/accessors.ts`             |
+ * | the entities that a call's caller has    | properties, collections and `Ref`s  | `entities/accessors.ts`             |
  * | the loader of a call's entity manager    | `populate`                          | `own-collections.ts`                |
  * | MikroORM's classes                       | the methods that load a relation    | below                               |
  *

@@ -1,9 +1,10 @@
 /**
  * Shows which code uses an entity. A call and a task beside it can change the same object, and a rollback must undo only the call's
  * part. MikroORM has no hook for that. So each property becomes an accessor of the object, as most are in MikroORM 6 already, and each
- * collection gets methods of its own. They report the use, and then do what they did before. Classes stay as they are.
+ * collection and `Ref` of a scalar gets methods of its own. They report the use, and then do what they did before.
+ * Classes stay as they are. Code that holds a JSON object or an embeddable changes it unseen, so a rollback undoes that change, too.
  */
-import type { Collection, EntityProperty } from '@mikro-orm/core';
+import { ScalarReference, type Collection, type EntityProperty } from '@mikro-orm/core';
 import { slotOf } from '../private-members.js';
 import { isCollection, isNew, propertiesOf } from './entity-state.js';
 
@@ -14,7 +15,7 @@ import { isCollection, isNew, propertiesOf } from './entity-state.js';
  */
 export type UseListener = (entity: object, property: EntityProperty, isEdit: boolean) => void;
 
-/** The getters and collections that report already. */
+/** The getters, collections and `Ref`s that report already. */
 const reporting = new WeakSet<object>();
 
 /** The listener of each entity, and the values of those properties that were plain ones. */
@@ -29,8 +30,12 @@ export function reportUses(entity: object, listener: UseListener): void {
   if (reports.get(entity) === undefined) reports.set(entity, { entity, listener, values: {} });
   for (const property of propertiesOf(entity)) {
     if (property.primary === true && !isNew(entity)) continue;
-    const value: unknown = property.targetMeta && Reflect.get(entity, property.name);
+    const value: unknown = (property.targetMeta ?? property.ref) && Reflect.get(entity, property.name);
     if (isCollection(value) && !reporting.has(value)) wrapCollection(value, property, listener);
+    if (value instanceof ScalarReference && !reporting.has(value)) {
+      reporting.add(value);
+      wrapMethod(value, 'set', (args) => (listener(entity, property, false), args));
+    }
     wrapProperty(entity, property);
   }
 }
@@ -114,8 +119,8 @@ export function guardReads(collection: Collection<object>, check: () => void): (
     );
 }
 
-function wrapMethod(collection: object, name: string, before: (args: unknown[]) => unknown[]): void {
-  const native = Reflect.get(collection, name) as (...args: unknown[]) => unknown;
-  const value = (...args: unknown[]): unknown => native.apply(collection, before(args));
-  Reflect.defineProperty(collection, name, { value, writable: true, configurable: true });
+function wrapMethod(object: object, name: string, before: (args: unknown[]) => unknown[]): void {
+  const native = Reflect.get(object, name) as (...args: unknown[]) => unknown;
+  const value = (...args: unknown[]): unknown => native.apply(object, before(args));
+  Reflect.defineProperty(object, name, { value, writable: true, configurable: true });
 }
