@@ -110,12 +110,14 @@ export class Rows {
     const joined = columns
       .filter(({ mappedBy }) => mappedBy)
       .map(({ name }) => ({ field: `${name}:ref`, strategy: 'joined' }));
+    // MikroORM 6.4 doesn't add the discriminator by itself.
+    const kind = meta.props.filter(({ name }) => name === meta.root.discriminatorColumn);
     const rows: Data[] = await this.em
       .getDriver()
       .find(nameOf(meta), condition ? { $and: [where, condition] } : where, {
         ctx: this.em.getTransactionContext<object>(),
         schema: schemaOf(entities[0]) ?? this.em.schema,
-        fields: [...primaryKeys, ...columns.map(({ name }) => name)] as never,
+        fields: [...primaryKeys, ...new Set([...columns, ...kind].map(({ name }) => name))] as never,
         populate: joined as never,
       });
     const byKey = new Map<string, Data>();
