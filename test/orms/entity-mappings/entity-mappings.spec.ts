@@ -15,6 +15,8 @@ import { generateMapping } from './mapping';
 import { fill, inventoryOf, LOADS, UNKNOWN_LOADS, viewOf, WRITES } from './scenes';
 
 const FIRST_SEED = Number(process.env['SEED'] ?? 1);
+/** These mappings have a formula in a joined entity, with and without `forceUndefined`. */
+const RARE_SEEDS = process.env['SEED'] === undefined ? [103, 114] : [];
 
 function differences(expected: Map<string, unknown>, seen: Map<string, unknown>): string[] {
   const show = (value: unknown) =>
@@ -33,7 +35,9 @@ function pathsOf(value: unknown, path = '', found = new Map<string, unknown>()):
 describeOnDatabases(`generated mappings of MikroORM ${Utils.getORMVersion()}`, (bench, isPostgres) => {
   const length = Number(process.env['ENTITY_MAPPINGS'] ?? (isPostgres ? 6 : 2));
 
-  describe.each(Array.from({ length }, (_, index) => FIRST_SEED + index))('SEED=%i', (seed) => {
+  const seeds = Array.from({ length }, (_, index) => FIRST_SEED + index);
+
+  describe.each(isPostgres ? [...seeds, ...RARE_SEEDS] : seeds)('SEED=%i', (seed) => {
     const random = new Random(seed);
     const mapping = generateMapping(random, seed);
     let orm: MikroORM;
@@ -88,7 +92,17 @@ describeOnDatabases(`generated mappings of MikroORM ${Utils.getORMVersion()}`, (
           for (const [, load] of steps) await load(em, mapping);
           const before = inventoryOf(em);
           mapping.events.length = 0;
-          const [seen, events] = await locked(() => [inventoryOf(em), [...mapping.events]] as const);
+          const [seen, events] = await locked(() => [inventoryOf(em), [...mapping.events]] as const).catch(
+            async (error: unknown) => {
+              // MikroORM itself can't flush after each pair of loads.
+              const alone = request(async () => {
+                for (const [, load] of steps) await load(em, mapping);
+                await em.transactional(() => undefined);
+              });
+              await expect(alone).rejects.toThrow((error as Error).message);
+              return [before, []] as const;
+            },
+          );
           failures.push(
             ...[...differences(before, seen), ...events]
               .slice(0, 2)

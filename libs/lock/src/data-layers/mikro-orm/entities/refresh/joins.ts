@@ -20,10 +20,10 @@ export function noteJoins(builder: {
   return (entities) => {
     const words = new Set(builder.getQuery().match(/\w+/g));
     const leftOut = joins.flatMap(({ join: { alias, prop }, path }) => {
-      const columns =
-        prop.targetMeta?.comparableProps.filter(
-          (each) => !isInline(each) && !(each.embedded && each.object),
-        ) ?? [];
+      const { comparableProps = [], props = [] } = prop.targetMeta ?? {};
+      const columns = [...comparableProps, ...props.filter(({ formula, lazy }) => formula && !lazy)].filter(
+        (each) => !isInline(each) && !(each.embedded && each.object),
+      );
       const missing = columns.filter(({ fieldNames = [] }) => !words.has(`${alias}__${fieldNames[0]}`));
       return missing.some(({ primary }) => primary) ? [] : missing.map(({ name }) => `${path}.${name}`);
     });

@@ -19,6 +19,7 @@ import {
   targetKeysOf,
   targetsOf,
   unloadedOf,
+  write,
 } from '../entity-state.js';
 import {
   askedOf,
@@ -195,6 +196,10 @@ export async function loadGains(em: EntityManager, gains: readonly Gain[]): Prom
       ...(String(property.kind) === '1:m' ? [property.mappedBy] : []),
     ];
     const exclude = fields ? undefined : [...(chosen.exclude ?? []), ...(model ? unloadedOf(model) : [])];
+    // MikroORM 6 selects formulas in spite of `exclude`.
+    const unaskedFormulas = (property.targetMeta?.props ?? []).filter(
+      ({ name, formula }) => formula && exclude?.includes(name),
+    );
     // MikroORM would leave out the whole relation for a path below it.
     const isOwn = (path: string): boolean =>
       property.targetMeta?.relations.some(({ name }) => path.startsWith(`${name}.`)) !== true;
@@ -208,6 +213,7 @@ export async function loadGains(em: EntityManager, gains: readonly Gain[]): Prom
       chunksOf,
     )) {
       const earlier = isPopulated(group[0].relation) ? targets.filter(isLoaded) : [];
+      const references = targets.filter((target) => !isLoaded(target));
       // The filters may have changed since the load.
       for (const filters of [load.filters, false]) {
         const options = { filters, fields, exclude: exclude?.filter(isOwn) };
@@ -219,6 +225,8 @@ export async function loadGains(em: EntityManager, gains: readonly Gain[]): Prom
         );
         await loadMissing(em, earlier, property, options);
       }
+      for (const target of references)
+        for (const formula of unaskedFormulas) write(target, formula, undefined);
       const loaded = targets.filter(isLoaded);
       const lazy = property.targetMeta?.props
         .filter((each) => each.lazy)

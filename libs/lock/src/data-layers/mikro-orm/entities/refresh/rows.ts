@@ -8,7 +8,7 @@ import {
   type EntityProperty,
 } from '@mikro-orm/core';
 import { loadedNamesOf, metaOf, nameOf, schemaOf, type Data } from '../../private-members.js';
-import { columnsOf, dataOf, flushed, groupBy, storedOf, targetOf } from '../entity-state.js';
+import { columnsOf, dataOf, flushed, groupBy, storedOf, targetOf, unloadedOf } from '../entity-state.js';
 import { hashOf, isAmbiguous, isNull, isSameValue, partsOf } from '../values.js';
 import { refusalOf } from './outdated.js';
 
@@ -60,7 +60,9 @@ export class Rows {
   private has(entity: object, column: EntityProperty): boolean {
     if (knownValueOf(entity, column) !== undefined) return true;
     if (column.lazy === true || (column.persist === false && !column.formula)) return false;
-    if (this.isNullUndefined && loadedNamesOf(entity).has(column.name)) return true;
+    // A join lists each formula as loaded, also if it has chosen other columns.
+    if (this.isNullUndefined && loadedNamesOf(entity).has(column.name))
+      return !column.formula || unloadedOf(entity).length === 0;
     const isComputed = column.formula ?? column.generated ?? (column.defaultRaw ?? 'null') !== 'null';
     return flushed.get(entity) === 'inserted' && isComputed === false;
   }
