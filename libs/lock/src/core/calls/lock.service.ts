@@ -292,7 +292,7 @@ export class LockService {
     const strategy = this.strategyOf(key, options);
     if (!isByToken) {
       if (strategy.forceRelease === undefined) throw unsupported('forceRelease', key);
-      // The `holdAtLeast` of a UUID in capitals is kept in lower case.
+      // For a UUID in capitals, `LockAcquirer` puts the `holdAtLeast` on the key in lower case.
       const lowerCase = withLowerCaseUuids(key);
       return (await strategy.forceRelease(key)) || (lowerCase !== key && strategy.forceRelease(lowerCase));
     }

@@ -11,7 +11,8 @@
  *     onApplicationShutdown             closing     refuses new calls, ends the last locks, and closes the stores
  *
  * A **waiter** is a call that waits for a lock, and a **holder** has a lock. A **late call** begins after the draining has begun.
- * An **event** is a call of an event handler. Nobody repeats a refused event, so events may wait for half of `shutdownTimeout`.
+ * An **event** is a call of an event handler. The emitter doesn't send a refused event again, so the shut-down lets events wait
+ * for half of `shutdownTimeout`.
  *
  * The steps count their waits on one clock, `waited`, which stands still while Nest or the application works. So a store that hangs
  * can't add up the limits. The longest shut-down is an event's wait and that event's run, and then a second each for late calls, the

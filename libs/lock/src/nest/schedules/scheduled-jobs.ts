@@ -77,7 +77,8 @@ export function checkJobs({ modules, defaults }: JobApplication): readonly strin
     }
   }
   if (tickJobs.size > 0 && !hasScheduler(modules)) warnings.add(noScheduler([...tickJobs]));
-  // The units of defaults are not kept. Only with `holdAtMost` does nobody mean a few milliseconds.
+  // `LockModule` turns its defaults into milliseconds, so `30` and `'30ms'` look alike here. A user may mean such a short `waitTime`
+  // or `holdAtLeast`, so the check reads only `holdAtMost`.
   const holdAtMost = scheduled.some(({ options }) => options.holdAtMost === undefined)
     ? defaults?.holdAtMost
     : undefined;
