@@ -69,7 +69,9 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
 
       it('logs that such reads can deadlock, and names READ COMMITTED', async () => {
         await readLate(() => Promise.resolve());
-        expect(warn).toHaveBeenCalledWith(expect.stringMatching(/can deadlock.*READ COMMITTED/));
+        expect(warn).toHaveBeenCalledWith(
+          expect.stringMatching(/can deadlock.*rolls back.*charged.*READ COMMITTED/),
+        );
       });
 
       if (setup.client === 'TypeORM') {

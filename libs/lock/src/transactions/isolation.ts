@@ -42,7 +42,8 @@ function rankOf(isolation: unknown): number {
 /** @param locksReads - whether the reads of the call get `LOCK IN SHARE MODE` */
 export function warnOfSnapshot(source: TransactionSource, label: string, locksReads: boolean): void {
   const deadlock = locksReads
-    ? 'So its reads lock rows and gaps, which can deadlock with calls for other keys. '
+    ? 'So its reads lock rows and gaps, which can deadlock with calls for other keys. The server then rolls back ' +
+      'a whole transaction, even after its method has charged a card or sent a mail. '
     : '';
   source.warnOnce(
     `${label} takes its lock inside a transaction that has read before, under REPEATABLE READ or stricter. That snapshot ` +
