@@ -104,6 +104,12 @@ export function isSavepointStatement(sql: string): boolean {
   return /^\s*(?:SAVEPOINT|RELEASE|ROLLBACK\s+TO)\b/i.test(sql);
 }
 
+/** Whether a text only rolls back to a savepoint, as TypeORM spells that. It may have comments. */
+export function isSavepointRollback(sql: string, family: SqlFamily): boolean {
+  const words = 'ROLLBACK TO SAVEPOINT ';
+  return sql.includes(words) && statementsOf(sql, family).every((each) => each.startsWith(words));
+}
+
 const ROLLBACK = String.raw`ROLLBACK(?!\s+(?:WORK\s+|TRANSACTION\s+)?TO\b)`;
 const BLOCKS = String.raw`(?:BEGIN\s+NOT\s+ATOMIC\s+){0,9}`;
 

@@ -1,7 +1,7 @@
 import type { Readable } from 'node:stream';
 import { currentFrame, nodesOf } from '../../../core/tree/frames.js';
 import { isMark } from '../../../core/tree/manual-transactions.js';
-import { plainEndOf } from '../../../sql/statements.js';
+import { isSavepointRollback, plainEndOf } from '../../../sql/statements.js';
 import { carriers } from '../../../transactions/carriers.js';
 import type { Link } from '../../../transactions/link.js';
 import {
@@ -85,7 +85,11 @@ export class ApplicationLink extends RunnerLink {
     // Only a transaction with locks has transactional calls.
     if (end !== undefined && !(this.transaction.hasLocks && this.transaction.frame?.joinsAllQueries === true))
       return end === 'COMMIT' ? this.commit() : this.rollBack();
-    return this.keepUnseenLocks()?.then(() => this.admit(sql, sendOn)) ?? this.admit(sql, sendOn);
+    if (end === 'ROLLBACK' && this.isManual) return this.rollBackInCall();
+    const answer = this.keepUnseenLocks()?.then(() => this.admit(sql, sendOn)) ?? this.admit(sql, sendOn);
+    if (!isSavepointRollback(sql, this.family)) return answer;
+    // The library's rollback has undone the savepoint, too. After an error here, TypeORM would keep the runner active for ever.
+    return answer.catch((error: unknown) => this.rollingBack ?? Promise.reject(error));
   }
 
   private admit(sql: string, sendOn: SendOn<unknown>): Promise<unknown> {
@@ -309,6 +313,15 @@ export class ApplicationLink extends RunnerLink {
     this.isEndedByApplication = true;
     forgetUsersAround(this.transaction);
     return this.rollingBack ?? this.undo();
+  }
+
+  /** The call fails. The rollback itself succeeds, because its error would hide the method's own, and leave the runner active. */
+  private rollBackInCall(): Promise<unknown> {
+    const { transaction } = this;
+    transaction.fail(
+      transaction.misuse('a transactional call inside it has sent ROLLBACK. Throw an error to roll back'),
+    );
+    return this.rollBack();
   }
 
   private undo(): Promise<unknown> {
