@@ -4,7 +4,8 @@ import type { CallTransactions, Coordinator } from '../core/calls/coordinator.js
 import type { LockCall } from '../core/calls/lock-call.js';
 import { currentFrame, runAt } from '../core/tree/frames.js';
 import { foreignPlacement } from '../core/tree/ways-out.js';
-import { carriedBy, levelOf } from './carriers.js';
+import { carriedBy, levelOf, type Carried } from './carriers.js';
+import { carriedInside } from './context-arguments.js';
 import { isLevelFrame } from './transaction.js';
 import { TransactionsOfCall } from './transactions-of-call.js';
 
@@ -21,17 +22,35 @@ export class TransactionCoordinator implements Coordinator {
     return (args !== undefined && carriedBy(args) !== undefined) || foreignPlacement(args) !== undefined;
   }
 
-  place<T>({ args }: LockCall, start: () => Promise<T>): Promise<T> {
-    const carried = args && carriedBy(args);
-    const placement = foreignPlacement(args);
+  place<T>(
+    call: LockCall,
+    start: () => Promise<T>,
+    isTransactional: (call: LockCall) => boolean,
+  ): Promise<T> {
+    const placement = foreignPlacement(call.args);
     const placed = placement === undefined ? start : (): Promise<T> => placement(start);
-    if (carried === undefined) return outsideSuspended(placed);
-    return carried.transaction.enter(() => outsideSuspended(placed), false, levelOf(carried));
+    return enterAll(givenTo(call, isTransactional), placed);
   }
 
   transactionsOf(call: HoldingCall): CallTransactions {
     return new TransactionsOfCall(call, this.configured);
   }
+}
+
+function givenTo(call: LockCall, isTransactional: (call: LockCall) => boolean): readonly Carried[] {
+  const { args = [], eventSource, batch } = call;
+  const carried = carriedBy(args);
+  if (carried !== undefined) return [carried];
+  // The sender of an event doesn't wait for its handler, and a batch does the work of several callers.
+  if (eventSource !== undefined || batch !== undefined) return [];
+  const inside = carriedInside(args);
+  return inside.length > 0 && isTransactional(call) ? inside : [];
+}
+
+function enterAll<T>(given: readonly Carried[], start: () => Promise<T>): Promise<T> {
+  const carried = given.at(0);
+  if (carried === undefined) return outsideSuspended(start);
+  return carried.transaction.enter(() => enterAll(given.slice(1), start), false, levelOf(carried));
 }
 
 /**

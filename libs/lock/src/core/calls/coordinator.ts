@@ -18,8 +18,12 @@ export interface Coordinator {
   isActive(dataSource?: string): boolean;
   /** Whether a call is inside a transaction that has no frame around it: an argument or an ORM's own context shows it. */
   isGivenTransaction(call: LockCall): boolean;
-  /** Runs `start` inside the transaction that the call has as an argument, or else where the running code is. Begins none. */
-  place<T>(call: LockCall, start: () => Promise<T>): Promise<T>;
+  /**
+   * Runs `start` inside the transaction that the call has as an argument, or else where the running code is. Begins none.
+   *
+   * @param isTransactional - asked if a transaction is only inside an argument, because no other call joins that one
+   */
+  place<T>(call: LockCall, start: () => Promise<T>, isTransactional: (call: LockCall) => boolean): Promise<T>;
   transactionsOf(call: HoldingCall): CallTransactions;
 }
 

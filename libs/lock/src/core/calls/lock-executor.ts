@@ -100,8 +100,19 @@ export class LockExecutor {
 
   /** Takes the locks, runs the work inside them, and releases them. */
   run<T>(call: LockCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {
-    return this.app.coordinator.place(call, () => this.takeAndRun(call, work));
+    return this.app.coordinator.place(call, () => this.takeAndRun(call, work), this.isTransactional);
   }
+
+  private readonly isTransactional = (call: LockCall): boolean => {
+    const { strategies } = this.app;
+    const { transaction, strategy } = this.optionsOf(call);
+    return (
+      transaction !== false ||
+      typedKeys(call).some(
+        (key) => strategies.get(strategies.nameFor(key, strategy)).locksInTransaction === true,
+      )
+    );
+  };
 
   private async takeAndRun<T>(call: LockCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {
     const options = this.optionsOf(call);

@@ -1,3 +1,4 @@
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { Logger } from '@nestjs/common';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
@@ -20,7 +21,7 @@ import { isScopeFrame, type Outcome } from './transaction-scope.js';
  */
 export function outsideLocks<T>(work: () => T): T {
   checkWork('outsideLocks', work);
-  return leave(work);
+  return leftAt.run(performance.now(), () => leave(work));
 }
 
 /** Another library's async context, in which it keeps its transaction. */
@@ -61,6 +62,14 @@ export function foreignPlacement(args: readonly unknown[] = []): Placement | und
     if (own !== undefined) all = outer === undefined ? own : (work) => outer(() => own(work));
   }
   return all;
+}
+
+/** Not in the frames, because code without a frame takes the fast paths. */
+const leftAt = sharedByCopies('left-at', () => new AsyncLocalStorage<number>());
+
+/** When the innermost {@link outsideLocks} around the running code was called, by `performance.now()`. */
+export function leftLocksAt(): number {
+  return leftAt.getStore() ?? -Infinity;
 }
 
 function leave<T>(work: () => T): T {
@@ -114,7 +123,7 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
   if (outcomes.includes('undone')) return;
   const doubt = outcomes.find((outcome) => typeof outcome === 'object')?.doubt;
   if (doubt !== undefined) return warnOfDrop(holder?.label ?? 'A transaction', doubt);
-  await leave(async () => await work());
+  await outsideLocks(async () => await work());
 }
 
 function outcomeOfCall(hasSucceeded: boolean): Outcome {
