@@ -12,6 +12,7 @@ import { startPostgres } from '../support/servers/postgres-server';
 import { provideServer } from '../support/servers/provide-servers';
 import { startRedis } from '../support/servers/redis-server';
 import { startTlsRedis } from '../support/servers/tls-redis';
+import { StatementProxy } from '../support/statement-proxy';
 import { InstalledRelease, type ReleaseProcess } from './installed-release';
 import { openJobs, shareJobs } from './job-checks';
 import { leaveFences, leaveLeases, leaveLocks, leaveTable } from './leave-data';
@@ -176,6 +177,11 @@ async function checkSideBySide(
       });
     }
   }
+  if (commit === '4c344d34') {
+    await check(`${commit} takes turns with the routine of version 6 in postgres`, async () =>
+      shareVersion6(release, await databases.postgres(), redis[2]),
+    );
+  }
   for (const kind of jobStoresOf(commit)) {
     await check(`${commit} shares ticks and job records in ${kind}`, async () =>
       shareJobs([release, current], await emptyStore(kind, databases)),
@@ -303,6 +309,21 @@ async function shareTable(release: InstalledRelease, database: string, redis: st
   const row = await takeTurns(await pair(release, { database, synchronize: true }), 'item:1');
   const fenced = await takeTurns(await pair(release, { database, redis }), 'fenced', { transaction: true });
   return `${before}; ${during}; a mapped row: ${row}; fenced: ${fenced}`;
+}
+
+/** On version 6, a commit of 4c344d34 asks for the next call's lock with a routine that only this version has. */
+async function shareVersion6(release: InstalledRelease, database: string, redis: string): Promise<string> {
+  await leaveTable(release, 6, database, redis);
+  const proxy = await StatementProxy.open(database);
+  try {
+    const ours = await current.start({ database, synchronize: true });
+    const turns = await takeTurns([ours, await release.start({ database: proxy.url })]);
+    const uses = proxy.sent.filter((sent) => sent.includes('"distributed_lock_try"(')).length;
+    assert.ok(uses > 0, 'The release never called distributed_lock_try.');
+    return `${turns}, ${uses} calls of the routine`;
+  } finally {
+    await proxy.close();
+  }
 }
 
 const ROUNDS = 20;

@@ -24,6 +24,7 @@ const MIGRATIONS = [
   'InstallDistributedLock1798156800000',
   'SpeedUpDistributedLock1798243200000',
   'SpeedUpDistributedLockRows1798329600000',
+  'SpeedUpDistributedLockCommits1798416000000',
 ] as const;
 const FINISH = 'FinishDistributedLockUpgrade1798156800001';
 

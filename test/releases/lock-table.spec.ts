@@ -256,7 +256,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     );
   });
 
-  it.each(existing('nothing', 'fa1cf2c', '062b516', 'c32f39a', '401c7e78'))(
+  it.each(existing('nothing', 'fa1cf2c', '062b516', 'c32f39a', '401c7e78', '4c344d34'))(
     'locks mapped rows with any characters, installed on %s',
     async (origin) => {
       await restore(origin);
@@ -357,6 +357,12 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     expect(await statementsOf(new SpeedUpRows(), 'down')).toEqual(revert);
   });
 
+  it('keeps the migration SpeedUpCommits as it was released', async () => {
+    const { migration, revert } = tableOf('4c344d34');
+    expect(await statementsOf(new SpeedUpCommits())).toEqual(migration);
+    expect(await statementsOf(new SpeedUpCommits(), 'down')).toEqual(revert);
+  });
+
   it('keeps the migration for Sequelize as it was released', async () => {
     const sequelize = new Sequelize(url);
     const query = jest.spyOn(sequelize, 'query').mockResolvedValue([[], 0]);
@@ -364,7 +370,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     expect(query.mock.calls).toEqual([[fencesOf('sequelize').creation]]);
   });
 
-  it.each(['062b516', 'c32f39a', '401c7e78'])(
+  it.each(['062b516', 'c32f39a', '401c7e78', '4c344d34'])(
     'works as %s has left it, without a migration',
     async (origin) => {
       await restore(origin);
