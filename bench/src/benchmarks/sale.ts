@@ -2,8 +2,6 @@ import type { DataSource } from 'typeorm';
 import { startMysql } from '../../../test/support/servers/mysql-server';
 import { startPostgres } from '../../../test/support/servers/postgres-server';
 import { provideServer } from '../../../test/support/servers/provide-servers';
-import type { ThrowawayServer } from '../../../test/support/servers/throwaway-server';
-import { TcpProxy } from '../../../test/support/tcp-proxy';
 import { isWanted, type Benchmark, type Report, type Settings, type Table, type Target } from '../benchmark';
 import { now } from '../measuring/clock';
 import { median, medianRatio, quantile } from '../measuring/statistics';
@@ -12,7 +10,8 @@ import { digits, times } from '../report/tables';
 import { Team } from '../workers/team';
 import { sentence } from '../workers/worker';
 import { checkBooks, openBooks, resetBooks } from './sale-books';
-import { PEER, type SaleRun, type Stores, type TurnInput, type TurnResult } from './sale-shop';
+import { openNetwork, type Store } from './sale-network';
+import { PEER, type SaleRun, type TurnInput, type TurnResult } from './sale-shop';
 
 /** All with durable commits. */
 const DATABASES = [
@@ -101,8 +100,6 @@ async function run(settings: Settings): Promise<Report> {
   return report(standings);
 }
 
-type Store = Pick<ThrowawayServer, 'host' | 'port'> & { readonly url: string };
-
 /** Ways by hand have processes of their own, because the library's async contexts slow down all promises of a process. */
 async function withMarket(
   database: Store,
@@ -111,22 +108,20 @@ async function withMarket(
   use: (market: Market) => Promise<void>,
 ): Promise<void> {
   const books = await openBooks(database.url);
-  const networks = await Promise.all([TcpProxy.open(database), TcpProxy.open(redis)]);
-  const behind = ({ url }: Store, { port }: TcpProxy): string => Object.assign(new URL(url), { port }).href;
-  const stores: Stores = { database: behind(database, networks[0]), redis: behind(redis, networks[1]) };
+  const network = await openNetwork(database, redis);
   const byHand = new Team('benchmarks/sale-by-hand.worker', PROCESSES);
   const ours = new Team('benchmarks/sale.worker', PROCESSES);
   const peer = new Team('benchmarks/sale-peer.worker', PROCESSES);
   const teamOf = (way: string): Team =>
     [...OURS, ...BATCHED].includes(way) ? ours : way === PEER ? peer : byHand;
   try {
-    await Promise.all([byHand, peer, ours].map((team) => team.ask('open', stores)));
+    await Promise.all([byHand, peer, ours].map((team) => team.ask('open', network.stores)));
     await warmUp({ books, teamOf, delay: 0 });
-    for (const network of networks) network.slowDown(() => delay);
+    network.delayBy(delay);
     await use({ books, teamOf, delay });
   } finally {
     await Promise.all([byHand.end(), peer.end(), ours.end(), books.destroy()]);
-    await Promise.all(networks.map((network) => network.close()));
+    await network.close();
   }
 }
 
