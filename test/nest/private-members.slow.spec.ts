@@ -2,7 +2,6 @@ import { Injectable, Logger } from '@nestjs/common';
 import { Cron, Interval, ScheduleModule, SchedulerRegistry } from '@nestjs/schedule';
 import { Test, type TestingModule } from '@nestjs/testing';
 import { TransactionHost } from '@nestjs-cls/transactional';
-import { Connection } from 'mysql2';
 import { ExclusiveJob, LockModule, LockService } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { lockedRow, typeormLock } from 'nestjs-distributed-lock/typeorm';
@@ -163,31 +162,29 @@ describeOnDatabases('a missing private member', (bench, isPostgres) => {
       expect((await locks.run('stock:2', () => lockedRow(Stock))).id).toBe(2);
     });
 
-    it('warns, and commits in a message of its own, if the driver hides its results', async () => {
-      let source!: DataSource;
+    if (!isPostgres) return;
+
+    it('warns, and still locks, if pg hides its connection', async () => {
       const locks = await startWith((dataSource) => {
-        source = dataSource;
-        if (isPostgres) {
-          const runners = Object.getPrototypeOf(dataSource.createQueryRunner()) as {
-            connect(): Promise<object>;
-          };
-          const { connect } = runners;
-          jest.spyOn(runners, 'connect').mockImplementation(async function (this: object) {
-            return hiding(await connect.call(this), 'connection');
-          });
-        } else {
-          const connections = Object.getPrototypeOf(Connection.prototype) as { query(): unknown };
-          const { query } = connections;
-          jest.spyOn(connections, 'query').mockImplementation(function (this: object, ...request: unknown[]) {
-            return hiding(Reflect.apply(query, this, request) as object, '_rows');
-          });
-        }
+        const runners = Object.getPrototypeOf(dataSource.createQueryRunner()) as {
+          connect(): Promise<object>;
+        };
+        const { connect } = runners;
+        jest.spyOn(runners, 'connect').mockImplementation(async function (this: object) {
+          return hiding(await connect.call(this), 'connection');
+        });
       });
-      expectWarning(isPostgres ? /pg has no connection.*round trip/ : /mysql2 has no _rows.*round trip/);
-      const sent = jest.spyOn(source.logger, 'logQuery');
+      expectWarning(/pg has no connection.*unnoticed/);
       const calls = [1, 2, 3].map(() => outcome(locks.run('report', () => undefined)));
       expect(await Promise.all(calls)).toEqual(['fine', 'fine', 'fine']);
-      expect(sent.mock.calls.filter(([text]) => /COMMIT;BEGIN|commit and try/.test(text))).toEqual([]);
+    });
+
+    it('still locks if the pool of pg hides its queue', async () => {
+      const locks = await startWith(({ driver }) => {
+        Object.assign(driver, { master: hiding(Reflect.get(driver, 'master') as object, '_pendingQueue') });
+      });
+      const calls = [1, 2, 3].map(() => outcome(locks.run('report', () => undefined)));
+      expect(await Promise.all(calls)).toEqual(['fine', 'fine', 'fine']);
     });
   });
 });

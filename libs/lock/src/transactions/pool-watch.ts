@@ -1,6 +1,21 @@
+import { setTimeout } from 'node:timers';
+import { Logger } from '@nestjs/common';
+
+/** A transactional call, while it has a connection of its own. */
+export interface ConnectedCall {
+  readonly pool: PoolWatch;
+  isOver: boolean;
+  hasOutsideWork: boolean;
+  /** Frees its place in the pool. Set while only its end hooks keep the connection. */
+  giveUp?: (() => unknown) | undefined;
+}
+
 /**
- * Counts the open transactions of one pool that have asked for a lock. Each keeps its connection while it waits. When they have all
- * connections, the holder gets none for its queries, and no waiter ever gets the lock.
+ * Explains the two ways in which locks use up a pool:
+ *
+ * - Open transactions wait for a lock, and each keeps its connection. When they have all connections, the holder gets none for its
+ *   queries, and no waiter ever gets the lock.
+ * - Transactional calls have all connections, and each awaits work that needs another one.
  */
 export class PoolWatch {
   /** The most connections that the pool opens. Undefined if its client doesn't say. */
@@ -8,6 +23,69 @@ export class PoolWatch {
   private readonly transactions = new Set<object>();
   /** When they last may have filled the pool, by `performance.now()`. */
   private filledAt = -Infinity;
+
+  private readonly calls = new Map<object, ConnectedCall>();
+  /** When a call last began, ended or started work outside, by `performance.now()`. */
+  private movedAt = 0;
+  private warnedAt = -Infinity;
+  private timer: NodeJS.Timeout | undefined;
+
+  get isFullOfCalls(): boolean {
+    return this.calls.size >= (this.size || Infinity);
+  }
+
+  beginCall(transaction: object): ConnectedCall {
+    const call: ConnectedCall = { pool: this, isOver: false, hasOutsideWork: false };
+    this.calls.set(transaction, call);
+    this.noteMove();
+    return call;
+  }
+
+  /** Returns undefined for a transaction that no running call has begun. */
+  noteOutsideWork(transaction: object): ConnectedCall | undefined {
+    const call = this.calls.get(transaction);
+    if (call === undefined) return undefined;
+    call.hasOutsideWork = true;
+    this.noteMove();
+    return call;
+  }
+
+  endCall(transaction: object): void {
+    const call = this.calls.get(transaction);
+    if (call === undefined) return;
+    call.isOver = true;
+    call.giveUp = undefined;
+    this.calls.delete(transaction);
+    this.noteMove();
+  }
+
+  private noteMove(): void {
+    this.movedAt = performance.now();
+    if (this.timer === undefined) this.lookForHang();
+  }
+
+  private lookForHang(): void {
+    this.timer = undefined;
+    if (!this.mayHang) return;
+    const now = performance.now();
+    const left = Math.max(this.movedAt + HANG_MS, this.warnedAt + WARNING_INTERVAL_MS) - now;
+    if (left > 0) return void (this.timer = setTimeout(() => this.lookForHang(), left).unref());
+    this.warnedAt = now;
+    new Logger('DistributedLock').warn(
+      `Transactional calls have ${this.calls.size} of the pool's ${this.size ? `${this.size} ` : ''}connections, and none has ended for ` +
+        `${Math.round((now - this.movedAt) / 1_000)} s. If they await a query in outsideLocks() and the pool is full, they wait for ever. ` +
+        "Start that work with afterCommit(), don't await it, or give it a pool of its own: see rule 3 in docs/five-rules.md.",
+    );
+  }
+
+  /** The size may be unknown, and other code may keep some of the connections. */
+  private get mayHang(): boolean {
+    const { calls, isFullOfCalls } = this;
+    if (isFullOfCalls && calls.size > 1) return true;
+    if (!isFullOfCalls && calls.size < Math.max(2, (this.size ?? 0) / 2)) return false;
+    for (const { hasOutsideWork } of calls.values()) if (!hasOutsideWork) return false;
+    return true;
+  }
 
   /** Returns false if the transaction is counted already. */
   add(transaction: object): boolean {
@@ -34,3 +112,7 @@ export class PoolWatch {
     if (this.transactions.size >= (this.size ?? 2)) this.filledAt = performance.now();
   }
 }
+
+const HANG_MS = 10_000;
+
+const WARNING_INTERVAL_MS = 600_000;

@@ -2,7 +2,7 @@ import { AsyncLocalStorage } from 'node:async_hooks';
 import { Logger } from '@nestjs/common';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import { currentFrame, holderAround, isCall, runAt } from './frames.js';
+import { currentFrame, holderAround, isCall, runAt, type Frame } from './frames.js';
 import { isScopeFrame, type Outcome } from './transaction-scope.js';
 
 /**
@@ -26,8 +26,8 @@ export function outsideLocks<T>(work: () => T): T {
 
 /** Another library's async context, in which it keeps its transaction. */
 export interface ForeignContext {
-  /** Runs work outside it. */
-  leave<T>(work: () => T): T;
+  /** Runs work outside it. `from`: the place in the tree that the work has left. */
+  leave<T>(work: () => T, from?: Frame): T;
   /**
    * Finds the transaction of the running code, or one among the arguments of a locked method. Only for a library whose transactions
    * have no frame around their code. Undefined if there is none, or if the code has its frame already.
@@ -73,11 +73,12 @@ export function leftLocksAt(): number {
 }
 
 function leave<T>(work: () => T): T {
+  const from = currentFrame();
   let outside = work;
   for (const reference of contexts) {
     const [context, inner] = [reference.deref(), outside];
     if (context === undefined) contexts.delete(reference);
-    else outside = () => context.leave(inner);
+    else outside = () => context.leave(inner, from);
   }
   return runAt(undefined, outside);
 }

@@ -1,4 +1,5 @@
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { runAt } from '../../core/tree/frames.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import { TransactionSource, type Wording } from '../../transactions/transaction-source.js';
 import type { Transaction } from '../../transactions/transaction.js';
@@ -15,6 +16,8 @@ export interface JoinedRunner extends Runner {
   readonly joinedTransaction: Transaction;
   /** Sends a query without waiting for the connection. */
   sendNow(sql: string): Promise<unknown>;
+  /** The same, through the application's wrappers. */
+  sendWrapped(sql: string): Promise<unknown>;
   /** Runs a `save()` or `remove()` that uses this runner. */
   persist<T>(work: () => Promise<T>): Promise<T>;
 }
@@ -40,8 +43,8 @@ export class DataSourceRecord extends TransactionSource {
   isPatched = false;
   /** Whether an application with `integrations: { typeorm: false }` provides it. Other applications then don't patch it at its use. */
   isSwitchedOff = false;
-  /** Creates a query runner with a connection of its own, also inside a lock's transaction. */
-  createOwnRunner: Source['createQueryRunner'];
+  /** Creates a runner for the library's own statements. It lacks the wrappers that the data source has got after the start. */
+  createLibraryRunner: () => Runner = () => this.createOwnRunner();
   /** Set once `typeormLock()` or `typeormTransactions()` uses it. Until then, no query joins a lock's transaction. */
   createJoinedRunner: JoinedRunnerFactory | undefined;
   /** Its injection token, from then on. A data source doesn't know its name. */
@@ -59,7 +62,11 @@ export class DataSourceRecord extends TransactionSource {
     super();
     this.family = familyOf(dataSource);
     this.pool.size = poolSizeOf(dataSource);
-    this.createOwnRunner = (mode) => dataSource.createQueryRunner(mode);
+  }
+
+  /** Creates a query runner as the application does, with a connection of its own also inside a lock's transaction. */
+  createOwnRunner(): Runner {
+    return runAt(undefined, () => this.dataSource.createQueryRunner());
   }
 }
 

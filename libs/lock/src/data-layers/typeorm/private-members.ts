@@ -17,6 +17,9 @@
  * | that `transaction()` calls `startTransaction()` at once | tell it from a transaction that is begun by hand |
  * | `databaseConnection` of a query runner                          | tell that an `await` has come before its begin            |
  * | the `queryRunner` of repositories and query builders | find those that the manager of a savepoint returns |
+ * | `_pendingQueue` and `_connectionQueue` of pools, `poolCluster._nodes` | keep a call's place in the pool's queue (`connections/pool-place.ts`) |
+ * | `releasePostgresConnection` of a query runner | free the pool of a connection whose wrapped `release()` has thrown |
+ * | the texts with which a query runner begins and ends a transaction | replace them with the lock's (`connections/call-runner.ts`) |
  * | `loadRawResults` of a query builder                             | make an entity of the row that a lock has read            |
  */
 import type { EventEmitter } from 'node:events';
@@ -31,6 +34,7 @@ export interface Source {
   readonly driver: OfSource & { createQueryRunner(mode: 'master'): Runner };
   readonly manager: Manager;
   readonly entityMetadatas: readonly Entity[];
+  readonly subscribers: readonly Readonly<Record<string, unknown>>[];
   readonly queryResultCache?: ResultCache;
   createQueryRunner: (mode?: 'master' | 'slave') => Runner;
   createEntityManager(runner?: Runner): Manager;
@@ -72,13 +76,16 @@ export type SubscriberEvent = `${'Before' | 'After'}Transaction${'Start' | 'Comm
 /** A `QueryRunner`. */
 export interface Runner extends OfSource {
   readonly manager: Manager;
-  readonly broadcaster: { broadcast(event: SubscriberEvent): Promise<void> };
+  broadcaster: { broadcast(event: SubscriberEvent): Promise<void> };
   readonly isTransactionActive: boolean;
+  readonly isReleased: boolean;
   data: object;
   connect(): Promise<unknown>;
   query: (this: Runner, sql: string, ...more: unknown[]) => Promise<unknown>;
   stream: (this: Runner, sql: string, ...more: unknown[]) => Promise<Readable>;
   startTransaction: (this: Runner, isolation?: string) => Promise<void>;
+  commitTransaction(): Promise<void>;
+  rollbackTransaction(): Promise<void>;
   release: (this: Runner) => Promise<void>;
 }
 
@@ -152,6 +159,34 @@ export function prototypeOf<Part extends object>(part: Part): Part {
   return Object.getPrototypeOf(part) as Part;
 }
 
+/** The prototype of TypeORM's own query runners for this database, also if the driver makes those of a subclass. */
+export function runnersOf({ driver }: Source): Runner {
+  let runners = prototypeOf(driver.createQueryRunner('master'));
+  while ('startTransaction' in prototypeOf(runners)) runners = prototypeOf(runners);
+  return runners;
+}
+
+/** Whether a prototype still has the method that its class declares. The text of a class contains those of its methods. */
+export function isDeclared(prototype: object, name: string): boolean {
+  const textOf = (code: unknown): string => Function.prototype.toString.call(code);
+  return textOf(prototype.constructor).includes(textOf(Reflect.get(prototype, name)));
+}
+
+/** Replaces a method of one object, until the returned function is first called. */
+export function shadow<Target extends object, Name extends keyof Target>(
+  target: Target,
+  name: Name,
+  method: Target[Name],
+): () => void {
+  const own = Object.hasOwn(target, name) ? target[name] : undefined;
+  target[name] = method;
+  return () => {
+    if (target[name] !== method) return;
+    if (own === undefined) delete target[name];
+    else target[name] = own;
+  };
+}
+
 /** The prototypes of `DataSource` and `EntityManager` in one copy of TypeORM. */
 export type Prototypes = readonly [sources: Source, managers: Manager];
 
@@ -177,6 +212,16 @@ export function setDepth(runner: Runner, depth: number): void {
 /** Whether `connect()` was awaited. */
 export function isConnected(runner: Runner): boolean {
   return Reflect.get(runner, 'databaseConnection') !== undefined;
+}
+
+/** Ends the connection of a runner that is not released. The pool of `mysql2` then forgets it by itself. */
+export async function releasePastWrappers(
+  runner: Runner,
+  end: (client: unknown) => Promise<void>,
+): Promise<void> {
+  if (runner.isReleased || !isConnected(runner)) return;
+  await end(Reflect.get(runner, 'databaseConnection'));
+  await (runner as { releasePostgresConnection?(): Promise<void> }).releasePostgresConnection?.();
 }
 
 export function missingOfRunners({ driver }: Source): readonly string[] {
@@ -256,6 +301,31 @@ export function missingOfDriver(source: Source): readonly string[] {
 export function pgPoolsOf(source: Source): readonly EventEmitter[] {
   const { master, slaves = [] } = internalsOf(source);
   return master === undefined ? slaves : [master, ...slaves];
+}
+
+/** The requests that wait for a connection, the oldest first. */
+interface PoolQueue {
+  readonly length: number;
+  pop(): object | undefined;
+  push(request: object): void;
+}
+
+/** The queue of the primary's pool. Undefined if it can't be found. */
+export function poolQueueOf(source: Source): PoolQueue | undefined {
+  type Mysql2Pool = { _connectionQueue?: PoolQueue };
+  const { master, pool, poolCluster } = internalsOf(source) as {
+    master?: { _pendingQueue?: PoolQueue };
+    pool?: Mysql2Pool;
+    poolCluster?: { _nodes?: { MASTER?: { pool?: Mysql2Pool } } };
+  };
+  const queue = master?._pendingQueue ?? (pool ?? poolCluster?._nodes?.MASTER?.pool)?._connectionQueue;
+  const isKnown = typeof queue?.pop === 'function' && typeof queue.push === 'function';
+  return isKnown ? queue : undefined;
+}
+
+/** Only `pg` queues requests although it has an idle connection. */
+export function hasIdleConnection(source: Source): boolean {
+  return ((internalsOf(source).master as { readonly idleCount?: number } | undefined)?.idleCount ?? 0) > 0;
 }
 
 /** Undefined unless the primary's pool is closing. Then the sockets of its connections that have not logged in yet. */

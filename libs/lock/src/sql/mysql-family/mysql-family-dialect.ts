@@ -53,6 +53,12 @@ export function selectRow(row: LockedRow, { before, after }: RowQuery): string {
   return `${before}${conditionOf(row)}${after}`;
 }
 
+/** A query that locks and answers the row if it is free. */
+export function tryRow(row: LockedRow, read: RowQuery | undefined): string {
+  const select = read === undefined ? `SELECT 1 ${fromLockedRow(row)}` : `${selectRow(row, read)} FOR UPDATE`;
+  return `${select} SKIP LOCKED`;
+}
+
 function conditionOf({ column, value, isNumber }: LockedRow): string {
   return `${column} = ${isNumber ? value : literal(value)}`;
 }

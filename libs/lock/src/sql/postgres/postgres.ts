@@ -80,7 +80,7 @@ export function literal(text: string): string {
 
 /**
  * A text with any characters. Where the database can't store one, only this statement fails. In a {@link literal}, the server
- * would reject the whole message, and with it the COMMIT of another call.
+ * would reject the whole message, and with it the savepoint that protects an open transaction.
  */
 export function freeText(text: string): string {
   // Clients take some characters for parameters, such as `?` and `$`.

@@ -21,6 +21,7 @@ import type { SqlDatabase } from '../../sql/sql-database.js';
 import { TablePurge } from '../../sql/table-purge.js';
 import { joinFenced, writeFences } from '../fences.js';
 import { afterTheCommit, asLockError, databaseTextOf } from '../failures.js';
+import { countCall } from '../outside-work.js';
 import { LAST_QUERY_LIMIT_MS } from '../transaction.js';
 import { currentLinkOf, LayerLink } from './layer-link.js';
 import type { LayerSource } from './layer-source.js';
@@ -132,6 +133,7 @@ export class FencedLayer {
           return body();
         }, options);
       return begun.transaction.ending.around(begin, async () => {
+        countCall(this.source.pool, begun.transaction);
         call.isFencing = true;
         await this.fence(begun, request, startedAt);
         if (call.isLate) throw new Error('The call has given up waiting.');

@@ -11,6 +11,7 @@ import { LAST_QUERY_LIMIT_MS, levelsAround, type Transaction } from '../../../tr
 import { CANCEL_LIMIT_MS, type PooledConnection, ROLLBACK_LIMIT_MS } from './connections.js';
 import type { Grant } from '../../../sql/dialect.js';
 import type { LockDatabase } from './lock-database.js';
+import { passLateWrappers } from '../patches.js';
 import { LimitOver, type WaitLimit, within } from './wait-limit.js';
 
 /** Per transaction: the locks and fences that transactions inside it have claimed, on other connections. */
@@ -87,7 +88,7 @@ export class LockSession implements ConnectionGuard {
       const results = await connection
         .run(database.dialect.adopt(ttl), Math.max(ttl, wait.answerLimit))
         .catch((error: unknown) => {
-          connection.giveBack();
+          void connection.giveBack();
           throw error;
         });
       new LockSession(link, database, connection, database.dialect.grantOf(results, sentAt), ttl).start();
@@ -100,6 +101,7 @@ export class LockSession implements ConnectionGuard {
   start(): void {
     const connection = this.openConnection;
     this.link.guard = this;
+    passLateWrappers(this.database.record.dataSource);
     this.scheduleRenewal();
     if (connection.endReason === undefined) connection.onEnd = (reason) => this.lose(reason);
     else this.lose(connection.endReason);
@@ -282,7 +284,7 @@ export class LockSession implements ConnectionGuard {
       // To the application, this step is a part of its COMMIT.
       throw new QueryFailedError('COMMIT', undefined, error as Error);
     } finally {
-      connection.giveBack();
+      void connection.giveBack();
     }
   }
 

@@ -9,7 +9,7 @@ import { LONGEST_TIMER } from '../../../contracts/lock-call-options.js';
 export class WaitLimit {
   /** Why the call has given up, if it has. */
   reason: Error | undefined;
-  private readonly startedAt = performance.now();
+  private startedAt = performance.now();
   /** After how many milliseconds the call began to reach the database. */
   private reachesFrom = 0;
   private readonly onSignal = (): void => this.abort(this.signal?.reason as Error);
@@ -38,6 +38,11 @@ export class WaitLimit {
   /** Milliseconds that are left to reach the database. */
   get leftToReach(): number {
     return Math.max(0, Math.max(this.waitTime, this.reachesFrom + this.connectTimeout) - this.waited);
+  }
+
+  /** Doesn't count this many milliseconds as waiting. */
+  prolong(duration: number): void {
+    this.startedAt += duration;
   }
 
   /** Gives a whole `connectTimeout` to a call that has spent its time behind others. */

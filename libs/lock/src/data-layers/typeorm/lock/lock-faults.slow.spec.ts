@@ -663,25 +663,6 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     });
   }
 
-  it('keeps a committed lock when its connection ends in the next call', async () => {
-    if (isPostgres) notRun('Applies to MariaDB and MySQL only.'); // On PostgreSQL the try waits for no table.
-    const dataSource = await bench.openDataSource();
-    const strategy = bench.strategy({ maxConnections: 1 }, dataSource);
-    const lease = await strategy.acquire(wish('done'));
-    const session = await sessionOf(lease, dataSource);
-    const next = outcome(acquireAndRelease(strategy, wish('next')));
-    const { unlockTable } = await lockTable();
-    await untilAwaited('LOCK TABLE');
-    const committed = outcome(lease.transaction?.commit() ?? Promise.resolve());
-    await untilAwaited('SKIP LOCKED');
-    await endSession(session);
-    expect(await committed).toBe('fine');
-    await unlockTable();
-    expect(lease.signal.aborted).toBe(false);
-    await lease.release();
-    expect(await next).toBe('fine');
-  });
-
   it('leaves a data source that can be destroyed, despite an inspection without an answer', async () => {
     const dataSource = await bench.openDataSource();
     const strategy = bench.strategy({}, dataSource);

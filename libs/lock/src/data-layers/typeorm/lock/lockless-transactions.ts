@@ -8,7 +8,7 @@ import { levelAround } from '../../../transactions/transaction.js';
 import { findDataSource } from '../connections/lock-database.js';
 import type { DataSourceRecord } from '../data-source-record.js';
 import { joinedRunnerFactory } from '../joining/joined-runner.js';
-import { patchDataSource } from '../patches.js';
+import { passLateWrappers, patchDataSource } from '../patches.js';
 import { isDataSource, type Source } from '../private-members.js';
 
 /**
@@ -59,6 +59,7 @@ export class LocklessTransactions extends LockTransactions {
     const record = patchDataSource(findDataSource(this.nest, this.name) as unknown as Source);
     record.token = nestTypeorm.getDataSourceToken(this.name);
     record.createJoinedRunner ??= joinedRunnerFactory(record);
+    passLateWrappers(record.dataSource);
     return record;
   }
 }

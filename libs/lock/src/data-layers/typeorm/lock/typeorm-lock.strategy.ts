@@ -14,7 +14,6 @@ import { type StatementResult, valueOf } from '../../../sql/script.js';
 import { levelAround } from '../../../transactions/transaction.js';
 import { Acquisition, type LockTarget, type Taken } from './acquisition.js';
 import { ConnectionGate } from '../connections/connection-gate.js';
-import type { PoolGate } from '../connections/connections.js';
 import type { DatabaseTuning } from '../connections/database-tuning.js';
 import { LockDatabase } from '../connections/lock-database.js';
 import { type RowMappings, MappedRows } from '../rows/mapped-rows.js';
@@ -36,15 +35,14 @@ export interface ResolvedTypeormLockOptions {
 /**
  * A pessimistic lock in the database: a transaction that takes the lock, and holds it until its end.
  *
- *     queue ────────► connection ────► BEGIN, take ───────► method ───────► COMMIT + BEGIN, take of the next call
- *     one call per    at most          waits only for       its queries     the connection goes on with it;
- *     key at once     maxConnections   other processes      join            no call waits: back to the pool
+ *     queue ────────► connection ────► BEGIN, take ───────► method ───────► COMMIT
+ *     one call per    at most          waits only for       its queries     the connection goes
+ *     key at once     maxConnections   other processes      join            back to the pool
  *
  * What a call passes through, and the file that decides there:
  *
  * - A call waits for its **key** and its **connection** in this process, so waiting uses no connection (`../connections/connection-gate.ts`).
- * - A **connection** belongs to the pool or to one call, or has ended. A call commits on it, and the next call's transaction
- *   begins in the same message.
+ * - A **connection** belongs to the pool or to one call, or has ended. `../connections/connections.ts` has its life.
  * - A **grant** is the database's answer: the fencing token, or why there is none. `acquisition.ts` decides whether to try
  *   again. The SQL is in `sql/`, and what is used of `pg` and `mysql2` in `../drivers/`.
  * - A **transaction** is begun by the call (`../connections/lock-link.ts`), or is open around it. `lock-session.ts` keeps it alive. The
@@ -70,7 +68,7 @@ export class TypeormLockStrategy extends LockStrategy {
   private readonly waiting = new Map<WaitLimit, string>();
   /** All held locks, by their fencing tokens. */
   private readonly held = new Map<number, Taken>();
-  private opened: { readonly database: LockDatabase; readonly gate: PoolGate } | undefined;
+  private opened: { readonly database: LockDatabase; readonly gate: ConnectionGate } | undefined;
   private rows: MappedRows | undefined;
   private isClosed = false;
 
@@ -178,11 +176,7 @@ export class TypeormLockStrategy extends LockStrategy {
     if (this.opened !== undefined) return this.opened;
     const database = new LockDatabase(this.nest, this.options.dataSource, this.options.tuning);
     const { maxConnections = Math.max(1, Math.floor(poolSizeOf(database.dataSource) / 2)) } = this.options;
-    const gate: PoolGate = new ConnectionGate(
-      maxConnections,
-      (...request) => database.connect(...request),
-      this.options.connectionWaitTime,
-    );
+    const gate = new ConnectionGate(maxConnections, this.options.connectionWaitTime);
     this.opened = { database, gate };
     return this.opened;
   }

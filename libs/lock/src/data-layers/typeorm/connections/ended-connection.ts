@@ -1,0 +1,57 @@
+import { runStartedBy } from '../../../transactions/outside-work.js';
+import type { ConnectedCall } from '../../../transactions/pool-watch.js';
+import type { Runner } from '../private-members.js';
+import type { PooledConnection } from './connections.js';
+
+/** The connection of a call between the end of its transaction and its release. End hooks use it, for example to reset its tenant. */
+export class EndedConnection {
+  /** The queries and transactions of subscribers that are using it. */
+  private loans = 0;
+  private areHooksOver = false;
+  private hasFailed = false;
+
+  /** @param onRelease - called just before the connection goes back to the pool */
+  constructor(
+    private readonly connection: PooledConnection,
+    private readonly call: ConnectedCall,
+    private readonly onRelease: () => void,
+  ) {
+    // Ended instead of returned, because a hook may not have reset it yet.
+    call.giveUp = () => this.loans === 0 && connection.destroy('an end hook needed its place in the pool');
+  }
+
+  /** Undefined once the hooks are over. */
+  get runner(): Runner | undefined {
+    const { runner, endReason } = this.connection;
+    return this.areHooksOver || endReason !== undefined ? undefined : (runner as unknown as Runner);
+  }
+
+  runHooks(hooks: () => Promise<void>): Promise<void> {
+    return runStartedBy([this.call], hooks);
+  }
+
+  /** Keeps the connection until {@link takeBack}, also if the subscriber doesn't await its work. */
+  lend(): Runner | undefined {
+    const { runner } = this;
+    if (runner !== undefined) this.loans += 1;
+    return runner;
+  }
+
+  /** Returns false for another runner. */
+  takeBack(runner: object): boolean {
+    if (runner !== this.connection.runner) return false;
+    this.loans -= 1;
+    if (this.areHooksOver) void this.release();
+    return true;
+  }
+
+  /** Called when the hooks are over. If one has failed, the connection is ended, because it may still have its tenant. */
+  release(hasFailed = false): Promise<void> | undefined {
+    this.areHooksOver = true;
+    this.hasFailed ||= hasFailed;
+    if (this.loans > 0) return undefined;
+    this.onRelease();
+    if (this.hasFailed) this.connection.destroy('an end hook has failed');
+    return this.connection.giveBack();
+  }
+}

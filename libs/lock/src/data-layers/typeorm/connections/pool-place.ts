@@ -1,0 +1,37 @@
+import { hasIdleConnection, poolQueueOf, type Source } from '../private-members.js';
+
+/** The requests that were moved. Later ones queue behind them. */
+const moved = new WeakSet<object>();
+
+/**
+ * The place that a call would have had in the pool's queue if it had asked for a connection on arrival, as a transaction by hand does.
+ *
+ * Without it, the calls for one key would each pass the whole queue of an overloaded pool, one after another, and run out of time.
+ * A call overtakes only requests that came after it, so other queries don't starve. No pool has a public way to do this. If its queue
+ * can't be found, the call just waits longer.
+ */
+export class PoolPlace {
+  /** The last request that was waiting on arrival. */
+  private readonly predecessor: object | undefined;
+
+  constructor(private readonly source: Source) {
+    const queue = poolQueueOf(source);
+    this.predecessor = queue?.pop();
+    if (this.predecessor !== undefined) queue?.push(this.predecessor);
+  }
+
+  /** Moves the request that `connect` makes to this place. */
+  take<T>(connect: () => T): T {
+    const queue = poolQueueOf(this.source);
+    const others = queue?.length ?? 0;
+    const connecting = connect();
+    if (others === 0 || queue?.length !== others + 1 || hasIdleConnection(this.source)) return connecting;
+    const own = queue.pop() as object;
+    const requests = Array.from({ length: others }, () => queue.pop() as object).reverse();
+    let place = requests.findIndex((request) => request === this.predecessor) + 1;
+    while (place < others && moved.has(requests[place])) place += 1;
+    moved.add(own);
+    for (const request of requests.toSpliced(place, 0, own)) queue.push(request);
+    return connecting;
+  }
+}

@@ -1,0 +1,26 @@
+/** Whether the application may send statements of its own in a transaction. In doubt, it may. */
+import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import type { DataSourceRecord } from './data-source-record.js';
+import type { Runner } from './private-members.js';
+
+/** The patched methods of query runners that have nothing but TypeORM's own code behind the patch. */
+export const plainMethods = sharedByCopies('plain-runner-methods', () => new WeakSet<object>());
+
+/** Whether other code has wrapped or overridden the method: on the runner or on its class, before the start or after it. */
+export function isWrapped(runner: Runner, method: 'query' | 'stream' | 'startTransaction'): boolean {
+  return !plainMethods.has(runner[method]);
+}
+
+/** Whether code of the application runs around each query. */
+export function hasQueryHooks({ dataSource }: DataSourceRecord, hasWrappedQuery: boolean): boolean {
+  return hasWrappedQuery || dataSource.subscribers.some((each) => each.beforeQuery ?? each.afterQuery);
+}
+
+/** Whether code of the application runs between the checkout of this runner and its first query. */
+export function hasStartHooks(record: DataSourceRecord, runner: Runner): boolean {
+  return (
+    isWrapped(runner, 'startTransaction') ||
+    hasQueryHooks(record, isWrapped(runner, 'query')) ||
+    record.dataSource.subscribers.some((each) => each.beforeTransactionStart ?? each.afterTransactionStart)
+  );
+}

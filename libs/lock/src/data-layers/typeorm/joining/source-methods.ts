@@ -1,0 +1,35 @@
+/** What the patched `createQueryRunner` of a `DataSource` does. `../patches.ts` says why. */
+import { types } from 'node:util';
+import { makeRoomIn } from '../../../transactions/outside-work.js';
+import { isInsideLock, levelAround } from '../../../transactions/transaction.js';
+import type { DataSourceRecord } from '../data-source-record.js';
+import type { Runner, Source } from '../private-members.js';
+import { runnerLinkOf } from './runner-link.js';
+
+/**
+ * @param used - the data source of the record, or a proxy or copy of it
+ * @param native - TypeORM's own method, or a wrapper of the application
+ * @param isLate - whether the application has added that wrapper after the start
+ */
+export function createRunner(
+  record: DataSourceRecord,
+  used: Source,
+  native: Source['createQueryRunner'],
+  [mode, ...more]: Parameters<Source['createQueryRunner']>,
+  isLate: boolean,
+): Runner {
+  const { dataSource, createJoinedRunner } = record;
+  const source = types.isProxy(used) ? dataSource : used;
+  const frame = createJoinedRunner && levelAround(record);
+  if (createJoinedRunner && frame?.joinsAllQueries === true && makesSameRunners(source, dataSource)) {
+    if (!isLate || !runnerLinkOf(frame.transaction).hasOtherRunners)
+      return createJoinedRunner(frame.transaction);
+  }
+  makeRoomIn(record.pool);
+  return native.call(source, mode === 'slave' && isInsideLock() ? 'master' : mode, ...more);
+}
+
+/** A copy with runners of its own prepares their connections itself, so it can't share that of a call. */
+function makesSameRunners(copy: Source, original: Source): boolean {
+  return copy.driver === original.driver && copy.createQueryRunner === original.createQueryRunner;
+}

@@ -1,0 +1,44 @@
+/** Work that a transactional call has started outside its transaction. It needs a second connection, and the call may await it. */
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { sharedByCopies } from '../contracts/shared-by-copies.js';
+import type { Frame } from '../core/tree/frames.js';
+import { addContext } from '../core/tree/ways-out.js';
+import type { ConnectedCall, PoolWatch } from './pool-watch.js';
+import { isLevelFrame, type Transaction } from './transaction.js';
+
+/** Apart from the tree of calls, which such work has left. */
+const { starters } = sharedByCopies('outside-work', () => ({
+  starters: new AsyncLocalStorage<readonly ConnectedCall[]>(),
+  context: addContext({ leave }),
+}));
+
+function leave<T>(work: () => T, from?: Frame): T {
+  const calls: ConnectedCall[] = [];
+  for (let frame = from; frame !== undefined; frame = frame.outer) {
+    if (!isLevelFrame(frame)) continue;
+    const call = frame.transaction.link.source?.pool.noteOutsideWork(frame.transaction);
+    if (call !== undefined) calls.push(call);
+  }
+  return calls.length === 0 ? work() : runStartedBy(calls, work);
+}
+
+/** Notes that a call has a connection until the end of its transaction. */
+export function countCall(pool: PoolWatch, transaction: Transaction): void {
+  pool.beginCall(transaction);
+  transaction.onEnd(() => pool.endCall(transaction));
+}
+
+export function runStartedBy<T>(calls: readonly ConnectedCall[], work: () => T): T {
+  return starters.run([...calls, ...(starters.getStore() ?? []).filter((call) => !call.isOver)], work);
+}
+
+/** The nearest call that has started the running code, and still has a connection of this pool. */
+export function startingCall(pool: PoolWatch): ConnectedCall | undefined {
+  return starters.getStore()?.find((call) => call.pool === pool && !call.isOver);
+}
+
+/** The running code is going to need a connection. If calls have them all, those that only wait for this code give theirs up. */
+export function makeRoomIn(pool: PoolWatch): void {
+  if (pool.isFullOfCalls)
+    for (const call of starters.getStore() ?? []) if (call.pool === pool) call.giveUp?.();
+}

@@ -1,0 +1,99 @@
+import { setTimeout as sleep } from 'node:timers/promises';
+import { Logger } from '@nestjs/common';
+import { outsideLocks } from 'nestjs-distributed-lock';
+import { eventually } from '../support/eventually';
+import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { closeApplications, gate, startCalls, times } from './application';
+import { tenant } from './hooks';
+
+describeOnDatabases('calls on a full pool', (bench, isPostgres) => {
+  afterEach(async () => {
+    jest.restoreAllMocks();
+    await closeApplications();
+  });
+
+  it.each([1, 4])('overtake only later queries, with %i connections', async (poolSize) => {
+    const source = await bench.openDataSource({ poolSize });
+    const call = await startCalls(source, {});
+    const others = Array.from({ length: poolSize - 1 }, () => source.createQueryRunner());
+    for (const runner of others) await runner.connect();
+    const order: string[] = [];
+    const [held, end] = [gate(), gate()];
+    const all: Promise<unknown>[] = [call('hot', () => (held.open(), end.opened))];
+    await held.opened;
+    const arrivals = ['query 1', 'call 1', 'call 2', 'call 3', 'query 2', 'query 3', 'call 4', 'query 4'];
+    for (const name of arrivals) {
+      const note = async () => {
+        order.push(name);
+        if (name === 'call 2') throw new Error('undo');
+      };
+      all.push(name.startsWith('call') ? call('hot', note) : source.transaction(note));
+      await sleep(1);
+    }
+    end.open();
+    await Promise.allSettled(all);
+    for (const runner of others) await runner.release();
+    expect(order).toEqual(arrivals);
+  });
+
+  describe.each([
+    ['transaction: true', undefined],
+    ['typeormLock()', { maxConnections: 50 }],
+  ])('with %s', (_title, lock) => {
+    it.each(['query', 'call'])('all succeed if each awaits a %s in outsideLocks()', async (kind) => {
+      const source = await bench.openDataSource();
+      const call = await startCalls(source, lock);
+      const ask = () => source.query<[]>('SELECT 1 AS one');
+      const answers = await times(30, (index) =>
+        call(`order:${index}`, async () => {
+          await sleep(100);
+          return outsideLocks(() => (kind === 'query' ? ask() : call(`log:${index}`, ask)));
+        }),
+      );
+      expect(answers.flat()).toHaveLength(30);
+    });
+
+    it.each([2, 3])('get all %i connections if they wait for each other', async (poolSize) => {
+      const call = await startCalls(await bench.openDataSource({ poolSize }), lock, 6_000);
+      const all = gate();
+      let inside = 0;
+      await times(poolSize, (index) =>
+        call(`key:${index}`, () => (++inside === poolSize && all.open(), all.opened)),
+      );
+      expect(inside).toBe(poolSize);
+    });
+  });
+
+  it.each([1, 2, 4])('succeed if an end hook awaits more work, with %i connections', async (poolSize) => {
+    const source = await bench.openDataSource({ poolSize });
+    const call = await startCalls(source, {});
+    const done: string[] = [];
+    source.subscribers.push({
+      async afterTransactionCommit() {
+        const name = tenant.getStore();
+        if (!name) return;
+        await source.query('SELECT 1');
+        await tenant.run('', () => call(`second:${name}`, async () => done.push(name)));
+      },
+    });
+    await times(6, (index) => tenant.run(`t${index}`, () => call(`first:${index}`, () => sleep(10))));
+    expect(done).toHaveLength(6);
+  });
+
+  if (!isPostgres) return;
+
+  it('log the cause and the remedy when they hang', async () => {
+    const source = await bench.openDataSource({ poolSize: 2 });
+    const call = await startCalls(source);
+    const warn = jest.spyOn(Logger.prototype, 'warn');
+    const end = gate();
+    const queries: Promise<unknown>[] = [];
+    const calls = times(2, (index) =>
+      call(`key:${index}`, () => (queries.push(outsideLocks(() => source.query('SELECT 1'))), end.opened)),
+    );
+    await eventually('it warns', () => warn.mock.calls.length > 0, 60_000);
+    end.open();
+    await Promise.all([calls, ...queries]);
+    expect(warn.mock.calls[0][0]).toMatch(/2 of the pool's 2 connections.*outsideLocks\(\).*afterCommit\(\)/);
+  });
+});
