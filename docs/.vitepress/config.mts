@@ -20,6 +20,7 @@ const GROUPS = {
     'docs/http',
     'docs/idempotent-orders',
     'docs/limits',
+    'docs/tenants',
     'docs/batches',
     'docs/testing',
     'docs/observability',
