@@ -1,5 +1,6 @@
 import type { DataSource, MigrationInterface, QueryRunner } from 'typeorm';
 import { ASK_VERSION } from '../../../sql/databases.js';
+import { explainGalera } from '../../../sql/mariadb/galera.js';
 import { dialectOf, needsVersion } from '../connections/dialect-of.js';
 
 /**
@@ -132,5 +133,9 @@ async function runSteps(runner: QueryRunner, ...steps: readonly Step[]): Promise
   const canAsk = needsVersion(dataSource) && 'connect' in runner;
   const [server] = canAsk ? ((await runner.query(ASK_VERSION)) as { readonly version: string }[]) : [];
   const { schema, table } = dialectOf(dataSource, 'The migration of the lock table', server?.version);
-  for (const statement of steps.flatMap((step) => schema[step](table))) await runner.query(statement);
+  try {
+    for (const statement of steps.flatMap((step) => schema[step](table))) await runner.query(statement);
+  } catch (error) {
+    throw explainGalera(error);
+  }
 }

@@ -3,6 +3,7 @@ import { LockConfigurationError, LockUnavailableError } from '../../../contracts
 import { asTableError } from '../../../contracts/table-errors.js';
 import { errorText } from '../../../sql/failures.js';
 import { LATEST_SCHEMA_VERSION, type SchemaState, schemaStateOf } from '../../../sql/lock-schema.js';
+import { explainGalera } from '../../../sql/mariadb/galera.js';
 import { LimitOver, WaitLimit } from '../connections/wait-limit.js';
 import type { TableDatabase } from './table-database.js';
 
@@ -135,7 +136,7 @@ export class TableCheck {
           ]),
         )
         .then(() => (this.installs += 1))
-        .catch((error: unknown) => (failure = error));
+        .catch((error: unknown) => (failure = explainGalera(error)));
     await this.accept(await this.describe()).catch((error: unknown) => {
       throw failure ?? error;
     });
