@@ -300,7 +300,6 @@ describe('an event', () => {
 });
 
 describe('a backlog with a heap of 5 MB', () => {
-  const BOUND = 100;
   const flood = (count: number, call: () => Promise<unknown>): Promise<unknown[]> =>
     Promise.all(Array.from({ length: count }, () => outcomeOf(call())));
   let used: number;
@@ -330,22 +329,55 @@ describe('a backlog with a heap of 5 MB', () => {
   });
 
   it.each(['changed', 'booked'] as const)(
-    'gives events of %s beyond the bound waitTime, and then no time',
+    'lets any number of events of %s wait while the heap has room',
     async (name) => {
       const lease = await hold('account:1');
-      const [old, beyond, last] = [BOUND, BOUND, 1].map((count) =>
-        flood(count, () => app.get(Accounts)[name](1, [1])),
-      );
-      expect(await last).toEqual(['LOCK_UNAVAILABLE']);
-      await jest.advanceTimersByTimeAsync(4_900);
-      expect(await Promise.race([beyond, Promise.resolve('waits')])).toBe('waits');
-      await jest.advanceTimersByTimeAsync(10_000);
+      const events = flood(500, () => app.get(Accounts)[name](1, [1]));
+      await jest.advanceTimersByTimeAsync(15_000);
       await lease.release();
       await jest.advanceTimersByTimeAsync(1_000);
-      expect(await beyond).not.toContain('handled');
-      expect(await old).toEqual(Array(BOUND).fill('handled'));
+      expect(await events).toEqual(Array(500).fill('handled'));
     },
   );
+
+  it.each(['changed', 'booked', 'audited'] as const)(
+    'tries an event of %s once when the heap is full, unless it would overtake',
+    async (name) => {
+      const leases = [await hold('account:1'), await hold('account:2')];
+      const accounts = app.get(Accounts);
+      const old = flood(30, () => accounts.moved(1, 4));
+      used = 4 * 2 ** 20;
+      const outcomes = Promise.all([1, 2, 3, 4].map((id) => outcomeOf(accounts[name](id, [1]))));
+      await jest.advanceTimersByTimeAsync(10);
+      expect(await outcomes).toEqual(['LOCK_UNAVAILABLE', 'LOCK_UNAVAILABLE', 'handled', 'LOCK_UNAVAILABLE']);
+      for (const lease of leases) await lease.release();
+      expect(await old).toEqual(Array(30).fill('handled'));
+    },
+  );
+
+  it('keeps room for the locks that many keys get after an outage', async () => {
+    let [isDown, id] = [true, 0];
+    refuseWhile(() => isDown);
+    const old = flood(200, () => app.get(Accounts).changed((id += 1)));
+    used = 3.2 * 2 ** 20;
+    const last = flood(1, () => app.get(Accounts).changed(1));
+    await jest.advanceTimersByTimeAsync(10);
+    isDown = false;
+    await jest.advanceTimersByTimeAsync(2_000);
+    expect([await last, await old]).toEqual([['LOCK_UNAVAILABLE'], Array(200).fill('handled')]);
+  });
+
+  it('asks a store that is down only once for an event when the heap is full', async () => {
+    const lease = await hold('account:1');
+    const old = flood(30, () => app.get(Accounts).changed(1));
+    await jest.advanceTimersByTimeAsync(10);
+    used = 4 * 2 ** 20;
+    const requests = refuseWhile(() => true);
+    expect(await outcomeOf(app.get(Accounts).changed(2))).toBe('LOCK_UNAVAILABLE');
+    expect([requests, drops()]).toMatchObject([[{ waitTime: 0 }], [expect.stringContaining('too many')]]);
+    await lease.release();
+    await old;
+  });
 
   it("keeps room for a broker's prefetched events beside other floods", async () => {
     const lease = await hold('account:1');
@@ -356,7 +388,7 @@ describe('a backlog with a heap of 5 MB', () => {
     await jest.advanceTimersByTimeAsync(20_000);
     await lease.release();
     expect(await prefetched).toEqual(Array(10).fill('handled'));
-    expect((await Promise.all(floods)).flat().filter((outcome) => outcome === 'handled')).toHaveLength(BOUND);
+    expect((await Promise.all(floods)).flat().filter((outcome) => outcome === 'handled')).toHaveLength(600);
   });
 
   it("drops a broker's events that fill the heap behind many small ones", async () => {
@@ -374,23 +406,29 @@ describe('a backlog with a heap of 5 MB', () => {
 
   it('forgets the events that were skipped', async () => {
     const lease = await hold('account:1');
-    for (let round = 0; round < 3; round += 1) await flood(BOUND, () => app.get(Consumer).polled());
+    await flood(100, () => app.get(Consumer).polled());
+    used = 4 * 2 ** 20;
+    await flood(10, () => app.get(Consumer).polled());
     await lease.release();
     expect(drops()).toEqual([]);
   });
 
-  it('drops events when large ones fill the heap, and logs counts and keys', async () => {
+  it('tries 300 events at a time in a full heap, and logs the keys of the others', async () => {
     const lease = await hold('account:0');
     const old = flood(30, () => app.get(Accounts).changed(0));
     used = 4 * 2 ** 20;
     let id = 0;
-    await flood(1_100, () => app.get(Accounts).changed((id += 1)));
+    await flood(1_400, () => app.get(Accounts).changed((id += 1)));
+    await app.get(Accounts).changed(1);
+    expect(handled).toHaveLength(301);
     await jest.advanceTimersByTimeAsync(5_000);
     await lease.release();
     await old;
     expect(drops()).toEqual([
-      expect.stringMatching(/^Accounts.changed dropped an event for "account:1", because too many/),
-      expect.stringMatching(/dropped 1099 events for "account:2", .*"account:1001", and more keys, because/),
+      expect.stringMatching(/^Accounts.changed dropped an event for "account:301", because too many/),
+      expect.stringMatching(
+        /dropped 1099 events for "account:302", .*"account:1301", and more keys, because/,
+      ),
     ]);
     expect(await outcomeOf(app.get(Accounts).changed(0))).toBe('handled');
   });

@@ -1,22 +1,25 @@
 /**
- * Counts the waiting events, and keeps them within about half of the heap. A new event never pushes out an older one.
+ * Counts the waiting events, and keeps them from exhausting the heap. A new event never pushes out an older one.
  *
- *     waiting events         a new event
- *     below the bound        waits as long as it may
- *     up to twice as many    waits for the usual `waitTime`
- *     more, or a full heap   is dropped at once, because a fast stream fills the heap even within `waitTime`
+ *     the heap    a new event
+ *     has room    waits as long as it may
+ *     is full     gets one non-waiting try, because its key may be free. It is dropped at once if it would overtake an earlier
+ *                 event for one of its keys, or if too many tries are under way
  *
  * The handlers of brokers each have an equal part of a reserve, so a flood of other events leaves room for a prefetch count.
  * In a full heap, a handler loses its part if it has most of the events, or most of those that came while the heap filled.
  */
 import { getHeapSpaceStatistics, getHeapStatistics } from 'node:v8';
+import { normalOf } from '../call-keys.js';
 import type { LockCall } from '../lock-call.js';
 
 const MB = 2 ** 20;
 
 /** Events per MB of the heap's limit. A waiting event takes about 12 KB. */
-const BOUND_PER_MB = 20;
 const RESERVE_PER_MB = 8;
+
+/** A try takes as much memory as a waiting event, and lasts for seconds if the store is silent. */
+const MAX_TRIES = 300;
 
 /** A shorter backlog is not worth a look at the heap. */
 const MIN_MEASURED_EVENTS = 20;
@@ -25,7 +28,14 @@ const MIN_MEASURED_EVENTS = 20;
 const FILLING = 1 / 3;
 const FULL = 2 / 3;
 
-export type Room = 'enough' | 'little' | 'none';
+/**
+ * When a store comes back, all keys get their locks at once, which takes 2 to 4 KB more per key. That must fit into this share,
+ * because V8 ends a process that keeps collecting in a heap which is four fifths full.
+ */
+const FULL_WITH_GRANTS = 3 / 4;
+const MB_PER_GRANT = 4 / 1_024;
+
+export type Room = 'enough' | 'one try' | 'none';
 
 export class Backlog {
   size = 0;
@@ -35,40 +45,53 @@ export class Backlog {
   private before = { size: 0, ofBrokers: new Map<string, number>() };
   /** The least use of the heap since the backlog began, in MB. */
   private leastUsed = Infinity;
+  /** The number of waiting events per normal form of a key. */
+  private readonly ofKeys = new Map<string, number>();
+  private tries = 0;
   private readonly heapLimit = heapLimit();
 
-  count({ label, eventSource }: LockCall, change: 1 | -1): void {
+  count(call: LockCall, room: Room, change: 1 | -1): void {
+    const { label, eventSource } = call;
+    for (const key of keysOf(call)) {
+      const count = (this.ofKeys.get(key) ?? 0) + change;
+      if (count === 0) this.ofKeys.delete(key);
+      else this.ofKeys.set(key, count);
+    }
+    if (room === 'one try') this.tries += change;
     this.size += change;
     if (eventSource === 'broker') this.ofBrokers.set(label, (this.ofBrokers.get(label) ?? 0) + change);
     if (this.size < MIN_MEASURED_EVENTS) this.leastUsed = Infinity;
   }
 
-  roomFor({ label, eventSource }: LockCall): Room {
-    const { size, ofBrokers, heapLimit } = this;
+  roomFor(call: LockCall): Room {
+    const { size, ofBrokers } = this;
     const share = size < MIN_MEASURED_EVENTS ? 0 : this.usedShare();
     if (share < FILLING) this.before = { size, ofBrokers: new Map(ofBrokers) };
-    const isFull = share > FULL;
-    if (eventSource === 'broker' && this.hasReserve(label, isFull)) return 'enough';
-    if (isFull || size >= 2 * BOUND_PER_MB * heapLimit) return 'none';
-    return size < BOUND_PER_MB * heapLimit ? 'enough' : 'little';
+    const grants = (this.ofKeys.size * MB_PER_GRANT) / (this.heapLimit - this.leastUsed);
+    const isFull = share > FULL || share + grants > FULL_WITH_GRANTS;
+    if (!isFull || (call.eventSource === 'broker' && this.hasReserve(call.label))) return 'enough';
+    return this.tries < MAX_TRIES && !keysOf(call).some((key) => this.ofKeys.has(key)) ? 'one try' : 'none';
   }
 
-  private hasReserve(label: string, isFull: boolean): boolean {
+  private hasReserve(label: string): boolean {
     const { size, ofBrokers, before } = this;
     const own = ofBrokers.get(label) ?? 0;
     if (own * ofBrokers.size >= RESERVE_PER_MB * this.heapLimit) return false;
-    if (!isFull) return true;
     const ownSince = own - (before.ofBrokers.get(label) ?? 0);
     return own * ofBrokers.size < size / 2 && ownSince < (size - before.size + MIN_MEASURED_EVENTS) / 2;
   }
 
-  /** For large events: how much of the free heap has gone since the backlog began. */
+  /** How much of the free heap has gone since the backlog began. */
   private usedShare(): number {
     const spaces = getHeapSpaceStatistics().filter((space) => !space.space_name.startsWith('new_'));
     const used = spaces.reduce((sum, space) => sum + space.space_used_size, 0) / MB;
     this.leastUsed = Math.min(this.leastUsed, used);
     return (used - this.leastUsed) / (this.heapLimit - this.leastUsed);
   }
+}
+
+function keysOf(call: LockCall): readonly string[] {
+  return call.keys.map((key) => normalOf(call, key));
 }
 
 /** In MB. The flag is more exact, because V8's figure includes up to 192 MB that only new objects can use. */

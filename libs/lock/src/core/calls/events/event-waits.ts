@@ -7,11 +7,11 @@
  * - An event is **patient** if no option limits its wait. It waits for ten minutes, and only a patient one asks again after a failure.
  * - Inside another lock or a transaction it is an ordinary call, because it would keep those for as long as it waits.
  * - A method that has begun is never run again.
- * - `backlog.ts` bounds the number of waiting events, `ShutDown` ends their waits, and `drop-log.ts` logs the dropped ones.
+ * - `backlog.ts` keeps the waiting events within the heap, `ShutDown` ends their waits, and `drop-log.ts` logs the dropped ones.
  */
 import { Logger } from '@nestjs/common';
 import { asFinalRefusal, isFinalRefusal } from '../../../contracts/final-refusals.js';
-import { LOCK_DEFAULTS, type LockOptions } from '../../../contracts/lock-call-options.js';
+import { resolveLockOptions, type LockOptions } from '../../../contracts/lock-call-options.js';
 import {
   LockBusyError,
   LockConfigurationError,
@@ -76,7 +76,7 @@ export class EventWaits {
     /** What the backlog had for the event. Undefined while the event is an ordinary call. */
     let room: Room | undefined;
     const begin = (): void => {
-      if (room !== undefined && !hasBegun) this.backlog.count(call, -1);
+      if (room !== undefined && !hasBegun) this.backlog.count(call, room, -1);
       hasBegun = true;
       this.linesOf(wait).noteSuccess();
     };
@@ -85,17 +85,18 @@ export class EventWaits {
       room === undefined && wait.since <= this.acceptsUntil && runner.isOutermost();
     for (let now = wait.since; ; now = performance.now()) {
       if (mayJoin()) room = this.backlog.roomFor(call);
-      if (room) this.backlog.count(call, 1);
-      const limit = room === 'little' ? LOCK_DEFAULTS.waitTime : MAX_WAIT_MS;
+      if (room) this.backlog.count(call, room, 1);
       try {
         if (room === 'none') throw noRoom(wait);
+        if (room === 'one try') return await runner.attempt(this.asOneTry(call, wait), begin);
         return await runner.attempt(
-          room ? withWait(call, wait, Math.max(0, limit - (now - wait.since)), room) : call,
+          room ? withWait(call, wait, Math.max(0, MAX_WAIT_MS - (now - wait.since))) : call,
           begin,
         );
       } catch (error) {
         if (hasBegun) throw error;
-        if (wait.isPatient && (room || mayJoin()) && this.asksAgain(wait, error, wait.since + limit)) {
+        const mayWait = wait.isPatient && (room === 'enough' || mayJoin());
+        if (mayWait && this.asksAgain(wait, error, wait.since + MAX_WAIT_MS)) {
           if (room) this.pause(wait, error);
           continue;
         }
@@ -103,7 +104,7 @@ export class EventWaits {
           this.drops.add(call, reasonOf(error, wait, room), error);
         throw error;
       } finally {
-        if (room && !hasBegun) this.backlog.count(call, -1);
+        if (room && !hasBegun) this.backlog.count(call, room, -1);
       }
     }
   }
@@ -180,6 +181,15 @@ export class EventWaits {
     };
   }
 
+  /** The call runs alone, because the later calls of a batch would share its options. */
+  private asOneTry(call: LockCall, wait: EventWait): LockCall {
+    // A handler that wanted to wait must not skip its event in silence.
+    const waits = resolveLockOptions(call.options, this.defaults).waitTime > 0;
+    const whenBusy = waits ? (): Promise<never> => Promise.reject(noRoom(wait)) : call.options.whenBusy;
+    const options = { ...call.options, waitTime: 0, whenBusy };
+    return { ...call, options, batch: undefined, wait: { ...wait, isPatient: false } };
+  }
+
   private linesOf({ strategy }: EventWait): EventLines {
     let lines = this.lines.get(strategy);
     if (lines === undefined) this.lines.set(strategy, (lines = new EventLines()));
@@ -205,16 +215,17 @@ export class EventWaits {
   }
 }
 
-function withWait(call: LockCall, wait: EventWait, left: number, room: Room): LockCall {
+function withWait(call: LockCall, wait: EventWait, left: number): LockCall {
   if (!wait.isPatient) return { ...call, wait };
-  if (call.batch === undefined) return { ...call, wait, options: { ...call.options, waitTime: left } };
-  // The calls of a batch share their options, so only a signal can end the wait of one call.
-  const own = room === 'little' ? new AbortController() : undefined;
-  if (own) setTimeout(() => own.abort(noRoom(wait)), left).unref();
-  return { ...call, wait, signal: own?.signal, options: { ...call.options, waitTime: MAX_WAIT_MS } };
+  // The calls of a batch share their options.
+  return {
+    ...call,
+    wait,
+    options: { ...call.options, waitTime: call.batch === undefined ? left : MAX_WAIT_MS },
+  };
 }
 
-const NO_ROOM = 'too many events are waiting in this process';
+const NO_ROOM = 'too many events are waiting in this process for the memory that is left';
 
 function noRoom({ key, strategy }: EventWait): LockError {
   return asFinalRefusal(new LockUnavailableError(`${NO_ROOM}. See docs/events.md.`, { key, strategy }));
@@ -222,7 +233,7 @@ function noRoom({ key, strategy }: EventWait): LockError {
 
 function reasonOf(error: LockError, { isPatient }: EventWait, room: Room | undefined): string {
   if (error instanceof LockShutdownError) return 'the application shuts down';
-  if (room === 'none' || (room === 'little' && isPatient)) return NO_ROOM;
+  if (room === 'none' || (room === 'one try' && (isFinalRefusal(error) || mayPass(error)))) return NO_ROOM;
   return room && isPatient && mayPass(error)
     ? 'it got no lock in ten minutes'
     : `it got no lock (${error.code})`;
