@@ -1,3 +1,4 @@
+import { atMost } from '../../contracts/at-most.js';
 import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
 import { LockLostError, LockNotOwnedError } from '../../contracts/lock-error.js';
 import type { LeaseTransaction, LockStrategy } from '../../contracts/lock-strategy.js';
@@ -10,6 +11,9 @@ import { Latch } from '../tree/waits.js';
 import type { CallKey } from './call-keys.js';
 import type { CallTransactions, Coordinator } from './coordinator.js';
 import { Lease, type LeasedCall } from './lease.js';
+
+/** How long a non-waiting call waits for a release that its strategy makes in the background. */
+const MAX_RELEASE_WAIT_MS = 250;
 
 /**
  * The life of one call. `Lease` is what its method sees of it.
@@ -241,12 +245,16 @@ export class LockedCall implements Lender, LeasedCall {
     if (loss !== undefined) throw loss;
   }
 
-  /** The work has ended, so this releases the locks. It doesn't wait for a strategy that releases in the background, which saves a round trip. */
+  /**
+   * The work has ended, so this releases the locks. It doesn't wait for a strategy that releases in the background, which saves a round
+   * trip. A non-waiting call does wait, because its client's next request could find the lock busy on another server.
+   */
   setDone(hasSucceeded: boolean): Promise<void> {
     if (!hasSucceeded) this.result = 'failed';
     const released = this.release();
     this.becomeDone();
-    return !this.endsTransaction && this.holds.every(releasesInBackground) ? Promise.resolve() : released;
+    if (this.endsTransaction || !this.holds.every(releasesInBackground)) return released;
+    return this.options.waitTime === 0 ? atMost(MAX_RELEASE_WAIT_MS, released) : Promise.resolve();
   }
 
   /** Rejects only if the lock is a transaction that could not be committed although its work succeeded. */
