@@ -52,7 +52,15 @@ export class LockModel {
     return this.entries.map(({ member }) => member);
   }
 
-  sync(caller: string, { entries, tries, releases, cancels, ttl = 0, startedAt }: Said): string {
+  sync(caller: string, said: Said): string {
+    const { counter, grants } = this.lock;
+    const missed = itemsOf(said.releases)
+      .filter(([token]) => !grants.some((grant) => grant.token === Number(token) && grant.holder === caller))
+      .map((parts) => parts.join(':'));
+    return this.apply(caller, said) + (missed.length === 0 ? '' : `|${sixteen(counter)},${missed.join(',')}`);
+  }
+
+  private apply(caller: string, { entries, tries, releases, cancels, ttl = 0, startedAt }: Said): string {
     const { lock } = this;
     const isShort = cancels === undefined && ttl === 0;
     const known = lock.counter;

@@ -266,6 +266,12 @@ export class Checks {
     }
   }
 
+  /** Without a loss, the warning of a deleted lock would be a false alarm. A forced release never deletes the counter. */
+  grantMissed(state: string, isCounterGone: boolean): void {
+    if (!this.recordAt(state).losses.some(({ kind }) => kind === 'flush' || !isCounterGone))
+      this.fail(`a process misses its grant of ${state}, which was not deleted`);
+  }
+
   takenAway(state: string): void {
     const record = this.recordAt(state);
     record.losses.push({ kind: 'force', at: this.world.now });

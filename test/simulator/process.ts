@@ -299,6 +299,7 @@ export class Process {
       nextId: () => (this.lastId += 1),
       random: () => this.world.noise(2_000 + this.number),
       gracePeriodBegan: () => undefined,
+      grantMissed: (_route, _token, isCounterGone) => this.checks.grantMissed(state, isCounterGone),
       commandFailed: () => undefined,
       becameIdle: () => undefined,
     });

@@ -10,6 +10,8 @@ export interface RouteSettings extends CoreSettings {
   readonly inboxes: string;
   /** Locks stay closed for this many milliseconds, because Redis lost data. */
   gracePeriodBegan(duration: number): void;
+  /** See `Outputs.grantMissed`. */
+  grantMissed(route: LockRoute, token: string, isCounterGone: boolean): void;
   /** Redis answered a command with an error. */
   commandFailed(error: Error): void;
   /** No call of this process needs this lock any more. */
@@ -264,6 +266,10 @@ export class LockRoute implements Outputs {
   gracePeriodBegan(duration: number): void {
     this.closedUntil = this.clock.now() + duration;
     this.settings.gracePeriodBegan(duration);
+  }
+
+  grantMissed(token: string, isCounterGone: boolean): void {
+    this.settings.grantMissed(this, token, isCounterGone);
   }
 
   private get inbox(): string {

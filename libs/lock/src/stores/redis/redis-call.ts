@@ -85,8 +85,8 @@ export class RedisCall implements Caller, StrategyLease {
         this.unavailable(error.message, error, 'Check address, password and TLS, and that Redis runs.'),
       );
     }
-    const { remainingGracePeriod, clock } = this.route;
-    const { holder } = refusal;
+    const { clock } = this.route;
+    const { holder, remainingGracePeriod = this.route.remainingGracePeriod } = refusal;
     this.fail(
       new LockBusyError({
         ...this.context,

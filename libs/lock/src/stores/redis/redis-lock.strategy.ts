@@ -17,6 +17,7 @@ import type { ClusterSource, ConnectionSource } from './connection/connection-so
 import type { AfterRestart, Connector } from './connection/connector.js';
 import { SingleRouter, type Router, type RouterUser } from './connection/router.js';
 import { Code, sixteenDigits } from './core/wire.js';
+import { DeletedLocks } from './deleted-locks.js';
 import { explainFailure } from './explain-failure.js';
 import { describeInstance, newInstanceId } from './instance-id.js';
 import { LocalClock } from './local-clock.js';
@@ -68,6 +69,7 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
   /** Calls that wait or hold a lock. */
   private readonly calls = new Set<RedisCall>();
   private readonly logger = new Logger('RedisLock');
+  private readonly deleted = new DeletedLocks(this.logger);
   private readonly evictions: EvictionWatch;
   /** Why the application could not start. */
   private refusal: LockConfigurationError | undefined;
@@ -125,6 +127,7 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
       nextId: () => (lastId += 1),
       random: Math.random,
       gracePeriodBegan: (duration) => this.warnOfGracePeriod(duration),
+      grantMissed: (route, token, isCounterGone) => this.grantMissed(route, token, isCounterGone),
       commandFailed: (error) => this.warnOfFailure(error),
       becameIdle: (route) => this.becameIdle(route),
     };
@@ -242,6 +245,7 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
   /** A message for a lock without a route is a late grant: its new core releases it. */
   received(channel: string, message: string): void {
     if (this.peers.received(channel, message)) return;
+    this.deleted.received(message);
     // The key comes last, because it can contain spaces.
     const space = message.indexOf(' ');
     this.routeOf(message.slice(space + 1)).received(message.slice(0, space));
@@ -291,6 +295,14 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
     if (reply === Code.FREE) return false;
     this.routeOf(stateKey(this.prefix, key)).received(reply);
     return true;
+  }
+
+  private grantMissed({ state, server }: LockRoute, token: string, isCounterGone: boolean): void {
+    if (isCounterGone) return this.deleted.warn(state);
+    // On a Cluster, a holder that has not waited has no inbox, and so gets no message of a forced release.
+    if (this.router.isCluster) return;
+    const connection = this.router.connectors.find((each) => each === server)?.connection;
+    if (connection !== undefined) void this.deleted.warnUnlessForced(state, token, connection);
   }
 
   /** One line for all locks, or a restart of Redis would fill the log. */

@@ -133,6 +133,12 @@ export class Connection implements ServerConnection {
     this.send(this.commands, this.facts.sharded ? 'spublish' : 'publish', [channel, message], answered);
   }
 
+  /** Resolves when the messages that Redis has sent before its last reply have come. On a second socket they can be later. */
+  async earlierMessages(): Promise<void> {
+    // The refusal of an ACL comes behind the messages, too.
+    if (this.inbox !== this.commands) await this.inbox.ping().catch(() => undefined);
+  }
+
   /** Doesn't count as a command without an answer, so it never ends a connection that no lock waits on. */
   info(): Promise<string> {
     return this.commands.info();

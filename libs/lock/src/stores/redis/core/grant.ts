@@ -1,4 +1,4 @@
-import type { Caller } from './lock-core.types.js';
+import type { Caller, Conversation } from './lock-core.types.js';
 import type { ReportedGrant } from './wire.js';
 
 /*
@@ -80,6 +80,8 @@ export class Grant {
   renewedAt: number;
   /** Whether enough replicas have it. `WAIT` counts only what the current connection wrote. */
   replication: 'not written' | 'written' | 'asked' | 'done';
+  /** The conversation in which Redis has granted or last renewed it. */
+  confirmedIn: Conversation | undefined;
   /** When Redis last said that it is in force. */
   private confirmedAt: number;
 

@@ -25,6 +25,7 @@ class Scene {
         subscribe: () => this.heard.push('subscribe'),
         replicate: () => undefined,
         gracePeriodBegan: () => undefined,
+        grantMissed: () => undefined,
         gather: () => undefined,
       },
     );

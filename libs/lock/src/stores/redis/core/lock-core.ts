@@ -102,6 +102,8 @@ interface Unconfirmed {
   readonly keptBy: number;
   /** A release: the call that waits for the answer. */
   caller: Caller | undefined;
+  /** A release: its grant, if Redis should still have that. */
+  grant: Grant | undefined;
 }
 
 interface SyncCommand extends Command {
@@ -339,6 +341,8 @@ export class LockCore {
       }
       // The reply with this grant may still be on its way.
       this.addRelease(token);
+      const release = this.releases.get(token);
+      if (release !== undefined) release.grant = undefined;
     } else {
       const report = readReport(message);
       // The sending time is unknown, so the lease counts from the earliest one that Redis' clock allows.
@@ -673,14 +677,16 @@ export class LockCore {
   private onSynced(command: SyncCommand, reply: string, now: number): void {
     this.unanswered -= 1;
     for (const entry of command.cancels) this.cancels?.delete(entry);
+    const report = reply === Code.RELEASED ? undefined : readReport(reply);
     for (const token of command.releases) {
+      if (report?.missed?.tokens.includes(token) === true)
+        this.noteMissed(this.releases.get(token)?.grant, report.missed.counter < token, now);
       this.releases.get(token)?.caller?.released(undefined);
       this.releases.delete(token);
     }
     this.retryAt = Infinity;
     // The queue is empty: if we have queued entries, Redis lost them.
-    if (reply === Code.RELEASED) return this.resendEntries();
-    const report = readReport(reply);
+    if (report === undefined) return this.resendEntries();
     this.conversation?.clock.observe(report.now, command.sentAt, now);
     for (const entry of command.entries) {
       const ticket = report.tickets.get(entry.id);
@@ -707,7 +713,8 @@ export class LockCore {
    * Handles the answer to an entry that tried without queueing: it is granted, or busy. If its call waits, the inbox is
    * subscribed next, and the entry queues.
    */
-  private answerTry(entries: readonly Entry[], { holder, grants, hasMore }: LockReport): void {
+  private answerTry(entries: readonly Entry[], report: LockReport): void {
+    const { holder, grants, hasMore } = report;
     const [tried] = entries;
     const isFirstTry = this.isFirstTry(entries);
     if (isFirstTry) this.subscription = 'none';
@@ -729,6 +736,7 @@ export class LockCore {
       return waiter.call.refused({
         busy: true,
         holder: grants.length === 0 ? holder : this.settings.process,
+        remainingGracePeriod: report.isGracePeriod ? report.ends - report.now : 0,
       });
     }
   }
@@ -745,14 +753,22 @@ export class LockCore {
   private onExtended(command: Command, reply: string, now: number): void {
     const grant = this.renewedBy(command);
     if (grant === undefined) return;
-    if (reply.startsWith(Code.LOST))
-      return this.endGrant(grant, 'Redis no longer has it: its lease expired, or Redis lost data');
+    const isCurrent = command.conversation === this.conversation;
+    const [isLost, isReclaimed] = [reply.startsWith(Code.LOST), reply[1] === '+'];
+    if (isCurrent && (isLost || isReclaimed)) this.noteMissed(grant, isReclaimed, now);
+    if (isLost) return this.endGrant(grant, 'Redis no longer has it: its lease expired, or Redis lost data');
     const { now: redisNow, ends } = readTimes(reply);
     command.conversation.clock.observe(redisNow, command.sentAt, now);
-    const isCurrent = command.conversation === this.conversation;
+    if (isCurrent) grant.confirmedIn = command.conversation;
     grant.renewed(deadlineOf(command.sentAt, ends - redisNow), now, isCurrent);
-    // Reclaimed: the queue may be lost as well.
-    if (reply[1] === '+') this.resendEntries();
+    // The queue may be lost as well.
+    if (isReclaimed) this.resendEntries();
+  }
+
+  /** Redis doesn't have a grant. After a new conversation that is no surprise: Redis may have restarted, or run the release before. */
+  private noteMissed(grant: Grant | undefined, isCounterGone: boolean, now: number): void {
+    if (grant !== undefined && grant.confirmedIn === this.conversation && now < grant.deadline)
+      this.out.grantMissed(grant.token, isCounterGone);
   }
 
   /** The grant in hand that a command prolongs. */
@@ -788,11 +804,13 @@ export class LockCore {
       if (entry.ticket === NO_TICKET) entry.ticket = grant.token;
     }
     this.expire(now);
+    grant.confirmedIn = this.conversation;
     const lost = grant.limit === 1 ? this.exclusive : undefined;
     if (lost !== undefined) {
       // Redis lost a grant that is still in force here, and perhaps the queue. The process has the lock all the same, so its
       // holder goes on.
       grant.takeOver(lost, now);
+      this.noteMissed(lost, false, now);
       this.drop(lost);
       this.requeue(lost);
       this.resendEntries();
@@ -828,7 +846,12 @@ export class LockCore {
   /** However a grant ends, it is released, and its waiters get new entries. `lostBy`: why it ended too early. */
   private endGrant(grant: Grant, lostBy?: string): void {
     this.drop(grant);
-    this.addRelease(grant.token, grant.keptUntil, grant.holderToken);
+    this.addRelease(
+      grant.token,
+      grant.keptUntil,
+      grant.holderToken,
+      lostBy === undefined ? grant : undefined,
+    );
     if (lostBy !== undefined) {
       grant.endHolder(lostBy);
       // If its lease ended first, a sweep that was on its way may have queued the entry again, and Redis dropped the others.
@@ -867,8 +890,8 @@ export class LockCore {
     (this.cancels ??= new Map()).set(entry, unconfirmed());
   }
 
-  private addRelease(token: string, keptUntil = 0, keptBy = 0): void {
-    if (!this.releases.has(token)) this.releases.set(token, unconfirmed(keptUntil, keptBy));
+  private addRelease(token: string, keptUntil = 0, keptBy = 0, grant?: Grant): void {
+    if (!this.releases.has(token)) this.releases.set(token, unconfirmed(keptUntil, keptBy, grant));
   }
 
   /** Redis refused releases or cancels. */
@@ -882,6 +905,8 @@ export class LockCore {
       if (each === undefined) continue;
       each.isSent = false;
       each.attempts += 1;
+      // The script may have failed after the release.
+      each.grant = undefined;
       if (each.attempts >= MAX_ATTEMPTS) all?.delete(key);
       each.caller?.released(error);
       each.caller = undefined;
@@ -931,8 +956,8 @@ export class LockCore {
   }
 }
 
-function unconfirmed(keptUntil = 0, keptBy = 0): Unconfirmed {
-  return { isSent: false, attempts: 0, keptUntil, keptBy, caller: undefined };
+function unconfirmed(keptUntil = 0, keptBy = 0, grant?: Grant): Unconfirmed {
+  return { isSent: false, attempts: 0, keptUntil, keptBy, caller: undefined, grant };
 }
 
 /** Marks them as sent. */

@@ -52,7 +52,7 @@ export interface Command {
 
 /** Why a call did not get the lock. */
 export type Refusal =
-  | { readonly busy: true; readonly holder: string | undefined }
+  | { readonly busy: true; readonly holder: string | undefined; readonly remainingGracePeriod?: number }
   | { readonly busy: false; readonly error: Error };
 
 /** What the core wants done. As with a {@link Caller}, nothing here may call the core at once. */
@@ -65,6 +65,11 @@ export interface Outputs {
   replicate(token: string): void;
   /** No call gets the lock for this many milliseconds, because Redis lost data. */
   gracePeriodBegan(duration: number): void;
+  /**
+   * Redis misses an unexpired grant that it has confirmed in the current conversation. Unless the lock's counter is gone too, the
+   * cause may be a forced release whose message has not come yet.
+   */
+  grantMissed(token: string, isCounterGone: boolean): void;
   /** Has `tick` called when the current turn of the event loop ends, so that calls of one turn share a command. */
   gather(): void;
 }

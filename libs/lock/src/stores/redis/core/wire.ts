@@ -13,6 +13,8 @@ export interface LockReport {
   readonly holder: string | undefined;
   /** Tickets of entries, by their ids. */
   readonly tickets: ReadonlyMap<number, string>;
+  /** The released grants that Redis did not have, and the lock's counter before the command. */
+  readonly missed: { readonly counter: string; readonly tokens: readonly string[] } | undefined;
 }
 
 export interface ReportedGrant {
@@ -48,7 +50,9 @@ const NO_TICKETS: ReadonlyMap<number, string> = new Map();
  * Reads a reply of `sync`, or a GRANTED message. Each free lock needs it, and with indexOf it takes half as long as with split
  * and map.
  */
-export function readReport(text: string): LockReport {
+export function readReport(whole: string): LockReport {
+  const bar = whole.indexOf('|', whole.lastIndexOf(';'));
+  const text = bar === -1 ? whole : whole.slice(0, bar);
   const isGranted = text.startsWith(Code.GRANTED);
   const grants: ReportedGrant[] = [];
   // A semicolon follows each grant, and the holder.
@@ -70,6 +74,7 @@ export function readReport(text: string): LockReport {
     // Points and exclamation marks mean that no process holds it: see state.lua.
     holder: isGranted || /[.!]/.test(text.charAt(28)) ? undefined : text.slice(28, end),
     tickets: tickets === text.length ? NO_TICKETS : readTickets(text.slice(tickets)),
+    missed: bar === -1 ? undefined : readMissed(whole.slice(bar + 1)),
   };
 }
 
@@ -103,6 +108,11 @@ export function readTimes(text: string): { readonly now: number; readonly ends: 
 /** A token as the scripts take it. */
 export function sixteenDigits(value: number): string {
   return String(value).padStart(16, '0');
+}
+
+function readMissed(text: string): LockReport['missed'] {
+  const [counter = '', ...tokens] = text.split(',').map((item) => item.slice(0, 16));
+  return { counter, tokens };
 }
 
 function readTickets(text: string): ReadonlyMap<number, string> {

@@ -21,10 +21,14 @@
 --          'R'                                   released, and the queue is empty
 --          notice: '+' stopped at a limit: send again, without entries, '!' closed for a grace period after data loss, else '-'
 --          tickets: id:ticket with commas between
+--          If grants to release were not there, '|' follows, then the earlier counter and those items of ARGV[3], with commas between
 --          the error LOCKFORMAT for a state of an unknown format
 -- Whether it is 'w' or 't'.
 local mayBeLong = string.byte(ARGV[1], 33) > 96
 -- @include head
+
+-- The items of ARGV[3], unless the common release has dealt with them.
+local releases = ARGV[3] or ''
 
 if ARGV[3] and not ARGV[4] and state and string.sub(state, 17, 17) == '-'
   and ARGV[3] == string.sub(state, 31, 46) .. ':0' and string.sub(state, 47, 78) == string.sub(ARGV[1], 1, 32)
@@ -34,7 +38,7 @@ then
   local freed = redis.pcall('SET', KEYS[1], counter, 'KEEPTTL')
   if not freed.err then
     if #ARGV[1] == 33 then return 'R' end
-    state = counter
+    state, releases = counter, ''
   end
 end
 
@@ -50,7 +54,8 @@ if not ARGV[4] and (not state or #state == 16 and string.find(state, '^%d+$')) t
     local grant = string.format('%013.0f', now + lease) .. token
     redis.call('SET', KEYS[1], counter .. '-' .. grant .. string.sub(ARGV[1], 1, 32) .. entry .. ';',
       'PX', #lease < 7 and '3600000' or lease + 3600000)
-    return 'G-' .. now .. grant .. entry .. ';'
+    local missed = releases == '' and '' or '|' .. (state or '0000000000000000') .. ',' .. releases
+    return 'G-' .. now .. grant .. entry .. ';' .. missed
   end
 end
 
@@ -79,15 +84,20 @@ if not lock then return unknownFormat() end
 local known = lock.counter
 acquit(lock, sender)
 
+local found, missed = {}, ''
 for _, grant in ipairs(lock.grants) do
   local at = grant.holder == sender and string.find(ARGV[3] or '', grant.token .. ':', 1, true)
   local closed = at and string.match(ARGV[3], '^:(%d+)', at + 16)
+  if closed then found[grant.token] = true end
   if closed == '0' then grant.ends = NEVER
   elseif closed then
     grant.holder, grant.ends = NO_PROCESS, after(closed)
     local kept = grant.limit == 1 and string.match(ARGV[3], '^:%d+:(%d+)', at + 16)
     if kept then grant.token, grant.entry = kept, kept .. ':1:' .. closed .. ':1' end
   end
+end
+for item, token in string.gmatch(releases, '((%d+)[^,]*)') do
+  if not found[token] then missed = missed .. ',' .. item end
 end
 expire(lock, sender)
 
@@ -147,4 +157,4 @@ if entries[1] and not waits and not lock.queued then
   if hasRoom(lock, tonumber(limit)) then enter(lock, sender, entries[1].text, tonumber(count), lease, tonumber(limit)) end
 end
 save(lock)
-return answer(lock, more, table.concat(tickets, ','))
+return answer(lock, more, table.concat(tickets, ',') .. (missed == '' and '' or '|' .. known .. missed))
