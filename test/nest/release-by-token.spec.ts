@@ -51,6 +51,17 @@ describe('the token', () => {
     await lossOf(lease);
   });
 
+  it.each<[string, (lease: Lease) => object]>([
+    ['the data of a job', ({ token }) => ({ key, token, account: 7 })],
+    ['its lease', (lease) => lease],
+  ])('may arrive in %s', async (_, optionsOf) => {
+    const locks = await open(memoryLock());
+    const options = optionsOf(await locks.acquire(key));
+    expect(await locks.forceRelease(key, options)).toBe(true);
+    await locks.acquire(key);
+    expect(await locks.forceRelease(key, options)).toBe(false);
+  });
+
   it('frees nothing if it is lost, malformed or misplaced', async () => {
     const locks = await open(memoryLock());
     const lease = await locks.acquire(key);
@@ -81,7 +92,7 @@ describe('the token', () => {
       { fencingToken: token },
       { tokn: token },
       { tokn: undefined },
-      { token, stratgy: 'jobs' },
+      { key, token: undefined },
     ];
     for (const options of [...bad.map((each) => ({ token: each })), ...misplaced])
       await expect(locks.forceRelease(key, options as never)).rejects.toMatchObject(REFUSED);

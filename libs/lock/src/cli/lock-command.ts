@@ -1,6 +1,6 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { MAX_LISTED } from '../contracts/lock-list.js';
-import { escapeSegment } from '../contracts/lock-key.js';
+import { escapeSegment, withLowerCaseUuids } from '../contracts/lock-key.js';
 import type { LockInspection } from '../contracts/lock-strategy.js';
 import { maskSettings } from '../contracts/secrets.js';
 import { withOldFields } from '../contracts/old-aliases.js';
@@ -134,17 +134,19 @@ class LockCommand {
     return seen.held ? ExitCode.NOT_RELEASED : ExitCode.FREE;
   }
 
-  /** Also finds a key that was typed without its escapes. */
+  /** Also finds a key that was typed without its escapes, or with a UUID in capitals. */
   private async look(): Promise<LockInspection> {
     const { command } = this;
     const { strategy } = this.store;
     const inspect = async (): Promise<LockInspection> => {
       const asTyped = await strategy.inspect(command.key);
-      // With --yes no prompt shows the key, so only the key as typed counts.
-      if (isUsed(asTyped) || command.yes) return asTyped;
-      for (const key of escapedForms(command.key)) {
-        const escaped = await strategy.inspect(key);
-        if (isUsed(escaped)) return escaped;
+      if (isUsed(asTyped)) return asTyped;
+      // With --yes no prompt shows the key, so only the locks that a call with this key takes count.
+      const forms = [command.key, ...(command.yes ? [] : escapedForms(command.key))];
+      const [, ...others] = new Set(forms.flatMap((form) => [form, withLowerCaseUuids(form)]));
+      for (const key of others) {
+        const other = await strategy.inspect(key);
+        if (isUsed(other)) return other;
       }
       return asTyped;
     };

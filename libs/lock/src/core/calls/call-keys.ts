@@ -1,5 +1,6 @@
 import { LockConfigurationError, LockKeyError } from '../../contracts/lock-error.js';
-import { checkKey, normalKey, withLowerCaseUuids } from '../../contracts/lock-key.js';
+import { checkKey, normalKey, resourceOf, withLowerCaseUuids } from '../../contracts/lock-key.js';
+import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { currentFrame, isCall } from '../tree/frames.js';
 import type { LockCall } from './lock-call.js';
 
@@ -74,6 +75,11 @@ export function keysToTake(
       .filter((each) => !normals.has(each.typed))
       .map((each) => ({ ...each, key: each.typed, normal: each.key })),
   ];
+}
+
+/** Whether the strategy locks a row of the application for the key. Then `stock:7` and `stock:07` may be the same lock. */
+export function namesRowIn({ locksInTransaction, resources = [] }: LockStrategy, key: string): boolean {
+  return locksInTransaction === true && resources.includes(resourceOf(key));
 }
 
 export function normalOf(

@@ -14,14 +14,13 @@ export interface ForceReleaseOptions {
    * @defaultValue all holders lose the lock
    */
   readonly token?: number | string | bigint | undefined;
-  /** With a `token`: the `normalize` of the holder's call. */
+  /** The `normalize` of the holder's call. */
   readonly normalize?: boolean | string;
 }
 
 /** Applications may pass on all the options of the holder's call, method, job or leader. */
 const KNOWN_OPTIONS: readonly string[] = [
   ...Object.keys(LOCK_OPTIONS),
-  'token',
   'signal',
   'batch',
   'oncePerTick',
@@ -30,14 +29,16 @@ const KNOWN_OPTIONS: readonly string[] = [
 ];
 
 /**
- * Whether the caller means one holder.
+ * Whether the caller means one holder. Beside a token, any name is allowed, as in a lease or the data of a job. Without a token, an
+ * unknown name may be a misspelled `token`.
  *
- * @throws {LockConfigurationError} the token is in the wrong place, or an option is unknown.
+ * @throws {LockConfigurationError} the token is in the wrong place, or an option is unknown and there is no token.
  */
 export function namesToken(options: ForceReleaseOptions): boolean {
   const isObject = typeof options === 'object' && options !== null && !Array.isArray(options);
+  if (isObject && 'token' in options) return true;
   const unknown = isObject ? Object.keys(options).find((name) => !KNOWN_OPTIONS.includes(name)) : undefined;
-  if (isObject && unknown === undefined) return 'token' in options;
+  if (isObject && unknown === undefined) return false;
   const fault =
     unknown === undefined ? 'takes an object of options' : `has no option "${printable(unknown)}"`;
   throw new LockConfigurationError(

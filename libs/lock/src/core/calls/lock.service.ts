@@ -5,21 +5,21 @@ import {
   readOptionalDuration,
   type LockOptions,
 } from '../../contracts/lock-call-options.js';
-import { LockBusyError, LockConfigurationError } from '../../contracts/lock-error.js';
+import { LockBusyError } from '../../contracts/lock-error.js';
 import type { LockEvents } from '../../contracts/lock-events.js';
-import { checkKey, withLowerCaseUuids } from '../../contracts/lock-key.js';
+import { checkKey } from '../../contracts/lock-key.js';
 import type { LockList, LockListOptions } from '../../contracts/lock-list.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
-import type { LockState, LockStrategy } from '../../contracts/lock-strategy.js';
+import type { LockState } from '../../contracts/lock-strategy.js';
 import { fromText, isUnset, type Settings } from '../../contracts/settings.js';
 import { withOldFields } from '../../contracts/old-aliases.js';
 import { forgetJob, listJobs } from '../jobs/job-records.js';
 import { Campaign, DEFAULT_RETRY_DELAY_MS } from './campaign.js';
-import { normalOf } from './call-keys.js';
-import { namesToken, readToken, tokensUnchecked, type ForceReleaseOptions } from './force-release.js';
+import { namesToken, readToken, type ForceReleaseOptions } from './force-release.js';
 import type { Lease } from './lease.js';
 import type { LockCall } from './lock-call.js';
 import type { LockExecutor } from './lock-executor.js';
+import { Spellings } from './spellings.js';
 
 /** {@link LockOptions} for work without the decorator. */
 export interface LockRunOptions<Result = unknown> extends LockOptions<Result> {
@@ -269,14 +269,15 @@ export class LockService {
   }
 
   /**
-   * The holders and waiters of a lock.
+   * The holders and waiters of a lock. Pass the `strategy` and `normalize` of its calls, if they have them.
    *
    * @throws {LockConfigurationError} the strategy can't tell them.
    */
-  async inspect(key: string, options: Pick<LockOptions, 'strategy'> = {}): Promise<LockState> {
-    const strategy = this.strategyOf(key, options);
-    if (strategy.inspect === undefined) throw unsupported('inspect', key);
-    return withOldFields(await strategy.inspect(key));
+  async inspect(
+    key: string,
+    options: Pick<ForceReleaseOptions, 'strategy' | 'normalize'> = {},
+  ): Promise<LockState> {
+    return withOldFields(await this.spellingsOf('inspect', key, options).inspect());
   }
 
   /**
@@ -284,34 +285,22 @@ export class LockService {
    * running. With a `token`, only that holder loses the lock, so another process can end it, and may do so late or twice.
    *
    * @returns whether a call held it, or with a `token` whether that holder did.
-   * @throws {LockConfigurationError} the strategy can't do so, an option is unknown, or the token is none. Nothing was released.
+   * @throws {LockConfigurationError} the strategy can't do so, the token is none, or an unknown option stands in its place.
+   * Nothing was released.
    * @throws {LockUnavailableError} the store did not answer. The lock may have been released.
    */
   async forceRelease(key: string, options: ForceReleaseOptions = {}): Promise<boolean> {
     const isByToken = namesToken(options);
-    const strategy = this.strategyOf(key, options);
-    if (!isByToken) {
-      if (strategy.forceRelease === undefined) throw unsupported('forceRelease', key);
-      // For a UUID in capitals, `LockAcquirer` puts the `holdAtLeast` on the key in lower case.
-      const lowerCase = withLowerCaseUuids(key);
-      return (await strategy.forceRelease(key)) || (lowerCase !== key && strategy.forceRelease(lowerCase));
-    }
-    if (strategy.forceReleaseByToken === undefined) throw tokensUnchecked(key);
-    const { normalize } = readLockOptions<LockOptions>(
-      { normalize: options.normalize },
-      'LockService.forceRelease',
-    );
-    // The token of a lease is that of its key's normal form.
-    return strategy.forceReleaseByToken(
-      normalOf({ keys: [key], options: { normalize } }, key),
-      readToken(key, options.token),
-    );
+    const spellings = this.spellingsOf('forceRelease', key, options);
+    if (!isByToken) return spellings.release();
+    return spellings.releaseByToken(readToken(key, options.token), this.app.executor.calls.holding);
   }
 
-  private strategyOf(key: string, { strategy }: Pick<LockOptions, 'strategy'>): LockStrategy {
+  private spellingsOf(method: string, key: string, { strategy, normalize }: ForceReleaseOptions): Spellings {
     checkKey(key);
     const { strategies } = this.app;
-    return strategies.get(strategies.nameFor(key, strategy));
+    const options = readLockOptions<LockOptions>({ normalize }, `LockService.${method}`);
+    return new Spellings(strategies.get(strategies.nameFor(key, strategy)), key, options);
   }
 }
 
@@ -320,13 +309,6 @@ function callOf(method: string, key: string | readonly string[], given: Settings
   const label = `LockService.${method}`;
   const options = readLockOptions<LockOptions>(settings, label);
   return { keys: Array.isArray(key) ? (key as readonly string[]) : [key as string], label, options, signal };
-}
-
-function unsupported(method: string, key: string): LockConfigurationError {
-  return new LockConfigurationError(
-    `The strategy that locks "${key}" has no ${method}. Implement it in that LockStrategy.`,
-    { key },
-  );
 }
 
 /**
