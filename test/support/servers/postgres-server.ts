@@ -1,6 +1,6 @@
 import { writeFileSync } from 'node:fs';
 import { randomBytes } from 'node:crypto';
-import { join } from 'node:path';
+import { dirname, join } from 'node:path';
 import { Client } from 'pg';
 import { runTool } from '../../../demo/databases/run-tool';
 import { postgresPrograms } from '../../../demo/databases/throwaway-postgres';
@@ -13,13 +13,15 @@ import { requireServer } from './server-package';
 export interface PostgresServerOptions {
   /** Further settings, for example `{ max_connections: '20' }`. */
   readonly settings?: Readonly<Record<string, string>>;
+  /** Makes it a streaming standby of this server, with the same users. */
+  readonly standbyOf?: PostgresServer;
 }
 
 /** An empty throwaway PostgreSQL on a free loopback port. */
 export async function startPostgres(options: PostgresServerOptions = {}): Promise<PostgresServer> {
   requireServer('postgresql');
   const user = unprivilegedUser('postgres');
-  const server = new PostgresServer(user, options.settings ?? {});
+  const server = new PostgresServer(user, options.settings ?? {}, options.standbyOf);
   await server.start();
   return server;
 }
@@ -37,7 +39,7 @@ const SETTINGS: Readonly<Record<string, string>> = {
 
 export class PostgresServer extends ThrowawayServer {
   readonly user = 'postgres';
-  readonly password = randomBytes(12).toString('hex');
+  readonly password: string;
   readonly database = 'postgres';
   private readonly data: string;
   private readonly programs = postgresPrograms();
@@ -45,8 +47,10 @@ export class PostgresServer extends ThrowawayServer {
   constructor(
     private readonly systemUser: SystemUser | undefined,
     private readonly settings: Readonly<Record<string, string>>,
+    private readonly primary?: PostgresServer,
   ) {
     super(serverFolder('postgres', systemUser));
+    this.password = primary?.password ?? randomBytes(12).toString('hex');
     this.data = join(this.folder, 'data');
   }
 
@@ -68,6 +72,19 @@ export class PostgresServer extends ThrowawayServer {
   protected override async prepare(): Promise<void> {
     const { initdb, postgres } = this.programs;
     const place = { cwd: this.folder, env: { LC_ALL: 'C' }, user: this.systemUser };
+    if (this.primary !== undefined) {
+      const copy = [
+        '--dbname',
+        this.primary.url,
+        '--pgdata',
+        this.data,
+        '--write-recovery-conf',
+        '--checkpoint=fast',
+        '--no-sync',
+      ];
+      await runTool({ file: join(dirname(initdb), 'pg_basebackup'), args: copy, ...place });
+      return;
+    }
     const args = [
       '--username',
       this.user,
@@ -102,7 +119,7 @@ export class PostgresServer extends ThrowawayServer {
       cwd: this.folder,
       env: { LC_ALL: 'C' },
       user: this.systemUser,
-      ready: /database system is ready to accept connections/,
+      ready: /database system is ready to accept (read.only )?connections/,
       // SIGTERM would wait for all clients, and some may be paused.
       stopSignal: 'SIGINT',
     };

@@ -20,7 +20,7 @@ export interface ServerPackage {
 }
 
 export type ServerKind =
-  'redis' | 'postgresql' | 'mariadb' | 'mysql' | 'mongodb' | 'rabbitmq' | 'pgbouncer' | 'chromium';
+  'redis' | 'postgresql' | 'mariadb' | 'mysql' | 'mongodb' | 'rabbitmq' | 'pgbouncer' | 'pgpool' | 'chromium';
 
 export const SERVER_PACKAGES: Readonly<Record<ServerKind, ServerPackage>> = {
   redis: { name: 'Redis', debianPackage: 'redis-server', brewPackage: 'redis', programs: ['redis-server'] },
@@ -59,6 +59,7 @@ export const SERVER_PACKAGES: Readonly<Record<ServerKind, ServerPackage>> = {
     brewPackage: 'pgbouncer',
     programs: ['pgbouncer'],
   },
+  pgpool: { name: 'Pgpool-II', debianPackage: 'pgpool2', brewPackage: 'pgpool-ii', programs: ['pgpool'] },
   chromium: {
     name: 'Chromium',
     debianPackage: 'chromium',
