@@ -13,6 +13,7 @@ import { CronTime } from 'cron';
 import {
   DistributedLock,
   ExclusiveJob,
+  LockBusyError,
   LockEvents,
   LockLostError,
   LockModule,
@@ -537,6 +538,84 @@ describe('a job with oncePerTick, while the store is unavailable', () => {
 
     expect(runs).toHaveLength(1);
     expect(unavailable.mock.calls).toMatchObject([[{ key: 'job', running: true }]]);
+  });
+});
+
+/** Returns the warnings from now on that match. */
+function watchWarnings(pattern: RegExp): () => string[] {
+  const warn = jest.spyOn(Logger.prototype, 'warn');
+  return () => warn.mock.calls.map(([line]) => String(line)).filter((line) => pattern.test(line));
+}
+
+describe.each([
+  ['its claim', /^@tick/],
+  ['its key', /^job/],
+])('a job with oncePerTick, while a grace period closes %s', (_, closed) => {
+  const HOURLY = Cron('1 0 * * * *');
+  let opensAt: number;
+  let lostTicks: () => string[];
+
+  beforeEach(() => {
+    opensAt = Date.now() + 100_000;
+    lostTicks = watchWarnings(/^Job.run gives up its tick.*grace period/);
+    const acquire = store.acquire.bind(store);
+    jest.spyOn(store, 'acquire').mockImplementation((request: LockRequest) => {
+      const remainingGracePeriod = opensAt - Date.now();
+      if (remainingGracePeriod <= 0 || !closed.test(request.key)) return acquire(request);
+      return Promise.reject(new LockBusyError({ key: request.key, waited: 0, remainingGracePeriod }));
+    });
+  });
+
+  it.each([{}, { whenUnavailable: 'run' }, { catchUp: '10m' }])(
+    'runs once, late, with %j',
+    async (options) => {
+      opensAt = Date.now() + 45_000;
+      await startThree(job(HOURLY, run, { ...ONCE, ...options }));
+      await pass(120_000);
+
+      expect([runs.length, lostTicks()]).toEqual([1, []]);
+    },
+  );
+
+  it.each([
+    ['after a minute', HOURLY, 120_000],
+    ['at its next tick', Cron('1,5 0 * * * *'), 5_000],
+  ])('gives up %s, and says so', async (_when, schedule, time) => {
+    await start([job(schedule)]);
+    await pass(time);
+
+    expect([runs, lostTicks().length]).toEqual([[], 1]);
+  });
+
+  it('gives up at the shut-down, and says so', async () => {
+    const app = await start([job(HOURLY)]);
+    await pass(3_000);
+    jest.useRealTimers();
+    await app.close();
+
+    expect([runs, lostTicks().length]).toEqual([[], 1]);
+  });
+});
+
+describe.each([
+  ['@Cron', Cron('*/2 * * * *')],
+  ['waitForCompletion', Cron('*/2 * * * *', { waitForCompletion: true })],
+  ['@Interval', Interval(120_000)],
+])('a job without oncePerTick, with %s', (_, schedule) => {
+  it.each([
+    [900_000, {}, 1],
+    [170_000, {}, 0],
+    [900_000, { holdAtMost: '1h' }, 0],
+  ])('whose run takes %i ms with %j gets %i warnings', async (time, options, count) => {
+    const hangs = watchWarnings(/^Job.run is still running/);
+    const work = async (): Promise<void> => {
+      if (runs.push('run') === 1) await new Promise((resolve) => setTimeout(resolve, time));
+    };
+    await startThree(job(schedule, work, { holdAtLeast: '1s', ...options }));
+    await pass(1_230_000);
+
+    expect(hangs()).toHaveLength(count);
+    expect(runs.length).toBeGreaterThan(1);
   });
 });
 

@@ -1,6 +1,7 @@
 import { Injectable, Module, type LoggerService, type Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
-import { DistributedLock, LockModule, LockService } from 'nestjs-distributed-lock';
+import { WebSocketGateway } from '@nestjs/websockets';
+import { DistributedLock, LockModule, LockService, type LockModuleSettings } from 'nestjs-distributed-lock';
 import { eventually } from '../support/eventually';
 
 /** The lines that the application logged, in one list. */
@@ -102,6 +103,58 @@ describe('an application warns', () => {
     expect(warnings[1]).toMatch(
       /^Shop\.slow has waited \d+\.\d s for slow:<id>, 3 in the queue, held by process \d+ .*make the work shorter/,
     );
+  });
+});
+
+describe('the start', () => {
+  async function warningsOf(providers: Type[], settings: LockModuleSettings = {}): Promise<string[]> {
+    @Module({ imports: [LockModule.forRootAsync({ useFactory: () => settings })], providers })
+    class App {}
+    const logger = new LogLines();
+    await (await NestFactory.createApplicationContext(App, { logger, abortOnError: false })).close();
+    return logger.warnings;
+  }
+
+  it.each([
+    ['30', 1],
+    ['"30"', 1],
+    [3_600, 1],
+    ['300ms', 0],
+    ['30s', 0],
+    [30_000, 0],
+    ['', 0],
+  ])('gives holdAtMost: %j %i warnings per setting', async (holdAtMost, count) => {
+    class Imports {
+      @DistributedLock('import', { holdAtMost, waitTime: 30 })
+      async run(): Promise<void> {}
+    }
+    const about = (where: string): unknown[] =>
+      Array(count).fill(expect.stringContaining(`${where} has holdAtMost: 3`));
+    expect(await warningsOf([Imports, class extends Imports {}])).toEqual(about('Imports.run'));
+    expect(await warningsOf([Shop], { defaults: { holdAtMost } })).toEqual(about('({ defaults })'));
+  });
+
+  it('warns only of the gateway whose hook runs without the lock of its parent', async () => {
+    class Presence {
+      @DistributedLock('presence')
+      async handleConnection(): Promise<void> {}
+    }
+    @WebSocketGateway()
+    class Inherits extends Presence {}
+    @WebSocketGateway()
+    class CallsParent extends Presence {
+      override async handleConnection(): Promise<void> {
+        await super.handleConnection();
+      }
+    }
+    @WebSocketGateway()
+    class Replaces extends Presence {
+      override async handleConnection(): Promise<void> {}
+    }
+    for (let round = 0; round < 2; round += 1)
+      expect(await warningsOf([Inherits, CallsParent, Replaces])).toEqual([
+        expect.stringMatching(/^Replaces.handleConnection overrides/),
+      ]);
   });
 });
 

@@ -77,6 +77,8 @@ export class LockBusyError extends LockError {
   readonly queueLength: number | undefined;
   /** The holder in the words of the strategy, where it knows it. */
   readonly holder: string | undefined;
+  /** @internal Present if no call is known to hold the lock, but the store keeps it closed after a restart. */
+  declare readonly isGracePeriod?: true;
 
   constructor(details: LockBusyDetails) {
     const { key, waited, queueLength, holder, remainingGracePeriod } = details;
@@ -97,6 +99,7 @@ export class LockBusyError extends LockError {
     this.waited = waited;
     this.queueLength = queueLength;
     this.holder = holder;
+    if (remainingGracePeriod !== undefined) this.isGracePeriod = true;
   }
 }
 

@@ -19,7 +19,7 @@ import { Hold, type Granted } from '../tree/hold.js';
 import { lenderOf, obtain } from '../tree/lending.js';
 import { scopeAround } from '../tree/transaction-scope.js';
 import { noteWait } from '../tree/waits.js';
-import { keysToTake, typedKeys, type CallKey } from './call-keys.js';
+import { keysToTake, namesRowIn, typedKeys, type CallKey } from './call-keys.js';
 import { dataSourceOf, type Coordinator } from './coordinator.js';
 import { EventWaits } from './events/event-waits.js';
 import type { CallFacts, LockCall } from './lock-call.js';
@@ -106,11 +106,9 @@ export class LockAcquirer {
     return new LockedCall(call.label, typed, keys, options, isReleasedByCaller, this.app.coordinator);
   }
 
-  /** Whether the strategy locks a row of the application for the key. Then `stock:7` and `stock:07` may be the same lock. */
   private readonly namesRow = ({ options }: LockCall, key: string): boolean => {
     const { strategies } = this.app;
-    const { locksInTransaction, resources = [] } = strategies.get(strategies.nameFor(key, options.strategy));
-    return locksInTransaction === true && resources.includes(resourceOf(key));
+    return namesRowIn(strategies.get(strategies.nameFor(key, options.strategy)), key);
   };
 
   private async takeAll(
@@ -290,7 +288,13 @@ export class LockAcquirer {
     ask: (request: LockRequest) => Promise<StrategyLease>,
   ): Promise<StrategyLease> {
     if (facts.wait !== undefined) return this.eventWaits.ask(facts.wait, facts, ask);
-    return this.shutDown.signal.aborted ? this.shutDown.askLate(facts, ask) : ask(facts.request);
+    const asking = this.shutDown.signal.aborted ? this.shutDown.askLate(facts, ask) : ask(facts.request);
+    const { asksAgain } = facts.call;
+    if (asksAgain === undefined) return asking;
+    return asking.catch(async (refusal: unknown) => {
+      if (await asksAgain(refusal)) return this.ask(facts, ask);
+      throw refusal;
+    });
   }
 
   private factsOf(

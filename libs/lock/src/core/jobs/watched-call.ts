@@ -5,8 +5,9 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
 import { currentLease, type Lease } from '../calls/lease.js';
+import type { LockCall } from '../calls/lock-call.js';
 
-export interface CallWatcher {
+export interface CallWatcher extends Pick<LockCall, 'asksAgain'> {
   /** The method: `Settlement.settle`. */
   readonly label: string;
   /** Called when the locked call is made. */
@@ -33,14 +34,14 @@ export async function watchCalls(watcher: CallWatcher, work: () => unknown): Pro
 
 /** Makes a locked call by `run`, and tells its watcher, if it has one. */
 export function watched<T>(
-  label: string,
+  call: LockCall,
   work: () => Promise<T>,
-  run: (work: () => Promise<T>) => Promise<T>,
+  run: (call: LockCall, work: () => Promise<T>) => Promise<T>,
 ): Promise<T> {
   const { context } = watching;
   const watcher = context.getStore();
-  if (watcher?.label !== label) return run(work);
-  const result = run(() => {
+  if (watcher?.label !== call.label) return run(call, work);
+  const result = run({ ...call, asksAgain: watcher.asksAgain }, () => {
     watcher.entered(currentLease());
     // The body may call the method again, also on another object.
     return context.run(undefined, work);

@@ -123,7 +123,7 @@ export function DistributedLock<
             : batch.method.run(batch.self, batch.others, batch.items);
         };
         if (options.whenBusy !== 'skip') return host.run(call, work);
-        return watched(label, work, (body) => host.run(call, body));
+        return watched(call, work, (watchedCall, body) => host.run(watchedCall, body));
       } catch (error) {
         return Promise.reject(error);
       }

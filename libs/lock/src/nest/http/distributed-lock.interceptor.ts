@@ -189,6 +189,7 @@ function lockingInterceptor<Request>(
     propertyKey: 'handle',
     resources: requestKey.resources,
     options,
+    settings,
   });
   return mixin(LockingInterceptor);
 }

@@ -1,3 +1,4 @@
+import { Logger } from '@nestjs/common';
 import { LockService } from '../../core/calls/lock.service.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -11,6 +12,7 @@ import {
   type LockModuleSettings,
 } from './lock-module-options.js';
 import { executorOf, nameOf } from './lock.module.js';
+import { missingUnits } from './missing-units.js';
 
 /**
  * The options of {@link createLocks}: those of `LockModule.forRoot` that need no application.
@@ -66,6 +68,8 @@ export async function createLocks(settings: CreateLocksOptions): Promise<Locks> 
     );
   }
   const options = checkModuleOptions(settings, undefined, WHERE);
+  for (const warning of missingUnits(`${WHERE}({ defaults })`, settings.defaults))
+    new Logger('DistributedLock').warn(warning);
   const { shutdownTimeout } = options;
   let refusal: Error | undefined;
   const resolve = (token: unknown): never => {

@@ -4,6 +4,7 @@ import {
   Module,
   type BeforeApplicationShutdown,
   type DynamicModule,
+  type InjectionToken,
   type OnApplicationShutdown,
   type OnModuleInit,
   type Provider,
@@ -51,6 +52,7 @@ import { dataSourceNames } from './data-source-names.js';
 import { HOOK_MODULES, setFirstHooks } from './first-hooks.js';
 import { Leaders } from './leaders.js';
 import { prepareLockedMethods } from './locked-methods.js';
+import { missingUnits } from './missing-units.js';
 import { watchOtherOrms } from './other-orms.js';
 import { Consumers, guardUncaughtHandlers } from './patches.js';
 import { OwnTransactions } from './own-transactions.js';
@@ -204,7 +206,7 @@ export class LockModule
     super();
     refuseSecondModule(modules);
     host.bind(executor);
-    const tickJobs = tickJobsOf(modules);
+    const tickJobs = ownProvider(modules, TickJobs);
     this.tickJobs = tickJobs;
     this.jobs = { ...tickJobs.app, events, host, jobs: tickJobs };
     claimTicks(this.jobs);
@@ -264,6 +266,7 @@ export class LockModule
         await tableChecks.attempt(async () => transactions?.connect(dataSource));
       const missing = transactions?.warnings(dataSources, dataSourceNames(modules)) ?? [];
       const orms = watchOtherOrms(modules, options, methods);
+      const written = ownProvider<typeof OPTIONS_TYPE | undefined>(modules, MODULE_OPTIONS_TOKEN);
       this.logger.log(this.summary());
       if (patched !== undefined) this.logger.log(patched);
       for (const note of orms.notes) this.logger.log(note);
@@ -272,6 +275,7 @@ export class LockModule
         ...missing,
         ...warnings,
         ...jobWarnings,
+        ...missingUnits('LockModule.forRoot({ defaults })', written?.defaults),
         ...orms.warnings,
       ])
         this.logger.warn(warning);
@@ -391,10 +395,10 @@ export function nameOf(token: unknown): string {
   return typeof token === 'function' ? token.name : String(token);
 }
 
-/** Nest has made them before the module, because its `LockWatch` needs them. */
-function tickJobsOf(modules: ModulesContainer): TickJobs {
-  const owner = [...modules.values()].find(({ providers }) => providers.has(TickJobs));
-  return owner?.providers.get(TickJobs)?.instance as TickJobs;
+/** A provider of this module. Nest has made it before the module if a parameter of the constructor depends on it. */
+function ownProvider<T>(modules: ModulesContainer, token: InjectionToken<T>): T {
+  const owner = [...modules.values()].find(({ providers }) => providers.has(CHECKED_OPTIONS));
+  return owner?.providers.get(token)?.instance as T;
 }
 
 function refuseSecondModule(modules: ModulesContainer): void {

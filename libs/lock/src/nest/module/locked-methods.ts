@@ -9,6 +9,7 @@ import { eventSourceOf } from '../../core/method/event-handlers.js';
 import { lockedMethodsOf, setHost, type LockHost, type LockedMethod } from '../../core/method/lock-host.js';
 import type { LockModuleOptions } from './lock-module-options.js';
 import { watchMade } from './application-transactions.js';
+import { missingUnits } from './missing-units.js';
 import { OwnTransactions } from './own-transactions.js';
 
 /** The parts of an application that its locked methods need. */
@@ -71,6 +72,7 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
     warnings: [
       ...[...classes].flatMap(lostLocks),
       ...shortLeases(application, methods),
+      ...new Set(methods.flatMap(({ label, settings }) => missingUnits(label, settings))),
       ...limitedEvents(application, [...eventHandlers]),
     ],
     dataSources: dataSourcesOf(application, methods),
@@ -260,6 +262,9 @@ function checkResources({ strategies }: LockedApplication, methods: readonly Loc
   }
 }
 
+/** Maps each guard of `patches.ts` to the method that its class has declared, or to undefined if the class inherits the method. */
+export const guardedMethods = new WeakMap<object, object | undefined>();
+
 /** Warnings about locked methods that a class overrides without a lock. */
 function lostLocks(owner: object): readonly string[] {
   const [self, ...parents] = lineageOf(owner);
@@ -267,8 +272,8 @@ function lostLocks(owner: object): readonly string[] {
   const warnings = new Map<string | symbol, string>();
   for (const { propertyKey, label } of parents.flatMap((parent) => lockedMethodsOf(parent))) {
     if (own.has(propertyKey) || warnings.has(propertyKey)) continue;
-    const override: unknown =
-      self?.prototype && Object.getOwnPropertyDescriptor(self.prototype, propertyKey)?.value;
+    const found = Object.getOwnPropertyDescriptor(self?.prototype ?? {}, propertyKey)?.value as object;
+    const override = guardedMethods.has(found) ? guardedMethods.get(found) : found;
     if (typeof override !== 'function' || callsParent(override, propertyKey)) continue;
     warnings.set(
       propertyKey,

@@ -10,7 +10,7 @@ import { MetadataScanner, type ModulesContainer } from '@nestjs/core';
 import type { Observable } from 'rxjs';
 import { copyFunctionMetadata } from '../../core/method/distributed-lock.decorator.js';
 import { eventSourceOf, withoutCrash } from '../../core/method/event-handlers.js';
-import { methodsOf, wrappersOf } from './locked-methods.js';
+import { guardedMethods, methodsOf, wrappersOf } from './locked-methods.js';
 
 type Method = (this: unknown, ...args: unknown[]) => unknown;
 
@@ -45,20 +45,18 @@ export class Consumers {
   }
 }
 
-const guards = new WeakSet<Method>();
-
 /** Must be called before Nest binds the gateways, which is before `onModuleInit`. */
 export function guardUncaughtHandlers(modules: ModulesContainer): void {
   for (const { metatype } of wrappersOf(modules)) {
     for (const { propertyKey } of methodsOf(metatype)) {
       const prototype = metatype?.prototype as Record<string | symbol, Method>;
       const [method, source] = [prototype[propertyKey], eventSourceOf(prototype, propertyKey)];
-      if ((source !== 'gateway' && source !== 'queue') || guards.has(method)) continue;
+      if ((source !== 'gateway' && source !== 'queue') || guardedMethods.has(method)) continue;
       const value: Method = function (...args) {
         return withoutCrash(Promise.resolve(method.apply(this, args)));
       };
       copyFunctionMetadata(method, value);
-      guards.add(value);
+      guardedMethods.set(value, Object.hasOwn(prototype, propertyKey) ? method : undefined);
       Reflect.defineProperty(prototype, propertyKey, { value, configurable: true, writable: true });
     }
   }

@@ -13,22 +13,6 @@ export interface ScheduledMethod extends LockedMethod {
   readonly instance: object;
 }
 
-/** A short `ttl` has a warning of its own, for all methods. */
-const DURATIONS = ['catchUp', 'holdAtMost', 'holdAtLeast', 'waitTime'];
-
-/** Warns of bare numbers that look like seconds, minutes or hours: 2, 30 or 3600, but not 500 or 30000. */
-export function missingUnits(label: string, settings: Readonly<Record<string, unknown>>): readonly string[] {
-  return DURATIONS.flatMap((option) => {
-    const value = Number(settings[option]);
-    const isHoursInSeconds = value > 0 && value <= 86_400 && value % 3_600 === 0;
-    const isSlip = isHoursInSeconds || (value % 250 !== 0 && (value < 1_000 || value % 60 === 0));
-    // These two are usual waits.
-    if (option === 'waitTime' && [100, 200].includes(value)) return [];
-    if (!isSlip) return [];
-    return `${label} has ${option}: ${value}, which means ${value} milliseconds. Write the unit that you mean, such as '${value}s' or '${value}ms'.`;
-  });
-}
-
 /**
  * For methods with the same key and times, unless both have `oncePerTick`: see {@link slipsOf}. The library doesn't follow the
  * schedules of other methods, so it compares what the decorators say. Methods that wait for each other all run, and are no slip.

@@ -30,6 +30,7 @@ export class RecordedRun implements CallWatcher {
   readonly label: string;
   /** Resolves when it has told its end. */
   readonly ended: Promise<void>;
+  asksAgain: CallWatcher['asksAgain'];
   private markEnded!: () => void;
   private readonly facts: Pick<StoredRun, 'id' | 'tick' | 'server' | 'startedAt' | 'overdueAt'>;
   private readonly ttl: number;
@@ -65,7 +66,8 @@ export class RecordedRun implements CallWatcher {
   }
 
   /** Calls the method, and settles as it does. */
-  async run(method: () => unknown): Promise<void> {
+  async run(method: () => unknown, asksAgain: CallWatcher['asksAgain']): Promise<void> {
+    this.asksAgain = asksAgain;
     let failure: { readonly error: unknown } | undefined;
     try {
       await watchCalls(this, method);

@@ -13,7 +13,9 @@ import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
 import { isOverridden, tickKeyOf, writtenCatchUpOf } from '../../core/method/exclusive-job.decorator.js';
 import { hostOf, type Host } from '../../core/method/lock-host.js';
 import { classOf, methodsOf, providedBy } from '../module/locked-methods.js';
-import { missingUnits, twinJobs, type ScheduledMethod } from './job-slips.js';
+import { missingUnits } from '../module/missing-units.js';
+import { planHangWarning } from './hang-warning.js';
+import { twinJobs, type ScheduledMethod } from './job-slips.js';
 import {
   filterTicks,
   hasScheduler,
@@ -21,7 +23,9 @@ import {
   hasUnknownScheduler,
   isScheduled,
   missingForTicks,
+  scheduleOf,
   type TickFilter,
+  type TickNow,
 } from './nest-schedule.js';
 import type { JobParts } from './tick-job.js';
 import { TickJobs } from './tick-jobs.js';
@@ -33,12 +37,18 @@ export interface JobApplication extends JobParts {
   readonly jobs?: TickJobs;
 }
 
+/** Checked for missing units. `holdAtMost` is checked for all locked methods. */
+const JOB_DURATIONS = ['catchUp', 'holdAtLeast', 'waitTime'];
+
 const applications = sharedByAllVersions('job-applications', () => new WeakMap<Host, JobApplication>());
 
 /** Must be called before the hooks `onModuleInit`, in which the scheduler finds its methods. */
 export function claimTicks(application: JobApplication): void {
   applications.set(application.host, application);
-  filterTicks(application.modules, filterOf);
+  filterTicks(
+    application.modules,
+    (instance, name) => filterOf(instance, name) ?? hangWatchOf(instance, name),
+  );
 }
 
 /**
@@ -58,7 +68,8 @@ export function checkJobs({ modules, defaults }: JobApplication): readonly strin
       if (isScheduled(instance, propertyKey) || hasTimeout(instance, propertyKey)) {
         scheduled.push({ ...method, instance });
         const catchUp = writtenCatchUpOf(instance, propertyKey);
-        for (const warning of missingUnits(label, { ...settings, catchUp })) warnings.add(warning);
+        for (const warning of missingUnits(label, { ...settings, catchUp }, JOB_DURATIONS))
+          warnings.add(warning);
       }
       if (tickKeyOf(instance, propertyKey) !== undefined) {
         if (!isScheduled(instance, propertyKey) && !isOverridden(instance, propertyKey))
@@ -77,16 +88,7 @@ export function checkJobs({ modules, defaults }: JobApplication): readonly strin
     }
   }
   if (tickJobs.size > 0 && !hasScheduler(modules)) warnings.add(noScheduler([...tickJobs]));
-  // `LockModule` turns its defaults into milliseconds, so `30` and `'30ms'` look alike here. A user may mean such a short `waitTime`
-  // or `holdAtLeast`, so the check reads only `holdAtMost`.
-  const holdAtMost = scheduled.some(({ options }) => options.holdAtMost === undefined)
-    ? defaults?.holdAtMost
-    : undefined;
-  return [
-    ...warnings,
-    ...twinJobs(scheduled),
-    ...missingUnits('LockModule.forRoot({ defaults })', { holdAtMost }),
-  ];
+  return [...warnings, ...twinJobs(scheduled)];
 }
 
 /** What decides whether this process runs a tick of a method. Undefined without `oncePerTick`. */
@@ -101,6 +103,30 @@ export function filterOf(instance: object, propertyKey: string): TickFilter | un
     if (application === undefined || tick === 'manual') await call();
     else if (tick !== 'no tick')
       await (application.jobs ?? new TickJobs(application)).of(instance, propertyKey)?.fire(tick, args, call);
+  };
+}
+
+/** For a job without `oncePerTick` that skips its ticks while its key is held: lets every call pass, and warns of a run that hangs. */
+function hangWatchOf(instance: object, propertyKey: string): TickFilter | undefined {
+  const method = methodsOf(classOf(instance)).find((each) => each.propertyKey === propertyKey);
+  if (method === undefined || resolveLockOptions(method.options).whenBusy !== 'skip') return undefined;
+  const { label, options } = method;
+  const planWarning = async (tickNow: TickNow): Promise<NodeJS.Timeout | undefined> => {
+    const application = applications.get(hostOf(instance, label));
+    const tick = application && (await tickNow(application.modules));
+    if (application === undefined || typeof tick !== 'object') return undefined;
+    const { holdAtMost } = resolveLockOptions(options, application.defaults);
+    const schedule = scheduleOf(application.modules, instance, propertyKey);
+    return planHangWarning({ label, tick: tick.at, schedule, holdAtMost });
+  };
+  return async (tickNow, _args, call) => {
+    // A schedule that the library can't read costs only the warning.
+    const warning = planWarning(tickNow).catch(() => undefined);
+    try {
+      await call();
+    } finally {
+      clearTimeout(await warning);
+    }
   };
 }
 

@@ -4,6 +4,7 @@
  *
  *     try ──granted──► run
  *      │ ▲──── pause ◄──┬── unavailable
+ *      │                ├── closed for a grace period, after a restart of Redis
  *      │                └── busy, within one `ttl` of the store's return
  *      └──busy──► skip
  *
@@ -67,10 +68,42 @@ export interface Claim {
   readonly key: string;
   readonly tick: Tick;
   readonly ttl: number;
+  /** Absent for a single try. */
+  readonly retries?: TickRetries | undefined;
   /** Whether to try again while the store is unavailable. */
-  readonly retries: boolean;
-  /** Ends the retries. */
-  readonly signal: AbortSignal;
+  readonly waitsForStore: boolean;
+}
+
+/** The time in which one process tries again for one tick: first for its claim, and then for the job's key. */
+export class TickRetries {
+  private readonly endsAt = performance.now() + MAX_RETRY_MS;
+  private delay = MIN_PAUSE_MS;
+
+  /** @param signal - ends the retries */
+  constructor(
+    private readonly tick: Tick,
+    private readonly signal: AbortSignal,
+  ) {}
+
+  /** Pauses before the next try. Resolves to whether that try may begin. */
+  async next(): Promise<boolean> {
+    if (!this.mayTryIn(this.delay)) return false;
+    await pause(this.delay, this.signal);
+    this.delay = Math.min(2 * this.delay, MAX_PAUSE_MS);
+    // The process may have been paused for longer.
+    return this.mayTryIn(0);
+  }
+
+  private mayTryIn(delay: number): boolean {
+    const { tick, signal, endsAt } = this;
+    const nextTick = tick.until > tick.at ? tick.until : Infinity;
+    return !signal.aborted && performance.now() + delay < endsAt && Date.now() + delay < nextTick;
+  }
+}
+
+/** Such a refusal doesn't show that another server has the tick. */
+export function isGracePeriod(refusal: unknown): boolean {
+  return refusal instanceof LockBusyError && refusal.isGracePeriod === true;
 }
 
 /** For how many milliseconds a tick stays claimed. */
@@ -87,28 +120,32 @@ export function isClaimKept(tick: Tick): boolean {
  * Resolves to whether this process has got the tick.
  *
  * @throws {LockUnavailableError} the store did not answer the last try.
+ * @throws {LockBusyError} the last try has met a grace period.
  */
-export async function claimTick({ strategy, key, tick, ttl, retries, signal }: Claim): Promise<boolean> {
+export async function claimTick({
+  strategy,
+  key,
+  tick,
+  ttl,
+  retries,
+  waitsForStore,
+}: Claim): Promise<boolean> {
   const request = { key: claimKey(tick, key), waitTime: 0, ttl, holdAtLeast: claimDuration(tick) };
-  const endsAt = performance.now() + MAX_RETRY_MS;
-  const nextTick = tick.until > tick.at ? tick.until : Infinity;
-  const mayTryIn = (delay: number): boolean =>
-    retries && !signal.aborted && performance.now() + delay < endsAt && Date.now() + delay < nextTick;
   // Until when a busy claim may be an earlier try of this process. Undefined while the store is unavailable.
   let doubtEndsAt: number | undefined = -Infinity;
 
-  for (let delay = MIN_PAUSE_MS; ; delay = Math.min(2 * delay, MAX_PAUSE_MS)) {
+  for (;;) {
     const sentAt = performance.now();
     const refusal = await tryClaim(strategy, request);
     if (refusal === undefined) return true;
+    if (isGracePeriod(refusal)) {
+      if (await retries?.next()) continue;
+      throw refusal;
+    }
     const isBusy = refusal instanceof LockBusyError;
     doubtEndsAt = isBusy ? (doubtEndsAt ?? performance.now() + ttl + MAX_PAUSE_MS) : undefined;
     if (sentAt > (doubtEndsAt ?? Infinity)) return false;
-    if (mayTryIn(delay)) {
-      await pause(delay, signal);
-      // The process may have been paused for longer.
-      if (mayTryIn(0)) continue;
-    }
+    if (waitsForStore && (await retries?.next())) continue;
     if (isBusy) return false;
     throw refusal;
   }

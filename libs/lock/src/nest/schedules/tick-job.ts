@@ -2,13 +2,11 @@
  * One method with `oncePerTick` in one process: it claims each tick that fires, and runs those that it gets. If its strategy keeps
  * records, `job-recorder.ts` writes the job's record, and `tick-review.ts` catches up missed ticks.
  */
-import { hostname } from 'node:os';
 import { Logger } from '@nestjs/common';
 import type { ModulesContainer } from '@nestjs/core';
 import type { OwnJob } from '../../contracts/job-record.js';
 import { jobStoreOf } from '../../contracts/job-store.js';
 import {
-  LONGEST_TIMER,
   resolveLockOptions,
   type LockDefaults,
   type ResolvedLockOptions,
@@ -18,15 +16,14 @@ import { eventOf, type LockEvent, type LockEvents } from '../../contracts/lock-e
 import { checkKey, withLowerCaseUuids } from '../../contracts/lock-key.js';
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import type { LockExecutor } from '../../core/calls/lock-executor.js';
-import { OVERDUE_AFTER_MS } from '../../core/jobs/job-status.js';
 import type { Due, Tick } from '../../core/jobs/tick.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import type { LockedMethod } from '../../core/method/lock-host.js';
 import type { MethodKey } from '../../core/method/method-key.js';
-import { duration } from '../../observe/watch/words.js';
+import { overdueTimeOf, planHangWarning } from './hang-warning.js';
 import { JobRecorder } from './job-recorder.js';
-import { nextTickOf, scheduleOf, type Schedule } from './nest-schedule.js';
-import { claimTick, isClaimKept, type OpenClaims } from './tick-claims.js';
+import { scheduleOf, type Schedule } from './nest-schedule.js';
+import { claimTick, isClaimKept, isGracePeriod, TickRetries, type OpenClaims } from './tick-claims.js';
 import { TickReview } from './tick-review.js';
 
 /** The parts of an application that its jobs need. */
@@ -134,8 +131,9 @@ export class TickJob {
     this.look();
     if ('isTest' in tick && tick.late !== undefined && !(await target.review?.wouldCatchUp(tick.late)))
       return;
+    const retries = this.retriesOf(tick);
     try {
-      await this.claimAndRun(target, tick, this.claimOnTime(target, tick), call);
+      await this.claimAndRun(target, tick, this.claimOnTime(target, tick, retries), call, retries);
     } finally {
       if ('isTest' in tick) await this.flush();
     }
@@ -200,28 +198,42 @@ export class TickJob {
   }
 
   /** Resolves to whether this process runs the tick. */
-  private async claimOnTime(target: Target, tick: Tick | TestTick): Promise<boolean> {
-    const { events, executor, claims } = this.app;
+  private async claimOnTime(
+    target: Target,
+    tick: Tick | TestTick,
+    retries: TickRetries | undefined,
+  ): Promise<boolean> {
+    const { events, executor } = this.app;
     const { event } = target;
     const { whenUnavailable } = this.options;
     try {
-      // The application of an older copy of this package has no signal that would end the retries.
-      if (await this.claim(target, tick, whenUnavailable !== 'run' && 'signal' in claims)) return true;
+      if (await this.claim(target, tick, retries)) return true;
       executor.calls.ranElsewhere(event);
       events.emit('skipped', event);
       if (!('isTest' in tick)) target.review?.afterSkip(tick);
       return false;
     } catch (error) {
-      if (!(error instanceof LockUnavailableError)) throw error;
-      if (whenUnavailable === 'run') return true;
-      events.emit('unavailable', { ...event, error, running: false });
+      const isUnavailable = error instanceof LockUnavailableError;
+      if (!isUnavailable && !isGracePeriod(error)) throw error;
+      if (isUnavailable && whenUnavailable === 'run') return true;
+      this.warnOfLostTick(tick, error);
+      if (isUnavailable) events.emit('unavailable', { ...event, error, running: false });
+      else events.emit('skipped', event);
       if (!('isTest' in tick)) target.review?.start();
-      throw error;
+      if (isUnavailable) throw error;
+      return false;
     }
   }
 
-  private claim({ strategy, key }: Target, tick: Tick, retries: boolean): Promise<boolean> {
-    return claimTick({ strategy, key, tick, ttl: this.options.ttl, retries, signal: this.app.claims.signal });
+  private claim({ strategy, key }: Target, tick: Tick, retries?: TickRetries): Promise<boolean> {
+    const { ttl, whenUnavailable } = this.options;
+    return claimTick({ strategy, key, tick, ttl, retries, waitsForStore: whenUnavailable !== 'run' });
+  }
+
+  /** Undefined in the application of an older copy of this package, which has no signal that would end the retries. */
+  private retriesOf(tick: Tick): TickRetries | undefined {
+    const { claims } = this.app;
+    return 'signal' in claims ? new TickRetries(tick, claims.signal) : undefined;
   }
 
   /** The shut-down waits until the method has been called. */
@@ -230,19 +242,24 @@ export class TickJob {
     tick: Tick | TestTick,
     claiming: Promise<boolean>,
     call: () => unknown,
+    retries = this.retriesOf(tick),
   ): Promise<void> {
     const begin = async (): Promise<(() => unknown) | undefined> => {
       if (!(await claiming)) return undefined;
-      const at = 'isTest' in tick ? undefined : tick.at;
-      // `holdAtMost` ends the lock of a run that hangs, so the record shows that run as interrupted.
-      const next =
-        at === undefined || this.options.holdAtMost !== undefined ? null : nextTickOf(this.schedule, at);
-      const overdueAt = next === null ? undefined : next.at + OVERDUE_AFTER_MS;
-      const run = await target.recorder?.begin(at, overdueAt);
+      const {
+        method: { label },
+        options: { holdAtMost },
+        schedule,
+      } = this;
+      const timed = 'isTest' in tick ? undefined : { label, tick: tick.at, schedule, holdAtMost };
+      const overdueAt = timed && overdueTimeOf(timed);
+      const run = await target.recorder?.begin(timed?.tick, overdueAt);
       return async () => {
-        const warning = this.planWarning(at, overdueAt);
+        const warning = timed && planHangWarning(timed, overdueAt);
         try {
-          await (run === undefined ? call() : run.run(call));
+          await (run === undefined
+            ? call()
+            : run.run(call, (refusal) => this.asksAgain(refusal, tick, retries)));
         } finally {
           clearTimeout(warning);
         }
@@ -252,21 +269,22 @@ export class TickJob {
     await start?.();
   }
 
-  /** Warns once of a run that may hang. By a timer, because with `waitForCompletion` the scheduler fires no further tick. */
-  private planWarning(tick: number | undefined, overdueAt: number | undefined): NodeJS.Timeout | undefined {
-    const startedAt = Date.now();
-    const limit = overdueAt === undefined ? this.options.holdAtMost : overdueAt - startedAt;
-    if (tick === undefined || limit === undefined) return undefined;
-    const verdict =
-      overdueAt === undefined
-        ? "That is the job's holdAtMost."
-        : 'The job is overdue, and skips its ticks until the run ends. If runs may outlast ticks, set holdAtMost: then only that limit counts.';
-    const warn = (): void =>
-      new Logger('DistributedLock').warn(
-        `${this.method.label} is still running its tick of ${new Date(tick).toISOString()} on ${hostname()} (process ${process.pid}), ` +
-          `after ${duration(Date.now() - startedAt)}. ${verdict} holdAtMost ends the lock, so it must be far above the longest run.`,
-      );
-    return setTimeout(warn, Math.min(limit, LONGEST_TIMER)).unref();
+  /** The job's key can be in a grace period after the claim was granted, for example on another node of a Cluster. */
+  private async asksAgain(refusal: unknown, tick: Tick, retries: TickRetries | undefined): Promise<boolean> {
+    if (!isGracePeriod(refusal)) return false;
+    if (await retries?.next()) return true;
+    this.warnOfLostTick(tick, refusal);
+    return false;
+  }
+
+  private warnOfLostTick({ at }: Tick, refusal: unknown): void {
+    const why = isGracePeriod(refusal)
+      ? 'has restarted or lost data, and keeps locks closed for a grace period'
+      : 'is unavailable';
+    new Logger('DistributedLock').warn(
+      `${this.method.label} gives up its tick of ${new Date(at).toISOString()} for "${this.target?.key}", because the lock store ${why}. ` +
+        'The tick may have run on no server: see docs/jobs.md.',
+    );
   }
 
   /** Resolves to whether this process has got the tick. It logs the error of the run, as the scheduler does. */
@@ -277,7 +295,7 @@ export class TickJob {
       logger.log(`${label} catches up its tick of ${new Date(at).toISOString()}.`);
       await (instance as Record<string | symbol, () => unknown>)[propertyKey]();
     };
-    const claiming = this.claim(target, tick, false);
+    const claiming = this.claim(target, tick);
     // The process may have been paused since its review.
     const isOwn = claiming.then(
       (isGranted) => isGranted && isClaimKept(tick),
