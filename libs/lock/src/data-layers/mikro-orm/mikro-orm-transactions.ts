@@ -13,7 +13,7 @@ import {
 } from '../../transactions/layers/layer-transactions.js';
 import { TABLE_NAME } from './lock-table.schema.js';
 import { MikroOrmLayer } from './mikro-orm-layer.js';
-import { watchLoads } from './patches.js';
+import { watchLoads, watchUnitsOfWork } from './patches.js';
 import { checkMembers } from './private-members.js';
 
 /**
@@ -54,6 +54,7 @@ function layerOf(orm: MikroORM): MikroOrmLayer {
     throw unsupportedDatabase(USER, `the driver ${em.getDriver().constructor.name.toLowerCase()}`);
   checkMembers(em);
   watchLoads(em);
+  watchUnitsOfWork();
   const all = orm.getMetadata();
   const isKnown = [...all].some(({ tableName }) => tableName === TABLE_NAME);
   if (!isKnown && !String(config.get('schemaGenerator').skipTables).includes(TABLE_NAME))

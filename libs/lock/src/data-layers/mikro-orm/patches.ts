@@ -8,11 +8,20 @@
  * | the entities that a call's caller has    | properties, collections and `Ref`s  | `entities/accessors.ts`             |
  * | the loader of a call's entity manager    | `populate`                          | `own-collections.ts`                |
  * | MikroORM's classes                       | the methods that load a relation    | below                               |
+ * | the class `UnitOfWork`                   | `lock`                              | below                               |
  *
- * No event and no collection tells with which condition a relation was loaded. So the wrappers below take a note of that
+ * No event and no collection tells with which condition a relation was loaded. So the wrappers of loads take a note of that
  * (`entities/refresh/loads.ts`). They change no argument and no result, and send no query.
  */
-import { Collection, EntityLoader, EntityManager, Reference, WrappedEntity } from '@mikro-orm/core';
+import {
+  Collection,
+  EntityLoader,
+  EntityManager,
+  Reference,
+  UnitOfWork,
+  WrappedEntity,
+} from '@mikro-orm/core';
+import { noteCheck } from './entities/checked-versions.js';
 import { noteJoins } from './entities/refresh/joins.js';
 import { POPULATE_FIELD, sampleBuilder } from './private-members.js';
 import {
@@ -48,6 +57,11 @@ export function watchLoads(em: EntityManager): void {
   /** `joinAndSelect()`. Every method of the query builder that returns entities comes here. */
   const builder = sampleBuilder(em);
   if (builder) listen(Object.getPrototypeOf(builder) as object, 'getResultList', noteJoins);
+}
+
+export function watchUnitsOfWork(): void {
+  /** `em.lock()` and `findOne()` check a `lockVersion` here, without an event. */
+  listen(UnitOfWork.prototype, 'lock', (_unit, entity, options) => noteCheck(entity, options));
 }
 
 /** Gets the object and the arguments before the method runs. It may return a function, which gets the method's result. */

@@ -217,6 +217,7 @@ export function checkMembers(global: EntityManager): void {
       'shouldAutoFlush',
       'unsetIdentity',
       'merge',
+      'lock',
     ]),
     ...missingMembers(EntityLoader.prototype, [POPULATE_FIELD]),
     ...missingMembers(em, ['applyFilters', 'entityLoader' in em ? 'entityLoader' : 'getEntityLoader']),

@@ -4,6 +4,7 @@ import { holderAround, currentFrame, type CallNode } from '../../../core/tree/fr
 import { Latch } from '../../../core/tree/waits.js';
 import type { Transaction } from '../../../transactions/transaction.js';
 import { isManaged, managerOf, setManager } from '../private-members.js';
+import { CheckedRows } from './checked-versions.js';
 import { dataOf, differences, isNew, keysOf, setStored, storedOf } from './entity-state.js';
 import { HandOver, type WhenFree } from './hand-over.js';
 import { forgetRestored, guardIncomplete } from './refresh/outdated.js';
@@ -53,6 +54,7 @@ export class CallEntities {
   private isFlushing = false;
   private refresh: Refresh | undefined;
   private ownCollections: OwnCollections | undefined;
+  private checkedRows: CheckedRows | undefined;
   private handOver: HandOver | undefined;
 
   /** @param whyAlone - why it has objects of its own, and what to do about that. Undefined if it has those of its caller. */
@@ -85,6 +87,7 @@ export class CallEntities {
     this.handOver = new HandOver(this.em, caller, (entity) => this.saved.has(entity));
     this.orphans = [...this.em.getUnitOfWork(false).getOrphanRemoveStack()];
     let router: EntityManager | undefined;
+    if (!isShared) this.checkedRows = new CheckedRows(entities);
     if (!isShared) this.forbidden = new WeakSet(entities.filter((entity) => !isNew(entity)));
     for (const entity of isShared ? entities : []) {
       this.saved.set(entity, new SavedEntity(entity));
@@ -185,6 +188,7 @@ export class CallEntities {
 
   onFlush({ uow }: FlushEventArgs): void {
     if (!this.isRunningHere) return;
+    this.checkedRows?.check(uow.getChangeSets());
     for (const { type, entity } of uow.getChangeSets()) {
       if (String(type) !== 'create' || this.saved.has(entity) || this.inserted.has(entity)) continue;
       this.inserted.set(

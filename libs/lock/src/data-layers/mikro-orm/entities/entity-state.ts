@@ -6,6 +6,7 @@ import { Collection, Reference, Utils, wrap, type EntityManager, type EntityProp
 import {
   accessorValuesOf,
   loadedNamesOf,
+  managerOf,
   metaOf,
   nameOf,
   setItems,
@@ -41,6 +42,12 @@ export function rowsOf(entities: Iterable<object>): Map<unknown, object> {
 /** Whether it has values, which a reference has not. */
 export function isLoaded(entity: object): boolean {
   return wrap(entity, true).isInitialized();
+}
+
+/** Whether the global entity manager has it. */
+export function isGlobal(entity: object): boolean {
+  const em: { readonly global: boolean } | undefined = managerOf(entity);
+  return em?.global === true;
 }
 
 /** Whether a flush would insert it. */

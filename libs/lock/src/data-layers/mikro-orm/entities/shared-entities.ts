@@ -19,7 +19,7 @@ import {
 } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import type { Transaction } from '../../../transactions/transaction.js';
-import { managerOf, metaOf, slotOf } from '../private-members.js';
+import { metaOf, slotOf } from '../private-members.js';
 import { reportUses } from './accessors.js';
 import { CallEntities, type CallSurroundings } from './call-entities.js';
 import {
@@ -27,6 +27,7 @@ import {
   entitiesOf,
   flushed,
   isCollection,
+  isGlobal,
   isLoaded,
   isNew,
   propertyOf,
@@ -320,11 +321,6 @@ function refusalOf(
     `The locked method has changed ${metaOf(entity).className}.${property.name} of an entity from before the lock, so ` +
       `nothing was stored. That entity was not read again, because ${whyAlone}.`,
   );
-}
-
-function isGlobal(entity: object): boolean {
-  const em: { readonly global: boolean } | undefined = managerOf(entity);
-  return em?.global === true;
 }
 
 /** The entities from which a flush of an entity manager starts. */

@@ -10,6 +10,7 @@
  */
 import { EventType, Utils, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 import { loadedNamesOf, metaOf } from '../../private-members.js';
+import { hasCheckedVersion, noteNewerVersion } from '../checked-versions.js';
 import {
   changedKeysOf,
   isLoaded,
@@ -168,10 +169,12 @@ export class Refresh {
     const isVersion = (name: string): boolean => versionsOf(entity).includes(name);
     // With its old version, the flush of the caller's changes fails as it must.
     const keepsVersion = merge.changesOf(entity).length > 0;
+    const checked = hasCheckedVersion(entity) ? metaOf(entity).versionProperty : undefined;
+    if (checked !== undefined) noteNewerVersion(entity, twin);
     const taken: SavedProperty[] = [];
     for (const property of propertiesOf(entity)) {
       const { name } = property;
-      if (!names.includes(name) || (keepsVersion && isVersion(name))) continue;
+      if (!names.includes(name) || name === checked || (keepsVersion && isVersion(name))) continue;
       const [before, [model]] = [new SavedProperty(entity, property), targetsOf(entity, name)];
       const inside = relationsInside(entity, property).flatMap((each) =>
         targetsOf(each.owner, each.property.name)
@@ -202,9 +205,11 @@ export class Refresh {
     if (clashes.length > 0) this.outdated.freeze(entity, 'unflushed', clashes);
   }
 
-  /** After the commit, the caller gets back what was lent to the method, unless the call has written it. */
+  /** After the commit, the caller gets back what was lent to the method, unless the call has written or checked it. */
   end(): void {
-    for (const [before, after] of this.lent) if (!after.hasChanged) before.restore();
+    const isChecked = ({ entity, property }: SavedProperty): boolean =>
+      property.version === true && hasCheckedVersion(entity);
+    for (const [before, after] of this.lent) if (!after.hasChanged && !isChecked(after)) before.restore();
     for (const entity of this.hidden) loadedNamesOf(entity).add(metaOf(entity).primaryKeys[0]);
   }
 }

@@ -1,0 +1,66 @@
+/**
+ * The versions that the application has checked with `lockVersion`. While an entity has such a version, the refresh leaves that version
+ * alone, so an update after another writer fails as in `em.transactional()`. The entity's own update gives it a new version, which ends
+ * the protection. A rollback brings back both.
+ */
+import { LockMode, OptimisticLockError, type ChangeSet, type LockOptions } from '@mikro-orm/core';
+import { isInsideLock } from '../../../transactions/transaction.js';
+import { metaOf } from '../private-members.js';
+import { isGlobal, rowOf } from './entity-state.js';
+import { hashOf } from './values.js';
+
+type Version = number | Date;
+
+/** Per entity and checked version: the newer version that a refresh has found in the row, if any. */
+const checks = new WeakMap<object, Map<string, Version | undefined>>();
+
+function versionOf(entity: object): Version {
+  return Reflect.get(entity, metaOf(entity).versionProperty) as Version;
+}
+
+export function hasCheckedVersion(entity: object): boolean {
+  return checks.get(entity)?.has(hashOf(versionOf(entity))) === true;
+}
+
+/** @param twin - the row as the refresh has read it */
+export function noteNewerVersion(entity: object, twin: object): void {
+  const [own, stored] = [hashOf(versionOf(entity)), versionOf(twin)];
+  if (own !== hashOf(stored)) checks.get(entity)?.set(own, stored);
+}
+
+/**
+ * Runs before MikroORM's check, and its result runs if that check passes. Inside a lock, a check is against the row's version, also if
+ * an earlier check has kept that version out of the entity.
+ */
+export function noteCheck(entity: object, { lockMode, lockVersion }: LockOptions): (() => void) | undefined {
+  if (lockMode !== LockMode.OPTIMISTIC || lockVersion === undefined) return undefined;
+  const newer = isInsideLock() ? checks.get(entity)?.get(hashOf(versionOf(entity))) : undefined;
+  if (newer === lockVersion) Reflect.set(entity, metaOf(entity).versionProperty, newer);
+  return () => {
+    if (newer !== undefined && newer !== lockVersion)
+      throw OptimisticLockError.lockFailedVersionMismatch(entity, lockVersion, newer);
+    checks.set(entity, new Map(checks.get(entity)).set(hashOf(lockVersion), undefined));
+  };
+}
+
+/** The caller's checks, for a call that loads objects of its own. A check in the global entity manager may be another request's. */
+export class CheckedRows {
+  private readonly versions = new Map<unknown, string>();
+
+  constructor(entities: readonly object[]) {
+    for (const entity of entities)
+      if (hasCheckedVersion(entity) && !isGlobal(entity))
+        this.versions.set(rowOf(entity), hashOf(versionOf(entity)));
+  }
+
+  /** @throws {OptimisticLockError} the call's first update of a row starts from another version than the caller has checked. */
+  check(changeSets: readonly ChangeSet<object>[]): void {
+    for (const { type, entity } of this.versions.size === 0 ? [] : changeSets) {
+      const checked = type.startsWith('update') ? this.versions.get(rowOf(entity)) : undefined;
+      if (checked === undefined || versionOf(entity) === undefined) continue;
+      if (checked !== hashOf(versionOf(entity)) && !hasCheckedVersion(entity))
+        throw OptimisticLockError.lockFailed(entity);
+      this.versions.delete(rowOf(entity));
+    }
+  }
+}
