@@ -82,6 +82,8 @@ export class CallEntities {
     const { caller } = this;
     const isShared = this.whyAlone === undefined;
     const options = { cloneEventManager: true, disableContextResolution: true, disableTransactions: false };
+    // Before the fork, which makes itself the manager of each new entity that has its key.
+    for (const entity of isShared ? entities : []) this.saved.set(entity, new SavedEntity(entity));
     this.em = caller.fork({ ...options, clear: !isShared });
     this.em.getEventManager().registerSubscriber(this);
     this.handOver = new HandOver(this.em, caller, (entity) => this.saved.has(entity));
@@ -89,8 +91,7 @@ export class CallEntities {
     let router: EntityManager | undefined;
     if (!isShared) this.checkedRows = new CheckedRows(entities);
     if (!isShared) this.forbidden = new WeakSet(entities.filter((entity) => !isNew(entity)));
-    for (const entity of isShared ? entities : []) {
-      this.saved.set(entity, new SavedEntity(entity));
+    for (const entity of this.saved.keys()) {
       // An entity loads its relations, and removes its orphans, through its entity manager. That must be the one of the running code.
       if (managerOf(entity)) setManager(entity, (router ??= caller.fork({ ...options, useContext: true })));
     }
