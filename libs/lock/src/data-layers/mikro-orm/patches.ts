@@ -8,7 +8,7 @@
  * | the entities that a call's caller has    | properties, collections and `Ref`s  | `entities/accessors.ts`             |
  * | the loader of a call's entity manager    | `populate`                          | `own-collections.ts`                |
  * | MikroORM's classes                       | the methods that load a relation    | below                               |
- * | the class `UnitOfWork`                   | `lock`                              | below                               |
+ * | the class `UnitOfWork`                   | `lock` and `commit`                 | below                               |
  *
  * No event and no collection tells with which condition a relation was loaded. So the wrappers of loads take a note of that
  * (`entities/refresh/loads.ts`). They change no argument and no result, and send no query.
@@ -22,6 +22,7 @@ import {
   WrappedEntity,
 } from '@mikro-orm/core';
 import { noteCheck } from './entities/checked-versions.js';
+import { trackCommit } from './entities/flushes.js';
 import { noteJoins } from './entities/refresh/joins.js';
 import { POPULATE_FIELD, sampleBuilder } from './private-members.js';
 import {
@@ -62,20 +63,31 @@ export function watchLoads(em: EntityManager): void {
 export function watchUnitsOfWork(): void {
   /** `em.lock()` and `findOne()` check a `lockVersion` here, without an event. */
   listen(UnitOfWork.prototype, 'lock', (_unit, entity, options) => noteCheck(entity, options));
+  /** A call waits for a running flush, and no event tells that a flush has failed. */
+  surround(UnitOfWork.prototype, 'commit', trackCommit);
 }
 
 /** Gets the object and the arguments before the method runs. It may return a function, which gets the method's result. */
 type Listener = (self: never, ...args: never[]) => ((result: never) => void) | undefined;
 
+function listen(prototype: object, name: string, listener: Listener): void {
+  surround(prototype, name, (self, run, args) => {
+    const after = listener(self, ...args);
+    return after === undefined ? run() : run().then((loaded) => (after(loaded), loaded));
+  });
+}
+
 const wrappers = new WeakSet<object>();
 
-function listen(prototype: object, name: string, listener: Listener): void {
+function surround(
+  prototype: object,
+  name: string,
+  around: (self: never, run: () => Promise<never>, args: never[]) => unknown,
+): void {
   const native = Reflect.get(prototype, name) as (...args: never[]) => Promise<never>;
   if (wrappers.has(native)) return;
   const value = function (this: never, ...args: never[]): unknown {
-    const after = listener(this, ...args);
-    const result = native.apply(this, args);
-    return after === undefined ? result : result.then((loaded) => (after(loaded), loaded));
+    return around(this, () => native.apply(this, args), args);
   };
   wrappers.add(value);
   Object.defineProperty(prototype, name, { value, writable: true, configurable: true });

@@ -218,6 +218,7 @@ export function checkMembers(global: EntityManager): void {
       'unsetIdentity',
       'merge',
       'lock',
+      'commit',
     ]),
     ...missingMembers(EntityLoader.prototype, [POPULATE_FIELD]),
     ...missingMembers(em, ['applyFilters', 'entityLoader' in em ? 'entityLoader' : 'getEntityLoader']),

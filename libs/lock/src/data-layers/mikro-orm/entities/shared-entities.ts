@@ -33,6 +33,7 @@ import {
   propertyOf,
   targetsOf,
 } from './entity-state.js';
+import { holdBack } from './flushes.js';
 import { checkReplaced } from './refresh/outdated.js';
 import { SavedEntity, SavedProperty } from './saved-entity.js';
 import { waitForCall, waitForFlushes } from './waiting.js';
@@ -184,9 +185,9 @@ export class SharedEntities implements CallSurroundings {
   }
 
   /** @throws {LockConfigurationError} the flush would wait for ever, or lose a change. */
-  beforeFlush({ em }: FlushEventArgs): Promise<void> | undefined {
+  beforeFlush({ em, uow }: FlushEventArgs): Promise<void> | undefined {
     checkReplaced(em.getUnitOfWork(false).getIdentityMap());
-    return this.sharing === 0 ? undefined : this.waitToFlush(em);
+    return this.sharing === 0 ? undefined : holdBack(uow, this.waitToFlush(em));
   }
 
   afterFlush({ uow }: FlushEventArgs): void {

@@ -8,6 +8,7 @@ import { isInCycle, MAX_STANDSTILL_MS, noteWait, standstillOf } from '../../../c
 import { TABLE_NAME } from '../lock-table.schema.js';
 import { isBeingFlushed, metaOf } from '../private-members.js';
 import type { CallEntities } from './call-entities.js';
+import { isWriting } from './flushes.js';
 
 /** Read at load, so that the fake timers of a test don't stop a call. */
 const [nextTick, pause] = [setImmediate, setTimeout];
@@ -91,13 +92,12 @@ export async function waitForFlushes(
   mayBlock: boolean,
 ): Promise<boolean> {
   const unit = em.getUnitOfWork(false);
-  const hasFlush = (): boolean => unit.getChangeSets().length + unit.getCollectionUpdates().length > 0;
-  const isFlushing = (): boolean => hasFlush() || entities.some(isBeingFlushed);
+  const isFlushing = (): boolean => isWriting(unit) || entities.some(isBeingFlushed);
   // A flush that has just passed its `beforeFlush` shows only after that.
   await nextTick();
   if (!isFlushing()) return true;
   if (isInsideFlush(em, entities[0])) return false;
-  while (!mayBlock && hasFlush()) await pause(2);
+  while (!mayBlock && isWriting(unit)) await pause(2);
   // An entity also keeps that mark for ever if its load has thrown.
   const startedAt = performance.now();
   while (isFlushing() && performance.now() - startedAt < MAX_STANDSTILL_MS) await pause(2);
