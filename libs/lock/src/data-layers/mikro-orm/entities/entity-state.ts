@@ -154,11 +154,27 @@ export function unloadedOf(entity: object): string[] {
     !mappedBy &&
     !loadedNamesOf(entity).has(name) &&
     Reflect.get(entity, ownerOf(entity, name)) === undefined;
-  return flushed.get(entity) === 'inserted'
-    ? []
-    : columnsOf(entity)
-        .filter(isLeftOut)
-        .flatMap(({ name }) => [name, ownerOf(entity, name)]);
+  if (flushed.get(entity) === 'inserted') return [];
+  // The snapshot of a read has the bare columns of a key that is partly NULL.
+  const isPartlyNull = (column: EntityProperty): boolean =>
+    mayBePartlyNull(column) && column.fieldNames.some((field) => storedOf(entity)[field] === null);
+  const absent = columnsOf(entity).filter((column) => isLeftOut(column) && !isPartlyNull(column));
+  // Later snapshots lack them. In doubt the relation counts as loaded, so that the refresh reads it.
+  const certain = absent.filter((column) => !sharesColumn(entity, column));
+  const leftOut = certain.length === 0 || flushed.has(entity) ? certain : absent;
+  return leftOut.flatMap(({ name }) => [name, ownerOf(entity, name)]);
+}
+
+/** Whether a property is an optional relation with several columns. If only some are NULL, MikroORM leaves it out of the row. */
+export function mayBePartlyNull({ kind, nullable, mappedBy, fieldNames = [] }: EntityProperty): boolean {
+  return fieldNames.length > 1 && nullable === true && !mappedBy && ['m:1', '1:1'].includes(kind);
+}
+
+/** Whether such a relation shares a column, such as a tenant's id. That column keeps its value when the relation is empty. */
+function sharesColumn(entity: object, relation: EntityProperty): boolean {
+  const overlaps = ({ name, fieldNames = [] }: EntityProperty): boolean =>
+    name !== relation.name && fieldNames.some((field) => relation.fieldNames.includes(field));
+  return mayBePartlyNull(relation) && metaOf(entity).props.some(overlaps);
 }
 
 /** The keys of {@link Data} that belong to a property. */

@@ -8,7 +8,16 @@ import {
   type EntityProperty,
 } from '@mikro-orm/core';
 import { loadedNamesOf, metaOf, nameOf, schemaOf, type Data } from '../../private-members.js';
-import { columnsOf, dataOf, flushed, groupBy, storedOf, targetOf, unloadedOf } from '../entity-state.js';
+import {
+  columnsOf,
+  dataOf,
+  flushed,
+  groupBy,
+  mayBePartlyNull,
+  storedOf,
+  targetOf,
+  unloadedOf,
+} from '../entity-state.js';
 import { hashOf, isAmbiguous, isNull, isSameValue, partsOf } from '../values.js';
 import { refusalOf } from './outdated.js';
 
@@ -60,6 +69,7 @@ export class Rows {
   private has(entity: object, column: EntityProperty): boolean {
     if (knownValueOf(entity, column) !== undefined) return true;
     if (column.lazy === true || (column.persist === false && !column.formula)) return false;
+    if (mayBePartlyNull(column)) return !unloadedOf(entity).includes(column.name);
     // A join lists each formula as loaded, also if it has chosen other columns.
     if (this.isNullUndefined && loadedNamesOf(entity).has(column.name))
       return !column.formula || unloadedOf(entity).length === 0;
@@ -122,6 +132,7 @@ export class Rows {
         fields: [...primaryKeys, ...new Set([...columns, ...kind].map(({ name }) => name))] as never,
         populate: joined as never,
       });
+    for (const { name } of columns.filter(mayBePartlyNull)) for (const row of rows) row[name] ??= null;
     const byKey = new Map<string, Data>();
     for (const row of rows)
       byKey.set(hashOf(isComposite ? primaryKeys.map((name) => row[name]) : row[primaryKeys[0]]), row);
