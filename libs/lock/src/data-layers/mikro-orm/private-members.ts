@@ -139,6 +139,13 @@ export function setItems(collection: Collection<object>, items: readonly object[
   for (const item of items) collection.addWithoutPropagation(item);
 }
 
+/** The identity map's own `delete()` looks an entity up by its present key, so it misses an entity that has lost a part of that. */
+export function dropFromIdentityMap(em: EntityManager, entities: readonly object[]): void {
+  const [map, dropped] = [em.getUnitOfWork(false).getIdentityMap(), new Set(entities)];
+  for (const store of new Set(entities.map((entity) => map.getStore(metaOf(entity).root))))
+    for (const [hash, entity] of store) if (dropped.has(entity)) store.delete(hash);
+}
+
 /** MikroORM 6.4 has no getter for it. */
 export function loaderOf(em: EntityManager): EntityLoader {
   return (Reflect.get(em, 'entityLoader') as EntityLoader | undefined) ?? em.getEntityLoader();
@@ -220,6 +227,7 @@ export function checkMembers(global: EntityManager): void {
       'lock',
       'commit',
     ]),
+    ...missingMembers(em.getUnitOfWork(false).getIdentityMap(), ['getStore']),
     ...missingMembers(EntityLoader.prototype, [POPULATE_FIELD]),
     ...missingMembers(em, ['applyFilters', 'entityLoader' in em ? 'entityLoader' : 'getEntityLoader']),
     ...[...em.getMetadata()].slice(0, 1).flatMap((meta) => missingMembers(meta, ['_id', 'comparableProps'])),

@@ -5,7 +5,7 @@
  */
 import { wrap, type ChangeSet, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
-import { ALIASED_STATE, isManaged, metaOf } from '../private-members.js';
+import { ALIASED_STATE, dropFromIdentityMap, isManaged, metaOf } from '../private-members.js';
 import {
   changesOf,
   differences,
@@ -31,7 +31,8 @@ import { Merge } from './merge.js';
 export type WhenFree = (entities: readonly object[], work: () => void) => void;
 
 export class HandOver {
-  private readonly deleted = new Set<object>();
+  /** The entities that the call has deleted, with their rows. An orphan whose key contains its owner has no key after the flush. */
+  private readonly deleted = new Map<object, unknown>();
   /** The properties that the call has updated, per entity. */
   private readonly updated = new WeakMap<object, Set<string>>();
   /** Those entities whose rows the caller had. The method may clear its identity map. */
@@ -45,7 +46,7 @@ export class HandOver {
   ) {}
 
   note({ type, entity, payload }: ChangeSet<object>): void {
-    if (type.startsWith('delete')) return void this.deleted.add(entity);
+    if (type.startsWith('delete')) return void this.deleted.set(entity, rowOf(entity));
     if (!type.startsWith('update')) return;
     const names = Object.keys(payload).map((key) => ownerOf(entity, key));
     this.noteUpdate(entity, names);
@@ -59,7 +60,7 @@ export class HandOver {
 
   /** Takes over the notes of a nested call that has succeeded. */
   include(nested: HandOver): void {
-    for (const entity of nested.deleted) this.deleted.add(entity);
+    for (const [entity, row] of nested.deleted) this.deleted.set(entity, row);
     for (const entity of [...nested.known, ...nested.entities]) {
       const names = nested.updated.get(entity);
       if (names !== undefined) this.noteUpdate(entity, names);
@@ -104,9 +105,9 @@ export class HandOver {
     const [ours, theirs] = [rowsOf(entities), rowsOf(this.deleted.size === 0 ? [] : entitiesOf(caller))];
     for (const entity of gone) if (ours.has(rowOf(entity))) unit.getIdentityMap().delete(entity);
     // Those that are managed again were inserted again, or their deletion was rolled back.
-    const deleted = [...this.deleted].filter((entity) => !isManaged(entity));
-    const ownDeleted = deleted.flatMap((entity) => theirs.get(rowOf(entity)) ?? []);
-    for (const own of ownDeleted) unit.getIdentityMap().delete(own);
+    const deleted = [...this.deleted].filter(([entity]) => !isManaged(entity));
+    const ownDeleted = deleted.flatMap(([entity, row]) => theirs.get(entity) ?? theirs.get(row) ?? []);
+    dropFromIdentityMap(caller, ownDeleted);
     const merge = new Merge(
       caller,
       (item) => unit.getRemoveStack().has(item) || unit.getOrphanRemoveStack().has(item),
