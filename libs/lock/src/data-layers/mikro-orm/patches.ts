@@ -30,6 +30,7 @@ import {
   noteCollectionLoad,
   notePopulate,
   noteRefresh,
+  noteSchema,
   noteTargetLoad,
 } from './entities/refresh/loads.js';
 
@@ -37,6 +38,10 @@ export function watchLoads(em: EntityManager): void {
   /** `find()`, `findOne()` and `populate()`, with every strategy. */
   listen(EntityLoader.prototype, POPULATE_FIELD, (_loader, _name, entities, hint, options) =>
     notePopulate(entities, hint, options),
+  );
+  /** The result of each of those, also without a relation to populate. */
+  listen(EntityLoader.prototype, 'populate', (_loader, _name, entities, _hints, options) =>
+    noteSchema(entities, options),
   );
   /** With the dataloader, it passes the loader by. */
   listen(Collection.prototype, 'init', noteCollectionLoad);

@@ -71,7 +71,9 @@ export const loadedNamesOf = (entity: object): Set<string> => stateOf(entity).__
 export const snapshotOf = (entity: object): Data | undefined => stateOf(entity).__originalEntityData;
 /** The schema that the query of an entity has named. An entity with a schema of its own doesn't show that. */
 export const schemaOf = (entity: object): string | undefined =>
-  (metaOf(entity).schema ?? '*') === '*' ? stateOf(entity).__schema : undefined;
+  hasFixedSchema(metaOf(entity)) ? undefined : stateOf(entity).__schema;
+export const hasFixedSchema = ({ schema }: Pick<EntityMetadata, 'schema'>): boolean =>
+  (schema ?? '*') !== '*';
 
 /** The same for all entities of one table in one schema. */
 export function tableOf(entity: object): string {
@@ -175,6 +177,7 @@ export interface Join {
   readonly type: string;
   readonly cond: object;
   readonly subquery?: string;
+  readonly schema?: string;
 }
 
 /** The parts of a query builder that decide which items a joined collection gets. */
@@ -183,13 +186,14 @@ export interface Query {
   readonly joins: Readonly<Record<string, Join>>;
   readonly cond: object;
   readonly groupBy: readonly unknown[];
+  readonly schema?: string;
 }
 
 const QUERY = ['populate', 'joins', 'cond', 'groupBy'];
 
 export function queryOf(builder: object): Query {
   const ofVersion6 = (): unknown =>
-    Object.fromEntries(QUERY.map((name) => [name, Reflect.get(builder, `_${name}`)]));
+    Object.fromEntries([...QUERY, 'schema'].map((name) => [name, Reflect.get(builder, `_${name}`)]));
   return (Reflect.get(builder, 'state') ?? ofVersion6()) as Query;
 }
 

@@ -3,8 +3,9 @@ import { wrap, type Collection, type EntityManager } from '@mikro-orm/core';
 import { isManaged, metaOf, nameOf, schemaOf } from '../../private-members.js';
 import { collectionsOf, fill, flushed, isNew, rowOf, targetOf, unloadedOf } from '../entity-state.js';
 import type { Merge } from '../merge.js';
+import type { Gain } from './gains.js';
 import { noteOf } from './loads.js';
-import { areComplete, groupsOf, readTargets, relationOf, type Gain, type Relation } from './relations.js';
+import { areComplete, groupsOf, readTargets, relationOf, type Relation } from './relations.js';
 import type { Rows } from './rows.js';
 
 export class Items {

@@ -40,7 +40,9 @@ export function noteJoins(builder: {
           (each) => !each.path.startsWith(`${path}.${field}`) || (each.where && isBlank(each.where)),
         );
       const where = own && !isUnknown ? { [hint.field]: own } : undefined;
+      const join = joins.findLast((each) => each.path === path)?.join;
       return {
+        schema: (join && schemaOfJoin(join)) ?? query.schema,
         hint: { ...hint, children: hint.children?.filter(isPlain) },
         filters: false,
         isUnknown,
@@ -49,6 +51,11 @@ export function noteJoins(builder: {
       };
     });
   };
+}
+
+/** The schema among the arguments of a join. Without one, the join has that of its entity. */
+function schemaOfJoin({ schema, prop }: Join): string | undefined {
+  return schema === prop.targetMeta?.schema ? undefined : schema;
 }
 
 /** A join's condition without its alias. Undefined unless it compares the joined entity's plain columns with plain values. */

@@ -4,7 +4,14 @@
  */
 import { isDeepStrictEqual } from 'node:util';
 import { Utils, type Collection, type EntityManager, type EntityProperty } from '@mikro-orm/core';
-import { IS_VERSION_6, managerOf, type Hint } from '../../private-members.js';
+import {
+  hasFixedSchema,
+  IS_VERSION_6,
+  managerOf,
+  metaOf,
+  schemaOf,
+  type Hint,
+} from '../../private-members.js';
 import { groupBy, isCollection, isLoaded, targetsOf } from '../entity-state.js';
 
 /** The columns that a load has chosen. */
@@ -19,6 +26,7 @@ export interface LoadOptions extends Columns {
   readonly populateFilter?: unknown;
   readonly orderBy?: unknown;
   readonly filters?: unknown;
+  readonly schema?: string;
   readonly refresh?: boolean;
 }
 
@@ -46,6 +54,19 @@ const notes = new WeakMap<object, Map<string, Note>>();
 const periods = new WeakMap<EntityManager, FilterPeriod>();
 /** Per entity, what a load by its reference has asked for, if its own columns don't show that. */
 const asked = new WeakMap<object, Columns>();
+/** Per entity with a fixed schema, the first schema that a query for it has named. */
+const namedSchemas = new WeakMap<object, string>();
+
+export function noteSchema(entities: readonly object[], { schema }: LoadOptions = {}): undefined {
+  if (schema === undefined) return;
+  for (const entity of entities)
+    if (Utils.isEntity(entity) && hasFixedSchema(metaOf(entity)) && !namedSchemas.has(entity))
+      namedSchemas.set(entity, schema);
+}
+
+export function namedSchemaOf(entity: object): string | undefined {
+  return namedSchemas.get(entity);
+}
 
 export function noteOf(entity: object, name: string): Note | undefined {
   return notes.get(holderOf(entity, name))?.get(name);
@@ -93,6 +114,7 @@ function loadOf(entity: object, hint: Hint, options: LoadOptions): Load {
     fields,
     exclude,
     isUnknown,
+    schema: options.schema ?? schemaOf(entity) ?? em?.schema,
     filters: copyOf(filters),
     period: em && periods.get(em),
   };
@@ -154,7 +176,11 @@ export function notePopulate(
       made.set(note(entity, name, joined), entity);
     }
   }
-  return () => made.forEach((entity, each) => (each.found = targetsOf(entity, name)));
+  return () =>
+    made.forEach((entity, each) => {
+      each.found = targetsOf(entity, name);
+      noteSchema(each.found, load);
+    });
 }
 
 export function noteCollectionLoad(
@@ -165,7 +191,7 @@ export function noteCollectionLoad(
     owner,
     property: { name },
   } = collection;
-  const { where, orderBy, filters, limit, offset, populate } = options;
+  const { where, orderBy, filters, limit, offset, populate, schema } = options;
   const hint = { field: name, children: hintsOf(populate), limit, offset };
   const [fields, exclude] = [options.fields, options.exclude].map((paths) =>
     paths?.map((path) => `${name}.${path}`),
@@ -173,6 +199,7 @@ export function noteCollectionLoad(
   const load = loadOf(owner, hint, {
     where: { [name]: where },
     orderBy: { [name]: orderBy },
+    schema,
     filters,
     fields,
     exclude,
@@ -185,7 +212,7 @@ export function noteRefresh(
   entity: object,
   options: LoadOptions & { readonly populate?: unknown; readonly populateWhere?: unknown } = {},
 ): () => void {
-  const { fields, exclude, filters } = options;
+  const { fields, exclude, filters, schema } = options;
   // A path in `fields` populates the relations on its way.
   const implied = fields?.flatMap((path) => /^.+(?=\.)/.exec(path) ?? []);
   const hints = hintsOf([...Utils.asArray(options.populate), ...(implied ?? [])]);
@@ -198,6 +225,7 @@ export function noteRefresh(
     return loadOf(entity, hint, {
       ...above.reduce<Columns>(columnsBelow, { fields, exclude }),
       filters,
+      schema,
       where,
     });
   };
@@ -241,6 +269,7 @@ export function noteTree(
     const load = describe(hint, prefix + name);
     for (const entity of entities) note(entity, name, load);
     const targets = new Set(entities.flatMap((entity) => targetsOf(entity, name)));
+    noteSchema([...targets], load);
     noteTree([...targets], hint.children ?? [], describe, `${prefix}${name}.`);
   }
 }

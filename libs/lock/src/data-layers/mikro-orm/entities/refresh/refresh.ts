@@ -4,7 +4,7 @@
  * 1. Read the rows, and compare them by value (`rows.ts`).
  * 2. Set the properties that differ. Changes that are not flushed yet stay, which MikroORM's `refresh()` would discard.
  * 3. Give each loaded collection the items that its condition finds now (`items.ts`).
- * 4. Load the entities that are new in a relation (`relations.ts`), and run `onLoad` for the rows that have changed.
+ * 4. Load the entities that are new in a relation (`gains.ts`), and run `onLoad` for the rows that have changed.
  *
  * What can't be brought up to date is refused when the method relies on it (`outdated.ts`).
  */
@@ -23,11 +23,12 @@ import {
   versionsOf,
   write,
 } from '../entity-state.js';
+import { loadGains, type Gain } from './gains.js';
 import { Items } from './items.js';
 import { noteOf } from './loads.js';
 import { Merge } from '../merge.js';
 import { noteReplaced, Outdated } from './outdated.js';
-import { groupsOf, loadGains, readTargets, relationOf, type Gain, type Relation } from './relations.js';
+import { groupsOf, readTargets, relationOf, type Relation } from './relations.js';
 import { Rows, type ChangedRow } from './rows.js';
 import { SavedProperty } from '../saved-entity.js';
 

@@ -7,7 +7,7 @@ import {
   type EntityManager,
   type EntityProperty,
 } from '@mikro-orm/core';
-import { loadedNamesOf, metaOf, nameOf, schemaOf, type Data } from '../../private-members.js';
+import { loadedNamesOf, metaOf, nameOf, type Data } from '../../private-members.js';
 import {
   columnsOf,
   dataOf,
@@ -20,6 +20,7 @@ import {
 } from '../entity-state.js';
 import { hashOf, isAmbiguous, isNull, isSameValue, partsOf } from '../values.js';
 import { refusalOf } from './outdated.js';
+import { schemaOfRow } from './schemas.js';
 
 /** A row that differs from what its entity has read. */
 export interface ChangedRow {
@@ -57,7 +58,7 @@ export class Rows {
       const shapeOf = (entity: object): string =>
         all.reduce(
           (shape, column) => (this.has(entity, column) ? shape : `${shape} ${column.name}`),
-          schemaOf(entity) ?? '',
+          schemaOfRow(entity) ?? '',
         );
       for (const group of groupBy(ofClass, shapeOf))
         for (const chunk of chunksOf(group))
@@ -128,7 +129,7 @@ export class Rows {
       .getDriver()
       .find(nameOf(meta), condition ? { $and: [where, condition] } : where, {
         ctx: this.em.getTransactionContext<object>(),
-        schema: schemaOf(entities[0]) ?? this.em.schema,
+        schema: schemaOfRow(entities[0]) ?? this.em.schema,
         fields: [...primaryKeys, ...new Set([...columns, ...kind].map(({ name }) => name))] as never,
         populate: joined as never,
       });
@@ -180,7 +181,7 @@ export class Rows {
   ): Promise<readonly object[]> {
     const hidden: object[] = [];
     for (const asked of groupBy(entities, metaOf)
-      .flatMap((group) => groupBy(group, schemaOf))
+      .flatMap((group) => groupBy(group, schemaOfRow))
       .flatMap(chunksOf)) {
       // A filter throws without its arguments. The caller then passes them to each query, which always asks the database.
       const condition = await em
@@ -226,7 +227,7 @@ export function twinOf(reader: EntityManager, entity: object, row: Data): object
     merge: true,
     refresh: true,
     convertCustomTypes: true,
-    schema: schemaOf(entity) ?? reader.schema,
+    schema: schemaOfRow(entity) ?? reader.schema,
   };
   return reader.getEntityFactory().create<object>(nameOf(metaOf(entity)), row, options);
 }

@@ -1,0 +1,30 @@
+/**
+ * The schema that the refresh names in a query. An entity of a tenant's schema knows that schema. A shared entity has a fixed one, so
+ * only its loads tell in which schema the targets of its relations are. Undefined stands for the schema of the entity manager.
+ */
+import { hasFixedSchema, metaOf, schemaOf } from '../../private-members.js';
+import { targetsOf } from '../entity-state.js';
+import { namedSchemaOf, noteOf } from './loads.js';
+
+export function schemaOfRelation(owner: object, name: string): string | undefined {
+  return knownSchemaOf(owner, name) ?? namedSchemaOf(owner);
+}
+
+/** For the row of an entity, with the keys of its relations to one. */
+export function schemaOfRow(entity: object): string | undefined {
+  if (!hasFixedSchema(metaOf(entity))) return schemaOf(entity);
+  const relations = metaOf(entity).relations.filter(
+    ({ kind, targetMeta }) => ['m:1', '1:1'].includes(kind) && targetMeta && !hasFixedSchema(targetMeta),
+  );
+  return relations.map(({ name }) => knownSchemaOf(entity, name)).find(Boolean) ?? namedSchemaOf(entity);
+}
+
+function knownSchemaOf(owner: object, name: string): string | undefined {
+  const note = noteOf(owner, name);
+  const [first] = note?.found ?? [];
+  return (
+    (first && schemaOf(first)) ??
+    note?.load.schema ??
+    [owner, ...targetsOf(owner, name)].map(schemaOf).find(Boolean)
+  );
+}
