@@ -4,6 +4,7 @@ import {
   EntitySchema,
   LockMode,
   MikroORM,
+  OptimisticLockError,
   RequestContext,
   UnitOfWork,
   Utils,
@@ -138,6 +139,80 @@ describeOnDatabases(`the entities of a call on MikroORM ${Utils.getORMVersion()}
   });
 
   const inRequest = (title: string, test: () => Promise<void>) => it(title, () => request(test));
+
+  describe('a checked version', () => {
+    const checked = (lockVersion: number) =>
+      em.findOneOrFail(Cart, 1, { lockMode: LockMode.OPTIMISTIC, lockVersion });
+    const overtake = () => sql("UPDATE cart SET status = 'theirs', version = version + 1");
+    const edit = () => locked(async () => void ((await cart()).status = 'mine'));
+
+    inRequest('fails a call in a transaction that has read before', async () => {
+      await expect(em.transactional(() => checked(1).then(overtake).then(edit))).rejects.toThrow(
+        OptimisticLockError,
+      );
+      expect(await column('status', 'cart')).toEqual(['theirs']);
+    });
+
+    inRequest('lets the calls of such a transaction pass without another writer', async () => {
+      await em.transactional(async () => {
+        await checked(1).then(edit);
+        await locked(async () => void ((await cart()).status = 'paid'));
+      });
+      expect(await column('version', 'cart')).toEqual([3]);
+    });
+
+    inRequest('leaves a check inside the method to the version of the row', async () => {
+      await checked(1).then(overtake);
+      await expect(locked(() => checked(1))).rejects.toThrow(OptimisticLockError);
+      await locked(() => checked(2).then(edit));
+      expect(await column('status', 'cart')).toEqual(['mine']);
+    });
+
+    inRequest('counts after the call that has refreshed and checked it', async () => {
+      await cart().then(overtake);
+      await locked(() => checked(2));
+      await expect(overtake().then(edit)).rejects.toThrow(OptimisticLockError);
+    });
+
+    inRequest('ends when the method reads the entity afresh', async () => {
+      const own = await checked(1);
+      await overtake();
+      await locked(() => em.refresh(own).then(edit));
+      expect(await column('status', 'cart')).toEqual(['mine']);
+    });
+  });
+
+  describe('change sets without a running flush', () => {
+    inRequest('let a call begin, also after a failed flush of a collection', async () => {
+      (await cart()).wishes.add(await product(2));
+      const sync = jest.spyOn(em.getDriver(), 'syncCollections').mockImplementationOnce(fails);
+      await expect(em.flush().finally(() => sync.mockRestore())).rejects.toThrow(/^no$/);
+      em.getUnitOfWork().computeChangeSets();
+      await locked(take);
+      await em.flush();
+      expect([await stocks(), await wishes()]).toEqual([
+        [99, 100],
+        [1, 2],
+      ]);
+    });
+
+    inRequest('let a call begin while a queued flush waits for it', async () => {
+      const [reached, go] = [gate(), gate()];
+      const own = em.fork({ cloneEventManager: true });
+      own.getEventManager().registerSubscriber({ afterUpdate: () => (reached.open(), go.passed) });
+      await RequestContext.create(own, async () => {
+        await take();
+        const flushes = [em.flush(), em.flush()];
+        await reached.passed;
+        const call = locked(take);
+        await eventually('the call has its lock', () => app.isHeld('shop'));
+        await sql('SELECT 1');
+        go.open();
+        await Promise.all([...flushes, call]);
+      });
+      expect(await stocks()).toEqual([98, 100]);
+    });
+  });
 
   describe('the refresh', () => {
     it('loses no change of an argument, also in a nested call', async () => {

@@ -24,6 +24,13 @@ export class Order extends Row {
   version!: number;
   user: User | null = null;
   items = new Collection<Item>(this);
+  links = new Collection<Link>(this);
+}
+
+/** Its key contains its owner, so it loses that key as an orphan. */
+export class Link {
+  order!: Order;
+  place!: number;
 }
 
 export class Item extends Row {
@@ -66,6 +73,15 @@ export const schemas = () => [
       version: { type: 'integer', version: true },
       user: { kind: 'm:1', entity: () => User, nullable: true },
       items: { kind: '1:m', entity: () => Item, mappedBy: 'order', orphanRemoval: true },
+      links: { kind: '1:m', entity: () => Link, mappedBy: 'order', orphanRemoval: true },
+    },
+  }),
+  new EntitySchema({
+    class: Link,
+    tableName: 'links',
+    properties: {
+      order: { kind: 'm:1', entity: () => Order, primary: true },
+      place: { type: 'integer', primary: true },
     },
   }),
   new EntitySchema({
@@ -82,5 +98,6 @@ export const ROWS = {
   users: `(id, count, settings, profile_id) VALUES (1, 0, '{"marks":[0]}', 1), (2, 0, '{"marks":[0]}', NULL)`,
   users_tags: '(user_id, tag_id) VALUES (1, 1), (1, 2), (2, 1)',
   orders: '(id, count, version, user_id) VALUES (1, 0, 1, 1), (2, 0, 1, 2)',
+  links: '(order_id, place) VALUES (1, 1), (1, 2), (2, 1), (2, 2)',
   items: '(id, count, order_id) VALUES (1, 0, 1), (2, 0, 2), (3, 0, 1)',
 };

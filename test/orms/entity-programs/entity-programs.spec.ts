@@ -10,7 +10,14 @@ import { startWithOrm, type OrmApplication } from '../../support/orms/orm-applic
 import { mikroOrmOptions } from '../../support/orms/orms';
 import { describeOnDatabases } from '../../support/typeorm/lock-bench';
 import { schemas } from './entities';
-import { failingProgram, plainProgram, staleProgram } from './generator';
+import {
+  checkedProgram,
+  computedProgram,
+  failingProgram,
+  orphanProgram,
+  plainProgram,
+  staleProgram,
+} from './generator';
 import { Runner, Service } from './runner';
 
 const COUNT = Number(process.env['ENTITY_PROGRAMS'] ?? 20);
@@ -40,6 +47,9 @@ describeOnDatabases(`programs of entities with MikroORM ${Utils.getORMVersion()}
     ['give the answers and rows of transactional()', plainProgram],
     ['keep nothing of a call that fails', failingProgram],
     ['lose no write of another connection', staleProgram],
+    ['delete the orphans of new owners, and those with composite keys', orphanProgram],
+    ['fail on a checked version, until its entity is updated', checkedProgram],
+    ['end after computeChangeSets()', computedProgram],
   ])(
     '%s',
     async (title, generate) => {

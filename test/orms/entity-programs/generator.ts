@@ -1,7 +1,7 @@
 /** Makes programs from seeds. A step on an empty slot does nothing, so any step may be left out of a program. */
-import { Collection, wrap, type EntityManager } from '@mikro-orm/core';
+import { Collection, LockMode, wrap, type EntityManager } from '@mikro-orm/core';
 import { Random } from '../../support/random';
-import { CLASSES, Item, type Entity, type Kind, type Row } from './entities';
+import { CLASSES, Item, Link, Order, type Entity, type Kind, type Row } from './entities';
 
 /** Such as `order0`. Caller and method share the slots, which stand for arguments and results. */
 export type Slot<K extends Kind = Kind> = `${K}${number}`;
@@ -37,6 +37,10 @@ const RELATIONS = {
   item: ['order'],
 };
 const FLUSH: Action = { text: 'flush', run: ({ em }) => em.flush() };
+const COMPUTE: Action = {
+  text: 'computeChangeSets()',
+  run: ({ em }) => em.getUnitOfWork().computeChangeSets(),
+};
 
 export const classOf = (slot: Slot): typeof Row => CLASSES[slot.slice(0, -1) as Kind];
 
@@ -219,6 +223,35 @@ class Writer extends Random {
     ]);
   }
 
+  /** An order with an id of the application, which gets its entity manager only from a fork or a flush. */
+  builtOrder(): Action {
+    const ids = [(this.lastId += 1), (this.lastId += 1)];
+    const run = (scene: Scene) => {
+      const order = Object.assign(new Order(), { id: ids[0] });
+      order.items.add(ids.map((id) => Object.assign(new Item(), { id })));
+      order.links.add(ids.map((place) => Object.assign(new Link(), { order, place })));
+      scene.em.persist(order);
+      put(scene, 'order0', order);
+    };
+    return { text: `order0 = persist(new ${ids[0]} with items and links)`, run };
+  }
+
+  orphan(): Action {
+    const [name, how] = [
+      this.pick(['items', 'links'] as const),
+      this.pick(['remove', 'removeAll', 'set'] as const),
+    ];
+    const rankOf = (each: Item | Link) => ('place' in each ? each.place : each.id);
+    return using<['order']>(`order0.${name}.${how}()`, ['order0'], async ([order]) => {
+      const collection = order[name] as Collection<Item | Link>;
+      const all = [...(await collection.loadItems())].sort((one, other) => rankOf(one) - rankOf(other));
+      if (how === 'remove') collection.remove(all.slice(0, 1));
+      else if (how === 'set') collection.set(all.slice(1));
+      else collection.removeAll();
+      return all.map(rankOf);
+    });
+  }
+
   removal(): Action {
     const slot = this.slot(this.pick(KINDS));
     return using<[Kind]>(`em.remove(${slot})`, [slot], ([entity], { em, slots }) => {
@@ -280,6 +313,46 @@ class Writer extends Random {
     ];
   }
 
+  orphanProgram(): Program {
+    const steps = () =>
+      this.some(0, 2, () => this.pick([this.orphan(), this.orphan(), this.increment(), FLUSH]));
+    const call = (inner: Program = []): Call => ({ fails: this.oneIn(4), steps: [...steps(), ...inner] });
+    const round = () => [call(this.oneIn(3) ? [call()] : []), ...steps()];
+    const start = this.oneIn(2)
+      ? [this.builtOrder(), { steps: [] }]
+      : [this.find('order', 'order0'), ...steps()];
+    return [...start, ...this.some(1, 3, round).flat(), this.orphan()];
+  }
+
+  computedProgram(): Program {
+    const changes = () => this.some(1, 3, () => this.pick([this.increment(), this.relation()]));
+    const round = () => [...changes(), COMPUTE, { steps: changes() }];
+    return [...this.loads(), ...this.some(1, 2, round).flat()];
+  }
+
+  checkedProgram(): Program {
+    const check = using<['order']>('check the version of order0', ['order0'], ([order], { em }) =>
+      em.lock(order, LockMode.OPTIMISTIC, order.version),
+    );
+    const edit = using<['order']>('order0.count += 1', ['order0'], ([order]) => void (order.count += 1));
+    const text = 'UPDATE orders SET count = count + 100, version = version + 1';
+    const write: Action = {
+      text: `another connection: ${text}`,
+      run: async ({ sql }) => void (await sql(text)),
+    };
+    const between = () =>
+      this.some(0, 2, () => this.pick([FLUSH, { steps: [] }, { steps: [edit, FLUSH], fails: true }]));
+    const round = (): Program => [
+      this.pick([check, { steps: [check] }]),
+      ...between(),
+      ...(this.oneIn(2) ? [write, ...between()] : []),
+      ...this.pick<Program>([[{ steps: [edit] }], [{ steps: [{ steps: [edit] }] }], [edit, FLUSH]]),
+      // The entity's own update has ended the check.
+      ...(this.oneIn(2) ? [write, { isStale: true, steps: [edit] }] : []),
+    ];
+    return [this.find('order', 'order0'), ...this.some(1, 3, round).flat()];
+  }
+
   staleProgram(): Program {
     const increments = () => this.some(2, 6, () => this.increment());
     const round = () => [
@@ -292,6 +365,9 @@ class Writer extends Random {
 
 export const plainProgram = (seed: number) => new Writer(seed).program(false);
 export const failingProgram = (seed: number) => new Writer(seed).program(true);
+export const orphanProgram = (seed: number) => new Writer(seed).orphanProgram();
+export const computedProgram = (seed: number) => new Writer(seed).computedProgram();
+export const checkedProgram = (seed: number) => new Writer(seed).checkedProgram();
 export const staleProgram = (seed: number) => new Writer(seed).staleProgram();
 
 export function print(program: Program, indent = ''): string {

@@ -1,6 +1,6 @@
 /** Runs a program in `em.transactional()`, which is the yardstick, and under the decorator. */
 import { isDeepStrictEqual } from 'node:util';
-import { RequestContext, type EntityManager } from '@mikro-orm/core';
+import { OptimisticLockError, RequestContext, type EntityManager } from '@mikro-orm/core';
 import { DistributedLock } from 'nestjs-distributed-lock';
 import type { DataSource } from 'typeorm';
 import { ROWS } from './entities';
@@ -99,7 +99,11 @@ export class Runner {
       for (const table of Object.keys(ROWS).reverse()) await manager.query(`DELETE FROM ${table}`);
       for (const [table, rows] of Object.entries(ROWS)) await manager.query(`INSERT INTO ${table} ${rows}`);
     });
-    await RequestContext.create(em, () => steps(program).then(() => em.flush()));
+    await RequestContext.create(em, () => steps(program).then(() => em.flush())).catch((error: unknown) => {
+      if (!(error instanceof OptimisticLockError && print(program).includes('check the version')))
+        throw error;
+      answers.push('the optimistic lock fails');
+    });
     for (const table of Object.keys(ROWS))
       answers.push(`${table}: ${JSON.stringify(await scene.sql(`SELECT * FROM ${table} ORDER BY 1, 2`))}`);
     return answers;
