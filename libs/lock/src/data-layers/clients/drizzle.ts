@@ -9,7 +9,7 @@ export const DRIZZLE: KnownClient = {
   sendsGivenText: true,
   sendsAfterEnd: true,
   // postgres.js fails a transaction for each failed query, unless that was sent through a savepoint of its own.
-  nest: (tx: Drizzle, callback) => nest(tx, callback as Work),
+  nest: (tx: Drizzle, callback) => nest(tx, tx, callback as Work),
   isMysql: (client: { dialect?: { escapeName?: (name: string) => string } }) =>
     client.dialect?.escapeName?.('a') === '`a`',
   poolSize: (client: { $client?: { options?: { max?: number } } }) => client.$client?.options?.max,
@@ -53,18 +53,29 @@ interface Drizzle {
 const nativeTransactions = new WeakMap<Drizzle, Drizzle['transaction']>();
 
 /** Drizzle's own nested transaction. Most drivers would give it the same session, which could not tell its queries from others. */
-function nest(tx: Drizzle, work: Work, ...more: unknown[]): Promise<unknown> {
-  const { session } = tx;
+function nest(tx: Drizzle, self: Drizzle, work: Work, ...more: unknown[]): Promise<unknown> {
+  const { session } = self;
   // It reads the session before its first `await`.
-  tx.session = Object.create(session) as Session;
+  self.session = Object.create(session) as Session;
   try {
-    return (nativeTransactions.get(tx) ?? tx.transaction).call(tx, work, ...more);
+    return (nativeTransactions.get(tx) ?? tx.transaction).call(self, work, ...more);
   } finally {
-    tx.session = session;
+    self.session = session;
   }
 }
 
-function callNative({ session }: Drizzle, name: string, ...args: unknown[]): unknown {
+/** The gate may choose another handle than the one that the application has copied. That handle then gets what the copy has changed. */
+function withChangesOf<T extends object>(copy: T | undefined, original: T, chosen: T): T {
+  if (copy === undefined || copy === original) return chosen;
+  const changes: Partial<T> = {};
+  // The connection is always that of the chosen handle.
+  for (const name in copy)
+    if (name !== 'client' && typeof copy[name] !== 'function' && copy[name] !== original[name])
+      changes[name] = copy[name];
+  return Object.keys(changes).length === 0 ? chosen : Object.assign(Object.create(chosen) as T, changes);
+}
+
+function callNative(session: Session, name: string, ...args: unknown[]): unknown {
   return ((session[NATIVE] ?? session)[name] as Method).apply(session, args);
 }
 
@@ -75,28 +86,37 @@ function routeDrizzle(tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>): D
   session[NATIVE] ??= Object.fromEntries([...PREPARING, ...BULK_WRITES].map((name) => [name, session[name]]));
   for (const name of PREPARING.filter(has)) session[name] = routePrepare(name, tx, client, gate);
   for (const name of BULK_WRITES.filter(has)) {
-    session[name] = (...args: unknown[]) =>
-      gate.query(
+    session[name] = function (this: Session, ...args: unknown[]) {
+      return gate.query(
         { reads: [], writes: 'unknown' },
-        async (_sql, newest = tx) => await callNative(newest, name, ...args),
-        async (readOnly = client) => await callNative(readOnly, name, ...args),
+        async (_sql, newest = tx) =>
+          await callNative(withChangesOf(this, session, newest.session), name, ...args),
+        async (readOnly = client) => await callNative(readOnly.session, name, ...args),
       );
+    };
   }
   if (!nativeTransactions.has(tx)) nativeTransactions.set(tx, tx.transaction);
-  tx.transaction = (work, ...more) =>
-    gate.nested({
+  tx.transaction = function (this: Drizzle | undefined, work, ...more) {
+    const selfOn = (on: Drizzle): Drizzle => {
+      const self = withChangesOf(this, tx, on);
+      if (self !== on) self.session = withChangesOf(this?.session, session, on.session);
+      return self;
+    };
+    return gate.nested({
       tx,
-      begin: (on, callback) => nest(on, callback, ...more),
+      begin: (on, callback) => nest(on, selfOn(on), callback, ...more),
       work: (inner, innerGate) => work(routeDrizzle(inner, client, innerGate)),
-      outside: () => client.transaction(work, ...more),
+      outside: () => selfOn(client).transaction(work, ...more),
     });
+  };
   return tx;
 }
 
 function routePrepare(name: string, tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>): Prepare {
-  return (query, ...more) => {
+  const { session } = tx;
+  return function (this: Session, query, ...more) {
     const prepareOn = (on: Drizzle, sql: string): Prepared =>
-      callNative(on, name, withText(query, sql), ...more) as Prepared;
+      callNative(withChangesOf(this, session, on.session), name, withText(query, sql), ...more) as Prepared;
     const prepared = prepareOn(tx, query.sql);
     const execute = prepared.execute.bind(prepared);
     const again = (on: Drizzle, sql: string): Prepared =>

@@ -65,8 +65,10 @@ function routePrisma(tx: Members, client: Members, gate: QueryGate<Members>): Me
   };
   /** The methods of `$extends` send their queries through `this`, or through its `$parent`. */
   const routeModel = (name: string, model: Members): Members => {
-    const methods = wrapMethods(model, (action, args) =>
-      lazy(effectsOf(name, action), (on) => call(on[name], action, args, on === tx ? routedModel : on[name])),
+    const methods = wrapMethods(model, (action, args, self) =>
+      lazy(effectsOf(name, action), (on) =>
+        call(on[name], action, args, on === tx ? (self ?? routedModel) : on[name]),
+      ),
     );
     const parent = (): Members =>
       routePrisma(model['$parent'] as Members, (client[name] as Members)['$parent'] as Members, gate);
@@ -107,10 +109,15 @@ function rawSql(query: unknown): string {
     : ((query as { readonly sql?: string } | undefined)?.sql ?? '');
 }
 
-function wrapMethods(target: Members, wrapper: (name: string, args: unknown[]) => unknown): Members {
+function wrapMethods(
+  target: Members,
+  wrapper: (name: string, args: unknown[], self: unknown) => unknown,
+): Members {
   const get = (_target: Members, name: string | symbol): unknown =>
     typeof name === 'string' && typeof target[name] === 'function' && name !== 'constructor'
-      ? (...args: unknown[]) => wrapper(name, args)
+      ? function (this: unknown, ...args: unknown[]) {
+          return wrapper(name, args, this);
+        }
       : target[name];
   return new Proxy(target, { get });
 }

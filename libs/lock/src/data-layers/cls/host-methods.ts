@@ -97,9 +97,10 @@ function guardReads(record: HostRecord, tx: unknown, attempt: () => LayerLink | 
   return record.layer.route?.(tx as Handle, gate);
 }
 
-/** Runs a `@Transactional()` method or a call of `withTransaction()`. */
+/** Runs a `@Transactional()` method or a call of `withTransaction()`, on the record's host or a copy of it. */
 export function runWithTransaction<T>(
   record: HostRecord,
+  host: TransactionHost,
   native: TransactionHost['withTransaction'],
   request: TransactionArguments<T>,
 ): Promise<T> {
@@ -108,19 +109,18 @@ export function runWithTransaction<T>(
   const propagation = typeof request[0] === 'string' ? request[0] : 'REQUIRED';
   if (link === undefined || (propagation !== 'REQUIRED' && propagation !== 'NESTED')) return natively();
   const { transaction } = link;
-  if (transaction.isEnding)
-    return transaction.decided().then(() => record.host.withTransaction<T>(...request));
+  if (transaction.isEnding) return transaction.decided().then(() => host.withTransaction<T>(...request));
   if (transaction.refusesWrites()) return Promise.reject(transaction.refusal());
   // In a transactional call, REQUIRED is a savepoint too: without the lock, it would be a transaction of its own.
   const isJoining = propagation === 'REQUIRED' && transaction.frame?.joinsAllQueries !== true;
   if (isJoining || !record.isFenced) return natively();
   const work = request.findLast((each) => typeof each === 'function') as () => Promise<T>;
   try {
-    if (transaction.frame?.joinsAllQueries === true) checkIsolation(record, link, request);
+    if (transaction.frame?.joinsAllQueries === true) checkIsolation(host, link, request);
   } catch (error) {
     return Promise.reject(error);
   }
-  const canNest = link.isRouted && typeof adapterOf(record.host).wrapWithNestedTransaction === 'function';
+  const canNest = link.isRouted && typeof adapterOf(host).wrapWithNestedTransaction === 'function';
   const tx = runAsOwn((): Handle => record.host.tx);
   // Knex would make it wait for that savepoint, whose code may await it.
   const wouldWait = transaction.isUnderLock && hasUnnotedSavepoint(tx);
@@ -146,9 +146,9 @@ export function runWithTransaction<T>(
 }
 
 /** The adapters ignore the level of a savepoint. Without the lock, this one would have been a transaction with that level. */
-function checkIsolation(record: HostRecord, link: LayerLink, request: readonly unknown[]): void {
+function checkIsolation(host: TransactionHost, link: LayerLink, request: readonly unknown[]): void {
   const given = request.find((each) => typeof each === 'object') as Parameters<Begin>[0] | null;
-  const byDefault = adapterOf(record.host).defaultTxOptions?.['isolationLevel'];
+  const byDefault = adapterOf(host).defaultTxOptions?.['isolationLevel'];
   // On MySQL and MariaDB, a locked call overrides the adapter's default.
   const isOverridden = link.begunBy === 'lock' && link.lockedIn === 'mysql';
   const isDefaultWanted = /serializable/i.test(JSON.stringify(byDefault ?? ''));
@@ -159,12 +159,15 @@ function checkIsolation(record: HostRecord, link: LayerLink, request: readonly u
 }
 
 /** @param native - reads the host's own `tx` */
-export function currentTx(record: HostRecord, native: () => object): unknown {
+export function currentTx(record: HostRecord, host: TransactionHost, native: () => object): unknown {
   const link = currentLinkOf(record);
   link?.noteUse();
   if (link?.isRouted === true && link.transaction.refusesWrites()) return link.tx;
   const tx = native();
-  if (record.isCommitted(tx)) return record.owner?.fallback() ?? record.fallback;
+  if (record.isCommitted(tx)) {
+    const owner = adapterOf(host) === adapterOf(record.host) ? record.owner : undefined;
+    return owner?.fallback() ?? adapterOf(host).getFallbackInstance();
+  }
   return tx === link?.tx && record.routesCopy ? nestedTxOf(record, link) : tx;
 }
 

@@ -4,7 +4,7 @@
  *
  * - **When**: `LockModule` patches each `TransactionHost` among the providers at its start, whichever strategy it has, unless it
  *   has `integrations: { cls: false }`. `clsTransactions()` patches its hosts at their first use. A patch is never removed.
- * - **Where**: on the host and on the object that its adapter has given it. No class is changed.
+ * - **Where**: on the host and on the object that its adapter has given it. No class is changed, and a copy keeps its `this`.
  * - **With the adapter for TypeORM**, a host gets only the first table, because `../typeorm/patches.ts` sees its transactions. It gets
  *   both if it is given to `clsTransactions({ query })`.
  *
@@ -23,39 +23,49 @@
  * `private-members.ts` lists what is read beyond the package's documented API.
  */
 import { knownClientOf } from '../clients/clients.js';
+import { override } from '../clients/override.js';
 import { useClient } from './host-layer.js';
 import { currentTx, runFenceable, runObserved, runWithTransaction } from './host-methods.js';
 import { recordOf, type HostOwner, type HostRecord } from './host-record.js';
-import { adapterOf, missingOfHost, unfitHost, type TransactionHost } from './private-members.js';
+import {
+  adapterOf,
+  isTransactionHost,
+  missingOfHost,
+  unfitHost,
+  type TransactionHost,
+} from './private-members.js';
 
 /** The first table: what running code learns of its transaction. */
 function patchContext(record: HostRecord): void {
   const { host } = record;
   const prototype = Object.getPrototypeOf(host) as { readonly tx: object };
-  const native = {
-    tx: (): object => Reflect.get(prototype, 'tx', host),
-    isTransactionActive: host.isTransactionActive.bind(host),
-  };
+  const txOf = (self: TransactionHost): object => Reflect.get(prototype, 'tx', self);
+  const { isTransactionActive } = host;
 
-  /**
-   * Work that outlives a nested `@Transactional()` has a copy of the context, which still shows the transaction after its commit.
-   * If `clsTransactions()` sees the queries, or the adapter is that for TypeORM, such work gets the client itself. In the first case,
-   * work that outlives the rollback of a transaction with locks keeps the `tx`, which refuses its writes. Without any lock, the host answers.
-   */
-  Object.defineProperty(host, 'tx', { configurable: true, get: () => currentTx(record, native.tx) });
+  override(host, {
+    /**
+     * Work that outlives a nested `@Transactional()` has a copy of the context, which still shows the transaction after its commit.
+     * If `clsTransactions()` sees the queries, or the adapter is that for TypeORM, such work gets the client itself. In the first case,
+     * work that outlives the rollback of a transaction with locks keeps the `tx`, which refuses its writes. Without any lock, the host answers.
+     */
+    get tx() {
+      const self = this as TransactionHost;
+      return currentTx(record, self, () => txOf(self)) as never;
+    },
 
-  /** False after the commit, for the same reason. So a later `@Transactional()` begins a transaction of its own. */
-  host.isTransactionActive = () => native.isTransactionActive() && !record.isCommitted(native.tx());
+    /** False after the commit, for the same reason. So a later `@Transactional()` begins a transaction of its own. */
+    isTransactionActive(this: unknown) {
+      const self = receiverOf(this, host);
+      return isTransactionActive.call(self) && !record.isCommitted(txOf(self));
+    },
+  });
 }
 
 /** The second table: how transactions begin and end. */
 function patchTransactions(record: HostRecord): void {
   const { host } = record;
   const adapter = adapterOf(host);
-  const native = {
-    wrapWithTransaction: adapter.wrapWithTransaction.bind(adapter),
-    withTransaction: host.withTransaction.bind<TransactionHost['withTransaction']>(host),
-  };
+  const [{ wrapWithTransaction }, { withTransaction }] = [adapter, host];
 
   /**
    * Makes a lock inside a transaction last until its commit, and makes the commit wait for locked calls that were not awaited.
@@ -64,8 +74,12 @@ function patchTransactions(record: HostRecord): void {
    * run one at a time, and the commit waits for them. After the commit, a query on that `tx` is then sent on the client itself. After a
    * rollback, a write on it is refused, and a read runs in a read-only transaction.
    */
-  adapter.wrapWithTransaction = (...request) =>
-    (record.isFenced ? runFenceable : runObserved)(record, native.wrapWithTransaction, ...request);
+  override(adapter, {
+    wrapWithTransaction(...request) {
+      const native = wrapWithTransaction.bind(this ?? adapter);
+      return (record.isFenced ? runFenceable : runObserved)(record, native, ...request);
+    },
+  });
 
   /**
    * `REQUIRED` and `NESTED` wait for a commit that is under way, and are refused in work that outlives the rollback of a
@@ -74,7 +88,22 @@ function patchTransactions(record: HostRecord): void {
    * If `clsTransactions()` uses the host, `NESTED` becomes a savepoint that waits for its turn, so that parallel ones don't undo each
    * other. The adapter makes it, if it can. Inside a call with `transaction: true`, `REQUIRED` does so too, so that its writes are undone when it throws, as they are without the lock.
    */
-  host.withTransaction = (...request) => runWithTransaction(record, native.withTransaction, request);
+  override(host, {
+    withTransaction(...request) {
+      const self = receiverOf(this, host);
+      return runWithTransaction(
+        record,
+        self,
+        withTransaction.bind<TransactionHost['withTransaction']>(self),
+        request,
+      );
+    },
+  });
+}
+
+/** The host or its copy. A method that was taken off the host still works. */
+function receiverOf(self: unknown, host: TransactionHost): TransactionHost {
+  return isTransactionHost(self) ? (self as TransactionHost) : host;
 }
 
 /** Applies the first table. Does nothing the second time. */

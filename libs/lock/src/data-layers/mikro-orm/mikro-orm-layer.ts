@@ -21,6 +21,7 @@ import { isInsideLock, levelAround } from '../../transactions/transaction.js';
 import type { Knex } from '../clients/knex.js';
 import type { Kysely } from '../clients/kysely.js';
 import { endAfter } from '../clients/open-savepoint.js';
+import { override } from '../clients/override.js';
 import { SharedEntities } from './entities/shared-entities.js';
 import { TransactionEvents } from './mikro-orm-context.js';
 import { routeKnexTx, type KnexTx } from './route-knex.js';
@@ -161,23 +162,30 @@ function runWith<T>(em: EntityManager, work: () => T): T {
 
 /** MikroORM drops the isolation level of a nested transaction, and inside a locked call each is nested. No event names the level. */
 function checkIsolation(connection: Connection): void {
-  const begin = connection.begin.bind(connection);
+  const begin = Reflect.get(connection, 'begin');
   const levels = new WeakMap<object, unknown>();
-  connection.begin = async (options) => {
-    const around = options?.ctx as object | undefined;
-    if (around !== undefined && !hasEnded(around) && levelAround()?.joinsAllQueries === true)
-      refuseStricterIsolation(options?.isolationLevel, levels.get(around));
-    const tx = (await begin(options)) as object;
-    levels.set(tx, around === undefined ? options?.isolationLevel : levels.get(around));
-    return tx;
-  };
+  override(connection, {
+    async begin(options) {
+      const around = options?.ctx as object | undefined;
+      if (around !== undefined && !hasEnded(around) && levelAround()?.joinsAllQueries === true)
+        refuseStricterIsolation(options?.isolationLevel, levels.get(around));
+      const tx = (await begin.call(this ?? connection, options)) as object;
+      levels.set(tx, around === undefined ? options?.isolationLevel : levels.get(around));
+      return tx;
+    },
+  });
 }
 
 /** A cached result may lack what the last holder has written, and a new one may be rolled back. MikroORM has no hook for that. */
 function bypassCache(cache: CacheAdapter): void {
-  const [get, set] = [cache.get.bind(cache), cache.set.bind(cache)];
-  cache.get = (...args) => (isInsideLock() ? undefined : get(...args));
-  cache.set = (...args) => (isInsideLock() ? undefined : set(...args));
+  for (const name of ['get', 'set'] as const) {
+    const native = Reflect.get(cache, name);
+    override(cache, {
+      [name](...args: unknown[]): unknown {
+        return isInsideLock() ? undefined : Reflect.apply(native, this ?? cache, args);
+      },
+    });
+  }
 }
 
 function hasEnded(tx: object): boolean {

@@ -43,6 +43,12 @@ export function delayEnd(tx: Transaction, gate: QueryGate<Transaction>): void {
     }
     return now(commit)();
   };
-  tx.commit = () => (tx.finished ? commit() : keep());
-  tx.rollback = () => (tx.finished ? rollback() : undo());
+  // A copy of the handle must show the end too, or Sequelize would send its later queries on a released connection.
+  const shown = (end: () => Promise<unknown>) =>
+    function (this: Transaction | undefined): Promise<unknown> {
+      const isCopy = this !== tx && this?.sequelize === tx.sequelize;
+      return isCopy ? end().finally(() => (this.finished = tx.finished)) : end();
+    };
+  tx.commit = shown(() => (tx.finished ? commit() : keep()));
+  tx.rollback = shown(() => (tx.finished ? rollback() : undo()));
 }

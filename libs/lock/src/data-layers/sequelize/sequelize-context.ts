@@ -20,6 +20,7 @@ export type Work = (tx: Transaction) => unknown;
 
 export interface Sequelize {
   readonly options: { readonly isolationLevel?: string | null; readonly pool?: { readonly max?: number } };
+  readonly connectionManager: object;
   getDialect(): string;
   addHook(name: 'afterQuery', hook: (options: Options) => unknown): unknown;
   query: (sql: string | { readonly query: string }, options?: Options) => Promise<unknown>;
@@ -41,6 +42,11 @@ export function isSequelize(instance: unknown): instance is Sequelize {
   );
 }
 
+/** Whether another object is this instance, or a copy with its connections. */
+export function hasSamePool(sequelize: Sequelize, other: unknown): boolean {
+  return (other as Partial<Sequelize> | null | undefined)?.connectionManager === sequelize.connectionManager;
+}
+
 export function rootOf(tx: Transaction): Transaction {
   return tx.parent ? rootOf(tx.parent) : tx;
 }
@@ -52,8 +58,8 @@ export function transactionAmong(sequelize: Sequelize, args: readonly unknown[])
       ? Object.getOwnPropertyDescriptor(object, name)?.value
       : undefined;
   const isOpen = (value: unknown): value is Transaction =>
-    own(value, 'sequelize') === sequelize &&
     own(value, 'savepoints') !== undefined &&
+    hasSamePool(sequelize, own(value, 'sequelize')) &&
     !rootOf(value as Transaction).finished;
   return args.flatMap((arg) => [arg, own(arg, 'transaction')]).find(isOpen);
 }
@@ -65,7 +71,7 @@ function namespaceOf(sequelize: Sequelize): Namespace | undefined {
 /** The transaction of the running code, if the application has called `Sequelize.useCLS()`. */
 export function transactionOfCls(sequelize: Sequelize): Transaction | undefined {
   const tx = namespaceOf(sequelize)?.get('transaction');
-  return tx?.sequelize === sequelize ? tx : undefined;
+  return tx && hasSamePool(sequelize, tx.sequelize) ? tx : undefined;
 }
 
 /** Runs work with another transaction in that place, if the running code has one there. */

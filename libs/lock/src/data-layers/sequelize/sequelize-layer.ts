@@ -12,6 +12,7 @@ import { isInsideLock, levelAround } from '../../transactions/transaction.js';
 import { endAfter } from '../clients/open-savepoint.js';
 import { delayEnd, sendingIn } from './delayed-end.js';
 import { NestedTransactions, type Route } from './nested-transactions.js';
+import { patchSequelize } from './patches.js';
 import {
   withCls,
   rootOf,
@@ -25,13 +26,12 @@ import {
 
 /**
  * Sequelize has no hook that can delay a query or sees a transaction begin, and `useCLS()` is one for all instances of the process. So
- * this wraps the public methods `query()` and `transaction()` of one instance. Every model calls them.
+ * this wraps the public methods `query()` and `transaction()` of one instance (`patches.ts`). Every model calls them.
  */
 export class SequelizeLayer implements DataLayer<Transaction> {
   readonly traits: DataLayerTraits;
   private readonly native: Pick<Sequelize, 'query' | 'transaction'>;
   private readonly routes = new WeakMap<Transaction, Route>();
-  private readonly nested: NestedTransactions;
   /** The transaction whose callback is around the running code. */
   private readonly around = new AsyncLocalStorage<Transaction | undefined>();
   private observer: TransactionObserver<Transaction> | undefined;
@@ -41,7 +41,6 @@ export class SequelizeLayer implements DataLayer<Transaction> {
       query: sequelize.query.bind(sequelize),
       transaction: sequelize.transaction.bind(sequelize),
     };
-    this.nested = new NestedTransactions(this.native.transaction, this.routes);
     const isMysql = ['mysql', 'mariadb'].includes(sequelize.getDialect());
     this.traits = {
       isMysql,
@@ -100,9 +99,13 @@ export class SequelizeLayer implements DataLayer<Transaction> {
 
   watch(observer: TransactionObserver<Transaction>): void {
     this.observer = observer;
-    this.sequelize.query = (sql, options) => this.send(sql, options ?? {});
-    this.sequelize.transaction = (options, work) =>
-      typeof options === 'function' ? this.begin({}, options) : this.begin(options ?? {}, work);
+    patchSequelize(this.sequelize, {
+      query: (native) => (sql, options) => this.send(native, sql, options ?? {}),
+      transaction: (native) => (options, work) =>
+        typeof options === 'function'
+          ? this.begin(native, {}, options)
+          : this.begin(native, options ?? {}, work),
+    });
   }
 
   /** Inside a locked call `null` joins, too, because it is the usual default of an optional parameter. */
@@ -110,8 +113,11 @@ export class SequelizeLayer implements DataLayer<Transaction> {
     return transaction ?? this.observer?.joined(transaction === null ? undefined : this.around.getStore());
   }
 
-  private send(sql: Parameters<Sequelize['query']>[0], options: Options): Promise<unknown> {
-    const { query } = this.native;
+  private send(
+    query: Sequelize['query'],
+    sql: Parameters<Sequelize['query']>[0],
+    options: Options,
+  ): Promise<unknown> {
     const tx =
       this.joinedBy(options) ??
       (options.transaction === undefined ? transactionOfCls(this.sequelize) : undefined);
@@ -130,17 +136,19 @@ export class SequelizeLayer implements DataLayer<Transaction> {
     );
   }
 
-  private async begin(options: Options, work?: Work): Promise<unknown> {
+  private async begin(native: Sequelize['transaction'], options: Options, work?: Work): Promise<unknown> {
     const tx = this.joinedBy(options);
-    if (tx === undefined) return this.beginOutermost(options, work);
+    if (tx === undefined) return this.beginOutermost(native, options, work);
     const parent = this.routes.get(tx);
-    if (parent === undefined) return this.native.transaction(options, work);
+    if (parent === undefined) return native(options, work);
     const isLocked = this.observer?.joined(parent.known) !== undefined;
     if (isLocked) this.checkIsolation(rootOf(tx), options);
-    const afresh = (): Promise<unknown> => this.beginOutermost({ ...options, transaction: undefined }, work);
+    const afresh = (): Promise<unknown> =>
+      this.beginOutermost(native, { ...options, transaction: undefined }, work);
     const nesting = { parent, options, isLocked, afresh };
-    if (work === undefined) return this.nested.byHand(nesting);
-    return this.nested.withCallback(nesting, (inner) =>
+    const nested = new NestedTransactions(native, this.routes);
+    if (work === undefined) return nested.byHand(nesting);
+    return nested.withCallback(nesting, (inner) =>
       withCls(this.sequelize, inner, () => this.around.run(inner, work, inner)),
     );
   }
@@ -155,14 +163,19 @@ export class SequelizeLayer implements DataLayer<Transaction> {
     refuseStricterIsolation(wanted, root.options?.isolationLevel);
   }
 
-  private async beginOutermost(given: Options, work?: Work): Promise<unknown> {
+  private async beginOutermost(
+    native: Sequelize['transaction'],
+    given: Options,
+    work?: Work,
+  ): Promise<unknown> {
     // In Sequelize, `readOnly` only chooses a replica.
     const options = isInsideLock() ? { ...given, readOnly: false } : given;
-    const isolation =
-      (given['isolationLevel'] as string | undefined) ?? this.sequelize.options.isolationLevel ?? undefined;
-    const begun = (tx: Transaction): Transaction => (this.observer?.begun(tx, isolation), tx);
-    if (work === undefined) return begun((await this.native.transaction(options)) as Transaction);
-    return this.native.transaction(options, (tx) => this.around.run(begun(tx), work, tx));
+    const begun = (tx: Transaction): Transaction => (
+      this.observer?.begun(tx, tx.options?.isolationLevel ?? undefined),
+      tx
+    );
+    if (work === undefined) return begun((await native(options)) as Transaction);
+    return native(options, (tx) => this.around.run(begun(tx), work, tx));
   }
 }
 

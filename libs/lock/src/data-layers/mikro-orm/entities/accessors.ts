@@ -4,6 +4,7 @@
  * collection and `Ref` of a scalar gets methods of its own. They report the use, and then do what they did before.
  * Classes stay as they are. Code that holds a JSON object or an embeddable changes it unseen, so a rollback undoes that change, too.
  */
+import { types } from 'node:util';
 import { ScalarReference, type Collection, type EntityProperty } from '@mikro-orm/core';
 import { slotOf } from '../private-members.js';
 import { isCollection, isNew, propertiesOf } from './entity-state.js';
@@ -74,6 +75,10 @@ function wrapperOf(property: EntityProperty, own: Descriptor | undefined): Descr
   }
   function set(this: object, value: unknown): void {
     const report = reports.get(this);
+    if (report && own?.set === undefined && isCopy(this, report.entity, name)) {
+      Reflect.deleteProperty(this, name);
+      return void Reflect.set(own ? {} : (Object.getPrototypeOf(report.entity) as object), name, value, this);
+    }
     report?.listener(report.entity, property, false);
     if (report && own?.writable === true) return void (report.values[name] = value);
     if (own !== undefined) return own.set?.call(this, value);
@@ -84,6 +89,11 @@ function wrapperOf(property: EntityProperty, own: Descriptor | undefined): Descr
   }
   reporting.add(get);
   return { get, set, enumerable: own?.enumerable === true, configurable: true };
+}
+
+/** Whether an object has got an accessor from an entity, as by `Object.create()`. Its values are its own, unlike those of a proxy. */
+function isCopy(object: object, entity: object, name: string): boolean {
+  return object !== entity && !(types.isProxy(object) && Object.hasOwn(object, name));
 }
 
 /** Code can keep a collection across an `await`, as in `tags.add(await …)`. The entity's accessor misses that change. */
@@ -121,6 +131,8 @@ export function guardReads(collection: Collection<object>, check: () => void): (
 
 function wrapMethod(object: object, name: string, before: (args: unknown[]) => unknown[]): void {
   const native = Reflect.get(object, name) as (...args: unknown[]) => unknown;
-  const value = (...args: unknown[]): unknown => native.apply(object, before(args));
+  const value = function (this: unknown, ...args: unknown[]): unknown {
+    return native.apply(this ?? object, before(args));
+  };
   Reflect.defineProperty(object, name, { value, writable: true, configurable: true });
 }
