@@ -140,6 +140,16 @@ describeOnDatabases(`the entities of a call on MikroORM ${Utils.getORMVersion()}
 
   const inRequest = (title: string, test: () => Promise<void>) => it(title, () => request(test));
 
+  inRequest('deletes the orphans of an entity that a failed call had inserted first', async () => {
+    const own = Object.assign(new Cart(), { id: 2, status: 'new', extras: { tags: [] } });
+    own.lines.add(Object.assign(new Line(), { id: 3, product: await product() }));
+    await declined(() => em.persist(own).transactional(() => undefined));
+    await em.persist(own).flush();
+    own.lines.removeAll();
+    await em.flush();
+    expect(await column('id', 'cart_line')).toEqual([1, 2]);
+  });
+
   describe('a checked version', () => {
     const checked = (lockVersion: number) =>
       em.findOneOrFail(Cart, 1, { lockMode: LockMode.OPTIMISTIC, lockVersion });

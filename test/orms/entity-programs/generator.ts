@@ -326,7 +326,14 @@ class Writer extends Random {
 
   computedProgram(): Program {
     const changes = () => this.some(1, 3, () => this.pick([this.increment(), this.relation()]));
-    const round = () => [...changes(), COMPUTE, { steps: changes() }];
+    const replace = using<['order']>(
+      'order0.links.set(new link with an old key)',
+      ['order0'],
+      async ([order]) => {
+        (await order.links.load()).set([Object.assign(new Link(), { order, place: 1 })]);
+      },
+    );
+    const round = () => [...changes(), ...(this.oneIn(2) ? [replace] : []), COMPUTE, { steps: changes() }];
     return [...this.loads(), ...this.some(1, 2, round).flat()];
   }
 

@@ -234,8 +234,10 @@ export class CallEntities {
     const { caller, refresh, handOver, parent } = this;
     refresh?.end();
     for (const [entity, { state }] of this.saved) setManager(entity, state.manager ?? caller);
-    // The call has deleted them, or has found them a new owner.
-    for (const entity of this.orphans) caller.getUnitOfWork(false).getOrphanRemoveStack().delete(entity);
+    // The call has deleted them, or has found them a new owner. `computeChangeSets()` puts orphans on the second stack.
+    const unit = caller.getUnitOfWork(false);
+    for (const stack of [unit.getOrphanRemoveStack(), unit.getRemoveStack()])
+      for (const entity of this.orphans) stack.delete(entity);
     if (handOver !== undefined && parent?.state === 'running') parent.handOver?.include(handOver);
     if (!caller.global || caller.config.get('allowGlobalContext'))
       handOver?.run(refresh?.gone ?? [], whenFree);
@@ -246,7 +248,11 @@ export class CallEntities {
     // Its late work finds none of the caller's entities there.
     this.em?.getUnitOfWork(false).clear();
     this.ownCollections?.putBack();
-    for (const ref of this.insertedRefs) this.inserted.get(ref.deref() ?? ref)?.restore();
+    for (const entity of this.insertedRefs.flatMap((ref) => ref.deref() ?? [])) {
+      this.inserted.get(entity)?.restore();
+      // The caller may store the entity after all, and its orphans must then go to an entity manager that still flushes.
+      if (managerOf(entity) && !this.caller.global) setManager(entity, this.caller);
+    }
     for (const [entity, saved] of this.saved) {
       const wasDeleted = saved.state.wasManaged && !isManaged(entity);
       saved.restore();
