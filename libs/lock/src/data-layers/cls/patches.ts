@@ -49,8 +49,7 @@ function patchContext(record: HostRecord): void {
      * work that outlives the rollback of a transaction with locks keeps the `tx`, which refuses its writes. Without any lock, the host answers.
      */
     get tx() {
-      const self = this as TransactionHost;
-      return currentTx(record, self, () => txOf(self)) as never;
+      return currentTx(record, this, () => txOf(this)) as never;
     },
 
     /** False after the commit, for the same reason. So a later `@Transactional()` begins a transaction of its own. */

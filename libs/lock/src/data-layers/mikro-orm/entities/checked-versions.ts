@@ -15,7 +15,7 @@ type Version = number | Date;
 const checks = new WeakMap<object, Map<string, Version | undefined>>();
 
 function versionOf(entity: object): Version {
-  return Reflect.get(entity, metaOf(entity).versionProperty) as Version;
+  return Reflect.get(entity, metaOf(entity).versionProperty);
 }
 
 export function hasCheckedVersion(entity: object): boolean {

@@ -106,6 +106,8 @@ export class HandOver {
     for (const entity of gone) if (ours.has(rowOf(entity))) unit.getIdentityMap().delete(entity);
     // Those that are managed again were inserted again, or their deletion was rolled back.
     const deleted = [...this.deleted].filter(([entity]) => !isManaged(entity));
+    for (const stack of [unit.getPersistStack(), unit.getRemoveStack()])
+      for (const [entity] of deleted) stack.delete(entity);
     // The caller's object for such a row may be its replacement, which the call has inserted.
     const living = new Set(deleted.length === 0 ? [] : entitiesOf(this.em).filter(isManaged));
     const ownDeleted = deleted
