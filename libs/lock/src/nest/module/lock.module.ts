@@ -319,7 +319,15 @@ export class LockModule
       ];
       return `${name} = ${strategyNameOf(strategy)} (${facts.join(', ')})`;
     });
-    return `Locks: ${strategies.join('; ')}; transactions: ${this.transactions === undefined ? 'none' : 'configured'}`;
+    return `Locks: ${strategies.join('; ')}; transactions: ${this.transactionsSummary()}`;
+  }
+
+  /** A strategy whose lock is a transaction needs no option `transactions`. */
+  private transactionsSummary(): string {
+    if (this.transactions !== undefined) return 'configured';
+    const all = this.strategies.names.map((name) => this.strategies.get(name));
+    const names = new Set(all.filter((strategy) => strategy.locksInTransaction).map(strategyNameOf));
+    return names.size === 0 ? 'none' : `in every call of ${[...names].join(', ')}`;
   }
 
   private scopeWarnings(): readonly string[] {

@@ -82,6 +82,37 @@ describe('a job without a record', () => {
   });
 });
 
+describe('the rate of a lock with a queue', () => {
+  it.each([
+    { served: 10, holdMs: 20, rate: 50 },
+    { served: 300, holdMs: 20, rate: 50 },
+    { served: 2, holdMs: 10_000, rate: 0.1 },
+    { served: 0, holdMs: 20, rate: 0 },
+  ])('is $rate after $served holds of $holdMs ms', async ({ served, holdMs, rate }) => {
+    let now = Math.ceil(performance.now());
+    jest.spyOn(performance, 'now').mockImplementation(() => now);
+    const { locks } = await start();
+    const [queued, reached, end] = [gate(), gate(), gate()];
+    const work = async (call: number): Promise<void> => {
+      await queued.passed;
+      if (call < served) return void (now += holdMs);
+      reached.open();
+      await end.passed;
+    };
+    const calls = Array.from({ length: served + 5 }, (_, call) =>
+      locks.run('stock', () => work(call), { waitTime: '1h', ttl: '1h' }),
+    );
+    await new Promise(setImmediate);
+    queued.open();
+    await reached.passed;
+    if (served === 0) now += 2_000;
+    const listed = await locks.list({ search: 'stock' });
+    end.open();
+    await Promise.all(calls);
+    expect(listed.locks[0]?.rate).toBeCloseTo(rate);
+  });
+});
+
 describe('between two waiters', () => {
   const BRIEFLY = { waitTime: 5 };
   const troubles = async ({ look }: Awaited<ReturnType<typeof start>>) =>

@@ -50,6 +50,10 @@ interface LaneParts {
   readonly templates: ReadonlyMap<string, Template>;
 }
 
+/** The time that a rate covers. On average, half of the newest of its four steps has passed. */
+const RATE_WINDOW_MS = 3.5 * STEP;
+/** A shorter wait is a chance meeting of two calls, and no queue. */
+const MIN_QUEUE_MS = 100;
 const MAX_WAITS = 32;
 /** A picture can not show more holds than these apart. */
 export const MAX_HOLDS = 200;
@@ -76,16 +80,17 @@ export function laneOf(parts: LaneParts): Lane {
   const isComplete = reports.every((report) => report.isComplete) && past.length <= MAX_HOLDS;
   const steps = sumOfSteps(reports.map((report) => report.steps ?? stepsOf(report.past)));
   const forced = reports.filter(isLost).map(({ isForced }) => isForced === true);
+  const waiters = groupsOf(queue, waiting, reports, sum(steps.turnedAway));
   return {
     key,
     template: named,
     strategy,
     holders,
     waiting,
-    waiters: groupsOf(queue, waiting, reports, sum(steps.turnedAway)),
+    waiters,
     holds: isComplete ? [...past, ...now].sort((one, other) => other.from - one.from) : [],
     activity: activityOf(steps),
-    rate: rateOf(steps),
+    rate: queueRateOf(past, waiters[0]?.waits[0] ?? 0, isComplete) ?? rateOf(steps),
     usualHold: template?.usualHold,
     turnedAway: sum(steps.turnedAway),
     past,
@@ -277,9 +282,21 @@ export function activityOf({ taken, waited }: Steps): LockLane['activity'] {
   return { taken, waited: waited.map(Math.ceil) };
 }
 
-/** Locks per second in the last three and a half steps. On average, half of the newest step has passed. */
+/** Locks per second, on average over the last 35 seconds. */
 export function rateOf({ taken }: Steps): number {
-  return sum(taken.slice(-4)) / ((3.5 * STEP) / 1_000);
+  return sum(taken.slice(-4)) / (RATE_WINDOW_MS / 1_000);
+}
+
+/**
+ * Locks per second while the oldest waiter has waited, because an average would count the idle time before a burst.
+ * Undefined without a queue, or if the history has dropped all holds of that time.
+ */
+function queueRateOf(past: readonly Hold[], longestWait: number, isComplete: boolean): number | undefined {
+  if (longestWait < MIN_QUEUE_MS) return undefined;
+  const served = past.filter(({ to }) => to <= Math.min(longestWait, RATE_WINDOW_MS));
+  if (served.length === 0) return isComplete ? 0 : undefined;
+  const span = served.reduce((oldest, { from }) => Math.max(oldest, from), 1);
+  return served.length / (span / 1_000);
 }
 
 export function sum(values: readonly number[]): number {
