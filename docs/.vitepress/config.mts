@@ -7,6 +7,7 @@ const GROUPS = {
     'README',
     'docs/README',
     'docs/tutorial',
+    'docs/walk-through',
     'docs/recipes',
     'docs/five-rules',
     'docs/choosing-a-strategy',

@@ -30,7 +30,11 @@ export interface Snippet {
  * another library whose types are not installed.
  */
 export function snippetsOf(document: string): readonly Snippet[] {
-  return blocksOf(document, 'ts').map((code, number) => ({
+  return snippetsIn(document, 'ts');
+}
+
+function snippetsIn(document: string, language: string): readonly Snippet[] {
+  return blocksOf(document, language).map((code, number) => ({
     name: `${document}#${number + 1}`,
     code,
     file: FILE_NAME.exec(code)?.[1],
@@ -56,7 +60,7 @@ export function loaderOf(
   instead: Readonly<Record<string, unknown>> = {},
   compile: (snippet: Snippet) => string = compiled,
 ): (path: string) => Record<string, unknown> {
-  const snippets = snippetsOf(document);
+  const snippets = [...snippetsOf(document), ...snippetsIn(document, 'typescript')];
   const loaded = new Map<string, Record<string, unknown>>();
   const load = (specifier: string): unknown => {
     const path = specifier.startsWith('.') ? specifier.replace(/\.js$/, '') : specifier;

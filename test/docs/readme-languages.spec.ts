@@ -6,12 +6,12 @@ const korean = sectionsOf('README.ko.md');
 describe('the README in Korean', () => {
   it('has the headings of the one in English, on the same levels', () => {
     expect(korean.map(({ level }) => level)).toEqual(english.map(({ level }) => level));
-    expect(english.length).toBeGreaterThan(5);
+    expect(english.length).toBeGreaterThan(3);
   });
 
   it('has the same blocks of code, to the letter', () => {
     expect(inEach(korean, ({ code }) => code)).toEqual(inEach(english, ({ code }) => code));
-    expect(english.flatMap(({ code }) => code).length).toBeGreaterThan(5);
+    expect(english.flatMap(({ code }) => code).length).toBeGreaterThan(2);
   });
 
   it('has as many tables, rows and columns, with the same names in each cell', () => {

@@ -1,6 +1,7 @@
 import { once } from 'node:events';
-import { createServer } from 'node:http';
+import { createServer, request as send, type IncomingMessage } from 'node:http';
 import type { AddressInfo } from 'node:net';
+import { PassThrough, type Readable } from 'node:stream';
 import { text } from 'node:stream/consumers';
 import type { INestApplication, Type } from '@nestjs/common';
 import { WsAdapter } from '@nestjs/platform-ws';
@@ -25,9 +26,15 @@ const PAGE = 'docs/recipes.md';
 const load = loaderOf(PAGE);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
-const [Payments, Nightly, Imports, Rooms, Tokens, Checkout] = [
+const [Payments, Nightly, Imports, Rooms, Tokens, Checkout, Purchases, Prices] = [
   ...['payments', 'nightly.controller', 'imports.controller', 'rooms.gateway', 'tokens', 'checkout'],
+  ...['purchases.controller', 'prices.controller'],
 ].map((file) => Object.values(load(`./${file}`))[0] as Type<Methods>);
+const eachChunk = load('./each-chunk')['eachChunk'] as (
+  stream: Readable,
+  store: (chunk: Buffer) => Promise<unknown>,
+) => Promise<void>;
+const retryDeadlocks = load('./retry')['retryDeadlocks'] as (call: () => Promise<void>) => Promise<void>;
 
 describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s', (strategy) => {
   let servers: readonly SharedServer[];
@@ -49,10 +56,14 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
               : { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() }),
           }),
         ],
-        controllers: [Imports],
+        controllers: [Imports, Purchases, Prices],
         providers: [Payments, Rooms, Tokens, Checkout],
       }).compile();
       const app = module.createNestApplication();
+      app.use((request: IncomingMessage, _response: unknown, next: () => void) => {
+        Object.assign(request, { user: { id: request.headers['x-user'] } });
+        next();
+      });
       await app.useWebSocketAdapter(new WsAdapter(app)).listen(0, '127.0.0.1');
       apps.push(app);
     }
@@ -89,6 +100,88 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
     expect([await first, ...others]).toEqual([201, 409, 409, 201]);
   });
 
+  it('order once per user, however often each clicks', async () => {
+    await db.query("INSERT INTO cart_item VALUES (0, 'fig'), (1, 'fig'), (2, 'fig')");
+    const answers = await onBoth(12, async (app, click) =>
+      fetch(`${await app.getUrl()}/purchases`, { method: 'POST', headers: { 'x-user': `${click % 3}` } }),
+    );
+    expect(answers.filter(({ status }) => status === 409)).toHaveLength(9);
+    expect(await db.query('SELECT FROM purchase')).toHaveLength(3);
+  });
+
+  it('store both calls of a deadlock, by a retry', async () => {
+    await db.query('INSERT INTO wallet VALUES (10, 0), (11, 0)');
+    const written = [gate(), gate()];
+    let runs = 0;
+    await onBoth(2, (app, own) => {
+      const add = (id: number) =>
+        app.get(DataSource).query('UPDATE wallet SET balance = balance + 1 WHERE id = $1', [id]);
+      const work = async () => {
+        runs += 1;
+        await add(10 + own);
+        written[own].open();
+        await written[1 - own].passed;
+        await add(11 - own);
+      };
+      return retryDeadlocks(() => app.get(LockService).run(`bonus:${own}`, work, { transaction: true }));
+    });
+    expect(runs).toBeGreaterThan(2);
+    expect(await db.query('SELECT balance FROM wallet WHERE id >= 10')).toEqual([
+      { balance: 2 },
+      { balance: 2 },
+    ]);
+  });
+
+  describe('for an upload', () => {
+    const OLD = [{ sku: 'fig', cents: 1 }];
+    const headers = { 'content-type': 'text/csv' };
+    const locked = <T>(work: () => Promise<T>) =>
+      apps[0].get(LockService).run('prices', work, { transaction: true });
+    const prices = () => locked(() => db.query<unknown[]>('SELECT * FROM price ORDER BY cents'));
+    const put = async (body: string, options = { headers }) =>
+      (await fetch(`${await apps[0].getUrl()}/prices`, { method: 'PUT', body, ...options })).status;
+    const LONG = `fig,2${' '.repeat(500_000)}\r\npear,3`;
+
+    beforeEach(() => db.query("DELETE FROM price; INSERT INTO price VALUES ('fig', 1)"));
+
+    it('replace the rows with a body of many chunks', async () => {
+      expect(await put(LONG)).toBe(200);
+      expect(await prices()).toEqual([
+        { sku: 'fig', cents: 2 },
+        { sku: 'pear', cents: 3 },
+      ]);
+    });
+
+    it('keep the old rows after a wrong line or content type', async () => {
+      expect(await put('{}', { headers: { 'content-type': 'application/json' } })).toBe(400);
+      expect(await put(`${LONG}\nplum\n`)).toBe(400);
+      expect(await prices()).toEqual(OLD);
+    });
+
+    it('keep the old rows when the client hangs up', async () => {
+      const begun = gate();
+      jest.spyOn(apps[0].get(Prices), 'insert').mockImplementationOnce(() => Promise.resolve(begun.open()));
+      const upload = send(`${await apps[0].getUrl()}/prices`, { method: 'PUT', headers });
+      upload.on('error', () => undefined).write('pear,3\nplum,4\n');
+      await begun.passed;
+      upload.destroy();
+      expect(await prices()).toEqual(OLD);
+    });
+
+    it('roll back the writes of a bound callback', async () => {
+      const [stream, begun] = [new PassThrough(), gate()];
+      const call = locked(async () => {
+        setImmediate(() => begun.open());
+        await eachChunk(stream, (chunk) => apps[0].get(Prices).insert(String(chunk)));
+        throw new Error(`${(await db.query<unknown[]>('SELECT FROM price')).length} rows`);
+      });
+      await begun.passed;
+      stream.end('pear,3');
+      await expect(call).rejects.toThrow('2 rows');
+      expect(await prices()).toEqual(OLD);
+    });
+  });
+
   describe('in a gateway', () => {
     async function join(app: INestApplication, data: object) {
       const socket = new WebSocket((await app.getUrl()).replace('http', 'ws'));
@@ -115,11 +208,12 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
 
   describe('for an OAuth token', () => {
     const used: unknown[] = [];
+    let lifetime: number | undefined;
     const provider = createServer((request, response) => {
       void text(request).then((body) => {
         const number = used.push(new URLSearchParams(body).get('refresh_token'));
         response.end(
-          JSON.stringify({ access_token: `a${number}`, refresh_token: `r${number}`, expires_in: 3_600 }),
+          JSON.stringify({ access_token: `a${number}`, refresh_token: `r${number}`, expires_in: lifetime }),
         );
       });
     });
@@ -133,7 +227,8 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
     });
     afterAll(() => void provider.close());
 
-    it('refresh once for twenty callers', async () => {
+    it.each([600, undefined])('refresh once for twenty callers, if expires_in is %s', async (seconds) => {
+      lifetime = seconds;
       expect(new Set(await onBoth(20, (app) => app.get(Tokens).get('crm')))).toEqual(new Set(['a1']));
       expect(used).toEqual(['r0']);
     });
@@ -191,6 +286,20 @@ describe('the alert for a nightly job', () => {
     jest.spyOn(app.get(Nightly), 'settle').mockRejectedValue(new Error('no'));
     await pass(5);
     await expect(check()).rejects.toMatchObject({ status: 503, message: 'failed' });
+  });
+
+  it('ends after a run by hand, forgetJob and a restart', async () => {
+    jest.spyOn(app.get(Nightly), 'settle').mockRejectedValueOnce(new Error('no'));
+    await pass(5);
+    await app.get(Nightly).everyNight();
+    await expect(check()).rejects.toMatchObject({ message: 'failed' });
+    await app.get(LockService).forgetJob('job:settle');
+    await expect(check()).rejects.toMatchObject({ message: 'no record' });
+    await Promise.all([app.close(), pass(1)]);
+    await start();
+    await pass(5);
+    await expect(check()).resolves.toBeUndefined();
+    expect(await app.get(LockService).jobs()).toMatchObject([{ lastRun: undefined }]);
   });
 
   it('reports a night without a server', async () => {

@@ -36,8 +36,8 @@ declare function it(title: string, test: () => Promise<void>, limit: number): vo
 it('plays', () => play(), 60_000);
 `;
 
-/** The files of the README's first example. */
-const README_FILES = ['shop.controller.ts', 'app.module.ts'];
+/** The files of the walk-through's first example. */
+const EXAMPLE_FILES = ['shop.controller.ts', 'app.module.ts'];
 
 /** The addresses of the servers, and what only this scene uses on them. */
 export type SceneEnvironment = Readonly<
@@ -197,14 +197,16 @@ export class ConsumerProject {
     cpSync(join(__dirname, `consumer/${this.consumer.play}.play.ts`), join(folder, 'play.ts'));
     writeFileSync(join(folder, 'main.ts'), MAIN);
     writeFileSync(join(folder, 'play.jest.ts'), JEST);
-    for (const { file = '', code } of snippetsOf('README.md').slice(0, README_FILES.length)) {
-      if (!this.readmeFiles.includes(file)) continue;
-      writeFileSync(join(folder, file), code.replace("'redis://localhost:6379'", 'process.env.REDIS_URL'));
+    for (const { file = '', code } of snippetsOf('docs/walk-through.md').slice(0, EXAMPLE_FILES.length)) {
+      if (!this.exampleFiles.includes(file)) continue;
+      // This project lacks the controller and the service of Nest's starter.
+      const own = code.replace(/^.*(app\.controller|AppService).*\n|AppController, /gm, '');
+      writeFileSync(join(folder, file), own.replace("'redis://localhost:6379'", 'process.env.REDIS_URL'));
     }
   }
 
-  private get readmeFiles(): readonly string[] {
-    return this.consumer.play === 'old-packages' ? README_FILES : [];
+  private get exampleFiles(): readonly string[] {
+    return this.consumer.play === 'old-packages' ? EXAMPLE_FILES : [];
   }
 
   private tsc(format: Format, resolution: Resolution, options: Readonly<Record<string, boolean>>): Program {
@@ -216,7 +218,7 @@ export class ConsumerProject {
         ...{ experimentalDecorators: true, emitDecoratorMetadata: true, esModuleInterop: true },
         ...options,
       },
-      files: ['main.ts', 'play.jest.ts', ...this.readmeFiles].map((file) => join(folderOf(format), file)),
+      files: ['main.ts', 'play.jest.ts', ...this.exampleFiles].map((file) => join(folderOf(format), file)),
     });
     const tsc = join(this.folder, 'node_modules/typescript/bin/tsc');
     return { file: process.execPath, args: [tsc, '-p', config], cwd: this.folder, limit: 180_000 };

@@ -1,2 +1,2 @@
-/** Stands for the module of the README, which a consumer's project has in this place. */
+/** Stands for the module of the walk-through, which a consumer's project has in this place. */
 export declare class AppModule {}

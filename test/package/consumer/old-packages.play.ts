@@ -52,7 +52,7 @@ class Books {
   }
 }
 
-/** The README's application in a project with old versions of the optional packages. Every entry loads, and works or refuses. */
+/** The walk-through's application in a project with old versions of the optional packages. Every entry loads, and works or refuses. */
 export async function play(): Promise<void> {
   await sellAnItem();
   await lockWithTypeorm();

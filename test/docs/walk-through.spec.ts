@@ -12,23 +12,22 @@ import { ThrowawayServer } from '../support/servers/throwaway-server';
 import { blocksOf, ROOT } from './page';
 import { sectionsOf } from './readme-parts';
 
+const PAGE = 'docs/walk-through.md';
 const MODULES = join(ROOT, 'node_modules');
 const LIBRARY = join(ROOT, 'libs/lock');
 
-/** A new Nest application with the packed library, into which the README is pasted from top to bottom. */
-class ReadmeApplication extends ThrowawayServer {
+/** A new Nest application with the packed library, into which the walk-through is pasted from top to bottom. */
+class PastedApplication extends ThrowawayServer {
   readonly project = join(this.folder, 'shop');
 
   /** The sections with files that are not pasted yet. */
-  readonly sections = sectionsOf('README.md').filter(({ code }) =>
-    code.some((block) => block.startsWith('ts')),
-  );
+  readonly sections = sectionsOf(PAGE).filter(({ code }) => code.some((block) => block.startsWith('ts')));
 
   constructor(
     private readonly redisUrl: string,
     private readonly databaseUrl: string,
   ) {
-    super(throwawayFolder('readme'));
+    super(throwawayFolder('walk-through'));
   }
 
   pasteNext(heading: string): void {
@@ -70,18 +69,17 @@ class ReadmeApplication extends ThrowawayServer {
   }
 
   private async createProject(): Promise<void> {
-    const [, command = ''] = /^npx @nestjs\/cli (.+) &&/.exec(blocksOf('README.md', 'sh')[0]) ?? [];
+    const [, command = ''] = /^npx @nestjs\/cli (.+) &&/.exec(blocksOf(PAGE, 'sh')[0]) ?? [];
     await runNode(
       '@nestjs/cli/bin/nest.js',
       [...command.split(' '), '--skip-install', '--skip-git'],
       this.folder,
     );
+    this.pasteNext('Lock a route');
     const main = readFileSync(join(this.project, 'src/main.ts'), 'utf8');
-    const onLoopback =
-      "enableShutdownHooks().listen(Number(process.env.PORT), '127.0.0.1'); console.log('Listening');";
+    const onLoopback = "listen(Number(process.env.PORT), '127.0.0.1'); console.log('Listening');";
     expect(main).toMatch(/listen\(.*/);
     this.write('main.ts', main.replace(/listen\(.*/, onLoopback));
-    this.pasteNext('nestjs-distributed-lock');
   }
 
   write(file: string, code: string): void {
@@ -91,14 +89,21 @@ class ReadmeApplication extends ThrowawayServer {
 
 jest.setTimeout(600_000);
 
-describe('the README, pasted into one application,', () => {
-  let app: ReadmeApplication;
+it('has the decorator, the module and the install line of the README', () => {
+  const shown =
+    readFileSync(join(ROOT, 'README.md'), 'utf8').match(/^(@DistributedLock|LockModule|npm i ).*/gm) ?? [];
+  expect(shown).toHaveLength(3);
+  for (const line of shown) expect(readFileSync(join(ROOT, PAGE), 'utf8')).toContain(line);
+});
+
+describe('the walk-through, pasted into one application,', () => {
+  let app: PastedApplication;
   let redis: SharedServer;
   let postgres: SharedServer;
 
   beforeAll(async () => {
     [redis, postgres] = [await startRedis(), await sharedPostgres()];
-    app = new ReadmeApplication(redis.url, postgres.url);
+    app = new PastedApplication(redis.url, postgres.url);
     await app.start();
   });
   afterAll(async () => {
@@ -110,6 +115,7 @@ describe('the README, pasted into one application,', () => {
 
   async function expectShopAndJob(store: string): Promise<void> {
     expect(await (await post('shop/42')).text()).toBe('Sold 42');
+    expect(await (await fetch(`http://127.0.0.1:${app.port}`)).text()).toBe('Hello World!');
     await eventually('the job has run', () => app.output.includes('Report written'));
     const command = 'node_modules/nestjs-distributed-lock/dist/cjs/cli/main.js';
     expect(await run(process.execPath, [command, 'jobs', '--url', store], app.project)).toContain(
@@ -170,6 +176,7 @@ describe('the README, pasted into one application,', () => {
     await app.restart();
     await expectShopAndJob(postgres.url);
     await expectLastItemSoldOnce(2);
+    expect(app.output).toContain('transactions: in every call of typeormLock()');
     expect(app.sections).toEqual([]);
   });
 });
