@@ -78,7 +78,7 @@ export class SpeedUpDistributedLockRows1798329600000 implements MigrationInterfa
 }
 
 /**
- * Adds a function on PostgreSQL, with which `typeormLock()` hands a connection to the next call faster. It also does what
+ * Adds a function on PostgreSQL, which only release 0.3.0 calls. Keep it in `migrations` where it has run. It also does what
  * {@link SpeedUpDistributedLockRows1798329600000} does. Processes of earlier releases keep working.
  *
  * @publicApi
