@@ -154,7 +154,8 @@ describeOnDatabases(`the entities of a call on MikroORM ${Utils.getORMVersion()}
     const checked = (lockVersion: number) =>
       em.findOneOrFail(Cart, 1, { lockMode: LockMode.OPTIMISTIC, lockVersion });
     const overtake = () => sql("UPDATE cart SET status = 'theirs', version = version + 1");
-    const edit = () => locked(async () => void ((await cart()).status = 'mine'));
+    // Without `populate`, because a query of MikroORM 7 gives the entity the row's version, also in `transactional()`.
+    const edit = () => locked(async () => void ((await em.findOneOrFail(Cart, 1)).status = 'mine'));
 
     inRequest('fails a call in a transaction that has read before', async () => {
       await expect(em.transactional(() => checked(1).then(overtake).then(edit))).rejects.toThrow(

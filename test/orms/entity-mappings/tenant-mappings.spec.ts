@@ -120,7 +120,7 @@ const LOADS: Record<string, Load> = {
   },
   // MikroORM 6 itself joins the wrong schema.
   ...(IS_7 && {
-    'a join': find({ populate: ['seats', 'host'], strategy: 'joined' }),
+    'a join': find({ ...seats, strategy: 'joined' }),
     'a join with a condition': find({ ...seats, strategy: 'joined', populateWhere: { seats: { org: 1 } } }),
   }),
 };
