@@ -6,6 +6,9 @@ import type { Answer } from './worker';
 const LIMIT = 60_000;
 const KEPT_ERRORS = 2_000;
 
+/** A worker rests between its turns. V8 would then compact its heap and drop its optimised code, which a busy server keeps. */
+const NODE_OPTIONS = ['--no-memory-reducer'];
+
 /** A process of its own that measures. */
 export class Worker {
   private readonly pending = new Map<
@@ -25,7 +28,7 @@ export class Worker {
     this.process = fork(join(__dirname, '..', `${file}.js`), [], {
       serialization: 'advanced',
       execPath,
-      execArgv: [...nodeOptions],
+      execArgv: [...NODE_OPTIONS, ...nodeOptions],
       env: { ...process.env, NODE_ENV: 'production', NODE_OPTIONS: '' },
       stdio: ['ignore', 'ignore', 'pipe', 'ipc'],
     });

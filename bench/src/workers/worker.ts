@@ -1,4 +1,6 @@
+import 'reflect-metadata';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { NestFactory } from '@nestjs/core';
 
 /** What a worker can be asked for: everything goes through messages between processes. */
 export type Operations = Readonly<Record<string, (input: never) => Promise<unknown>>>;
@@ -15,13 +17,19 @@ export interface Answer {
   readonly error?: string;
 }
 
+class WorkerModule {}
+
 /** Answers the questions of the process that started this one, and ends with it. */
 export function serve(operations: Operations): void {
+  // Every contestant runs in a Nest application, because the size of a process's heap changes what its work costs.
+  const started = NestFactory.createApplicationContext(WorkerModule, { logger: false, abortOnError: false });
   process.on('message', ({ id, operation, input }: Question) => {
-    void answer(operations, operation, input).then(
-      (result) => process.send?.({ id, result } satisfies Answer),
-      (error: unknown) => process.send?.({ id, error: sentence(error) } satisfies Answer),
-    );
+    void started
+      .then(() => answer(operations, operation, input))
+      .then(
+        (result) => process.send?.({ id, result } satisfies Answer),
+        (error: unknown) => process.send?.({ id, error: sentence(error) } satisfies Answer),
+      );
   });
   process.once('disconnect', () => process.exit(0));
 }
