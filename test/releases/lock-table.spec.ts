@@ -421,7 +421,6 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
         await lease.release();
       }
     };
-    // Two calls per process, because the commit of one takes the lock for the next.
     const strategies = await Promise.all([1, 2, 3].map(() => strategyOn({ url: user.url })));
     const change = async () => {
       for (const way of ['up', 'down', 'up', undefined] as const) {

@@ -186,8 +186,9 @@ describeOnDatabases('the hooks of an application', (bench, isPostgres) => {
     const seen = new Set<unknown>();
     class Counter {
       @DistributedLock('key', { batch: 100, waitTime: 60_000 })
-      async add(_items: number[]): Promise<void> {
+      async add(items: number[]): Promise<number[]> {
         for (const { name } of await source.query<{ name: unknown }[]>(who)) seen.add(name);
+        return items;
       }
     }
     const counter = new Counter();
