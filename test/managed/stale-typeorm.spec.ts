@@ -75,3 +75,27 @@ describeOnDatabases('a non-waiting call of typeormLock', (bench, isPostgres, isM
     expect(await outcome(lock.acquire(wish('job', ONCE)))).toBe('fine');
   });
 });
+
+describeOnDatabases('a fenced transaction', (bench, isPostgres) => {
+  it.each(['read-only', 'closed', 'reset', 'reset after delivery'] as const)(
+    'runs its work once when the pool is %s',
+    async (way) => {
+      const proxy = await TcpProxy.open(bench.server);
+      const url = Object.assign(new URL(bench.server.url), { port: proxy.port }).href;
+      const dataSource = await bench.openDataSource({ more: { url } });
+      const transactions = bench.transactions({ ttl: 600_000, waitTime: 20_000 }, dataSource);
+      await transactions.connect?.();
+      const readOnly = `SET SESSION ${isPostgres ? 'CHARACTERISTICS AS ' : ''}TRANSACTION READ ONLY`;
+      const runners = [1, 2, 3].map(() => dataSource.createQueryRunner());
+      await Promise.all(runners.map((runner) => runner.query(way === 'read-only' ? readOnly : 'SELECT 1')));
+      await Promise.all(runners.map((runner) => runner.release()));
+      if (way !== 'read-only') proxy.makeStale(way);
+      const work = jest.fn(() => Promise.resolve());
+      const ended = await outcome(
+        transactions.run({ fences: [{ key: way, token: 1 }], signal: new AbortController().signal }, work),
+      );
+      await bench.clear().finally(() => proxy.close());
+      expect([ended, work.mock.calls.length]).toEqual(['fine', 1]);
+    },
+  );
+});

@@ -1,8 +1,8 @@
 import { hasCode } from '../../../sql/failures.js';
 import { hasRows } from '../../../sql/script.js';
-import { POLL_INTERVAL_MS, type PooledConnection } from '../connections/connections.js';
-import type { LockDatabase } from '../connections/lock-database.js';
-import { LimitOver, pause, type WaitLimit } from '../connections/wait-limit.js';
+import { POLL_INTERVAL_MS, type PooledConnection } from './connections.js';
+import type { LockDatabase } from './lock-database.js';
+import { LimitOver, pause, type WaitLimit } from './wait-limit.js';
 import { listenToLogins, poolSizeOf } from '../private-members.js';
 
 /** The errors of PostgreSQL, and of MySQL and MariaDB, on a server that has become a replica. */
