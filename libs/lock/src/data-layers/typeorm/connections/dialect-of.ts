@@ -7,6 +7,7 @@ import { POSTGRES } from '../../../sql/postgres/postgres.js';
 import type { Dialect } from '../../../sql/dialect.js';
 import { MariadbDialect } from '../../../sql/mariadb/mariadb-dialect.js';
 import { MysqlDialect } from '../../../sql/mysql/mysql-dialect.js';
+import { Pgpool } from '../../../sql/postgres/pgpool.js';
 import { PostgresDialect } from '../../../sql/postgres/postgres-dialect.js';
 
 /**
@@ -17,12 +18,21 @@ import { PostgresDialect } from '../../../sql/postgres/postgres-dialect.js';
  */
 export function dialectOf(dataSource: DataSource, user: DatabaseUser, version?: string): Dialect {
   const { type, schema } = dataSource.options as { readonly type: string; readonly schema?: string };
-  if (type === 'postgres') return new PostgresDialect(lockTableIn(POSTGRES, schema));
+  if (type === 'postgres') return new PostgresDialect(lockTableIn(POSTGRES, schema), pgpoolOf(dataSource));
   if (!needsVersion(dataSource)) throw unsupportedDatabase(user, `a data source of type "${type}"`);
   const isMysql = version === undefined ? type === 'mysql' : databaseOfVersion(version, user) === MYSQL;
   return isMysql
     ? new MysqlDialect(lockTableIn(MYSQL, schema))
     : new MariadbDialect(lockTableIn(MARIADB, schema));
+}
+
+const pgpools = new WeakMap<DataSource, Pgpool>();
+
+/** `typeormLock()` and `typeormTransactions()` share one probe. */
+function pgpoolOf(dataSource: DataSource): Pgpool {
+  const pgpool = pgpools.get(dataSource) ?? new Pgpool();
+  pgpools.set(dataSource, pgpool);
+  return pgpool;
 }
 
 /** Both of these types work with both servers. */

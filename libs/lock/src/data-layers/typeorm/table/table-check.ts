@@ -62,6 +62,9 @@ export class TableCheck {
       if (error instanceof LockConfigurationError) throw error;
     });
     if (!this.isFound) return;
+    // After a failure, the first call probes.
+    const probe = this.database.dialect.probe();
+    if (probe !== undefined) await this.database.run(probe).catch(() => undefined);
     const { schemaVersion, lacking } = this.database.dialect;
     if (lacking.includes('fence') || (hasMappedRows && lacking.includes('acquire_v5'))) {
       new Logger('DistributedLock').log(

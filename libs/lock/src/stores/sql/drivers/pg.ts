@@ -1,5 +1,6 @@
 import type { Client, ClientConfig, CustomTypesConfig, QueryResult } from 'pg';
 import { unfitPackage } from '../../../contracts/optional-packages.js';
+import { ON_PRIMARY } from '../../../sql/postgres/pgpool.js';
 import { PostgresJobTable } from '../../../sql/postgres/postgres-job-table.js';
 import { FIND_POSTGRES_SCHEMA, PostgresLeaseTable } from '../../../sql/postgres/postgres-lease-table.js';
 import { APPLICATION_NAME, type DriverSource, KEEP_ALIVE_MS, loaded, type SqlDriver } from './driver.js';
@@ -66,7 +67,9 @@ export function pgDriver(source: DriverSource): SqlDriver {
         run: (statement) =>
           new Promise((resolve, reject) => {
             isRunning = true;
-            const query = { text: isGuarded ? settings + statement : statement, types: AS_TEXT };
+            // A standby could still show a holder the lease that it has lost.
+            const route = statement.startsWith('SELECT') ? ON_PRIMARY : '';
+            const query = { text: (isGuarded ? settings : route) + statement, types: AS_TEXT };
             client.query(query, (error: (Error & { code?: string }) | null, results: unknown) => {
               isRunning = false;
               isGuarded ||= error?.code === NOT_SERIALIZABLE;
