@@ -62,7 +62,7 @@ export interface StrategyLease extends DeprecatedName {
   readonly remaining: number;
   /**
    * Whether a locked method may return before `release` has resolved. The next call of its process must still get the lock
-   * in its turn.
+   * in its turn. A call with `waitTime: 0` awaits the release all the same, for 250 ms at most.
    */
   readonly releasesInBackground?: boolean;
   /** Present where the lock lives in a transaction of its own. */
