@@ -38,7 +38,7 @@ export const PLANTED_BUGS: readonly PlantedBug[] = [
   },
   {
     name: 'does not ask again after its grant was written again',
-    edits: [core("if (isReclaimed) this.resendEntries();", '')],
+    edits: [core('if (isReclaimed) this.resendEntries();', '')],
   },
   {
     name: 'sends nothing again after a reconnect',
