@@ -2,7 +2,7 @@ import { randomUUID } from 'node:crypto';
 import { Injectable } from '@nestjs/common';
 import { OnEvent } from '@nestjs/event-emitter';
 import { Test, type TestingModule } from '@nestjs/testing';
-import { currentLease, DistributedLock, LockModule, LockService } from 'nestjs-distributed-lock';
+import { currentLease, DistributedLock, LockLostError, LockModule } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager, type QueryRunner } from 'typeorm';
@@ -29,7 +29,7 @@ export class Methods {
     return work();
   }
 
-  @DistributedLock('<key>', { holdAtMost: 1_000 })
+  @DistributedLock('<key>', { holdAtMost: 200 })
   async brief(key: string, _context: unknown, work: Work): Promise<unknown> {
     return work();
   }
@@ -50,7 +50,6 @@ export class Methods {
 export class RunnerBench {
   source!: DataSource;
   methods!: Methods;
-  locks!: LockService;
   key = '';
   private module!: TestingModule;
 
@@ -69,7 +68,6 @@ export class RunnerBench {
     }).compile();
     await this.module.init();
     this.methods = this.module.get(Methods);
-    this.locks = this.module.get(LockService);
   }
 
   async close(): Promise<void> {
@@ -85,6 +83,11 @@ export class RunnerBench {
 
   call(work: Work, context?: unknown): Promise<unknown> {
     return this.methods.call(this.key, context, work);
+  }
+
+  /** Fails the transaction around it, by a nested call whose `holdAtMost` ends. */
+  async loseLock(runner?: QueryRunner): Promise<void> {
+    await expect(this.methods.brief(randomUUID(), runner, untilLost)).rejects.toThrow(LockLostError);
   }
 
   write(buyer: string, manager: EntityManager = this.source.manager): Promise<unknown> {

@@ -123,12 +123,12 @@ describeRunners('A query runner around a transactional call', (bench) => {
   it('can be rolled back by the method after a loss', async () => {
     const runner = bench.source.createQueryRunner();
     await runner.startTransaction();
-    const call = bench.methods.brief(bench.key, runner, async () => {
-      await untilLost();
+    const call = bench.call(async () => {
+      await bench.loseLock();
       await runner.rollbackTransaction();
       await expect(bench.write('late', runner.manager)).rejects.toThrow(LockLostError);
       throw failure;
-    });
+    }, runner);
     await expect(call.finally(() => runner.release())).rejects.toBe(failure);
     expect(runner.isTransactionActive).toBe(false);
   });

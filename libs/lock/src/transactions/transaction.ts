@@ -329,10 +329,14 @@ export class Transaction implements TransactionScope {
     const known = this.link.source?.functions;
     request.mayWrite = known === undefined || mayCall(sql, known);
     if (known !== undefined) return;
-    this.askingFunctions ??= this.sendFirst(() => this.stack.askFunctions());
-    this.askingFunctions
+    this.askFunctions()
       .then((functions) => (request.mayWrite = mayCall(sql, functions)))
       .catch(() => undefined);
+  }
+
+  /** The functions of the database that may write. Asks once. */
+  askFunctions(): Promise<readonly string[]> {
+    return (this.askingFunctions ??= this.sendFirst(() => this.stack.askFunctions()));
   }
 
   /**

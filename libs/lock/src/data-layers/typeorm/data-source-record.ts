@@ -3,6 +3,7 @@ import { runAt } from '../../core/tree/frames.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import { TransactionSource, type Wording } from '../../transactions/transaction-source.js';
 import type { Transaction } from '../../transactions/transaction.js';
+import type { AssumedTransaction } from './joining/assumed-transaction.js';
 import { familyOf, poolSizeOf, type Runner, type Source } from './private-members.js';
 
 /** The async context in which another library keeps the manager of its transaction. */
@@ -14,6 +15,8 @@ export interface ManagerContext {
 /** A query runner on the connection of a transaction with locks. Its class is in `joining/joined-runner.ts`. */
 export interface JoinedRunner extends Runner {
   readonly joinedTransaction: Transaction;
+  /** Undefined for the main runner. */
+  readonly assumed: AssumedTransaction | undefined;
   /** Sends a query without waiting for the connection. */
   sendNow(sql: string): Promise<unknown>;
   /** The same, through the application's wrappers. */

@@ -10,15 +10,16 @@ import {
   refuseStricterIsolation,
   warnOfSnapshot,
 } from '../../../transactions/isolation.js';
-import type { SavepointMaker } from '../../../transactions/level.js';
+import type { Level, SavepointMaker } from '../../../transactions/level.js';
 import { savepointBySql } from '../../../transactions/savepoint.js';
 import { Snapshot } from '../../../transactions/snapshot.js';
 import { levelsAround, type Transaction } from '../../../transactions/transaction.js';
 import { isJoined, type DataSourceRecord, type ManagerContext } from '../data-source-record.js';
 import { listenToCommands } from '../drivers/pg.js';
-import { depthOf, setDepth, type Runner } from '../private-members.js';
+import { depthOf, setDepth, shadow, type Runner } from '../private-members.js';
 import { LockedWrites } from './locked-writes.js';
 import { managerContextsOf } from './manager-contexts.js';
+import { isEndEvent, type TellEnd } from './pending-ends.js';
 import { isRunnerLink, readOnlyOn, RunnerLink } from './runner-link.js';
 import { callsOutside, forgetUsersAround, isUsedAround, keepLocksOf } from './unseen-calls.js';
 
@@ -49,6 +50,8 @@ export class ApplicationLink extends RunnerLink {
   isEndedByApplication = false;
   /** The rollback that the library has sent, and the read-only transactions after it. */
   private rollingBack: Promise<unknown> | undefined;
+  /** Set while {@link listenToEnds} lasts. */
+  private stopListening: (() => void) | undefined;
 
   /** @param sendNatively - TypeORM's own `query` of the runner */
   constructor(
@@ -230,8 +233,42 @@ export class ApplicationLink extends RunnerLink {
     return isCommit ? undefined : this.guard?.stop();
   }
 
-  /** Called when the runner goes back to the pool. Returns a promise if the transaction is still open. */
+  override tellAtEnd(level: Level, tell: TellEnd): void {
+    super.tellAtEnd(level, tell, depthOf(this.runner));
+    this.stopListening ??= this.listenToEnds();
+  }
+
+  /** The answer to the COMMIT comes too early for subscribers: TypeORM still takes the runner for active, and would nest their `save()`. */
+  private listenToEnds(): () => void {
+    const { runner } = this;
+    const broadcast = runner.broadcaster.broadcast.bind(runner.broadcaster);
+    return shadow(runner.broadcaster, 'broadcast', (event, ...more) => {
+      if (!isEndEvent(event)) return broadcast(event, ...more);
+      if (!runner.isTransactionActive) return this.tellEnds(() => broadcast(event));
+      this.pendingEnds?.noteNestedEnd(event, depthOf(runner));
+      return broadcast(event);
+    });
+  }
+
+  private async tellEnds(tellOwn?: () => Promise<void>): Promise<void> {
+    const { runner, pendingEnds, transaction } = this;
+    this.stopListening?.();
+    this.stopListening = undefined;
+    // Subscribers use this connection, because the pool may be full of transactions that wait for their subscribers.
+    this.ended = { runner, lend: () => runner, takeBack: (lent) => lent === runner };
+    await (transaction.ending.mayBeStored ? tellOwn?.() : pendingEnds?.tell(tellOwn));
+  }
+
+  /** Called when the runner goes back to the pool. Returns a promise if the transaction is still open, or has events to tell. */
   released(): Promise<unknown> | undefined {
+    const ending = this.endAtRelease();
+    if (this.stopListening === undefined) return ending;
+    return Promise.resolve(ending)
+      .then(() => this.tellEnds())
+      .catch(() => undefined);
+  }
+
+  private endAtRelease(): Promise<unknown> | undefined {
     if (this.isEndedByApplication) return undefined;
     return this.transaction.hasLocks ? this.rollBack().catch(() => undefined) : this.transaction.end(false);
   }

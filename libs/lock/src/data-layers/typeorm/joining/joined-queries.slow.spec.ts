@@ -504,7 +504,7 @@ describeOnDatabases('queries inside a lock', (bench, isPostgres) => {
       const lease = await lock();
       await lease.transaction?.run(async () => {
         const runner = dataSource.createQueryRunner();
-        await expect(runner.commitTransaction()).rejects.toThrow('Transaction is not started');
+        await runner.commitTransaction();
         await expect(runner.rollbackTransaction()).rejects.toThrow('Transaction is not started');
         await runner.release();
         await dataSource.getRepository(Order).insert({ buyer: 'a' });

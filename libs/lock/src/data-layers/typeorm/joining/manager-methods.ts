@@ -4,6 +4,7 @@ import { levelAround, Transaction } from '../../../transactions/transaction.js';
 import { isJoined, recordOf, type DataSourceRecord } from '../data-source-record.js';
 import { sourceOf, type Manager, type ManagerMethod, type Runner } from '../private-members.js';
 import { applicationLinkOf } from './application-link.js';
+import type { AssumedTransaction } from './assumed-transaction.js';
 import { runnerLinkOf } from './runner-link.js';
 import { aroundCallback } from './runner-methods.js';
 import { savepointManager } from './savepoint-manager.js';
@@ -32,7 +33,9 @@ export function runTransaction(
   const afresh = (): Promise<unknown> =>
     begin((own) => applicationLinkOf(own.queryRunner)?.run(() => work(own)) ?? work(own));
   const around = transactionAround(manager, record);
-  return around === undefined ? afresh() : runNested(around, request[0], work, afresh);
+  if (around === undefined) return afresh();
+  const assumed = isJoined(manager.queryRunner) ? manager.queryRunner.assumed : undefined;
+  return runNested(around, request[0], work, afresh, assumed);
 }
 
 function hasOwnConnection({ queryRunner }: Manager): boolean {
@@ -48,12 +51,17 @@ function transactionAround(manager: Manager, record: DataSourceRecord): Carried 
   return frame?.joinsAllQueries === true ? { transaction: frame.transaction } : undefined;
 }
 
-/** Runs work in a savepoint, or `afresh` if the transaction was committed first. */
+/**
+ * Runs work in a savepoint, or `afresh` if the transaction was committed first.
+ *
+ * @param assumed - of the runner whose manager was called. The work writes past that runner, through the main one.
+ */
 async function runNested(
   around: Carried,
   isolation: unknown,
   work: Work,
   afresh: () => Promise<unknown>,
+  assumed: AssumedTransaction | undefined,
 ): Promise<unknown> {
   const link = runnerLinkOf(around.transaction);
   const { runner, transaction } = link;
@@ -62,6 +70,7 @@ async function runNested(
   const manager = savepointManager(runner.manager, { transaction, savepoint: level });
   try {
     const result = await transaction.enter(() => work(manager), false, level);
+    if (level.mayHaveWrites) assumed?.noteWrite(level);
     await link.commitNested(runner, level);
     return result;
   } catch (error) {

@@ -1,0 +1,59 @@
+import type { Level } from '../../../transactions/level.js';
+import type { SubscriberEvent } from '../private-members.js';
+
+export type EndEvent = 'AfterTransactionCommit' | 'AfterTransactionRollback';
+
+export function isEndEvent(event: SubscriberEvent): event is EndEvent {
+  return event === 'AfterTransactionCommit' || event === 'AfterTransactionRollback';
+}
+
+/** Tells the subscribers of an event on one runner. */
+export type TellEnd = (event: EndEvent) => Promise<void>;
+
+interface PendingEnd {
+  readonly level: Level;
+  readonly tell: TellEnd;
+  /** TypeORM's depth on the application's runner. The savepoints of its `startTransaction()` are no levels. */
+  depth: number;
+  isUndone: boolean;
+}
+
+/**
+ * The outermost commits of the joined runners of one transaction. Each has only released a savepoint, and an event bus must not take
+ * that for the end. So subscribers hear of them when the transaction has ended: a commit if the rows are stored, and else a rollback.
+ */
+export class PendingEnds {
+  private readonly ends: PendingEnd[] = [];
+
+  add(level: Level, tell: TellEnd, depth: number): void {
+    this.ends.push({ level, tell, depth, isUndone: false });
+  }
+
+  /** A nested transaction of the application's runner has ended, and left that runner at this depth. */
+  noteNestedEnd(event: EndEvent, depth: number): void {
+    for (const end of this.ends) {
+      if (end.depth <= depth) continue;
+      end.depth = depth;
+      end.isUndone ||= event === 'AfterTransactionRollback';
+    }
+  }
+
+  /**
+   * Tells all of them, and then rejects with the first error of a subscriber. Rollbacks come last, because the runners share their
+   * `data`, and a subscriber may clear there what the transaction's own commit has to deliver.
+   *
+   * @param tellOwn - tells the end of the transaction itself
+   */
+  async tell(tellOwn?: () => Promise<void>): Promise<void> {
+    const errors: unknown[] = [];
+    const note = (error: unknown): void => void errors.push(error);
+    const undone: PendingEnd[] = [];
+    for (const end of this.ends.splice(0)) {
+      if (end.isUndone || end.level.isUndone) undone.push(end);
+      else await end.tell('AfterTransactionCommit').catch(note);
+    }
+    await tellOwn?.().catch(note);
+    for (const end of undone) await end.tell('AfterTransactionRollback').catch(note);
+    if (errors.length > 0) throw errors[0];
+  }
+}
