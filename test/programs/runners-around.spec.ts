@@ -1,5 +1,6 @@
 import { LockLostError, outsideLocks } from 'nestjs-distributed-lock';
 import { DataSource, type EntityManager } from 'typeorm';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { describeRunners, MANAGER, untilLost } from './runner-bench';
 
 class Context {}
@@ -111,6 +112,24 @@ describeRunners('A query runner around a transactional call', (bench) => {
       expect([runner.isReleased, await bench.stored()]).toEqual([true, []]);
     },
   );
+
+  it('refuses the first write of a call while its ROLLBACK is under way', async () => {
+    const runner = bench.source.createQueryRunner();
+    await runner.startTransaction();
+    await bench.call(write, runner);
+    const [hasLock, isRollingBack] = [gate(), gate()];
+    const logQuery = jest.spyOn(bench.source.logger, 'logQuery');
+    logQuery.mockImplementation((sql: string) => sql === 'ROLLBACK' && isRollingBack.open());
+    const late = bench.methods.plain('other', {}, async () => {
+      hasLock.open();
+      await isRollingBack.passed;
+      await bench.write('late', runner.manager);
+    });
+    await hasLock.passed;
+    const [end] = await Promise.allSettled([late, runner.rollbackTransaction()]);
+    await runner.release();
+    expect([end.status, await bench.stored()]).toEqual(['rejected', []]);
+  });
 
   it('fails a call whose method rolls it back and returns', async () => {
     const runner = bench.source.createQueryRunner();

@@ -48,6 +48,8 @@ export class ApplicationLink extends RunnerLink {
   /** Whether PostgreSQL rolls it back at its COMMIT, without an error. A guess by the last query, until the COMMIT is answered. */
   private isAborted = false;
   isEndedByApplication = false;
+  /** True until the application's ROLLBACK is answered. The runner still says that it is active then. */
+  private awaitsRollback = false;
   /** The rollback that the library has sent, and the read-only transactions after it. */
   private rollingBack: Promise<unknown> | undefined;
   /** Set while {@link listenToEnds} lasts. */
@@ -67,10 +69,10 @@ export class ApplicationLink extends RunnerLink {
   /** Whether a query of the running code passes all steps of the gate. Else it is sent as it comes. */
   get usesQueue(): boolean {
     const isShared = this.transaction.hasLocks || this.hasSavepoints;
-    return (
-      isShared &&
-      (!this.isEndedByApplication || this.transaction.frame !== undefined || isUsedAround(this.transaction))
-    );
+    if (!isShared || !this.isEndedByApplication) return isShared;
+    // When one of several parallel calls fails, the next gets its turn just as their caller rolls back.
+    if (this.awaitsRollback && this.snapshot.laterHolders.length > 0) return true;
+    return this.transaction.frame !== undefined || isUsedAround(this.transaction);
   }
 
   override get depth(): number {
@@ -349,7 +351,8 @@ export class ApplicationLink extends RunnerLink {
     if (this.isEndedByApplication) return this.sendNow('ROLLBACK');
     this.isEndedByApplication = true;
     forgetUsersAround(this.transaction);
-    return this.rollingBack ?? this.undo();
+    this.awaitsRollback = this.transaction.hasLocks;
+    return (this.rollingBack ?? this.undo()).finally(() => (this.awaitsRollback = false));
   }
 
   /** The call fails. The rollback itself succeeds, because its error would hide the method's own, and leave the runner active. */
