@@ -22,6 +22,7 @@ const GROUPS = {
     'docs/idempotent-orders',
     'docs/limits',
     'docs/tenants',
+    'docs/query-runners',
     'docs/batches',
     'docs/testing',
     'docs/observability',
