@@ -85,6 +85,12 @@ export class RunnerBench {
     return this.methods.call(this.key, context, work);
   }
 
+  /** A transaction gets the `ttl` of its first lock. So another lock comes first, or a busy machine could end it before the work. */
+  async callBriefly(work: Work, runner: QueryRunner): Promise<unknown> {
+    await this.call(() => Promise.resolve(), runner);
+    return this.methods.brief(randomUUID(), runner, work);
+  }
+
   /** Fails the transaction around it, by a nested call whose `holdAtMost` ends. */
   async loseLock(runner?: QueryRunner): Promise<void> {
     await expect(this.methods.brief(randomUUID(), runner, untilLost)).rejects.toThrow(LockLostError);

@@ -107,7 +107,7 @@ describeRunners('A query runner around a transactional call', (bench) => {
       const nest = (depth: number, work: () => Promise<unknown>): Promise<unknown> =>
         depth === 0 ? work() : bench.transaction(() => nest(depth - 1, work), runner);
       const method = () => nest(inside, () => write().then(untilLost));
-      const request = nest(1 + around, () => bench.methods.brief(bench.key, runner, method));
+      const request = nest(1 + around, () => bench.callBriefly(method, runner));
       await expect(request).rejects.toThrow(LockLostError);
       expect([runner.isReleased, await bench.stored()]).toEqual([true, []]);
     },
