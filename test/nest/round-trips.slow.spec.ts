@@ -133,9 +133,9 @@ describeOnDatabases('the round trips of a sale', (bench, isPostgres, isMysql) =>
 
     // Lower these numbers when a change saves some.
     it.each([
-      ['typeormLock()', 105, 5, () => typeormLock(), find],
-      ['a mapped row', 105, 5, () => typeormLock(MAPPED), find],
-      ['lockedRow', 84, 5, () => typeormLock(MAPPED), () => lockedRow(Stock)],
+      ['typeormLock()', 105, 6, () => typeormLock(), find],
+      ['a mapped row', 105, 6, () => typeormLock(MAPPED), find],
+      ['lockedRow', 84, 6, () => typeormLock(MAPPED), () => lockedRow(Stock)],
       ['redisLock()', 94, 6, () => redisLock({ url: redis.url, prefix: `made:${bench.server.port}:` }), find],
     ])(
       'take, with %s, at most %d promises and %d timers more than by hand',

@@ -64,7 +64,7 @@ describeOnDatabases('calls on a full pool', (bench, isPostgres) => {
     });
   });
 
-  it.each([1, 2, 4])('succeed if an end hook awaits more work, with %i connections', async (poolSize) => {
+  it.each([1, 2, 4, 10])('succeed if an end hook awaits more work, with %i connections', async (poolSize) => {
     const source = await bench.openDataSource({ poolSize });
     const call = await startCalls(source, {});
     const done: string[] = [];
@@ -76,8 +76,10 @@ describeOnDatabases('calls on a full pool', (bench, isPostgres) => {
         await tenant.run('', () => call(`second:${name}`, async () => done.push(name)));
       },
     });
-    await times(6, (index) => tenant.run(`t${index}`, () => call(`first:${index}`, () => sleep(10))));
-    expect(done).toHaveLength(6);
+    await times(3 * poolSize, (index) =>
+      tenant.run(`t${index}`, () => call(`first:${index}`, () => sleep(10))),
+    );
+    expect(done).toHaveLength(3 * poolSize);
   });
 
   if (!isPostgres) return;

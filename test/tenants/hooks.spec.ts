@@ -1,3 +1,4 @@
+import { Logger } from '@nestjs/common';
 import { DistributedLock } from 'nestjs-distributed-lock';
 import { lockedRow } from 'nestjs-distributed-lock/typeorm';
 import { type EntityManager, EntitySchema, type QueryRunner } from 'typeorm';
@@ -101,6 +102,34 @@ describeOnDatabases('the hooks of an application', (bench, isPostgres) => {
       expect(await tenant.run('b', () => source.transaction('READ COMMITTED', read))).toEqual(right);
     },
   );
+
+  it('may give each runner of one call another tenant', async () => {
+    const source = await open();
+    const call = await startCalls(source, {});
+    onRunnersOf(source, (runner) => {
+      const own = set();
+      wrap(runner, 'query', async (query: (sql: string) => Promise<unknown>, sql: string) => {
+        await query(own);
+        return query(sql).finally(() => query(set('')));
+      });
+    });
+    const askAll = () => times(3, (index) => tenant.run(TENANTS[index], () => source.query<[]>(who)));
+    const right = TENANTS.map((name) => [{ name }]);
+    expect(await tenant.run('a', () => call('key', askAll))).toEqual(right);
+    expect(await tenant.run('a', () => source.transaction(() => call('key', askAll)))).toEqual(right);
+  });
+
+  it('get a warning if they ask for a stricter isolation level', async () => {
+    const source = await open();
+    const call = await startCalls(source, {});
+    onRunnersOf(source, (runner) =>
+      wrap(runner, 'startTransaction', (start: (level: string) => unknown) => start('SERIALIZABLE')),
+    );
+    const warn = jest.spyOn(Logger.prototype, 'warn');
+    await call('key', nothing);
+    expect(warn.mock.calls).toEqual([[expect.stringContaining('is READ COMMITTED')]]);
+    warn.mockRestore();
+  });
 
   it('leave a mapped row busy, missing or awaited as without them', async () => {
     const source = await open();

@@ -153,6 +153,19 @@ export const HOOKS: readonly Hook[] = [
       });
     },
   },
+  ...(['asks for', 'has kept'] as const).map((way): Hook => ({
+    title: `a proxy of the runner that ${way} its query()`,
+    install: ({ driver }, set) =>
+      wrap(driver, 'createQueryRunner', (create, mode) => {
+        const runner = create(mode);
+        const send =
+          way === 'has kept' ? runner.query.bind(runner) : (...args: unknown[]) => runner.query(...args);
+        const query = (...args: unknown[]) => send(set()).then(() => send(...args));
+        // TypeORM can't close a data source if these two get different objects.
+        Object.assign(runner, { connect: runner.connect.bind(runner), release: runner.release.bind(runner) });
+        return new Proxy(runner, { get: (_runner, name) => (name === 'query' ? query : runner[name]) });
+      }),
+  })),
   ...Object.entries(SUBSCRIBERS).map(([title, make]): Hook => ({
     title,
     resets: title.includes('reset'),

@@ -37,6 +37,10 @@ export function startingCall(pool: PoolWatch): ConnectedCall | undefined {
   return starters.getStore()?.find((call) => call.pool === pool && !call.isOver);
 }
 
+export function isInEndHook(pool: PoolWatch): boolean {
+  return startingCall(pool)?.giveUp !== undefined;
+}
+
 /** The running code is going to need a connection. If calls have them all, those that only wait for this code give theirs up. */
 export function makeRoomIn(pool: PoolWatch): void {
   if (pool.isFullOfCalls)

@@ -46,8 +46,8 @@ export class DataSourceRecord extends TransactionSource {
   isPatched = false;
   /** Whether an application with `integrations: { typeorm: false }` provides it. Other applications then don't patch it at its use. */
   isSwitchedOff = false;
-  /** Creates a runner for the library's own statements. It lacks the wrappers that the data source has got after the start. */
-  createLibraryRunner: () => Runner = () => this.createOwnRunner();
+  /** Its `createQueryRunner` without the wrappers that have come after the start. */
+  earlyCreateRunner: Source['createQueryRunner'] | undefined;
   /** Set once `typeormLock()` or `typeormTransactions()` uses it. Until then, no query joins a lock's transaction. */
   createJoinedRunner: JoinedRunnerFactory | undefined;
   /** Its injection token, from then on. A data source doesn't know its name. */
@@ -65,6 +65,12 @@ export class DataSourceRecord extends TransactionSource {
     super();
     this.family = familyOf(dataSource);
     this.pool.size = poolSizeOf(dataSource);
+  }
+
+  /** Creates a runner for the library's own statements, which belong to no tenant. */
+  createLibraryRunner(): Runner {
+    const { dataSource, earlyCreateRunner = dataSource.createQueryRunner } = this;
+    return runAt(undefined, () => earlyCreateRunner.call(dataSource));
   }
 
   /** Creates a query runner as the application does, with a connection of its own also inside a lock's transaction. */

@@ -20,6 +20,7 @@
  * | `_pendingQueue` and `_connectionQueue` of pools, `poolCluster._nodes` | keep a call's place in the pool's queue (`connections/pool-place.ts`) |
  * | `releasePostgresConnection` of a query runner | free the pool of a connection whose wrapped `release()` has thrown |
  * | the texts with which a query runner begins and ends a transaction | replace them with the lock's (`connections/call-runner.ts`) |
+ * | the `queryRunner` of a broadcaster | find the runner behind a proxy |
  * | `loadRawResults` of a query builder                             | make an entity of the row that a lock has read            |
  */
 import type { EventEmitter } from 'node:events';
@@ -207,6 +208,11 @@ export function depthOf(runner: Runner): number {
 
 export function setDepth(runner: Runner, depth: number): void {
   (runner as Runner & WithDepth).transactionDepth = depth;
+}
+
+/** TypeORM's own runner behind a proxy or facade, or else the runner itself. */
+export function runnerBehind(runner: Runner): Runner {
+  return (runner.broadcaster as { readonly queryRunner?: Runner } | undefined)?.queryRunner ?? runner;
 }
 
 /** Whether `connect()` was awaited. */

@@ -1,8 +1,16 @@
 import { statementsOf } from '../../../sql/statements.js';
 import { carriers } from '../../../transactions/carriers.js';
+import { senderOf } from '../joining/relay.js';
 import type { RunnerLink } from '../joining/runner-link.js';
 import { hasQueryHooks } from '../hooks.js';
-import { shadow, textOfQuery, withQueryText, type Runner, type SubscriberEvent } from '../private-members.js';
+import {
+  runnerBehind,
+  shadow,
+  textOfQuery,
+  withQueryText,
+  type Runner,
+  type SubscriberEvent,
+} from '../private-members.js';
 import type { PooledConnection } from './connections.js';
 
 /** The statement that TypeORM sends in each of these methods. */
@@ -27,9 +35,12 @@ interface Replacement {
 export class CallRunner {
   readonly runner: Runner;
   /** The runner's `query` with the application's wrappers, and without the gate. */
-  readonly send: (sql: string, ...more: unknown[]) => Promise<unknown>;
+  private readonly send: (sql: string, ...more: unknown[]) => Promise<unknown>;
+  /** Differs from {@link runner} if that is a proxy or facade. The methods of those can't be replaced. */
+  private readonly inner: Runner;
   private readonly ownBroadcaster: Runner['broadcaster'];
-  private readonly restoreQuery: () => void;
+  private readonly restoreQuery: (() => void) | undefined;
+  private isRestored = false;
   /** One per running method. A lost lock is rolled back while the hooks of its start or commit still run. */
   private replacements: readonly Replacement[] = [];
 
@@ -40,10 +51,13 @@ export class CallRunner {
     private readonly tell: (event: SubscriberEvent) => Promise<void>,
   ) {
     const runner = (this.runner = connection.runner as unknown as Runner);
-    this.ownBroadcaster = runner.broadcaster;
+    const inner = (this.inner = runnerBehind(runner));
+    this.ownBroadcaster = inner.broadcaster;
     this.send = runner.query.bind(runner);
-    this.restoreQuery = shadow(runner, 'query', (sql, ...more) => this.receive(sql, more));
-    carriers.set(runner, { transaction: link.transaction });
+    if (inner === runner)
+      this.restoreQuery = shadow(runner, 'query', (sql, ...more) => this.receive(sql, more));
+    const carried = { transaction: link.transaction };
+    carriers.set(runner, carried).set(inner, carried);
   }
 
   /**
@@ -57,7 +71,8 @@ export class CallRunner {
     this.replacements = [...this.replacements, replacement];
     if (this.link.source.dataSource.subscribers.length > 0) this.routeEvents();
     try {
-      await this.runner[method]();
+      if (this.inner === this.runner) await this.runner[method]();
+      else await this.replaceInDriver(replacement, () => this.runner[method]());
     } finally {
       this.replacements = this.replacements.filter((each) => each !== replacement);
     }
@@ -71,8 +86,9 @@ export class CallRunner {
    */
   restore(finished = 0): void {
     if (this.replacements.length > finished) return;
-    this.restoreQuery();
-    this.runner.broadcaster = this.ownBroadcaster;
+    this.isRestored = true;
+    this.restoreQuery?.();
+    this.inner.broadcaster = this.ownBroadcaster;
   }
 
   private routeEvents(): void {
@@ -82,22 +98,21 @@ export class CallRunner {
       if (event === 'AfterTransactionCommit' || event === 'AfterTransactionRollback') this.restore(1);
       return event.includes('Transaction') ? this.tell(event) : broadcaster.broadcast(event, ...more);
     };
-    this.runner.broadcaster = Object.assign(Object.create(broadcaster) as object, { broadcast });
+    this.inner.broadcaster = Object.assign(Object.create(broadcaster) as object, { broadcast });
   }
 
   /** Takes what TypeORM and the wrappers send through the runner. */
   private receive(query: string, more: unknown[]): Promise<unknown> {
     const { link, replacements } = this;
     const { transaction } = link;
+    if (senderOf(this.runner) !== this.runner) return this.send(query, ...more);
     const sql = textOfQuery(query);
     const replacement = replacements.find(({ statement }) => statement === sql);
     if (replacement !== undefined)
       return hasQueryHooks(link.source, link.hasWrappedQuery)
-        ? this.showToHooks(replacement)
+        ? this.replaceInDriver(replacement, () => this.send(sql))
         : replacement.run();
-    // The lock has chosen READ COMMITTED.
-    if (replacements[0]?.statement === STATEMENTS.startTransaction && sql.startsWith(SET_ISOLATION))
-      return Promise.resolve();
+    if (this.dropsIsolation(sql)) return Promise.resolve();
     if (!transaction.isOpen && transaction.frame === undefined) return this.send(query, ...more);
     return link.query(
       sql,
@@ -106,14 +121,32 @@ export class CallRunner {
     );
   }
 
-  /** Sends TypeORM's statement as far as the driver, because a hook may act on it, or add to its text. */
-  private async showToHooks({ statement, run }: Replacement): Promise<unknown> {
+  /** The lock has begun the transaction with READ COMMITTED already. */
+  private dropsIsolation(sql: string): boolean {
+    if (this.replacements[0]?.statement !== STATEMENTS.startTransaction || !sql.startsWith(SET_ISOLATION))
+      return false;
+    const { source } = this.link;
+    if (
+      !['READ COMMITTED', source.dataSource.options.isolationLevel].includes(sql.slice(SET_ISOLATION.length))
+    )
+      source.warnOnce(OTHER_ISOLATION);
+    return true;
+  }
+
+  /** Lets TypeORM's statement get as far as the driver, because a hook may act on it, or add to its text. */
+  private async replaceInDriver(
+    { statement, run }: Replacement,
+    send: () => Promise<unknown>,
+  ): Promise<unknown> {
     let running: Promise<unknown> | undefined;
-    const stop = this.connection.intercept((query) =>
-      statementsOf(textOfQuery(query), this.link.family).includes(statement) ? (running = run()) : undefined,
-    );
+    const stop = this.connection.intercept((query) => {
+      const sql = textOfQuery(query);
+      if (this.isRestored) return undefined;
+      if (this.dropsIsolation(sql)) return Promise.resolve();
+      return statementsOf(sql, this.link.family).includes(statement) ? (running = run()) : undefined;
+    });
     try {
-      await this.send(statement);
+      await send();
     } catch (error) {
       // TypeORM has wrapped the error of the lock.
       await running;
@@ -125,5 +158,9 @@ export class CallRunner {
     return run();
   }
 }
+
+const OTHER_ISOLATION =
+  'A wrapper of startTransaction() asks for an isolation level, but the transaction of a locked call is READ COMMITTED. If you need ' +
+  'that level, take a lock without a transaction, and call dataSource.transaction() inside it.';
 
 const SET_ISOLATION = 'SET TRANSACTION ISOLATION LEVEL ';

@@ -2,8 +2,9 @@
 import { types } from 'node:util';
 import { makeRoomIn } from '../../../transactions/outside-work.js';
 import { isInsideLock, levelAround } from '../../../transactions/transaction.js';
-import type { DataSourceRecord } from '../data-source-record.js';
+import { isJoined, type DataSourceRecord } from '../data-source-record.js';
 import type { Runner, Source } from '../private-members.js';
+import { mayWrapJoinedRunners, noteEarlyMethods, queueWrappedQuery } from './late-wrappers.js';
 import { runnerLinkOf } from './runner-link.js';
 
 /**
@@ -22,11 +23,14 @@ export function createRunner(
   const source = types.isProxy(used) ? dataSource : used;
   const frame = createJoinedRunner && levelAround(record);
   if (createJoinedRunner && frame?.joinsAllQueries === true && makesSameRunners(source, dataSource)) {
-    if (!isLate || !runnerLinkOf(frame.transaction).hasOtherRunners)
+    if (!isLate || !mayWrapJoinedRunners(runnerLinkOf(frame.transaction)))
       return createJoinedRunner(frame.transaction);
   }
   makeRoomIn(record.pool);
-  return native.call(source, mode === 'slave' && isInsideLock() ? 'master' : mode, ...more);
+  const runner = native.call(source, mode === 'slave' && isInsideLock() ? 'master' : mode, ...more);
+  if (isLate && isJoined(runner)) queueWrappedQuery(runner);
+  if (!isLate && dataSource.createQueryRunner !== record.earlyCreateRunner) noteEarlyMethods(runner);
+  return runner;
 }
 
 /** A copy with runners of its own prepares their connections itself, so it can't share that of a call. */

@@ -252,7 +252,10 @@ async function failIfBlocked<T>({ runner, send }: UnjoinedQuery<T>, around: Appl
 }
 
 function warnOfWrite(record: DataSourceRecord): void {
-  record.warnOnce(
+  // The data source of the write may be a copy that lives for one request.
+  (
+    levelsAround().findLast(({ joinsAllQueries }) => joinsAllQueries)?.transaction.link.source ?? record
+  ).warnOnce(
     `${holderAround(currentFrame())?.label ?? 'A locked method'} writes through a data source or query runner outside its ` +
       'transaction, so that write is neither fenced nor rolled back. Name that data source in the option transaction, pass that ' +
       'query runner as an argument of the method, or say with outsideLocks() that this is meant.',
