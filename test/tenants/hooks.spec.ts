@@ -196,6 +196,34 @@ describeOnDatabases('the hooks of an application', (bench, isPostgres) => {
     expect(heard).toEqual(['a']);
   });
 
+  it.each(['START TRANSACTION', 'COMMIT'])(
+    'leave the next transaction alone if a call fails during their %s',
+    async (statement) => {
+      const source = await bench.openDataSource({ poolSize: 1 });
+      const call = await startCalls(source, {});
+      const [failed, end] = [gate(), gate()];
+      source.subscribers.push({
+        async beforeQuery({ query, queryRunner }) {
+          if (query !== statement || tenant.getStore() === undefined) return;
+          await outcome(queryRunner.query('ROLLBACK'));
+          failed.open();
+          await end.opened;
+        },
+      });
+      const calling = outcome(tenant.run('a', () => call('key', nothing)));
+      await failed.opened;
+      const undone = source.transaction(async (manager) => {
+        await manager.insert(Order, { buyer: 'next' });
+        throw new Error('undo');
+      });
+      const ends = [await outcome(undone), await outcome(source.transaction(nothing))];
+      end.open();
+      expect(await calling).not.toBe('fine');
+      const { affected } = await source.manager.delete(Order, { buyer: 'next' });
+      expect([...ends, affected]).toEqual(['undo', 'fine', 0]);
+    },
+  );
+
   it('may answer every createQueryRunner() with the open runner of a test', async () => {
     const source = await bench.openDataSource();
     const call = await startCalls(source, {});

@@ -60,6 +60,10 @@ export class CallRunner {
     carriers.set(runner, carried).set(inner, carried);
   }
 
+  get isStartingOrCommitting(): boolean {
+    return this.replacements.some(({ statement }) => statement !== STATEMENTS.rollbackTransaction);
+  }
+
   /**
    * Calls a method of the runner, with `instead` in place of its statement. `instead` runs at most once. If a wrapper skips it, it
    * runs afterwards, and no wrapper can hide its error.
