@@ -160,11 +160,14 @@ export function prototypeOf<Part extends object>(part: Part): Part {
   return Object.getPrototypeOf(part) as Part;
 }
 
+/** The farthest prototype of an object that has a method. */
+function baseWith<Part extends object>(method: string, part: Part): Part {
+  return method in prototypeOf(part) ? baseWith(method, prototypeOf(part)) : part;
+}
+
 /** The prototype of TypeORM's own query runners for this database, also if the driver makes those of a subclass. */
 export function runnersOf({ driver }: Source): Runner {
-  let runners = prototypeOf(driver.createQueryRunner('master'));
-  while ('startTransaction' in prototypeOf(runners)) runners = prototypeOf(runners);
-  return runners;
+  return baseWith('startTransaction', driver.createQueryRunner('master'));
 }
 
 /** Whether a prototype still has the method that its class declares. The text of a class contains those of its methods. */
@@ -192,9 +195,7 @@ export function shadow<Target extends object, Name extends keyof Target>(
 export type Prototypes = readonly [sources: Source, managers: Manager];
 
 export function prototypesOf(source: Source): Prototypes {
-  const baseOf = <Part extends object>(part: Part): Part =>
-    'transaction' in prototypeOf(part) ? baseOf(prototypeOf(part)) : part;
-  return [baseOf(source), baseOf(source.createEntityManager())];
+  return [baseWith('transaction', source), baseWith('transaction', source.createEntityManager())];
 }
 
 interface WithDepth {
@@ -310,7 +311,7 @@ export function pgPoolsOf(source: Source): readonly EventEmitter[] {
 }
 
 /** The requests that wait for a connection, the oldest first. */
-interface PoolQueue {
+export interface PoolQueue {
   readonly length: number;
   pop(): object | undefined;
   push(request: object): void;

@@ -1,8 +1,9 @@
 import { type LockTable, partOf } from '../lock-table.js';
 import { literal, MICROSECONDS, NOW } from '../mysql-family/mysql-family.js';
 
-/** Where a lock is taken: in a new transaction, in an open one, or in a new one after a commit, if it is free. */
-export type Way = 'begin' | 'join' | typeof TRY;
+/** Where a lock is taken: in a new transaction, or in an open one. */
+export type Way = 'begin' | 'join';
+/** In a new transaction after a commit, if the lock is free. Only releases up to 0.3.0 send it. */
 export const TRY = 'commit and try';
 
 /** The answer to a call. NULL if there is no token. As a text, the variable would be `ON`. */

@@ -6,12 +6,13 @@ import { MICROSECONDS, NOW, upsertLock } from '../mysql-family/mysql-family.js';
  * Where a lock is taken:
  *
  * - `begin`: in a new transaction.
- * - `commit and try`: in a new one after a commit, if the lock's row exists.
- * - `again`: in a transaction that one of these has begun, and that has nothing else yet.
+ * - `again`: in a transaction that `begin` has begun, and that has nothing else yet.
  * - `join`: in the transaction of another locked call.
  * - `adopted`: in an application's transaction, which has locked the row already.
+ *
+ * The procedures also know `commit and try`, which only releases up to 0.3.0 send.
  */
-export type Way = 'begin' | 'commit and try' | 'again' | 'join' | 'adopted';
+export type Way = 'begin' | 'again' | 'join' | 'adopted';
 
 /**
  * A named lock that shows which session holds a lock. No call waits for it.

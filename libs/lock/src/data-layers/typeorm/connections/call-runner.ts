@@ -1,5 +1,6 @@
 import { statementsOf } from '../../../sql/statements.js';
 import { carriers } from '../../../transactions/carriers.js';
+import { isEndEvent } from '../joining/pending-ends.js';
 import { senderOf } from '../joining/relay.js';
 import type { RunnerLink } from '../joining/runner-link.js';
 import { hasQueryHooks } from '../hooks.js';
@@ -99,7 +100,7 @@ export class CallRunner {
     const { broadcaster } = this.link.runner;
     const broadcast = (event: SubscriberEvent, ...more: []): Promise<void> => {
       // These hooks may run a transaction of their own on it.
-      if (event === 'AfterTransactionCommit' || event === 'AfterTransactionRollback') this.restore(1);
+      if (isEndEvent(event)) this.restore(1);
       return event.includes('Transaction') ? this.tell(event) : broadcaster.broadcast(event, ...more);
     };
     this.inner.broadcaster = Object.assign(Object.create(broadcaster) as object, { broadcast });

@@ -1,4 +1,4 @@
-import { hasIdleConnection, poolQueueOf, type Source } from '../private-members.js';
+import { hasIdleConnection, poolQueueOf, type PoolQueue, type Source } from '../private-members.js';
 
 /** The requests that were moved. Later ones queue behind them. */
 const moved = new WeakSet<object>();
@@ -15,9 +15,7 @@ export class PoolPlace {
   private readonly predecessor: object | undefined;
 
   constructor(private readonly source: Source) {
-    const queue = poolQueueOf(source);
-    this.predecessor = queue?.pop();
-    if (this.predecessor !== undefined) queue?.push(this.predecessor);
+    this.predecessor = lastOf(poolQueueOf(source));
   }
 
   /** Moves the request that `connect` makes to this place. */
@@ -27,11 +25,23 @@ export class PoolPlace {
     const connecting = connect();
     if (others === 0 || queue?.length !== others + 1 || hasIdleConnection(this.source)) return connecting;
     const own = queue.pop() as object;
+    moved.add(own);
+    // No request has come since the call's arrival, so a long queue need not be rebuilt.
+    if (lastOf(queue) === this.predecessor) {
+      queue.push(own);
+      return connecting;
+    }
     const requests = Array.from({ length: others }, () => queue.pop() as object).reverse();
     let place = requests.findIndex((request) => request === this.predecessor) + 1;
     while (place < others && moved.has(requests[place])) place += 1;
-    moved.add(own);
     for (const request of requests.toSpliced(place, 0, own)) queue.push(request);
     return connecting;
   }
+}
+
+/** The queues of `pg` and `mysql2` have no common method for this. */
+function lastOf(queue: PoolQueue | undefined): object | undefined {
+  const last = queue?.pop();
+  if (last !== undefined) queue?.push(last);
+  return last;
 }

@@ -352,7 +352,8 @@ export class ApplicationLink extends RunnerLink {
     this.isEndedByApplication = true;
     forgetUsersAround(this.transaction);
     this.awaitsRollback = this.transaction.hasLocks;
-    return (this.rollingBack ?? this.undo()).finally(() => (this.awaitsRollback = false));
+    const undoing = this.rollingBack ?? this.undo();
+    return this.awaitsRollback ? undoing.finally(() => (this.awaitsRollback = false)) : undoing;
   }
 
   /** The call fails. The rollback itself succeeds, because its error would hide the method's own, and leave the runner active. */
