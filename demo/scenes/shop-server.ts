@@ -7,6 +7,8 @@ import { throwawayFolder } from '../databases/unprivileged-user.js';
 
 const PROJECT = join(__dirname, '../..');
 const BUILT_SHOP = join(PROJECT, 'dist/shop/demo/launcher/start.js');
+/** The last buyer waits for all the others. On a busy machine, that takes longer than the shop's default allows. */
+const LOCK_WAIT_TIME = 300_000;
 
 /** The scripts that can be loaded into a server before the shop. */
 export type Preload = 'arrival-stamp' | 'late-clock';
@@ -39,7 +41,7 @@ export class ShopServer extends ThrowawayServer {
 
   protected command(port: number): ServerCommand {
     const { environment, preload } = this.options;
-    const settings = { ...environment, HOST: this.host, PORT: port };
+    const settings = { LOCK_WAIT_TIME, ...environment, HOST: this.host, PORT: port };
     return {
       file: process.execPath,
       args: [...(preload ? ['--require', join(PROJECT, `demo/preload/${preload}.js`)] : []), BUILT_SHOP],

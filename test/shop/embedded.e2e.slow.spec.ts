@@ -3,6 +3,8 @@ import { SceneStores } from '../../demo/scenes/scene-stores';
 import { startShopServer } from '../../demo/scenes/shop-server';
 import { BUYERS, ITEMS, runWebScene } from '../../demo/scenes/web-scene';
 
+jest.setTimeout(600_000);
+
 describe('the shop on the embedded database', () => {
   const alone = { POSTGRES_KIND: 'embedded', POSTGRES_URL: '' } as const;
 

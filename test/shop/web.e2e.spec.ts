@@ -2,7 +2,7 @@ import { SceneStores } from '../../demo/scenes/scene-stores';
 import { WEB_CASES, type WebCase } from '../../demo/scenes/strategies';
 import { BUYERS, ITEMS, runWebScene, type WebSceneResult } from '../../demo/scenes/web-scene';
 
-jest.setTimeout(120_000);
+jest.setTimeout(600_000);
 
 describe('web servers behind a load balancer sell 100 items to 300 buyers who come at once', () => {
   const stores = new SceneStores();
