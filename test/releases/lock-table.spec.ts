@@ -256,7 +256,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     );
   });
 
-  it.each(existing('nothing', 'fa1cf2c', '062b516', 'c32f39a', '401c7e78', '4c344d34'))(
+  it.each(existing('nothing', 'fa1cf2c', '062b516', 'c32f39a', '401c7e78', '4c344d34', '06bc4913'))(
     'locks mapped rows with any characters, installed on %s',
     async (origin) => {
       await restore(origin);
@@ -370,7 +370,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     expect(query.mock.calls).toEqual([[fencesOf('sequelize').creation]]);
   });
 
-  it.each(['062b516', 'c32f39a', '401c7e78', '4c344d34'])(
+  it.each(['062b516', 'c32f39a', '401c7e78', '4c344d34', '06bc4913'])(
     'works as %s has left it, without a migration',
     async (origin) => {
       await restore(origin);

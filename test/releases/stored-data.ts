@@ -5,7 +5,15 @@ import type { JobRecord } from 'nestjs-distributed-lock';
 import { Client } from 'pg';
 
 /** The commits of all releases, the oldest first. Each has a folder here. */
-export const RELEASES = ['098ebc2', 'fa1cf2c', '062b516', 'c32f39a', '401c7e78', '4c344d34'] as const;
+export const RELEASES = [
+  '098ebc2',
+  'fa1cf2c',
+  '062b516',
+  'c32f39a',
+  '401c7e78',
+  '4c344d34',
+  '06bc4913',
+] as const;
 
 export type Release = (typeof RELEASES)[number];
 
@@ -44,6 +52,13 @@ export const SUPPORT: Readonly<Record<Release, Support>> = {
     jobRecords: 1,
   },
   '4c344d34': {
+    databases: ['postgres', 'mariadb', 'mysql'],
+    lockTable: 6,
+    leaseTable: 1,
+    orms: ['mikro-orm', 'sequelize'],
+    jobRecords: 1,
+  },
+  '06bc4913': {
     databases: ['postgres', 'mariadb', 'mysql'],
     lockTable: 6,
     leaseTable: 1,
