@@ -21,6 +21,15 @@ export interface TransactionRequest {
   readonly keys?: readonly string[];
   /** Aborts when the lock is lost. The transaction is rolled back then. */
   readonly signal: AbortSignal;
+  /** @internal The queries go to its connection: see `testing/test-doubles/transaction-of-test.ts`. */
+  readonly testRunner?: TestRunner;
+}
+
+/** The query runner in whose open transaction a test runs all its queries. */
+export interface TestRunner {
+  readonly isTransactionActive: boolean;
+  connect(): Promise<unknown>;
+  query(sql: string): Promise<unknown>;
 }
 
 /**
@@ -51,6 +60,9 @@ export abstract class LockTransactions {
 
   /** @internal TypeORM's data source of this name, if the application has it. Tests run the transactions on SQLite themselves. */
   typeormSourceOf?(dataSource?: string): object | undefined;
+
+  /** @internal Undefined if the test has no transaction on that data source, or the running code is inside another one. */
+  runnerOfTest?(dataSource?: string): TestRunner | undefined;
 
   /** @internal Why the application has no such data source. Undefined if it has it, or if that is uncertain. */
   whyMissing?(dataSource?: string): string | undefined;

@@ -5,7 +5,7 @@
 import { Logger } from '@nestjs/common';
 
 /** The version of the shared objects. Raise it when one of their members changes, so that no copy reads an object of another shape. */
-const SHAPE_VERSION = 4;
+const SHAPE_VERSION = 5;
 
 /** Releases up to 062b516 have this global value, and register no version. */
 const UNVERSIONED = 'tree';

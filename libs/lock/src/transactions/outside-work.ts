@@ -32,6 +32,12 @@ export function runStartedBy<T>(calls: readonly ConnectedCall[], work: () => T):
   return starters.run([...calls, ...(starters.getStore() ?? []).filter((call) => !call.isOver)], work);
 }
 
+/** Lets work count as started by the calls that have started the running code, in whichever async context it runs. */
+export function keepingStarters<T>(work: () => T): () => T {
+  const calls = starters.getStore() ?? [];
+  return () => starters.run(calls, work);
+}
+
 /** The nearest call that has started the running code, and still has a connection of this pool. */
 export function startingCall(pool: PoolWatch): ConnectedCall | undefined {
   return starters.getStore()?.find((call) => call.pool === pool && !call.isOver);
@@ -41,8 +47,16 @@ export function isInEndHook(pool: PoolWatch): boolean {
   return startingCall(pool)?.giveUp !== undefined;
 }
 
-/** The running code is going to need a connection. If calls have them all, those that only wait for this code give theirs up. */
-export function makeRoomIn(pool: PoolWatch): void {
-  if (pool.isFullOfCalls)
-    for (const call of starters.getStore() ?? []) if (call.pool === pool) call.giveUp?.();
+/**
+ * The running code is going to need a connection. Calls whose end hooks only wait for this code give theirs up: at once if calls have
+ * them all, and else if the pool stands still.
+ *
+ * @param waits - tells whether the code is waiting
+ */
+export function makeRoomIn(pool: PoolWatch, waits: () => boolean): void {
+  for (const call of starters.getStore() ?? []) {
+    if (call.pool !== pool || call.giveUp === undefined) continue;
+    (call.hookWaits ??= []).push(waits);
+    if (pool.isFullOfCalls) call.giveUp();
+  }
 }

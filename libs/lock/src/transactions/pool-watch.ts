@@ -1,4 +1,4 @@
-import { setTimeout } from 'node:timers';
+import { clearInterval, setInterval, setTimeout } from 'node:timers';
 import { Logger } from '@nestjs/common';
 
 /** A transactional call, while it has a connection of its own. */
@@ -8,6 +8,18 @@ export interface ConnectedCall {
   hasOutsideWork: boolean;
   /** Frees its place in the pool. Set while only its end hooks keep the connection. */
   giveUp?: (() => unknown) | undefined;
+  /** One per piece of work of its end hooks. Each tells whether that work waits for a further connection now. */
+  hookWaits?: (() => boolean)[] | undefined;
+  /** Milliseconds for which one of them has said so, in a pool that stands still. */
+  hookWaited: number;
+}
+
+/** A pool that can be asked. */
+export interface LivePool {
+  size(): number;
+  hasQueue(): boolean;
+  /** The request that gets the next connection. The pool **stands still** while that is the same one. */
+  nextRequest(): object | undefined;
 }
 
 /**
@@ -16,10 +28,13 @@ export interface ConnectedCall {
  * - Open transactions wait for a lock, and each keeps its connection. When they have all connections, the holder gets none for its
  *   queries, and no waiter ever gets the lock.
  * - Transactional calls have all connections, and each awaits work that needs another one.
+ *
+ * If that work is an end hook's, the call can give up its connection. That costs the hook the tenant of its session, so it is the last
+ * resort. No pool knows whether the code that has its other connections waits, too: only a standstill shows that.
  */
 export class PoolWatch {
-  /** The most connections that the pool opens. Undefined if its client doesn't say. */
-  size: number | undefined;
+  live: LivePool | undefined;
+  private statedSize: number | undefined;
   private readonly transactions = new Set<object>();
   /** When they last may have filled the pool, by `performance.now()`. */
   private filledAt = -Infinity;
@@ -29,13 +44,23 @@ export class PoolWatch {
   private movedAt = 0;
   private warnedAt = -Infinity;
   private timer: NodeJS.Timeout | undefined;
+  private queueWatch: NodeJS.Timeout | undefined;
+
+  /** The most connections that the pool opens. Undefined if its client doesn't say. */
+  get size(): number | undefined {
+    return this.live?.size() ?? this.statedSize;
+  }
+
+  set size(size: number | undefined) {
+    this.statedSize = size;
+  }
 
   get isFullOfCalls(): boolean {
     return this.calls.size >= (this.size || Infinity);
   }
 
   beginCall(transaction: object): ConnectedCall {
-    const call: ConnectedCall = { pool: this, isOver: false, hasOutsideWork: false };
+    const call: ConnectedCall = { pool: this, isOver: false, hasOutsideWork: false, hookWaited: 0 };
     this.calls.set(transaction, call);
     this.noteMove();
     return call;
@@ -54,26 +79,58 @@ export class PoolWatch {
     const call = this.calls.get(transaction);
     if (call === undefined) return;
     call.isOver = true;
-    call.giveUp = undefined;
+    call.giveUp = call.hookWaits = undefined;
     this.calls.delete(transaction);
     this.noteMove();
   }
 
   private noteMove(): void {
+    if (this.live?.hasQueue() === true) return void (this.queueWatch ??= this.watchQueue(this.live));
     this.movedAt = performance.now();
     if (this.timer === undefined) this.lookForHang();
   }
 
+  /** Counts its looks instead of reading the clock, so that a pause of the process is no standstill. */
+  private watchQueue(pool: LivePool): NodeJS.Timeout {
+    let last: object | undefined;
+    let stillFor = 0;
+    return setInterval(() => {
+      if (this.calls.size === 0) return (this.queueWatch = void clearInterval(this.queueWatch));
+      const next = pool.nextRequest();
+      stillFor = next !== undefined && next === last ? stillFor + LOOK_MS : 0;
+      last = next;
+      this.lookAtHooks(stillFor > 0, pool.size());
+      if (stillFor >= HANG_MS && performance.now() >= this.warnedAt + WARNING_INTERVAL_MS)
+        this.warn('the pool has given out none', stillFor);
+    }, LOOK_MS).unref();
+  }
+
+  private lookAtHooks(isStill: boolean, size: number): void {
+    const waiting: ConnectedCall[] = [];
+    for (const call of this.calls.values()) {
+      if (isStill && call.hookWaits?.some((waits) => waits()) === true) waiting.push(call);
+      else call.hookWaited = 0;
+    }
+    const limit = waiting.length > size / 2 ? STANDSTILL_OF_HOOKS_MS : STANDSTILL_MS;
+    for (const call of waiting) call.hookWaited += LOOK_MS;
+    if (waiting.some(({ hookWaited }) => hookWaited >= limit)) for (const call of waiting) call.giveUp?.();
+  }
+
+  /** For a pool that can't be asked. */
   private lookForHang(): void {
     this.timer = undefined;
     if (!this.mayHang) return;
     const now = performance.now();
     const left = Math.max(this.movedAt + HANG_MS, this.warnedAt + WARNING_INTERVAL_MS) - now;
     if (left > 0) return void (this.timer = setTimeout(() => this.lookForHang(), left).unref());
-    this.warnedAt = now;
+    this.warn('none has ended', now - this.movedAt, ON_THE_CLIENT);
+  }
+
+  private warn(symptom: string, duration: number, cause = ''): void {
+    this.warnedAt = performance.now();
     new Logger('DistributedLock').warn(
-      `Transactional calls have ${this.calls.size} of the pool's ${this.size ? `${this.size} ` : ''}connections, and none has ended for ` +
-        `${Math.round((now - this.movedAt) / 1_000)} s. If they await a query in outsideLocks() and the pool is full, they wait for ever. ` +
+      `Transactional calls have ${this.calls.size} of the pool's ${this.size ? `${this.size} ` : ''}connections, and ${symptom} for ` +
+        `${Math.round(duration / 1_000)} s. ${cause}If they await a query in outsideLocks() and the pool is full, they wait for ever. ` +
         "Start that work with afterCommit(), don't await it, or give it a pool of its own: see rule 3 in docs/five-rules.md.",
     );
   }
@@ -112,6 +169,17 @@ export class PoolWatch {
     if (this.transactions.size >= (this.size ?? 2)) this.filledAt = performance.now();
   }
 }
+
+const ON_THE_CLIENT =
+  'With clsTransactions(), a likely cause is a query on the client itself, which needs a second connection. Send it through txHost.tx. ';
+
+const LOOK_MS = 100;
+
+/** If waiting hooks have most connections. A burst stops the pool several times, within the default `waitTime` of 5 s. */
+const STANDSTILL_OF_HOOKS_MS = 1_000;
+
+/** If other code has most of them. It may only be slow. */
+const STANDSTILL_MS = 3_000;
 
 const HANG_MS = 10_000;
 

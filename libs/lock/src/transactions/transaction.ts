@@ -676,7 +676,7 @@ export class Transaction implements TransactionScope {
       const what = call?.label ?? 'a nested transaction';
       this.fail(
         this.misuse(
-          `${what} had written in it, and did not end in time. Await it, or start it with afterCommit()`,
+          `${what} had written in it, and did not end in time. Await it, or start it with outsideLocks() or afterCommit()`,
         ),
       );
     }

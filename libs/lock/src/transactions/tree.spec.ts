@@ -237,3 +237,10 @@ it('tryAcquire takes an undefined waitTime for its own default', async () => {
     await Promise.race([locks.tryAcquire(lease.key, { waitTime: undefined }), nextTurn('waits')]),
   ).toBeNull();
 });
+
+it('fails a transaction whose savepoints wait for each other', async () => {
+  const transaction = new Transaction({ begunBy: 'lock' }, 'a');
+  const older = await transaction.begin(true);
+  await transaction.begin(true, older);
+  await expect(older && inVirtualTime(transaction.release(older))).rejects.toThrow('waited for each other');
+});

@@ -4,7 +4,8 @@ import type { SqlFamily } from '../../sql/statements.js';
 import { TransactionSource, type Wording } from '../../transactions/transaction-source.js';
 import type { Transaction } from '../../transactions/transaction.js';
 import type { AssumedTransaction } from './joining/assumed-transaction.js';
-import { familyOf, poolSizeOf, type Runner, type Source } from './private-members.js';
+import { nextRequestOf, poolQueueOf, poolSizeOf } from './pools.js';
+import { familyOf, type Runner, type Source } from './private-members.js';
 
 /** The async context in which another library keeps the manager of its transaction. */
 export interface ManagerContext {
@@ -17,6 +18,8 @@ export interface JoinedRunner extends Runner {
   readonly joinedTransaction: Transaction;
   /** Undefined for the main runner. */
   readonly assumed: AssumedTransaction | undefined;
+  /** Its `data` itself, where that property gives a view. */
+  readonly plainData: object;
   /** Sends a query without waiting for the connection. */
   sendNow(sql: string): Promise<unknown>;
   /** The same, through the application's wrappers. */
@@ -64,7 +67,11 @@ export class DataSourceRecord extends TransactionSource {
   constructor(readonly dataSource: Source) {
     super();
     this.family = familyOf(dataSource);
-    this.pool.size = poolSizeOf(dataSource);
+    this.pool.live = {
+      size: () => poolSizeOf(dataSource),
+      hasQueue: () => poolQueueOf(dataSource) !== undefined,
+      nextRequest: () => nextRequestOf(dataSource),
+    };
   }
 
   /** Creates a runner for the library's own statements, which belong to no tenant. */

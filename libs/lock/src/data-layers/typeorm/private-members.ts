@@ -18,6 +18,8 @@
  * | `databaseConnection` of a query runner                          | tell that an `await` has come before its begin            |
  * | the `queryRunner` of repositories and query builders | find those that the manager of a savepoint returns |
  * | `_pendingQueue` and `_connectionQueue` of pools, `poolCluster._nodes` | keep a call's place in the pool's queue (`connections/pool-place.ts`) |
+ * | `options.max`, `config.connectionLimit` and `_freeConnections` of pools | read the pool's size and use (`pools.ts`) |
+ * | `databaseConnectionPromise` and `mode` of a query runner | tell that it waits for the primary's pool |
  * | `releasePostgresConnection` of a query runner | free the pool of a connection whose wrapped `release()` has thrown |
  * | the texts with which a query runner begins and ends a transaction | replace them with the lock's (`connections/call-runner.ts`) |
  * | the `queryRunner` of a broadcaster | find the runner behind a proxy |
@@ -111,15 +113,6 @@ export function textOfQuery(query: unknown): string {
 export function withQueryText(query: string, text: string): string {
   if (typeof query === 'string') return text;
   return text === textOfQuery(query) ? query : Object.assign({}, query, { sql: text });
-}
-
-/** The most connections of the pool, as `pg` and `mysql2` read the options. Their default is 10. */
-export function poolSizeOf({ options }: { readonly options: object }): number {
-  const { poolSize = 10, extra } = options as {
-    readonly poolSize?: number;
-    readonly extra?: { readonly max?: number; readonly connectionLimit?: number };
-  };
-  return extra?.max ?? extra?.connectionLimit ?? poolSize;
 }
 
 /** Rejects with TypeORM's own error if it doesn't know an isolation level. A runner without a connection begins the transaction. */
@@ -308,31 +301,6 @@ export function missingOfDriver(source: Source): readonly string[] {
 export function pgPoolsOf(source: Source): readonly EventEmitter[] {
   const { master, slaves = [] } = internalsOf(source);
   return master === undefined ? slaves : [master, ...slaves];
-}
-
-/** The requests that wait for a connection, the oldest first. */
-export interface PoolQueue {
-  readonly length: number;
-  pop(): object | undefined;
-  push(request: object): void;
-}
-
-/** The queue of the primary's pool. Undefined if it can't be found. */
-export function poolQueueOf(source: Source): PoolQueue | undefined {
-  type Mysql2Pool = { _connectionQueue?: PoolQueue };
-  const { master, pool, poolCluster } = internalsOf(source) as {
-    master?: { _pendingQueue?: PoolQueue };
-    pool?: Mysql2Pool;
-    poolCluster?: { _nodes?: { MASTER?: { pool?: Mysql2Pool } } };
-  };
-  const queue = master?._pendingQueue ?? (pool ?? poolCluster?._nodes?.MASTER?.pool)?._connectionQueue;
-  const isKnown = typeof queue?.pop === 'function' && typeof queue.push === 'function';
-  return isKnown ? queue : undefined;
-}
-
-/** Only `pg` queues requests although it has an idle connection. */
-export function hasIdleConnection(source: Source): boolean {
-  return ((internalsOf(source).master as { readonly idleCount?: number } | undefined)?.idleCount ?? 0) > 0;
 }
 
 /** Undefined unless the primary's pool is closing. Then the sockets of its connections that have not logged in yet. */

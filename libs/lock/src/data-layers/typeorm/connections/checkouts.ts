@@ -8,13 +8,11 @@ import { runAt } from '../../../core/tree/frames.js';
 import { errorText } from '../../../sql/failures.js';
 import { startingCall } from '../../../transactions/outside-work.js';
 import type { DataSourceRecord } from '../data-source-record.js';
+import { hasIdleConnection, poolQueueOf, poolSizeOf } from '../pools.js';
 import {
-  hasIdleConnection,
   isConnected,
   loginsOfClosingPool,
   pgPoolsOf,
-  poolQueueOf,
-  poolSizeOf,
   releasePastWrappers,
   sourceOf,
   type Runner,
@@ -56,7 +54,7 @@ export class Checkouts {
     private readonly database: ConnectionDatabase,
     private readonly record: DataSourceRecord,
   ) {
-    this.reserve = reserves.get(record) ?? new PoolReserve(poolSizeOf(record.dataSource));
+    this.reserve = reserves.get(record) ?? new PoolReserve(() => poolSizeOf(record.dataSource));
     reserves.set(record, this.reserve);
   }
 

@@ -1,5 +1,6 @@
 import { runStartedBy } from '../../../transactions/outside-work.js';
 import type { ConnectedCall } from '../../../transactions/pool-watch.js';
+import type { DataSourceRecord } from '../data-source-record.js';
 import type { Runner } from '../private-members.js';
 import type { PooledConnection } from './connections.js';
 
@@ -14,10 +15,15 @@ export class EndedConnection {
   constructor(
     private readonly connection: PooledConnection,
     private readonly call: ConnectedCall,
+    source: DataSourceRecord,
     private readonly onRelease: () => void,
   ) {
     // Ended instead of returned, because a hook may not have reset it yet.
-    call.giveUp = () => this.loans === 0 && connection.destroy('an end hook needed its place in the pool');
+    call.giveUp = () => {
+      if (this.loans > 0) return;
+      source.warnOnce(GIVEN_UP);
+      connection.destroy('an end hook needed its place in the pool');
+    };
   }
 
   /** Undefined once the hooks are over. */
@@ -55,3 +61,7 @@ export class EndedConnection {
     return this.connection.giveBack();
   }
 }
+
+const GIVEN_UP =
+  "A subscriber needed a second connection after a locked call's transaction, and the pool was full. Its own connection was closed, so " +
+  "its later queries lack that session's settings, such as a tenant. Send its queries through event.manager, or enlarge the pool.";

@@ -1,4 +1,5 @@
-import { hasIdleConnection, poolQueueOf, type PoolQueue, type Source } from '../private-members.js';
+import { hasIdleConnection, poolQueueOf, type PoolQueue } from '../pools.js';
+import type { Source } from '../private-members.js';
 
 /** The requests that were moved. Later ones queue behind them. */
 const moved = new WeakSet<object>();

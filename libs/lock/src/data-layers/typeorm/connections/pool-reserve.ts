@@ -11,19 +11,17 @@ import { LimitOver, type WaitLimit } from './wait-limit.js';
  * - at once if a call that has a connection has started it, because that is the work that the reserve is for.
  */
 export class PoolReserve {
-  private readonly maxCalls: number;
   private readonly waiters = new Set<() => void>();
   private calls = 0;
   /** When a call last ended, by `performance.now()`. */
   private leftAt = -Infinity;
 
-  constructor(poolSize: number) {
-    this.maxCalls = poolSize >= MIN_POOL_SIZE ? poolSize - 1 : Infinity;
-  }
+  constructor(private readonly poolSize: () => number) {}
 
   /** Counts a call if that leaves the reserve free. Each call that is counted must {@link leave}. */
   tryEnter(): boolean {
-    if (this.calls >= this.maxCalls) return false;
+    const size = this.poolSize();
+    if (size >= MIN_POOL_SIZE && this.calls >= size - 1) return false;
     this.calls += 1;
     return true;
   }

@@ -3,7 +3,8 @@ import { hasRows } from '../../../sql/script.js';
 import { POLL_INTERVAL_MS, type PooledConnection } from './connections.js';
 import type { LockDatabase } from './lock-database.js';
 import { LimitOver, pause, type WaitLimit } from './wait-limit.js';
-import { listenToLogins, poolSizeOf } from '../private-members.js';
+import { poolSizeOf } from '../pools.js';
+import { listenToLogins } from '../private-members.js';
 
 /** The errors of PostgreSQL, and of MySQL and MariaDB, on a server that has become a replica. */
 const READ_ONLY = ['25006', 1290, 1792, 1836, 3989];
@@ -34,7 +35,7 @@ export class Reconnection {
     const { database, wait } = this;
     const mayRetry =
       (loginTimes.get(connection.driverConnection as object) ?? -Infinity) < this.since &&
-      this.dropped < poolSizeOf(database.dataSource) &&
+      this.dropped < poolSizeOf(database.record.dataSource) &&
       wait.leftToReach > 0 &&
       // A silent server gets no second try.
       !(error instanceof LimitOver) &&

@@ -16,11 +16,13 @@ import { Snapshot } from '../../../transactions/snapshot.js';
 import { levelsAround, type Transaction } from '../../../transactions/transaction.js';
 import { isJoined, type DataSourceRecord, type ManagerContext } from '../data-source-record.js';
 import { listenToCommands } from '../drivers/pg.js';
+import { isWrapped } from '../hooks.js';
 import { depthOf, setDepth, shadow, type Runner } from '../private-members.js';
 import { LockedWrites } from './locked-writes.js';
 import { managerContextsOf } from './manager-contexts.js';
 import { isEndEvent, type TellEnd } from './pending-ends.js';
 import { isRunnerLink, readOnlyOn, RunnerLink } from './runner-link.js';
+import type { Author } from './start-data.js';
 import { callsOutside, forgetUsersAround, isUsedAround, keepLocksOf } from './unseen-calls.js';
 
 /** Sends a query on a runner, and resolves when that runner's connection is free again. */
@@ -45,6 +47,7 @@ export class ApplicationLink extends RunnerLink {
   /** False once the callback of `transaction()` has ended. */
   private isCounting = true;
   private hasSavepoints = false;
+  private hasNotedWrappers = false;
   /** Whether PostgreSQL rolls it back at its COMMIT, without an error. A guess by the last query, until the COMMIT is answered. */
   private isAborted = false;
   isEndedByApplication = false;
@@ -64,6 +67,21 @@ export class ApplicationLink extends RunnerLink {
     private readonly isManual: boolean,
   ) {
     super(source);
+    this.noteData('wrappers');
+    if (source.createJoinedRunner !== undefined && source.dataSource.subscribers.length > 0)
+      this.startData.noteProperties(runner);
+  }
+
+  /** Only where a transactional call can come to need it. */
+  private noteData(author: Author): void {
+    if (this.source.createJoinedRunner !== undefined) this.startData.note(this.runner, author);
+  }
+
+  /** Notes what hooks put into `data` during a step of the start. */
+  noteDataAfter(step: Promise<unknown>, author: Author): void {
+    if (this.source.createJoinedRunner === undefined) return;
+    const note = (): void => this.noteData(author);
+    Promise.resolve(step).then(note, note);
   }
 
   /** Whether a query of the running code passes all steps of the gate. Else it is sent as it comes. */
@@ -85,7 +103,12 @@ export class ApplicationLink extends RunnerLink {
 
   /** Takes each query of the runner. */
   receive(sql: string, sendOn: SendOn<unknown>): Promise<unknown> {
-    if (sql === 'START TRANSACTION' && !this.usesQueue) return sendOn(this.runner)(sql);
+    if (sql === 'START TRANSACTION' && !this.usesQueue) {
+      this.noteData('subscribers');
+      const starting = sendOn(this.runner)(sql);
+      this.noteDataAfter(starting, 'wrappers');
+      return starting;
+    }
     const end = plainEndOf(sql, this.family);
     // Only a transaction with locks has transactional calls.
     if (end !== undefined && !(this.transaction.hasLocks && this.transaction.frame?.joinsAllQueries === true))
@@ -144,6 +167,7 @@ export class ApplicationLink extends RunnerLink {
 
   /** Runs the callback of `transaction()`. */
   run(work: () => Promise<unknown>): Promise<unknown> {
+    this.noteData('subscribers');
     const contexts = managerContextsOf(this.source);
     const end = (): void => this.endCallback();
     try {
@@ -195,6 +219,7 @@ export class ApplicationLink extends RunnerLink {
 
   /** A transaction around this one may lend the key, and commit its own writes under that key only after this snapshot. */
   expectLock(key: string): void {
+    this.noteWrappers();
     if (this.family !== 'mysql' || !keepsSnapshot(this.isolation ?? 'repeatable', 'mysql')) return;
     const inner = { snapshot: this.snapshot, key };
     for (const { transaction } of [...levelsAround(), ...nodesOf(currentFrame()).filter(isMark)]) {
@@ -203,6 +228,14 @@ export class ApplicationLink extends RunnerLink {
       (link.innerSnapshots ??= new Set()).add(inner);
       this.transaction.onEnd(() => void link.innerSnapshots?.delete(inner));
     }
+  }
+
+  /** Nothing shows when a wrapper around the start of a manual transaction has ended, so the first lock looks at what it has left. */
+  private noteWrappers(): void {
+    if (this.hasNotedWrappers) return;
+    this.hasNotedWrappers = true;
+    const { runner, startData } = this;
+    if (this.isManual && isWrapped(runner, 'startTransaction')) startData.note(runner, 'subscribers', false);
   }
 
   async noteNewLock(label: string, key: string): Promise<void> {

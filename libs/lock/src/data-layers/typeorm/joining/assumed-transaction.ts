@@ -38,8 +38,9 @@ export class AssumedTransaction {
     this.isUsed = true;
   }
 
-  noteBegin(): void {
-    this.isOpen &&= this.isClaimed && this.isUsed;
+  /** Whether a `startTransaction()` would nest in it, instead of replacing it. */
+  get isNestedIn(): boolean {
+    return this.isOpen && this.isClaimed && this.isUsed;
   }
 
   noteQuery(sql: string, level: Level, answer: Promise<unknown>): void {

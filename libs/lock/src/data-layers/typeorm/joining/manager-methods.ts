@@ -64,7 +64,8 @@ async function runNested(
   assumed: AssumedTransaction | undefined,
 ): Promise<unknown> {
   const link = runnerLinkOf(around.transaction);
-  const { runner, transaction } = link;
+  const { transaction } = link;
+  const runner = link.runnerAt(levelOf(around));
   const level = await link.beginNested(runner, isolation, false, levelOf(around));
   if (level === undefined) return afresh();
   const manager = savepointManager(runner.manager, { transaction, savepoint: level });

@@ -39,8 +39,8 @@ export class PendingEnds {
   }
 
   /**
-   * Tells all of them, and then rejects with the first error of a subscriber. Rollbacks come last, because the runners share their
-   * `data`, and a subscriber may clear there what the transaction's own commit has to deliver.
+   * Tells all of them, and then rejects with the first error of a subscriber. Rollbacks come last, because a subscriber with one list
+   * for all runners may clear what the transaction's own commit has to deliver.
    *
    * @param tellOwn - tells the end of the transaction itself
    */

@@ -3,6 +3,7 @@ import { types } from 'node:util';
 import { makeRoomIn } from '../../../transactions/outside-work.js';
 import { isInsideLock, levelAround } from '../../../transactions/transaction.js';
 import { isJoined, type DataSourceRecord } from '../data-source-record.js';
+import { waitsForPool } from '../pools.js';
 import type { Runner, Source } from '../private-members.js';
 import { mayWrapJoinedRunners, noteEarlyMethods, queueWrappedQuery } from './late-wrappers.js';
 import { runnerLinkOf } from './runner-link.js';
@@ -26,8 +27,8 @@ export function createRunner(
     if (!isLate || !mayWrapJoinedRunners(runnerLinkOf(frame.transaction)))
       return createJoinedRunner(frame.transaction);
   }
-  makeRoomIn(record.pool);
   const runner = native.call(source, mode === 'slave' && isInsideLock() ? 'master' : mode, ...more);
+  makeRoomIn(record.pool, () => waitsForPool(runner));
   if (isLate && isJoined(runner)) queueWrappedQuery(runner);
   if (!isLate && dataSource.createQueryRunner !== record.earlyCreateRunner) noteEarlyMethods(runner);
   return runner;

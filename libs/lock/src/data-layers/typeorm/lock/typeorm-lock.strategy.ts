@@ -19,7 +19,7 @@ import { LockDatabase } from '../connections/lock-database.js';
 import { type RowMappings, MappedRows } from '../rows/mapped-rows.js';
 import { TypeormLease } from './typeorm-lease.js';
 import { pause, WaitLimit } from '../connections/wait-limit.js';
-import { poolSizeOf } from '../private-members.js';
+import { poolSizeInOptions, poolSizeOf } from '../pools.js';
 import { runnerLinkOf } from '../joining/runner-link.js';
 
 /** The checked options of `typeormLock()`. */
@@ -175,7 +175,11 @@ export class TypeormLockStrategy extends LockStrategy {
   private open(): NonNullable<typeof this.opened> {
     if (this.opened !== undefined) return this.opened;
     const database = new LockDatabase(this.nest, this.options.dataSource, this.options.tuning);
-    const { maxConnections = Math.max(1, Math.floor(poolSizeOf(database.dataSource) / 2)) } = this.options;
+    const { dataSource } = database.record;
+    // If the options suggest a larger pool than there is, the application may rely on that many holders at once.
+    const poolSize = (): number => Math.max(poolSizeOf(dataSource), poolSizeInOptions(dataSource) || 0);
+    const maxConnections = (): number =>
+      this.options.maxConnections ?? Math.max(1, Math.floor(poolSize() / 2));
     const gate = new ConnectionGate(maxConnections, this.options.connectionWaitTime);
     this.opened = { database, gate };
     return this.opened;

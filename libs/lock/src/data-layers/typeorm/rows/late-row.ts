@@ -30,8 +30,10 @@ export class LateRow {
     const { key, row, session } = this;
     return async (connection) => {
       const runner = session.database.createJoinedRunner(session.transaction);
+      const send = (sql: string): Promise<unknown> =>
+        session.openConnection.withoutTimeout(() => runner.sendWrapped(sql));
       const select = async (sql: string): Promise<readonly StatementResult[]> => [
-        { command: 'SELECT', rows: (await runner.sendWrapped(sql)) as StatementResult['rows'] },
+        { command: 'SELECT', rows: (await send(sql)) as StatementResult['rows'] },
       ];
       const { uses } = session;
       const lock = session.database.dialect.lockRow({ row, read, waitTime, isJoined, select });

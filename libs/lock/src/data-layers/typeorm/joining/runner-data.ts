@@ -1,0 +1,150 @@
+/**
+ * The `data` of the joined runners of one transaction. Subscribers collect events there, and publish them at the commit.
+ *
+ * | a runner's `data` is | when                                                   | its events name |
+ * | -------------------- | ------------------------------------------------------ | --------------- |
+ * | shared               | at first. A repository's runner hears of no commit     | the main runner |
+ * | assigned             | during `save(entity, { data })`, or after `data = …`   | the main runner if no other runner is in use, else itself |
+ * | separate             | from the begin of its outermost transaction on         | itself          |
+ *
+ * Nothing tells a repository's runner from the application's before that begin. So the shared `data` is given out as a view, which
+ * notes what is set through it. At the begin, those values move to the runner's own `data`.
+ */
+import type { Data, StartData } from './start-data.js';
+
+/** What the runners of one transaction have in common. */
+export class SharedData {
+  /** Number of runners in use, beside the main one. */
+  runners = 0;
+  /** The main runner's own `data`, put aside while subscribers see an assigned one there. */
+  hidden: object | undefined;
+  /** The values that runners in use have set in the shared `data`, the oldest first. */
+  writes: Write[] = [];
+}
+
+interface Write {
+  readonly writer: RunnerData;
+  readonly name: PropertyKey;
+  readonly value: unknown;
+  replaced: unknown;
+}
+
+/** The `data` of one joined runner, other than the main one. */
+export class RunnerData {
+  current: object;
+  isSeparate = false;
+  /** What the view stands for. */
+  private viewed: Data;
+  private view: Data | undefined;
+  /** What was read through the view. The runner's user may rely on such a value instead of setting it, or may have copied it. */
+  private read: Set<PropertyKey> | undefined;
+  /** Whether the runner's user has assigned the main runner's `data` to it. */
+  private isHandedOver = false;
+
+  constructor(
+    private readonly shared: SharedData,
+    private readonly main: { data: object },
+  ) {
+    this.current = this.viewed = (shared.hidden ?? main.data) as Data;
+    shared.runners += 1;
+  }
+
+  /** Whether it is shared, and the runner's user has set nothing in it. */
+  get isUntouched(): boolean {
+    return !this.isSeparate && this.current === this.viewed && this.writes.length === 0;
+  }
+
+  get(): object {
+    if (this.isSeparate || this.current !== this.viewed || !this.viewed) return this.current;
+    return (this.view ??= new Proxy(this.viewed, {
+      get: (_shared, name) => {
+        (this.read ??= new Set()).add(name);
+        return this.viewed[name];
+      },
+      // An assignment comes here, too.
+      defineProperty: (_shared, name, property) => {
+        const value: unknown = property.value;
+        if (!this.isSeparate)
+          this.shared.writes.push({ writer: this, name, value, replaced: this.viewed[name] });
+        return Reflect.defineProperty(this.viewed, name, property);
+      },
+      deleteProperty: (_shared, name) => Reflect.deleteProperty(this.viewed, name),
+      getOwnPropertyDescriptor: (_shared, name) => Reflect.getOwnPropertyDescriptor(this.viewed, name),
+      has: (_shared, name) => name in this.viewed,
+      ownKeys: () => Reflect.ownKeys(this.viewed),
+    }));
+  }
+
+  set(data: object): void {
+    this.isHandedOver ||= data === this.viewed;
+    this.show(data !== undefined && data === this.view ? this.viewed : data);
+  }
+
+  private show(data: object): void {
+    const { shared, main, current } = this;
+    this.current = data;
+    if (this.isSeparate || data === current || main.data !== current) return;
+    if (shared.hidden === undefined && shared.runners > 1) return;
+    shared.hidden = data === shared.hidden ? undefined : (shared.hidden ?? current);
+    main.data = data;
+  }
+
+  /** Gives the runner its own `data` for a begin, and takes that back if the begin fails. */
+  async separateFor<T>(begin: () => Promise<T>, start: StartData, ofNewRunner: () => Data): Promise<T> {
+    const { current, viewed, writes } = this;
+    if (this.isHandedOver && current === viewed) return begin();
+    const inherited = start.beforeHooks(ofNewRunner);
+    for (const name of this.read ?? [])
+      if (Object.hasOwn(viewed, name) && !start.mayHoldEvents(name, viewed[name]))
+        inherited[name] = viewed[name];
+    for (const { name, value } of writes) if (name in viewed) inherited[name] = value;
+    const own = current === viewed ? inherited : this.withoutCopied(Object(current) as Data, inherited);
+    for (const write of writes) this.takeBack(write);
+    this.show(viewed);
+    [this.isSeparate, this.current, this.viewed] = [true, own, own];
+    try {
+      const result = await begin();
+      start.complete(Object(this.current) as Data);
+      return result;
+    } catch (error) {
+      [this.isSeparate, this.current, this.viewed] = [false, viewed, viewed];
+      for (const { name, value } of writes) Reflect.set(this.get(), name, value);
+      this.show(current);
+      throw error;
+    }
+  }
+
+  release(): void {
+    const { shared } = this;
+    shared.runners -= 1;
+    if (this.isSeparate) return;
+    if (shared.writes.length > 0) shared.writes = shared.writes.filter(({ writer }) => writer !== this);
+    this.show(shared.hidden ?? this.current);
+  }
+
+  private get writes(): readonly Write[] {
+    return this.shared.writes.filter(({ writer }) => writer === this);
+  }
+
+  /** After `runner.data = { ...runner.data, user }`, the runner must not publish the events of the main runner. */
+  private withoutCopied(assigned: Data, inherited: Data): Data {
+    for (const name of this.read ?? []) {
+      if (assigned[name] !== this.viewed[name]) continue;
+      if (name in inherited) Reflect.set(assigned, name, inherited[name]);
+      else Reflect.deleteProperty(assigned, name);
+    }
+    return assigned;
+  }
+
+  private takeBack(write: Write): void {
+    const { writes } = this.shared;
+    const { name, value, replaced } = write;
+    const index = writes.indexOf(write);
+    writes.splice(index, 1);
+    const next = writes.slice(index).find((each) => each.name === name);
+    if (next !== undefined) next.replaced = replaced;
+    else if (this.viewed[name] !== value) return;
+    else if (replaced === undefined) Reflect.deleteProperty(this.viewed, name);
+    else this.viewed[name] = replaced;
+  }
+}

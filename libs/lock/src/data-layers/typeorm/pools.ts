@@ -1,0 +1,86 @@
+/** Asks the pool of a data source's primary server, which is one of `pg` or of `mysql2`. `private-members.ts` lists what is read. */
+import { isConnected, sourceOf, type Runner, type Source } from './private-members.js';
+
+/** The requests that wait for a connection, the oldest first. */
+export interface PoolQueue {
+  readonly length: number;
+  readonly 0?: object;
+  peekFront?(): object | undefined;
+  pop(): object | undefined;
+  push(request: object): void;
+}
+
+interface PgPool {
+  readonly options?: { readonly max?: number | string };
+  readonly totalCount?: number;
+  readonly idleCount?: number;
+  readonly _pendingQueue?: PoolQueue;
+}
+
+interface Mysql2Pool {
+  readonly config?: { readonly connectionLimit?: number };
+  readonly _allConnections?: { readonly length: number };
+  readonly _freeConnections?: { readonly length: number };
+  readonly _connectionQueue?: PoolQueue;
+}
+
+/** Undefined for a mock, and while the data source is not initialised. */
+function poolOf({ driver }: Source): (PgPool & Mysql2Pool) | undefined {
+  const { master, pool, poolCluster } = Object(driver) as {
+    readonly master?: PgPool;
+    readonly pool?: Mysql2Pool;
+    readonly poolCluster?: { readonly _nodes?: { readonly MASTER?: { readonly pool?: Mysql2Pool } } };
+  };
+  return master ?? pool ?? poolCluster?._nodes?.MASTER?.pool;
+}
+
+/** The most connections of the pool. 0 if it has no limit. */
+export function poolSizeOf(source: Source): number {
+  const pool = poolOf(source);
+  return Number(pool?.options?.max ?? pool?.config?.connectionLimit ?? poolSizeInOptions(source));
+}
+
+/** A guess by the usual options. The default of both drivers is 10. */
+export function poolSizeInOptions({ options }: Source): number {
+  const { poolSize = 10, extra } = options as {
+    readonly poolSize?: number;
+    readonly extra?: { readonly max?: number; readonly connectionLimit?: number };
+  };
+  return extra?.max ?? extra?.connectionLimit ?? poolSize;
+}
+
+/** NaN for an unknown pool. */
+export function connectionsInUse(source: Source): number {
+  const pool = poolOf(source);
+  const all = pool?.totalCount ?? pool?._allConnections?.length ?? NaN;
+  return all - (pool?.idleCount ?? pool?._freeConnections?.length ?? NaN);
+}
+
+/** Undefined if it can't be found. */
+export function poolQueueOf(source: Source): PoolQueue | undefined {
+  const pool = poolOf(source);
+  const queue = pool?._pendingQueue ?? pool?._connectionQueue;
+  const isKnown = typeof queue?.pop === 'function' && typeof queue.push === 'function';
+  return isKnown ? queue : undefined;
+}
+
+/** The request that gets the next connection. */
+export function nextRequestOf(source: Source): object | undefined {
+  const queue = poolQueueOf(source);
+  return queue?.peekFront?.() ?? queue?.[0];
+}
+
+/** Only `pg` queues requests although it has an idle connection. */
+export function hasIdleConnection(source: Source): boolean {
+  return (poolOf(source)?.idleCount ?? 0) > 0;
+}
+
+/** Whether a runner has asked this pool for a connection, and has none yet. */
+export function waitsForPool(runner: Runner): boolean {
+  const { mode, databaseConnectionPromise: asking } = runner as Runner & Readonly<Record<string, unknown>>;
+  if (asking === undefined || isConnected(runner) || runner.isReleased) return false;
+  const { replication } = sourceOf(runner).options as {
+    readonly replication?: { readonly slaves?: readonly object[] };
+  };
+  return mode !== 'slave' || !replication?.slaves?.length;
+}
