@@ -105,6 +105,21 @@ describe('beside @Transactional()', () => {
     expect(later?.(() => host.isTransactionActive())).toBe(false);
   });
 
+  it("the delayed event of a runner's commit is outside the transaction", async () => {
+    const source = await bench.openDataSource();
+    await start(LockModule.forRoot({ strategy: typeormLock() }), source);
+    const host = (app as TestingModule).get(TransactionHost);
+    const active: boolean[] = [];
+    source.subscribers.push({
+      afterTransactionCommit: ({ queryRunner }) =>
+        void (queryRunner.isTransactionActive || active.push(host.isTransactionActive())),
+    });
+    await (app as TestingModule)
+      .get(LockService)
+      .run('stock:1', () => host.withTransaction(() => source.createQueryRunner().commitTransaction()));
+    expect(active).toEqual([false, false]);
+  });
+
   it('a lock around the transaction loses no update, and does not warn', async () => {
     const shop = await start(LockModule.forRoot({ defaults: { waitTime: Infinity } }));
     await Promise.all(Array.from({ length: 20 }, () => shop.buyInOrder(1)));

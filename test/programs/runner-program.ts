@@ -1,6 +1,7 @@
 /** Programs that drive query runners in the usual ways, inside and around transactional calls. */
 import type { QueryRunner } from 'typeorm';
 import type { Random } from '../support/random';
+import { addBuses, unitOfWork } from './event-buses';
 import { MANAGER, type RunnerBench } from './runner-bench';
 
 /** A transaction on a new runner, or a nested one on the current runner. */
@@ -74,6 +75,8 @@ export interface Outcome {
   readonly rows: readonly string[];
   /** The stored rows for whose runner subscribers have heard a final commit. */
   readonly delivered: readonly string[];
+  /** What each event bus has published of the rows of runners that have begun a transaction. */
+  readonly published: readonly (readonly string[])[];
 }
 
 /**
@@ -86,6 +89,7 @@ export async function run(bench: RunnerBench, program: Step, isLocked: boolean):
   const seen: unknown[] = [];
   const writes: { readonly row: string; readonly runner: QueryRunner; isRolledBack: boolean }[] = [];
   const undone = new Set<string>();
+  const begun = new Set<QueryRunner>();
   const committed = new Set<QueryRunner>();
   const note = ({ name, message }: Error): unknown => seen.push(name === 'Error' ? message : name);
 
@@ -118,7 +122,7 @@ export async function run(bench: RunnerBench, program: Step, isLocked: boolean):
           ? bench.call(() => runAll(step.steps, place), runner && CONTEXTS[step.passes](runner))
           : runAsCall(step.steps, place);
       default:
-        return runUnit(step, place);
+        return step.kind === 'nest' ? runUnit(step, place) : unitOfWork.run([], () => runUnit(step, place));
     }
   }
 
@@ -136,6 +140,7 @@ export async function run(bench: RunnerBench, program: Step, isLocked: boolean):
   async function runUnit({ kind, throwsFirst, asks, ends, steps }: Unit, place: Place): Promise<void> {
     const runner = (kind === 'nest' ? place.runner : undefined) ?? bench.source.createQueryRunner();
     const { call } = place;
+    if (kind === 'begin') begun.add(runner);
     const first = writes.length;
     const end = async (method: Unit['ends'][number]): Promise<void> => {
       if (asks && !runner.isTransactionActive) return;
@@ -170,8 +175,15 @@ export async function run(bench: RunnerBench, program: Step, isLocked: boolean):
     afterTransactionCommit: ({ queryRunner }) =>
       void (queryRunner.isTransactionActive || committed.add(queryRunner)),
   });
+  const sent = addBuses(bench.source.subscribers);
   await runStep(program, {}).catch(note);
   const rows = (await bench.stored()).filter((row) => !undone.has(row));
   const delivered = writes.filter(({ runner, row }) => committed.has(runner) && rows.includes(row));
-  return { seen, rows, delivered: delivered.map(({ row }) => row).sort() };
+  // A bus can't know what a nested rollback has undone. But it must publish nothing of a runner without a commit.
+  const counts = (row: string): boolean => {
+    const { runner } = writes[Number(row)];
+    return begun.has(runner) && (rows.includes(row) || !committed.has(runner));
+  };
+  const published = Object.entries(sent()).map(([bus, events]) => [bus, ...events.filter(counts)]);
+  return { seen, rows, published, delivered: delivered.map(({ row }) => row).sort() };
 }

@@ -7,7 +7,7 @@ const SEED = Number(process.env['SEED'] ?? 1);
 
 describeRunners('Generated programs of query runners', (bench) => {
   it(
-    'give the rows, flags, errors and commit events of TypeORM alone',
+    'give the rows, flags, errors and published events of TypeORM alone',
     async () => {
       const random = new Random(SEED);
       let rows = 0;

@@ -144,6 +144,11 @@ describeRunners('A query runner inside a transactional call', (bench, isPostgres
       expect(await bench.stored()).toEqual([]);
     });
 
+    it('leaves the call alone if its only write is undone already', async () => {
+      await rollBackAfter((runner) => bench.call(() => publish(runner).then(fail)).catch(ignore));
+      expect(await bench.stored()).toEqual(['other']);
+    });
+
     if (isPostgres) {
       it('fails the call if it rolls back after a function has written', async () => {
         await bench.source.query(

@@ -48,13 +48,32 @@ describeOnDatabases('a copy of a data source', (bench, isPostgres) => {
     expect([...(await ask()), ...(await call('key', ask))]).toEqual(Array(4).fill({ name: 'a' }));
   });
 
-  it.each([assigned, derived])('joins a call if it has no runners of its own: %p', async (copyOf) => {
+  it('gives a wrapper of its own a connection of its own', async () => {
     const source = await bench.openDataSource();
     const call = await startCalls(source, {});
-    const failing = call('key', async () => {
-      await copyOf(source).query("INSERT INTO stock_order (buyer) VALUES ('a')");
-      throw new Error('undo');
+    const copy = derived(source);
+    onRunnersOf(copy, (runner) =>
+      wrap(runner, 'query', (query: QueryRunner['query'], sql: string) =>
+        query(set('b')).then(() => query(sql)),
+      ),
+    );
+    const seen = await call('key', async () => {
+      await source.query(set('a'));
+      return [...(await copy.query<[]>(who)), ...(await source.query<[]>(who))];
     });
-    expect([await outcome(failing), await source.manager.count(Order)]).toEqual(['undo', 0]);
+    expect(seen).toEqual([{ name: 'b' }, { name: 'a' }]);
   });
+
+  it.each([assigned, derived, (source: DataSource) => new Proxy(source, {})])(
+    'joins a call if it has no runners of its own: %p',
+    async (copyOf) => {
+      const source = await bench.openDataSource();
+      const call = await startCalls(source, {});
+      const failing = call('key', async () => {
+        await copyOf(source).query("INSERT INTO stock_order (buyer) VALUES ('a')");
+        throw new Error('undo');
+      });
+      expect([await outcome(failing), await source.manager.count(Order)]).toEqual(['undo', 0]);
+    },
+  );
 });

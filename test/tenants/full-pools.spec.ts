@@ -1,7 +1,10 @@
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
 import { outsideLocks } from 'nestjs-distributed-lock';
+import { beforeTimer } from '../support/before-timer';
 import { eventually } from '../support/eventually';
+import { printed } from '../support/printed';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 import { closeApplications, gate, startCalls, times } from './application';
 import { tenant } from './hooks';
@@ -82,11 +85,72 @@ describeOnDatabases('calls on a full pool', (bench, isPostgres) => {
     expect(done).toHaveLength(3 * poolSize);
   });
 
+  describe('beside other code', () => {
+    const set = `SET ${isPostgres ? 'app.' : '@'}tenant = 'a'`;
+    const who = `SELECT ${isPostgres ? "current_setting('app.tenant', true)" : '@tenant'} AS name`;
+
+    it.each(['a query', 'a call', 'the query of a delayed event'])(
+      'succeed if an end hook awaits %s',
+      async (kind) => {
+        const source = await bench.openDataSource({ poolSize: 3 });
+        const call = await startCalls(source, {});
+        const listener = source.createQueryRunner();
+        await listener.connect();
+        const both = gate();
+        let [hooks, answers] = [0, 0];
+        const ask = () => source.query('SELECT 1').then(() => (answers += 1));
+        source.subscribers.push({
+          async afterTransactionCommit() {
+            if (!tenant.getStore()) return;
+            if (++hooks === 2) both.open();
+            await both.opened;
+            await tenant.run('', () => (kind === 'a call' ? call('log', ask) : ask()));
+          },
+        });
+        const commitRunner = () => tenant.run('a', () => source.createQueryRunner().commitTransaction());
+        const calls = times(2, (index) =>
+          kind.includes('delayed')
+            ? call(`key:${index}`, commitRunner)
+            : tenant.run('a', () => call(`key:${index}`, () => sleep(1))),
+        );
+        await beforeTimer(15_000, calls).finally(() => listener.release());
+        expect(answers).toBe(2);
+        expect(printed()).toContain('Its own connection was closed');
+      },
+    );
+
+    it.each(['waits in a pool that moves', 'needs nothing of a pool that stands still'])(
+      'keep the tenant of a hook that %s',
+      async (kind) => {
+        const source = await bench.openDataSource({ poolSize: 2 });
+        const call = await startCalls(source, {});
+        const occupy = async (duration: number) => {
+          const runner = source.createQueryRunner();
+          await runner.connect().then(() => sleep(duration));
+          await runner.release();
+        };
+        const asOtherCode = AsyncLocalStorage.snapshot();
+        let seen: unknown;
+        source.subscribers.push({
+          async afterTransactionCommit({ queryRunner }) {
+            await source.query('SELECT 1');
+            if (kind.includes('moves')) await times(12, () => occupy(450));
+            else await asOtherCode(() => Promise.all([occupy(4_000), occupy(0)]));
+            seen = await queryRunner.query(who);
+          },
+        });
+        await call('key', () => source.query(set));
+        expect(seen).toEqual([{ name: 'a' }]);
+      },
+    );
+  });
+
   if (!isPostgres) return;
 
   it('log the cause and the remedy when they hang', async () => {
-    const source = await bench.openDataSource({ poolSize: 2 });
+    const source = await bench.openDataSource({ poolSize: 6 });
     const call = await startCalls(source);
+    await times(4, () => source.createQueryRunner().connect());
     const warn = jest.spyOn(Logger.prototype, 'warn');
     const end = gate();
     const queries: Promise<unknown>[] = [];
@@ -96,6 +160,6 @@ describeOnDatabases('calls on a full pool', (bench, isPostgres) => {
     await eventually('it warns', () => warn.mock.calls.length > 0, 60_000);
     end.open();
     await Promise.all([calls, ...queries]);
-    expect(warn.mock.calls[0][0]).toMatch(/2 of the pool's 2 connections.*outsideLocks\(\).*afterCommit\(\)/);
+    expect(warn.mock.calls[0][0]).toMatch(/2 of the pool's 6 connections.*outsideLocks\(\).*afterCommit\(\)/);
   });
 });

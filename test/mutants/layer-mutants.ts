@@ -1,0 +1,122 @@
+import type { Mutant, NamedTest } from './mutants';
+
+function layerThat(
+  name: string,
+  [file, find, replace]: readonly [string, string, string],
+  caughtBy: NamedTest,
+): Mutant {
+  return {
+    name: `layer: ${name}`,
+    edits: [{ file: `libs/lock/src/data-layers/${file}.ts`, find, replace }],
+    caughtBy,
+  };
+}
+
+function test(file: string, title: string, within = '', because = /expect\(/): NamedTest {
+  return { file: `test/${file}.spec.ts`, within: `PostgreSQL ${within}`.trim(), title, because };
+}
+
+function ofReserve(title: string): NamedTest {
+  return {
+    file: 'libs/lock/src/data-layers/typeorm/connections/pool-reserve.spec.ts',
+    title,
+    because: /toBe/,
+  };
+}
+
+/** Its queries reach the database without asking the gate. */
+function pastTheGate(orm: string, file: string, find: string, client = orm): Mutant {
+  const direct = '((sql, inside) => inside(sql))(';
+  return layerThat(
+    `sends the queries of ${orm} past the gate`,
+    [file, find, find.replace('gate.query(', direct)],
+    test(
+      'contract/transactions/postgres',
+      'a statement that would commit is refused',
+      `with redisLock and ${client}`,
+    ),
+  );
+}
+
+const EVENTS = test(
+  'programs/runner-events',
+  'publish one event per stored row',
+  'with typeormLock that is outermost',
+);
+
+export const LAYER_MUTANTS: readonly Mutant[] = [
+  layerThat(
+    'reuses a connection after a failed end hook',
+    ['typeorm/connections/ended-connection', 'if (this.hasFailed) this', 'if (false) this'],
+    test('tenants/clean-up', 'is not reused after a failed'),
+  ),
+  layerThat(
+    'releases a lent connection',
+    ['typeorm/connections/ended-connection', 'if (this.loans > 0) return undefined;', ''],
+    test('tenants/clean-up', 'stays out of the pool while un-awaited work'),
+  ),
+  layerThat(
+    'keeps an aborted waiter in the queue of the reserve',
+    ['typeorm/connections/pool-reserve', 'if (!this.waiters.delete(admit)) this.leave();', ''],
+    ofReserve('gives no place to an aborted waiter'),
+  ),
+  layerThat(
+    'counts the time in the reserve as waiting',
+    ['typeorm/connections/pool-reserve', 'wait.prolong(performance.now() - since);', ''],
+    ofReserve('leaves a call all of its wait time'),
+  ),
+  layerThat(
+    'counts the writes of an undone level',
+    ['typeorm/joining/assumed-transaction', 'level.isUndone || ', ''],
+    test(
+      'programs/runners-inside',
+      'leaves the call alone if its only write is undone',
+      'with typeormLock without a begin',
+      /has written without/,
+    ),
+  ),
+  layerThat(
+    "releases a runner outside its caller's context",
+    ['typeorm/connections/checkouts', 'context.runInAsyncScope(', '((work) => work())('],
+    test('tenants/clean-up', "is released in its caller's context"),
+  ),
+  layerThat(
+    'lets a wrapped copy join',
+    ['typeorm/joining/source-methods', ' && copy.createQueryRunner === original.createQueryRunner', ''],
+    test('tenants/copies', 'gives a wrapper of its own a connection'),
+  ),
+  layerThat(
+    'gives all runners one data',
+    ['typeorm/joining/joined-runner', 'const separates = ', 'const separates = false && '],
+    EVENTS,
+  ),
+  layerThat(
+    "tells a runner's commit in the call's context",
+    ['typeorm/joining/joined-runner', 'keepCommitContext(record)', '(tell) => tell()'],
+    EVENTS,
+  ),
+  layerThat(
+    'lets an end hook wait for ever',
+    ['typeorm/joining/source-methods', 'waitsForPool(runner)', 'false'],
+    test('tenants/full-pools', 'succeed if an end hook awaits a query', 'beside other code', /still waits/),
+  ),
+  layerThat(
+    'takes the connection of a hook in a pool that moves',
+    ['typeorm/data-source-record', 'nextRequestOf(dataSource)', 'dataSource'],
+    test('tenants/full-pools', 'keep the tenant of a hook that waits', 'beside other code'),
+  ),
+  pastTheGate('Prisma', 'clients/prisma', 'gate.query('),
+  pastTheGate('Drizzle', 'clients/drizzle', '=>\n      gate.query('),
+  pastTheGate('Knex', 'clients/knex', '=>\n    gate.query('),
+  pastTheGate('Kysely', 'clients/kysely', '=>\n    gate.query('),
+  pastTheGate('Sequelize', 'sequelize/sequelize-layer', 'gate.query('),
+  layerThat(
+    'sends the queries of MikroORM past the gate',
+    ['mikro-orm/route-knex', '\n  route(tx, gate);', ''],
+    test(
+      'contract/transactions/postgres',
+      'a statement that would commit is refused',
+      'with redisLock and MikroORM',
+    ),
+  ),
+];

@@ -1,0 +1,155 @@
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { Test, type TestingModule } from '@nestjs/testing';
+import { afterCommit, LockModule, LockService, memoryLock } from 'nestjs-distributed-lock';
+import { replaceLocks, type TestLocks } from 'nestjs-distributed-lock/testing';
+import { currentEntityManager, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { DataSource, type QueryRunner } from 'typeorm';
+import { eventually } from '../support/eventually';
+import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
+import { Order } from '../support/typeorm/stock.entity';
+import { gate, times } from '../tenants/application';
+
+/** Each request of a test has an async context of its own. */
+const asRequest = AsyncLocalStorage.snapshot();
+
+describeOnDatabases('transaction: true under replaceLocks()', (bench, isPostgres) => {
+  let source: DataSource, app: TestingModule, locks: TestLocks;
+  const fail = () => Promise.reject(new Error('failed'));
+  const call = (key: string, work: () => Promise<unknown>) =>
+    app.get(LockService).run(key, work, { transaction: true });
+  const request = (key: string, work: () => Promise<unknown>) => asRequest(() => outcome(call(key, work)));
+  const save = (buyer: string) => source.getRepository(Order).save({ buyer });
+  const stored = async () =>
+    (await source.manager.find(Order))
+      .map(({ buyer }) => buyer)
+      .sort()
+      .join();
+
+  beforeEach(async () => {
+    source = await bench.openDataSource();
+    const builder = Test.createTestingModule({
+      imports: [LockModule.forRoot({ strategy: memoryLock(), transactions: typeormTransactions() })],
+      providers: [{ provide: DataSource, useValue: source }],
+    });
+    locks = replaceLocks(builder);
+    app = await (await builder.compile()).init();
+  });
+
+  it('has a connection per call if the test has no transaction', async () => {
+    const seen: string[] = [];
+    await request('a', () =>
+      save('a')
+        .then(() => request('b', async () => seen.push(await stored())))
+        .then(fail),
+    );
+    await app.close();
+    expect(seen).toEqual(['']);
+  });
+
+  describe.each(['on the manager', 'from each createQueryRunner()'])("with the test's runner %s", (way) => {
+    let runner: QueryRunner;
+
+    beforeEach(async () => {
+      runner = source.createQueryRunner();
+      if (way === 'on the manager') {
+        Object.assign(source.manager, { queryRunner: runner });
+      } else {
+        jest.spyOn(runner, 'release').mockResolvedValue();
+        jest.spyOn(DataSource.prototype, 'createQueryRunner').mockReturnValue(runner);
+      }
+      await runner.startTransaction();
+      await save('seed');
+    });
+
+    afterEach(async () => {
+      if (runner.isTransactionActive) await runner.rollbackTransaction();
+      jest.restoreAllMocks();
+      await runner.release();
+      await app.close();
+      expect((await bench.dataSource.createQueryBuilder().delete().from(Order).execute()).affected).toBe(0);
+    });
+
+    it('undoes only a failed call, however it writes', async () => {
+      const writeAll = async () => {
+        await save('a');
+        await source.query("INSERT INTO stock_order (buyer) VALUES ('b')");
+        await source.transaction((manager) => manager.save(Order, { buyer: 'c' }));
+        await currentEntityManager().insert(Order, { buyer: 'd' });
+        await outcome(call('inner', () => save('x').then(fail)));
+      };
+      const ends = [await request('key', writeAll), await request('key', () => writeAll().then(fail))];
+      expect([...ends, await stored()]).toEqual(['fine', 'failed', 'a,b,c,d,seed']);
+    });
+
+    it('undoes the failed one of several parallel calls', async () => {
+      await times(3, (index) =>
+        request(`key:${index}`, () => save(`${index}`).then(() => index === 1 && fail())),
+      );
+      expect(await stored()).toBe('0,2,seed');
+    });
+
+    it('runs afterCommit(), and frees nested locks, when the call ends', async () => {
+      let hasRun = false;
+      await request('outer', () =>
+        call('inner', () => save('a').then(() => afterCommit(() => (hasRun = true)))),
+      );
+      await eventually('its work has run', () => hasRun);
+      expect(await request('inner', () => save('b'))).toBe('fine');
+    });
+
+    it("keeps the test's rows when a lock is lost", async () => {
+      const end = await request('key', () => save('a').then(() => locks.makeLost('key')));
+      await eventually('the call is undone', async () => (await stored()) === 'seed');
+      expect(end).toBe('LOCK_LOST');
+    });
+
+    it('tells subscribers a final commit, also after parallel transactions', async () => {
+      const active: boolean[] = [];
+      source.subscribers.push({
+        afterTransactionCommit: ({ queryRunner }) => void active.push(queryRunner.isTransactionActive),
+      });
+      await request('key', () =>
+        times(2, () => source.transaction((manager) => manager.save(Order, { buyer: 'a' }))),
+      );
+      expect([...active, await stored()]).toEqual([true, true, false, 'a,a,seed']);
+    });
+
+    if (way === 'on the manager') {
+      it("keeps a runner of the method from committing the test's transaction", async () => {
+        await call('key', async () => {
+          const own = source.createQueryRunner();
+          await own.manager.save(Order, { buyer: 'a' });
+          await own.commitTransaction();
+        });
+        expect([runner.isTransactionActive, await stored()]).toEqual([true, 'a,seed']);
+      });
+    }
+
+    it('lets one call wait for another', async () => {
+      await request('a', () => request('b', () => save('b')).then(() => save('a')));
+      expect(await stored()).toBe('a,b,seed');
+    });
+
+    it('leaves no row if the test ends during a call', async () => {
+      const [written, ended] = [gate(), gate()];
+      const calling = request('key', () =>
+        save('a')
+          .then(written.open)
+          .then(() => ended.opened),
+      );
+      await written.opened;
+      await runner.rollbackTransaction();
+      ended.open();
+      expect([await calling, await stored()]).toEqual(['fine', '']);
+    });
+
+    if (isPostgres) {
+      it('fails a call that has caught a failed statement', async () => {
+        await expect(
+          call('key', () => save('a').then(() => outcome(source.query('SELECT 1 / 0')))),
+        ).rejects.toThrow(/aborted|division by zero/);
+        expect(await stored()).toBe('seed');
+      });
+    }
+  });
+});
