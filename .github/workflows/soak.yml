@@ -38,3 +38,14 @@ jobs:
       - uses: ./.github/actions/servers
       - run: npm ci
       - run: npm run test:mutants
+
+  newest-peers:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-node@v4
+        with: { node-version: 24, cache: npm }
+      - uses: ./.github/actions/servers
+      - run: npm ci
+      - run: npm run test:newest-peers

@@ -1,2 +1,2 @@
-// MikroORM 7 has them in a package of their own, to which `npm run test:mikro-orm-7` maps this file.
+// MikroORM 7 has them in a package of their own, to which `npm run test:newest-peers` maps this file.
 export { CreateRequestContext, Transactional } from '@mikro-orm/core';
