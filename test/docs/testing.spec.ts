@@ -1,8 +1,12 @@
 import { Module } from '@nestjs/common';
 import type { INestApplicationContext } from '@nestjs/common';
+import { Test } from '@nestjs/testing';
 import { DistributedLock, LockBusyError, LockModule, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
-import type { TestLocks } from 'nestjs-distributed-lock/testing';
+import { replaceLocks, type TestLocks } from 'nestjs-distributed-lock/testing';
+import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { DataSource } from 'typeorm';
+import { anyPostgres, LockBench, outcome } from '../support/typeorm/lock-bench';
 import { loaderOf } from './page';
 
 /** There is no Redis at this address, so an application that needs one would get no lock. */
@@ -35,6 +39,30 @@ describe('the page about tests', () => {
     locks.makeBusy('stock:1');
     await expect(app.get(LockService).run('stock:1', () => 'done')).rejects.toThrow(LockBusyError);
     await app.close();
+  });
+
+  it('shows how to roll a test back', async () => {
+    const { beginTest } = load('./begin-test') as {
+      beginTest(source: DataSource): Promise<() => Promise<void>>;
+    };
+    const bench = await LockBench.open(anyPostgres);
+    const { manager } = bench.dataSource;
+    const builder = Test.createTestingModule({
+      imports: [
+        LockModule.forRoot({ strategy: redisLock({ url: NOWHERE }), transactions: typeormTransactions() }),
+      ],
+      providers: [{ provide: DataSource, useValue: bench.dataSource }],
+    });
+    replaceLocks(builder);
+    const app = await (await builder.compile()).init();
+    const endTest = await beginTest(bench.dataSource);
+    const order = (buyer: string) =>
+      manager.save('Order', { buyer }).then(() => buyer || Promise.reject(new Error('no buyer')));
+    for (const buyer of ['a', ''])
+      await outcome(app.get(LockService).run('orders', () => order(buyer), { transaction: true }));
+    const counts = [await manager.count('Order'), await endTest().then(() => manager.count('Order'))];
+    await app.close().then(() => bench.close());
+    expect(counts).toEqual([1, 0]);
   });
 
   describe('shows tests of', () => void load('./reports.spec'));
