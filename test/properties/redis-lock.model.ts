@@ -105,7 +105,7 @@ export class LockModel {
       const isForgotten = lock.counter > known;
       const isUnknown = startedAt !== undefined && known < startedAt;
       const since = isForgotten ? this.clock : isUnknown ? startedAt : -Infinity;
-      const ends = Math.floor(since / 1_000) + ttl;
+      const ends = Math.floor(Math.min(since, this.clock) / 1_000) + ttl;
       if (ends > this.now) this.close(ends);
     }
     const tickets = tries === true ? [] : wanted.map((entry) => `${entry.id}:${this.enqueue(caller, entry)}`);

@@ -416,6 +416,7 @@ export class Checks {
           record.unavailableAt,
           // After a restart the lock is closed for a lease. INFO tells the uptime in whole seconds.
           this.serverOf(call.lock.keys.state).startedAt + 1_000,
+          this.serverOf(call.lock.keys.state).seemedNewAt,
           record.troubledAt,
           record.losses.at(-1)?.at ?? -Infinity,
           ...others.filter((other) => record.endedAt.has(other)).map((other) => other.troubledAt),

@@ -120,17 +120,12 @@ const KINDS = {
   restart: {
     describe: ({ isHard, duration }) =>
       `a server restarts ${isHard ? 'without' : 'with'} its data, after ${duration} ms`,
-    happen: (simulation, { who, isHard, duration }) => {
-      const server = serverOf(simulation, who);
-      if (!server.isUp) return;
-      server.stop();
-      simulation.troubleAll(duration);
-      simulation.world.after(duration, () => {
-        server.start(isHard ? new RedisData() : server.data);
-        simulation.troubleAll(0);
-        if (isHard) simulation.checks.lostData('restart', server);
-      });
-    },
+    happen: (simulation, fault) => restart(simulation, fault, 0),
+  },
+  'clock set right': {
+    describe: ({ isHard, duration }) =>
+      `a server restarts ${isHard ? 'without' : 'with'} its data after ${duration} ms, nine hours ahead, and its clock is then set right`,
+    happen: (simulation, fault) => restart(simulation, fault, 9 * 3_600_000),
   },
   'flush data': {
     describe: () => 'an operator sends FLUSHALL',
@@ -250,6 +245,20 @@ const KINDS = {
 export type FaultKind = keyof typeof KINDS;
 
 export const FAULTS: Readonly<Record<FaultKind, Fault>> = KINDS;
+
+/** The server is down for the fault's duration. Then its clock is `ahead` by these milliseconds, for as long again at most. */
+function restart(simulation: Simulation, { who, isHard, duration }: FaultPlan, ahead: number): void {
+  const { world, checks } = simulation;
+  const server = serverOf(simulation, who);
+  if (!server.isUp) return;
+  server.stop();
+  simulation.troubleAll(duration);
+  world.after(duration, () => {
+    server.start(isHard ? new RedisData() : server.data, { ahead, until: world.now + duration });
+    simulation.troubleAll(0);
+    if (isHard) checks.lostData('restart', server);
+  });
+}
 
 /** A stale connection has no duration, so that number chooses between its two variants. */
 function resets(duration: number): boolean {

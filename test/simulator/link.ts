@@ -1,4 +1,5 @@
 import { RedisClock } from '../../libs/lock/src/stores/redis/core/redis-clock';
+import { ServerStart } from '../../libs/lock/src/stores/redis/core/server-start';
 import type {
   ScriptName,
   Server as KnownServer,
@@ -138,8 +139,8 @@ export class Link implements ConnectionOwner, KnownServer {
   private failures = 0;
   private isReplacement = false;
   private runId: number | undefined;
-  /** Milliseconds of the server's clock. It may have lost the locks from before. */
-  private restartedAt: number | undefined;
+  /** The server may have lost the locks from before. */
+  private restart: ServerStart | undefined;
 
   constructor(
     readonly process: Process,
@@ -175,17 +176,17 @@ export class Link implements ConnectionOwner, KnownServer {
       if (ready.every(Boolean) && this.opening === session) this.open(session);
     };
     session.request(
-      () => ({ runId: server.runId, startedAt: server.startedAt, time: Math.floor(server.time) }),
-      ({ runId, startedAt, time }) => {
+      () => server.handshake(),
+      ({ runId, uptime, time }) => {
         if (this.opening !== session) return;
         if (this.connection?.isSuspect === false) return this.end(session, new Error('it has answered'));
         if (this.connection !== undefined) this.end(this.connection, undefined);
         session.clock.observe(time, askedAt, process.now);
         const hasRestarted = this.runId !== undefined && this.runId !== runId;
-        if (hasRestarted || process.settings.afterRestart === 'always') {
-          // INFO tells the uptime in whole seconds.
-          const uptime = Math.floor((server.world.now - startedAt) / 1_000) * 1_000;
-          this.restartedAt = time - uptime;
+        const isKnown = runId === this.runId && uptime < 0;
+        if (hasRestarted || (process.settings.afterRestart === 'always' && !isKnown)) {
+          this.restart = new ServerStart(time - uptime, time, process.now);
+          if (uptime < 0) server.seemedNewAt = server.world.now;
         }
         this.runId = runId;
         // Commands of the old connection must not run any more. An ACL can forbid to end it.
@@ -207,10 +208,7 @@ export class Link implements ConnectionOwner, KnownServer {
 
   /** When the server started, in microseconds, if it is so young that it may have lost a lock with this `ttl`. */
   recentStart(ttl: number, now: number): string | undefined {
-    if (this.restartedAt === undefined) return undefined;
-    const time = this.connection?.clock.latest(now);
-    if (time !== undefined && time - this.restartedAt > ttl) return undefined;
-    return String(this.restartedAt * 1_000);
+    return this.restart?.ifRecent(ttl, this.connection?.clock, now);
   }
 
   arrive(run: () => void): void {
@@ -267,7 +265,8 @@ export class Link implements ConnectionOwner, KnownServer {
     this.connection = session;
     this.opening = undefined;
     this.failures = 0;
-    if (!this.process.settings.isCluster) this.process.isUnheard = false;
+    // The server may have forgotten the new subscription during the handshake.
+    if (this.server.channels.includes(`inbox:${this.process.id}`)) this.process.isUnheard = false;
     this.process.troubled();
     this.process.world.tell?.(`${this.process.name} is connected to ${this.server.name}`);
     for (const { route } of this.process.locks) if (route.server === this) route.connected();

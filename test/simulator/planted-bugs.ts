@@ -148,6 +148,10 @@ export const PLANTED_BUGS: readonly PlantedBug[] = [
     edits: [sync('if ends and ends > now then', 'if false then')],
   },
   {
+    name: 'counts a grace period from a start in the future',
+    edits: [sync('if since and since > micros then since = micros end', '')],
+  },
+  {
     name: 'keeps granting to a process whose lease expired',
     edits: [sync('then suspect(lock, grant.holder) end', 'then end')],
   },

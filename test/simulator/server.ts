@@ -158,6 +158,10 @@ export class Server {
   /** Changes with every start. */
   runId = 1;
   startedAt = -1_000_000;
+  /** When a process last had to take it for just started, because its start lay in the future. */
+  seemedNewAt = -Infinity;
+  /** Milliseconds by which its clock was ahead at its start, and until when. */
+  private wrongClock = { ahead: 0, until: 0 };
   knowsScripts = true;
   /** The data of a replica that fell behind, and when it did. */
   replica: { readonly data: RedisData; readonly since: number } | undefined;
@@ -176,6 +180,14 @@ export class Server {
   /** Milliseconds of the server's clock. */
   get time(): number {
     return START_OF_TIME + this.world.now;
+  }
+
+  /** What INFO and TIME tell. The uptime has whole seconds, and is negative after the clock was set right. */
+  handshake(): { readonly runId: number; readonly uptime: number; readonly time: number } {
+    const { world, wrongClock, runId } = this;
+    const ahead = world.now < wrongClock.until ? wrongClock.ahead : 0;
+    const uptime = world.now - this.startedAt + (ahead - wrongClock.ahead);
+    return { runId, uptime: Math.floor(uptime / 1_000) * 1_000, time: Math.floor(this.time + ahead) };
   }
 
   accept(connection: Connection): boolean {
@@ -219,6 +231,9 @@ export class Server {
     if (refused !== undefined) return refused;
     if (!this.knowsScripts) return new Refused('NOSCRIPT', 'No matching script. Please use EVAL.');
     if (connection !== undefined) connection.lastWriteAt = this.world.now;
+    // A lease by the wrong clock would last for hours, as the manual says. So the clock is right before the first script.
+    this.wrongClock.until = 0;
+    if (script === 'sync' && Number(args[5]) > this.time * 1_000) this.seemedNewAt = this.world.now;
     const time = this.time;
     const now = Math.floor(time);
     this.data.begin();
@@ -241,7 +256,9 @@ export class Server {
     this.subscribers.clear();
   }
 
-  start(data: RedisData): void {
+  start(data: RedisData, wrongClock = { ahead: 0, until: 0 }): void {
+    // The scripts of fa1cf2c count a grace period from a start in the future.
+    if (this.variant !== 'mixed') this.wrongClock = wrongClock;
     this.isUp = true;
     this.data = data;
     this.runId += 1;

@@ -5,7 +5,7 @@ import { withoutSecrets } from '../../../contracts/secrets.js';
 import { fieldsOf, type EvictionWatch } from '../../redis-server/evictions.js';
 import { checkShardedChannels } from '../../redis-server/ioredis.js';
 import { answerTo, MissingRights } from '../../redis-server/refusals.js';
-import { sixteenDigits } from '../core/wire.js';
+import { ServerStart } from '../core/server-start.js';
 import type { LocalClock } from '../local-clock.js';
 import type { Server } from '../lock-route.types.js';
 import { Connection, disconnect } from './connection.js';
@@ -93,8 +93,8 @@ export class Connector implements Server {
   private isAskingInfo = false;
   private hasWarnedOfUptime = false;
   private runId: string | undefined;
-  /** Milliseconds of Redis' clock at which the server started, if it may have forgotten locks. */
-  private restartedAt: number | undefined;
+  /** The server's start, if it may have forgotten locks. */
+  private restart: ServerStart | undefined;
 
   constructor(
     private readonly settings: ConnectorSettings,
@@ -110,11 +110,7 @@ export class Connector implements Server {
 
   /** See `Conversation.server`. */
   recentStart(gracePeriod: number, now: number): string | undefined {
-    const { restartedAt } = this;
-    if (restartedAt === undefined) return undefined;
-    const redisNow = this.connection?.clock.latest(now);
-    if (redisNow !== undefined && redisNow - restartedAt > gracePeriod) return undefined;
-    return sixteenDigits(restartedAt * 1_000);
+    return this.restart?.ifRecent(gracePeriod, this.connection?.clock, now);
   }
 
   /** Begins to connect. Resolves when the first attempt has succeeded or failed. */
@@ -288,14 +284,18 @@ export class Connector implements Server {
     this.isAttempting = false;
     if (this.isClosed) return connection.end(new Error('the lock was closed'));
     const { afterRestart, address } = this.settings;
-    const { runId, startedAt, wasReplica } = connection.facts;
+    const { runId, startedAt, wasReplica, now } = connection.facts;
     if (this.isDown) this.logger.log(`Redis (${address}) is back.`);
     this.failures = 0;
     this.lastError = undefined;
     this.connection = connection;
     // A promoted replica is another server, and has the data of the last one.
     const hasRestarted = this.runId !== undefined && runId !== this.runId && !wasReplica;
-    if (hasRestarted || afterRestart === 'always') this.restartedAt = startedAt;
+    // After the clock was set back, an earlier handshake with this server tells more about its age.
+    const isKnown = runId === this.runId && startedAt !== undefined && startedAt > now;
+    if (hasRestarted || (afterRestart === 'always' && !isKnown))
+      this.restart =
+        startedAt === undefined ? undefined : new ServerStart(startedAt, now, this.settings.localClock.now());
     if (afterRestart === 'always' && startedAt === undefined) this.warnOfUnknownUptime();
     this.runId = runId;
     this.settings.evictions.see(address, connection.facts.info);

@@ -1,5 +1,5 @@
 /** Clocks drift apart by at most this share of the time that passes: ten times what a quartz does. */
-const DRIFT = 0.001;
+export const DRIFT = 0.001;
 
 /**
  * What one process knows about the difference between Redis' clock and its own: an upper bound. A reply that carries

@@ -343,6 +343,17 @@ describe('the scripts', () => {
       expect(readReport(await bench.sync(A, command)).grants[0]?.entryIds).toEqual([1]);
     });
 
+    it('close a lock for one ttl if the start is in the future', async () => {
+      const reply = await bench.sync(A, { entries: '1', ttl: 100, startedAt: START + 9 * 3_600_000_000 });
+      expect(readReport(reply)).toMatchObject({ isGracePeriod: true, ends: START / 1_000 + 100 });
+    });
+
+    it('keep the grace period of a long ttl when a short one asks', async () => {
+      await bench.sync(A, { entries: '1', ttl: 60_000, startedAt: START });
+      const reply = await bench.sync(B, { entries: '1', ttl: 100, startedAt: START });
+      expect(readReport(reply)).toMatchObject({ isGracePeriod: true, ends: START / 1_000 + 60_000 });
+    });
+
     it('let the holder reclaim the lock, and waiters their order', async () => {
       const token = await hold(A);
       const [first, second] = [

@@ -124,6 +124,8 @@ if #entries > 0 and hasRoom(lock, math.huge) then
   -- A ticket that this server never gave, or a lock that was not used since it started: it may have forgotten a holder.
   -- For a grace period no call gets the lock, so that holders can reclaim it and waiters can come back with their tickets.
   local since = (presented > known and micros) or (ARGV[6] and known < ARGV[6] and ARGV[6])
+  -- The clock was set back since the start. The sender learns that from this reply: see server-start.ts.
+  if since and since > micros then since = micros end
   local ends = since and string.format('%013.0f', string.sub(since, 1, 13) + ARGV[5])
   if ends and ends > now then close(lock, ends) end
 end
