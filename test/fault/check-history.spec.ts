@@ -253,6 +253,24 @@ describe('the checker', () => {
       expect(broken({ excuses })).toEqual(['tokens']);
     });
 
+    it.each([
+      ['accepts', 'that its grant had reserved during a fail-over', {}],
+      ['rejects', 'of another grant', { token: 13 }],
+      ['rejects', 'of a call that came after the grant', { invokedAt: 200 }],
+      ['rejects', 'of another process than that of the grant', { process: 'w3' }],
+      ['rejects', 'if the higher one came after the fail-over', { until: 300 }],
+      ['rejects', 'after another fault', { fault: 'cut' }],
+    ])('%s a lower token %s', (verdict, _, change) => {
+      const usual = { token: 11, invokedAt: 20, process: 'w1', until: 9_000, fault: 'failover' };
+      const { token, invokedAt, process, until, fault } = { ...usual, ...change };
+      const excuses = { ...PROMISES.excuses, exclusion: ['failover', 'cut'] };
+      given.fault(fault, 5, until);
+      given.invoke('w1', 10).grant(100, 10).release(4_000);
+      given.invoke('w2', 400).grant(401, 500).release(410);
+      given.invoke(process, invokedAt).grant(4_001, token).release(4_010);
+      expect(broken({ excuses }).includes('tokens')).toBe(verdict === 'rejects');
+    });
+
     it('rejects an old token for a new grant', () => {
       const excuses = { ...PROMISES.excuses, exclusion: ['failover'] };
       given.fault('failover', 10, 900);

@@ -131,7 +131,7 @@ function holdsOf(calls: readonly Call[], deadHolder: Promises['deadHolder']): Ho
 }
 
 /**
- * Each token is higher than those of all earlier holders. No fault excuses a lower one. Where a fault excuses two
+ * Each token is higher than those of all earlier holders. Only {@link isReserved} excuses a lower one. Where a fault excuses two
  * holders at the same time, their tokens must only differ. A grant from before such a fault has a token from before it.
  * So the database can reject it, even if its process reads it later.
  */
@@ -187,6 +187,8 @@ function fallingTokens(
       next += 1;
     }
     if (highest === undefined || hold.token > highest.token) continue;
+    const higher = ended.slice(0, next).filter(({ token }) => token >= hold.token);
+    if (excuses.exclusion.includes('failover') && isReserved(hold, higher, holds, faults)) continue;
     violations.push(
       violation(
         highest.call,
@@ -196,6 +198,42 @@ function fallingTokens(
     );
   }
   return violations;
+}
+
+interface TokenHold {
+  readonly call: Call;
+  readonly token: number;
+  /** The earliest time at which the store can have given the token. */
+  readonly since: Moment;
+  readonly to: Moment;
+}
+
+/**
+ * One grant reserves consecutive tokens for the waiting calls of a process. While Sentinel has two masters, the other master can give
+ * another process a higher token before all those calls have had their turn.
+ */
+function isReserved(
+  hold: TokenHold,
+  higher: readonly TokenHold[],
+  holds: readonly TokenHold[],
+  faults: readonly FaultRecord[],
+): boolean {
+  const { process, life, invokedAt } = hold.call;
+  const before = (later: TokenHold): TokenHold | undefined =>
+    holds.find(
+      ({ call, token, to }) =>
+        call.process === process &&
+        call.life === life &&
+        token === later.token - 1 &&
+        to <= later.to &&
+        invokedAt <= (call.grantedAt ?? 0),
+    );
+  let first = hold;
+  for (let earlier = before(first); earlier !== undefined; earlier = before(first)) first = earlier;
+  return higher.every(
+    ({ call, since, to }) =>
+      call.process !== process && to >= first.since && excused(faults, ['failover'], call.process, since, to),
+  );
 }
 
 function violation(earlier: Call, later: Call, what: string): Violation {
