@@ -156,6 +156,10 @@ export class LockLostError extends LockError {
 /** The `reason` of a {@link LockLostError} after a forced release. The live page shows it as released. */
 export const RELEASED_BY_FORCE = 'it was released by force';
 
+/** How the `reason` of a {@link LockLostError} begins if a query of the method has ended the transaction. */
+export const FAILED_QUERY = 'a query failed in its transaction';
+export const DEADLOCKED_QUERY = 'a deadlock ended its transaction';
+
 /**
  * The store can't be reached, or its answer can't be used. Whether the lock is free is unknown.
  *

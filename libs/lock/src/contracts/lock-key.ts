@@ -70,6 +70,14 @@ export function resourceOf(key: string): string {
   return end < 0 ? key : key.slice(0, end);
 }
 
+/** What a missing value becomes in a template literal. All calls without it would share one lock. */
+const FORGOTTEN = new Set(['', 'undefined', 'null', 'NaN', '[object Object]', '[object Promise]']);
+
+/** The first segment that stands for a missing value. */
+export function forgottenSegmentOf(key: string): string | undefined {
+  return key.split(':').find((segment) => FORGOTTEN.has(segment));
+}
+
 /** The start of a refused key, for a message. It may come from a client, so it must not forge a log line or steer a terminal. */
 export function printable(key: string, maxLength = 100): string {
   const start = key.length > maxLength ? `${key.slice(0, 60)}…` : key;

@@ -14,6 +14,7 @@ import { eventOf, type LockEvents, type LockInstrumentation } from '../../contra
 import { resourceOf, withLowerCaseUuids } from '../../contracts/lock-key.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
+import { FollowUps } from '../tree/follow-ups.js';
 import { heldKeys, runAt, runInside, type Frame } from '../tree/frames.js';
 import { Hold, type Granted } from '../tree/hold.js';
 import { lenderOf, obtain } from '../tree/lending.js';
@@ -22,11 +23,12 @@ import { noteWait } from '../tree/waits.js';
 import { keysToTake, namesRowIn, typedKeys, type CallKey } from './call-keys.js';
 import { dataSourceOf, type Coordinator } from './coordinator.js';
 import { EventWaits } from './events/event-waits.js';
+import { HiddenLosses } from './hidden-losses.js';
 import type { CallFacts, LockCall } from './lock-call.js';
 import { waitSignalOf } from './lock-context.js';
 import type { LockOrderCheck } from './lock-order.js';
 import { LockReport } from './lock-report.js';
-import { LockedCall } from './locked-call.js';
+import { LockedCall, type LockedCallParts } from './locked-call.js';
 import { RunningCalls } from './running-calls.js';
 import { ShutDown } from './shut-down.js';
 import { SlowWaits } from './slow-waits.js';
@@ -50,14 +52,22 @@ export interface LockAcquirerParts {
 export class LockAcquirer {
   private readonly logger = new Logger('DistributedLock');
   readonly calls = new RunningCalls();
-  private readonly slowWaits = new SlowWaits(this.calls.waiting, this.calls.holding);
+  readonly followUps = new FollowUps();
+  private readonly callParts: LockedCallParts;
+  private readonly slowWaits: SlowWaits;
   private readonly warned = new Set<string>();
   readonly eventWaits: EventWaits;
   readonly shutDown: ShutDown;
 
   constructor(private readonly app: LockAcquirerParts) {
     this.eventWaits = new EventWaits(app.strategies, app.defaults);
-    this.shutDown = new ShutDown(this.calls, app.strategies, this.eventWaits);
+    this.shutDown = new ShutDown(this.calls, app.strategies, this.eventWaits, this.followUps);
+    this.slowWaits = new SlowWaits(this.calls.waiting, this.calls.holding, app.defaults);
+    this.callParts = {
+      coordinator: app.coordinator,
+      followUps: this.followUps,
+      hiddenLosses: new HiddenLosses(),
+    };
   }
 
   /** Takes all of the locks, or none. */
@@ -89,9 +99,9 @@ export class LockAcquirer {
   }
 
   /** `whenUnavailable: 'run'`: a call that holds nothing. */
-  withoutLocks({ label, keys }: LockCall, options: ResolvedLockOptions, error: Error): LockedCall {
+  withoutLocks({ label, template, keys }: LockCall, options: ResolvedLockOptions, error: Error): LockedCall {
     this.logger.warn(`${label} runs WITHOUT its lock, as whenUnavailable: 'run' asks for. ${error.message}`);
-    const noLocks = new LockedCall(label, keys, [], options, false, this.app.coordinator);
+    const noLocks = new LockedCall(label, template, keys, [], options, false, this.callParts);
     noLocks.hold();
     return noLocks;
   }
@@ -103,7 +113,15 @@ export class LockAcquirer {
   ): LockedCall {
     const typed = typedKeys(call);
     const keys = keysToTake(call, typed, this.namesRow);
-    return new LockedCall(call.label, typed, keys, options, isReleasedByCaller, this.app.coordinator);
+    return new LockedCall(
+      call.label,
+      call.template,
+      typed,
+      keys,
+      options,
+      isReleasedByCaller,
+      this.callParts,
+    );
   }
 
   private readonly namesRow = ({ options }: LockCall, key: string): boolean => {

@@ -14,12 +14,14 @@ import {
 } from '../../contracts/lock-error.js';
 import { eventOf } from '../../contracts/lock-events.js';
 import { warnOfOtherVersion } from '../../contracts/shared-by-copies.js';
+import type { FollowUps } from '../tree/follow-ups.js';
 import { livingFrame, nodesOf, type TreeNode } from '../tree/frames.js';
 import { isMark, marksAround } from '../tree/manual-transactions.js';
 import { foreignPlacement } from '../tree/ways-out.js';
 import { Batches } from './batches/batches.js';
 import { typedKeys } from './call-keys.js';
 import { dataSourceOf, type MethodHooks } from './coordinator.js';
+import { ForgottenValues } from './forgotten-values.js';
 import type { Lease } from './lease.js';
 import { LockAcquirer, type LockAcquirerParts } from './lock-acquirer.js';
 import type { BatchPart, LockCall } from './lock-call.js';
@@ -56,6 +58,8 @@ export interface LockExecutorParts extends LockAcquirerParts {
  * release doesn't replace the method's result or error, unless the lock is a transaction and its commit fails.
  */
 export class LockExecutor {
+  /** For `LockService`. The decorators refuse such keys. */
+  readonly forgottenValues = new ForgottenValues();
   private readonly acquirer: LockAcquirer;
   private readonly batches: Batches;
 
@@ -74,6 +78,11 @@ export class LockExecutor {
   /** What the calls of this process wait for, hold, and did lately. */
   get calls(): RunningCalls {
     return this.acquirer.calls;
+  }
+
+  /** The unfinished work of `afterCommit()` in the calls of this application. */
+  get followUps(): FollowUps {
+    return this.acquirer.followUps;
   }
 
   /** The end of the application. */
@@ -194,11 +203,18 @@ export class LockExecutor {
     const { whenLost } = locked.options;
     // A call that runs without its lock has no implicit transaction.
     const transaction = locked.holds.length > 0 && locked.options.transaction;
+    let hasFailedAfterLoss = false;
     const method = async (layer?: MethodHooks): Promise<T> => {
       if (locked.needsTurns) await locked.takeTurns();
       const preparing = layer?.beforeMethod?.();
       if (preparing !== undefined) await preparing;
-      return finished(await work(locked.lease), locked.label);
+      try {
+        return finished(await work(locked.lease), locked.label);
+      } catch (error) {
+        // Read before the rollback, which may itself end a lock.
+        hasFailedAfterLoss = locked.isLost;
+        throw error;
+      }
     };
     let result: T;
     try {
@@ -208,7 +224,7 @@ export class LockExecutor {
         throw lostAfterwards(locked.signal.reason, result);
     } catch (error) {
       await locked.setDone(false).catch(() => undefined);
-      throw locked.explain(error);
+      throw locked.explain(error, hasFailedAfterLoss);
     }
     await locked.setDone(true);
     return result;

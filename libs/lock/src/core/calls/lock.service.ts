@@ -107,7 +107,7 @@ export class LockService {
     work: (lease: Lease) => Promise<T> | T,
     options: RunSettings<T> = {},
   ): Promise<T> {
-    return this.app.executor.run(callOf('run', key, options), work);
+    return this.app.executor.run(callOf(this.app, 'run', key, options), work);
   }
 
   /**
@@ -120,7 +120,7 @@ export class LockService {
   /** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
   async acquire(key: string | readonly string[], options?: LockAcquireOptions): Promise<Lease>;
   async acquire(key: string | readonly string[], options: Settings<LockAcquireOptions> = {}): Promise<Lease> {
-    return this.app.executor.acquire(callOf('acquire', key, options));
+    return this.app.executor.acquire(callOf(this.app, 'acquire', key, options));
   }
 
   /**
@@ -141,7 +141,7 @@ export class LockService {
   ): Promise<Lease | null> {
     try {
       return await this.app.executor.acquire(
-        callOf('tryAcquire', key, {
+        callOf(this.app, 'tryAcquire', key, {
           ...options,
           waitTime: isUnset(options.waitTime) ? 0 : options.waitTime,
         }),
@@ -171,7 +171,7 @@ export class LockService {
   ): Promise<void> {
     const { retryDelay, signal, ...lockOptions } = options;
     checkKey(key);
-    const { label, options: checked } = callOf('lead', key, { ...lockOptions, waitTime: Infinity });
+    const { label, options: checked } = callOf(this.app, 'lead', key, { ...lockOptions, waitTime: Infinity });
     const delay = readOptionalDuration(label, 'retryDelay', retryDelay) ?? DEFAULT_RETRY_DELAY_MS;
     const candidate = { key, label, options: checked, retryDelay: delay, signal, hasCaller: true, work };
     return new Campaign(this.app, candidate).run();
@@ -203,7 +203,7 @@ export class LockService {
       const signal = options.signal
         ? AbortSignal.any([options.signal, unsubscribed.signal])
         : unsubscribed.signal;
-      const call = callOf('observe', key, { ...options, transaction: false, signal });
+      const call = callOf(this.app, 'observe', key, { ...options, transaction: false, signal });
       const drained = this.app.executor.run(call, (lease) =>
         drain(
           defer(() => source(lease)),
@@ -304,11 +304,23 @@ export class LockService {
   }
 }
 
-function callOf(method: string, key: string | readonly string[], given: Settings<LockRunOptions>): LockCall {
+function callOf(
+  { executor }: LockServiceParts,
+  method: string,
+  key: string | readonly string[],
+  given: Settings<LockRunOptions>,
+): LockCall {
   const { signal, ...settings } = given;
   const label = `LockService.${method}`;
   const options = readLockOptions<LockOptions>(settings, label);
-  return { keys: Array.isArray(key) ? (key as readonly string[]) : [key as string], label, options, signal };
+  const call = {
+    keys: Array.isArray(key) ? (key as readonly string[]) : [key as string],
+    label,
+    options,
+    signal,
+  };
+  executor.forgottenValues.check(call);
+  return call;
 }
 
 /**

@@ -2,6 +2,7 @@ import { atMost } from '../../contracts/at-most.js';
 import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
 import { LockLostError, LockNotOwnedError } from '../../contracts/lock-error.js';
 import type { LeaseTransaction, LockStrategy } from '../../contracts/lock-strategy.js';
+import type { FollowUps } from '../tree/follow-ups.js';
 import { livingFrame, runInside, type Frame } from '../tree/frames.js';
 import type { Hold } from '../tree/hold.js';
 import type { Lender } from '../tree/lending.js';
@@ -10,10 +11,18 @@ import { scopeAround } from '../tree/transaction-scope.js';
 import { Latch } from '../tree/waits.js';
 import type { CallKey } from './call-keys.js';
 import type { CallTransactions, Coordinator } from './coordinator.js';
+import type { HiddenLosses } from './hidden-losses.js';
 import { Lease, type LeasedCall } from './lease.js';
 
 /** How long a non-waiting call waits for a release that its strategy makes in the background. */
 const MAX_RELEASE_WAIT_MS = 250;
+
+/** What the calls of one application share. */
+export interface LockedCallParts {
+  readonly coordinator: Coordinator;
+  readonly followUps: FollowUps;
+  readonly hiddenLosses: HiddenLosses;
+}
 
 /**
  * The life of one call. `Lease` is what its method sees of it.
@@ -68,11 +77,12 @@ export class LockedCall implements Lender, LeasedCall {
    */
   constructor(
     readonly label: string,
+    readonly template: string | undefined,
     readonly keys: readonly string[],
     readonly keysToTake: readonly CallKey[],
     readonly options: ResolvedLockOptions,
     readonly isReleasedByCaller: boolean,
-    private readonly coordinator: Coordinator,
+    private readonly app: LockedCallParts,
   ) {
     this.holdsByKey = keysToTake.length > 1 ? new Map() : undefined;
   }
@@ -83,7 +93,11 @@ export class LockedCall implements Lender, LeasedCall {
 
   /** Made on demand, because most calls have no transaction. */
   get transactions(): CallTransactions {
-    return (this.ownTransactions ??= this.coordinator.transactionsOf(this));
+    return (this.ownTransactions ??= this.app.coordinator.transactionsOf(this));
+  }
+
+  get followUps(): FollowUps {
+    return this.app.followUps;
   }
 
   get key(): string {
@@ -210,7 +224,7 @@ export class LockedCall implements Lender, LeasedCall {
       return result;
     } catch (error) {
       this.result = 'failed';
-      throw this.explain(error);
+      throw this.explain(error, this.isReleasedByCaller && this.isLost);
     } finally {
       this.running -= 1;
     }
@@ -230,9 +244,15 @@ export class LockedCall implements Lender, LeasedCall {
     return runInside(this, joined);
   }
 
-  /** The error for its caller. The error of a lost lock says so if the call's work was rolled back for certain. */
-  explain(error: unknown): unknown {
-    return this.transactions.explain(error);
+  /**
+   * The error for its caller. The error of a lost lock says so if the call's work was rolled back for certain.
+   *
+   * @param isAfterLoss - whether the work has failed after the loss of a lock. That loss is logged unless the error tells it.
+   */
+  explain(error: unknown, isAfterLoss = false): unknown {
+    const explained = this.transactions.explain(error);
+    if (isAfterLoss) this.app.hiddenLosses.note(this, this.signal.reason, explained);
+    return explained;
   }
 
   assertHeld(): void {

@@ -32,3 +32,13 @@ export function warnOfHolders(holding: CallList): void {
       'LockModule.forRoot(), or stop them when the application closes.',
   );
 }
+
+/** @param counts - the unfinished works of `afterCommit()` per method */
+export function warnOfFollowUps(counts: ReadonlyMap<string, number>): void {
+  if (counts.size === 0) return;
+  const methods = [...counts].map(([label, count]) => `${count} of ${label}`).join(', ');
+  new Logger('DistributedLock').warn(
+    `The shut-down abandons unfinished work of afterCommit(): ${methods}. That work is lost if the process ends now. ` +
+      'Make it shorter, or use an outbox for work that must happen.',
+  );
+}

@@ -7,19 +7,20 @@
  *     onModuleDestroy                               tells methods with @Leader to stop (`leaders.ts`)
  *     beforeApplicationShutdown         draining    gives waiters a second, and holders `shutdownTimeout`
  *     closes servers and consumers                  lets events wait; in-process events get only a second while a consumer is open
- *     before all onApplicationShutdown  events      lets events and late calls finish, while the databases are still open
+ *     before all onApplicationShutdown  events      lets events, late calls and follow-ups finish, while the databases are open
  *     onApplicationShutdown             closing     refuses new calls, ends the last locks, and closes the stores
  *
  * A **waiter** is a call that waits for a lock, and a **holder** has a lock. A **late call** begins after the draining has begun.
  * An **event** is a call of an event handler. The emitter doesn't send a refused event again, so the shut-down lets events wait
- * for half of `shutdownTimeout`.
+ * for half of `shutdownTimeout`. A **follow-up** is the work of an `afterCommit()`.
  *
  * The steps count their waits on one clock, `waited`, which stands still while Nest or the application works. So a store that hangs
  * can't add up the limits. The longest shut-down is an event's wait and that event's run, and then a second each for late calls, the
- * records of jobs and the stores. That is 1.5 × `shutdownTimeout` + 3 s, if `shutdownTimeout` is at least 2 s.
+ * records of jobs and the stores. That is 1.5 × `shutdownTimeout` + 3 s, if `shutdownTimeout` is at least 2 s. Follow-ups get
+ * only the time that events and late calls have left over.
  */
 import { setMaxListeners } from 'node:events';
-import { setTimeout as sleep } from 'node:timers/promises';
+import { setTimeout as timer } from 'node:timers/promises';
 import { atMost } from '../../contracts/at-most.js';
 import {
   LockBusyError,
@@ -29,11 +30,12 @@ import {
 } from '../../contracts/lock-error.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
 import { LAST_WAIT_MS, type LockRequest, type StrategyLease } from '../../contracts/lock-strategy.js';
+import type { FollowUps } from '../tree/follow-ups.js';
 import { currentFrame, heldKeys } from '../tree/frames.js';
 import type { EventWaits } from './events/event-waits.js';
 import type { CallFacts } from './lock-call.js';
 import type { CallList, RunningCall, RunningCalls } from './running-calls.js';
-import { warnOfHolders, warnOfWaiters } from './shut-down-log.js';
+import { warnOfFollowUps, warnOfHolders, warnOfWaiters } from './shut-down-log.js';
 
 const PHASES = ['running', 'retiring', 'draining', 'events', 'closing'] as const;
 type Phase = (typeof PHASES)[number];
@@ -41,7 +43,12 @@ type Phase = (typeof PHASES)[number];
 /** Without a running request, Nest closes its consumers within this time. */
 const CONSUMERS_CLOSE_MS = 250;
 
+const MAX_FOLLOW_UP_WAIT_MS = 3_000;
+
 const POLL_INTERVAL_MS = 20;
+
+/** Read once, because the fake timers of `node:test` and Sinon replace the module's export. */
+const sleep = timer;
 
 /** What a Nest application adds to the shut-down. `createLocks` has none of these parts. */
 interface ApplicationParts {
@@ -78,6 +85,7 @@ export class ShutDown {
     private readonly calls: RunningCalls,
     private readonly strategies: LockStrategyProvider,
     private readonly events: EventWaits,
+    private readonly followUps: FollowUps,
   ) {
     // Every leader adds a listener, and Node warns of more than ten.
     setMaxListeners(0, this.signal);
@@ -85,6 +93,7 @@ export class ShutDown {
 
   /** Takes the steps up to the end of a phase. No step is taken twice. */
   async advanceTo(phase: Phase): Promise<void> {
+    this.followUps.excuseCaller();
     while (this.progress !== undefined || PHASES.indexOf(this.phase) < PHASES.indexOf(phase)) {
       if (this.progress === undefined) this.phase = PHASES[PHASES.indexOf(this.phase) + 1];
       await (this.progress ??= this.steps.next().finally(() => (this.progress = undefined)));
@@ -93,7 +102,7 @@ export class ShutDown {
 
   /** The whole shut-down. Each `yield` ends a phase, and lets Nest go on. */
   private async *takeSteps(): AsyncGenerator<void, void> {
-    const { events, strategies } = this;
+    const { events, strategies, followUps } = this;
     const { waiting, holding } = this.calls;
     const { jobs, transactions, consumers } = this.application;
     const holderTime = strategies.shutdownTimeout;
@@ -144,7 +153,7 @@ export class ShutDown {
     await this.waitWhile(anyOf(waiting, isEvent), eventTime + holderTime);
     await this.waitWhile(anyOf(holding, isEvent), eventTime + holderTime);
     // Calls that began during the shut-down get a second, even if an earlier holder has used up all the time.
-    const lastCallsEnd = Math.max(holderTime, this.waited + Math.min(holderTime, LAST_WAIT_MS));
+    let lastCallsEnd = Math.max(holderTime, this.waited + Math.min(holderTime, LAST_WAIT_MS));
     const finishLateCalls = async (): Promise<void> => {
       await this.waitWhile(anyOf(waiting), lastCallsEnd);
       await this.waitWhile(
@@ -152,11 +161,27 @@ export class ShutDown {
         lastCallsEnd,
       );
     };
-    await finishLateCalls();
+    const latestEnd = eventTime + holderTime + LAST_WAIT_MS;
+    let followUpTime = MAX_FOLLOW_UP_WAIT_MS;
+    const hasFollowUps = (): boolean => followUps.due.length > 0;
+    // A follow-up may start a call without awaiting it, and that call may have a follow-up again.
+    const finishLastWork = async (): Promise<void> => {
+      await finishLateCalls();
+      const began = this.waited;
+      const until = Math.min(began + followUpTime, latestEnd);
+      while (this.waited < until && hasFollowUps()) {
+        await this.waitWhile(hasFollowUps, until);
+        lastCallsEnd = Math.max(lastCallsEnd, until);
+        await finishLateCalls();
+      }
+      followUpTime -= this.waited - began;
+      warnOfFollowUps(followUps.abandon());
+    };
+    await finishLastWork();
     yield;
 
     // Closing. New calls are refused from here on.
-    await finishLateCalls();
+    await finishLastWork();
     warnOfHolders(holding);
     events.drops.close();
     await this.waitFor(jobs?.close(), this.waited + LAST_WAIT_MS);

@@ -46,6 +46,13 @@ describe('the warning of a slow wait', () => {
     );
   });
 
+  it.each([false, true])('mentions a query only with transaction: true (%s)', async (transaction) => {
+    waits = new SlowWaits(calls.waiting, calls.holding, { transaction });
+    wait(busy, 5_000);
+    await jest.advanceTimersByTimeAsync(2_500);
+    expect(String(warn.mock.calls[0][0]).includes('query')).toBe(transaction);
+  });
+
   it('comes once in a while, however many wait', async () => {
     for (let caller = 0; caller < 100; caller += 1) wait(busy, 5_000);
     await jest.advanceTimersByTimeAsync(5_000);

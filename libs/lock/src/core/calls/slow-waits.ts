@@ -1,9 +1,10 @@
 import { Logger } from '@nestjs/common';
-import { LOCK_DEFAULTS } from '../../contracts/lock-call-options.js';
+import { LOCK_DEFAULTS, type LockDefaults } from '../../contracts/lock-call-options.js';
 import { LockError } from '../../contracts/lock-error.js';
 import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
 import type { CallList, RunningCall } from './running-calls.js';
-import { adviceOnPool } from './wait-advice.js';
+import { Throttle } from './throttle.js';
+import { adviceOnPool, transactionsAround } from './wait-advice.js';
 
 /** Calls with a shorter `waitTime` are not watched (milliseconds). */
 const MIN_WAIT_TIME = 1_000;
@@ -23,7 +24,7 @@ const LOOK_INTERVAL = 100;
  */
 export class SlowWaits {
   private readonly logger = new Logger('DistributedLock');
-  private readonly quietUntil = new Map<string, number>();
+  private readonly throttle = new Throttle(WARNING_INTERVAL);
   /** Each method is told once, because it may only be slow. */
   private readonly stalledMethods = new Set<string>();
   /** One timer for all waits: a timer per wait would cost every call more than all other work here. */
@@ -32,6 +33,7 @@ export class SlowWaits {
   constructor(
     private readonly waiting: CallList,
     private readonly holding?: CallList,
+    private readonly defaults?: LockDefaults,
   ) {}
 
   /** Starts the timer that checks the waiting calls, unless it runs already. */
@@ -69,19 +71,36 @@ export class SlowWaits {
     this.timer = undefined;
   }
 
-  private async warn({ facts: call, frame, startedAt }: RunningCall, waited: number): Promise<void> {
+  private async warn(waiter: RunningCall, waited: number): Promise<void> {
+    const { facts: call, frame, startedAt } = waiter;
     const { label, key, template } = call.event;
-    const now = performance.now();
-    if (now < (this.quietUntil.get(label) ?? 0)) return;
-    this.quietUntil.set(label, now + WARNING_INTERVAL);
-    const advice =
-      adviceOnPool(frame, startedAt) ?? (call.wait?.isPatient === true ? EVENT_ADVICE : USUAL_ADVICE);
+    if (!this.throttle.allows(label)) return;
+    const advice = adviceOnPool(frame, startedAt) ?? this.adviceFor(waiter);
     const facts = await holderAndQueue(call.strategy, key).then(
       (text) => `${text}. ${advice}`,
       (error: unknown) => noAnswer(error, key, template),
     );
     // The template where there is one, because keys can have personal data.
     this.logger.warn(`${label} has waited ${(waited / 1_000).toFixed(1)} s for ${template ?? key}${facts}`);
+  }
+
+  /** Mentions queries only if the waiter, or a holder of its key in this process, works in a transaction. */
+  private adviceFor(waiter: RunningCall): string {
+    if (isPatient(waiter)) return EVENT_ADVICE;
+    let hasTransaction = this.hasTransaction(waiter);
+    this.holding?.forEach((holder) => {
+      hasTransaction ||= holder.facts.event.key === waiter.facts.event.key && this.hasTransaction(holder);
+    });
+    return hasTransaction
+      ? `${USUAL_ADVICE} If the holder hangs in a transaction, ${OWN_ROW}.`
+      : USUAL_ADVICE;
+  }
+
+  private hasTransaction({ facts: { call, strategy }, frame }: RunningCall): boolean {
+    const transaction = call.options.transaction ?? this.defaults?.transaction ?? false;
+    return (
+      transaction !== false || strategy.locksInTransaction === true || transactionsAround(frame).length > 0
+    );
   }
 
   private warnOfStall(
@@ -102,8 +121,7 @@ const OWN_ROW =
   'a likely cause is a query outside the transaction that waits for a row which its own caller has locked in that transaction';
 
 const USUAL_ADVICE =
-  'If that is usual, make the work shorter, lock less, or lower waitTime so that calls fail sooner. ' +
-  `If the holder hangs in a transaction, ${OWN_ROW}.`;
+  'If that is usual, make the work shorter, lock less, or lower waitTime so that calls fail sooner.';
 
 const EVENT_ADVICE =
   'It handles an event, so it waits up to ten minutes. If that is usual, make the work shorter, or fetch fewer events at once.';

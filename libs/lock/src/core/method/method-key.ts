@@ -1,7 +1,13 @@
 import { types } from 'node:util';
 import { Logger } from '@nestjs/common';
 import { LockConfigurationError, LockKeyError } from '../../contracts/lock-error.js';
-import { checkKey, escapeSegment, normalSegment, printable } from '../../contracts/lock-key.js';
+import {
+  checkKey,
+  escapeSegment,
+  forgottenSegmentOf,
+  normalSegment,
+  printable,
+} from '../../contracts/lock-key.js';
 import { hexOfObjectId } from '../../contracts/object-id.js';
 import type { LockKey, LockKeyFunction } from './lock-decorator-types.js';
 import type { NamedParameter } from './parameter-names.js';
@@ -59,9 +65,6 @@ function keyOfFunction(key: LockKeyFunction, { label }: TemplateOwner): MethodKe
   };
 }
 
-/** What a missing value becomes in a template literal. All calls without it would share one lock. */
-const FORGOTTEN = new Set(['', 'undefined', 'null', 'NaN', '[object Object]', '[object Promise]']);
-
 function checkedKey(key: unknown, label: string): string {
   if (typeof key !== 'string') {
     if (hexOfObjectId(key) !== undefined) {
@@ -75,7 +78,7 @@ function checkedKey(key: unknown, label: string): string {
         'not a string. It must return a key, or a list of keys, at once.',
     );
   }
-  const forgotten = key.split(':').find((segment) => FORGOTTEN.has(segment));
+  const forgotten = forgottenSegmentOf(key);
   if (forgotten !== undefined) {
     throw new LockKeyError(
       `The key function of ${label} returned '${printable(key)}', where a segment is ${forgotten === '' ? 'empty' : forgotten}, ` +

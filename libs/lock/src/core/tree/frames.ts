@@ -13,6 +13,7 @@
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import type { FollowUps } from './follow-ups.js';
 
 export interface Frame {
   outer: Frame | undefined;
@@ -41,6 +42,9 @@ export interface TreeNode {
   readonly isOver: boolean;
   /** Whether the call has rejected, or the transaction was rolled back. */
   readonly hasFailed?: boolean;
+  /** Of a call, also an ended one: its method, and its application's list for `afterCommit()`. A copy of version 0.4.0 has no list. */
+  readonly label?: string;
+  readonly followUps?: FollowUps;
   /** The waits of the code inside it. */
   waits?: Set<Wait>;
   /** When the code inside it last made progress, by `performance.now()`. */
@@ -85,9 +89,15 @@ export function livingFrame(): Frame | undefined {
 function firstLiving(from: Frame | undefined): Frame | undefined {
   let frame = from;
   for (; frame?.node.isOver === true; frame = frame.outer) {
-    const { kind, hasFailed } = frame.node;
+    const { kind, hasFailed, label, followUps } = frame.node;
     if (kind === 'ended call' || kind === 'ended') continue;
-    frame.node = { kind: kind === 'call' ? 'ended call' : 'ended', isOver: true, hasFailed };
+    frame.node = {
+      kind: kind === 'call' ? 'ended call' : 'ended',
+      isOver: true,
+      hasFailed,
+      label,
+      followUps,
+    };
     frame.transaction = undefined;
   }
   return frame;

@@ -2,6 +2,7 @@ import { AsyncLocalStorage } from 'node:async_hooks';
 import { Logger } from '@nestjs/common';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { FollowUp, type FollowUps } from './follow-ups.js';
 import { currentFrame, holderAround, isCall, runAt, type Frame } from './frames.js';
 import { isScopeFrame, type Outcome } from './transaction-scope.js';
 
@@ -86,7 +87,7 @@ function leave<T>(work: () => T): T {
 /**
  * Runs work after the outermost commit and release, as {@link outsideLocks} does, and never after a rollback. Without a
  * transaction it runs after a successful call. If it is called outside every lock, it runs at once. The call doesn't wait for it.
- * Its error is logged.
+ * Its error is logged. A shut-down waits up to three seconds for the work of the application's locked calls.
  *
  * @example
  * ```ts
@@ -105,26 +106,55 @@ export function afterCommit(work: () => unknown): void {
 
 async function runAfterCommit(work: () => unknown): Promise<void> {
   const holder = holderAround(currentFrame());
-  const pending: Promise<Outcome>[] = [];
+  const pending: PendingOutcome[] = [];
+  const owners = new Map<FollowUps, string>();
   /** How many outcomes decide: those up to the outermost transaction. A commit stands, even if a call around it fails later. */
   let deciding: number | undefined;
   for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
     const { node } = frame;
+    const { followUps, label = 'a locked call' } = node;
+    if (followUps !== undefined && !owners.has(followUps)) owners.set(followUps, label);
     if (isScopeFrame(frame)) {
-      deciding = pending.push(frame.transaction.outcomeOf(node, holder));
+      const { transaction } = frame;
+      const hasEnded = (): boolean => !transaction.isOpen && !transaction.isEnding;
+      deciding = pending.push({ outcome: transaction.outcomeOf(node, holder), hasEnded });
     } else if (isCall(node)) {
       // A leader may hold its lease for days, so the calls inside it don't wait for that.
       if (!node.isReleasedByCaller || pending.length === 0)
-        pending.push(node.succeeded().then(outcomeOfCall));
+        pending.push({ outcome: node.succeeded().then(outcomeOfCall), hasEnded: () => node.isDone });
     } else if (node.isOver && node.hasFailed === true && pending.length === 0) {
       return;
     }
   }
-  const outcomes = pending.length === 0 ? [] : (await Promise.all(pending)).slice(0, deciding);
-  if (outcomes.includes('undone')) return;
-  const doubt = outcomes.find((outcome) => typeof outcome === 'object')?.doubt;
-  if (doubt !== undefined) return warnOfDrop(holder?.label ?? 'A transaction', doubt);
-  await outsideLocks(async () => await work());
+  const decisive = pending.slice(0, deciding);
+  const followUp = new FollowUp(owners, () => decisive.every(({ hasEnded }) => hasEnded()));
+  try {
+    if (pending.length > 0) {
+      // The calls around a rolled-back transaction may run on for long, and no shut-down should wait for dropped work.
+      void outcomesOf(decisive).then(
+        (early) => early.includes('undone') && followUp.end(),
+        () => undefined,
+      );
+      const outcomes = (await outcomesOf(pending)).slice(0, deciding);
+      if (outcomes.includes('undone')) return;
+      const doubt = outcomes.find((outcome) => typeof outcome === 'object')?.doubt;
+      if (doubt !== undefined) return warnOfDrop(holder?.label ?? 'A transaction', doubt);
+    }
+    await followUp.run(() => outsideLocks(async () => await work()));
+  } finally {
+    followUp.end();
+  }
+}
+
+/** A call or transaction around an `afterCommit()`. */
+interface PendingOutcome {
+  readonly outcome: Promise<Outcome>;
+  /** True before its caller goes on. The outcome may come later, after a release in the background. */
+  readonly hasEnded: () => boolean;
+}
+
+function outcomesOf(pending: readonly PendingOutcome[]): Promise<readonly Outcome[]> {
+  return Promise.all(pending.map(({ outcome }) => outcome));
 }
 
 function outcomeOfCall(hasSucceeded: boolean): Outcome {

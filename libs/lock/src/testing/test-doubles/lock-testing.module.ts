@@ -10,7 +10,7 @@
  * TestLocks are like servers with one store, and `fireTick` fires a job on all of them.
  */
 import { Module, type DynamicModule } from '@nestjs/common';
-import { ModulesContainer } from '@nestjs/core';
+import { ModuleRef, ModulesContainer } from '@nestjs/core';
 import {
   checkModuleOptions,
   MODULE_OPTIONS_TOKEN,
@@ -92,7 +92,7 @@ export class LockTestingModule {
       ],
       providers: [
         { provide: TestLocks, useFactory: () => locks ?? new TestLocks() },
-        { provide: TEST_STRATEGY, useFactory: (own: TestLocks) => own.nextStrategy(), inject: [TestLocks] },
+        { provide: TEST_STRATEGY, useFactory: strategyOf, inject: [TestLocks, ModuleRef] },
       ],
       exports: [TestLocks],
     };
@@ -123,16 +123,16 @@ export interface ReplacesProviders {
  */
 export function replaceLocks(builder: ReplacesProviders, locks: TestLocks = new TestLocks()): TestLocks {
   checkLocks(locks, 'replaceLocks(builder, locks)');
-  const factory = (options: LockModuleOptions): LockStrategies => {
+  const factory = (options: LockModuleOptions, app: ModuleRef): LockStrategies => {
     const names = Object.keys(strategyFactories(options));
-    const strategy = locks.nextStrategy();
+    const strategy = strategyOf(locks, app);
     return new LockStrategies({
       factories: Object.fromEntries(names.map((name) => [name, () => strategy])),
       resolve: () => undefined as never,
       shutdownTimeout: SHUTDOWN_TIMEOUT,
     });
   };
-  builder.overrideProvider(LockStrategies).useFactory({ factory, inject: [CHECKED_OPTIONS] });
+  builder.overrideProvider(LockStrategies).useFactory({ factory, inject: [CHECKED_OPTIONS, ModuleRef] });
   builder.overrideProvider(CHECKED_OPTIONS).useFactory({
     factory: withSqlite,
     inject: [MODULE_OPTIONS_TOKEN, ModulesContainer],
@@ -165,6 +165,10 @@ function withImplicitTransactions(
 function withSqlite(given: LockModuleOptions, modules?: ModulesContainer): LockModuleOptions {
   const options = checkModuleOptions(given, modules);
   return { ...options, transactions: options.transactions && allowingSqlite(options.transactions) };
+}
+
+function strategyOf(locks: TestLocks, app: ModuleRef): LockStrategy {
+  return locks.nextStrategy(() => app.get(LockExecutor, { strict: false }).followUps);
 }
 
 function checkLocks(locks: TestLocks, where: string): void {

@@ -12,6 +12,7 @@ import { asFinalRefusal } from '../../contracts/final-refusals.js';
 import { withJobStore, type JobStore } from '../../contracts/job-store.js';
 import { LockBusyError, LockUnavailableError, shutdownError } from '../../contracts/lock-error.js';
 import { DEFAULT_STRATEGY } from '../../core/lock-strategy.provider.js';
+import type { FollowUps } from '../../core/tree/follow-ups.js';
 import { MemoryJobStore } from '../../stores/memory/memory-job-store.js';
 import { MemoryLockStrategy } from '../../stores/memory/memory-lock.strategy.js';
 
@@ -109,6 +110,20 @@ export class TestLocks extends DeprecatedTestLocks {
     return Promise.resolve(this.store.isHeld(key));
   }
 
+  /**
+   * Resolves when the work of `afterCommit()` has ended, in all open applications with these locks. It doesn't wait for the work of a
+   * transaction that is still open. A failure of the work is only logged.
+   */
+  async settled(): Promise<void> {
+    const lists = [...this.store.followUps.values()].map((find) => find());
+    for (const list of lists) list.excuseCaller();
+    const due = lists.flatMap((list) => list.due);
+    if (due.length === 0) return;
+    await Promise.all(due.map(({ ended }) => ended));
+    // That work may have made further calls.
+    await this.settled();
+  }
+
   /** Empties the log, and ends `makeBusy` and `makeUnavailable`. */
   reset(): void {
     this.makeFree();
@@ -116,9 +131,12 @@ export class TestLocks extends DeprecatedTestLocks {
   }
 
   /** @internal The strategy of one more application. */
-  nextStrategy(): LockStrategy {
+  nextStrategy(findFollowUps?: () => FollowUps): LockStrategy {
     this.applications += 1;
-    return this.applications === 1 ? this.strategy : named('TestLocks', new TestLockStrategy(this.store));
+    const strategy =
+      this.applications === 1 ? this.strategy : named('TestLocks', new TestLockStrategy(this.store));
+    if (findFollowUps !== undefined) this.store.followUps.set(strategy, findFollowUps);
+    return strategy;
   }
 
   /** The latest trouble of this lock, or of all. */
@@ -146,6 +164,8 @@ class TestStore {
   };
   /** The strategies of the applications that have not closed yet. */
   private readonly users = new Set<LockStrategy>();
+  /** Finds the work of `afterCommit()` in each of those applications, whose executor is made after its strategy. */
+  readonly followUps = new Map<LockStrategy, () => FollowUps>();
 
   constructor(
     private readonly troubleWith: (key: string | undefined) => Trouble['what'],
@@ -158,6 +178,7 @@ class TestStore {
 
   /** The last one empties the store, so that no timer of a `holdAtLeast` outlives the test. */
   async leave(user: LockStrategy): Promise<void> {
+    this.followUps.delete(user);
     if (!this.users.delete(user) || this.users.size > 0) return;
     const { memory } = this;
     this.memory = newMemory();

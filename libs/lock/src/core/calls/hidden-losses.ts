@@ -1,0 +1,38 @@
+import { Logger } from '@nestjs/common';
+import { DEADLOCKED_QUERY, FAILED_QUERY, LockLostError } from '../../contracts/lock-error.js';
+import { printable } from '../../contracts/lock-key.js';
+import { LEADER } from './call-history.js';
+import type { LockCall } from './lock-call.js';
+import { Throttle } from './throttle.js';
+
+const WARNING_INTERVAL_MS = 10_000;
+
+/** Logs a lost lock whose caller gets another error, such as that of a client which the lease's signal has cancelled. */
+export class HiddenLosses {
+  private readonly throttle = new Throttle(WARNING_INTERVAL_MS);
+
+  /**
+   * @param loss - the reason of the lease's signal
+   * @param error - what the caller gets
+   */
+  note(
+    { label, template, keys }: Pick<LockCall, 'label' | 'template' | 'keys'>,
+    loss: unknown,
+    error: unknown,
+  ): void {
+    // `Campaign` logs how each leadership ends.
+    if (error instanceof LockLostError || label === LEADER) return;
+    // Other errors than the library's may have secrets.
+    const { reason, key = keys[0] } =
+      loss instanceof LockLostError ? loss : { reason: 'its strategy has aborted the lease' };
+    // A failed query ends a lock that is a transaction. The query's error is then the cause of the loss, and hides nothing.
+    const isByQuery = reason.startsWith(FAILED_QUERY) || reason === DEADLOCKED_QUERY;
+    const isCancelled = error instanceof Error && error.cause === loss;
+    if ((isByQuery && !isCancelled) || !this.throttle.allows(label)) return;
+    // The template where there is one, because keys can have personal data.
+    new Logger('DistributedLock').warn(
+      `${label} lost its lock on ${template ?? printable(key)}: ${printable(reason, Infinity)}. ` +
+        "Its caller gets the method's own error instead of a LockLostError: see docs/http.md.",
+    );
+  }
+}

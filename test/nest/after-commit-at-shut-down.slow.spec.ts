@@ -1,0 +1,116 @@
+import timers, { setTimeout as sleep } from 'node:timers/promises';
+import { ConsoleLogger } from '@nestjs/common';
+import { Test } from '@nestjs/testing';
+import { afterCommit, createLocks, LockModule, LockService, memoryLock } from 'nestjs-distributed-lock';
+import { LockTestingModule, replaceLocks, TestLocks } from 'nestjs-distributed-lock/testing';
+import { beforeTimer } from '../support/before-timer';
+import { printed } from '../support/printed';
+
+let steps: string[];
+beforeEach(() => (steps = []));
+afterEach(() => {
+  jest.useRealTimers();
+  jest.restoreAllMocks();
+});
+
+const mail = async () => steps.push(await sleep(100, 'mail'));
+const hang = () => new Promise(() => undefined);
+
+async function start(testLocks = new TestLocks()) {
+  const database = { provide: 'database', useValue: { onApplicationShutdown: () => steps.push('closed') } };
+  const imports = [LockTestingModule.forTest({ locks: testLocks })];
+  const app = await Test.createTestingModule({ imports, providers: [database] })
+    .setLogger(new ConsoleLogger())
+    .compile();
+  const locks = (await app.init()).get(LockService);
+  const order = (work: () => unknown) => locks.run('order:1', () => afterCommit(work), { transaction: true });
+  return { app, locks, order, testLocks };
+}
+
+describe('a shut-down', () => {
+  it.each<[string, (locks: LockService) => unknown]>([
+    ['sends a mail', mail],
+    ['takes a lock', (locks) => sleep(100).then(() => locks.run('order:1', mail))],
+    ['starts a call without awaiting it', (locks) => sleep(100).then(() => void locks.run('order:1', mail))],
+    ['calls afterCommit() again', () => sleep(100).then(() => afterCommit(mail))],
+  ])('closes the databases after work that %s', async (_, work) => {
+    const { app, locks, order } = await start();
+    await order(() => work(locks));
+    await app.close();
+    expect(steps).toEqual(['mail', 'closed']);
+    expect(printed()).not.toContain('abandons');
+  });
+
+  it('waits for other work, but not for the work that closes', async () => {
+    const { app, order } = await start();
+    await order(mail);
+    await beforeTimer(2_500, new Promise((closed) => void order(() => app.close().then(closed))));
+    expect(steps).toEqual(['mail', 'closed']);
+    expect(printed()).not.toContain('abandons');
+  });
+
+  it('abandons and logs work that hangs on a fake timer', async () => {
+    const { app, order } = await start();
+    jest.useFakeTimers();
+    // As the fake timers of node:test do.
+    jest.spyOn(timers, 'setTimeout').mockImplementation(hang);
+    for (let count = 0; count < 2; count += 1) await order(() => new Promise((done) => setTimeout(done, 10)));
+    await app.close();
+    expect(printed().match(/abandons.*?run/g)).toEqual([
+      'abandons unfinished work of afterCommit(): 2 of LockService.run',
+    ]);
+  });
+
+  it('stays within its longest time, though that leaves under three seconds', async () => {
+    const locks = await createLocks({ strategy: memoryLock(), shutdownTimeout: 0 });
+    await locks.run('order:1', () => afterCommit(hang));
+    await expect(beforeTimer(2_700, locks.close())).resolves.toBeUndefined();
+  });
+
+  it('of createLocks() waits for the work of its own calls only', async () => {
+    await (await start()).order(hang);
+    afterCommit(hang);
+    const locks = await createLocks({ strategy: memoryLock() });
+    await locks.run('order:1', () => afterCommit(mail));
+    await beforeTimer(2_500, locks.close());
+    expect(steps).toEqual(['mail']);
+  });
+
+  it('leaves the work of an open transaction to the application around it', async () => {
+    const { app, locks } = await start();
+    const script = async () => {
+      await using inner = await createLocks({ strategy: memoryLock(), shutdownTimeout: 0 });
+      await inner.run('report', () => afterCommit(mail), { whenLost: 'ignore' });
+    };
+    await beforeTimer(1_500, locks.run('order:1', script, { transaction: true }));
+    await app.close();
+    expect(steps).toEqual(['mail', 'closed']);
+  });
+});
+
+describe('TestLocks.settled()', () => {
+  it('follows work through all applications, also if some fails', async () => {
+    const { order, testLocks } = await start();
+    const builder = Test.createTestingModule({ imports: [LockModule.forRoot()] });
+    replaceLocks(builder, testLocks);
+    const other = (await builder.compile()).get(LockService);
+    await order(() => sleep(20).then(() => Promise.reject(new Error('no mail service'))));
+    await order(() => sleep(20).then(() => other.run('order:2', () => afterCommit(mail))));
+    await testLocks.settled();
+    expect(steps).toEqual(['mail']);
+  });
+
+  it('skips the work of open and of rolled-back transactions', async () => {
+    const { locks, testLocks } = await start();
+    const fail = async () => {
+      afterCommit(mail);
+      await testLocks.settled();
+      throw new Error('sold out');
+    };
+    await locks.run('job', async () => {
+      await expect(locks.run('order:1', fail, { transaction: true })).rejects.toThrow('sold out');
+      await testLocks.settled();
+    });
+    expect(steps).toEqual([]);
+  });
+});

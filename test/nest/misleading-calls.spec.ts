@@ -1,0 +1,71 @@
+import { setTimeout as sleep } from 'node:timers/promises';
+import { createLocks, type Lease, LockLostError, type Locks, memoryLock } from 'nestjs-distributed-lock';
+import { eventually } from '../support/eventually';
+import { printed } from '../support/printed';
+
+let locks: Locks;
+beforeEach(async () => (locks = await createLocks({ strategy: memoryLock() })));
+afterEach(() => locks.close());
+
+describe('a lost lock', () => {
+  const wait = ({ signal }: Pick<Lease, 'signal'>) => sleep(600_000, undefined, { signal });
+  const ABORTED = { name: 'AbortError' };
+
+  it('is logged once if callers get the error of a timer', async () => {
+    const calls = ['export:1', 'export:2'].map((key) => locks.run(key, wait, { holdAtMost: 100 }));
+    expect(await Promise.allSettled(calls)).toMatchObject([{ reason: ABORTED }, { reason: ABORTED }]);
+    expect(
+      printed().match(/LockService.run lost its lock on export:.: it was held for holdAtMost/g),
+    ).toHaveLength(1);
+  });
+
+  it('is logged for the work of a lease', async () => {
+    await using lease = await locks.acquire('export');
+    await expect(lease.run(() => locks.forceRelease('export').then(() => wait(lease)))).rejects.toMatchObject(
+      ABORTED,
+    );
+    expect(printed()).toContain('LockService.acquire lost its lock on export: it was released by force');
+  });
+
+  it('is not logged if the caller learns of it, or never happened', async () => {
+    const check = (lease: Lease) => locks.forceRelease('export').then(() => lease.assertHeld());
+    await expect(locks.run('export', check)).rejects.toThrow(LockLostError);
+    await expect(locks.run('export', () => wait({ signal: AbortSignal.abort() }))).rejects.toMatchObject(
+      ABORTED,
+    );
+    expect(printed()).toBe('');
+  });
+
+  it('is not logged for a leader that outlasts the shut-down', async () => {
+    locks = await createLocks({ strategy: memoryLock(), shutdownTimeout: 0 });
+    const leading = locks.lead('feed', (_, lease) => wait(lease));
+    await eventually('it leads', () => printed().includes('leads'));
+    await Promise.all([locks.close(), leading]);
+    expect(printed()).not.toContain('lost');
+  });
+});
+
+describe('LockService', () => {
+  it.each([
+    'order:undefined',
+    'order:null:items',
+    'order:NaN',
+    'order:[object Object]',
+    'order:',
+    'order:<id>',
+    'order-<order.id>',
+  ])('takes the key %s, and warns once', async (key) => {
+    expect(await Promise.all([locks.run(key, () => 1), locks.run(key, () => 2)])).toEqual([1, 2]);
+    expect(printed().split(`LockService.run got the key "${key}"`)).toHaveLength(2);
+  });
+
+  it('warns of one key among several', async () => {
+    await (await locks.acquire(['cart:1', 'order:undefined'])).release();
+    expect(printed()).toContain('LockService.acquire got the key "order:undefined"');
+  });
+
+  it('is silent about keys that only look alike', async () => {
+    await locks.run(['order:nullable', 'mail:<1@example.com>', 'tag:%3Cb%3E'], () => 1);
+    expect(printed()).toBe('');
+  });
+});
