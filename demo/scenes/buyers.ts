@@ -34,7 +34,9 @@ async function buy(url: string, agent: Agent): Promise<Purchase> {
   const start = performance.now();
   try {
     const response = await post(url, { quantity: 1 }, agent);
-    const body = (await json(response)) as { readonly id?: number; readonly error?: string };
+    const body = (await json(response).catch((error: unknown) => {
+      throw error instanceof SyntaxError ? new Error(`the answer ${response.statusCode} is no JSON`) : error;
+    })) as { readonly id?: number; readonly error?: string };
     const duration = performance.now() - start;
     const arrival = arrivalOf(response);
     if (response.statusCode === 201) return { outcome: 'sold', duration, order: body.id, arrival };
