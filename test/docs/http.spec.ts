@@ -3,6 +3,7 @@ import { BaseExceptionFilter } from '@nestjs/core';
 import { Test } from '@nestjs/testing';
 import { DistributedLock } from 'nestjs-distributed-lock';
 import { LockTestingModule, TestLocks } from 'nestjs-distributed-lock/testing';
+import { eventually } from '../support/eventually';
 import { loaderOf } from './page';
 
 /** Answers as Sentry's filter does, which is no dependency of this project. */
@@ -43,4 +44,18 @@ describe('the filter beside Sentry', () => {
     expect((await fetch(`${await app.getUrl()}/2`)).status).toBe(503);
     expect(reported).toMatchObject([{ code: 'LOCK_UNAVAILABLE' }]);
   });
+});
+
+it('answers 409 for a timer that a lost lock has cancelled', async () => {
+  const locks = new TestLocks();
+  const controllers = [loaderOf('docs/http.md')('./exports.controller')['ExportsController'] as Type];
+  const imports = [LockTestingModule.forTest({ locks })];
+  const app = (await Test.createTestingModule({ imports, controllers }).compile()).createNestApplication();
+  await app.listen(0, '127.0.0.1');
+  const answer = fetch(`${await app.getUrl()}/exports`, { method: 'POST' });
+  await eventually('the lock is held', () => locks.isHeld('export'));
+  await locks.makeLost('export');
+  const { status } = await answer;
+  await app.close();
+  expect(status).toBe(409);
 });

@@ -52,6 +52,12 @@ describe.each([
     for (const lease of leases) await lease.release();
   });
 
+  it('says in its first line which locks it can’t see', async () => {
+    await (await hold('job')).release();
+    for (const args of [['list'], ['list', 'export'], ['inspect', 'export'], ['release', 'export', '--yes']])
+      expect((await run(...args)).printed).toMatch(/^.*only sqlLock.*can't see.*typeormLock/);
+  });
+
   it('inspects and releases a lock, whose holder notices', async () => {
     const lease = await hold('stuck');
     const seen = await run('inspect', 'stuck');

@@ -7,7 +7,7 @@ import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { TcpProxy } from '../support/tcp-proxy';
 import { lockOnce, useStrategies } from './support';
 
-const DELETED = /"lock:\{stock:1\}" was deleted from Redis.*cache\.clear\(\).*namespace/;
+const DELETED = /"lock:\{stock:1\}" was deleted from Redis.*cache\.clear\(\).*namespace.*test that flushes/;
 const LONG = request({ ttl: 600_000 });
 
 describe.each([2, 3] as const)('redisLock() beside a cache, under RESP%i', (protocol) => {

@@ -1,8 +1,10 @@
+import { setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
 import type { TestingModule } from '@nestjs/testing';
 import { type Lease, LockLostError, LockService, memoryLock } from 'nestjs-distributed-lock';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import type { DataSource } from 'typeorm';
+import { blocksOf } from '../docs/page';
 import { eventually } from '../support/eventually';
 import { compileWithDataSource } from '../support/typeorm/application';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
@@ -26,10 +28,12 @@ describeOnDatabases('the error of a lost lock', (bench, isPostgres) => {
     cleanUps.push(() => app.close());
   }
 
-  async function withTypeorm(strategy = memoryLock()): Promise<void> {
+  async function withTypeorm(strategy = memoryLock(), ttl?: number): Promise<void> {
     dataSource = await bench.openDataSource();
     query = (sql) => dataSource.query(sql);
-    await open(await compileWithDataSource(dataSource, { strategy, transactions: typeormTransactions() }));
+    await open(
+      await compileWithDataSource(dataSource, { strategy, transactions: typeormTransactions({ ttl }) }),
+    );
   }
 
   async function writeAndLose(lease: Lease): Promise<void> {
@@ -58,6 +62,47 @@ describeOnDatabases('the error of a lost lock', (bench, isPostgres) => {
     await lease.run(() => query('INSERT INTO note VALUES (1)'));
     await locks.forceRelease('note:1');
     expect(await outcomeOf(lease.release())).toEqual(ROLLED_BACK);
+  });
+
+  it.each([
+    ['a query', () => query('INSERT INTO note VALUES (2)')],
+    ['a timer', () => sleep(50)],
+    ['the commit', () => undefined],
+  ])('names the ttl of the transactions if %s follows blocking work', async (_, next) => {
+    await withTypeorm(memoryLock(), 1_000);
+    const block = async () => {
+      await query('INSERT INTO note VALUES (1)');
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2_000);
+      await next();
+    };
+    const call = locks.run('note:1', block, { transaction: true, ttl: '2m' });
+    await expect(call).rejects.toThrow('typeormTransactions({ ttl })');
+    expect(await outcomeOf(call)).toMatchObject({ stored: 0 });
+  });
+
+  it('is not logged for a failed query, whose error the caller gets', async () => {
+    await withTypeorm(typeormLock());
+    using warn = jest.spyOn(Logger.prototype, 'warn');
+    const fail = () => locks.run('note:2', () => query('SELECT missing FROM note'));
+    await expect(fail()).rejects.toThrow('missing');
+    await expect(locks.run('note:1', fail)).rejects.toThrow('missing');
+    expect(warn).not.toHaveBeenCalled();
+  });
+
+  it('names a wrong clock, and ends as troubleshooting.md says', async () => {
+    const transactions = bench.transactions();
+    const callAt = (hours: number) => {
+      const fences = [{ key: 'stock:42', token: (Date.now() + hours * 3_600_000) * 1_000 }];
+      return transactions.run({ fences, signal: new AbortController().signal }, () =>
+        Promise.resolve('stored'),
+      );
+    };
+    await callAt(9);
+    await expect(callAt(0)).rejects.toThrow(/in the future.*clock was probably ahead/);
+    await bench.dataSource.query(blocksOf('docs/troubleshooting.md', 'sql')[0]);
+    expect(await callAt(0)).toBe('stored');
+    await expect(callAt(-9)).rejects.toThrow(/in the past.*clock is behind/);
+    expect(await callAt(0)).toBe('stored');
   });
 
   it('says that the work may be done without a transaction', async () => {

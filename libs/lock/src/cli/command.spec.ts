@@ -88,7 +88,7 @@ describe('the command', () => {
       expect(code).toBe(ExitCode.DONE);
 
       expect((await run(['list', 'stock:43'])).printed).toMatch(/^ {2}stock:43 +LockService\.acquire/m);
-      expect((await run(['list', 'cart'])).printed).toBe('No lock in use matches.\n');
+      expect((await run(['list', 'cart'])).printed).toMatch(/^No lock in use matches.*typeormLock.*\n$/);
 
       const { printed: json } = await run(['list', 'stock:43', '--json']);
       expect(JSON.parse(json)).toMatchObject({ locks: [{ key: 'stock:43', waiting: 0 }], processes: 1 });
@@ -193,7 +193,7 @@ describe('the command', () => {
 
     it('says that a lock is free by its exit code, and what else may be wrong', async () => {
       const { code, printed } = await run(['inspect', 'stock:42', '--prefix', 'other:']);
-      expect(printed).toContain('stock:42 is free');
+      expect(printed).toMatch(/^stock:42 is free.*only redisLock.*can't see.*typeormLock/);
       expect(printed).toContain(`--prefix (other:), and the address and database\nof Redis`);
       expect(printed).not.toContain(PASSWORD);
       expect(code).toBe(ExitCode.FREE);

@@ -46,7 +46,11 @@ class LockCommand {
       const list = { ...found, limitation: store.limitation ?? found.limitation };
       return command.json
         ? `${JSON.stringify(list)}\n`
-        : listText(list, all, { asksProcesses: store.strategy.peers !== undefined, isSearch });
+        : listText(list, all, {
+            asksProcesses: store.strategy.peers !== undefined,
+            isSearch,
+            factory: store.factory,
+          });
     };
     if (!command.watch) {
       surroundings.print(await this.inTime(look()));
@@ -155,11 +159,11 @@ class LockCommand {
 
   private show(inspection: LockInspection, more: { readonly released?: boolean } = {}): void {
     const { command, surroundings } = this;
-    const { settings, limitation } = this.store;
+    const { settings, limitation, factory } = this.store;
     surroundings.print(
       command.json
         ? `${JSON.stringify({ ...withOldFields(inspection), ...more })}\n`
-        : inspectionText(inspection),
+        : inspectionText(inspection, factory),
     );
     if (isUsed(inspection)) return;
     if (!command.json)

@@ -9,6 +9,7 @@ export function redisStore(address: StoreAddress, sentinelPassword: string | und
   const { prefix = 'lock:', hosts } = address;
   return {
     strategy: strategyOf(redisLock({ ...connectionTo(address, sentinelPassword), prefix })),
+    factory: 'redisLock()',
     name: 'Redis',
     settings: `--prefix (${prefix}), and the address and database\nof Redis (${hosts})`,
   };

@@ -13,6 +13,7 @@ export function sqlStore(address: StoreAddress, timeout: number): Store {
     strategy: strategyOf(
       sqlLock({ url, options, schema, timeout: Math.max(timeout, MIN_TIMEOUT), createTable: false }),
     ),
+    factory: 'sqlLock()',
     name: 'The database',
     settings: `--schema (${schema ?? "the connection's own"}), and the address and name\nof the database (${hosts})`,
     limitation:

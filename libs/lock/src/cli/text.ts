@@ -15,10 +15,13 @@ export function listText(
   {
     asksProcesses = true,
     isSearch = false,
-  }: { readonly asksProcesses?: boolean; readonly isSearch?: boolean } = {},
+    factory,
+  }: { readonly asksProcesses?: boolean; readonly isSearch?: boolean; readonly factory?: string } = {},
 ): string {
   if (asksProcesses && processes === 0)
-    return 'No process answers. Check that one runs, and check --prefix and --redis.\n';
+    return textOf([
+      `No process answers. Check that one runs, and check --prefix and --redis. ${scopeOf(factory)}`,
+    ]);
   const listed = all ? locks : locks.filter(isNotable);
   const unlisted = locks.length - listed.length + more;
   // Locks with waiters come first. So if all of these have some, those that were left out may have some, too.
@@ -27,7 +30,8 @@ export function listText(
   const widths = HEAD.map((_, column) => Math.max(...rows.map((cells) => cells[column]?.length ?? 0)));
   const none = isSearch ? 'No lock in use matches.' : 'No lock is held.';
   const calm = locks.length === 0 ? none : 'Nothing is stuck.';
-  const { answer, rest } = troubleOf(locks) ?? { answer: calm, rest: '' };
+  const scope = locks.length === 0 || limitation !== undefined ? scopeOf(factory) : '';
+  const { answer, rest } = troubleOf(locks) ?? { answer: calm, rest: scope };
   return textOf([
     `${answer} ${rest}`,
     ...rows.map((cells) =>
@@ -38,6 +42,12 @@ export function listText(
     ...(unlisted === 0 ? [] : [`  and ${unlisted} more${kind}${all ? '' : ': --all'}`]),
     ...(limitation === undefined ? [] : [limitation]),
   ]);
+}
+
+/** Follows an all-clear in the same line, because another strategy may hold the key. */
+function scopeOf(factory: string | undefined): string {
+  if (factory === undefined) return '';
+  return `That covers only ${factory}: the command can't see the locks of typeormLock() or other strategies here.`;
 }
 
 /** A hung job has no waiters, because the other servers skip it. */
@@ -77,9 +87,10 @@ function holderText(holder: ListedHolder | undefined): string {
 }
 
 /** What `inspect` prints: the holders and waiters of one lock, as the store knows them. */
-export function inspectionText({ key, held, holders, waiters }: LockInspection): string {
+export function inspectionText({ key, held, holders, waiters }: LockInspection, factory?: string): string {
+  const free = factory === undefined ? 'free' : `free. ${scopeOf(factory)}`;
   return textOf([
-    `${key} is ${held ? 'held' : 'free'}`,
+    `${key} is ${held ? 'held' : free}`,
     ...(holders.length > 1 ? numbered('holders', holders.map(summaryOf)) : holders.flatMap(factsOf)),
     ...numbered('queue', waiters),
   ]);

@@ -1,5 +1,5 @@
 /** What the error of a statement means for its transaction, and how the library says that. The same for every ORM and client. */
-import { LockError, LockLostError } from '../contracts/lock-error.js';
+import { DEADLOCKED_QUERY, FAILED_QUERY, LockError, LockLostError } from '../contracts/lock-error.js';
 import { errorText, hasCode, wrappedErrorsOf } from '../sql/failures.js';
 import { DEADLOCK, ENDED_EARLY, ENDS_TRANSACTION, IDLE_TOO_LONG } from '../sql/mysql-family/mysql-family.js';
 import { isSessionEnd, SESSION_ENDED } from '../sql/postgres/postgres.js';
@@ -45,7 +45,7 @@ export interface Loss {
 /** The server has rolled back after this error of a query. Undefined stands for a query that the library has not seen. */
 export function failedQuery(error: unknown, family: SqlFamily): Loss {
   const text = error === undefined ? '' : ` (${databaseTextOf(error)})`;
-  const reason = `a query failed in its transaction${text}, which ended it`;
+  const reason = `${FAILED_QUERY}${text}, which ended it`;
   if (hasCode(error, DEADLOCK)) return { ...DEADLOCKED, cause: error };
   if (family === 'mysql' || CONFLICTS.some((code) => hasCode(error, code))) return { reason, cause: error };
   // No `cause`, because it has the query's values, and the method has got that error already.
@@ -59,7 +59,7 @@ const RULE_4 =
   'PostgreSQL does that even if the error is caught. Let the error through, or put that query into a nested transaction, which ' +
   'undoes only itself: see rule 4 in docs/five-rules.md.';
 
-export const DEADLOCKED: Loss = { reason: 'a deadlock ended its transaction' };
+export const DEADLOCKED: Loss = { reason: DEADLOCKED_QUERY };
 
 export const ENDED_BY_STATEMENT: Loss = {
   reason: 'a statement ended its transaction, such as a procedure with COMMIT, ROLLBACK or DDL',
@@ -93,6 +93,13 @@ export function isOutsideTransaction(error: unknown): boolean {
 export function rolledBack(error: LockLostError): LockLostError {
   const { reason, remedy, key, strategy, cause } = error;
   return new LockLostError(reason, { key, strategy, remedy, cause, isRolledBack: true });
+}
+
+/** The same loss, with more advice after its remedy. */
+export function withAdvice(error: LockLostError, advice: string): LockLostError {
+  const { reason, key, strategy, cause, isRolledBack } = error;
+  const remedy = error.remedy === undefined ? advice : `${error.remedy} ${advice}`;
+  return new LockLostError(reason, { key, strategy, remedy, cause, isRolledBack });
 }
 
 /** Adds to the error of a hook that it ran after the COMMIT. A caller that retries would else do its work twice. */

@@ -309,8 +309,18 @@ export class LockSession implements ConnectionGuard {
 
   lose(seen: string): void {
     const { ending, isOpen, isEnding } = this.transaction;
-    const remedy = this.expectedLoss === undefined && this.isBehindStream ? BEHIND_STREAM : undefined;
+    const advice = this.isBehindStream ? BEHIND_STREAM : this.adviceOnTtl;
+    const remedy = this.expectedLoss === undefined ? advice : undefined;
     if (isOpen || isEnding) ending.lose({ reason: this.expectedLoss ?? seen, remedy });
+  }
+
+  /** Set once the `ttl` of `typeormTransactions()` is over, because the driver may report only a broken connection. */
+  get adviceOnTtl(): string | undefined {
+    if (this.leftOfTtl > 0 || this.database.user !== 'typeormTransactions()') return undefined;
+    return (
+      `The database ends a transaction that is silent for ${Math.round(this.ttl)} ms, whatever the call's ttl is. ` +
+      'If the method blocks the event loop for that long, raise typeormTransactions({ ttl }).'
+    );
   }
 
   loss(): LockLostError {
