@@ -76,15 +76,15 @@ describe('a shut-down', () => {
     expect(steps).toEqual(['mail']);
   });
 
-  it('leaves the work of an open transaction to the application around it', async () => {
+  it('does not wait for the work of an open transaction', async () => {
     const { app, locks } = await start();
-    const script = async () => {
-      await using inner = await createLocks({ strategy: memoryLock(), shutdownTimeout: 0 });
-      await inner.run('report', () => afterCommit(mail), { whenLost: 'ignore' });
+    const close = () => {
+      afterCommit(mail);
+      return app.close();
     };
-    await beforeTimer(1_500, locks.run('order:1', script, { transaction: true }));
-    await app.close();
-    expect(steps).toEqual(['mail', 'closed']);
+    await expect(locks.run('order:1', close, { transaction: true })).rejects.toThrow('was lost');
+    expect(steps).toEqual(['closed']);
+    expect(printed()).not.toContain('abandons');
   });
 });
 
