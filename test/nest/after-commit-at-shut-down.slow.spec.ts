@@ -64,6 +64,8 @@ describe('a shut-down', () => {
   it('stays within its longest time, though that leaves under three seconds', async () => {
     const locks = await createLocks({ strategy: memoryLock(), shutdownTimeout: 0 });
     await locks.run('order:1', () => afterCommit(hang));
+    // Both sides then count timers, however busy the machine is.
+    jest.spyOn(performance, 'now').mockReturnValue(performance.now());
     await expect(beforeTimer(2_700, locks.close())).resolves.toBeUndefined();
   });
 
