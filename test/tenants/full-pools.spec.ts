@@ -4,7 +4,6 @@ import { Logger } from '@nestjs/common';
 import { outsideLocks } from 'nestjs-distributed-lock';
 import { beforeTimer } from '../support/before-timer';
 import { eventually } from '../support/eventually';
-import { printed } from '../support/printed';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 import { closeApplications, gate, startCalls, times } from './application';
 import { tenant } from './hooks';
@@ -96,6 +95,7 @@ describeOnDatabases('calls on a full pool', (bench, isPostgres) => {
         const call = await startCalls(source, {});
         const listener = source.createQueryRunner();
         await listener.connect();
+        const warn = jest.spyOn(Logger.prototype, 'warn');
         const both = gate();
         let [hooks, answers] = [0, 0];
         const ask = () => source.query('SELECT 1').then(() => (answers += 1));
@@ -115,7 +115,7 @@ describeOnDatabases('calls on a full pool', (bench, isPostgres) => {
         );
         await beforeTimer(15_000, calls).finally(() => listener.release());
         expect(answers).toBe(2);
-        expect(printed()).toContain('Its own connection was closed');
+        expect(warn).toHaveBeenCalledWith(expect.stringContaining('Its own connection was closed'));
       },
     );
 

@@ -42,7 +42,7 @@ export interface TreeNode {
   readonly isOver: boolean;
   /** Whether the call has rejected, or the transaction was rolled back. */
   readonly hasFailed?: boolean;
-  /** Of a call, also an ended one: its method, and its application's list for `afterCommit()`. A copy of version 0.4.0 has no list. */
+  /** Of a call, also an ended one: its method, and its application's list for `afterCommit()`. */
   readonly label?: string;
   readonly followUps?: FollowUps;
   /** The waits of the code inside it. */
