@@ -77,6 +77,8 @@ describeOnDatabases('the error of a lost lock', (bench, isPostgres) => {
     };
     const call = locks.run('note:1', block, { transaction: true, ttl: '2m' });
     await expect(call).rejects.toThrow('typeormTransactions({ ttl })');
+    // The process may only have been paused, so the usual advice on a retry holds.
+    await expect(call).rejects.not.toHaveProperty('remedy', expect.stringContaining('ttl'));
     expect(await outcomeOf(call)).toMatchObject({ stored: 0 });
   });
 
@@ -88,6 +90,18 @@ describeOnDatabases('the error of a lost lock', (bench, isPostgres) => {
     await expect(locks.run('note:1', fail)).rejects.toThrow('missing');
     expect(warn).not.toHaveBeenCalled();
   });
+
+  if (isPostgres)
+    it.each([
+      ['a timer', (signal: AbortSignal) => sleep(60_000, undefined, { signal })],
+      ['axios', () => Promise.reject(Object.assign(new Error('canceled'), { code: 'ERR_CANCELED' }))],
+    ])('is logged if a caught query cancels %s', async (_, cancelled) => {
+      await withTypeorm(typeormLock());
+      using warn = jest.spyOn(Logger.prototype, 'warn');
+      const work = ({ signal }: Lease) => query('SELECT missing FROM note').catch(() => cancelled(signal));
+      await expect(locks.run('note:1', work)).rejects.toThrow(/aborted|canceled/);
+      expect(warn).toHaveBeenCalledWith(expect.stringContaining('lost its lock on note:1: a query failed'));
+    });
 
   it('names a wrong clock, and ends as troubleshooting.md says', async () => {
     const transactions = bench.transactions();

@@ -95,11 +95,11 @@ export function rolledBack(error: LockLostError): LockLostError {
   return new LockLostError(reason, { key, strategy, remedy, cause, isRolledBack: true });
 }
 
-/** The same loss, with more advice after its remedy. */
+/** The same loss, with advice after its reason. A `remedy` would replace what the error says about a retry. */
 export function withAdvice(error: LockLostError, advice: string): LockLostError {
-  const { reason, key, strategy, cause, isRolledBack } = error;
-  const remedy = error.remedy === undefined ? advice : `${error.remedy} ${advice}`;
-  return new LockLostError(reason, { key, strategy, remedy, cause, isRolledBack });
+  const { reason, remedy, key, strategy, cause, isRolledBack } = error;
+  if (reason.endsWith(advice)) return error;
+  return new LockLostError(`${reason}. ${advice}`, { key, strategy, remedy, cause, isRolledBack });
 }
 
 /** Adds to the error of a hook that it ran after the COMMIT. A caller that retries would else do its work twice. */

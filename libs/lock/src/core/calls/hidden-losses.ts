@@ -27,7 +27,9 @@ export class HiddenLosses {
       loss instanceof LockLostError ? loss : { reason: 'its strategy has aborted the lease' };
     // A failed query ends a lock that is a transaction. The query's error is then the cause of the loss, and hides nothing.
     const isByQuery = reason.startsWith(FAILED_QUERY) || reason === DEADLOCKED_QUERY;
-    const isCancelled = error instanceof Error && error.cause === loss;
+    const { cause, code } = Object(error) as { readonly cause?: unknown; readonly code?: unknown };
+    // The error of axios has no cause.
+    const isCancelled = cause === loss || code === 'ERR_CANCELED';
     if ((isByQuery && !isCancelled) || !this.throttle.allows(label)) return;
     // The template where there is one, because keys can have personal data.
     new Logger('DistributedLock').warn(

@@ -309,9 +309,10 @@ export class LockSession implements ConnectionGuard {
 
   lose(seen: string): void {
     const { ending, isOpen, isEnding } = this.transaction;
-    const advice = this.isBehindStream ? BEHIND_STREAM : this.adviceOnTtl;
-    const remedy = this.expectedLoss === undefined ? advice : undefined;
-    if (isOpen || isEnding) ending.lose({ reason: this.expectedLoss ?? seen, remedy });
+    const remedy = this.expectedLoss === undefined && this.isBehindStream ? BEHIND_STREAM : undefined;
+    const advice = this.isBehindStream ? undefined : this.adviceOnTtl;
+    const reason = this.expectedLoss ?? (advice === undefined ? seen : `${seen}. ${advice}`);
+    if (isOpen || isEnding) ending.lose({ reason, remedy });
   }
 
   /** Set once the `ttl` of `typeormTransactions()` is over, because the driver may report only a broken connection. */
@@ -319,7 +320,7 @@ export class LockSession implements ConnectionGuard {
     if (this.leftOfTtl > 0 || this.database.user !== 'typeormTransactions()') return undefined;
     return (
       `The database ends a transaction that is silent for ${Math.round(this.ttl)} ms, whatever the call's ttl is. ` +
-      'If the method blocks the event loop for that long, raise typeormTransactions({ ttl }).'
+      'If the method blocks the event loop for that long, raise typeormTransactions({ ttl })'
     );
   }
 
