@@ -1,5 +1,16 @@
 import { setTimeout as sleep } from 'node:timers/promises';
-import { createLocks, type Lease, LockLostError, type Locks, memoryLock } from 'nestjs-distributed-lock';
+import { ConsoleLogger } from '@nestjs/common';
+import { Test } from '@nestjs/testing';
+import {
+  createLocks,
+  currentLease,
+  DistributedLock,
+  LockModule,
+  type Lease,
+  LockLostError,
+  type Locks,
+  memoryLock,
+} from 'nestjs-distributed-lock';
 import { eventually } from '../support/eventually';
 import { printed } from '../support/printed';
 
@@ -17,6 +28,22 @@ describe('a lost lock', () => {
     expect(
       printed().match(/LockService.run lost its lock on export:.: it was held for holdAtMost/g),
     ).toHaveLength(1);
+  });
+
+  it('is logged with the template of a method, because its key can have personal data', async () => {
+    class Exports {
+      @DistributedLock('export:<0>', { holdAtMost: 100 })
+      async create(user: string): Promise<string> {
+        return sleep(600_000, user, { signal: currentLease()?.signal });
+      }
+    }
+    const imports = [LockModule.forRoot({ strategy: memoryLock() })];
+    const app = await Test.createTestingModule({ imports, providers: [Exports] })
+      .setLogger(new ConsoleLogger())
+      .compile();
+    await expect((await app.init()).get(Exports).create('private')).rejects.toMatchObject(ABORTED);
+    await app.close();
+    expect(printed()).toContain('Exports.create lost its lock on export:<0>:');
   });
 
   it('is logged for the work of a lease', async () => {
@@ -52,6 +79,7 @@ describe('LockService', () => {
     'order:NaN',
     'order:[object Object]',
     'order:',
+    'order::undefined',
     'order:<id>',
     'order-<order.id>',
   ])('takes the key %s, and warns once', async (key) => {
@@ -66,6 +94,7 @@ describe('LockService', () => {
 
   it('is silent about keys that only look alike', async () => {
     await locks.run(['order:nullable', 'mail:<1@example.com>', 'tag:%3Cb%3E'], () => 1);
+    await locks.run(['login:::ffff:192.0.2.1', 'net:2001:db8::', '::1', 'Billing::Run'], () => 1);
     expect(printed()).toBe('');
   });
 });

@@ -28,6 +28,7 @@ export class ForgottenValues {
 
 function mistakeIn(key: string): string | undefined {
   if (PLACEHOLDER.test(key)) return 'whose placeholder only a decorator would fill in';
-  const segment = forgottenSegmentOf(key);
+  // A double colon is usual in an IPv6 address, and as a separator.
+  const segment = forgottenSegmentOf(key.split(/:{2,}/).filter(Boolean).join(':'));
   return segment === undefined ? undefined : `where a segment is ${segment || 'empty'}`;
 }
