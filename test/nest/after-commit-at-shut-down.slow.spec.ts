@@ -41,6 +41,18 @@ describe('a shut-down', () => {
     expect(printed()).not.toContain('abandons');
   });
 
+  it('waits for work that a call registers after its end', async () => {
+    const { app, locks } = await start();
+    const later = async () => {
+      await sleep(20);
+      await locks.run('order:2', () => undefined);
+      afterCommit(mail);
+    };
+    await Promise.all(await locks.run('order:1', () => [later()]));
+    await app.close();
+    expect(steps).toEqual(['mail', 'closed']);
+  });
+
   it('waits for other work, but not for the work that closes', async () => {
     const { app, order } = await start();
     await order(mail);
@@ -99,6 +111,13 @@ describe('TestLocks.settled()', () => {
     await order(() => sleep(20).then(() => Promise.reject(new Error('no mail service'))));
     await order(() => sleep(20).then(() => other.run('order:2', () => afterCommit(mail))));
     await testLocks.settled();
+    expect(steps).toEqual(['mail']);
+  });
+
+  it('does not wait for the work that calls it', async () => {
+    const { order, testLocks } = await start();
+    await order(mail);
+    await beforeTimer(2_500, new Promise((done) => void order(() => testLocks.settled().then(done))));
     expect(steps).toEqual(['mail']);
   });
 
