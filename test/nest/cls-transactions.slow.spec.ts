@@ -2,7 +2,7 @@ import { AsyncResource } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
 import { Inject, Injectable, Logger, Module } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
-import { ClsPluginTransactional, TransactionHost } from '@nestjs-cls/transactional';
+import { ClsPluginTransactional, Transactional, TransactionHost } from '@nestjs-cls/transactional';
 import { TransactionalAdapterPrisma } from '@nestjs-cls/transactional-adapter-prisma';
 import { TransactionalAdapterTypeOrm } from '@nestjs-cls/transactional-adapter-typeorm';
 import { ClsModule } from 'nestjs-cls';
@@ -40,6 +40,18 @@ class Shop {
   @DistributedLock('stock:1', { transaction: true })
   async countOutside(): Promise<void> {
     await this.layer.count(this.layer.client);
+  }
+
+  @DistributedLock('stock:1', { transaction: true })
+  @Transactional<TransactionalAdapterPrisma>({ timeout: 120_000 })
+  async timeoutBelow(): Promise<void> {
+    await this.countLate(600);
+  }
+
+  @Transactional<TransactionalAdapterPrisma>({ timeout: 120_000 })
+  @DistributedLock('stock:1', { transaction: true })
+  async timeoutAbove(): Promise<void> {
+    await this.countLate(600);
   }
 
   @DistributedLock('stock:1', { transaction: true })
@@ -322,6 +334,34 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
       await shop.countOutside();
       await shop.countOutside();
       expect(warn.mock.calls).toEqual([[expect.stringMatching(/on stock:1, did not use txHost\.tx/)]]);
+    });
+
+    it('warns when a failed method did not use the transaction', async () => {
+      layer = { ...DATA_LAYERS.Kysely(bench.server.url), count: () => Promise.reject(new Error('no')) };
+      app = await startApplication(layer);
+      await expect(app.get(Shop).countOutside()).rejects.toThrow('no');
+      expect(warn.mock.calls).toEqual([[expect.stringContaining('did not use txHost.tx')]]);
+      layer.count = () => Promise.resolve();
+      await app.get(Shop).countOutside();
+      expect(warn).toHaveBeenCalledTimes(2);
+    });
+
+    it('warns once of a time-out below the lock', async () => {
+      app = await startApplication((layer = DATA_LAYERS.Prisma(bench.server.url)));
+      await app.get(Shop).timeoutBelow();
+      await app.get(Shop).timeoutBelow();
+      expect(warn.mock.calls).toEqual([[expect.stringContaining('above @DistributedLock()')]]);
+    });
+
+    it('obeys a time-out above the lock', async () => {
+      const options = { prismaInjectionToken: 'CLIENT', defaultTxOptions: { timeout: 300 } };
+      layer = {
+        ...DATA_LAYERS.Prisma(bench.server.url),
+        adapter: new TransactionalAdapterPrisma<PrismaClient>(options),
+      };
+      app = await startApplication(layer);
+      await app.get(Shop).timeoutAbove();
+      expect([await quantity(), warn.mock.calls]).toEqual([1, []]);
     });
 
     it('takes the time-out of Prisma from its adapter, and the error says how long it was', async () => {

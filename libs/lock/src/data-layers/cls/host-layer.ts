@@ -29,13 +29,16 @@ const UNSEEN_QUERIES =
 const OLD_SNAPSHOT =
   'On MySQL and MariaDB, a lock inside your own transaction can read an old snapshot: begin those with READ COMMITTED.';
 
+type Outcome = 'failed' | 'succeeded';
+
 /** The data layer of one transaction host. The application's own transactions come through `patches.ts`, which gives them a frame. */
 class HostLayer implements DataLayer {
   readonly traits: DataLayerTraits;
   readonly savepoint: DataLayer['savepoint'];
   /** Per transaction that was begun here and not entered yet: gives the host another `tx`. */
   private readonly setters = new WeakMap<Handle, (tx: unknown) => void>();
-  private hasWarned = false;
+  /** Apart, because a correct method may fail before its first query, and must not use up the warning of the others. */
+  private readonly hasWarned = { failed: false, succeeded: false };
 
   /** @param routable - the same client, if the library can see its queries */
   constructor(
@@ -85,9 +88,14 @@ class HostLayer implements DataLayer {
     setters.delete(link.rootHandle);
     record.noteTx(link);
     setTx(tx);
-    const result = await method();
-    if (!link.isUsed) this.warnOfNoUse(link.transaction.firstKey);
-    return result;
+    let outcome: Outcome = 'failed';
+    try {
+      const result = await method();
+      outcome = 'succeeded';
+      return result;
+    } finally {
+      if (!link.isUsed) this.warnOfNoUse(link.transaction.firstKey, outcome);
+    }
   }
 
   leave<T>(work: () => T): T {
@@ -99,12 +107,15 @@ class HostLayer implements DataLayer {
   }
 
   /** Warns once if a method did not use `txHost.tx`: queries on the client itself are outside the transaction. */
-  private warnOfNoUse(key: string | undefined): void {
-    if (this.hasWarned) return;
-    this.hasWarned = true;
+  private warnOfNoUse(key: string | undefined, outcome: Outcome): void {
+    if (this.hasWarned[outcome]) return;
+    this.hasWarned[outcome] = true;
     this.record.warnOnce(
       `A method with transaction: true, on ${key}, did not use txHost.tx. Queries on the client itself are outside ` +
-        'the transaction, and are not undone when the lock is lost.',
+        'the transaction, and are not undone when the lock is lost.' +
+        (outcome === 'failed'
+          ? ' The method has failed. If it did so before its first query, nothing is wrong.'
+          : ''),
     );
   }
 }

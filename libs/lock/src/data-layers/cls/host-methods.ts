@@ -120,6 +120,7 @@ export function runWithTransaction<T>(
   } catch (error) {
     return Promise.reject(error);
   }
+  if (link.begunBy === 'lock' && optionsIn(request)?.timeout !== undefined) record.warnOnce(IGNORED_TIMEOUT);
   const canNest = link.isRouted && typeof adapterOf(host).wrapWithNestedTransaction === 'function';
   const tx = runAsOwn((): Handle => record.host.tx);
   // Knex would make it wait for that savepoint, whose code may await it.
@@ -145,9 +146,18 @@ export function runWithTransaction<T>(
   });
 }
 
+const IGNORED_TIMEOUT =
+  'The timeout of a @Transactional() inside a method with transaction: true is ignored, because the lock has begun the transaction ' +
+  "already, with the adapter's default. Write @Transactional({ timeout }) above @DistributedLock(): the wait for the lock then counts " +
+  "towards the timeout. Or raise the timeout in the adapter's defaultTxOptions.";
+
+function optionsIn(request: readonly unknown[]): Parameters<Begin>[0] | null {
+  return request.find((each) => typeof each === 'object');
+}
+
 /** The adapters ignore the level of a savepoint. Without the lock, this one would have been a transaction with that level. */
 function checkIsolation(host: TransactionHost, link: LayerLink, request: readonly unknown[]): void {
-  const given = request.find((each) => typeof each === 'object') as Parameters<Begin>[0] | null;
+  const given = optionsIn(request);
   const byDefault = adapterOf(host).defaultTxOptions?.['isolationLevel'];
   // On MySQL and MariaDB, a locked call overrides the adapter's default.
   const isOverridden = link.begunBy === 'lock' && link.lockedIn === 'mysql';

@@ -19,7 +19,7 @@ export type TransactionArguments<T> = [...unknown[], () => Promise<T>];
 /** What the host's adapter, such as that for Prisma, has given it. */
 export interface Adapter {
   wrapWithTransaction: (
-    options: { readonly isolationLevel?: string } | undefined,
+    options: { readonly isolationLevel?: string; readonly timeout?: number } | undefined,
     work: () => Promise<unknown>,
     setTx: (tx: unknown) => void,
   ) => Promise<unknown>;
