@@ -21,6 +21,11 @@ const FOLDERS = {
     packages: ['@mikro-orm/core'],
   },
   'data-layers/sequelize': { imports: ['transactions', 'core', 'sql', 'data-layers/clients'] },
+  'data-layers/injected': { imports: ['transactions', 'core', 'sql', 'data-layers/cls/private-members'] },
+  'data-layers/prisma': {
+    imports: ['transactions', 'core', 'sql', 'data-layers/clients', 'data-layers/injected'],
+  },
+  'data-layers/drizzle': { imports: ['core', 'sql', 'data-layers/clients', 'data-layers/injected'] },
   'stores/store-url': {},
   'stores/leases': {},
   'stores/memory': {},

@@ -14,7 +14,12 @@ import provideAll from '../support/servers/provide-all.js';
 const ROOT = join(__dirname, '../..');
 /** The first has `prepareRelationalQuery` for every database. The second binds `transaction()` on PostgreSQL. The third has a driver of its own. */
 const VERSIONS = ['1.0.0-beta.21', '1.0.0-rc.1', '1.0.0-rc.6'];
-const SPECS = ['test/nest/drizzle-queries', 'test/contract/transactions', 'test/programs/inside-a-lock'];
+const SPECS = [
+  'test/nest/drizzle-queries',
+  'test/contract/transactions',
+  'test/orms/local-settings',
+  'test/programs/inside-a-lock',
+];
 
 const installed = createRequire(join(ROOT, 'package.json'));
 

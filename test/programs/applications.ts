@@ -24,6 +24,7 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
 import { DATA_LAYERS, VARIANTS } from '../support/cls/data-layers';
+import { INJECTED, injectedOn, isInjected, type InjectedName } from '../support/orms/injected-clients';
 import { isOrm, ORM_NAMES, ORMS } from '../support/orms/orms';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { openDataSource } from '../support/typeorm/lock-data-source';
@@ -32,7 +33,7 @@ import { Counter, Line, Note } from './entities';
 /** A strategy, and the client that the application's queries use. */
 export interface Setup {
   readonly strategy: 'redisLock' | 'typeormLock' | 'memoryLock';
-  readonly client: 'TypeORM' | keyof typeof LAYERS | keyof typeof ORMS;
+  readonly client: 'TypeORM' | keyof typeof LAYERS | keyof typeof ORMS | InjectedName;
 }
 
 export const LAYERS = { ...DATA_LAYERS, ...VARIANTS };
@@ -55,6 +56,12 @@ export function setupsOn(isPostgres: boolean): readonly Setup[] {
 
 /** The ORMs with a data layer of their own. */
 export const ORM_SETUPS: readonly Setup[] = ORM_NAMES.map((client) => ({ strategy: 'redisLock', client }));
+
+/** Every data layer that works on a database. */
+export function allSetupsOn(isPostgres: boolean): readonly Setup[] {
+  const injected = injectedOn(isPostgres).map((client): Setup => ({ strategy: 'redisLock', client }));
+  return [...setupsOn(isPostgres), ...ORM_SETUPS, ...injected];
+}
 
 /** An item of a batch. The first one of a run does the work of all. */
 export interface Item {
@@ -208,8 +215,8 @@ export async function startApplication(
       close: () => module.close().then(() => dataSource.destroy()),
     };
   }
-  if (isOrm(setup.client)) {
-    const orm = await ORMS[setup.client](servers.database);
+  if (isOrm(setup.client) || isInjected(setup.client)) {
+    const orm = await { ...ORMS, ...INJECTED }[setup.client](servers.database);
     const transactions = orm.transactions({ waitTime: limits.transaction?.waitTime });
     const module = await start({
       imports: [LockModule.forRoot({ ...options, transactions })],
@@ -221,7 +228,7 @@ export async function startApplication(
       locks: module.get(LockService),
       query: (sql, handle) => orm.query(sql, handle),
       rows: async (sql, handle) => rowsOf(await orm.query(sql, handle)),
-      count: (handle) => orm.add(1, handle),
+      count: (handle) => ('add' in orm ? orm.add(1, handle) : orm.count(handle)),
       transaction: (work, handle) => orm.transaction(work as never, handle),
       repeatableRead: (work) => orm.transaction(work as never, undefined, 'repeatable read'),
       serializable: (work) => orm.transaction(work, undefined, 'serializable'),

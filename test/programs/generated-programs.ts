@@ -1,7 +1,7 @@
 import fc from 'fast-check';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
-import { CREATE_ENTRIES, ORM_SETUPS, setupsOn, startApplication } from './applications';
+import { CREATE_ENTRIES, allSetupsOn, startApplication } from './applications';
 import { programsOf, RARE_PROGRAMS, RARE_TYPEORM_PROGRAMS } from './program';
 import { ProgramRun } from './program-run';
 import { createSpellings, SPELLINGS, statementsOf } from './spellings';
@@ -22,7 +22,7 @@ export function describePrograms(title: string, isBlind: boolean): void {
   afterAll(() => redis.stop());
 
   describeOnDatabases(title, (bench, isPostgres) => {
-    const setups = [...setupsOn(isPostgres), ...ORM_SETUPS];
+    const setups = allSetupsOn(isPostgres);
 
     beforeAll(async () => {
       for (const sql of [...CREATE_ENTRIES, ...createSpellings(isPostgres)])

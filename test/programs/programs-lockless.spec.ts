@@ -2,7 +2,7 @@
 import fc from 'fast-check';
 import { SqlRecorder } from '../support/sql-recorder';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
-import { ORM_SETUPS, setupsOn } from './applications';
+import { allSetupsOn } from './applications';
 import { endOnFailure, numRuns, seed } from './generated-programs';
 import { openClient, type Client, type Nesting } from './lockless/clients';
 import { KNOWN_PROGRAMS, programsOf, type Body } from './lockless/program';
@@ -13,7 +13,7 @@ const GREETING = /^\s*(?:select version|select b\.oid|SET NAMES|SET character_se
 
 describeOnDatabases('generated programs without locks', (bench, isPostgres) => {
   // Without nested transactions in its adapter, the host would begin a second transaction, and warn.
-  const names = [...new Set([...setupsOn(isPostgres), ...ORM_SETUPS].map(({ client }) => client))].filter(
+  const names = [...new Set(allSetupsOn(isPostgres).map(({ client }) => client))].filter(
     (name) => name !== 'Kysely',
   );
 

@@ -149,7 +149,7 @@ export function endingCases(bench: ApplicationBench, database: string): void {
     expect(await notes()).toEqual(isPostgres ? [2] : [1, 2]);
   });
 
-  if (isPostgres && client !== 'TypeORM' && client !== 'Drizzle on postgres.js') {
+  if (isPostgres && client !== 'TypeORM' && !client.endsWith('postgres.js')) {
     it('goes on after the rollback to a savepoint in raw SQL', async () => {
       await locked(async () => {
         await bench.query('SAVEPOINT mine');
@@ -345,7 +345,7 @@ export function brokenConnectionCases(bench: ApplicationBench, database: string)
   }
 
   // postgres.js throws outside every promise when the connection of a transaction ends.
-  if (bench.setup.client === 'Drizzle on postgres.js') return;
+  if (bench.setup.client.endsWith('postgres.js')) return;
 
   it('does not say "rolled back" when the answer to its COMMIT is lost', async () => {
     const ran = jest.fn();

@@ -11,7 +11,7 @@ import {
   ROUTED_LAYERS,
   WATCHING_LAYERS,
 } from '../../../libs/lock/src/testing/layer-contract/layer.cases';
-import { ORM_SETUPS, setupsOn } from '../../programs/applications';
+import { allSetupsOn } from '../../programs/applications';
 import { notRun } from '../../support/not-run';
 import { createStock } from '../../support/orms/orm-application';
 import { sharedRedis, type SharedServer } from '../../support/servers/shared-server';
@@ -26,7 +26,7 @@ export const ROLLBACK_ON_TIMEOUT = { args: ['--innodb-rollback-on-timeout'] };
 
 export function transactionCases(name: string, start: Parameters<LockBench['open']>[0]): void {
   const database = new LockBench();
-  const setups = [...setupsOn(name === 'PostgreSQL'), ...ORM_SETUPS];
+  const setups = allSetupsOn(name === 'PostgreSQL');
   let redis: SharedServer;
 
   beforeAll(async () => {

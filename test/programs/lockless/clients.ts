@@ -11,6 +11,7 @@ import { LockModule } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
+import { INJECTED, isInjected, type InjectedName } from '../../support/orms/injected-clients';
 import { isOrm, ORMS } from '../../support/orms/orms';
 import { openDataSource } from '../../support/typeorm/lock-data-source';
 import { LAYERS, RAW_QUERIES, type Setup } from '../applications';
@@ -34,7 +35,7 @@ export interface Client {
 
 /** @param hasLibrary - whether the application imports `LockModule`, with `transactions` */
 export function openClient(name: Setup['client'], url: string, hasLibrary: boolean): Promise<Client> {
-  if (isOrm(name)) return openOrm(name, url, hasLibrary);
+  if (isOrm(name) || isInjected(name)) return openOrm(name, url, hasLibrary);
   return name === 'TypeORM' ? openTypeorm(url, hasLibrary) : openHost(name, url, hasLibrary);
 }
 
@@ -62,8 +63,12 @@ async function openTypeorm(url: string, hasLibrary: boolean): Promise<Client> {
   };
 }
 
-async function openOrm(name: keyof typeof ORMS, url: string, hasLibrary: boolean): Promise<Client> {
-  const orm = await ORMS[name](url);
+async function openOrm(
+  name: keyof typeof ORMS | InjectedName,
+  url: string,
+  hasLibrary: boolean,
+): Promise<Client> {
+  const orm = await { ...ORMS, ...INJECTED }[name](url);
   const imports = hasLibrary ? [LockModule.forRoot({ transactions: orm.transactions() })] : [];
   const module = await start({ imports, providers: [orm.provider] });
   return {

@@ -1,5 +1,5 @@
 /** What `clsTransactions()` needs of Prisma, Kysely, Knex and Drizzle to make a `DataLayer`. Each has a file in `data-layers/clients/`. */
-import type { NestedTransaction, QueryGate } from './data-layer.js';
+import type { NestedTransaction, QueryGate, Statement } from './data-layer.js';
 
 /** The gate as the library's own clients see it. Kysely needs these members, because it sends some statements past its executor. */
 export interface ClientGate<Tx> extends QueryGate<Tx> {
@@ -7,6 +7,16 @@ export interface ClientGate<Tx> extends QueryGate<Tx> {
   refuseIfEnding(sql: string): void;
   /** The gate for a handle that a statement has just made: that of the savepoint which the adapter is beginning, or else this one. */
   ofNewHandle(): ClientGate<Tx>;
+}
+
+/** A gate that may also ask for the values of a statement's parameters. Every {@link QueryGate} is one. */
+export interface ParameterGate<Tx> extends QueryGate<Tx> {
+  query<T>(
+    statement: Statement,
+    inside: (sql: string, newest?: Tx) => Promise<T>,
+    outside: (readOnly?: Tx) => Promise<T>,
+    parameters?: () => readonly unknown[],
+  ): Promise<T>;
 }
 
 /** Runs a statement as it is, and resolves to whatever the client answers. */

@@ -3,8 +3,8 @@ import type { StrategyContext } from './lock-strategy.js';
 
 /** The next step in errors about missing transactions. */
 export const ADD_TRANSACTIONS =
-  'Add transactions: typeormTransactions() to LockModule.forRoot, or clsTransactions() for Prisma, Drizzle, Knex and Kysely, ' +
-  'or mikroOrmTransactions(), or sequelizeTransactions().';
+  'Add transactions: typeormTransactions() to LockModule.forRoot, or prismaTransactions(token), drizzleTransactions(token), ' +
+  'mikroOrmTransactions(), sequelizeTransactions(), or clsTransactions() for Knex, Kysely and nestjs-cls.';
 
 /** A lock that fences a transaction: the database refuses the transaction once it has seen a higher token. */
 export interface TransactionFence extends DeprecatedName {
@@ -66,6 +66,15 @@ export abstract class LockTransactions {
 
   /** @internal Why the application has no such data source. Undefined if it has it, or if that is uncertain. */
   whyMissing?(dataSource?: string): string | undefined;
+
+  /**
+   * @internal Wraps the injected clients, and throws if one can't be protected. It is called before and after the application's
+   * `onModuleInit`, also if no method has a transaction. `used`: the data sources of locked methods.
+   */
+  wrapClients?(used?: Iterable<string | undefined>): void;
+
+  /** @internal In a test: lets calls run without a transaction on a client that can't have one, such as a mock. */
+  allowTestClients?(): void;
 
   /** Whether a transaction is open in this async context: one of `run`, or one that was begun elsewhere. */
   abstract isActive(dataSource?: string): boolean;

@@ -18,6 +18,8 @@ export const ALTERNATIVES = {
   'typeormLock()': 'Or use another strategy: redisLock() for several servers, memoryLock() for one.',
   'typeormTransactions()': OWN_TRANSACTION,
   'clsTransactions()': OWN_TRANSACTION,
+  'prismaTransactions()': OWN_TRANSACTION,
+  'drizzleTransactions()': OWN_TRANSACTION,
   'mikroOrmTransactions()': OWN_TRANSACTION,
   'sequelizeTransactions()': OWN_TRANSACTION,
   'dataLayerTransactions()': OWN_TRANSACTION,

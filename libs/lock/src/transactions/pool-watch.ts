@@ -139,6 +139,7 @@ export class PoolWatch {
   private get mayHang(): boolean {
     const { calls, isFullOfCalls } = this;
     if (isFullOfCalls && calls.size > 1) return true;
+    if (this.size === undefined && calls.size >= USUAL_SIZE) return true;
     if (!isFullOfCalls && calls.size < Math.max(2, (this.size ?? 0) / 2)) return false;
     for (const { hasOutsideWork } of calls.values()) if (!hasOutsideWork) return false;
     return true;
@@ -180,6 +181,9 @@ const STANDSTILL_OF_HOOKS_MS = 1_000;
 
 /** If other code has most of them. It may only be slow. */
 const STANDSTILL_MS = 3_000;
+
+/** The default of the pools of `pg`, `mysql2` and `mariadb`. */
+const USUAL_SIZE = 10;
 
 const HANG_MS = 10_000;
 

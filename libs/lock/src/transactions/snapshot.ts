@@ -44,10 +44,14 @@ export class Snapshot {
   /** The calls around the begin. */
   private readonly around = callsAround();
 
-  /** @param showsSql - whether the client sends the text that {@link admit} returns */
+  /**
+   * @param showsSql - whether the client sends the text that {@link admit} returns
+   * @param refusesUnfenced - whether a key without a fence counts as overtaken, too
+   */
   constructor(
     private readonly transaction: Transaction,
     private readonly showsSql: boolean,
+    private readonly refusesUnfenced = false,
   ) {}
 
   /** The running calls that took their locks after the begin, the innermost first. */
@@ -132,8 +136,9 @@ export class Snapshot {
   }
 
   private refuseIfOvertaken(holders: readonly HoldingCall[], what: string): void {
+    const refused = this.refusesUnfenced ? this.lateKeys : this.overtakenKeys;
     for (const { label, holds } of holders) {
-      const key = holds.find(({ granted }) => this.overtakenKeys?.has(granted.key))?.granted.key;
+      const key = holds.find(({ granted }) => refused?.has(granted.key))?.granted.key;
       if (key === undefined) continue;
       throw new LockConfigurationError(
         `${label} can't read ${what}: its transaction has read before, under REPEATABLE READ. That snapshot is older than the ` +

@@ -1,5 +1,5 @@
 import type { QueryGate } from '../../contracts/data-layer.js';
-import { withText, type KnownClient } from '../../contracts/database-client.js';
+import { withText, type KnownClient, type ParameterGate } from '../../contracts/database-client.js';
 
 export const DRIZZLE: KnownClient = {
   name: 'Drizzle',
@@ -12,21 +12,34 @@ export const DRIZZLE: KnownClient = {
   nest: (tx: Drizzle, callback) => nest(tx, tx, callback as Work),
   isMysql: (client: { dialect?: { escapeName?: (name: string) => string } }) =>
     client.dialect?.escapeName?.('a') === '`a`',
-  poolSize: (client: { $client?: { options?: { max?: number } } }) => client.$client?.options?.max,
+  poolSize: ({ $client }: { $client?: Pool }) =>
+    $client?.options?.max ?? (($client?.pool ?? $client)?.config?.connectionLimit || undefined),
   // Without a pool, all transactions share the session of the client.
   route: (tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>) =>
     tx.session === client.session ? undefined : routeDrizzle(tx, client, gate),
   privateMembers: { isMysql: 'dialect.escapeName', route: ['session.prepareQuery'] },
 };
 
-interface Prepared {
+/** A pool of `pg` or postgres.js has `options`. One of `mysql2` has a `config`, or wraps a pool that has. */
+interface Pool {
+  readonly options?: { readonly max?: number };
+  readonly config?: { readonly connectionLimit?: number };
+  readonly pool?: Pool;
+}
+
+export interface Query {
+  readonly sql: string;
+  readonly params?: readonly unknown[];
+}
+
+export interface Prepared {
   execute: (values?: unknown) => Promise<unknown>;
   /** Only on MariaDB and MySQL. */
   iterator?: (values?: unknown) => AsyncIterable<unknown>;
   joinsNotNullableMap?: unknown;
 }
 
-type Prepare = (query: { readonly sql: string }, ...more: unknown[]) => Prepared;
+type Prepare = (query: Query, ...more: unknown[]) => Prepared;
 type Method = (...args: unknown[]) => unknown;
 
 interface Session extends Record<string, unknown> {
@@ -37,7 +50,7 @@ interface Session extends Record<string, unknown> {
 const NATIVE = Symbol('native methods');
 
 /** The methods of a session that every query passes. Some previews of 1.0 prepare `tx.query.…` with the second. */
-const PREPARING = ['prepareQuery', 'prepareRelationalQuery'];
+export const PREPARING = ['prepareQuery', 'prepareRelationalQuery'];
 
 /** The methods of a session that write without showing their SQL. Only Drizzle's own driver for PostgreSQL has them. */
 const BULK_WRITES = ['bulkInsert', 'bulkUpdate'];
@@ -112,7 +125,15 @@ function routeDrizzle(tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>): D
   return tx;
 }
 
-function routePrepare(name: string, tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>): Prepare {
+/** The parameters of a query, with the given values in place of its placeholders. */
+export function parametersOf({ params = [] }: Query, values: unknown): readonly unknown[] {
+  return params.map((each) => {
+    const name = (each as { readonly name?: string } | null | undefined)?.name;
+    return name === undefined ? each : (values as Readonly<Record<string, unknown>> | undefined)?.[name];
+  });
+}
+
+function routePrepare(name: string, tx: Drizzle, client: Drizzle, gate: ParameterGate<Drizzle>): Prepare {
   const { session } = tx;
   return function (this: Session, query, ...more) {
     const prepareOn = (on: Drizzle, sql: string): Prepared =>
@@ -127,6 +148,7 @@ function routePrepare(name: string, tx: Drizzle, client: Drizzle, gate: QueryGat
         (sql, newest = tx) =>
           sql === query.sql && newest === tx ? execute(values) : again(newest, sql).execute(values),
         (readOnly = client) => again(readOnly, query.sql).execute(values),
+        () => parametersOf(query, values),
       );
     if (prepared.iterator !== undefined) {
       prepared.iterator = async function* (values) {

@@ -12,9 +12,22 @@ export const PRISMA: KnownClient = {
   // It sends parallel queries as one list. After a failed one, it resolves the rest without running them.
   needsOrder: true,
   isMysql: (client: { _activeProvider?: string }) => client._activeProvider === 'mysql',
+  poolSize,
   route: routePrisma,
   privateMembers: { isMysql: '_activeProvider', route: [] },
 };
+
+/** Only the adapter for `pg` shows the options of its pool. */
+function poolSize(client: {
+  _engineConfig?: { adapter?: { adapterName?: string; config?: { max?: number } } };
+}): number | undefined {
+  const { adapterName, config } = client._engineConfig?.adapter ?? {};
+  return adapterName === '@prisma/adapter-pg' && config !== undefined
+    ? (config.max ?? DEFAULT_POOL_SIZE)
+    : undefined;
+}
+
+const DEFAULT_POOL_SIZE = 10;
 
 type Members = Record<string | symbol, unknown>;
 type Work = (tx: Members) => Promise<unknown>;
@@ -91,12 +104,12 @@ function routePrisma(tx: Members, client: Members, gate: QueryGate<Members>): Me
   return routed;
 }
 
-function isOperation(value: unknown): value is Members {
+export function isOperation(value: unknown): value is Members {
   return (value as Members | undefined)?.[Symbol.toStringTag] === 'PrismaPromise';
 }
 
 /** A write can reach other models through their relations. On MariaDB and MySQL, the write of a single row reads it, too. */
-function effectsOf(model: string, action: string): Effects {
+export function effectsOf(model: string, action: string): Effects {
   if (/^(?:find|count|aggregate|groupBy)/.test(action)) return { reads: [model], writes: [] };
   return { reads: action.endsWith('Many') ? [] : [model], writes: 'unknown' };
 }

@@ -44,6 +44,10 @@ export class LazyTransactions extends LockTransactions {
     return this.built;
   }
 
+  override wrapClients(used?: Iterable<string | undefined>): void {
+    this.build()?.wrapClients?.(used);
+  }
+
   override async connect(dataSource?: string): Promise<void> {
     try {
       await this.build().connect?.(dataSource);

@@ -215,7 +215,7 @@ export class LockModule
     shutDown.application = { jobs: tickJobs, transactions, consumers: this.consumers };
     setFirstHooks(modules, {
       beforeInit: () => beginLatePatches(modules, options.integrations),
-      beforeBootstrap: () => this.tableChecks.repeatFailed().catch((error: unknown) => this.failStart(error)),
+      beforeBootstrap: () => this.repeatChecks().catch((error: unknown) => this.failStart(error)),
       afterBootstrap: () => this.startJobs(),
       beforeDestroy: () => shutDown.advanceTo('retiring'),
       beforeShutdown: () => shutDown.advanceTo('events'),
@@ -261,6 +261,7 @@ export class LockModule
       const patched = watchTransactions(modules, options.integrations);
       transactions?.build();
       this.watch.join();
+      await tableChecks.attempt(() => transactions?.wrapClients(dataSources));
       await tableChecks.attempt(() => strategies.connect());
       for (const dataSource of fencedDataSources)
         await tableChecks.attempt(async () => transactions?.connect(dataSource));
@@ -291,6 +292,12 @@ export class LockModule
 
   async onApplicationShutdown(): Promise<void> {
     await this.executor.shutDown.advanceTo('closing').finally(() => endLatePatches(this.modules));
+  }
+
+  /** An `onModuleInit` of the application may have made a client or a table. */
+  private async repeatChecks(): Promise<void> {
+    this.transactions?.wrapClients();
+    await this.tableChecks.repeatFailed();
   }
 
   private async startJobs(): Promise<void> {

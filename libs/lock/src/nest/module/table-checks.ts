@@ -1,6 +1,6 @@
 import { isTableError } from '../../contracts/table-errors.js';
 
-type Check = () => Promise<void>;
+type Check = () => Promise<void> | void;
 
 /**
  * The checks of one application's start that have missed a table. They run in `onModuleInit` of `LockModule`, which is before most

@@ -8,6 +8,10 @@ export const NOW = '(extract(epoch FROM clock_timestamp()) * 1000)::bigint';
 /** The error of each statement in a transaction in which one has failed. */
 export const IN_FAILED_TRANSACTION = '25P02';
 
+/** The schemas that have a lock table, if the connection's `search_path` leads to none. */
+export const FIND_LOCK_TABLE = `SELECT quote_ident(schemaname) AS name FROM pg_catalog.pg_tables
+  WHERE tablename = 'distributed_lock' AND to_regclass('distributed_lock') IS NULL ORDER BY 1`;
+
 /** The codes of the errors after which the server ends the session. */
 export const SESSION_ENDED = /^(?:57P|25P0[34])/;
 

@@ -109,7 +109,7 @@ export interface ReplacesProviders {
 /**
  * Replaces every strategy of a whole application with one {@link TestLocks}, so it needs no Redis and no lock table. Call
  * it before `compile()`. `transactions` stay as configured, and `typeormTransactions()` also works on SQLite. A call of
- * `typeormLock()` keeps its transaction.
+ * `typeormLock()` keeps its transaction. On a mocked client of Prisma or Drizzle, calls run without a transaction.
  *
  * @example
  * ```ts

@@ -80,10 +80,11 @@ export function lenientOnSqlite(transactions: LockTransactions): LockTransaction
   return new SqliteTransactions(transactions, true);
 }
 
-/** Lets the `transactions` of an application work on SQLite, if they are TypeORM's. */
+/** Lets the `transactions` of an application work on SQLite, if they are TypeORM's. Those of Prisma and Drizzle accept SQLite and mocks. */
 export function allowingSqlite(factory: LockTransactionsFactory): LockTransactionsFactory {
   return (nest) => {
     const configured = factory(nest);
+    configured?.allowTestClients?.();
     return configured?.typeormSourceOf === undefined ? configured : new SqliteTransactions(configured);
   };
 }

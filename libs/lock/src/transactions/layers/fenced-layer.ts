@@ -15,6 +15,7 @@ import { failureOf, hasCode, wrappedErrorsOf } from '../../sql/failures.js';
 import { blockedFence, type Fence, fenceWaitOf, lookAtFences, MIN_FENCE_ANSWER_MS } from '../../sql/fence.js';
 import { lockTableIn } from '../../sql/lock-table.js';
 import { MYSQL, NOT_PREPARABLE } from '../../sql/mysql/mysql.js';
+import { FIND_LOCK_TABLE } from '../../sql/postgres/postgres.js';
 import { rowsOf } from '../../sql/rows.js';
 import { play, type ScriptSession, type StatementResult } from '../../sql/script.js';
 import type { SqlDatabase } from '../../sql/sql-database.js';
@@ -58,7 +59,19 @@ export class FencedLayer {
       if (error instanceof LockConfigurationError) throw error;
       return;
     }
-    await this.layer.query(lookAtFences(lockTableIn(database))).catch(refuseTable);
+    await this.layer
+      .query(lookAtFences(lockTableIn(database)))
+      .catch(async (cause: unknown) => refuseTable(cause, await this.schemaOutsidePath(database)));
+  }
+
+  /** Prisma names its schema in its own queries, and leaves the connection's `search_path` as it is. */
+  private async schemaOutsidePath({ family }: SqlDatabase): Promise<string | undefined> {
+    if (family !== 'postgres') return undefined;
+    const rows = await this.layer
+      .query(FIND_LOCK_TABLE)
+      .then(rowsOf)
+      .catch(() => []);
+    return rows.at(0)?.['name'] as string | undefined;
   }
 
   async run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
@@ -263,10 +276,16 @@ function refusePrepared(cause: unknown, user: DatabaseUser): never {
   );
 }
 
-function refuseTable(cause: unknown): never {
+/** @param schema - one that has the table, but is not in the `search_path` */
+function refuseTable(cause: unknown, schema: string | undefined): never {
+  const elsewhere =
+    schema === undefined
+      ? ''
+      : ` The schema ${schema} has such a table, but is not in the connection's search_path. If that table is yours, give the ` +
+        `driver options: '-c search_path=${schema},public', or run ALTER ROLE CURRENT_USER SET search_path = ${schema}, public.`;
   const error = new LockConfigurationError(
     `transaction: true needs the table distributed_lock, which is missing or can't be read (${databaseTextOf(cause)}). Create it: ` +
-      'docs/operations.md says how, and docs/data-layers.md leads to the migration of each ORM.',
+      `docs/operations.md says how, and docs/data-layers.md leads to the migration of each ORM.${elsewhere}`,
     { cause },
   );
   throw asTableError(error);

@@ -63,7 +63,11 @@ export class LayerLink implements HandleLink {
   ) {
     this.begunBy = key === undefined ? 'application' : 'lock';
     this.transaction = new Transaction(this, key);
-    this.snapshot = new Snapshot(this.transaction, this.traits.ignoresGivenText !== true);
+    this.snapshot = new Snapshot(
+      this.transaction,
+      this.traits.ignoresGivenText !== true,
+      source.refusesUnfencedReads,
+    );
   }
 
   private get traits(): DataLayerTraits {
@@ -104,7 +108,7 @@ export class LayerLink implements HandleLink {
   }
 
   noteHandle(handle: Handle, savepoint: Level | undefined): void {
-    if (this.isWatched) carriers.set(handle, { transaction: this.transaction, savepoint });
+    if (this.source.tracksHandles) carriers.set(handle, { transaction: this.transaction, savepoint });
   }
 
   get currentSavepoint(): Level | undefined {
@@ -242,7 +246,8 @@ export class LayerLink implements HandleLink {
   /** The error for a write of a locked call that is not inside this transaction, so that its lock would end before the commit. */
   refusalOfStranger(): Error | undefined {
     const { transaction, snapshot } = this;
-    if (!this.isWatched || !transaction.isOpen || transaction.frame !== undefined) return undefined;
+    if (!this.source.tracksHandles || !transaction.isOpen || transaction.frame !== undefined)
+      return undefined;
     const call = snapshot.laterHolders.find((each) => !each.isReleasedByCaller);
     if (call === undefined) return undefined;
     return new LockConfigurationError(

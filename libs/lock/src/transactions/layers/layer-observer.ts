@@ -14,7 +14,7 @@ class LayerObserver implements TransactionObserver<Handle>, ForeignContext {
   readonly source = new LayerSource();
 
   constructor(private readonly layer: DataLayer) {
-    Object.assign(this.source, { layer, isFenced: true });
+    Object.assign(this.source, { layer, isFenced: true, tracksHandles: layer.watch !== undefined });
     this.source.pool.size = layer.traits?.poolSize;
   }
 
@@ -37,21 +37,9 @@ class LayerObserver implements TransactionObserver<Handle>, ForeignContext {
   joined(around?: Handle): Handle | undefined {
     const carried = around && carriers.get(around);
     return (
-      this.ofCall() ??
+      handleOfCall(this.source) ??
       (carried?.transaction.hasLocks === true && !levelOf(carried).isOver ? around : undefined)
     );
-  }
-
-  private ofCall(): Handle | undefined {
-    const frame = levelAround(this.source);
-    const link = frame?.transaction.link;
-    if (frame === undefined || !isLayerLink(link)) return undefined;
-    if (frame.joinsAllQueries) return link.tx;
-    const entry = levelsAround(this.source).findLast(({ transaction }) => transaction === frame.transaction);
-    const outside = nodesOf(entry?.outer);
-    return nodesOf(currentFrame()).some((node) => isCall(node) && !outside.includes(node))
-      ? link.tx
-      : undefined;
   }
 
   leave<T>(work: () => T): T {
@@ -65,6 +53,19 @@ class LayerObserver implements TransactionObserver<Handle>, ForeignContext {
     if (carried === undefined) this.source.warnOnce(UNSEEN_BEGIN);
     return carried && placeIn(carried);
   }
+}
+
+/** The handle of the transaction around the running code, if a locked call has begun that transaction or runs inside it. */
+export function handleOfCall(source: LayerSource): Handle | undefined {
+  const frame = levelAround(source);
+  const link = frame?.transaction.link;
+  if (frame === undefined || !isLayerLink(link)) return undefined;
+  if (frame.joinsAllQueries) return link.tx;
+  const entry = levelsAround(source).findLast(({ transaction }) => transaction === frame.transaction);
+  const outside = nodesOf(entry?.outer);
+  return nodesOf(currentFrame()).some((node) => isCall(node) && !outside.includes(node))
+    ? link.tx
+    : undefined;
 }
 
 export const UNSEEN_BEGIN =

@@ -1,0 +1,61 @@
+import type { BeginOptions, DataLayer, QueryGate } from '../../contracts/data-layer.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { runAt } from '../../core/tree/frames.js';
+import { DRIZZLE } from '../clients/drizzle.js';
+import { InjectedLayer } from '../injected/injected-layer.js';
+import { patchQueries, patchTransaction, type Joining } from './patches.js';
+import { entityKindOf, type Config, type Database, type Session, type Work } from './private-members.js';
+
+/** The data layer of one Drizzle client. A handle is Drizzle's `tx`. `patches.ts` says where the layer is attached, and why there. */
+export class DrizzleLayer extends InjectedLayer<Database> {
+  readonly savepoint = DRIZZLE.nest as DataLayer<Database>['savepoint'];
+  private readonly begin: <T>(work: Work<T>, config?: Config) => Promise<T>;
+  private readonly sessions: ReadonlySet<Session>;
+
+  constructor(
+    private readonly root: Database,
+    replicas: readonly Database[],
+  ) {
+    super({ isMysql: DRIZZLE.isMysql(root as never), poolSize: DRIZZLE.poolSize?.(root as never) });
+    this.begin = root.session.transaction.bind(root.session) as DrizzleLayer['begin'];
+    this.sessions = new Set([root, ...replicas].map(({ session }) => session));
+    const joining: Joining = { joined: () => this.joined(), gateOf: (tx) => this.gateFor(tx) };
+    for (const session of this.sessions) patchQueries(session, joining);
+    patchTransaction(root.session, async (begin, work, config) => {
+      const outer = this.joined();
+      if (outer === undefined) return this.runOwn(begin, work, config?.isolationLevel);
+      return outer.transaction(this.asSavepoint(outer, work, config?.isolationLevel), config);
+    });
+  }
+
+  transaction<T>(work: Work<T>, { isReadCommitted }: BeginOptions): Promise<T> {
+    return this.begin(work, isReadCommitted ? DRIZZLE.readCommitted : undefined);
+  }
+
+  query(sql: string, tx?: Database): Promise<unknown> {
+    return tx === undefined
+      ? runAt(undefined, () => DRIZZLE.query(this.root as never, sql))
+      : DRIZZLE.query(tx as never, sql);
+  }
+
+  route(tx: Database, gate: QueryGate<Database>): Database {
+    // Drizzle knows a pool of `pg` by its class, so it can miss one that the start has accepted.
+    if (DRIZZLE.route(tx as never, this.root as never, this.gateFor(tx, gate) as never) === undefined)
+      throw poolMissing();
+    return tx;
+  }
+
+  /** A raw query doesn't show its session. */
+  protected isLazyQuery(value: object): value is PromiseLike<unknown> {
+    if (entityKindOf(value) === undefined || !('then' in value)) return false;
+    const { session } = value as { readonly session?: Session };
+    return session === undefined || this.sessions.has(session);
+  }
+}
+
+export function poolMissing(): LockConfigurationError {
+  return new LockConfigurationError(
+    'drizzleTransactions() needs Drizzle on a pool of pg, postgres.js or mysql2. On a single connection, the queries of other requests ' +
+      'would run in the transaction of a locked call. Give drizzle() the URL of the database, new Pool() of pg, or createPool() of mysql2.',
+  );
+}

@@ -1,0 +1,40 @@
+import type { InjectionToken } from '@nestjs/common';
+import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
+import type { Settings } from '../../contracts/settings.js';
+import { unsupportedDatabase } from '../../sql/databases.js';
+import type { InjectedClientOptions } from '../injected/client-options.js';
+import { injectedTransactions, type ClientKind } from '../injected/injected-transactions.js';
+import { DrizzleLayer, poolMissing } from './drizzle-layer.js';
+import { entityKindOf, isPool, missingOf, replicasOf, rootOf, type Database } from './private-members.js';
+
+/**
+ * `transaction: true` for Drizzle on a pool of `pg`, postgres.js or `mysql2`. It begins a transaction, writes the lock's fencing token
+ * into it, runs the method, commits, and then releases the lock. The method's queries on the injected client join, and
+ * `db.transaction()` becomes a savepoint.
+ *
+ * Needs the table `distributed_lock` in PostgreSQL, MariaDB or MySQL: `docs/drizzle.md` has its schema.
+ *
+ * @param token - the injection token of the client, such as `'DRIZZLE'`
+ * @throws {LockConfigurationError} the token or an option can't work. A client that can't be protected stops the application's start.
+ *
+ * @publicApi
+ */
+export function drizzleTransactions(
+  token: InjectionToken,
+  settings: Settings<InjectedClientOptions> = {},
+): LockTransactionsFactory {
+  return injectedTransactions(KIND, token, settings);
+}
+
+const KIND: ClientKind<Database, Database> = {
+  name: 'Drizzle',
+  user: 'drizzleTransactions()',
+  rootOf,
+  missingOf,
+  refusalOf(root) {
+    if (entityKindOf(Reflect.get(root, 'dialect'))?.startsWith('SQLite'))
+      return unsupportedDatabase(KIND.user, 'the dialect "sqlite"');
+    return missingOf(root).length > 0 || isPool(root.session.client) ? undefined : poolMissing();
+  },
+  layerOf: (root, client) => new DrizzleLayer(root, replicasOf(client)),
+};

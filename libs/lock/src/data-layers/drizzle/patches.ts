@@ -1,0 +1,125 @@
+/**
+ * Everything that `drizzleTransactions()` changes in Drizzle, which has no hook for a query or a transaction. A patch is never removed.
+ *
+ * | where                                   | what                     | why                                                            |
+ * | --------------------------------------- | ------------------------ | -------------------------------------------------------------- |
+ * | the client's session                    | `transaction`            | makes a savepoint, or makes a lock inside last until the commit |
+ * | that session, and those of its replicas | each `prepare…Query`     | every query passes them. Its statement joins when it is executed |
+ * | the class of their statements           | `execute` and `iterator` | a statement from a service's constructor is older than the layer |
+ * | each `tx`                               | see `../clients/drizzle.ts` | its queries pass the gate                                   |
+ *
+ * The transaction is chosen at each execution, because requests share prepared statements. Other clients are left alone, and so is a
+ * copy of the session that has another pool.
+ */
+import type { ParameterGate } from '../../contracts/database-client.js';
+import { parametersOf, PREPARING, type Prepared } from '../clients/drizzle.js';
+import { override } from '../clients/override.js';
+import { asClientQuery } from '../injected/settings-gate.js';
+import {
+  movedTo,
+  type Config,
+  type Database,
+  type OpenStatement,
+  type Session,
+  type Work,
+} from './private-members.js';
+
+/** What the patches ask the layer. */
+export interface Joining {
+  /** The transaction that the running code joins. */
+  joined(): Database | undefined;
+  gateOf(tx: Database): ParameterGate<Database>;
+}
+
+/** @param wrapper - gets a function that runs Drizzle's own transaction */
+export function patchTransaction(
+  session: Session,
+  wrapper: <T>(begin: (work: Work<T>) => Promise<T>, work: Work<T>, config?: Config) => Promise<T>,
+): void {
+  const native = session.transaction;
+  override(session, {
+    transaction<T>(this: Session, work: Work<T>, config?: Config): Promise<T> {
+      const begin = (inside: Work<T>): Promise<T> => native.call(this, inside, config) as Promise<T>;
+      return this.client === session.client ? wrapper(begin, work, config) : begin(work);
+    },
+  });
+}
+
+export function patchQueries(session: Session, layer: Joining): void {
+  patchEarlyStatements(session, layer);
+  for (const name of PREPARING.filter((each) => each in session) as 'prepareQuery'[]) {
+    const native = session[name];
+    const prepare: Session['prepareQuery'] = function (...args) {
+      const statement = native.apply(this, args);
+      if (this.client === session.client) patchStatement(statement, layer, (tx) => tx.session[name](...args));
+      return statement;
+    };
+    override(session, { [name]: prepare });
+  }
+}
+
+function patchStatement(statement: Prepared, layer: Joining, prepareOn: (tx: Database) => Prepared): void {
+  const { execute, iterator } = statement;
+  const joined = (): Prepared | undefined => {
+    const tx = layer.joined();
+    return tx && Object.assign(prepareOn(tx), { joinsNotNullableMap: statement.joinsNotNullableMap });
+  };
+  statement.execute = (...args) => {
+    const moved = joined();
+    return moved === undefined ? execute.apply(statement, args) : asClientQuery(() => moved.execute(...args));
+  };
+  if (iterator !== undefined)
+    statement.iterator = (...args) => joined()?.iterator?.(...args) ?? iterator.apply(statement, args);
+}
+
+const sessionsByPool = new WeakMap<
+  object,
+  readonly { readonly session: Session; readonly layer: Joining }[]
+>();
+const patchedClasses = new WeakSet<object>();
+
+function patchEarlyStatements(session: Session, layer: Joining): void {
+  const sample = session.prepareQuery({ sql: '', params: [] });
+  if (!('client' in sample)) return;
+  sessionsByPool.set(session.client, [...(sessionsByPool.get(session.client) ?? []), { session, layer }]);
+  const prototype = Object.getPrototypeOf(sample) as Prepared;
+  if (patchedClasses.has(prototype)) return;
+  patchedClasses.add(prototype);
+  const { execute, iterator } = prototype;
+  prototype.execute = function (this: OpenStatement, ...args) {
+    const joined = joinedBy(this);
+    if (joined === undefined) return execute.apply(this, args);
+    return asClientQuery(() =>
+      joined.gate.query(
+        this.query.sql,
+        (sql, newest = joined.tx) => execute.apply(movedTo(newest.session, this, sql), args),
+        (readOnly) => execute.apply(movedTo(readOnly?.session ?? this, this), args),
+        () => parametersOf(this.query, args[0]),
+      ),
+    );
+  };
+  if (iterator === undefined) return;
+  prototype.iterator = function (this: OpenStatement, ...args) {
+    const joined = joinedBy(this);
+    if (joined === undefined) return iterator.apply(this, args);
+    return (async function* (statement: OpenStatement): AsyncIterable<unknown> {
+      yield* iterator.apply(
+        movedTo(joined.tx.session, statement, await joined.gate.admit(statement.query.sql)),
+        args,
+      );
+    })(this);
+  };
+}
+
+/** A statement doesn't know its session. The logger and the cache tell apart two clients that share a pool. */
+function joinedBy({
+  client,
+  logger,
+  cache,
+}: OpenStatement): { tx: Database; gate: ParameterGate<Database> } | undefined {
+  const layer = sessionsByPool
+    .get(client)
+    ?.find(({ session }) => session.logger === logger && session.cache === cache)?.layer;
+  const tx = layer?.joined();
+  return layer && tx && { tx, gate: layer.gateOf(tx) };
+}

@@ -1,0 +1,83 @@
+/** What the library uses of Drizzle beyond its documented API. `../clients/drizzle.ts` has the members of a `tx`. */
+import { missingMembers } from '../../contracts/private-members.js';
+import type { Prepared, Query } from '../clients/drizzle.js';
+
+export interface Config {
+  readonly isolationLevel?: string;
+}
+
+export type Work<T = unknown> = (tx: Database) => Promise<T>;
+
+/** The client, or a `tx`. */
+export interface Database {
+  readonly session: Session;
+  transaction<T>(work: Work<T>, config?: Config): Promise<T>;
+}
+
+/** What a session gives each of its statements, before Drizzle 1.0. */
+export interface SessionParts {
+  /** The driver's pool, or the connection of a transaction. */
+  readonly client: object;
+  readonly logger?: unknown;
+  readonly cache?: unknown;
+}
+
+export interface Session extends SessionParts {
+  prepareQuery: (this: Session, query: Query, ...more: unknown[]) => Prepared;
+  transaction: <T>(this: Session, work: Work<T>, config?: Config) => Promise<T>;
+}
+
+/** A prepared statement before Drizzle 1.0. Later ones hide their pool in a closure. */
+export interface OpenStatement extends Prepared, SessionParts {
+  readonly query: Query;
+  /** Only on MySQL and MariaDB. */
+  readonly rawQuery?: Query;
+}
+
+/** Without `$replicas`, the reads of a locked method would go to a replica. */
+export function missingOf(root: Database, client: unknown = root): readonly string[] {
+  return [
+    ...missingMembers(root, [
+      'session.client',
+      'session.prepareQuery',
+      'session.transaction',
+      'dialect.escapeName',
+    ]),
+    ...(client === root ? [] : missingMembers(client, ['$replicas'])),
+  ];
+}
+
+/** The name of an object's class in Drizzle, such as `NodePgDatabase`, which a minifier keeps. Undefined for other objects. */
+export function entityKindOf(value: unknown): string | undefined {
+  const kind: unknown = Reflect.get(
+    Object((value as object | undefined)?.constructor) as object,
+    Symbol.for('drizzle:entityKind'),
+  );
+  return typeof kind === 'string' ? kind : undefined;
+}
+
+/** The client itself, or the primary of `withReplicas()`. */
+export function rootOf(value: unknown): Database | undefined {
+  const root = ((value as { $primary?: unknown } | undefined)?.$primary ?? value) as Database;
+  return entityKindOf(root) !== undefined && typeof root.transaction === 'function' ? root : undefined;
+}
+
+export function replicasOf(client: unknown): readonly Database[] {
+  return (client as { $replicas?: readonly Database[] }).$replicas ?? [];
+}
+
+/** By a member of the pools of `pg`, `mysql2` and postgres.js. */
+export function isPool(client: object): boolean {
+  return ['totalCount', 'getConnection', 'reserve'].some((name) => name in client);
+}
+
+/** A copy of a statement for the connection of another session. The gate changes the text only on MySQL and MariaDB. */
+export function movedTo(
+  { client }: SessionParts,
+  statement: OpenStatement,
+  sql = statement.query.sql,
+): OpenStatement {
+  const { query, rawQuery } = statement;
+  const text = rawQuery && { query: { ...query, sql }, rawQuery: { ...rawQuery, sql } };
+  return Object.assign(Object.create(statement) as OpenStatement, { client }, text);
+}

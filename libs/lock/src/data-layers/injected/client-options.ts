@@ -1,0 +1,73 @@
+import type { InjectionToken } from '@nestjs/common';
+import { checkKnownOptions } from '../../contracts/known-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { fromText } from '../../contracts/settings.js';
+import type { DataLayerOptions } from '../../transactions/layers/layer-transactions.js';
+
+/**
+ * The options of `prismaTransactions()` and `drizzleTransactions()`.
+ *
+ * @publicApi
+ */
+export interface InjectedClientOptions extends DataLayerOptions {
+  /** The field or getter in which the provider has its client: `'db'` for `this.drizzle.db`. By default, the provider is the client. */
+  readonly field?: string;
+  /** More clients, by name. With `{ reports: ReportsService }`, a method can have `transaction: 'reports'`. */
+  readonly dataSources?: Readonly<Record<string, InjectionToken | InjectedClient>>;
+}
+
+/**
+ * Where the application has a client.
+ *
+ * @publicApi
+ */
+export interface InjectedClient {
+  readonly token: InjectionToken;
+  /** See {@link InjectedClientOptions.field}. */
+  readonly field?: string;
+}
+
+/** The clients by the names of their data sources. The default one has no name. */
+export type ClientPlaces = ReadonlyMap<string | undefined, InjectedClient>;
+
+/** @throws {LockConfigurationError} a token, field or name can't work. */
+export function placesOf(
+  user: string,
+  token: InjectionToken,
+  { field, dataSources = {} }: Omit<InjectedClientOptions, 'waitTime'>,
+): ClientPlaces {
+  const places = new Map<string | undefined, InjectedClient>([[undefined, checked(user, { token, field })]]);
+  if (typeof dataSources !== 'object' || dataSources === null || Array.isArray(dataSources))
+    throw new LockConfigurationError(
+      `${user}: dataSources must be an object such as { reports: ReportsService }.`,
+    );
+  for (const [name, given] of Object.entries(dataSources)) {
+    const where = `${user}, dataSources.${name}`;
+    if (typeof fromText<{ name: boolean }>({ name }, { name: 'boolean' }).name !== 'string')
+      throw new LockConfigurationError(
+        `${where}: transaction: '${name}' would count as a switch. Choose another name.`,
+      );
+    const place = typeof given === 'object' && given !== null ? given : { token: given };
+    places.set(name, checked(where, place));
+    checkKnownOptions(where, place, { token: true, field: true }, '');
+  }
+  return places;
+}
+
+function checked(where: string, place: InjectedClient): InjectedClient {
+  const { token, field } = place;
+  if (!['function', 'string', 'symbol'].includes(typeof token)) {
+    throw new LockConfigurationError(
+      `${where} takes the injection token of the client, which is a class, a string or a symbol, but got a value of type ${typeof token}.` +
+        (token === undefined ? ' If you have passed one, look for a circular import.' : ''),
+    );
+  }
+  if (field === undefined || (typeof field === 'string' && field !== '')) return place;
+  throw new LockConfigurationError(`${where}: field must be the name of a property, such as 'client'.`);
+}
+
+/** For messages: `DrizzleService.db`. */
+export function labelOf({ token, field }: InjectedClient): string {
+  const name = typeof token === 'function' ? token.name : String(token);
+  return field === undefined ? name : `${name}.${field}`;
+}

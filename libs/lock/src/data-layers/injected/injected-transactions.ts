@@ -1,0 +1,222 @@
+/** Finds the injected clients of an application, and stops its start if one of them can't be protected. */
+import { Logger, type InjectionToken } from '@nestjs/common';
+import { ModulesContainer } from '@nestjs/core';
+import type { DataLayer } from '../../contracts/data-layer.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { StrategyContext } from '../../contracts/lock-strategy.js';
+import {
+  LockTransactions,
+  type LockTransactionsFactory,
+  type TransactionRequest,
+} from '../../contracts/lock-transactions.js';
+import { missingMembersText } from '../../contracts/private-members.js';
+import type { Settings } from '../../contracts/settings.js';
+import { asTableError } from '../../contracts/table-errors.js';
+import type { DatabaseUser } from '../../sql/databases.js';
+import { carriers } from '../../transactions/carriers.js';
+import { FencedLayer } from '../../transactions/layers/fenced-layer.js';
+import { sourceOfOrm } from '../../transactions/layers/layer-observer.js';
+import { waitTimeOf } from '../../transactions/layers/layer-transactions.js';
+import { HOST_PACKAGE, isTransactionHost } from '../cls/private-members.js';
+import {
+  labelOf,
+  placesOf,
+  type ClientPlaces,
+  type InjectedClient,
+  type InjectedClientOptions,
+} from './client-options.js';
+
+/** Prisma or Drizzle. A **root** is the one object behind a client and all its extended forms. */
+export interface ClientKind<Root extends object, Tx extends object> {
+  readonly name: string;
+  readonly user: DatabaseUser;
+  /** Undefined if the value is no real client, but a mock, for example. */
+  rootOf(value: unknown): Root | undefined;
+  /** The private members that the layer needs, and this version lacks. */
+  missingOf(root: Root, client: unknown): readonly string[];
+  /** The error for a database or driver that the layer can't use. */
+  refusalOf(root: Root): LockConfigurationError | undefined;
+  /** Wraps the client. It is called once per root. */
+  layerOf(root: Root, client: unknown, nest: StrategyContext): DataLayer<Tx>;
+}
+
+/** @throws {LockConfigurationError} the token or an option can't work. */
+export function injectedTransactions<Root extends object, Tx extends object>(
+  kind: ClientKind<Root, Tx>,
+  token: InjectionToken,
+  settings: Settings<InjectedClientOptions>,
+): LockTransactionsFactory {
+  const waitTime = waitTimeOf(kind.user, settings, { field: true, dataSources: true });
+  const places = placesOf(kind.user, token, settings);
+  return (nest) => new InjectedTransactions(kind, places, waitTime, nest);
+}
+
+class InjectedTransactions<Root extends object, Tx extends object> extends LockTransactions {
+  private readonly providers = new Map<InjectedClient, object>();
+  /** Per data source: its newest client, and that client's layer. In a test, a client may have no layer. */
+  private readonly found = new Map<
+    string | undefined,
+    { readonly root: Root; readonly layer: FencedLayer | undefined }
+  >();
+  private isInTest = false;
+
+  constructor(
+    private readonly kind: ClientKind<Root, Tx>,
+    private readonly places: ClientPlaces,
+    private readonly waitTime: number,
+    private readonly nest: StrategyContext,
+  ) {
+    super();
+  }
+
+  override allowTestClients(): void {
+    this.isInTest = true;
+  }
+
+  override wrapClients(used: Iterable<string | undefined> = []): void {
+    for (const name of used) this.placeOf(name);
+    for (const [name, place] of this.places) {
+      this.refuseSecondClient(place);
+      this.layerOf(name);
+    }
+  }
+
+  override async connect(dataSource?: string): Promise<void> {
+    await this.layerOf(dataSource)?.checkTable();
+  }
+
+  override run<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
+    return this.layerOf(request.dataSource)?.run(request, work) ?? work();
+  }
+
+  override isActive(dataSource?: string): boolean {
+    return this.found.get(dataSource)?.layer?.isActive ?? false;
+  }
+
+  override async close(): Promise<void> {
+    await Promise.all([...this.found.values()].map(async ({ layer }) => layer?.close()));
+  }
+
+  /** Reads the field every time, because a service may replace its client. The queries of the new client must join, too. */
+  private layerOf(name: string | undefined): FencedLayer | undefined {
+    const place = this.placeOf(name);
+    const provider = this.providerOf(place);
+    const client = clientOf(provider, place);
+    const root = this.kind.rootOf(client);
+    if (root === undefined) return this.refuseUnlessMock(place, provider);
+    const known = this.found.get(name);
+    // A getter may show the `tx` of the running code.
+    if (known !== undefined && (known.root === root || carriers.get(root) !== undefined)) return known.layer;
+    const layer = this.wrap(root, client, place);
+    void known?.layer?.close();
+    this.found.set(name, { root, layer });
+    return layer;
+  }
+
+  private wrap(root: Root, client: unknown, place: InjectedClient): FencedLayer | undefined {
+    const { kind } = this;
+    const refusal = kind.refusalOf(root);
+    if (refusal !== undefined) {
+      if (!this.isInTest) throw refusal;
+      new Logger('DistributedLock').warn(
+        `In this test, locked methods run without a transaction on ${labelOf(place)}, so a failed method keeps its writes. ${refusal.message}`,
+      );
+      return undefined;
+    }
+    const missing = kind.missingOf(root, client);
+    if (missing.length > 0)
+      throw new LockConfigurationError(
+        missingMembersText(kind.name, missing, `So ${kind.user} can't make its queries join a transaction.`),
+      );
+    this.refuseTransactionHost(root, place);
+    const source = sourceOfOrm(root, () => kind.layerOf(root, client, this.nest));
+    return new FencedLayer(source, source.layer as DataLayer, this.waitTime, kind.user);
+  }
+
+  private placeOf(name: string | undefined): InjectedClient {
+    const place = this.places.get(name);
+    if (place !== undefined) return place;
+    throw new LockConfigurationError(
+      `A lock has transaction: '${name}', but ${this.kind.user} has no client of this name. ` +
+        `Add its injection token to the options: { dataSources: { ${name}: … } }.`,
+    );
+  }
+
+  private providerOf(place: InjectedClient): object {
+    const { token } = place;
+    try {
+      const provider = this.providers.get(place) ?? this.nest.get<object>(token);
+      this.providers.set(place, provider);
+      return provider;
+    } catch (cause) {
+      throw new LockConfigurationError(
+        `${this.kind.user} can't get the provider ${labelOf({ token })}. Pass the token by which your services inject the client, and ` +
+          'import its module. The provider must have the default scope, and is ready from onModuleInit on.',
+        { cause },
+      );
+    }
+  }
+
+  private refuseUnlessMock(place: InjectedClient, provider: object): undefined {
+    const { kind } = this;
+    const field = [provider, Object.getPrototypeOf(provider) ?? {}]
+      .flatMap((each) => Object.getOwnPropertyNames(each))
+      .find((name) => kind.rootOf(fieldOf(provider, name)) !== undefined);
+    if (this.isInTest && (field === undefined || (place.field !== undefined && place.field in provider)))
+      return undefined;
+    const remedy =
+      field === undefined
+        ? "If the provider has its client in a field, name that field: { field: 'client' }. Make the client in onModuleInit at the " +
+          'latest. In a test with a mocked client, use replaceLocks() or LockTestingModule.'
+        : `Name the field that has the client: { field: '${field}' }.`;
+    // The start looks again after all `onModuleInit`, as for a table, because such a hook may make the client.
+    throw asTableError(
+      new LockConfigurationError(
+        `${kind.user} needs a client of ${kind.name}, but ${labelOf(place)} is none. ${remedy}`,
+      ),
+    );
+  }
+
+  /** Nest makes one instance per module that lists a provider. The services of the other modules would write outside the transaction. */
+  private refuseSecondClient(place: InjectedClient): void {
+    const modulesByRoot = new Map<Root, string>();
+    for (const { providers, metatype } of this.nest.get<ModulesContainer>(ModulesContainer).values()) {
+      const root = this.kind.rootOf(clientOf(providers.get(place.token)?.instance as object, place));
+      if (root !== undefined) modulesByRoot.set(root, metatype.name);
+    }
+    if (modulesByRoot.size < 2) return;
+    throw new LockConfigurationError(
+      `${this.kind.user} has found several clients for ${labelOf(place)}, because each of these modules provides its own: ` +
+        `${[...modulesByRoot.values()].join(', ')}. Only one client can join a transaction. Keep the provider in one module, export it ` +
+        'there, and import that module in the others.',
+    );
+  }
+
+  private refuseTransactionHost(root: Root, place: InjectedClient): void {
+    const { kind } = this;
+    const hasHost = [...this.nest.get<ModulesContainer>(ModulesContainer).values()]
+      .flatMap(({ providers }) => [...providers.values()])
+      .some(
+        ({ metatype, instance }) =>
+          isTransactionHost(metatype?.prototype) && kind.rootOf(fieldOf(instance as object, 'tx')) === root,
+      );
+    if (!hasHost) return;
+    throw new LockConfigurationError(
+      `${kind.user} can't share ${labelOf(place)} with ${HOST_PACKAGE}, because the writes of Propagation.RequiresNew and ` +
+        'withoutTransaction() would be rolled back with a locked call. Use clsTransactions() instead, or remove that plugin.',
+    );
+  }
+}
+
+function clientOf(provider: object, { field }: InjectedClient): unknown {
+  return field === undefined ? provider : fieldOf(provider, field);
+}
+
+/** A getter may throw until its client is made. */
+function fieldOf(provider: object, field: string): unknown {
+  try {
+    return Reflect.get(provider, field);
+  } catch {
+    return undefined;
+  }
+}

@@ -1,0 +1,199 @@
+/**
+ * Keeps a local setting of PostgreSQL, such as a tenant, inside the transaction that the application has written around it. In a
+ * locked call that transaction is a savepoint, called a **scope** here, and PostgreSQL keeps local settings after a RELEASE. So:
+ *
+ * - Before a statement changes a setting in a scope, the gate reads the old value.
+ * - Before the release, the gate writes the old values back. A rollback does that by itself.
+ * - Without the lock, each scope would have had a connection of its own. So a query gets the old values of all other open scopes.
+ *
+ * A query on a `tx` belongs to the scope of that `tx`. A query on the client belongs to the scope whose callback is running.
+ */
+import type { NestedTransaction, QueryGate, Statement } from '../../contracts/data-layer.js';
+import type { ParameterGate } from '../../contracts/database-client.js';
+import { currentFrame } from '../../core/tree/frames.js';
+import {
+  localSettingsOf,
+  MODES,
+  readSettings,
+  writeSettings,
+  type SettingValues,
+} from '../../sql/postgres/local-settings.js';
+import { rowsOf } from '../../sql/rows.js';
+import { Slot } from '../../transactions/connection-queue.js';
+import { ownFrame } from '../../transactions/handle-gate.js';
+import type { LayerLink } from '../../transactions/layers/layer-link.js';
+import type { Level } from '../../transactions/level.js';
+
+interface Scope {
+  /** In the order of their changes. */
+  readonly oldValues: SettingValues;
+  /** Whether {@link MODES_SAVEPOINT} is open in it. */
+  hasModes: boolean;
+}
+
+const scopes = new WeakMap<Level, Scope>();
+
+/** Ends a READ ONLY with its scope. postgres.js never releases its own savepoints. */
+const MODES_SAVEPOINT = 'SAVEPOINT lock_modes';
+
+/** Makes the local settings of a savepoint end with that savepoint. */
+export function confineSettings(savepoint: Level): void {
+  scopes.set(savepoint, { oldValues: new Map(), hasModes: false });
+}
+
+let isClientAsking = false;
+
+/** Tells a query on the client from one on the outermost `tx`, which has the same gate. `ask` must call the gate at once. */
+export function asClientQuery<T>(ask: () => T): T {
+  isClientAsking = true;
+  try {
+    return ask();
+  } finally {
+    isClientAsking = false;
+  }
+}
+
+export class SettingsGate<Tx> implements ParameterGate<Tx> {
+  /**
+   * @param link - a function, because a handle is routed before it has a link
+   * @param savepoints - that of its handle, and those of the handles that have begun it
+   */
+  constructor(
+    private readonly gate: QueryGate<Tx>,
+    private readonly link: () => LayerLink,
+    private readonly savepoints: readonly Level[] = [],
+  ) {}
+
+  query<T>(
+    statement: Statement,
+    inside: (sql: string, newest?: Tx) => Promise<T>,
+    outside: (readOnly?: Tx) => Promise<T>,
+    parameters?: () => readonly unknown[],
+  ): Promise<T> {
+    const isOfClient = isClientAsking && this.savepoints.length === 0;
+    const send = (sql: string, newest?: Tx): Promise<T> => {
+      const { transaction } = this.link();
+      const slot = transaction.openSavepoints > 0 && transaction.isUnderLock && currentFrame()?.node;
+      if (!(slot instanceof Slot)) return inside(sql, newest);
+      const open = scopesOf(outwards(transaction.newestLevel, 'host'));
+      if (open.length === 0) return inside(sql, newest);
+      const own = scopesOf(isOfClient ? outwards(slot.request.level, 'parent') : this.savepoints).find(
+        (each) => open.includes(each),
+      );
+      return this.sendIn(own, open, localSettingsOf(sql, parameters?.() ?? []), () => inside(sql, newest));
+    };
+    return this.gate.query(statement, send, outside);
+  }
+
+  nested<T>(nested: NestedTransaction<Tx, T>): Promise<T> {
+    let savepoint: Level | undefined;
+    return this.gate.nested({
+      ...nested,
+      begin: (tx, callback) => {
+        savepoint = ownFrame()?.savepoint;
+        return nested.begin(tx, async (inner) => {
+          const result = await callback(inner);
+          const scope = savepoint && scopes.get(savepoint);
+          if (scope !== undefined) await this.restore(scope);
+          return result;
+        });
+      },
+      work: (inner, gate) =>
+        nested.work(inner, new SettingsGate(gate, this.link, savepoint && [savepoint, ...this.savepoints])),
+    });
+  }
+
+  admit(sql: string): Promise<string> {
+    return this.gate.admit(sql);
+  }
+
+  beforeCommit(): Promise<void> {
+    return this.gate.beforeCommit();
+  }
+
+  /**
+   * @param open - all open scopes, the newest first
+   * @param changes - the settings that the statement changes
+   */
+  private async sendIn<T>(
+    own: Scope | undefined,
+    open: readonly Scope[],
+    changes: readonly (string | undefined)[],
+    send: () => Promise<T>,
+  ): Promise<T> {
+    const names = changes.filter((name): name is string => name !== undefined && name !== MODES);
+    const newer = own === undefined ? open : open.slice(0, open.indexOf(own));
+    // If a newer scope has changed a setting, the value for this statement is among that scope's old values.
+    const keeperOf = (name: string): SettingValues | undefined =>
+      newer.findLast(({ oldValues }) => oldValues.has(name))?.oldValues;
+    if (own !== undefined) {
+      if (changes.includes(undefined)) this.link().source.warnOnce(UNREADABLE_NAME);
+      if (changes.includes(MODES)) await this.confineModes(own);
+      const current = await this.read(names.filter((name) => !own.oldValues.has(name)));
+      for (const name of current.keys())
+        own.oldValues.set(name, (keeperOf(name) ?? current).get(name) ?? null);
+    }
+    return this.withValues(changedByOthers(own, open), async () => {
+      const result = await send();
+      for (const [name, value] of await this.read(names.filter(keeperOf))) keeperOf(name)?.set(name, value);
+      return result;
+    });
+  }
+
+  private async confineModes(scope: Scope): Promise<void> {
+    const link = this.link();
+    if (scope.hasModes || scopes.get(link.transaction.newestLevel) !== scope) return;
+    await link.send(MODES_SAVEPOINT);
+    scope.hasModes = true;
+  }
+
+  private async restore({ oldValues, hasModes }: Scope): Promise<void> {
+    if (hasModes) await this.link().send(`RELEASE ${MODES_SAVEPOINT}`);
+    // The newest first, because a role may lack the right to change an earlier setting.
+    if (oldValues.size > 0) await this.link().send(writeSettings([...oldValues].reverse()));
+  }
+
+  private async withValues<T>(values: SettingValues, send: () => Promise<T>): Promise<T> {
+    if (values.size === 0) return send();
+    const link = this.link();
+    const back = writeSettings([...(await this.read([...values.keys()]))].reverse());
+    await link.send(writeSettings([...values]));
+    const result = await send().catch(async (error: unknown) => {
+      // After an error of the database this fails too, and the rollback that must follow sets the values.
+      await link.send(back).catch(() => undefined);
+      throw error;
+    });
+    await link.send(back);
+    return result;
+  }
+
+  private async read(names: readonly string[]): Promise<SettingValues> {
+    if (names.length === 0) return new Map();
+    const [row] = rowsOf(await this.link().send(readSettings(names)));
+    return new Map(names.map((name, index) => [name, row[`v${index}`] as string | null]));
+  }
+}
+
+function outwards(level: Level | undefined, by: 'host' | 'parent'): readonly Level[] {
+  return level === undefined ? [] : [level, ...outwards(level[by], by)];
+}
+
+function scopesOf(levels: readonly Level[]): readonly Scope[] {
+  return levels.flatMap((level) => scopes.get(level) ?? []);
+}
+
+/** The old values of the settings that other scopes have changed last, the newest change first. */
+function changedByOthers(own: Scope | undefined, open: readonly Scope[]): SettingValues {
+  const values: SettingValues = new Map();
+  let isPastOwn = false;
+  for (const scope of open) {
+    isPastOwn ||= scope === own;
+    for (const [name, value] of [...scope.oldValues].reverse())
+      if (!isPastOwn || own?.oldValues.has(name) !== true) values.set(name, value);
+  }
+  return values;
+}
+
+const UNREADABLE_NAME =
+  "A transaction inside a locked call changes a local setting whose name the library can't read. That transaction is a savepoint, so " +
+  'the setting stays until the call commits, and later queries of the call see it. Give set_config() the name as a text or a parameter.';

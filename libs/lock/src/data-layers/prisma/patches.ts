@@ -1,0 +1,45 @@
+/**
+ * Everything that `prismaTransactions()` changes in Prisma: five methods of one client. No class is changed, and a patch is never
+ * removed.
+ *
+ * | method                     | why                                                                                                 |
+ * | -------------------------- | --------------------------------------------------------------------------------------------------- |
+ * | `_request`                 | chooses the transaction before extensions choose a replica, and before `findUnique` calls are merged |
+ * | `_executeRequest`          | passes the gate after the extensions, which may send queries of their own                           |
+ * | `_transactionWithCallback` | makes a savepoint in a locked call. Elsewhere it makes a lock inside last until the commit          |
+ * | `_transactionWithArray`    | makes a savepoint in a locked call                                                                  |
+ * | `$disconnect`              | waits for transactional calls. Nest runs `onModuleDestroy` before they end, and Prisma would undo them |
+ *
+ * Prisma has no public hook for this. A query extension makes a new client, which the services don't have. A proxy misses the delegates
+ * and extended clients that services keep. The driver adapter gets the queries of several requests as one.
+ */
+import type { Client } from './private-members.js';
+
+export type Patches = Pick<
+  Client,
+  '_request' | '_executeRequest' | '_transactionWithCallback' | '_transactionWithArray' | '$disconnect'
+>;
+
+/** Each gets the client, extended client or `tx` on which its method was called. */
+type Wrappers = {
+  readonly [Name in keyof Patches]: (self: Client, ...args: Parameters<Patches[Name]>) => Promise<unknown>;
+};
+
+/**
+ * Adds own properties. `override()` would hide the methods of a service from its extended clients, because Prisma lists them by the
+ * client's first prototype.
+ *
+ * @returns the methods that were replaced.
+ */
+export function patchPrisma(root: Client, wrappers: Wrappers): Patches {
+  const names = Object.keys(wrappers) as (keyof Patches)[];
+  const native = Object.fromEntries(names.map((name) => [name, root[name]])) as Patches;
+  for (const name of names) {
+    const wrapper = wrappers[name];
+    const value = function (this: Client | undefined, argument: never): Promise<unknown> {
+      return wrapper(this ?? root, argument);
+    };
+    Object.defineProperty(root, name, { value, writable: true, configurable: true });
+  }
+  return native;
+}

@@ -1,0 +1,216 @@
+import { atMost } from '../../contracts/at-most.js';
+import type { BeginOptions, QueryGate } from '../../contracts/data-layer.js';
+import type { ParameterGate } from '../../contracts/database-client.js';
+import { LONGEST_TIMER } from '../../contracts/lock-call-options.js';
+import { runAt } from '../../core/tree/frames.js';
+import { carriers } from '../../transactions/carriers.js';
+import { savepointBySql } from '../../transactions/savepoint.js';
+import { effectsOf, isOperation, PRISMA } from '../clients/prisma.js';
+import { InjectedLayer, linkOf } from '../injected/injected-layer.js';
+import { asClientQuery } from '../injected/settings-gate.js';
+import { patchPrisma, type Patches } from './patches.js';
+import {
+  handleOf,
+  rawQueryOf,
+  type Batch,
+  type Client,
+  type Handle,
+  type Interactive,
+  type LazyQuery,
+  type Options,
+  type Request,
+} from './private-members.js';
+
+type Work<T = unknown> = (handle: Handle) => Promise<T>;
+
+/** The data layer of one Prisma client. `patches.ts` says where it is attached, and why there. */
+export class PrismaLayer extends InjectedLayer<Handle> {
+  private readonly native: Patches;
+  private readonly gates = new WeakMap<Handle, ParameterGate<Handle>>();
+  /** The `tx` of each transaction and savepoint that Prisma itself has begun. */
+  private readonly nativeTxs = new WeakMap<Handle, Client>();
+  /** The open transactions of locked calls. */
+  private readonly running = new Set<Promise<unknown>>();
+  /** Set while `$disconnect()` waits for those. */
+  private disconnecting: Promise<unknown> | undefined;
+
+  /** @param shutdownTimeout - how long `$disconnect()` waits at most, in milliseconds */
+  constructor(
+    private readonly root: Client,
+    private readonly shutdownTimeout: number,
+  ) {
+    // Without `needsOrder`, because Prisma would no longer merge the parallel reads of a transaction that has no lock.
+    super(
+      {
+        isMysql: PRISMA.isMysql(root as never),
+        poolSize: PRISMA.poolSize?.(root as never),
+        ignoresGivenText: true,
+        refusesAfterEnd: true,
+      },
+      root._engineConfig.transactionOptions.isolationLevel,
+    );
+    this.native = patchPrisma(root, {
+      _request: (self, request) => this.chooseTransaction(self, request),
+      _executeRequest: (self, request) => this.passGate(self, request),
+      _transactionWithCallback: (self, transaction) => this.runInteractive(self, transaction),
+      _transactionWithArray: (self, batch) => this.runBatch(self, batch),
+      $disconnect: (self) => this.disconnect(self),
+    });
+  }
+
+  /** Lifts Prisma's time-out, so that `holdAtMost` is the one limit of a call, as with every other ORM. */
+  async transaction<T>(work: Work<T>, { isReadCommitted, waitTime }: BeginOptions): Promise<T> {
+    if (this.disconnecting !== undefined) await this.disconnecting;
+    const options = {
+      maxWait: waitTime,
+      timeout: LONGEST_TIMER,
+      ...(isReadCommitted && PRISMA.readCommitted),
+    };
+    const running = this.begin(this.root, options, work);
+    this.running.add(running);
+    return running.finally(() => this.running.delete(running));
+  }
+
+  async query(sql: string, handle?: Handle): Promise<unknown> {
+    const query = this.root.$queryRawUnsafe(sql);
+    return handle === undefined ? runAt(undefined, () => query.then()) : sendIn(handle, query);
+  }
+
+  route(handle: Handle, gate: QueryGate<Handle>): Handle {
+    this.gates.set(handle, this.gateFor(handle, gate));
+    return handle;
+  }
+
+  protected isLazyQuery(value: object): value is LazyQuery {
+    return isOperation(value);
+  }
+
+  private chooseTransaction(self: Client, request: Request): Promise<unknown> {
+    const transaction = request.transaction === undefined ? this.joined() : undefined;
+    return this.native._request.call(
+      self,
+      transaction === undefined ? request : { ...request, transaction, isJoined: true },
+    );
+  }
+
+  private passGate(self: Client, request: Request): Promise<unknown> {
+    const { _executeRequest: execute } = this.native;
+    const gate = request.transaction && this.gates.get(request.transaction);
+    if (gate === undefined) return execute.call(self, request);
+    const { model, action } = request;
+    const ask = (): Promise<unknown> =>
+      gate.query(
+        model === undefined ? rawQueryOf(request).sql : effectsOf(model, action),
+        () => execute.call(self, request),
+        (transaction) => execute.call(self, { ...request, transaction }),
+        () => rawQueryOf(request).values,
+      );
+    return request.isJoined === true ? asClientQuery(ask) : ask();
+  }
+
+  private async runInteractive(self: Client, { callback, options }: Interactive): Promise<unknown> {
+    const given = handleOf(self);
+    // That transaction is older than this layer.
+    if (given !== undefined && !this.gates.has(given))
+      return this.native._transactionWithCallback.call(self, { callback, options });
+    const work: Work = (handle) =>
+      callback(carrying(handle, this.nativeTxs.get(handle) ?? self._createItxClient(handle)));
+    const own = (on: Client, run: Work): Promise<unknown> =>
+      this.runOwn((inside) => this.begin(on, options, inside), run, options?.isolationLevel);
+    if (given === undefined) {
+      const outer = this.joined();
+      if (outer === undefined) return own(self, work);
+      return this.nest(outer, this.asSavepoint(outer, work, options?.isolationLevel), () => own(self, work));
+    }
+    const afresh = (): Promise<unknown> =>
+      own(this.root, (handle) => callback(carrying(handle, self._createItxClient(handle))));
+    return this.nest(given, work, afresh, (on, inside) => {
+      // Without a lock, a nested transaction of Prisma 7 stays Prisma's own.
+      const tx = linkOf(given).transaction.hasLocks ? undefined : this.nativeTxs.get(on);
+      return tx === undefined ? this.inSavepoint(on, inside) : this.begin(tx, options, inside);
+    });
+  }
+
+  private runBatch(self: Client, batch: Batch): Promise<unknown> {
+    const natively = (promises = batch.promises): Promise<unknown> =>
+      this.native._transactionWithArray.call(self, { ...batch, promises });
+    const given = handleOf(self);
+    const outer =
+      given !== undefined && carriers.get(given)?.transaction.hasLocks === true ? given : this.joined();
+    if (outer === undefined) return natively();
+    const strays = batch.promises.filter((each) => !isOperation(each));
+    // Prisma answers with its own error.
+    return strays.length > 0 ? natively(strays) : this.nestBatch(outer, batch, natively);
+  }
+
+  private async nestBatch(
+    outer: Handle,
+    { promises, options }: Batch,
+    outside: () => Promise<unknown>,
+  ): Promise<unknown> {
+    const inOrder: Work = async (handle) => {
+      const results: unknown[] = [];
+      for (const query of promises) results.push(await sendIn(handle, query));
+      return results;
+    };
+    return this.nest(outer, this.asSavepoint(outer, inOrder, options?.isolationLevel), outside);
+  }
+
+  /** Runs Prisma's own transaction of a client, or its own nested transaction of a `tx`. */
+  private begin<T>(on: Client, options: Options | undefined, work: Work<T>): Promise<T> {
+    const callback = (tx: Client): Promise<T> => {
+      const handle = handleOf(tx) as Handle;
+      this.nativeTxs.set(handle, tx);
+      return work(handle);
+    };
+    return this.native._transactionWithCallback.call(on, { callback, options }) as Promise<T>;
+  }
+
+  private nest(
+    tx: Handle,
+    work: Work,
+    outside: () => Promise<unknown>,
+    begin = (on: Handle, inside: Work): Promise<unknown> => this.inSavepoint(on, inside),
+  ): Promise<unknown> {
+    const routed = (inner: Handle, gate: QueryGate<Handle>): Promise<unknown> => {
+      this.gates.set(inner, gate);
+      return work(inner);
+    };
+    return (this.gates.get(tx) as QueryGate<Handle>).nested({ tx, begin, work: routed, outside });
+  }
+
+  /** By SQL, because Prisma 6 has no nested transactions. */
+  private async inSavepoint(on: Handle, work: Work): Promise<unknown> {
+    const name = `lock_nested_${linkOf(on).transaction.openSavepoints}`;
+    const savepoint = await savepointBySql((sql) => this.query(sql, on), name);
+    try {
+      const result = await work({ ...on });
+      await savepoint.release();
+      return result;
+    } catch (error) {
+      // If the rollback fails, the gate fails the whole transaction.
+      await savepoint.rollBack(error).catch(() => undefined);
+      throw error;
+    }
+  }
+
+  /** New calls wait meanwhile. Prisma then connects again for them, as it does for any query. */
+  private disconnect(self: Client): Promise<unknown> {
+    const natively = (): Promise<unknown> => this.native.$disconnect.call(self);
+    if (this.running.size === 0 || this.joined() !== undefined) return natively();
+    const ended = atMost(this.shutdownTimeout, Promise.allSettled(this.running)).then(natively);
+    this.disconnecting = Promise.allSettled([ended]).then(() => (this.disconnecting = undefined));
+    return ended;
+  }
+}
+
+function sendIn(handle: Handle, query: LazyQuery): PromiseLike<unknown> {
+  return query.requestTransaction?.(handle) ?? query;
+}
+
+/** Lets a locked method that gets this `tx` as an argument find its transaction. */
+function carrying(handle: Handle, tx: Client): Client {
+  const carried = carriers.get(handle);
+  if (carried !== undefined) carriers.set(tx, carried);
+  return tx;
+}

@@ -1,0 +1,40 @@
+import type { InjectionToken } from '@nestjs/common';
+import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
+import type { Settings } from '../../contracts/settings.js';
+import { STRATEGY_PROVIDER, type LockStrategyProvider } from '../../core/lock-strategy.provider.js';
+import { unsupportedDatabase } from '../../sql/databases.js';
+import type { InjectedClientOptions } from '../injected/client-options.js';
+import { injectedTransactions, type ClientKind } from '../injected/injected-transactions.js';
+import { PrismaLayer } from './prisma-layer.js';
+import { missingOf, rootOf, type Client, type Handle } from './private-members.js';
+
+/**
+ * `transaction: true` for Prisma 6 and 7. It begins a transaction, writes the lock's fencing token into it, runs the method, commits,
+ * and then releases the lock. The method's queries on the injected client join, and `$transaction()` becomes a savepoint.
+ *
+ * Needs the table `distributed_lock` in PostgreSQL, MariaDB or MySQL: `docs/prisma.md` has its model.
+ *
+ * @param token - the injection token of the client, such as `PrismaService`
+ * @throws {LockConfigurationError} the token or an option can't work. A client that can't be protected stops the application's start.
+ *
+ * @publicApi
+ */
+export function prismaTransactions(
+  token: InjectionToken,
+  settings: Settings<InjectedClientOptions> = {},
+): LockTransactionsFactory {
+  return injectedTransactions(KIND, token, settings);
+}
+
+const KIND: ClientKind<Client, Handle> = {
+  name: 'Prisma',
+  user: 'prismaTransactions()',
+  rootOf,
+  missingOf,
+  refusalOf: ({ _activeProvider: provider }) =>
+    provider && !['postgresql', 'postgres', 'mysql'].includes(provider)
+      ? unsupportedDatabase(KIND.user, `the provider "${provider}"`)
+      : undefined,
+  layerOf: (root, _client, nest) =>
+    new PrismaLayer(root, nest.get<LockStrategyProvider>(STRATEGY_PROVIDER).shutdownTimeout),
+};

@@ -1,0 +1,90 @@
+/** What the library uses of Prisma's client beyond its documented API. The names are the same in Prisma 6 and 7. */
+import { missingMembers } from '../../contracts/private-members.js';
+
+/** What a request has to run in a transaction. The handle of a savepoint is a copy of its transaction's handle. */
+export interface Handle {
+  readonly kind: 'itx' | 'batch';
+}
+
+export interface Request {
+  /** Absent for raw SQL. */
+  readonly model?: string;
+  readonly action: string;
+  readonly args: unknown;
+  readonly transaction?: Handle | undefined;
+  /** The library's own mark for a request that came without a transaction. Prisma passes it on. */
+  readonly isJoined?: boolean;
+}
+
+/** A `PrismaPromise`. It is sent when it is awaited, or given a transaction. */
+export interface LazyQuery extends PromiseLike<unknown> {
+  requestTransaction?(handle: Handle): PromiseLike<unknown>;
+}
+
+export interface Options {
+  readonly isolationLevel?: string | undefined;
+  readonly maxWait?: number;
+  readonly timeout?: number;
+}
+
+export interface Interactive {
+  readonly callback: (tx: Client) => Promise<unknown>;
+  readonly options?: Options | undefined;
+}
+
+export interface Batch {
+  readonly promises: readonly LazyQuery[];
+  readonly options?: Options | undefined;
+}
+
+/** The client, one from `$extends`, or a `tx`. */
+export interface Client {
+  /** The **root**: all those inherit from it, and every delegate asks it at the time of a query. */
+  readonly _originalClient: Client;
+  readonly _activeProvider: string;
+  readonly _engineConfig: { readonly transactionOptions: Options };
+  _request: (this: Client, request: Request) => Promise<unknown>;
+  _executeRequest: (this: Client, request: Request) => Promise<unknown>;
+  _transactionWithCallback: (this: Client, transaction: Interactive) => Promise<unknown>;
+  _transactionWithArray: (this: Client, batch: Batch) => Promise<unknown>;
+  /** Makes a `tx` with the extensions of this client. */
+  _createItxClient(handle: Handle): Client;
+  _createPrismaPromise(send: (handle?: Handle) => Promise<unknown>): LazyQuery;
+  $queryRawUnsafe(sql: string): LazyQuery;
+  $disconnect: (this: Client) => Promise<unknown>;
+}
+
+export function missingOf(root: Client): readonly string[] {
+  return missingMembers(root, [
+    '_originalClient',
+    '_activeProvider',
+    '_engineConfig.transactionOptions',
+    '_request',
+    '_executeRequest',
+    '_transactionWithCallback',
+    '_transactionWithArray',
+    '_createItxClient',
+    '_createPrismaPromise().requestTransaction',
+  ]);
+}
+
+/** Goes by the types of two members, because a deep mock answers every name with a function. One of the two may have been renamed. */
+export function rootOf(value: unknown): Client | undefined {
+  const client = value as Partial<Client> | null | undefined;
+  if (typeof client?._originalClient === 'object') return client._originalClient;
+  return typeof client?._activeProvider === 'string' ? (client as Client) : undefined;
+}
+
+/** The handle of a `tx`. Undefined for a client outside a transaction. */
+export function handleOf(client: Client): Handle | undefined {
+  let found: Handle | undefined;
+  void client._createPrismaPromise((handle) => Promise.resolve((found = handle))).then();
+  return found;
+}
+
+/** The arguments of a raw query are a text and its values, or else a `Prisma.sql` or a typed query. */
+export function rawQueryOf({ args }: Request): { readonly sql: string; readonly values: readonly unknown[] } {
+  if (Array.isArray(args)) return { sql: String(args[0]), values: args.slice(1) };
+  const { text, sql = '', values = [] } = (args ?? {}) as { text?: string; sql?: string; values?: unknown[] };
+  return { sql: text ?? sql, values };
+}
