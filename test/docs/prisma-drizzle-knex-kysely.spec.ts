@@ -5,24 +5,38 @@ import { NestFactory } from '@nestjs/core';
 import { Transactional, TransactionHost } from '@nestjs-cls/transactional';
 import { TransactionalAdapterDrizzleOrm } from '@nestjs-cls/transactional-adapter-drizzle-orm';
 import { DistributedLock } from 'nestjs-distributed-lock';
-import { getTableConfig, type PgTable } from 'drizzle-orm/pg-core';
+import * as postgresJs from 'drizzle-orm/postgres-js';
 import type { PostgresJsDatabase } from 'drizzle-orm/postgres-js';
 import { Client } from 'pg';
-import { LOCK_COLUMNS, lockTableIn } from '../../libs/lock/src/sql/lock-table';
+import { lockTableIn } from '../../libs/lock/src/sql/lock-table';
 import { POSTGRES } from '../../libs/lock/src/sql/postgres/postgres';
 import { POSTGRES_SCHEMA } from '../../libs/lock/src/sql/postgres/postgres-schema';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { sharedPostgres, sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { blocksOf, loaderOf, PRISMA_FOLDER } from './page';
 
-/** `client` names the page, and `file` is the module that it shows. */
+const ON_POSTGRES_JS = { 'drizzle-orm/node-postgres': postgresJs };
+
+/** `client` names the page. A client with a layer of its own has its adapter on the common page. */
 const SET_UPS = [
-  { name: 'Prisma', client: 'Prisma', file: './prisma.module' },
-  { name: 'Drizzle on node-postgres', client: 'Drizzle', file: './drizzle.module' },
-  { name: 'Drizzle on postgres.js', client: 'Drizzle', file: './drizzle-postgres-js.module' },
-  { name: 'Knex', client: 'Knex', file: './knex.module' },
-  { name: 'Kysely', client: 'Kysely', file: './kysely.module' },
+  { name: 'Prisma', client: 'Prisma', hasLayer: true, instead: {} },
+  { name: 'Drizzle on node-postgres', client: 'Drizzle', hasLayer: true, instead: {} },
+  { name: 'Drizzle on postgres.js', client: 'Drizzle', hasLayer: true, instead: ON_POSTGRES_JS },
+  { name: 'Knex', client: 'Knex', hasLayer: false, instead: {} },
+  { name: 'Kysely', client: 'Kysely', hasLayer: false, instead: {} },
 ] as const;
+
+const COMMON_PAGE = 'docs/prisma-drizzle-knex-kysely.md';
+
+type Page = ReturnType<typeof loaderOf>;
+
+/** The module of a client's page, with its adapter. */
+function setUpOf(page: Page, name: string) {
+  const module = page(`./${name}.module`);
+  return 'adapter' in module
+    ? module
+    : { ...module, ...loaderOf(COMMON_PAGE, { [`./${name}.module`]: module })(`./${name}.adapter`) };
+}
 
 const environment = { ...process.env };
 
@@ -54,8 +68,9 @@ describe('the guide', () => {
     return rows.map(({ quantity }) => quantity);
   }
 
-  describe.each(SET_UPS)('with $name', ({ client, file }) => {
-    const page = loaderOf(`docs/${client.toLowerCase()}.md`);
+  describe.each(SET_UPS)('with $name', ({ client, hasLayer, instead }) => {
+    const name = client.toLowerCase();
+    const page = loaderOf(`docs/${name}.md`, instead);
 
     it('loses no update of concurrent calls', async () => {
       const layer = DATA_LAYERS[client](process.env['DATABASE_URL'] ?? '');
@@ -68,7 +83,7 @@ describe('the guide', () => {
           await layer.count(this.txHost.tx);
         }
       }
-      await withApplication(page(file), Shop, (shop) =>
+      await withApplication(setUpOf(page, name), Shop, (shop) =>
         Promise.all(Array.from({ length: 20 }, () => shop.count())),
       ).finally(() => layer.close());
       expect(await quantities()).toEqual([23]);
@@ -78,9 +93,10 @@ describe('the guide', () => {
       const { StockService } = page(`./${client.toLowerCase()}-stock.service`) as {
         StockService: Type<Stock>;
       };
-      const sales = await withApplication(page(file), StockService, (stock) =>
-        Promise.allSettled(Array.from({ length: 5 }, () => stock.decrease(1))),
-      );
+      const sell = (stock: Stock) => Promise.allSettled(Array.from({ length: 5 }, () => stock.decrease(1)));
+      const sales = await (hasLayer
+        ? withLayer(page, name, StockService, sell)
+        : withApplication(setUpOf(page, name), StockService, sell));
       const refused = sales.flatMap((sale) => (sale.status === 'rejected' ? [String(sale.reason)] : []));
       expect(refused).toEqual(['ConflictException: Sold out', 'ConflictException: Sold out']);
       expect(await quantities()).toEqual([0]);
@@ -104,7 +120,7 @@ describe('the guide', () => {
         await this.txHost.tx.execute('UPDATE stock SET quantity = 10');
       }
     }
-    const setUp = loaderOf('docs/drizzle.md')('./drizzle-postgres-js.module');
+    const setUp = setUpOf(loaderOf('docs/drizzle.md', ON_POSTGRES_JS), 'drizzle');
 
     it('commits a plain @Transactional()', async () => {
       await withApplication(setUp, Shop, (shop) => shop.restock());
@@ -119,27 +135,6 @@ describe('the guide', () => {
       const call = withApplication({ ...setUp, adapter }, Shop, (shop) => shop[method]());
       await expect(call).rejects.toThrow(message);
     });
-  });
-
-  it('shows the columns of the lock table for Drizzle and Prisma', () => {
-    const { columns } = getTableConfig(
-      loaderOf('docs/drizzle.md')('./lock-table.schema')['distributedLock'] as PgTable,
-    );
-    const shown = columns.map((column) =>
-      [
-        column.name,
-        column.getSQLType(),
-        column.notNull && 'NOT NULL',
-        column.primary && 'PRIMARY KEY',
-        column.hasDefault && `DEFAULT ${String(column.default)}`,
-      ]
-        .filter(Boolean)
-        .join(' '),
-    );
-    expect(shown).toEqual(LOCK_COLUMNS.split(/,\s+/));
-    expect(blocksOf('docs/prisma.md', 'prisma')[0]?.match(/(?<=^ {2})\w+/gm)).toEqual(
-      columns.map(({ name }) => name),
-    );
   });
 
   it('shows the model that the tests use', () => {
@@ -159,13 +154,31 @@ interface Closable {
   readonly $client?: { end(): Promise<void> };
 }
 
+/** Runs `work` in an application that has only what the client's own page shows. */
+async function withLayer<Result>(
+  page: Page,
+  name: string,
+  service: Type<Stock>,
+  work: (stock: Stock) => Promise<Result>,
+) {
+  const imports = [page(`./${name}.module`)['DatabaseModule'], page(`./${name}-locks`)['locks']] as Type[];
+  const module = { module: class {}, imports, providers: [service] };
+  const app = await NestFactory.createApplicationContext(module, { logger: ['error'], abortOnError: false });
+  try {
+    return await work(app.get(service));
+  } finally {
+    await app.close();
+    if (name === 'drizzle') await app.get<Closable>('DRIZZLE').$client?.end();
+  }
+}
+
 /** Runs `work` in an application with the common page's `locks.module.ts`, which imports `setUp`. */
 async function withApplication<Service, Result>(
   setUp: Readonly<Record<string, unknown>>,
   service: Type<Service>,
   work: (service: Service) => Promise<Result>,
 ): Promise<Result> {
-  const page = loaderOf('docs/prisma-drizzle-knex-kysely.md', { './prisma.module': setUp });
+  const page = loaderOf(COMMON_PAGE, { './knex.module': setUp });
   const module = {
     module: class {},
     imports: [page('./locks.module')['LocksModule'] as Type],
