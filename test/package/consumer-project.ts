@@ -5,6 +5,7 @@ import { deadLinksOf, manualIn } from '../docs/links.js';
 import { snippetsOf } from '../docs/page.js';
 import type { Consumer, Format, Installer, Resolution } from './consumers.js';
 import { ROOT } from './packed-library.js';
+import { generatePrismaClient } from './prisma-client.js';
 import { endingOf, type Program, run } from './program.js';
 import provideAll from '../support/servers/provide-all.js';
 
@@ -64,6 +65,7 @@ export class ConsumerProject {
     await run({ file, args, cwd: this.folder, limit: 600_000 });
     const uninvited = without.filter((name) => existsSync(join(this.folder, 'node_modules', name)));
     if (uninvited.length > 0) throw new Error(`Installed without being asked for: ${uninvited.join(', ')}`);
+    if ('prisma' in dependencies) await generatePrismaClient(this.folder, this.manifestOf('prisma').version);
     for (const format of formats) this.lay(format);
     const { version } = this.manifestOf('@nestjs/core');
     return version;

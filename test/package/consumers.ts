@@ -1,5 +1,5 @@
 /** The application that a consumer runs: the file of that name in the folder `consumer`. */
-export type Play = 'redis' | 'typeorm' | 'every-entry' | 'old-packages' | 'events';
+export type Play = 'redis' | 'typeorm' | 'every-entry' | 'old-packages' | 'events' | 'clients';
 
 export type Format = 'CommonJS' | 'ESM';
 
@@ -133,6 +133,29 @@ function withEvents(version: number, nest: Consumer['dependencies']): Consumer {
   };
 }
 
+/** The private members of both clients may differ between their versions. */
+function withClients(
+  prisma: number,
+  drizzle: string,
+  nest: Consumer['dependencies'],
+  format: Format,
+): Consumer {
+  return {
+    name: `Prisma ${prisma} and Drizzle`,
+    play: 'clients',
+    formats: [format],
+    resolutions: [NODENEXT],
+    dependencies: {
+      ...nest,
+      ...Object.fromEntries(
+        ['prisma', '@prisma/client', '@prisma/adapter-pg'].map((name) => [name, `^${prisma}.0.0`]),
+      ),
+      ...{ 'drizzle-orm': drizzle, pg: '^8.0.0', '@types/pg': '^8.0.0', ioredis: '^5.4.0' },
+    },
+    without: [...NO_TYPEORM, 'nestjs-cls', '@nestjs-cls/transactional'],
+  };
+}
+
 /** Each Nest with Redis alone and with TypeORM alone. Then all optional packages, new and old. */
 export const CONSUMERS: readonly Consumer[] = [
   {
@@ -202,6 +225,8 @@ export const CONSUMERS: readonly Consumer[] = [
   },
   withEvents(11, NEST_11),
   withEvents(12, NEST_12),
+  withClients(6, '^0.36.0', NEST_11, 'CommonJS'),
+  withClients(7, '^0.45.0', NEST_12, 'ESM'),
   EVERYTHING,
   { ...EVERYTHING, name: 'Nest 12, from git', fromGit: true, resolutions: [NODENEXT], without: NO_SHOP },
   OLD_PACKAGES,

@@ -20,6 +20,8 @@ import { openTelemetry } from 'nestjs-distributed-lock/opentelemetry';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { quorumLock as aliasedQuorumLock } from 'nestjs-distributed-lock/redlock';
+import { drizzleTransactions } from 'nestjs-distributed-lock/drizzle';
+import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
 import { lockTableMigration, sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { LockHealthIndicator } from 'nestjs-distributed-lock/terminus';
@@ -116,7 +118,13 @@ export async function play(): Promise<void> {
       'rows',
       'sql',
     ]);
-    for (const made of [mikroOrmTransactions(), sequelizeTransactions(), lockTableMigration.up])
+    for (const made of [
+      mikroOrmTransactions(),
+      sequelizeTransactions(),
+      prismaTransactions('DB'),
+      drizzleTransactions('DB'),
+      lockTableMigration.up,
+    ])
       assert.equal(typeof made, 'function');
     assert.equal(LockTableSchema.meta.tableName, 'distributed_lock');
     assert.equal(aliasedQuorumLock, quorumLock);
