@@ -1,4 +1,5 @@
 import type { Benchmark } from '../benchmark';
+import { clients } from './clients';
 import { cost } from './cost';
 import { database } from './database';
 import { decorator } from './decorator';
@@ -34,6 +35,7 @@ export const ALL_BENCHMARKS: readonly Benchmark[] = [
   decorator,
   lockless,
   entities,
+  clients,
   database,
   lease,
   pool,
