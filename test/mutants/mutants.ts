@@ -311,7 +311,7 @@ export const MUTANTS: readonly Mutant[] = [
     caughtBy: {
       file: `${REDIS}/redis-lock.strategy.spec.ts`,
       title: 'aborts the signal before other calls can get the lock, when Redis is down',
-      because: /Waited \d+ ms in vain: lost\./,
+      because: /Expected: true\s+Received: false/,
     },
   },
   {
