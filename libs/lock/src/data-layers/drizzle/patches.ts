@@ -64,12 +64,16 @@ function patchStatement(statement: Prepared, layer: Joining, prepareOn: (tx: Dat
     const tx = layer.joined();
     return tx && Object.assign(prepareOn(tx), { joinsNotNullableMap: statement.joinsNotNullableMap });
   };
-  statement.execute = (...args) => {
+  // V8 puts a function that is written directly into a property among the old objects, where it would keep each statement alive.
+  const executeJoined: Prepared['execute'] = (...args) => {
     const moved = joined();
     return moved === undefined ? execute.apply(statement, args) : asClientQuery(() => moved.execute(...args));
   };
-  if (iterator !== undefined)
-    statement.iterator = (...args) => joined()?.iterator?.(...args) ?? iterator.apply(statement, args);
+  statement.execute = executeJoined;
+  if (iterator === undefined) return;
+  const iterateJoined: typeof iterator = (...args) =>
+    joined()?.iterator?.(...args) ?? iterator.apply(statement, args);
+  statement.iterator = iterateJoined;
 }
 
 const sessionsByPool = new WeakMap<
