@@ -24,9 +24,13 @@ import { refusalCases } from './refusal.cases';
 /** The harder setting of MySQL and MariaDB: a lock wait that times out ends the whole transaction. */
 export const ROLLBACK_ON_TIMEOUT = { args: ['--innodb-rollback-on-timeout'] };
 
-export function transactionCases(name: string, start: Parameters<LockBench['open']>[0]): void {
+export function transactionCases(
+  name: string,
+  start: Parameters<LockBench['open']>[0],
+  hasClient: (client: string) => boolean = () => true,
+): void {
   const database = new LockBench();
-  const setups = allSetupsOn(name === 'PostgreSQL');
+  const setups = allSetupsOn(name === 'PostgreSQL').filter(({ client }) => hasClient(client));
   let redis: SharedServer;
 
   beforeAll(async () => {
