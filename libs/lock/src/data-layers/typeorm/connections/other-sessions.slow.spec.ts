@@ -5,10 +5,13 @@ import { Logger } from '@nestjs/common';
 import type { LockStrategy, StrategyLease } from 'nestjs-distributed-lock';
 import { eventually } from 'test/support/eventually';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
+import { cancelPatiently } from 'test/support/typeorm/patient-cancellation';
 import { Stock } from 'test/support/typeorm/stock.entity';
 import type { LockLink } from './lock-link.js';
 
 beforeAll(() => void Logger.overrideLogger(false));
+
+cancelPatiently();
 
 /** Writes another number of the connection into what the server says at the login, as PgBouncer and ProxySQL do. */
 function renumber(answer: Buffer, number: number, isPostgres: boolean): boolean {

@@ -2,6 +2,7 @@ import { eventually } from 'test/support/eventually';
 import { type PgbouncerServer, startPgbouncer } from 'test/support/servers/pgbouncer-server';
 import { anyPostgres, LockBench, outcome, wish } from 'test/support/typeorm/lock-bench';
 import { openDataSource } from 'test/support/typeorm/lock-data-source';
+import { cancelPatiently } from 'test/support/typeorm/patient-cancellation';
 import { Stock } from 'test/support/typeorm/stock.entity';
 import type { DataSource } from 'typeorm';
 
@@ -19,6 +20,7 @@ describe('typeormLock behind PgBouncer', () => {
     bouncer = await startPgbouncer(bench.server.url);
     behind = await openDataSource(bouncer.url);
   });
+  cancelPatiently();
   afterEach(() => bench.clear());
   afterAll(async () => {
     await behind?.destroy();

@@ -5,6 +5,7 @@ import { type DataSource, EntitySchema, type TransactionCommitEvent } from 'type
 import { compiledWorker } from 'test/support/compiled-worker';
 import { eventually } from 'test/support/eventually';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
+import { cancelPatiently } from 'test/support/typeorm/patient-cancellation';
 import { Order, Stock } from 'test/support/typeorm/stock.entity';
 import { beforeTimer } from 'test/support/before-timer';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../../contracts/lock-strategy.js';
@@ -454,6 +455,8 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
 
   describe('an abort', () => {
     const reason = new Error('hung up');
+
+    cancelPatiently();
 
     it('during the wait in the database leaves holder and pool alone', async () => {
       const dataSource = await bench.openDataSource({ poolSize: 2 });
