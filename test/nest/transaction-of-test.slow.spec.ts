@@ -144,6 +144,12 @@ describeOnDatabases('transaction: true under replaceLocks()', (bench, isPostgres
     });
 
     if (isPostgres) {
+      it('lets the test write after a read-only call', async () => {
+        await call('key', () => source.query('SET TRANSACTION READ ONLY'));
+        await save('a');
+        expect(await stored()).toBe('a,seed');
+      });
+
       it('fails a call that has caught a failed statement', async () => {
         await expect(
           call('key', () => save('a').then(() => outcome(source.query('SELECT 1 / 0')))),

@@ -62,8 +62,13 @@ class SqliteTransactions extends LockTransactions {
 
   private runInTest<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> | undefined {
     const testRunner = this.configured.runnerOfTest?.(request.dataSource);
+    if (testRunner === undefined) return undefined;
+    const { options } = this.configured.typeormSourceOf?.(request.dataSource) as Pick<
+      SqliteSource,
+      'options'
+    >;
     const run = (): Promise<T> => this.configured.run({ ...request, testRunner }, work);
-    return testRunner && connectionOfTest(testRunner).run(request, run, true);
+    return connectionOfTest(testRunner, options.type === 'postgres').run(request, run, true);
   }
 
   private sqliteOf(name: string | undefined): SingleConnection | undefined {

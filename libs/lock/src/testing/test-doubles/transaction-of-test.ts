@@ -12,20 +12,31 @@ const connections = new WeakMap<TestRunner, SingleConnection>();
 
 let savepoints = 0;
 
-export function connectionOfTest(runner: TestRunner): SingleConnection {
+export function connectionOfTest(runner: TestRunner, isPostgres: boolean): SingleConnection {
   const connection =
-    connections.get(runner) ?? new SingleConnection("a test's own transaction", () => begin(runner));
+    connections.get(runner) ??
+    new SingleConnection("a test's own transaction", () => begin(runner, isPostgres));
   connections.set(runner, connection);
   return connection;
 }
 
 /** Not by `startTransaction()`: if the test ended during a call, its rollback would end only that savepoint. */
-async function begin(runner: TestRunner): Promise<Begun> {
-  const send = async (sql: string): Promise<void> => {
-    if (runner.isTransactionActive) await runner.query(sql);
-  };
+async function begin(runner: TestRunner, isPostgres: boolean): Promise<Begun> {
+  const send = async (sql: string): Promise<unknown> => (runner.isTransactionActive ? runner.query(sql) : []);
   const savepoint = `SAVEPOINT locked_call_${(savepoints += 1)}`;
   await send(savepoint);
-  // A RELEASE would also end the savepoints of code beside the call. The SELECT fails after a failed statement, as a commit does.
-  return { commit: () => send('SELECT 1'), rollBack: () => send(`ROLLBACK TO ${savepoint}`) };
+  return {
+    // A RELEASE would also end the savepoints of code beside the call. But nothing else ends a `SET TRANSACTION READ ONLY`.
+    async commit(): Promise<void> {
+      if (!isPostgres) return;
+      // This also fails after a failed statement, as a commit does.
+      const readOnly = (await send(
+        "SELECT 1 WHERE current_setting('transaction_read_only') = 'on'",
+      )) as readonly unknown[];
+      if (readOnly.length > 0) await send(`RELEASE ${savepoint}`);
+    },
+    async rollBack(): Promise<void> {
+      await send(`ROLLBACK TO ${savepoint}`);
+    },
+  };
 }
