@@ -2,12 +2,14 @@ import { startMariadb } from '../../../test/support/servers/mariadb-server';
 import { startMysql } from '../../../test/support/servers/mysql-server';
 import { startPostgres } from '../../../test/support/servers/postgres-server';
 import { provideServer } from '../../../test/support/servers/provide-servers';
+import { TcpProxy } from '../../../test/support/tcp-proxy';
 import { isWanted, type Benchmark, type Report, type Settings, type Target } from '../benchmark';
 import { medianRatio } from '../measuring/statistics';
 import { digits, times } from '../report/tables';
 import { Worker } from '../workers/team';
 import { sentence } from '../workers/worker';
-import type { LoopInput, LoopResult, OpenInput, Way } from './database.worker';
+import type { LoopInput, LoopResult, OpenInput } from './database.worker';
+import type { Store } from './sale-network';
 
 const DATABASES = [
   { database: 'PostgreSQL', start: () => startPostgres() },
@@ -28,15 +30,22 @@ const DATABASES = [
   },
 ];
 const MODES = [
-  { label: '1 key', keys: 1, work: 'none' },
-  { label: '64 keys', keys: 64, work: 'none' },
-  { label: '1 key, sale', keys: 1, work: 'sell' },
-  { label: '64 keys, sale', keys: 64, work: 'sell' },
+  { label: '1 key', keys: 1, work: 'none', hasNetwork: false },
+  { label: '64 keys', keys: 64, work: 'none', hasNetwork: false },
+  { label: '1 key, sale', keys: 1, work: 'sell', hasNetwork: false },
+  { label: '64 keys, sale', keys: 64, work: 'sell', hasNetwork: false },
+  { label: '64 keys, sale, network', keys: 64, work: 'sell', hasNetwork: true },
 ] as const;
-const WAYS: readonly Way[] = ['typeorm', 'typeorm, mapped row', 'by hand'];
 const MIN_MYSQL_SHARE = 0.9;
 const CALLERS = 64;
 const POOL_SIZE = 10;
+const SET_UPS: readonly SetUp[] = [
+  { label: 'default', way: 'typeorm', poolSize: POOL_SIZE },
+  // Locked calls leave the last connection of a pool free.
+  { label: 'equal connections', way: 'typeorm', poolSize: POOL_SIZE + 1, maxConnections: POOL_SIZE },
+  { label: 'default, mapped row', way: 'typeorm, mapped row', poolSize: POOL_SIZE },
+  { label: 'by hand', way: 'by hand', poolSize: POOL_SIZE },
+];
 const ROUNDS = 5;
 /** Rounds that don't count, because Node optimizes TypeORM and the lock for several seconds. */
 const WARM_UP_ROUNDS = 2;
@@ -44,13 +53,16 @@ const WARM_UP_ROUNDS = 2;
 export const database: Benchmark = {
   name: 'database',
   subject: 'typeormLock against a hand-written transaction with pessimistic_write, 64 callers, a pool of 10',
-  seconds: 225,
+  seconds: 315,
   run,
 };
 
-interface Standing {
+interface SetUp extends Pick<OpenInput, 'way' | 'poolSize' | 'maxConnections'> {
+  readonly label: string;
+}
+
+interface Standing extends SetUp {
   readonly database: string;
-  readonly way: Way;
   readonly worker: Worker;
   readonly rates: number[][];
   error: string | undefined;
@@ -59,8 +71,9 @@ interface Standing {
 async function run(settings: Settings): Promise<Report> {
   const standings: Standing[] = [];
   const errors: Record<string, string> = {};
-  const ways = WAYS.filter((way) => way === 'by hand' || isWanted(settings, way));
-  const part = settings.seconds / (DATABASES.length * ways.length * MODES.length * (ROUNDS + WARM_UP_ROUNDS));
+  const setUps = SET_UPS.filter(({ way }) => way === 'by hand' || isWanted(settings, way));
+  const part =
+    settings.seconds / (DATABASES.length * setUps.length * MODES.length * (ROUNDS + WARM_UP_ROUNDS));
   for (const { database: name, start } of DATABASES) {
     settings.progress(`start ${name}`);
     const server = await start().catch((error: unknown) => {
@@ -69,12 +82,12 @@ async function run(settings: Settings): Promise<Report> {
     });
     if (server === undefined) continue;
     try {
-      const own = ways.map((way): Standing => {
+      const own = setUps.map((setUp): Standing => {
         const worker = new Worker('benchmarks/database.worker');
-        return { database: name, way, worker, rates: MODES.map(() => []), error: undefined };
+        return { ...setUp, database: name, worker, rates: MODES.map(() => []), error: undefined };
       });
       standings.push(...own);
-      await play(own, { url: server.url, part, settings });
+      await play(own, server, part, settings);
     } finally {
       await server.stop();
     }
@@ -82,28 +95,48 @@ async function run(settings: Settings): Promise<Report> {
   return report(standings, errors);
 }
 
+/** Plays on loopback, and then lets the same warm processes connect through a proxy that delays each message. */
 async function play(
   standings: readonly Standing[],
-  { url, part, settings }: { readonly url: string; readonly part: number; readonly settings: Settings },
+  server: Store,
+  part: number,
+  settings: Settings,
 ): Promise<void> {
+  const proxy = await TcpProxy.open(server);
+  proxy.slowDown(() => settings.delay);
   try {
-    for (const [at, { worker, way }] of standings.entries()) {
-      const input: OpenInput = { url, way, poolSize: POOL_SIZE, prepare: at === 0 };
-      await worker.ask('open', input);
-    }
-    for (let round = -WARM_UP_ROUNDS; round < ROUNDS; round += 1) {
-      settings.progress(
-        `${standings[0]?.database}: ${round < 0 ? 'warm up' : `round ${round + 1} of ${ROUNDS}`}`,
-      );
-      for (const [at, { keys, work }] of MODES.entries()) {
-        for (const standing of standings) {
-          const rate = await loop(standing, { callers: CALLERS, keys, work, seconds: part });
-          if (round >= 0 && rate !== undefined) standing.rates[at]?.push(rate);
-        }
+    for (const hasNetwork of [false, true]) {
+      const url = Object.assign(new URL(server.url), { port: (hasNetwork ? proxy : server).port }).href;
+      for (const [at, { worker, way, poolSize, maxConnections }] of standings.entries()) {
+        const input: OpenInput = { url, way, poolSize, maxConnections, prepare: at === 0 && !hasNetwork };
+        await worker.ask('open', input);
       }
+      await playRounds(standings, hasNetwork, part, settings);
+      for (const { worker } of standings) await worker.ask('close', undefined);
     }
   } finally {
     for (const { worker } of standings) await worker.kill();
+    await proxy.close();
+  }
+}
+
+async function playRounds(
+  standings: readonly Standing[],
+  hasNetwork: boolean,
+  seconds: number,
+  settings: Settings,
+): Promise<void> {
+  for (let round = -WARM_UP_ROUNDS; round < ROUNDS; round += 1) {
+    settings.progress(
+      `${standings[0]?.database}: ${round < 0 ? 'warm up' : `round ${round + 1} of ${ROUNDS}`}`,
+    );
+    for (const [at, mode] of MODES.entries()) {
+      if (mode.hasNetwork !== hasNetwork) continue;
+      for (const standing of standings) {
+        const rate = await loop(standing, { callers: CALLERS, keys: mode.keys, work: mode.work, seconds });
+        if (round >= 0 && rate !== undefined) standing.rates[at]?.push(rate);
+      }
+    }
   }
 }
 
@@ -128,7 +161,7 @@ function report(standings: readonly Standing[], errors: Readonly<Record<string, 
   };
   const ran = standings.filter(({ error }) => error === undefined);
   const shares = ran.flatMap((mysql) => {
-    const mariadb = ran.find(({ database: name, way }) => name === 'MariaDB' && way === mysql.way);
+    const mariadb = ran.find(({ database: name, label }) => name === 'MariaDB' && label === mysql.label);
     if (mysql.database !== 'MySQL' || mysql.way === 'by hand' || mariadb === undefined) return [];
     return MODES.map((_, mode) => ratio(mysql, mode) / ratio(mariadb, mode));
   });
@@ -148,9 +181,7 @@ function report(standings: readonly Standing[], errors: Readonly<Record<string, 
           ...standings
             .filter(({ way, error }) => way !== 'by hand' || error !== undefined)
             .map((standing) => [
-              standing.way === 'typeorm'
-                ? standing.database
-                : `${standing.database}, ${standing.way.replace('typeorm, ', '')}`,
+              `${standing.database}, ${standing.label}`,
               ...(standing.error === undefined
                 ? MODES.map((_, mode) => digits(ratio(standing, mode)))
                 : [standing.error]),

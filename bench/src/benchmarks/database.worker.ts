@@ -13,6 +13,7 @@ export interface OpenInput {
   readonly url: string;
   readonly way: Way;
   readonly poolSize: number;
+  readonly maxConnections?: number;
   /** Whether this one makes the tables. */
   readonly prepare: boolean;
 }
@@ -74,9 +75,9 @@ const StockEntity = new EntitySchema<Stock>({
 let dataSource: DataSource;
 let locked: (id: number, work: (row: Row) => Promise<void>) => Promise<void>;
 
-serve({ open, loop, storm });
+serve({ open, loop, storm, close: (): Promise<void> => dataSource.destroy() });
 
-async function open({ url, way, poolSize, prepare }: OpenInput): Promise<void> {
+async function open({ url, way, poolSize, maxConnections, prepare }: OpenInput): Promise<void> {
   dataSource = await new DataSource({
     type: (['mariadb', 'mysql'] as const).find((type) => url.startsWith(type)) ?? 'postgres',
     url,
@@ -92,7 +93,7 @@ async function open({ url, way, poolSize, prepare }: OpenInput): Promise<void> {
       .insert(Array.from({ length: ROWS }, (_, id) => ({ id: id + 1, quantity: FULL })));
   }
   if (way === 'by hand') return byHand();
-  await byStrategy(way);
+  await byStrategy(way, maxConnections);
 }
 
 /** What people write without the library. */
@@ -112,8 +113,9 @@ function byHand(): void {
     });
 }
 
-async function byStrategy(way: Way): Promise<void> {
-  const strategy: LockStrategy = typeormLock(way === 'typeorm' ? {} : { resources: { stock: StockEntity } })({
+async function byStrategy(way: Way, maxConnections: number | undefined): Promise<void> {
+  const resources = way === 'typeorm' ? undefined : { stock: StockEntity };
+  const strategy: LockStrategy = typeormLock({ resources, maxConnections })({
     strategy: 'typeorm',
     get: <T>() => dataSource as T,
   });
