@@ -1,5 +1,10 @@
+import type { Type } from '@nestjs/common';
+import { Test } from '@nestjs/testing';
+import { TypeOrmModule } from '@nestjs/typeorm';
 import { knex } from 'knex';
-import { createLocks, memoryLock, outsideLocks } from 'nestjs-distributed-lock';
+import { createLocks, LockModule, memoryLock, outsideLocks } from 'nestjs-distributed-lock';
+import { InstallDistributedLock1798156800000, typeormLock } from 'nestjs-distributed-lock/typeorm';
+import { DataSource } from 'typeorm';
 import { eventually } from '../support/eventually';
 import { sharedPostgres } from '../support/servers/shared-server';
 import { loaderOf } from './page';
@@ -23,6 +28,37 @@ it('sends a lazy query only as rule 3 shows, and logs its error', async () => {
     expect(await db('audit')).toEqual([{ id: 2 }]);
   } finally {
     await db.destroy();
+    await server.stop();
+  }
+});
+
+it('pays an invoice once under parallel calls, as rule 5 shows', async () => {
+  const { InvoicePayments } = loaderOf('docs/five-rules.md')('./invoice-payments') as {
+    InvoicePayments: Type<{ pay(id: number): Promise<void> }>;
+  };
+  const server = await sharedPostgres();
+  const app = await Test.createTestingModule({
+    imports: [
+      TypeOrmModule.forRoot({
+        type: 'postgres',
+        url: server.url,
+        migrations: [InstallDistributedLock1798156800000],
+        migrationsRun: true,
+      }),
+      LockModule.forRoot({ strategy: typeormLock(), defaults: { waitTime: '1m' } }),
+    ],
+    providers: [InvoicePayments],
+  }).compile();
+  try {
+    await app.init();
+    const db = app.get(DataSource);
+    await db.query('CREATE TABLE invoice AS SELECT 1 AS id, false AS paid');
+    await db.query('CREATE TABLE payment (invoice_id int)');
+    await Promise.all(Array.from({ length: 8 }, () => app.get(InvoicePayments).pay(1)));
+    expect(await db.query('SELECT invoice_id FROM payment')).toEqual([{ invoice_id: 1 }]);
+    expect(await db.query('SELECT paid FROM invoice')).toEqual([{ paid: true }]);
+  } finally {
+    await app.close();
     await server.stop();
   }
 });
