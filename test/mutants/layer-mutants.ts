@@ -103,7 +103,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   layerThat(
     'takes the connection of a hook in a pool that moves',
     ['typeorm/data-source-record', 'nextRequestOf(dataSource)', 'dataSource'],
-    test('tenants/full-pools', 'keep the tenant of a hook that waits', 'beside other code'),
+    test('tenants/full-pools', 'keep the tenant of a hook that waits in', 'beside other code'),
   ),
   pastTheGate('Prisma', 'clients/prisma', 'gate.query('),
   pastTheGate('Drizzle', 'clients/drizzle', '=>\n      gate.query('),

@@ -87,6 +87,7 @@ describeOnDatabases('calls on a full pool', (bench, isPostgres) => {
   describe('beside other code', () => {
     const set = `SET ${isPostgres ? 'app.' : '@'}tenant = 'a'`;
     const who = `SELECT ${isPostgres ? "current_setting('app.tenant', true)" : '@tenant'} AS name`;
+    const slowQuery = `SELECT ${isPostgres ? 'pg_sleep' : 'SLEEP'}(4)`;
 
     it.each(['a query', 'a call', 'the query of a delayed event'])(
       'succeed if an end hook awaits %s',
@@ -119,30 +120,33 @@ describeOnDatabases('calls on a full pool', (bench, isPostgres) => {
       },
     );
 
-    it.each(['waits in a pool that moves', 'needs nothing of a pool that stands still'])(
-      'keep the tenant of a hook that %s',
-      async (kind) => {
-        const source = await bench.openDataSource({ poolSize: 2 });
-        const call = await startCalls(source, {});
-        const occupy = async (duration: number) => {
-          const runner = source.createQueryRunner();
-          await runner.connect().then(() => sleep(duration));
-          await runner.release();
-        };
-        const asOtherCode = AsyncLocalStorage.snapshot();
-        let seen: unknown;
-        source.subscribers.push({
-          async afterTransactionCommit({ queryRunner }) {
-            await source.query('SELECT 1');
-            if (kind.includes('moves')) await times(12, () => occupy(450));
-            else await asOtherCode(() => Promise.all([occupy(4_000), occupy(0)]));
-            seen = await queryRunner.query(who);
-          },
-        });
-        await call('key', () => source.query(set));
-        expect(seen).toEqual([{ name: 'a' }]);
-      },
-    );
+    it.each([
+      'waits in a pool that moves',
+      'waits behind a slow query',
+      'needs nothing of a pool that stands still',
+    ])('keep the tenant of a hook that %s', async (kind) => {
+      const source = await bench.openDataSource({ poolSize: 2 });
+      const call = await startCalls(source, {});
+      const occupy = async (duration: number) => {
+        const runner = source.createQueryRunner();
+        await runner.connect().then(() => sleep(duration));
+        await runner.release();
+      };
+      const asOtherCode = AsyncLocalStorage.snapshot();
+      let seen: unknown;
+      source.subscribers.push({
+        async afterTransactionCommit({ queryRunner }) {
+          await source.query('SELECT 1');
+          if (kind.includes('moves')) await times(12, () => occupy(450));
+          else if (kind.includes('slow'))
+            await Promise.all([asOtherCode(() => source.query(slowQuery)), occupy(0)]);
+          else await asOtherCode(() => Promise.all([occupy(4_000), occupy(0)]));
+          seen = await queryRunner.query(who);
+        },
+      });
+      await call('key', () => source.query(set));
+      expect(seen).toEqual([{ name: 'a' }]);
+    });
   });
 
   if (!isPostgres) return;

@@ -9,19 +9,28 @@ describe('the watch of a pool', () => {
   afterEach(() => jest.useRealTimers());
 
   it.each([
-    [1, 3_000],
-    [3, 1_000],
-  ])('frees %i of 4 connections after one standstill of %i ms', (hooks, limit) => {
-    const [pool, giveUp] = [new PoolWatch(), jest.fn()];
-    let next: object;
-    pool.live = { size: () => 4, hasQueue: () => true, nextRequest: () => next };
-    for (let count = 0; count < hooks; count += 1)
-      Object.assign(pool.beginCall({}), { giveUp, hookWaits: [() => true] });
-    for (next of [{}, {}, {}]) jest.advanceTimersByTime(limit);
-    expect(giveUp).not.toHaveBeenCalled();
-    jest.advanceTimersByTime(100);
-    expect(giveUp).toHaveBeenCalledTimes(hooks);
-  });
+    [1, 3_000, false],
+    [3, 1_000, false],
+    [3, 10_900, true],
+  ])(
+    'frees %i of 4 connections after one standstill of %i ms (a query runs: %s)',
+    (hooks, limit, runsQuery) => {
+      const [pool, giveUp] = [new PoolWatch(), jest.fn()];
+      let next: object;
+      pool.live = {
+        size: () => 4,
+        hasQueue: () => true,
+        nextRequest: () => next,
+        runsQuery: () => runsQuery,
+      };
+      for (let count = 0; count < hooks; count += 1)
+        Object.assign(pool.beginCall({}), { giveUp, hookWaits: [() => true] });
+      for (next of [{}, {}, {}]) jest.advanceTimersByTime(limit);
+      expect(giveUp).not.toHaveBeenCalled();
+      jest.advanceTimersByTime(100);
+      expect(giveUp).toHaveBeenCalledTimes(hooks);
+    },
+  );
 
   it("names a query on the client if calls fill a pool that can't be asked", () => {
     const pool = Object.assign(new PoolWatch(), { size: 2 });

@@ -20,6 +20,8 @@ export interface LivePool {
   hasQueue(): boolean;
   /** The request that gets the next connection. The pool **stands still** while that is the same one. */
   nextRequest(): object | undefined;
+  /** Whether a connection waits for the server. The pool may then move again by itself. */
+  runsQuery(): boolean;
 }
 
 /**
@@ -99,7 +101,9 @@ export class PoolWatch {
       const next = pool.nextRequest();
       stillFor = next !== undefined && next === last ? stillFor + LOOK_MS : 0;
       last = next;
-      this.lookAtHooks(stillFor > 0, pool.size());
+      // A running query may also wait for a row of code that waits for the pool, so it counts only for a while.
+      const isSlow = stillFor > 0 && stillFor < HANG_MS && pool.runsQuery();
+      if (!isSlow) this.lookAtHooks(stillFor > 0, pool.size());
       if (stillFor >= HANG_MS && performance.now() >= this.warnedAt + WARNING_INTERVAL_MS)
         this.warn('the pool has given out none', stillFor);
     }, LOOK_MS).unref();

@@ -4,7 +4,7 @@ import type { SqlFamily } from '../../sql/statements.js';
 import { TransactionSource, type Wording } from '../../transactions/transaction-source.js';
 import type { Transaction } from '../../transactions/transaction.js';
 import type { AssumedTransaction } from './joining/assumed-transaction.js';
-import { nextRequestOf, poolQueueOf, poolSizeOf } from './pools.js';
+import { nextRequestOf, poolQueueOf, poolSizeOf, runsQuery, waitsForPool } from './pools.js';
 import { familyOf, type Runner, type Source } from './private-members.js';
 
 /** The async context in which another library keeps the manager of its transaction. */
@@ -70,6 +70,7 @@ export class DataSourceRecord extends TransactionSource {
     this.pool.live = {
       size: () => poolSizeOf(dataSource),
       hasQueue: () => poolQueueOf(dataSource) !== undefined,
+      runsQuery: () => runsQuery(dataSource),
       nextRequest: () => nextRequestOf(dataSource),
     };
   }
@@ -83,6 +84,16 @@ export class DataSourceRecord extends TransactionSource {
   /** Creates a query runner as the application does, with a connection of its own also inside a lock's transaction. */
   createOwnRunner(): Runner {
     return runAt(undefined, () => this.dataSource.createQueryRunner());
+  }
+
+  /** A runner that only shows what the application's wrappers make of a new one. It is released if a wrapper has begun to connect it. */
+  sampleRunner(): Runner {
+    const runner = this.createOwnRunner();
+    if (waitsForPool(runner)) {
+      const releasing = runAt(undefined, () => runner.connect().finally(() => runner.release()));
+      releasing.catch(() => undefined);
+    }
+    return runner;
   }
 }
 

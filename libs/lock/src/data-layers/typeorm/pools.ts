@@ -14,12 +14,16 @@ interface PgPool {
   readonly options?: { readonly max?: number | string };
   readonly totalCount?: number;
   readonly idleCount?: number;
+  readonly _clients?: readonly { readonly readyForQuery?: boolean }[];
   readonly _pendingQueue?: PoolQueue;
 }
 
 interface Mysql2Pool {
   readonly config?: { readonly connectionLimit?: number };
-  readonly _allConnections?: { readonly length: number };
+  readonly _allConnections?: {
+    readonly length: number;
+    toArray?(): readonly { readonly _command?: object | null }[];
+  };
   readonly _freeConnections?: { readonly length: number };
   readonly _connectionQueue?: PoolQueue;
 }
@@ -73,6 +77,15 @@ export function nextRequestOf(source: Source): object | undefined {
 /** Only `pg` queues requests although it has an idle connection. */
 export function hasIdleConnection(source: Source): boolean {
   return (poolOf(source)?.idleCount ?? 0) > 0;
+}
+
+/** Whether one of the pool's connections waits for the server's answer. */
+export function runsQuery(source: Source): boolean {
+  const { _clients: ofPg = [], _allConnections: ofMysql2 } = poolOf(source) ?? {};
+  return (
+    ofPg.some((each) => each.readyForQuery === false) ||
+    (ofMysql2?.toArray?.() ?? []).some((each) => each._command)
+  );
 }
 
 /** Whether a runner has asked this pool for a connection, and has none yet. */

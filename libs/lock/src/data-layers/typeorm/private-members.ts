@@ -19,6 +19,7 @@
  * | the `queryRunner` of repositories and query builders | find those that the manager of a savepoint returns |
  * | `_pendingQueue` and `_connectionQueue` of pools, `poolCluster._nodes` | keep a call's place in the pool's queue (`connections/pool-place.ts`) |
  * | `options.max`, `config.connectionLimit` and `_freeConnections` of pools | read the pool's size and use (`pools.ts`) |
+ * | `readyForQuery` and `_command` of a pool's connections | tell a slow pool from a stuck one (`pools.ts`) |
  * | `databaseConnectionPromise` and `mode` of a query runner | tell that it waits for the primary's pool |
  * | `releasePostgresConnection` of a query runner | free the pool of a connection whose wrapped `release()` has thrown |
  * | the texts with which a query runner begins and ends a transaction | replace them with the lock's (`connections/call-runner.ts`) |
