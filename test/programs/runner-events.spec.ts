@@ -33,6 +33,10 @@ describeRunners('The subscribers of several runners in a call', (bench) => {
     return heard;
   }
 
+  const listOf = ({ data }: QueryRunner) => (data['list'] ??= []) as string[];
+  const collect = ({ queryRunner, entity }: { queryRunner: QueryRunner; entity: { buyer: string } }) =>
+    void listOf(queryRunner).push(entity.buyer);
+
   afterEach(unwrapAll);
 
   describe.each<[string, (work: Work) => Promise<unknown>]>([
@@ -62,6 +66,65 @@ describeRunners('The subscribers of several runners in a call', (bench) => {
         for (const [bus, sent] of Object.entries(published()))
           expect([way, bus, sent.join('')]).toEqual([way, bus, '0abdz']);
       }
+    });
+
+    it('write an outbox that waits for the commit at depth 1', async () => {
+      bench.source.subscribers.push({
+        afterInsert: collect,
+        async beforeTransactionCommit({ queryRunner, manager }) {
+          if (Reflect.get(queryRunner, 'transactionDepth') !== 1) return;
+          for (const name of listOf(queryRunner).splice(0)) await save(`sent ${name}`, manager);
+        },
+      });
+      const undone = () => importAll().then(() => Promise.reject(new RangeError()));
+      await call(async () => {
+        await importAll();
+        await expect(bench.source.transaction(undone)).rejects.toThrow(RangeError);
+      });
+      expect(await bench.stored()).toEqual([...'abd', 'sent a', 'sent b', 'sent d']);
+    });
+
+    it('hear of one commit per runner if they ignore the depth', async () => {
+      bench.source.subscribers.push({ afterInsert: collect });
+      const heard = hear('beforeTransactionCommit', (runner) => listOf(runner).join());
+      await call(importAll);
+      expect(heard).toEqual([...'abd', '']);
+    });
+
+    it('hear of one commit at depth 1 if they collect nothing', async () => {
+      const heard = hear('beforeTransactionCommit', (runner) => Reflect.get(runner, 'transactionDepth'));
+      await call(importAll);
+      expect(heard.filter((depth) => depth === 1)).toEqual([1]);
+    });
+
+    it('prepare the connection once if a flag in data says so', async () => {
+      const heard = hear('afterTransactionStart', ({ data }) => !data['isReady'] && (data['isReady'] = true));
+      await call(importAll);
+      expect(heard).toEqual([true, false, false, false, false]);
+    });
+
+    it('find the methods of a data object with a class', async () => {
+      class Context {
+        readonly #user = 'ada';
+        user() {
+          return this.#user;
+        }
+      }
+      const userOf = ({ data }: QueryRunner) => (data as Context).user();
+      onRunnersOf(bench.source.driver, (runner) => (runner.data = new Context()));
+      const heard = hear('afterInsert', userOf);
+      await call(() => importAll(undefined, userOf));
+      expect(heard).toEqual(Array(4).fill('ada'));
+    });
+
+    it('are the only ones that run a getter in data', async () => {
+      let reads = 0;
+      onRunnersOf(bench.source.driver, ({ data }) =>
+        Object.defineProperty(data, 'user', { get: () => (reads += 1) }),
+      );
+      const heard = hear('afterInsert', ({ data }) => data['user']);
+      await call(importAll);
+      expect(heard).toEqual([1, 2, 3, 4]);
     });
 
     it('find the tenant that a hook has stored', async () => {
@@ -130,6 +193,35 @@ describeRunners('The subscribers of several runners in a call', (bench) => {
     hear('afterInsert', ({ data }) => (data['all'] as string[]).push('row'));
     await bench.call(importAll);
     expect([sent.join(''), all.length]).toEqual(['abd', 4]);
+  });
+
+  it.each([
+    ['commitTransaction', 'a subscriber'],
+    ['commitTransaction', 'the method'],
+    ['release', 'a subscriber'],
+  ] as const)('leave to a wrapper of %s() the events that %s has collected', async (method, collector) => {
+    const sent: string[] = [];
+    onRunnersOf(bench.source.driver, (runner) =>
+      wrap(runner, method, (end: Work) => end().then(() => sent.push(...listOf(runner).splice(0)))),
+    );
+    if (collector === 'a subscriber') bench.source.subscribers.push({ afterInsert: collect });
+    const write = (name: string, runner: QueryRunner) =>
+      save(name, runner.manager).then(() => collector === 'the method' && listOf(runner).push(name));
+    await expect(
+      bench.call(() => importAll(write).then(() => Promise.reject(new RangeError()))),
+    ).rejects.toThrow(RangeError);
+    await bench.call(() => importAll(write));
+    expect(sent).toEqual([...'abd']);
+  });
+
+  it('lose no connection to a wrapper that connects each new runner', async () => {
+    const runners: QueryRunner[] = [];
+    onRunnersOf(bench.source.driver, (runner) => {
+      runners.push(runner);
+      runner.data['connecting'] = runner.connect();
+    });
+    await bench.call(() => bench.transaction(({ manager }) => save('a', manager)));
+    await eventually('all are released', () => runners.every(({ isReleased }) => isReleased));
   });
 
   it('get the data of a save(), and then that of the runner again', async () => {

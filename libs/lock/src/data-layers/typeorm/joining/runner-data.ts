@@ -8,9 +8,10 @@
  * | separate             | from the begin of its outermost transaction on         | itself          |
  *
  * Nothing tells a repository's runner from the application's before that begin. So the shared `data` is given out as a view, which
- * notes what is set through it. At the begin, those values move to the runner's own `data`.
+ * notes what is set through it. At the begin, those values move to the runner's own `data`. A `data` with a class stays shared,
+ * because neither a view nor a copy has its private fields.
  */
-import type { Data, StartData } from './start-data.js';
+import { type Data, type StartData, valueOf } from './start-data.js';
 
 /** What the runners of one transaction have in common. */
 export class SharedData {
@@ -54,8 +55,15 @@ export class RunnerData {
     return !this.isSeparate && this.current === this.viewed && this.writes.length === 0;
   }
 
+  /** Whether it is separate, and has a value that subscribers won't find on the main runner. */
+  get hasOwnValues(): boolean {
+    const [own, main] = [Object(this.current) as Data, Object(this.main.data) as Data];
+    return this.isSeparate && Reflect.ownKeys(own).some((name) => valueOf(own, name) !== valueOf(main, name));
+  }
+
   get(): object {
-    if (this.isSeparate || this.current !== this.viewed || !this.viewed) return this.current;
+    if (this.isSeparate || this.current !== this.viewed || !this.viewed || hasClass(this.viewed))
+      return this.current;
     return (this.view ??= new Proxy(this.viewed, {
       get: (_shared, name) => {
         (this.read ??= new Set()).add(name);
@@ -92,12 +100,13 @@ export class RunnerData {
   /** Gives the runner its own `data` for a begin, and takes that back if the begin fails. */
   async separateFor<T>(begin: () => Promise<T>, start: StartData, ofNewRunner: () => Data): Promise<T> {
     const { current, viewed, writes } = this;
-    if (this.isHandedOver && current === viewed) return begin();
+    if ((this.isHandedOver || hasClass(viewed)) && current === viewed) return begin();
     const inherited = start.beforeHooks(ofNewRunner);
     for (const name of this.read ?? [])
       if (Object.hasOwn(viewed, name) && !start.mayHoldEvents(name, viewed[name]))
         inherited[name] = viewed[name];
     for (const { name, value } of writes) if (name in viewed) inherited[name] = value;
+    copyGetters(Object(viewed) as Data, inherited);
     const own = current === viewed ? inherited : this.withoutCopied(Object(current) as Data, inherited);
     for (const write of writes) this.takeBack(write);
     this.show(viewed);
@@ -146,5 +155,18 @@ export class RunnerData {
     else if (this.viewed[name] !== value) return;
     else if (replaced === undefined) Reflect.deleteProperty(this.viewed, name);
     else this.viewed[name] = replaced;
+  }
+}
+
+/** Doesn't compare with `Object.prototype`, because a test's sandbox has another one. */
+function hasClass(data: unknown): boolean {
+  const prototype = Reflect.getPrototypeOf(Object(data) as object);
+  return prototype !== null && Reflect.getPrototypeOf(prototype) !== null;
+}
+
+function copyGetters(from: Data, to: Data): void {
+  for (const name of Reflect.ownKeys(from)) {
+    const property = Reflect.getOwnPropertyDescriptor(from, name);
+    if (property?.get !== undefined) Reflect.defineProperty(to, name, property);
   }
 }

@@ -15,7 +15,7 @@ export class StartData {
   note(runner: { readonly data: object }, author: Author, withCollections = true): void {
     const data = Object(runner.data) as Data;
     for (const name of Reflect.ownKeys(data)) {
-      const value = data[name];
+      const value = valueOf(data, name);
       if (this.entries.get(name)?.value === value || (!withCollections && isCollection(value))) continue;
       this.entries.set(name, { value, author, renew: makerOfEmpty(value) });
     }
@@ -36,6 +36,7 @@ export class StartData {
 
   /**
    * The `data` that the subscribers' start hooks get. It lacks their own values, so they make a new list, or count from zero.
+   * It has their flags, because what a hook does once per transaction is done on this connection already.
    *
    * @param ofNewRunner - only a new runner shows whether a wrapper gives each runner a new object, or all of them the same
    */
@@ -43,7 +44,7 @@ export class StartData {
     const data: Data = {};
     let fresh: Data | undefined;
     for (const [name, { value, author, renew }] of this.entries) {
-      if (author !== 'wrappers') continue;
+      if (author !== 'wrappers' && value !== true) continue;
       const own = typeof value === 'object' && value !== null ? (fresh ??= ofNewRunner())[name] : undefined;
       data[name] = own ?? renew?.() ?? value;
     }
@@ -67,6 +68,26 @@ interface Entry {
   readonly author: Author;
   /** Set if the value was an empty collection, which a hook has made to collect the events of one transaction. */
   readonly renew: (() => unknown) | undefined;
+}
+
+/** Runs no getter of the application. */
+export function valueOf(data: object, name: PropertyKey): unknown {
+  return Reflect.getOwnPropertyDescriptor(data, name)?.value;
+}
+
+/** Adds the values of one `data` to another. Collections are joined into new ones, because the application may use them elsewhere. */
+export function addCollected(from: Data, to: Data): void {
+  for (const name of Reflect.ownKeys(from)) {
+    const [known, added] = [valueOf(to, name), valueOf(from, name)];
+    if (known !== added) Reflect.set(to, name, joined(known, added));
+  }
+}
+
+function joined(known: unknown, added: unknown): unknown {
+  if (Array.isArray(known) && Array.isArray(added)) return known.concat(added);
+  if (known instanceof Set && added instanceof Set) return new Set<unknown>([...known, ...added]);
+  if (known instanceof Map && added instanceof Map) return new Map<unknown, unknown>([...known, ...added]);
+  return known ?? added;
 }
 
 function isCollection(value: unknown): boolean {
