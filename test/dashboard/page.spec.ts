@@ -187,9 +187,9 @@ describe('the live page', () => {
     await page.getByText('northwind is stuck.').waitFor();
     pictures.show({ ...STORE_AWAY, troubled: [], templates: [] });
     await page
-      .getByRole('heading', { name: /^Redis does not answer\. This was \d\d:\d\d:\d\d, \d+ s ago\.$/ })
+      .getByRole('heading', { name: /^Redis does not answer\. Last updated at \d\d:\d\d:\d\d, \d+ s ago\.$/ })
       .waitFor();
-    await page.getByText('48 calls failed since').waitFor();
+    await page.getByText('48 calls failed with LOCK_UNAVAILABLE').waitFor();
     expect(await page.getByRole('link', { name: 'import:northwind' }).count()).toBe(1);
   });
 

@@ -31,7 +31,7 @@ it('keeps the last records, and sends no second read, while the store is silent'
   await reader.read();
   for (const minutes of [1, 2]) {
     now += 60_000;
-    const limitation = `Redis has not sent the records of jobs. These were read ${minutes} min ago.`;
+    const limitation = `Redis has not sent the records of jobs. The records shown were read ${minutes} min ago.`;
     expect(await reader.read()).toMatchObject({ records: RECORDS, limitation });
   }
   expect(list).toHaveBeenCalledTimes(2);

@@ -62,6 +62,6 @@ export class RecordReader {
     const cause = this.isRefused
       ? `${storeName} refuses to read the records of jobs: a table or a right may be missing.`
       : `${storeName} has not sent the records of jobs.`;
-    return `${cause} ${known === undefined ? 'Jobs may be missing here.' : `These were read ${ago(age)}.`}`;
+    return `${cause} ${known === undefined ? 'Jobs may be missing here.' : `The records shown were read ${ago(age)}.`}`;
   }
 }

@@ -267,11 +267,11 @@ function limitationOf(name: string, strategy: LockStrategy, others: ReadonlySet<
   }
   if (peers !== undefined) return undefined;
   if (strategy.list !== undefined) {
-    return `The strategy "${name}" lists the locks of all processes. Methods, waits and history are those of the one that answered.`;
+    return `The strategy "${name}" lists the locks of all processes. Method names, waiting times and history come only from the process that handled this request.`;
   }
   return traits.scope === 'process'
-    ? `Locks of the strategy "${name}" are in the memory of one process: these are of the one that answered.`
-    : `Processes of the strategy "${name}" can't ask each other: this one knows its own calls, and what the store reports.`;
+    ? `Locks of the strategy "${name}" are in the memory of one process. You see only the locks of the process that handled this request.`
+    : `With the strategy "${name}", you see only the calls of the process that handled this request, and what the store reports about their locks.`;
 }
 
 function templatesOf(

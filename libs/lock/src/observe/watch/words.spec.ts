@@ -42,7 +42,9 @@ it('names the worst lock, with the calls behind it', () => {
   };
   expect(text(stuck, behind)).toBe('import is stuck. 11 calls wait behind it.');
   expect(text(behind, stuck)).toBe('catalog is stuck behind import. 4 calls wait behind it.');
-  expect(text({ ...stuck, trouble: 'crowded' })).toBe('import is crowded. 7 calls wait, but it moves.');
+  expect(text({ ...stuck, trouble: 'crowded' })).toBe(
+    'import is crowded. 7 calls wait, but the queue is moving.',
+  );
   expect(text({ ...stuck, waiting: 1 })).toBe('import is stuck. 1 call waits behind it.');
   expect(text({ ...stuck, trouble: undefined })).toBe(' ');
 });

@@ -125,11 +125,11 @@ export function troubleOf(locks: readonly Lock[]): Headline | undefined {
   const rest = {
     stuck: `${waiting} behind it.`,
     'stuck behind': `${waiting} behind it.`,
-    crowded: `${waiting}, but it moves.`,
+    crowded: `${waiting}, but the queue is moving.`,
     lost:
       worst.isReleased === true
         ? 'Its holder may still be running.'
-        : 'Its holder may have worked beside the next one.',
+        : 'Its holder may have run at the same time as the next holder.',
   };
   return { mood, answer: `${answer}.`, rest: rest[worst.trouble] };
 }

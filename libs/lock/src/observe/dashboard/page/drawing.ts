@@ -60,7 +60,7 @@ export function legend(hasElsewhere: boolean): TemplateResult {
     ${entry(block('hatched'), 'holder waits')}
     ${entry(svg`<path class="wait" d="M0 4.5h18v3h-18z"></path>`, 'waiting')}
     ${entry(svg`<path class="wait" d="M1 4.5h2.5v3h-2.5zM8 4.5h2.5v3h-2.5zM15 4.5h2.5v3h-2.5z"></path>`, 'turned away')}
-    ${hasElsewhere ? entry(svg`<rect class="free" x="7" y="0.5" width="4" height="11" rx="1"></rect>`, 'skipped here, another server had it') : nothing}
+    ${hasElsewhere ? entry(svg`<rect class="free" x="7" y="0.5" width="4" height="11" rx="1"></rect>`, 'skipped here, another server had the lock') : nothing}
   </ul>`;
 }
 

@@ -76,9 +76,7 @@ function holderSentence({ holders, holds, usualHold }: LockLane): TemplateResult
   const { held, process } = holder;
   const { host, name = host } = process;
   const others =
-    holders.length > 1
-      ? ` So ${holders.length === 2 ? 'does' : 'do'} ${count(holders.length - 1, 'other')}.`
-      : '';
+    holders.length > 1 ? ` It shares the lock with ${count(holders.length - 1, 'other call')}.` : '';
   /** Whether the card has a row for the holder, which says more about its process. Phones have no room for that. */
   const hasRow = holds.length > 0;
   const since = held === undefined ? ' holds it' : html` has held it for <b>${duration(held)}</b>`;
@@ -258,8 +256,8 @@ export function releaseDialog(
     <p>
       ${
         holder.process.answers
-          ? `${method} goes on running, because nothing can stop it from outside. Until it heeds its signal, two calls may run at the same time.`
-          : `${method} may still be running: its process does not answer. Then two calls run at the same time.`
+          ? `${method} goes on running, because nothing can stop it from outside. Until it ends or reacts to its abort signal, two calls may run at the same time.`
+          : `${method} may still be running, although its process does not answer. If you release the lock, two calls may run at the same time.`
       }
     </p>
     <p class="second">

@@ -128,7 +128,7 @@ function faultOf({ fault, drawnAt, now }: PageState, store: StoreState | undefin
     return { mood: 'waiting', answer: 'You are not signed in any more.', rest: 'Load the page again.' };
   const silent = fault === 'no answer' ? 'The server' : store?.isAvailable === false ? store.name : undefined;
   if (silent === undefined) return undefined;
-  const rest = drawnAt === 0 ? '' : `This was ${clock(drawnAt)}, ${ago(now - drawnAt)}.`;
+  const rest = drawnAt === 0 ? '' : `Last updated at ${clock(drawnAt)}, ${ago(now - drawnAt)}.`;
   return { mood: 'waiting', answer: `${silent} does not answer.`, rest };
 }
 
@@ -172,7 +172,7 @@ function sources({ store, limitation }: Pick<Overview, 'store' | 'limitation'>):
   const { name, isAvailable, latency, failures } = store;
   const state = isAvailable
     ? latency && `${name} answers in ${Number(latency.toPrecision(2))} ms`
-    : `${count(failures, 'call')} failed since: LOCK_UNAVAILABLE`;
+    : `${count(failures, 'call')} failed with LOCK_UNAVAILABLE during this outage`;
   return html`${state ? html`<span>${state}</span>` : nothing}
   ${limitation ? html`<span>${limitation}</span>` : nothing}`;
 }
