@@ -27,3 +27,12 @@ it('warns of an earlier release in the process, and leaves its objects alone', a
   expect(warn.mock.calls).toEqual([[expect.stringContaining('two versions')]]);
   expect([theirs.getStore.mock.calls, theirs.run.mock.calls]).toEqual([[], []]);
 });
+
+it('shares its calls with the releases 0.2 to 0.4, but not its data sources', async () => {
+  const theirs = (name: string): unknown =>
+    Reflect.get(globalThis, Symbol.for(`nestjs-distributed-lock:4:${name}`));
+  const tree = theirs('tree') as { getStore(): { node: { key: string } } } | undefined;
+  await using locks = await library.createLocks({ strategy: library.memoryLock() });
+  expect(await locks.run('stock:1', () => tree?.getStore().node.key)).toBe('stock:1');
+  expect(theirs('data-sources')).toBeUndefined();
+});

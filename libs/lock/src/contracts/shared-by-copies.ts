@@ -4,8 +4,14 @@
  */
 import { Logger } from '@nestjs/common';
 
-/** The version of the shared objects. Raise it when one of their members changes, so that no copy reads an object of another shape. */
-const SHAPE_VERSION = 5;
+/**
+ * The version of the tree of calls, and of the other objects of the core. Keep it, and make new members optional: the `afterCommit()`
+ * of a copy with another version sees no call, so its work runs at once, even if a rollback follows.
+ */
+const SHAPE_VERSION = 4;
+
+/** The version of what data layers know about clients and their transactions. Raise it when one of those members changes. */
+const LAYER_VERSION = 5;
 
 /** Releases up to 062b516 have this global value, and register no version. */
 const UNVERSIONED = 'tree';
@@ -26,14 +32,19 @@ export function sharedByCopies<T>(name: string, make: () => T): T {
   return sharedByAllVersions(`${SHAPE_VERSION}:${name}`, make);
 }
 
-const versions = sharedByAllVersions('versions', () => new Set<number>()).add(SHAPE_VERSION);
+/** A value that the copies with this {@link LAYER_VERSION} share. */
+export function sharedByDataLayers<T>(name: string, make: () => T): T {
+  return sharedByAllVersions(`${LAYER_VERSION}:${name}`, make);
+}
 
-/** Warns if the process has loaded a version whose calls this one can't see. */
+const versions = sharedByAllVersions('versions', () => new Set<number>()).add(LAYER_VERSION);
+
+/** Warns if the process has loaded a version whose calls or transactions this one can't see. */
 export function warnOfOtherVersion(): void {
   if (versions.size === 1 && !(symbolOf(UNVERSIONED) in globals)) return;
   new Logger('DistributedLock').warn(
     'This process has loaded two versions of nestjs-distributed-lock. Their locks exclude each other through the store, but a call ' +
-      "of one can't re-enter a lock of the other, and currentLease() and afterCommit() see only the calls of their own version. " +
+      'of one may not join a transaction of the other, or re-enter its lock. ' +
       'Install one version: "npm ls nestjs-distributed-lock" shows both.',
   );
 }

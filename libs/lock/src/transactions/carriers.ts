@@ -1,4 +1,4 @@
-import { sharedByCopies } from '../contracts/shared-by-copies.js';
+import { sharedByDataLayers } from '../contracts/shared-by-copies.js';
 import { runAt } from '../core/tree/frames.js';
 import type { Placement } from '../core/tree/ways-out.js';
 import type { Level } from './level.js';
@@ -33,7 +33,7 @@ class Carriers extends GivenObject {
 }
 
 /** The handles of transactions. One that was begun by hand or reported by a hook has no frame, so only they show it. */
-export const carriers = sharedByCopies('carriers', () => Carriers);
+export const carriers = sharedByDataLayers('carriers', () => Carriers);
 
 /** The level of a query through a handle: its savepoint, unless the running code is further inside. */
 export function levelOf({ transaction, savepoint }: Carried): Level {

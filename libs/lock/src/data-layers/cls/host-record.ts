@@ -1,4 +1,4 @@
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { sharedByDataLayers } from '../../contracts/shared-by-copies.js';
 import { addContext, type ForeignContext } from '../../core/tree/ways-out.js';
 import type { LayerLink } from '../../transactions/layers/layer-link.js';
 import { LayerSource } from '../../transactions/layers/layer-source.js';
@@ -66,7 +66,7 @@ export class HostRecord extends LayerSource implements ForeignContext {
   }
 }
 
-const records = sharedByCopies('hosts', () => new WeakMap<TransactionHost, HostRecord>());
+const records = sharedByDataLayers('hosts', () => new WeakMap<TransactionHost, HostRecord>());
 
 export function recordOf(host: TransactionHost): HostRecord {
   let record = records.get(host);

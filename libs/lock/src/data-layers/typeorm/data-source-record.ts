@@ -1,4 +1,4 @@
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { sharedByDataLayers } from '../../contracts/shared-by-copies.js';
 import { runAt } from '../../core/tree/frames.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import { TransactionSource, type Wording } from '../../transactions/transaction-source.js';
@@ -97,7 +97,7 @@ export class DataSourceRecord extends TransactionSource {
   }
 }
 
-const records = sharedByCopies('data-sources', () => new WeakMap<Source, DataSourceRecord>());
+const records = sharedByDataLayers('data-sources', () => new WeakMap<Source, DataSourceRecord>());
 
 export function recordOf(source: Source): DataSourceRecord {
   let record = records.get(source);

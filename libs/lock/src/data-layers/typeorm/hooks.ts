@@ -1,10 +1,10 @@
 /** Whether the application may send statements of its own in a transaction. In doubt, it may. */
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { sharedByDataLayers } from '../../contracts/shared-by-copies.js';
 import type { DataSourceRecord } from './data-source-record.js';
 import type { Runner } from './private-members.js';
 
 /** The patched methods of query runners that have nothing but TypeORM's own code behind the patch. */
-export const plainMethods = sharedByCopies('plain-runner-methods', () => new WeakSet<object>());
+export const plainMethods = sharedByDataLayers('plain-runner-methods', () => new WeakSet<object>());
 
 /** Whether other code has wrapped or overridden the method: on the runner or on its class, before the start or after it. */
 export function isWrapped(runner: Runner, method: 'query' | 'stream' | 'startTransaction'): boolean {
