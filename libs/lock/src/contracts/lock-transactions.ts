@@ -22,15 +22,18 @@ export interface TransactionRequest {
   /** Aborts when the lock is lost. The transaction is rolled back then. */
   readonly signal: AbortSignal;
   /** @internal The queries go to its connection: see `testing/test-doubles/transaction-of-test.ts`. */
-  readonly testRunner?: TestRunner;
+  readonly testRunner?: {
+    readonly isTransactionActive: boolean;
+    connect(): Promise<unknown>;
+    query(sql: string): Promise<unknown>;
+  };
 }
 
-/** The query runner in whose open transaction a test runs all its queries. */
-export interface TestRunner {
-  readonly isTransactionActive: boolean;
-  connect(): Promise<unknown>;
-  query(sql: string): Promise<unknown>;
-}
+/**
+ * The query runner in whose open transaction a test runs all its queries. The request spells it out, because an application that
+ * copies a request can't name this type in its declarations.
+ */
+export type TestRunner = NonNullable<TransactionRequest['testRunner']>;
 
 /**
  * Runs a locked method in a database transaction that is committed before its lock is released.
