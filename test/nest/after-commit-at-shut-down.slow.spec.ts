@@ -73,6 +73,14 @@ describe('a shut-down', () => {
     ]);
   });
 
+  it('follows the fake timers that a test advances', async () => {
+    const locks = await createLocks({ strategy: memoryLock() });
+    await locks.acquire('order:1');
+    jest.spyOn(timers, 'setTimeout').mockResolvedValue(undefined);
+    const later = new Promise((done) => setTimeout(done, 2_500, 'still open').unref());
+    expect(await Promise.race([locks.close(), later])).toBeUndefined();
+  });
+
   it('stays within its longest time, though that leaves under three seconds', async () => {
     const locks = await createLocks({ strategy: memoryLock(), shutdownTimeout: 0 });
     await locks.run('order:1', () => afterCommit(hang));

@@ -48,7 +48,10 @@ const MAX_FOLLOW_UP_WAIT_MS = 3_000;
 const POLL_INTERVAL_MS = 20;
 
 /** Read once, because the fake timers of `node:test` and Sinon replace the module's export. */
-const sleep = timer;
+const realTimer = timer;
+
+/** Also ends when a test advances its fake timers. */
+const sleep = (ms: number): Promise<void> => Promise.race([realTimer(ms), timer(ms)]);
 
 /** What a Nest application adds to the shut-down. `createLocks` has none of these parts. */
 interface ApplicationParts {
