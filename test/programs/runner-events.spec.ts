@@ -103,6 +103,16 @@ describeRunners('The subscribers of several runners in a call', (bench) => {
       expect(heard).toEqual([true, false, false, false, false]);
     });
 
+    it('make a new collector for each runner, in spite of such a flag', async () => {
+      hear(
+        'afterTransactionStart',
+        ({ data }) => data['isReady'] ?? Object.assign(data, { isReady: true, box: {} }),
+      );
+      const boxes = hear('afterInsert', ({ data }) => data['box']);
+      await call(importAll);
+      expect(new Set(boxes).size).toBe(4);
+    });
+
     it('find the methods of a data object with a class', async () => {
       class Context {
         readonly #user = 'ada';

@@ -44,11 +44,19 @@ export class StartData {
     const data: Data = {};
     let fresh: Data | undefined;
     for (const [name, { value, author, renew }] of this.entries) {
-      if (author !== 'wrappers' && value !== true) continue;
+      if (author !== 'wrappers' && (value !== true || this.hasCollector)) continue;
       const own = typeof value === 'object' && value !== null ? (fresh ??= ofNewRunner())[name] : undefined;
       data[name] = own ?? renew?.() ?? value;
     }
     return data;
+  }
+
+  /** Whether a subscriber has stored an object that only its start hook can make anew. No flag may keep that hook from running. */
+  private get hasCollector(): boolean {
+    return [...this.entries.values()].some(
+      ({ value, author, renew }) =>
+        author === 'subscribers' && renew === undefined && Object(value) === value,
+    );
   }
 
   /** Whether a value of the shared `data` may be what a subscriber keeps for the transaction. */
