@@ -35,7 +35,7 @@ interface Result {
 
 const ROWS: Readonly<Record<string, (result: Result) => string>> = {
   'a query on the bare client, µs': ({ reads }) => digits(median(reads.bare)),
-  'a query without a lock, against that': ({ reads }) => ratioOf(reads.injected, reads.bare),
+  'a query without a lock, against the bare client': ({ reads }) => ratioOf(reads.injected, reads.bare),
   'a locked sale, µs': ({ sales }) => withRange(sales.injected),
   'against clsTransactions()': ({ sales }) => ratioOf(sales.injected, sales.cls),
   'against FOR UPDATE by hand': ({ sales }) => ratioOf(sales.injected, sales.bare),

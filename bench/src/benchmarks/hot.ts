@@ -193,20 +193,20 @@ function report(standings: readonly Standing[], limits: Limits): Report {
   return {
     tables: [
       {
-        title: 'Locks a second',
+        title: 'Locks per second',
         columns: [
           '',
           ...WORKLOADS.map(({ label }) => label),
           'p99 ms',
           'longest ms',
           'out of order',
-          'commands a lock',
+          'commands per lock',
         ],
         rows: standings.map((standing) => [
           nameOf(standing),
           ...(standing.error === undefined ? cells(standing) : [standing.error]),
         ]),
-        note: `One message that four processes pass around makes ${digits(limits.floorRate)} hops a second.`,
+        note: `For comparison, four processes that only pass one message on through Redis do so ${digits(limits.floorRate)} times per second.`,
       },
     ],
     targets: targetsOf(ran, limits),

@@ -195,7 +195,7 @@ function report(standings: readonly Standing[]): Report {
           ...SCENES.map((scene) => standing.errors.get(scene) ?? digits(delay(standing, scene))),
           String(standing.overlaps),
         ]),
-        note: `The holder stays for ${digits(STAYS)} ms after the restart.`,
+        note: `After a restart of Redis, the holder works for another ${digits(STAYS)} ms. So a shorter time in that column means two holders.`,
       },
     ],
     targets:

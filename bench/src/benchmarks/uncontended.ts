@@ -118,7 +118,7 @@ function report(standings: readonly Standing[]): Report {
             ? MODES.map((_, mode) => digits(ratio(standing, mode)))
             : [standing.error]),
         ]),
-        note: `Locks a second of plain: ${MODES.map((_, mode) => digits(median(floor?.rates[mode] ?? []))).join('; ')}.`,
+        note: `The plain lock's rates in these columns, in locks per second: ${MODES.map((_, mode) => digits(median(floor?.rates[mode] ?? []))).join('; ')}.`,
       },
     ],
     targets: ours === undefined ? [] : targetsOf(ours, ran, ratio),
