@@ -75,7 +75,7 @@ export class TableCheck {
     if (schemaVersion === LATEST_SCHEMA_VERSION) return;
     new Logger('DistributedLock').warn(
       'The table distributed_lock has version 2, whose routine distributed_lock_take executes a text. Once no process of an ' +
-        'earlier release runs, add the migration FinishDistributedLockUpgrade1798156800001: see docs/upgrading.md.',
+        'earlier release runs, add the migration FinishDistributedLockUpgrade1798156800001: see docs/previews.md.',
     );
   }
 
