@@ -8,6 +8,7 @@ const GROUPS = {
     'docs/README',
     'docs/tutorial',
     'docs/walk-through',
+    'docs/production',
     'docs/recipes',
     'docs/five-rules',
     'docs/choosing-a-strategy',
@@ -34,6 +35,7 @@ const GROUPS = {
     'docs/own-strategies',
     'docs/migrating',
     'docs/upgrading',
+    'docs/previews',
   ],
   ORMs: [
     'docs/data-layers',

@@ -3,9 +3,11 @@ import { join } from 'node:path';
 import { problemsOf } from './compile-snippets';
 import { ROOT, snippetsOf, type Snippet } from './page';
 
-/** The walk-through and the tutorial are projects of their own, which their own tests compile. */
+/** These three pages are projects of their own, which their own tests compile. */
 const DOCUMENTS = readdirSync(join(ROOT, 'docs'))
-  .filter((file) => file.endsWith('.md') && !['tutorial.md', 'walk-through.md'].includes(file))
+  .filter(
+    (file) => file.endsWith('.md') && !['production.md', 'tutorial.md', 'walk-through.md'].includes(file),
+  )
   .map((file) => `docs/${file}`);
 
 /** These sections show how to use the library. The others say how it works, and how well. */

@@ -1,99 +1,25 @@
-import { mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs';
+// The pages are in one file, because each application packs the library in the same folder.
+import { mkdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { Client } from 'pg';
 import { runTool } from '../../demo/databases/run-tool';
-import { throwawayFolder } from '../../demo/databases/unprivileged-user';
 import { compileProject } from '../support/compiler';
 import { eventually } from '../support/eventually';
 import { startRedis } from '../support/servers/redis-server';
-import type { ServerCommand } from '../support/servers/server-process';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
-import { ThrowawayServer } from '../support/servers/throwaway-server';
 import { blocksOf, ROOT } from './page';
+import { PAGE, PastedApplication, run, runNode } from './pasted-application';
 import { sectionsOf } from './readme-parts';
-
-const PAGE = 'docs/walk-through.md';
-const MODULES = join(ROOT, 'node_modules');
-const LIBRARY = join(ROOT, 'libs/lock');
-
-/** A new Nest application with the packed library, into which the walk-through is pasted from top to bottom. */
-class PastedApplication extends ThrowawayServer {
-  readonly project = join(this.folder, 'shop');
-
-  /** The sections with files that are not pasted yet. */
-  readonly sections = sectionsOf(PAGE).filter(({ code }) => code.some((block) => block.startsWith('ts')));
-
-  constructor(
-    private readonly redisUrl: string,
-    private readonly databaseUrl: string,
-  ) {
-    super(throwawayFolder('walk-through'));
-  }
-
-  pasteNext(heading: string): void {
-    const section = this.sections.shift();
-    expect(section?.heading).toBe(heading);
-    for (const block of section?.code.filter((code) => !code.startsWith('sh')) ?? []) {
-      const [, code = '', file = ''] = /^\w+\n((?:\/\/|#) (\S+)\n[^]*)/.exec(block) ?? [];
-      const own = code
-        .replace('redis://localhost:6379', this.redisUrl)
-        .replace(/postgres:\/\/\S+/, this.databaseUrl);
-      this.write(file === '.env' ? '../.env' : file, own);
-    }
-  }
-
-  async restart(): Promise<void> {
-    await this.shutDown();
-    compileProject(join(this.project, 'tsconfig.build.json'));
-    await this.launch();
-  }
-
-  protected override async prepare(): Promise<void> {
-    // Found from the project's folder, as if they were installed there.
-    symlinkSync(MODULES, join(this.folder, 'node_modules'));
-    const [tarball] = await Promise.all([packLibrary(this.folder), this.createProject()]);
-    const installed = join(this.project, 'node_modules/nestjs-distributed-lock');
-    mkdirSync(installed, { recursive: true });
-    await run('tar', ['-xzf', tarball, '--strip-components=1'], installed);
-    compileProject(join(this.project, 'tsconfig.build.json'));
-  }
-
-  protected command(port: number): ServerCommand {
-    return {
-      file: process.execPath,
-      args: ['dist/main.js'],
-      cwd: this.project,
-      env: { PORT: String(port), REDIS_URL: undefined, DATABASE_URL: undefined, NODE_OPTIONS: '' },
-      ready: /Listening/,
-    };
-  }
-
-  private async createProject(): Promise<void> {
-    const [, command = ''] = /^npx @nestjs\/cli (.+) &&/.exec(blocksOf(PAGE, 'sh')[0]) ?? [];
-    await runNode(
-      '@nestjs/cli/bin/nest.js',
-      [...command.split(' '), '--skip-install', '--skip-git'],
-      this.folder,
-    );
-    this.pasteNext('Lock a route');
-    const main = readFileSync(join(this.project, 'src/main.ts'), 'utf8');
-    const onLoopback = "listen(Number(process.env.PORT), '127.0.0.1'); console.log('Listening');";
-    expect(main).toMatch(/listen\(.*/);
-    this.write('main.ts', main.replace(/listen\(.*/, onLoopback));
-  }
-
-  write(file: string, code: string): void {
-    writeFileSync(join(this.project, 'src', file), code);
-  }
-}
 
 jest.setTimeout(600_000);
 
-it('has the decorator, the module and the install line of the README', () => {
-  const shown =
-    readFileSync(join(ROOT, 'README.md'), 'utf8').match(/^(@DistributedLock|LockModule|npm i ).*/gm) ?? [];
-  expect(shown).toHaveLength(3);
-  for (const line of shown) expect(readFileSync(join(ROOT, PAGE), 'utf8')).toContain(line);
+it('has the install line of the README, whose tarball has the current version', () => {
+  const [fromGit, fromTarball] = blocksOf('README.md', 'sh');
+  const { version } = JSON.parse(readFileSync(join(ROOT, 'libs/lock/package.json'), 'utf8')) as {
+    version: string;
+  };
+  expect(blocksOf(PAGE, 'sh')[0]).toContain(fromGit);
+  expect(fromTarball).toContain(`npm i ./nestjs-distributed-lock-${version}.tgz`);
 });
 
 describe('the walk-through, pasted into one application,', () => {
@@ -181,17 +107,118 @@ describe('the walk-through, pasted into one application,', () => {
   });
 });
 
-/** @returns the path of the tarball */
-async function packLibrary(folder: string): Promise<string> {
-  await run(process.execPath, ['build-package.mjs'], LIBRARY);
-  const output = await run('npm', ['pack', '--ignore-scripts', '--pack-destination', folder], LIBRARY);
-  return join(folder, output.trim().split('\n').at(-1) ?? '');
-}
+describe('a new application', () => {
+  const PRODUCTION = 'docs/production.md';
+  const SALES = `import { setTimeout as pause } from 'node:timers/promises';
+    import { Controller, Module, Post } from '@nestjs/common';
+    import { Redis } from 'ioredis';
+    import { DistributedLock } from 'nestjs-distributed-lock';
+    import { DataSource } from 'typeorm';
 
-function runNode(program: string, args: readonly string[], cwd: string): Promise<string> {
-  return run(process.execPath, [join(MODULES, program), ...args], cwd);
-}
+    @Controller()
+    class Sales {
+      constructor(private readonly source: DataSource) {}
 
-function run(file: string, args: readonly string[], cwd: string): Promise<string> {
-  return runTool({ file, args, cwd, env: { NODE_OPTIONS: '' } });
-}
+      @Post('sales')
+      @DistributedLock('sales', { transaction: true, waitTime: '1m' })
+      async sell(): Promise<number> {
+        const [{ sold }] = await this.source.query('SELECT sold FROM sales');
+        await pause(20);
+        await this.source.query('UPDATE sales SET sold = $1', [sold + 1]);
+        return sold + 1;
+      }
+
+      @Post('last')
+      @DistributedLock('sales', { transaction: true })
+      async sellDuringShutDown(): Promise<number> {
+        process.kill(process.pid, 'SIGTERM');
+        return this.sell();
+      }
+    }
+
+    const useFactory = () => new Redis(String(process.env['REDIS_URL']), { lazyConnect: true });
+
+    @Module({ controllers: [Sales], providers: [{ provide: 'REDIS_CLIENT', useFactory }] })
+    export class SalesModule {}`;
+  let app: PastedApplication;
+  let redis: SharedServer;
+  let postgres: SharedServer;
+
+  const paste = (heading: string) =>
+    app.paste(sectionsOf(PRODUCTION).find((each) => each.heading === heading));
+  const read = (file: string) => readFileSync(join(app.project, 'src', file), 'utf8');
+  const post = async (path: string) =>
+    (await fetch(`http://127.0.0.1:${app.port}/${path}`, { method: 'POST' })).text();
+  const untilHealth = (status: number) =>
+    eventually(
+      `the health check answers ${status}`,
+      async () => (await fetch(`http://127.0.0.1:${app.port}/health`)).status === status,
+    );
+
+  beforeAll(async () => {
+    [redis, postgres] = [await startRedis(), await sharedPostgres()];
+    app = new PastedApplication(redis.url, postgres.url);
+    await app.start();
+  });
+  afterAll(async () => {
+    await app.stop();
+    await postgres.stop();
+  });
+
+  it("runs the README's code", async () => {
+    app.paste(sectionsOf('README.md')[0]);
+    const buying = "await app.init(); console.log(await app.get(ShopService).buy('42')); await app.listen";
+    app.write(
+      'main.ts',
+      read('main.ts')
+        .replace('{ AppModule }', '{ AppModule, ShopService }')
+        .replace('await app.listen', buying),
+    );
+    await app.restart();
+    expect(app.output).toContain('Sold 42');
+  });
+
+  describe('with the production set-up', () => {
+    it("doesn't start without the lock table", async () => {
+      paste('The application');
+      app.write('../.env', `REDIS_URL=${redis.url}\nDATABASE_URL=${postgres.url}\n`);
+      app.write('sales.ts', SALES);
+      const module = read('app.module.ts').replace(/\/\/ Add your modules.*/, 'SalesModule,');
+      app.write('app.module.ts', `import { SalesModule } from './sales.js';\n${module}`);
+      await expect(app.restart()).rejects.toThrow('InstallDistributedLock1798156800000');
+    });
+
+    it('is healthy after its migration, and loses no sale', async () => {
+      paste('The lock table');
+      compileProject(join(app.project, 'tsconfig.build.json'));
+      const [, command = ''] = /^npx typeorm (.+)/m.exec(blocksOf(PRODUCTION, 'sh')[1]) ?? [];
+      await runTool({
+        file: process.execPath,
+        args: [join(ROOT, 'node_modules/typeorm/cli.js'), ...command.split(' ')],
+        cwd: app.project,
+        env: { NODE_OPTIONS: '', DATABASE_URL: postgres.url },
+      });
+      const client = new Client(postgres.url);
+      await client.connect();
+      await client.query('CREATE TABLE sales AS SELECT 0 AS sold').finally(() => client.end());
+      await app.restart();
+      await untilHealth(200);
+      expect((await Promise.all([1, 2, 3].map(() => post('sales')))).sort()).toEqual(['1', '2', '3']);
+    });
+
+    it('finishes a running sale after SIGTERM', async () => {
+      expect(await post('last')).toBe('4');
+    });
+
+    it('locks with an existing ioredis client', async () => {
+      paste('Use an existing ioredis client');
+      await app.restart();
+      expect(await post('sales')).toBe('5');
+    });
+
+    it('is unhealthy while Redis is down', async () => {
+      await redis.stop();
+      await untilHealth(503);
+    });
+  });
+});

@@ -1,0 +1,100 @@
+import { mkdirSync, symlinkSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+import { runTool } from '../../demo/databases/run-tool';
+import { throwawayFolder } from '../../demo/databases/unprivileged-user';
+import { compileProject } from '../support/compiler';
+import type { ServerCommand } from '../support/servers/server-process';
+import { ThrowawayServer } from '../support/servers/throwaway-server';
+import { blocksOf, ROOT } from './page';
+import { type Section, sectionsOf } from './readme-parts';
+
+export const PAGE = 'docs/walk-through.md';
+const MODULES = join(ROOT, 'node_modules');
+const LIBRARY = join(ROOT, 'libs/lock');
+
+/** A new Nest application with the packed library, into which pages are pasted. It begins with the walk-through's first files. */
+export class PastedApplication extends ThrowawayServer {
+  readonly project = join(this.folder, 'shop');
+
+  /** The sections with files that are not pasted yet. */
+  readonly sections = sectionsOf(PAGE).filter(({ code }) => code.some((block) => block.startsWith('ts')));
+
+  constructor(
+    private readonly redisUrl: string,
+    private readonly databaseUrl: string,
+  ) {
+    super(throwawayFolder('walk-through'));
+  }
+
+  pasteNext(heading: string): void {
+    const section = this.sections.shift();
+    expect(section?.heading).toBe(heading);
+    this.paste(section);
+  }
+
+  paste(section: Section | undefined): void {
+    for (const block of section?.code.filter((code) => !code.startsWith('sh')) ?? []) {
+      const [, code = '', file = ''] = /^\w+\n((?:\/\/|#) (\S+)\n[^]*)/.exec(block) ?? [];
+      const own = code
+        .replace('redis://localhost:6379', this.redisUrl)
+        .replace(/postgres:\/\/\S+/, this.databaseUrl)
+        .replace(/listen\(.*/, "listen(Number(process.env.PORT), '127.0.0.1'); console.log('Listening');");
+      this.write(file === '.env' ? '../.env' : file, own);
+    }
+  }
+
+  async restart(): Promise<void> {
+    await this.shutDown();
+    compileProject(join(this.project, 'tsconfig.build.json'));
+    await this.launch();
+  }
+
+  protected override async prepare(): Promise<void> {
+    // Found from the project's folder, as if they were installed there.
+    symlinkSync(MODULES, join(this.folder, 'node_modules'));
+    const [tarball] = await Promise.all([packLibrary(this.folder), this.createProject()]);
+    const installed = join(this.project, 'node_modules/nestjs-distributed-lock');
+    mkdirSync(installed, { recursive: true });
+    await run('tar', ['-xzf', tarball, '--strip-components=1'], installed);
+    compileProject(join(this.project, 'tsconfig.build.json'));
+  }
+
+  protected command(port: number): ServerCommand {
+    return {
+      file: process.execPath,
+      args: ['dist/main.js'],
+      cwd: this.project,
+      env: { PORT: String(port), REDIS_URL: undefined, DATABASE_URL: undefined, NODE_OPTIONS: '' },
+      ready: /Listening/,
+    };
+  }
+
+  private async createProject(): Promise<void> {
+    const [, command = ''] = /^npx @nestjs\/cli (.+) &&/.exec(blocksOf(PAGE, 'sh')[0]) ?? [];
+    await runNode(
+      '@nestjs/cli/bin/nest.js',
+      [...command.split(' '), '--skip-install', '--skip-git'],
+      this.folder,
+    );
+    this.pasteNext('Lock a route');
+  }
+
+  write(file: string, code: string): void {
+    writeFileSync(join(this.project, 'src', file), code);
+  }
+}
+
+/** @returns the path of the tarball */
+async function packLibrary(folder: string): Promise<string> {
+  await run(process.execPath, ['build-package.mjs'], LIBRARY);
+  const output = await run('npm', ['pack', '--ignore-scripts', '--pack-destination', folder], LIBRARY);
+  return join(folder, output.trim().split('\n').at(-1) ?? '');
+}
+
+export function runNode(program: string, args: readonly string[], cwd: string): Promise<string> {
+  return run(process.execPath, [join(MODULES, program), ...args], cwd);
+}
+
+export function run(file: string, args: readonly string[], cwd: string): Promise<string> {
+  return runTool({ file, args, cwd, env: { NODE_OPTIONS: '' } });
+}
