@@ -87,7 +87,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'gives all runners one data',
-    ['typeorm/joining/joined-runner', 'const separates = ', 'const separates = false && '],
+    ['typeorm/joining/joined-runner', 'const separates =', 'const separates = false &&'],
     EVENTS,
   ),
   layerThat(

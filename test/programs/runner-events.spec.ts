@@ -1,5 +1,6 @@
 import { afterCommit } from 'nestjs-distributed-lock';
 import type { QueryRunner } from 'typeorm';
+import { recordOf } from '../../libs/lock/src/data-layers/typeorm/data-source-record';
 import { eventually } from '../support/eventually';
 import { onRunnersOf, unwrapAll, wrap } from '../tenants/hooks';
 import { addBuses, BUSES, unitOfWork } from './event-buses';
@@ -23,6 +24,10 @@ describeRunners('The subscribers of several runners in a call', (bench) => {
       const importing = unitOfWork.run([], () => bench.transaction(work, runner));
       await (name === 'c' ? expect(importing).rejects.toThrow(RangeError) : importing);
     }
+  }
+
+  async function importTwo() {
+    for (const name of 'ab') await bench.transaction(({ manager }) => save(name, manager));
   }
 
   function hear(event: string, read: (runner: QueryRunner) => unknown) {
@@ -76,12 +81,8 @@ describeRunners('The subscribers of several runners in a call', (bench) => {
           for (const name of listOf(queryRunner).splice(0)) await save(`sent ${name}`, manager);
         },
       });
-      const undone = () => importAll().then(() => Promise.reject(new RangeError()));
-      await call(async () => {
-        await importAll();
-        await expect(bench.source.transaction(undone)).rejects.toThrow(RangeError);
-      });
-      expect(await bench.stored()).toEqual([...'abd', 'sent a', 'sent b', 'sent d']);
+      await call(() => save('0').then(importTwo));
+      expect(await bench.stored()).toEqual([...'0ab', 'sent 0', 'sent a', 'sent b']);
     });
 
     it('hear of one commit per runner if they ignore the depth', async () => {
@@ -89,28 +90,6 @@ describeRunners('The subscribers of several runners in a call', (bench) => {
       const heard = hear('beforeTransactionCommit', (runner) => listOf(runner).join());
       await call(importAll);
       expect(heard).toEqual([...'abd', '']);
-    });
-
-    it('hear of one commit at depth 1 if they collect nothing', async () => {
-      const heard = hear('beforeTransactionCommit', (runner) => Reflect.get(runner, 'transactionDepth'));
-      await call(importAll);
-      expect(heard.filter((depth) => depth === 1)).toEqual([1]);
-    });
-
-    it('prepare the connection once if a flag in data says so', async () => {
-      const heard = hear('afterTransactionStart', ({ data }) => !data['isReady'] && (data['isReady'] = true));
-      await call(importAll);
-      expect(heard).toEqual([true, false, false, false, false]);
-    });
-
-    it('make a new collector for each runner, in spite of such a flag', async () => {
-      hear(
-        'afterTransactionStart',
-        ({ data }) => data['isReady'] ?? Object.assign(data, { isReady: true, box: {} }),
-      );
-      const boxes = hear('afterInsert', ({ data }) => data['box']);
-      await call(importAll);
-      expect(new Set(boxes).size).toBe(4);
     });
 
     it('find the methods of a data object with a class', async () => {
@@ -205,23 +184,34 @@ describeRunners('The subscribers of several runners in a call', (bench) => {
     expect([sent.join(''), all.length]).toEqual(['abd', 4]);
   });
 
-  it.each([
-    ['commitTransaction', 'a subscriber'],
-    ['commitTransaction', 'the method'],
-    ['release', 'a subscriber'],
-  ] as const)('leave to a wrapper of %s() the events that %s has collected', async (method, collector) => {
+  it('leave their events to a wrapper of commitTransaction()', async () => {
     const sent: string[] = [];
     onRunnersOf(bench.source.driver, (runner) =>
-      wrap(runner, method, (end: Work) => end().then(() => sent.push(...listOf(runner).splice(0)))),
+      wrap(runner, 'commitTransaction', (commit: Work) => commit().then(() => sent.push(...listOf(runner)))),
     );
-    if (collector === 'a subscriber') bench.source.subscribers.push({ afterInsert: collect });
-    const write = (name: string, runner: QueryRunner) =>
-      save(name, runner.manager).then(() => collector === 'the method' && listOf(runner).push(name));
-    await expect(
-      bench.call(() => importAll(write).then(() => Promise.reject(new RangeError()))),
-    ).rejects.toThrow(RangeError);
-    await bench.call(() => importAll(write));
-    expect(sent).toEqual([...'abd']);
+    bench.source.subscribers.push({ afterInsert: collect });
+    await bench.call(importTwo);
+    expect(sent).toEqual([...'ab']);
+  });
+
+  it('cause a warning at a rollback only if they need one data for all runners', async () => {
+    const warn = jest.spyOn(recordOf(bench.source as never), 'warnOnce');
+    const hasWarned = () => warn.mock.calls.join().includes('shares queryRunner.data');
+    bench.source.subscribers.push({ afterInsert: collect });
+    await bench.call(importAll);
+    expect(hasWarned()).toBe(false);
+    class Outbox {
+      beforeTransactionCommit({ queryRunner }: { queryRunner: QueryRunner }) {
+        if (this.isOutermost(queryRunner)) listOf(queryRunner).splice(0);
+      }
+      isOutermost(runner: QueryRunner) {
+        return Reflect.get(runner, 'transactionDepth') === 1;
+      }
+    }
+    bench.source.subscribers.push(new Outbox());
+    await bench.call(importAll);
+    expect(hasWarned()).toBe(true);
+    warn.mockRestore();
   });
 
   it('lose no connection to a wrapper that connects each new runner', async () => {
@@ -230,7 +220,11 @@ describeRunners('The subscribers of several runners in a call', (bench) => {
       runners.push(runner);
       runner.data['connecting'] = runner.connect();
     });
-    await bench.call(() => bench.transaction(({ manager }) => save('a', manager)));
+    await bench.source.transaction(() => bench.call(importTwo));
+    const create = jest.spyOn(recordOf(bench.source as never), 'createOwnRunner');
+    await bench.call(importTwo);
+    expect(create).toHaveBeenCalledTimes(1);
+    create.mockRestore();
     await eventually('all are released', () => runners.every(({ isReleased }) => isReleased));
   });
 

@@ -63,6 +63,8 @@ export class DataSourceRecord extends TransactionSource {
   hostContext: ManagerContext | undefined;
   /** That of `typeorm-transactional`, if the data source is registered there. */
   transactionalContext: ManagerContext | undefined;
+  /** Whether a wrapper of the application has begun to connect the latest runner of {@link createOwnRunner}. */
+  private connectsNewRunners = false;
 
   constructor(readonly dataSource: Source) {
     super();
@@ -83,11 +85,14 @@ export class DataSourceRecord extends TransactionSource {
 
   /** Creates a query runner as the application does, with a connection of its own also inside a lock's transaction. */
   createOwnRunner(): Runner {
-    return runAt(undefined, () => this.dataSource.createQueryRunner());
+    const runner = runAt(undefined, () => this.dataSource.createQueryRunner());
+    this.connectsNewRunners = waitsForPool(Object(runner) as Runner);
+    return runner;
   }
 
-  /** A runner that only shows what the application's wrappers make of a new one. It is released if a wrapper has begun to connect it. */
-  sampleRunner(): Runner {
+  /** A runner that only shows what the application's wrappers make of a new one. Undefined if it is known to cost a connection. */
+  sampleRunner(): Runner | undefined {
+    if (this.connectsNewRunners) return undefined;
     const runner = this.createOwnRunner();
     if (waitsForPool(runner)) {
       const releasing = runAt(undefined, () => runner.connect().finally(() => runner.release()));

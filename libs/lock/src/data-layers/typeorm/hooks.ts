@@ -24,3 +24,17 @@ export function hasStartHooks(record: DataSourceRecord, runner: Runner): boolean
     record.dataSource.subscribers.some((each) => each.beforeTransactionStart ?? each.afterTransactionStart)
   );
 }
+
+/**
+ * Whether a hook acts only at the real commit, where it sees only the `data` of the host. It would lose the events in a joined runner's
+ * own `data`. That is a wrapper of the commit that the joined runner lacks, or a subscriber that waits for depth 1. The answer is needed
+ * before that subscriber first runs, so only its source can tell.
+ */
+export function awaitsRealCommit({ dataSource }: DataSourceRecord, host: Runner, joined: Runner): boolean {
+  const commit = 'commitTransaction';
+  if (!Object.hasOwn(joined, commit) && !host[commit].toString().includes('RELEASE SAVEPOINT')) return true;
+  return dataSource.subscribers.some(
+    ({ beforeTransactionCommit: hook, constructor }) =>
+      typeof hook === 'function' && [hook, constructor].join().includes('transactionDepth'),
+  );
+}

@@ -10,7 +10,7 @@ import {
   refuseStricterIsolation,
   warnOfSnapshot,
 } from '../../../transactions/isolation.js';
-import type { SavepointMaker } from '../../../transactions/level.js';
+import type { Level, SavepointMaker } from '../../../transactions/level.js';
 import { savepointBySql } from '../../../transactions/savepoint.js';
 import { Snapshot } from '../../../transactions/snapshot.js';
 import { levelsAround, type Transaction } from '../../../transactions/transaction.js';
@@ -20,7 +20,7 @@ import { isWrapped } from '../hooks.js';
 import { depthOf, setDepth, shadow, type Runner } from '../private-members.js';
 import { LockedWrites } from './locked-writes.js';
 import { managerContextsOf } from './manager-contexts.js';
-import { isEndEvent, type RunnerCommit } from './pending-ends.js';
+import { isEndEvent, type TellEnd } from './pending-ends.js';
 import { isRunnerLink, readOnlyOn, RunnerLink } from './runner-link.js';
 import type { Author } from './start-data.js';
 import { callsOutside, forgetUsersAround, isUsedAround, keepLocksOf } from './unseen-calls.js';
@@ -268,8 +268,8 @@ export class ApplicationLink extends RunnerLink {
     return isCommit ? undefined : this.guard?.stop();
   }
 
-  override tellAtEnd(commit: RunnerCommit): void {
-    super.tellAtEnd(commit, depthOf(this.runner));
+  override tellAtEnd(level: Level, tell: TellEnd): void {
+    super.tellAtEnd(level, tell, depthOf(this.runner));
     this.stopListening ??= this.listenToEnds();
   }
 
@@ -278,8 +278,6 @@ export class ApplicationLink extends RunnerLink {
     const { runner } = this;
     const broadcast = runner.broadcaster.broadcast.bind(runner.broadcaster);
     return shadow(runner.broadcaster, 'broadcast', (event, ...more) => {
-      if (event === 'BeforeTransactionCommit' && this.depth === 1 && this.pendingEnds !== undefined)
-        return this.pendingEnds.tellBeforeCommit(() => broadcast(event));
       if (!isEndEvent(event)) return broadcast(event, ...more);
       if (!runner.isTransactionActive) return this.tellEnds(() => broadcast(event));
       this.pendingEnds?.noteNestedEnd(event, depthOf(runner));

@@ -1,6 +1,5 @@
 import type { Level } from '../../../transactions/level.js';
 import type { SubscriberEvent } from '../private-members.js';
-import type { Data } from './start-data.js';
 
 export type EndEvent = 'AfterTransactionCommit' | 'AfterTransactionRollback';
 
@@ -11,17 +10,9 @@ export function isEndEvent(event: SubscriberEvent): event is EndEvent {
 /** Tells the subscribers of an event on one runner. */
 export type TellEnd = (event: EndEvent) => Promise<void>;
 
-/** The outermost commit of a joined runner. */
-export interface RunnerCommit {
+interface PendingEnd {
   readonly level: Level;
   readonly tell: TellEnd;
-  /** Repeats `beforeTransactionCommit` if a subscriber may have put off its work, such as an outbox, until a commit at depth 1. */
-  readonly tellBeforeCommit: () => Promise<void>;
-  /** The runner's own `data`, if no wrapper has seen its commit. */
-  readonly data: Data | undefined;
-}
-
-interface PendingEnd extends RunnerCommit {
   /** TypeORM's depth on the application's runner. The savepoints of its `startTransaction()` are no levels. */
   depth: number;
   isUndone: boolean;
@@ -34,19 +25,8 @@ interface PendingEnd extends RunnerCommit {
 export class PendingEnds {
   private readonly ends: PendingEnd[] = [];
 
-  add(commit: RunnerCommit, depth: number): void {
-    this.ends.push({ ...commit, depth, isUndone: false });
-  }
-
-  /** The commits that no rollback has undone, until they are told. */
-  get standing(): readonly RunnerCommit[] {
-    return this.ends.filter(({ isUndone, level }) => !isUndone && !level.isUndone);
-  }
-
-  /** @param tellOwn - tells that the transaction itself is about to commit */
-  async tellBeforeCommit(tellOwn: () => Promise<void>): Promise<void> {
-    for (const { tellBeforeCommit } of this.standing) await tellBeforeCommit();
-    await tellOwn();
+  add(level: Level, tell: TellEnd, depth: number): void {
+    this.ends.push({ level, tell, depth, isUndone: false });
   }
 
   /** A nested transaction of the application's runner has ended, and left that runner at this depth. */

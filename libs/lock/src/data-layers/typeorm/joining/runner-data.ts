@@ -8,10 +8,12 @@
  * | separate             | from the begin of its outermost transaction on         | itself          |
  *
  * Nothing tells a repository's runner from the application's before that begin. So the shared `data` is given out as a view, which
- * notes what is set through it. At the begin, those values move to the runner's own `data`. A `data` with a class stays shared,
- * because neither a view nor a copy has its private fields.
+ * notes what is set through it. At the begin, those values move to the runner's own `data`.
+ *
+ * The `data` stays shared if it has a class, because neither a view nor a copy has its private fields. It also stays shared for
+ * hooks that never see the commit of a joined runner (`../hooks.ts`).
  */
-import { type Data, type StartData, valueOf } from './start-data.js';
+import type { Data, StartData } from './start-data.js';
 
 /** What the runners of one transaction have in common. */
 export class SharedData {
@@ -53,12 +55,6 @@ export class RunnerData {
   /** Whether it is shared, and the runner's user has set nothing in it. */
   get isUntouched(): boolean {
     return !this.isSeparate && this.current === this.viewed && this.writes.length === 0;
-  }
-
-  /** Whether it is separate, and has a value that subscribers won't find on the main runner. */
-  get hasOwnValues(): boolean {
-    const [own, main] = [Object(this.current) as Data, Object(this.main.data) as Data];
-    return this.isSeparate && Reflect.ownKeys(own).some((name) => valueOf(own, name) !== valueOf(main, name));
   }
 
   get(): object {

@@ -15,7 +15,8 @@ export class StartData {
   note(runner: { readonly data: object }, author: Author, withCollections = true): void {
     const data = Object(runner.data) as Data;
     for (const name of Reflect.ownKeys(data)) {
-      const value = valueOf(data, name);
+      // A getter of the application must not run.
+      const value: unknown = Reflect.getOwnPropertyDescriptor(data, name)?.value;
       if (this.entries.get(name)?.value === value || (!withCollections && isCollection(value))) continue;
       this.entries.set(name, { value, author, renew: makerOfEmpty(value) });
     }
@@ -36,7 +37,6 @@ export class StartData {
 
   /**
    * The `data` that the subscribers' start hooks get. It lacks their own values, so they make a new list, or count from zero.
-   * It has their flags, because what a hook does once per transaction is done on this connection already.
    *
    * @param ofNewRunner - only a new runner shows whether a wrapper gives each runner a new object, or all of them the same
    */
@@ -44,19 +44,11 @@ export class StartData {
     const data: Data = {};
     let fresh: Data | undefined;
     for (const [name, { value, author, renew }] of this.entries) {
-      if (author !== 'wrappers' && (value !== true || this.hasCollector)) continue;
+      if (author !== 'wrappers') continue;
       const own = typeof value === 'object' && value !== null ? (fresh ??= ofNewRunner())[name] : undefined;
       data[name] = own ?? renew?.() ?? value;
     }
     return data;
-  }
-
-  /** Whether a subscriber has stored an object that only its start hook can make anew. No flag may keep that hook from running. */
-  private get hasCollector(): boolean {
-    return [...this.entries.values()].some(
-      ({ value, author, renew }) =>
-        author === 'subscribers' && renew === undefined && Object(value) === value,
-    );
   }
 
   /** Whether a value of the shared `data` may be what a subscriber keeps for the transaction. */
@@ -76,26 +68,6 @@ interface Entry {
   readonly author: Author;
   /** Set if the value was an empty collection, which a hook has made to collect the events of one transaction. */
   readonly renew: (() => unknown) | undefined;
-}
-
-/** Runs no getter of the application. */
-export function valueOf(data: object, name: PropertyKey): unknown {
-  return Reflect.getOwnPropertyDescriptor(data, name)?.value;
-}
-
-/** Adds the values of one `data` to another. Collections are joined into new ones, because the application may use them elsewhere. */
-export function addCollected(from: Data, to: Data): void {
-  for (const name of Reflect.ownKeys(from)) {
-    const [known, added] = [valueOf(to, name), valueOf(from, name)];
-    if (known !== added) Reflect.set(to, name, joined(known, added));
-  }
-}
-
-function joined(known: unknown, added: unknown): unknown {
-  if (Array.isArray(known) && Array.isArray(added)) return known.concat(added);
-  if (known instanceof Set && added instanceof Set) return new Set<unknown>([...known, ...added]);
-  if (known instanceof Map && added instanceof Map) return new Map<unknown, unknown>([...known, ...added]);
-  return known ?? added;
 }
 
 function isCollection(value: unknown): boolean {
