@@ -3,12 +3,22 @@ import { sharedByDataLayers } from '../../contracts/shared-by-copies.js';
 import type { DataSourceRecord } from './data-source-record.js';
 import type { Runner } from './private-members.js';
 
-/** The patched methods of query runners that have nothing but TypeORM's own code behind the patch. */
+export const WATCHED_METHODS = [
+  'query',
+  'stream',
+  'startTransaction',
+  'commitTransaction',
+  'release',
+] as const;
+
+type WatchedMethod = (typeof WATCHED_METHODS)[number];
+
+/** The methods of query runners that have nothing but TypeORM's own code, apart from the library's patch. */
 export const plainMethods = sharedByDataLayers('plain-runner-methods', () => new WeakSet<object>());
 
 /** Whether other code has wrapped or overridden the method: on the runner or on its class, before the start or after it. */
-export function isWrapped(runner: Runner, method: 'query' | 'stream' | 'startTransaction'): boolean {
-  return !plainMethods.has(runner[method]);
+export function isWrapped(runner: Runner, method: WatchedMethod): boolean {
+  return !plainMethods.has(Reflect.get(runner, method));
 }
 
 /** Whether code of the application runs around each query. */
@@ -25,14 +35,22 @@ export function hasStartHooks(record: DataSourceRecord, runner: Runner): boolean
   );
 }
 
+/** Whether the application's wrapper of a method runs only for the host, and not for a joined runner. */
+export function lacksWrapper(joined: Runner, host: Runner, method: WatchedMethod): boolean {
+  return isWrapped(host, method) && !Object.hasOwn(joined, method);
+}
+
+export function hasHookBeforeCommit({ dataSource }: DataSourceRecord): boolean {
+  return dataSource.subscribers.some((each) => each.beforeTransactionCommit);
+}
+
 /**
  * Whether a hook acts only at the real commit, where it sees only the `data` of the host. It would lose the events in a joined runner's
  * own `data`. That is a wrapper of the commit that the joined runner lacks, or a subscriber that waits for depth 1. The answer is needed
  * before that subscriber first runs, so only its source can tell.
  */
 export function awaitsRealCommit({ dataSource }: DataSourceRecord, host: Runner, joined: Runner): boolean {
-  const commit = 'commitTransaction';
-  if (!Object.hasOwn(joined, commit) && !host[commit].toString().includes('RELEASE SAVEPOINT')) return true;
+  if (lacksWrapper(joined, host, 'commitTransaction')) return true;
   return dataSource.subscribers.some(
     ({ beforeTransactionCommit: hook, constructor }) =>
       typeof hook === 'function' && [hook, constructor].join().includes('transactionDepth'),

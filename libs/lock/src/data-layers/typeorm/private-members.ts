@@ -23,7 +23,6 @@
  * | `databaseConnectionPromise` and `mode` of a query runner | tell that it waits for the primary's pool |
  * | `releasePostgresConnection` of a query runner | free the pool of a connection whose wrapped `release()` has thrown |
  * | the texts with which a query runner begins and ends a transaction | replace them with the lock's (`connections/call-runner.ts`) |
- * | the text `RELEASE SAVEPOINT` in `commitTransaction()` | tell that method from a wrapper of it (`hooks.ts`) |
  * | the `queryRunner` of a broadcaster | find the runner behind a proxy |
  * | `loadRawResults` of a query builder                             | make an entity of the row that a lock has read            |
  */

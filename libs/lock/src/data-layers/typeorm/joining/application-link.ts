@@ -10,7 +10,7 @@ import {
   refuseStricterIsolation,
   warnOfSnapshot,
 } from '../../../transactions/isolation.js';
-import type { Level, SavepointMaker } from '../../../transactions/level.js';
+import type { SavepointMaker } from '../../../transactions/level.js';
 import { savepointBySql } from '../../../transactions/savepoint.js';
 import { Snapshot } from '../../../transactions/snapshot.js';
 import { levelsAround, type Transaction } from '../../../transactions/transaction.js';
@@ -20,7 +20,7 @@ import { isWrapped } from '../hooks.js';
 import { depthOf, setDepth, shadow, type Runner } from '../private-members.js';
 import { LockedWrites } from './locked-writes.js';
 import { managerContextsOf } from './manager-contexts.js';
-import { isEndEvent, type TellEnd } from './pending-ends.js';
+import { isEndEvent, type RunnerCommit } from './pending-ends.js';
 import { isRunnerLink, readOnlyOn, RunnerLink } from './runner-link.js';
 import type { Author } from './start-data.js';
 import { callsOutside, forgetUsersAround, isUsedAround, keepLocksOf } from './unseen-calls.js';
@@ -80,7 +80,10 @@ export class ApplicationLink extends RunnerLink {
   /** Notes what hooks put into `data` during a step of the start. */
   noteDataAfter(step: Promise<unknown>, author: Author): void {
     if (this.source.createJoinedRunner === undefined) return;
-    const note = (): void => this.noteData(author);
+    const note = (): void => {
+      this.noteData(author);
+      this.startData.isComplete ||= author === 'subscribers';
+    };
     Promise.resolve(step).then(note, note);
   }
 
@@ -109,6 +112,7 @@ export class ApplicationLink extends RunnerLink {
       this.noteDataAfter(starting, 'wrappers');
       return starting;
     }
+    if (!this.startData.isComplete && !sql.startsWith('SET TRANSACTION')) this.startData.noteQuery();
     const end = plainEndOf(sql, this.family);
     // Only a transaction with locks has transactional calls.
     if (end !== undefined && !(this.transaction.hasLocks && this.transaction.frame?.joinsAllQueries === true))
@@ -268,8 +272,8 @@ export class ApplicationLink extends RunnerLink {
     return isCommit ? undefined : this.guard?.stop();
   }
 
-  override tellAtEnd(level: Level, tell: TellEnd): void {
-    super.tellAtEnd(level, tell, depthOf(this.runner));
+  override tellAtEnd(commit: RunnerCommit): void {
+    super.tellAtEnd(commit, depthOf(this.runner));
     this.stopListening ??= this.listenToEnds();
   }
 

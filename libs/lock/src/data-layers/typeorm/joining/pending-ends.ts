@@ -10,9 +10,14 @@ export function isEndEvent(event: SubscriberEvent): event is EndEvent {
 /** Tells the subscribers of an event on one runner. */
 export type TellEnd = (event: EndEvent) => Promise<void>;
 
-interface PendingEnd {
+export interface RunnerCommit {
   readonly level: Level;
   readonly tell: TellEnd;
+  /** Called if its rows are stored, after the transaction's own event. */
+  readonly afterAll: () => void;
+}
+
+interface PendingEnd extends RunnerCommit {
   /** TypeORM's depth on the application's runner. The savepoints of its `startTransaction()` are no levels. */
   depth: number;
   isUndone: boolean;
@@ -25,8 +30,8 @@ interface PendingEnd {
 export class PendingEnds {
   private readonly ends: PendingEnd[] = [];
 
-  add(level: Level, tell: TellEnd, depth: number): void {
-    this.ends.push({ level, tell, depth, isUndone: false });
+  add(commit: RunnerCommit, depth: number): void {
+    this.ends.push({ ...commit, depth, isUndone: false });
   }
 
   /** A nested transaction of the application's runner has ended, and left that runner at this depth. */
@@ -47,12 +52,11 @@ export class PendingEnds {
   async tell(tellOwn?: () => Promise<void>): Promise<void> {
     const errors: unknown[] = [];
     const note = (error: unknown): void => void errors.push(error);
-    const undone: PendingEnd[] = [];
-    for (const end of this.ends.splice(0)) {
-      if (end.isUndone || end.level.isUndone) undone.push(end);
-      else await end.tell('AfterTransactionCommit').catch(note);
-    }
+    const [stored, undone]: PendingEnd[][] = [[], []];
+    for (const end of this.ends.splice(0)) (end.isUndone || end.level.isUndone ? undone : stored).push(end);
+    for (const end of stored) await end.tell('AfterTransactionCommit').catch(note);
     await tellOwn?.().catch(note);
+    for (const end of stored) end.afterAll();
     for (const end of undone) await end.tell('AfterTransactionRollback').catch(note);
     if (errors.length > 0) throw errors[0];
   }

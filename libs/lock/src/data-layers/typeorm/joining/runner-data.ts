@@ -10,10 +10,12 @@
  * Nothing tells a repository's runner from the application's before that begin. So the shared `data` is given out as a view, which
  * notes what is set through it. At the begin, those values move to the runner's own `data`.
  *
- * The `data` stays shared if it has a class, because neither a view nor a copy has its private fields. It also stays shared for
- * hooks that never see the commit of a joined runner (`../hooks.ts`).
+ * The `data` stays shared if it has a class, because neither a view nor a copy has its private fields, or if the application itself gives
+ * all runners one object. It also stays shared for hooks that wait for the outermost commit (`../hooks.ts`, `start-guards.ts`).
  */
-import type { Data, StartData } from './start-data.js';
+import { addAll, type Data, hasClass, isCollection, joined, membersOf, sizeOf } from './data-values.js';
+import type { StartData } from './start-data.js';
+import { StartGuards } from './start-guards.js';
 
 /** What the runners of one transaction have in common. */
 export class SharedData {
@@ -23,6 +25,15 @@ export class SharedData {
   hidden: object | undefined;
   /** The values that runners in use have set in the shared `data`, the oldest first. */
   writes: Write[] = [];
+  /** The collections that a runner's user has set with entries, such as roles. They are no events. */
+  settings: Set<unknown> | undefined;
+}
+
+/** What a runner needs to know of its transaction, to get its own `data`. */
+export interface Surroundings {
+  readonly start: StartData;
+  readonly dataOfNewRunner: () => Data;
+  readonly hasHookBeforeCommit: boolean;
 }
 
 interface Write {
@@ -36,6 +47,9 @@ interface Write {
 export class RunnerData {
   current: object;
   isSeparate = false;
+  guards: StartGuards | undefined;
+  /** The collections of the transaction's start, each with the new one that this runner has in its place. */
+  private renewed: ReadonlyMap<unknown, unknown> | undefined;
   /** What the view stands for. */
   private viewed: Data;
   private view: Data | undefined;
@@ -68,6 +82,7 @@ export class RunnerData {
       // An assignment comes here, too.
       defineProperty: (_shared, name, property) => {
         const value: unknown = property.value;
+        if ((sizeOf(value) ?? 0) > 0) (this.shared.settings ??= new Set()).add(value);
         if (!this.isSeparate)
           this.shared.writes.push({ writer: this, name, value, replaced: this.viewed[name] });
         return Reflect.defineProperty(this.viewed, name, property);
@@ -93,30 +108,65 @@ export class RunnerData {
     main.data = data;
   }
 
-  /** Gives the runner its own `data` for a begin, and takes that back if the begin fails. */
-  async separateFor<T>(begin: () => Promise<T>, start: StartData, ofNewRunner: () => Data): Promise<T> {
+  /** Gives the runner its own `data` for a begin. Takes that back if the begin fails, or if the start hooks count nested transactions. */
+  async separateFor<T>(begin: () => Promise<T>, around: Surroundings): Promise<T> {
     const { current, viewed, writes } = this;
-    if ((this.isHandedOver || hasClass(viewed)) && current === viewed) return begin();
-    const inherited = start.beforeHooks(ofNewRunner);
-    for (const name of this.read ?? [])
-      if (Object.hasOwn(viewed, name) && !start.mayHoldEvents(name, viewed[name]))
-        inherited[name] = viewed[name];
-    for (const { name, value } of writes) if (name in viewed) inherited[name] = value;
-    copyGetters(Object(viewed) as Data, inherited);
-    const own = current === viewed ? inherited : this.withoutCopied(Object(current) as Data, inherited);
+    const { start } = around;
+    const own = this.makeOwn(around);
+    if (own === undefined) return begin();
     for (const write of writes) this.takeBack(write);
     this.show(viewed);
     [this.isSeparate, this.current, this.viewed] = [true, own, own];
-    try {
-      const result = await begin();
-      start.complete(Object(this.current) as Data);
-      return result;
-    } catch (error) {
+    const shareAgain = (): void => {
       [this.isSeparate, this.current, this.viewed] = [false, viewed, viewed];
       for (const { name, value } of writes) Reflect.set(this.get(), name, value);
       this.show(current);
-      throw error;
+    };
+
+    const before = new Map(membersOf(own));
+    const isOfUser = (name: PropertyKey): boolean =>
+      current === viewed ? writes.some((write) => write.name === name) : before.has(name);
+    const guards = new StartGuards(viewed, start);
+    for (const [name] of start.mayHaveGuards ? membersOf(viewed) : []) {
+      const isInherited = current === viewed || this.read?.has(name) === true;
+      if (isInherited && !isOfUser(name) && (start.isOfSubscribers(name) || !(name in own)))
+        guards.show(own, name);
     }
+    const result = await begin()
+      .finally(() => guards.withdraw(own))
+      .catch((error: unknown) => {
+        shareAgain();
+        throw error;
+      });
+
+    const data = Object(this.current) as Data;
+    if (guards.allowOwnData(data, around.hasHookBeforeCommit)) {
+      this.guards = guards;
+      this.renewed = start.complete(data);
+      return result;
+    }
+    for (const [name, value] of membersOf(data))
+      if (value !== before.get(name) && !guards.wasHidden(name)) viewed[name] = value;
+    if (current !== viewed) Object.assign(current, { ...viewed, ...data });
+    shareAgain();
+    return result;
+  }
+
+  /**
+   * Passes on the events that no subscriber has taken, once all have heard of the commit.
+   *
+   * @param toRelease - whether a wrapper of `release()` may look for them in the main runner's `data`
+   */
+  passOnEvents(toRelease: boolean): void {
+    const { renewed } = this;
+    if (renewed === undefined) return;
+    this.renewed = undefined;
+    // The original may be the list of a request, which publishes it.
+    for (const [original, own] of renewed) addAll(own, original);
+    const main = Object(this.main.data) as Data;
+    for (const [name, list] of toRelease ? membersOf(this.current) : [])
+      if (isCollection(list) && list !== main[name] && list !== renewed.get(main[name]))
+        Reflect.set(main, name, joined(main[name], list));
   }
 
   release(): void {
@@ -129,6 +179,27 @@ export class RunnerData {
 
   private get writes(): readonly Write[] {
     return this.shared.writes.filter(({ writer }) => writer === this);
+  }
+
+  /** Undefined if the `data` must stay shared. */
+  private makeOwn({ start, dataOfNewRunner }: Surroundings): Data | undefined {
+    const { current, viewed, writes, shared } = this;
+    if ((this.isHandedOver || hasClass(viewed)) && current === viewed) return undefined;
+    let sample: Data | undefined;
+    const ofNewRunner = (): Data => (sample ??= dataOfNewRunner());
+    const inherited = start.beforeHooks(ofNewRunner);
+    for (const name of this.read ?? []) {
+      if (!Object.hasOwn(viewed, name) || start.isOfSubscribers(name)) continue;
+      const value = viewed[name];
+      if (!isCollection(value) || shared.settings?.has(value) === true) inherited[name] = value;
+    }
+    for (const { name, value } of writes) if (name in viewed) inherited[name] = value;
+    copyGetters(Object(viewed) as Data, inherited);
+    if (current !== viewed) return this.withoutCopied(Object(current) as Data, inherited);
+    const lacksValues = membersOf(viewed).some(
+      ([name, value]) => !(name in inherited) && !start.isOfSubscribers(name) && !isCollection(value),
+    );
+    return (lacksValues ? ofNewRunner() : sample) === viewed ? undefined : inherited;
   }
 
   /** After `runner.data = { ...runner.data, user }`, the runner must not publish the events of the main runner. */
@@ -152,12 +223,6 @@ export class RunnerData {
     else if (replaced === undefined) Reflect.deleteProperty(this.viewed, name);
     else this.viewed[name] = replaced;
   }
-}
-
-/** Doesn't compare with `Object.prototype`, because a test's sandbox has another one. */
-function hasClass(data: unknown): boolean {
-  const prototype = Reflect.getPrototypeOf(Object(data) as object);
-  return prototype !== null && Reflect.getPrototypeOf(prototype) !== null;
 }
 
 function copyGetters(from: Data, to: Data): void {

@@ -1,0 +1,51 @@
+/** The kinds of values that hooks keep in the `data` of a query runner. */
+
+export type Data = Record<PropertyKey, unknown>;
+
+export function isCollection(value: unknown): boolean {
+  return sizeOf(value) !== undefined;
+}
+
+/** Undefined unless the value is a collection. */
+export function sizeOf(value: unknown): number | undefined {
+  if (Array.isArray(value)) return value.length;
+  return value instanceof Set || value instanceof Map ? value.size : undefined;
+}
+
+/** Doesn't compare with `Object.prototype`, because a test's sandbox has another one. */
+export function hasClass(value: unknown): boolean {
+  const prototype = Reflect.getPrototypeOf(Object(value) as object);
+  return prototype !== null && Reflect.getPrototypeOf(prototype) !== null;
+}
+
+/** The properties of an object other than a collection. Leaves out getters, because the library must not run them. */
+export function membersOf(value: unknown): readonly (readonly [PropertyKey, unknown])[] {
+  if (typeof value !== 'object' || value === null || isCollection(value)) return [];
+  return Reflect.ownKeys(value).flatMap((name) => {
+    const property = Reflect.getOwnPropertyDescriptor(value, name);
+    return property !== undefined && 'value' in property ? [[name, property.value] as const] : [];
+  });
+}
+
+/** Undefined unless the value is an empty collection, which a hook has made for the events of one transaction. */
+export function makerOfEmpty(value: unknown): (() => unknown) | undefined {
+  if (sizeOf(value) !== 0) return undefined;
+  const kind = value?.constructor;
+  return kind === Array || kind === Set || kind === Map
+    ? (): unknown => Reflect.construct(kind, [])
+    : undefined;
+}
+
+/** Adds the entries of one collection to another of the same kind. */
+export function addAll(from: unknown, to: unknown): void {
+  if (Array.isArray(from) && Array.isArray(to)) for (const entry of from) to.push(entry);
+  if (from instanceof Set && to instanceof Set) for (const entry of from) to.add(entry);
+  if (from instanceof Map && to instanceof Map) for (const [key, entry] of from) to.set(key, entry);
+}
+
+/** A new collection of the second one's kind, with the entries of both. */
+export function joined(first: unknown, second: unknown): unknown {
+  const both = Array.isArray(second) ? [] : second instanceof Set ? new Set() : new Map();
+  for (const each of [first, second]) addAll(each, both);
+  return both;
+}
