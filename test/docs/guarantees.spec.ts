@@ -37,7 +37,7 @@ describe('the page of guarantees', () => {
     const wrong = claimsOf(FAULTS).filter(({ row, column, text, links }) =>
       links
         .filter(({ target }) => target.endsWith('.fault.spec.ts'))
-        .some(({ target }) => !shows(target, column, INJECTED[row], text === 'kept')),
+        .some(({ target }) => !shows(target, column, INJECTED[row], text === 'yes')),
     );
     expect(wrong).toEqual([]);
   });

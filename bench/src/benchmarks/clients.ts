@@ -35,11 +35,14 @@ interface Result {
 
 const ROWS: Readonly<Record<string, (result: Result) => string>> = {
   'a query on the bare client, µs': ({ reads }) => digits(median(reads.bare)),
-  'a query without a lock, against the bare client': ({ reads }) => ratioOf(reads.injected, reads.bare),
+  'time of an unlocked query with the library, relative to the bare client': ({ reads }) =>
+    ratioOf(reads.injected, reads.bare),
   'a locked sale, µs': ({ sales }) => withRange(sales.injected),
-  'against clsTransactions()': ({ sales }) => ratioOf(sales.injected, sales.cls),
-  'against FOR UPDATE by hand': ({ sales }) => ratioOf(sales.injected, sales.bare),
-  'round trips to the database: locked, cls, by hand': ({ trips }) =>
+  'time of a locked sale, relative to one with clsTransactions()': ({ sales }) =>
+    ratioOf(sales.injected, sales.cls),
+  'time of a locked sale, relative to a hand-written FOR UPDATE': ({ sales }) =>
+    ratioOf(sales.injected, sales.bare),
+  'database round trips of a locked sale, a clsTransactions() sale, and a hand-written sale': ({ trips }) =>
     [trips.injected, trips.cls, trips.bare].join(', '),
 };
 

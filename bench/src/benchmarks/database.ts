@@ -175,7 +175,7 @@ function report(standings: readonly Standing[], errors: Readonly<Record<string, 
   return {
     tables: [
       {
-        title: 'Against the row lock by hand',
+        title: 'Speed of `typeormLock()` relative to a hand-written row lock',
         columns: ['', ...MODES.map(({ label }) => label)],
         rows: [
           ...standings

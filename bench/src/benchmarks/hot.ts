@@ -206,7 +206,7 @@ function report(standings: readonly Standing[], limits: Limits): Report {
           nameOf(standing),
           ...(standing.error === undefined ? cells(standing) : [standing.error]),
         ]),
-        note: `On this machine, Redis can relay ${digits(limits.floorRate)} messages per second from process to process, one after another. A lock exceeds that rate only if it serves several calls of one process in a row.`,
+        note: `Passing a lock to another process takes one message through Redis, and this machine can relay ${digits(limits.floorRate)} consecutive messages per second. A lock exceeds that rate only if it serves several calls of one process in a row.`,
       },
     ],
     targets: targetsOf(ran, limits),

@@ -26,10 +26,14 @@ interface Phase {
   readonly results: StormResult[];
 }
 
+function labelOf(way: Way, inside: number): string {
+  return `${way === 'by hand' ? 'hand-written lock' : 'typeormLock()'}, held for ${inside} ms`;
+}
+
 async function run({ seconds, progress }: Settings): Promise<Report> {
   const storms = ([0, INSIDE] as const).flatMap((inside) =>
     (['typeorm', 'by hand'] as const).map((way) => ({
-      name: `${way}, ${inside} ms inside`,
+      name: labelOf(way, inside),
       way,
       callers: CALLERS,
       inside,
@@ -89,7 +93,7 @@ function report(phases: readonly Phase[]): Report {
       },
     ],
     targets: [0, INSIDE].map((inside) => {
-      const ours = `typeorm, ${inside} ms inside`;
+      const ours = labelOf('typeorm', inside);
       const goal = inside === 0 ? 3 : 2;
       return {
         benchmark: 'pool',

@@ -195,7 +195,7 @@ function report(standings: readonly Standing[]): Report {
           ...SCENES.map((scene) => standing.errors.get(scene) ?? digits(delay(standing, scene))),
           String(standing.overlaps),
         ]),
-        note: `After a restart of Redis, the holder works for another ${digits(STAYS)} ms. So a shorter time in that column means two holders.`,
+        note: `After a restart of Redis, the holder works for another ${digits(STAYS)} ms. A time below that under "Redis restarted empty" means that a second call got the lock while the first was still working.`,
       },
     ],
     targets:

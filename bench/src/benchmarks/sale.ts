@@ -212,7 +212,7 @@ function report(standings: readonly Standing[]): Report {
   };
   const gain = (database: string, way: string): number => ratio({ database, way }, BIGGEST);
   const tableOf = (database: string): Table => ({
-    title: `${database}: against the row lock, by callers per server`,
+    title: `${database}: speed relative to a hand-written row lock, as the number of callers per server grows`,
     columns: ['', ...CROWDS.map(({ callers }) => String(callers)), 'sales/s', 'p99 ms'],
     rows: standings
       .filter((standing) => standing.database === database)

@@ -64,7 +64,7 @@ async function run(settings: Settings): Promise<Report> {
   return {
     tables: [
       {
-        title: 'Round trips per sale: alone, hot',
+        title: 'Round trips per sale: first with a free lock, then with servers queueing for it',
         columns: ['', ...DATABASES.map(({ name }) => name)],
         rows: ways.map(({ way, counted }) => [way, ...counted.map((each) => each.join(', '))]),
       },
