@@ -44,10 +44,9 @@ describe('the watch over all locks', () => {
     const held = await locks(0).acquire('stock:1');
     const other = await locks(0).acquire('stock:2');
     const long = { waitTime: 100_000 };
-    const waiting = [
-      locks(1).run('stock:1', () => undefined, long),
-      locks(2).acquire('stock:1', long),
-    ] as const;
+    const first = locks(1).run('stock:1', () => undefined, long);
+    await eventually('one waits', async () => (await locks(2).inspect('stock:1')).waiters.length === 1);
+    const waiting = [first, locks(2).acquire('stock:1', long)] as const;
     await eventually('two wait', async () => (await locks(2).inspect('stock:1')).waiters.length === 2);
 
     const { locks: listed, more } = await locks(2).list();
