@@ -91,6 +91,15 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
     EVENTS,
   ),
   layerThat(
+    "leaves a runner's tenant on the call's connection",
+    ['typeorm/joining/runner-settings', 'if (changed.length > 0)', 'if (false)'],
+    test(
+      'programs/runner-guards',
+      'keep the tenants of parallel runners apart',
+      'with typeormLock in an outermost call',
+    ),
+  ),
+  layerThat(
     "tells a runner's commit in the call's context",
     ['typeorm/joining/joined-runner', 'keepCommitContext(record)', '(tell) => tell()'],
     EVENTS,

@@ -35,8 +35,8 @@ const COUNTS: Record<string, ((data: Data) => number)[]> = {
 describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
   const set = ({ queryRunner }: Event, name = tenant.getStore()) =>
     queryRunner.query(`SET ${isPostgres ? 'app.tenant' : '@tenant'} = '${name}'`);
-  const current = () =>
-    bench.source
+  const current = (runner?: QueryRunner) =>
+    (runner ?? bench.source).manager
       .query<{ name: string }[]>(`SELECT ${isPostgres ? "current_setting('app.tenant')" : '@tenant'} AS name`)
       .then(([{ name }]) => String(name));
   const save = (buyer: string, manager = bench.source.manager) => manager.save('Order', { buyer });
@@ -69,14 +69,17 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
   ])('%s', (_, begin) => {
     const call = (work: Work) => tenant.run('a', () => unitOfWork.run([], () => begin(work)));
 
-    it('set up the connection once, and every event is published', async () => {
+    it('leave the call its tenant, and publish every event', async () => {
       for (const [guard, isFirst] of Object.entries(FLAGS)) {
         await bench.clear();
         bench.source.subscribers.push({
           afterTransactionStart: (event) => (isFirst(dataOf(event)) ? set(event) : undefined),
         });
         const published = addBuses(bench.source.subscribers);
-        expect([guard, await call(() => tenant.run('other', importAll).then(current))]).toEqual([guard, 'a']);
+        expect([guard, await call(() => tenant.run('other', importAll).then(() => current()))]).toEqual([
+          guard,
+          'a',
+        ]);
         for (const [bus, sent] of Object.entries(published()))
           expect([guard, bus, sent.join('')]).toEqual([guard, bus, '0ac']);
       }
@@ -108,41 +111,64 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
       }
     });
 
-    it('set the tenant again after an end has cleared their flag', async () => {
+    it('give a runner its own tenant, in its hooks and its next transaction', async () => {
+      const seen: string[] = [];
+      const look = async (runner?: QueryRunner) => void seen.push(await current(runner));
       bench.source.subscribers.push({
         afterTransactionStart: (event) => (FLAGS['a flag'](dataOf(event)) ? set(event) : undefined),
-        beforeTransactionCommit: (event) => ((dataOf(event).begun = false), set(event, '')),
-        afterTransactionRollback: (event) => (delete dataOf(event).begun, set(event, '')),
+        afterTransactionRollback: (event) => set(event, 'log').then(() => look(event.queryRunner)),
       });
-      for (const end of [commit, rollBack])
-        expect(await call(() => end('a').then(() => bench.source.transaction(current)))).toBe('a');
+      await call(async () => {
+        const runner = bench.source.createQueryRunner();
+        for (const end of ['commitTransaction', 'rollbackTransaction'] as const) {
+          await tenant.run('b', () => runner.startTransaction());
+          await look(runner);
+          await runner[end]();
+          await look();
+        }
+        await runner.release();
+      });
+      expect(seen).toEqual(['b', 'a', 'b', 'log', 'a']);
     });
 
-    it('see a tenant id that has changed from 1 to 2', async () => {
-      const heard: unknown[] = [];
-      let id = 1;
+    it('keep the tenants of parallel runners apart', async () => {
+      const seen: string[] = [];
       bench.source.subscribers.push({
-        afterTransactionStart: (event) =>
-          dataOf(event).tenant === id ? undefined : ((dataOf(event).tenant = id), set(event)),
-        afterTransactionCommit: (event) => void heard.push(dataOf(event).tenant),
+        afterTransactionStart: (event) => set(event),
+        beforeTransactionCommit: (event) => set(event, ''),
+        afterTransactionRollback: (event) => set(event, ''),
       });
-      await call(() => ((id = 2), commit('a')));
-      expect(heard[0]).toBe(2);
+      const work = async (runner: QueryRunner) => {
+        seen.push(`${tenant.getStore()}${await current(runner)}`);
+        if (tenant.getStore() === 'b') throw new RangeError();
+      };
+      const all = () =>
+        Promise.allSettled([...'bcd'].map((name) => tenant.run(name, () => bench.transaction(work))));
+      expect([await call(() => all().then(() => current())), seen.sort()]).toEqual(['a', ['bb', 'cc', 'dd']]);
     });
 
-    it('make a unit of work per runner, beside a tenant', async () => {
-      class Unit {
-        events: string[] = [];
+    it("leave a runner's tenant set if they keep no state", async () => {
+      bench.source.subscribers.push({ afterTransactionStart: (event) => set(event) });
+      expect(await call(() => tenant.run('b', () => commit('a')).then(() => current()))).toBe('b');
+    });
+
+    it('write once per transaction, by a flag or any count', async () => {
+      for (const isFirst of [
+        FLAGS['a flag'],
+        ...Object.values(COUNTS).map(
+          ([up]) =>
+            (data: Data) =>
+              up(data) === 1,
+        ),
+      ]) {
+        await bench.clear();
+        bench.source.subscribers.push({
+          afterTransactionStart: (event) =>
+            isFirst(dataOf(event)) ? bench.write('revision', event.manager) : undefined,
+        });
+        await call(() => commit('a'));
+        expect(await bench.stored()).toEqual(['a', 'revision']);
       }
-      const sent: string[] = [];
-      const unitOf = ({ queryRunner: { data } }: Event) => (data['unit'] ??= new Unit()) as Unit;
-      bench.source.subscribers.push({
-        afterTransactionStart: (event) => (unitOf(event), (dataOf(event).tenant = 'a'), set(event)),
-        afterInsert: (event) => void unitOf(event).events.push((event.entity as { buyer: string }).buyer),
-        afterTransactionCommit: (event) => void sent.push(...unitOf(event).events),
-      });
-      await call(importAll);
-      expect(sent.sort().join('')).toBe('0ac');
     });
 
     it("count from a wrapper's zero", async () => {
@@ -167,7 +193,17 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
         afterInsert,
       });
       await call(importAll);
-      expect(ofRequest.join('')).toBe('0ac');
+      expect(ofRequest.splice(0).join('')).toBe('0ac');
+      await expect(call(() => commit('x').then(() => Promise.reject(new RangeError())))).rejects.toThrow(
+        RangeError,
+      );
+      await call(async () => {
+        const runner = bench.source.createQueryRunner();
+        await runner.startTransaction();
+        await runner.commitTransaction();
+        await bench.transaction(({ manager }) => save('d', manager), runner);
+      });
+      expect(ofRequest).toEqual(['d']);
     });
 
     it('leave their events to a wrapper of release()', async () => {

@@ -40,10 +40,6 @@ export function lacksWrapper(joined: Runner, host: Runner, method: WatchedMethod
   return isWrapped(host, method) && !Object.hasOwn(joined, method);
 }
 
-export function hasHookBeforeCommit({ dataSource }: DataSourceRecord): boolean {
-  return dataSource.subscribers.some((each) => each.beforeTransactionCommit);
-}
-
 /**
  * Whether a hook acts only at the real commit, where it sees only the `data` of the host. It would lose the events in a joined runner's
  * own `data`. That is a wrapper of the commit that the joined runner lacks, or a subscriber that waits for depth 1. The answer is needed

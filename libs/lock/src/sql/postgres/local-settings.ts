@@ -38,6 +38,20 @@ export function localSettingsOf(
   );
 }
 
+/** The readable names of all settings that a statement changes, also for the session. Leaves out the modes of a transaction. */
+export function settingsOf(sql: string, parameters: readonly unknown[]): readonly string[] {
+  const tokens = tokensOf(sql);
+  const names = tokens.flatMap((token, index): readonly (string | undefined)[] => {
+    const next = tokens[index + 1];
+    if (token === 'set_config' && next === '(')
+      return [valueOf(argumentsAt(tokens, index + 2)[0], parameters)];
+    if (token !== 'set' || (tokens[index - 1] ?? ';') !== ';') return [];
+    const hasScope = next === 'local' || (next === 'session' && tokens[index + 2] !== 'authorization');
+    return namesAfterSetLocal(tokens, index + (hasScope ? 2 : 1));
+  });
+  return names.filter((name): name is string => name !== undefined && !/^transaction\w*$/.test(name));
+}
+
 function tokensOf(sql: string): Tokens {
   const bare = (from: number, to?: number): Tokens => sql.slice(from, to).match(/[\p{L}\w$]+|::|\S/gu) ?? [];
   const parts: Tokens[] = [];

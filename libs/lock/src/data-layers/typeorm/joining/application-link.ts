@@ -67,6 +67,7 @@ export class ApplicationLink extends RunnerLink {
     private readonly isManual: boolean,
   ) {
     super(source);
+    this.startData.isComplete = source.createJoinedRunner === undefined;
     this.noteData('wrappers');
     if (source.createJoinedRunner !== undefined && source.dataSource.subscribers.length > 0)
       this.startData.noteProperties(runner);
@@ -112,7 +113,7 @@ export class ApplicationLink extends RunnerLink {
       this.noteDataAfter(starting, 'wrappers');
       return starting;
     }
-    if (!this.startData.isComplete && !sql.startsWith('SET TRANSACTION')) this.startData.noteQuery();
+    if (!sql.startsWith('SET TRANSACTION')) this.startData.noteQuery(sql);
     const end = plainEndOf(sql, this.family);
     // Only a transaction with locks has transactional calls.
     if (end !== undefined && !(this.transaction.hasLocks && this.transaction.frame?.joinsAllQueries === true))

@@ -11,11 +11,11 @@
  * notes what is set through it. At the begin, those values move to the runner's own `data`.
  *
  * The `data` stays shared if it has a class, because neither a view nor a copy has its private fields, or if the application itself gives
- * all runners one object. It also stays shared for hooks that wait for the outermost commit (`../hooks.ts`, `start-guards.ts`).
+ * all runners one object. It also stays shared for hooks that never see the commit of a joined runner (`../hooks.ts`), and for
+ * start hooks that must not run twice (`start-data.ts`).
  */
 import { addAll, type Data, hasClass, isCollection, joined, membersOf, sizeOf } from './data-values.js';
 import type { StartData } from './start-data.js';
-import { StartGuards } from './start-guards.js';
 
 /** What the runners of one transaction have in common. */
 export class SharedData {
@@ -26,14 +26,7 @@ export class SharedData {
   /** The values that runners in use have set in the shared `data`, the oldest first. */
   writes: Write[] = [];
   /** The collections that a runner's user has set with entries, such as roles. They are no events. */
-  settings: Set<unknown> | undefined;
-}
-
-/** What a runner needs to know of its transaction, to get its own `data`. */
-export interface Surroundings {
-  readonly start: StartData;
-  readonly dataOfNewRunner: () => Data;
-  readonly hasHookBeforeCommit: boolean;
+  userLists: Set<unknown> | undefined;
 }
 
 interface Write {
@@ -47,7 +40,6 @@ interface Write {
 export class RunnerData {
   current: object;
   isSeparate = false;
-  guards: StartGuards | undefined;
   /** The collections of the transaction's start, each with the new one that this runner has in its place. */
   private renewed: ReadonlyMap<unknown, unknown> | undefined;
   /** What the view stands for. */
@@ -82,7 +74,7 @@ export class RunnerData {
       // An assignment comes here, too.
       defineProperty: (_shared, name, property) => {
         const value: unknown = property.value;
-        if ((sizeOf(value) ?? 0) > 0) (this.shared.settings ??= new Set()).add(value);
+        if ((sizeOf(value) ?? 0) > 0) (this.shared.userLists ??= new Set()).add(value);
         if (!this.isSeparate)
           this.shared.writes.push({ writer: this, name, value, replaced: this.viewed[name] });
         return Reflect.defineProperty(this.viewed, name, property);
@@ -108,48 +100,24 @@ export class RunnerData {
     main.data = data;
   }
 
-  /** Gives the runner its own `data` for a begin. Takes that back if the begin fails, or if the start hooks count nested transactions. */
-  async separateFor<T>(begin: () => Promise<T>, around: Surroundings): Promise<T> {
+  /** Gives the runner its own `data` for a begin, and takes that back if the begin fails. */
+  async separateFor<T>(begin: () => Promise<T>, start: StartData, dataOfNewRunner: () => Data): Promise<T> {
     const { current, viewed, writes } = this;
-    const { start } = around;
-    const own = this.makeOwn(around);
+    const own = this.makeOwn(start, dataOfNewRunner);
     if (own === undefined) return begin();
     for (const write of writes) this.takeBack(write);
     this.show(viewed);
     [this.isSeparate, this.current, this.viewed] = [true, own, own];
-    const shareAgain = (): void => {
+    try {
+      const result = await begin();
+      this.renewed = start.complete(Object(this.current) as Data);
+      return result;
+    } catch (error) {
       [this.isSeparate, this.current, this.viewed] = [false, viewed, viewed];
       for (const { name, value } of writes) Reflect.set(this.get(), name, value);
       this.show(current);
-    };
-
-    const before = new Map(membersOf(own));
-    const isOfUser = (name: PropertyKey): boolean =>
-      current === viewed ? writes.some((write) => write.name === name) : before.has(name);
-    const guards = new StartGuards(viewed, start);
-    for (const [name] of start.mayHaveGuards ? membersOf(viewed) : []) {
-      const isInherited = current === viewed || this.read?.has(name) === true;
-      if (isInherited && !isOfUser(name) && (start.isOfSubscribers(name) || !(name in own)))
-        guards.show(own, name);
+      throw error;
     }
-    const result = await begin()
-      .finally(() => guards.withdraw(own))
-      .catch((error: unknown) => {
-        shareAgain();
-        throw error;
-      });
-
-    const data = Object(this.current) as Data;
-    if (guards.allowOwnData(data, around.hasHookBeforeCommit)) {
-      this.guards = guards;
-      this.renewed = start.complete(data);
-      return result;
-    }
-    for (const [name, value] of membersOf(data))
-      if (value !== before.get(name) && !guards.wasHidden(name)) viewed[name] = value;
-    if (current !== viewed) Object.assign(current, { ...viewed, ...data });
-    shareAgain();
-    return result;
   }
 
   /**
@@ -161,12 +129,13 @@ export class RunnerData {
     const { renewed } = this;
     if (renewed === undefined) return;
     this.renewed = undefined;
-    // The original may be the list of a request, which publishes it.
-    for (const [original, own] of renewed) addAll(own, original);
     const main = Object(this.main.data) as Data;
-    for (const [name, list] of toRelease ? membersOf(this.current) : [])
-      if (isCollection(list) && list !== main[name] && list !== renewed.get(main[name]))
-        Reflect.set(main, name, joined(main[name], list));
+    for (const [name, list] of membersOf(this.current)) {
+      if (!isCollection(list) || list === main[name]) continue;
+      // The original may be the list of a request, which publishes it.
+      if (list === renewed.get(main[name])) addAll(list, main[name]);
+      else if (toRelease) Reflect.set(main, name, joined(main[name], list));
+    }
   }
 
   release(): void {
@@ -182,7 +151,7 @@ export class RunnerData {
   }
 
   /** Undefined if the `data` must stay shared. */
-  private makeOwn({ start, dataOfNewRunner }: Surroundings): Data | undefined {
+  private makeOwn(start: StartData, dataOfNewRunner: () => Data): Data | undefined {
     const { current, viewed, writes, shared } = this;
     if ((this.isHandedOver || hasClass(viewed)) && current === viewed) return undefined;
     let sample: Data | undefined;
@@ -191,7 +160,7 @@ export class RunnerData {
     for (const name of this.read ?? []) {
       if (!Object.hasOwn(viewed, name) || start.isOfSubscribers(name)) continue;
       const value = viewed[name];
-      if (!isCollection(value) || shared.settings?.has(value) === true) inherited[name] = value;
+      if (!isCollection(value) || shared.userLists?.has(value) === true) inherited[name] = value;
     }
     for (const { name, value } of writes) if (name in viewed) inherited[name] = value;
     copyGetters(Object(viewed) as Data, inherited);

@@ -1,4 +1,6 @@
-import { type Data, hasClass, isCollection, makerOfEmpty, membersOf } from './data-values.js';
+import { changesMoreThanSettings } from '../../../sql/connection-settings.js';
+import type { SqlFamily } from '../../../sql/statements.js';
+import { type Data, isCollection, makerOfEmpty, membersOf, sizeOf } from './data-values.js';
 
 export type Author = 'wrappers' | 'subscribers';
 
@@ -6,10 +8,8 @@ interface Entry {
   readonly value: unknown;
   /** Set if the value was an empty collection. */
   readonly renew: (() => unknown) | undefined;
-  /** The same for each empty collection in an object, as in `{ events: [] }`. */
-  readonly lists: readonly (readonly [PropertyKey, () => unknown])[];
-  /** Whether the value had nothing but room for events. */
-  readonly isCollector: boolean;
+  /** Whether it looked like a flag or a count of open transactions, or had such a member. */
+  readonly mayBeGuard: boolean;
 }
 
 /**
@@ -18,27 +18,39 @@ interface Entry {
  */
 export class StartData {
   isComplete = false;
-  private hasQueries = false;
+  private statements: string[] | undefined;
   private wrappers: Map<PropertyKey, Entry> | undefined;
   private subscribers: Map<PropertyKey, Entry> | undefined;
   private properties: readonly PropertyKey[] = [];
 
-  /** Whether start hooks have set up the connection, and may have noted that in `data`: see `start-guards.ts`. */
-  get mayHaveGuards(): boolean {
-    return this.hasQueries && [...(this.subscribers?.values() ?? [])].some((entry) => !entry.isCollector);
+  /** Whether the subscribers' start hooks have stored more than empty collections. */
+  get hasState(): boolean {
+    return [...(this.subscribers?.values() ?? [])].some(({ renew }) => renew === undefined);
+  }
+
+  /**
+   * Whether the start hooks must find their values on every runner. They may use one to do something only once that
+   * `runner-settings.ts` can't take back, such as creating a temporary table, or setting a tenant through a function.
+   */
+  guardsSetUp(family: SqlFamily): boolean {
+    return (
+      [...(this.subscribers?.values() ?? [])].some(({ mayBeGuard }) => mayBeGuard) &&
+      this.statements?.some((sql) => changesMoreThanSettings(sql, family)) === true
+    );
   }
 
   /** Notes what has changed since the last time. */
   note(runner: { readonly data: object }, author: Author, withCollections = true): void {
     for (const [name, value] of membersOf(runner.data)) {
-      if (this.get(name) === value || (!withCollections && isCollection(value))) continue;
+      const known = this.subscribers?.get(name) ?? this.wrappers?.get(name);
+      if (known?.value === value || (!withCollections && isCollection(value))) continue;
       this.subscribers?.delete(name);
       (this[author] ??= new Map<PropertyKey, Entry>()).set(name, entryOf(value));
     }
   }
 
-  noteQuery(): void {
-    this.hasQueries ||= !this.isComplete;
+  noteQuery(sql: string): void {
+    if (!this.isComplete) (this.statements ??= []).push(sql);
   }
 
   noteProperties(runner: object): void {
@@ -54,16 +66,8 @@ export class StartData {
     }
   }
 
-  get(name: PropertyKey): unknown {
-    return (this.subscribers?.get(name) ?? this.wrappers?.get(name))?.value;
-  }
-
   isOfSubscribers(name: PropertyKey): boolean {
     return this.subscribers?.has(name) === true;
-  }
-
-  isCollector(name: PropertyKey): boolean {
-    return this.subscribers?.get(name)?.isCollector === true;
   }
 
   /**
@@ -88,31 +92,17 @@ export class StartData {
    */
   complete(data: Data): ReadonlyMap<unknown, unknown> {
     const renewed = new Map<unknown, unknown>();
-    const replace = (original: unknown, renew: () => unknown): unknown =>
-      renewed.get(original) ?? renewed.set(original, renew()).get(original);
-    for (const [name, { value, renew, lists, isCollector }] of this.subscribers ?? []) {
+    for (const [name, { value, renew }] of this.subscribers ?? []) {
       const isDefault = this.wrappers?.get(name)?.value === 0 && data[name] === 0;
       if (name in data && !isDefault) continue;
-      const own = renew === undefined ? value : replace(value, renew);
-      const copy = isCollector && !hasClass(own) ? { ...(own as Data) } : undefined;
-      if (copy !== undefined)
-        for (const [member, renewList] of lists) copy[member] = replace(copy[member], renewList);
-      Reflect.set(data, name, copy ?? own);
+      Reflect.set(data, name, renew?.() ?? value);
+      if (renew !== undefined) renewed.set(value, data[name]);
     }
     return renewed;
   }
 }
 
 function entryOf(value: unknown): Entry {
-  const [renew, members] = [makerOfEmpty(value), membersOf(value)];
-  const lists = members.flatMap(([name, member]) => {
-    const renewList = makerOfEmpty(member);
-    return renewList === undefined ? [] : [[name, renewList] as const];
-  });
-  return {
-    value,
-    renew,
-    lists,
-    isCollector: renew !== undefined || (lists.length > 0 && lists.length === members.length),
-  };
+  const parts = [sizeOf(value) ?? value, ...membersOf(value).map(([, member]) => member)];
+  return { value, renew: makerOfEmpty(value), mayBeGuard: parts.some((part) => part === true || part === 1) };
 }
