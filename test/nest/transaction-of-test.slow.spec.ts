@@ -1,6 +1,6 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { Test, type TestingModule } from '@nestjs/testing';
-import { afterCommit, LockModule, LockService, memoryLock } from 'nestjs-distributed-lock';
+import { afterCommit, LockModule, LockService, memoryLock, outsideLocks } from 'nestjs-distributed-lock';
 import { replaceLocks, type TestLocks } from 'nestjs-distributed-lock/testing';
 import { currentEntityManager, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type QueryRunner } from 'typeorm';
@@ -88,6 +88,110 @@ describeOnDatabases('transaction: true under replaceLocks()', (bench, isPostgres
       expect(await stored()).toBe('0,2,seed');
     });
 
+    const writes: Record<string, (buyer: string) => Promise<unknown>> = {
+      'a read and a save': (buyer) => stored().then(() => save(buyer)),
+      'a read beside a save': (buyer) => Promise.all([stored(), save(buyer)]),
+      'a transaction': (buyer) => source.transaction((manager) => manager.save(Order, { buyer })),
+      'a nested call': (buyer) => call(`inner:${buyer}`, () => save(buyer)),
+      "the call's manager": (buyer) => currentEntityManager().insert(Order, { buyer }),
+      'a runner': async (buyer) => {
+        const own = source.createQueryRunner();
+        await own.startTransaction();
+        await own.manager.save(Order, { buyer });
+        await own.commitTransaction();
+      },
+      "the driver's connection": async (buyer) => {
+        const client = (await source.createQueryRunner().connect()) as {
+          query(sql: string, done: unknown): void;
+        };
+        await new Promise((done) =>
+          client.query(`INSERT INTO stock_order (buyer) VALUES ('${buyer}')`, done),
+        );
+      },
+    };
+
+    it.each(Object.keys(writes))(
+      'undoes the failed ones of parallel calls that begin with %s',
+      async (name) => {
+        const ends = await times(4, (index) =>
+          request(`key:${index}`, () =>
+            writes[name](`${index}`)
+              .then(stored)
+              .then(() => index % 2 === 1 && fail()),
+          ),
+        );
+        expect([...ends, await stored()]).toEqual(['fine', 'failed', 'fine', 'failed', '0,2,seed']);
+      },
+    );
+
+    it("keeps what other code wrote before a failed call's first write", async () => {
+      await request('a', async () => {
+        await stored();
+        await currentEntityManager().count(Order);
+        await outsideLocks(() => save('audit'));
+        await asRequest(() => source.transaction((manager) => manager.save(Order, { buyer: 'beside' })));
+        await request('b', () => save('call'));
+        await save('x').then(fail);
+      });
+      expect(await stored()).toBe('audit,beside,call,seed');
+    });
+
+    it('gives a call its savepoint beside one that has only read', async () => {
+      await request('a', () => stored().then(() => request('b', () => save('x').then(fail))));
+      expect(await stored()).toBe('seed');
+    });
+
+    it('lets the test go on after a failed read', async () => {
+      await request('key', () => source.manager.query('SELECT missing FROM stock_order'));
+      expect(await stored()).toBe('seed');
+    });
+
+    it('undoes a write that the failed call has not awaited', async () => {
+      await request('key', () => Promise.all([stored().then(() => save('x')), fail()]));
+      expect(await stored()).toBe('seed');
+    });
+
+    it('ends a call that has started polling loops', async () => {
+      let isOver = false;
+      let loops: Promise<unknown> | undefined;
+      const end = await request('key', async () => {
+        loops = times(2, async () => {
+          while (!isOver) await runner.query('SELECT 1');
+        });
+      });
+      isOver = true;
+      await loops;
+      expect(end).toBe('fine');
+    });
+
+    it('undoes a write after the loss of the lock', async () => {
+      const ended = gate();
+      await request('key', async () => {
+        await locks.makeLost('key');
+        await stored()
+          .then(() => save('x'))
+          .finally(ended.open);
+      });
+      await ended.opened;
+      await eventually('the call is undone', async () => (await stored()) === 'seed');
+    });
+
+    it('keeps what a subscriber writes after the rollback', async () => {
+      source.subscribers.push({ afterTransactionRollback: () => save('hook') });
+      await request('key', () => save('x').then(fail));
+      source.subscribers.pop();
+      expect(await stored()).toBe('hook,seed');
+    });
+
+    it.each([
+      ['beforeTransactionCommit', 'seed'],
+      ['afterTransactionCommit', 'a,seed'],
+    ])('stores what production would if %s throws', async (hook, rows) => {
+      source.subscribers.push({ [hook]: fail });
+      await expect(call('key', () => save('a'))).rejects.toThrow('failed');
+      expect(await stored()).toBe(rows);
+    });
+
     it('runs afterCommit(), and frees nested locks, when the call ends', async () => {
       let hasRun = false;
       await request('outer', () =>
@@ -126,7 +230,7 @@ describeOnDatabases('transaction: true under replaceLocks()', (bench, isPostgres
     }
 
     it('lets one call wait for another', async () => {
-      await request('a', () => request('b', () => save('b')).then(() => save('a')));
+      await request('a', () => save('a').then(() => request('b', () => save('b'))));
       expect(await stored()).toBe('a,b,seed');
     });
 
@@ -144,6 +248,26 @@ describeOnDatabases('transaction: true under replaceLocks()', (bench, isPostgres
     });
 
     if (isPostgres) {
+      it('undoes a SELECT that writes through a function', async () => {
+        await source.manager.query(`CREATE FUNCTION pg_temp.sell() RETURNS int LANGUAGE sql
+          AS $$ INSERT INTO stock_order (buyer) VALUES ('x') RETURNING 1 $$`);
+        const sell = () => source.manager.query('SELECT buyer, pg_temp.sell() FROM stock_order');
+        expect([await request('key', () => sell().then(fail)), await stored()]).toEqual(['failed', 'seed']);
+      });
+
+      it("gives each call its start hook's tenant and temporary table", async () => {
+        const tenant = new AsyncLocalStorage<number>();
+        source.subscribers.push({
+          async afterTransactionStart({ queryRunner }) {
+            await queryRunner.query("SELECT set_config('app.tenant', $1, true)", [tenant.getStore()]);
+            await queryRunner.query('CREATE TEMP TABLE "Actor" ON COMMIT DROP AS SELECT 1');
+          },
+        });
+        const read = () => source.manager.query(`SELECT current_setting('app.tenant') AS id FROM "Actor"`);
+        const seen = await times(3, (id) => asRequest(() => tenant.run(id, () => call(`key:${id}`, read))));
+        expect(seen.flat()).toEqual([{ id: '0' }, { id: '1' }, { id: '2' }]);
+      });
+
       it('lets the test write after a read-only call', async () => {
         await call('key', () => source.query('SET TRANSACTION READ ONLY'));
         await save('a');
@@ -153,7 +277,7 @@ describeOnDatabases('transaction: true under replaceLocks()', (bench, isPostgres
       it('fails a call that has caught a failed statement', async () => {
         await expect(
           call('key', () => save('a').then(() => outcome(source.query('SELECT 1 / 0')))),
-        ).rejects.toThrow(/aborted|division by zero/);
+        ).rejects.toThrow(/aborted|a query failed in its transaction|division by zero/);
         expect(await stored()).toBe('seed');
       });
     }

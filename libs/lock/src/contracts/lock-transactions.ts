@@ -21,19 +21,22 @@ export interface TransactionRequest {
   readonly keys?: readonly string[];
   /** Aborts when the lock is lost. The transaction is rolled back then. */
   readonly signal: AbortSignal;
-  /** @internal The queries go to its connection: see `testing/test-doubles/transaction-of-test.ts`. */
-  readonly testRunner?: {
-    readonly isTransactionActive: boolean;
-    connect(): Promise<unknown>;
-    query(sql: string): Promise<unknown>;
+  /** @internal Present inside a test's own transaction: see `testing/test-doubles/transaction-of-test.ts`. */
+  readonly inTest?: {
+    /** The test's connection. Undefined once its transaction has ended. */
+    connect(): Promise<unknown> | undefined;
+    /** Uses that connection inside the call's savepoint. `sql` is absent if the use is no single query. */
+    use<T>(send: () => Promise<T>, sql?: string): Promise<T>;
+    commit(): Promise<void>;
+    rollBack(): Promise<void>;
   };
 }
 
-/**
- * The query runner in whose open transaction a test runs all its queries. The request spells it out, because an application that
- * copies a request can't name this type in its declarations.
- */
-export type TestRunner = NonNullable<TransactionRequest['testRunner']>;
+/** The request spells it out, because an application that copies a request can't name this type in its declarations. */
+export type CallInTest = NonNullable<TransactionRequest['inTest']>;
+
+/** The query runner in whose open transaction a test runs all its queries. */
+export type TestRunner = NonNullable<ReturnType<NonNullable<LockTransactions['runnerOfTest']>>>;
 
 /**
  * Runs a locked method in a database transaction that is committed before its lock is released.
@@ -65,7 +68,14 @@ export abstract class LockTransactions {
   typeormSourceOf?(dataSource?: string): object | undefined;
 
   /** @internal Undefined if the test has no transaction on that data source, or the running code is inside another one. */
-  runnerOfTest?(dataSource?: string): TestRunner | undefined;
+  runnerOfTest?(dataSource?: string):
+    | {
+        readonly isTransactionActive: boolean;
+        readonly broadcaster: object;
+        connect(): Promise<unknown>;
+        query(sql: string): Promise<unknown>;
+      }
+    | undefined;
 
   /** @internal Why the application has no such data source. Undefined if it has it, or if that is uncertain. */
   whyMissing?(dataSource?: string): string | undefined;

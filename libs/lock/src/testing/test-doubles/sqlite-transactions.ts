@@ -8,7 +8,7 @@ import {
   type TransactionRequest,
 } from '../../contracts/lock-transactions.js';
 import { type Begun, SingleConnection } from './single-connection.js';
-import { connectionOfTest } from './transaction-of-test.js';
+import { TransactionOfTest } from './transaction-of-test.js';
 
 /** The part of TypeORM's `DataSource` that is used here. That package may not be installed. */
 interface SqliteSource {
@@ -67,8 +67,7 @@ class SqliteTransactions extends LockTransactions {
       SqliteSource,
       'options'
     >;
-    const run = (): Promise<T> => this.configured.run({ ...request, testRunner }, work);
-    return connectionOfTest(testRunner, options.type === 'postgres').run(request, run, true);
+    return TransactionOfTest.of(testRunner, options.type === 'postgres').run(this.configured, request, work);
   }
 
   private sqliteOf(name: string | undefined): SingleConnection | undefined {
