@@ -38,12 +38,14 @@ const ROWS: Readonly<Record<string, (result: Result) => string>> = {
   'time of an unlocked query with the library, relative to the bare client': ({ reads }) =>
     ratioOf(reads.injected, reads.bare),
   'a locked sale, µs': ({ sales }) => withRange(sales.injected),
-  'time of a locked sale, relative to one with clsTransactions()': ({ sales }) =>
-    ratioOf(sales.injected, sales.cls),
+  'time of a locked sale with the dedicated adapter, divided by the time with clsTransactions()': ({
+    sales,
+  }) => ratioOf(sales.injected, sales.cls),
   'time of a locked sale, relative to a hand-written FOR UPDATE': ({ sales }) =>
     ratioOf(sales.injected, sales.bare),
-  'database round trips of a locked sale, a clsTransactions() sale, and a hand-written sale': ({ trips }) =>
-    [trips.injected, trips.cls, trips.bare].join(', '),
+  'database round trips per sale, with the dedicated adapter': ({ trips }) => String(trips.injected),
+  'database round trips per sale, with clsTransactions()': ({ trips }) => String(trips.cls),
+  'database round trips per sale, with a hand-written FOR UPDATE': ({ trips }) => String(trips.bare),
 };
 
 async function run(settings: Settings): Promise<Report> {

@@ -88,7 +88,7 @@ async function run(settings: Settings): Promise<Report> {
         ]),
       },
       {
-        title: `Allocated per sale, on ${GOAL_NODE}`,
+        title: `Promises, timers and heap memory allocated per sale, on ${GOAL_NODE}`,
         columns: ['', 'promises', 'timers', 'allocated KB'],
         rows: ways.map((way) => [
           way,

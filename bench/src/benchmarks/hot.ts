@@ -206,7 +206,7 @@ function report(standings: readonly Standing[], limits: Limits): Report {
           nameOf(standing),
           ...(standing.error === undefined ? cells(standing) : [standing.error]),
         ]),
-        note: `Passing a lock to another process takes one message through Redis, and this machine can relay ${digits(limits.floorRate)} consecutive messages per second. A lock exceeds that rate only if it serves several calls of one process in a row.`,
+        note: `Passing a lock to another process takes one message through Redis, and this machine can relay ${digits(limits.floorRate)} consecutive messages per second. A library can grant more locks per second than that only by passing the lock between calls of the same process.`,
       },
     ],
     targets: targetsOf(ran, limits),

@@ -81,7 +81,7 @@ function report(phases: readonly Phase[]): Report {
   return {
     tables: [
       {
-        title: 'An unrelated query while 500 callers want one row: milliseconds',
+        title: 'Latency of an unrelated query in milliseconds, while 500 callers wait for one row',
         columns: ['', 'p50', 'p99', 'locks/s', 'garbage collection'],
         rows: phases.map(({ name, callers }) => [
           name,

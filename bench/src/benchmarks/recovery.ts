@@ -188,14 +188,14 @@ function report(standings: readonly Standing[]): Report {
   return {
     tables: [
       {
-        title: `Milliseconds until the next holder, with a lease of ${digits(TTL)} ms`,
+        title: `Milliseconds until another call gets the lock, if locks expire after ${digits(TTL)} ms`,
         columns: ['', ...SCENES, `two holders, of ${ROUNDS} restarts`],
         rows: standings.map((standing) => [
           standing.name,
           ...SCENES.map((scene) => standing.errors.get(scene) ?? digits(delay(standing, scene))),
           String(standing.overlaps),
         ]),
-        note: `After a restart of Redis, the holder works for another ${digits(STAYS)} ms. A time below that under "Redis restarted empty" means that a second call got the lock while the first was still working.`,
+        note: `After a restart of Redis, the holder works for another ${digits(STAYS)} ms. So if the column "Redis restarted empty" shows a shorter time, a second call got the lock while the first was still working.`,
       },
     ],
     targets:

@@ -110,7 +110,7 @@ function report(standings: readonly Standing[]): Report {
   return {
     tables: [
       {
-        title: 'Against `SET NX` by hand (plain)',
+        title: 'Speed relative to a hand-written `SET NX` lock ("plain")',
         columns: ['', ...MODES.map(({ label }) => label)],
         rows: standings.map((standing) => [
           standing.entry.name,
@@ -118,7 +118,7 @@ function report(standings: readonly Standing[]): Report {
             ? MODES.map((_, mode) => digits(ratio(standing, mode)))
             : [standing.error]),
         ]),
-        note: `The plain lock's rates in these columns, in locks per second: ${MODES.map((_, mode) => digits(median(floor?.rates[mode] ?? []))).join('; ')}.`,
+        note: `From left to right, the 1.00 in the row "plain" stands for this many locks per second: ${MODES.map((_, mode) => digits(median(floor?.rates[mode] ?? []))).join('; ')}.`,
       },
     ],
     targets: ours === undefined ? [] : targetsOf(ours, ran, ratio),
