@@ -184,6 +184,27 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
       expect(sent.sort().join('')).toBe('0ac');
     });
 
+    it('write an outbox at depth 1, which a helper function checks', async () => {
+      const isOutermost = ({ queryRunner }: Event) => Reflect.get(queryRunner, 'transactionDepth') === 1;
+      const outboxOf = ({ queryRunner: { data } }: Event) =>
+        (data['outbox'] ??= { rows: [] }) as { rows: string[] };
+      const written: unknown[] = [];
+      bench.source.subscribers.push({
+        afterTransactionStart: (event) => void (dataOf(event).stack = ['role']),
+        afterInsert(event) {
+          afterInsert(event);
+          outboxOf(event).rows.push((event.entity as { buyer: string }).buyer);
+        },
+        beforeTransactionCommit(event) {
+          const { events, stack } = dataOf(event);
+          if (isOutermost(event)) written.push(events?.join(''), outboxOf(event).rows.join(''), stack.join());
+        },
+      });
+      await call(importAll);
+      await call(() => commit('d').then(() => commit('e')));
+      expect(written).toEqual(['0ac', '0ac', 'role', 'de', 'de', 'role']);
+    });
+
     it('fill the list of a request', async () => {
       const ofRequest: string[] = [];
       bench.source.subscribers.push({

@@ -49,3 +49,18 @@ export function joined(first: unknown, second: unknown): unknown {
   for (const each of [first, second]) addAll(each, both);
   return both;
 }
+
+/** The value itself if it is a collection, and else the collections among its members, as in `{ events: [] }`. */
+export function collectionsIn(value: unknown): readonly unknown[] {
+  return [value, ...membersOf(value).map(([, member]) => member)].filter(isCollection);
+}
+
+/** Adds the events of a runner's value to the shared value. Changes neither, because the application may use them elsewhere. */
+export function withEvents(shared: unknown, own: unknown, isEvents: (list: unknown) => boolean): unknown {
+  if (isEvents(own)) return joined(shared, own);
+  const lists = membersOf(own).filter(([, member]) => isEvents(member));
+  if (lists.length === 0) return shared;
+  const copy = Object.assign(Object.create(Reflect.getPrototypeOf(own as Data)), shared) as Data;
+  for (const [name, list] of lists) copy[name] = joined(copy[name], list);
+  return copy;
+}

@@ -14,7 +14,17 @@
  * all runners one object. It also stays shared for hooks that never see the commit of a joined runner (`../hooks.ts`), and for
  * start hooks that must not run twice (`start-data.ts`).
  */
-import { addAll, type Data, hasClass, isCollection, joined, membersOf, sizeOf } from './data-values.js';
+import {
+  addAll,
+  collectionsIn,
+  type Data,
+  hasClass,
+  isCollection,
+  joined,
+  membersOf,
+  sizeOf,
+  withEvents,
+} from './data-values.js';
 import type { StartData } from './start-data.js';
 
 /** What the runners of one transaction have in common. */
@@ -47,8 +57,10 @@ export class RunnerData {
   private view: Data | undefined;
   /** What was read through the view. The runner's user may rely on such a value instead of setting it, or may have copied it. */
   private read: Set<PropertyKey> | undefined;
-  /** Whether the runner's user has assigned the main runner's `data` to it. */
+  /** Whether it must keep the main runner's `data`, for example because its user has assigned that. */
   private isHandedOver = false;
+  /** The collections that had entries at the begin, such as roles. Undefined unless the library has made the runner's own `data`. */
+  private filledAtBegin: readonly unknown[] | undefined;
 
   constructor(
     private readonly shared: SharedData,
@@ -111,6 +123,10 @@ export class RunnerData {
     try {
       const result = await begin();
       this.renewed = start.complete(Object(this.current) as Data);
+      if (current === viewed)
+        this.filledAtBegin = membersOf(this.current).flatMap(([, value]) =>
+          collectionsIn(value).filter(sizeOf),
+        );
       return result;
     } catch (error) {
       [this.isSeparate, this.current, this.viewed] = [false, viewed, viewed];
@@ -118,6 +134,21 @@ export class RunnerData {
       this.show(current);
       throw error;
     }
+  }
+
+  /** Moves the runner's events to the shared `data`, and shares that from now on. For a hook that waits for the real commit. */
+  shareAgain(): void {
+    const { filledAtBegin, renewed } = this;
+    if (filledAtBegin === undefined) return;
+    const common = Object(this.shared.hidden ?? this.main.data) as Data;
+    const isEvents = (list: unknown): boolean => (sizeOf(list) ?? 0) > 0 && !filledAtBegin.includes(list);
+    for (const [name, own] of membersOf(this.current)) {
+      if (own === renewed?.get(common[name])) addAll(own, common[name]);
+      else if (own !== common[name])
+        Reflect.set(common, name, common[name] ? withEvents(common[name], own, isEvents) : own);
+    }
+    this.filledAtBegin = this.renewed = undefined;
+    [this.isSeparate, this.isHandedOver, this.current, this.viewed] = [false, true, common, common];
   }
 
   /**
