@@ -146,6 +146,13 @@ describeOnDatabases('transaction: true under replaceLocks()', (bench, isPostgres
       expect(await stored()).toBe('seed');
     });
 
+    it("leaves the test's runner as it was", async () => {
+      const methods = () => ['query', 'stream', 'connect'].map((name): unknown => Reflect.get(runner, name));
+      const before = methods();
+      await request('key', () => save('a'));
+      expect(methods().filter((method) => !before.includes(method))).toEqual([]);
+    });
+
     it('undoes a write that the failed call has not awaited', async () => {
       await request('key', () => Promise.all([stored().then(() => save('x')), fail()]));
       expect(await stored()).toBe('seed');

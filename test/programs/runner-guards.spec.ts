@@ -1,6 +1,6 @@
 import type { QueryRunner } from 'typeorm';
 import { onRunnersOf, tenant, unwrapAll, wrap } from '../tenants/hooks';
-import { addBuses, unitOfWork } from './event-buses';
+import { addBuses, BUSES, unitOfWork } from './event-buses';
 import { describeRunners, type Work } from './runner-bench';
 
 interface Data {
@@ -62,6 +62,15 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
   }
 
   afterEach(unwrapAll);
+
+  it('lose no event if they store a value without looking for it', async () => {
+    const sent: string[] = [];
+    bench.source.subscribers.push(BUSES['a list that the end deletes'](sent), {
+      afterTransactionStart: (event) => ((dataOf(event).tenant = 1), event.queryRunner.query('SELECT now()')),
+    });
+    await bench.call(importAll);
+    expect(sent.sort().join('')).toBe('0ac');
+  });
 
   describe.each<[string, (work: Work) => Promise<unknown>]>([
     ['in an outermost call', (work) => bench.call(work)],
@@ -131,6 +140,47 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
       expect(seen).toEqual(['b', 'a', 'b', 'log', 'a']);
     });
 
+    it('leave the call its tenant after a refused or parallel begin', async () => {
+      const seen: string[] = [];
+      bench.source.subscribers.push({
+        async beforeTransactionStart(event) {
+          if (FLAGS['the tenant'](dataOf(event))) await set(event);
+          if (tenant.getStore() === 'd') throw new RangeError();
+        },
+        afterTransactionCommit: async (event) =>
+          void (dataOf(event).tenant === 'a' && seen.push(await current(event.queryRunner))),
+      });
+      await call(async () => {
+        await Promise.allSettled([...'bcd'].map((name) => tenant.run(name, () => commit(name))));
+        seen.push(await current());
+      });
+      expect(seen).toEqual(['a', 'a']);
+    });
+
+    it('let a runner roll back beside a query hook that sets the tenant', async () => {
+      bench.source.subscribers.push({
+        afterTransactionStart: (event) => set(event),
+        beforeQuery: (event) => (/^SELECT (cur|@)/.test(event.query) ? set(event) : undefined),
+      });
+      await call(importAll);
+      expect(await bench.stored()).toEqual([...'0ac']);
+    });
+
+    it('get a large id back exactly', async () => {
+      const id = '9007199254740993';
+      bench.source.subscribers.push({
+        async afterTransactionStart(event) {
+          if (!FLAGS['a flag'](dataOf(event))) return;
+          const value = tenant.getStore() === 'a' ? id : '2';
+          if (isPostgres) await event.manager.query('SELECT set_config($1, $2, true)', ['app.id', value]);
+          else await event.manager.query(`SET @id = ${value}`);
+        },
+      });
+      const read = () =>
+        bench.source.query(`SELECT ${isPostgres ? "current_setting('app.id')" : 'CONCAT(@id + 0)'} AS id`);
+      expect(await call(() => tenant.run('b', () => commit('a')).then(read))).toEqual([{ id }]);
+    });
+
     it('keep the tenants of parallel runners apart', async () => {
       const seen: string[] = [];
       bench.source.subscribers.push({
@@ -147,14 +197,30 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
       expect([await call(() => all().then(() => current())), seen.sort()]).toEqual(['a', ['bb', 'cc', 'dd']]);
     });
 
-    it("leave a runner's tenant set if they keep no state", async () => {
-      bench.source.subscribers.push({ afterTransactionStart: (event) => set(event) });
+    it("leave a runner's tenant set if they set none for the call", async () => {
+      bench.source.subscribers.push({
+        afterTransactionStart: (event) => (tenant.getStore() === 'a' ? undefined : set(event)),
+      });
       expect(await call(() => tenant.run('b', () => commit('a')).then(() => current()))).toBe('b');
+    });
+
+    it('hear of each commit as its tenant, with a guard outside data', async () => {
+      const [begun, seen] = [new WeakSet<QueryRunner>(), [] as string[]];
+      bench.source.subscribers.push({
+        afterTransactionStart: (event) =>
+          begun.has(event.queryRunner) ? undefined : (begun.add(event.queryRunner), set(event)),
+        afterTransactionCommit: async ({ queryRunner }) => void seen.push(await current(queryRunner)),
+      });
+      await call(async () => {
+        for (const name of 'bc') await tenant.run(name, () => commit(name));
+        seen.push(await current());
+      });
+      expect(seen).toEqual([...'abca']);
     });
 
     it('write once per transaction, by a flag or any count', async () => {
       for (const isFirst of [
-        FLAGS['a flag'],
+        ...Object.values(FLAGS),
         ...Object.values(COUNTS).map(
           ([up]) =>
             (data: Data) =>

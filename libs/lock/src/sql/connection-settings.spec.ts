@@ -11,8 +11,11 @@ it.each([
   ['postgres', 'SELECT set_tenant($1)', [], true],
   ['mysql', "SET @tenant = '@text =', @user := ?", ['@tenant', '@user'], false],
   ['mysql', 'SET @@sql_mode = ?', [], true],
+  ['postgres', "SELECT set_config('app.' || $1, 'a', true)", [], true],
+  ['mysql', 'SET @tenant = ?, time_zone = ?', ['@tenant'], true],
+  ['mysql', 'SELECT @tenant := ?', [], true],
   ['mysql', 'USE acme', [], true],
 ] as const)('finds the settings of %s in %s', (family, sql, names, changesMore) => {
-  expect(SETTINGS[family].namesIn(sql, ['app.user'])).toEqual(names);
+  expect(SETTINGS[family].changedBy(sql, ['app.user']).map(([name]) => name)).toEqual(names);
   expect(changesMoreThanSettings(sql, family)).toBe(changesMore);
 });

@@ -1,43 +1,72 @@
 /** The settings in which applications keep a tenant: all of PostgreSQL, and the user variables of MySQL and MariaDB. */
 import { mayCallAny } from './functions.js';
-import { readSettings, settingsOf, writeSettings } from './postgres/local-settings.js';
+import { localSettingsOf, readSettings, settingsOf, writeSettings } from './postgres/local-settings.js';
 import { isRead, statementsOf, type SqlFamily } from './statements.js';
 
-export type Setting = readonly [name: string, value: unknown];
+/** `isLocal`: whether it ends with the transaction. */
+export type Setting = readonly [name: string, value: unknown, isLocal: boolean];
+
+/** A text or the options of a query, as `pg` or `mysql2` takes it. */
+export type DriverQuery = string | object;
 
 export interface SettingsDialect {
   /** Matches a single statement that changes such settings. */
   readonly setter: RegExp;
-  namesIn(sql: string, parameters: readonly unknown[]): readonly string[];
+  /** Matches a change of a setting whose name {@link changedBy} can't find. */
+  readonly otherSetter: RegExp;
+  /** Without their values. */
+  changedBy(sql: string, parameters: readonly unknown[]): readonly Setting[];
   /** Answers one row, with the columns `v0`, `v1` and so on. */
-  read(names: readonly string[]): string;
-  write(settings: readonly Setting[]): readonly [sql: string, parameters?: readonly unknown[]];
+  read(names: readonly string[]): DriverQuery;
+  write(settings: readonly Setting[]): DriverQuery;
 }
 
 export const SETTINGS: Readonly<Record<SqlFamily, SettingsDialect>> = {
   postgres: {
     setter: /^(?:SET|SELECT\s+(?:pg_catalog\.)?set_config)\b/i,
-    namesIn: settingsOf,
+    otherSetter: /set_config\s*\((?!\s*(?:\$\d+\s*)?(?:::\w+\s*)?,)/i,
+    changedBy(sql, parameters) {
+      const local = localSettingsOf(sql, parameters);
+      return settingsOf(sql, parameters).map((name) => [name, undefined, local.includes(name)]);
+    },
     read: readSettings,
-    write: (settings) => [writeSettings(settings as readonly [string, string | null][])],
+    write: (settings) => writeSettings(settings as readonly [string, string | null, boolean][]),
   },
   mysql: {
     setter: /^SET\s+@\w/i,
-    namesIn: (sql) =>
+    otherSetter: /,\s*(?:@@|\w)[\w.\s]*=|^SELECT\b.*:=/is,
+    changedBy: (sql) =>
       statementsOf(sql, 'mysql')
         .filter((statement) => SETTINGS.mysql.setter.test(statement))
-        .flatMap((statement) => statement.match(/(?<!@)@[\w.$]+(?=\s*:?=)/g) ?? []),
-    read: (names) => `SELECT ${names.map((name, index) => `${name} AS v${index}`).join(', ')}`,
-    write: (settings) => [
-      `SET ${settings.map(([name]) => `${name} = ?`).join(', ')}`,
-      settings.map(([, value]) => value),
-    ],
+        .flatMap((statement) => statement.match(/(?<!@)@[\w.$]+(?=\s*:?=)/g) ?? [])
+        .map((name) => [name, undefined, false]),
+    read: (names) => ({
+      sql: `SELECT ${names.map((name, index) => `${name} AS v${index}`).join(', ')}`,
+      typeCast: keepIntegers,
+    }),
+    write: (settings) => ({
+      sql: `SET ${settings.map(([name, value]) => `${name} = ${typeof value === 'bigint' ? value : '?'}`).join(', ')}`,
+      values: settings.map(([, value]) => value).filter((value) => typeof value !== 'bigint'),
+    }),
   },
 };
 
+/** A large id must not come back as a text, because MySQL would round that in a comparison. */
+function keepIntegers(
+  field: { readonly type: string; string(): string | null },
+  next: () => unknown,
+): unknown {
+  if (field.type !== 'LONGLONG') return next();
+  const digits = field.string();
+  return digits === null ? null : BigInt(digits);
+}
+
 /** Whether a text may change anything but such settings. A function may change anything. */
 export function changesMoreThanSettings(sql: string, family: SqlFamily): boolean {
+  const { setter, otherSetter } = SETTINGS[family];
   return statementsOf(sql, family).some(
-    (statement) => !SETTINGS[family].setter.test(statement) && (mayCallAny(statement) || !isRead(statement)),
+    (statement) =>
+      otherSetter.test(statement) ||
+      (!setter.test(statement) && (mayCallAny(statement) || !isRead(statement))),
   );
 }

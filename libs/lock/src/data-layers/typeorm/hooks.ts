@@ -31,8 +31,12 @@ export function hasStartHooks(record: DataSourceRecord, runner: Runner): boolean
   return (
     isWrapped(runner, 'startTransaction') ||
     hasQueryHooks(record, isWrapped(runner, 'query')) ||
-    record.dataSource.subscribers.some((each) => each.beforeTransactionStart ?? each.afterTransactionStart)
+    hasStartSubscribers(record)
   );
+}
+
+export function hasStartSubscribers({ dataSource }: DataSourceRecord): boolean {
+  return dataSource.subscribers.some((each) => each.beforeTransactionStart ?? each.afterTransactionStart);
 }
 
 /** Whether the application's wrapper of a method runs only for the host, and not for a joined runner. */

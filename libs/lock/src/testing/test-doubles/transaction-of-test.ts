@@ -22,9 +22,9 @@ import { isRead } from '../../sql/statements.js';
 import { type Begun, SingleConnection } from './single-connection.js';
 import { TestRunnerUses } from './test-runner-uses.js';
 
-/** A locking clause, or a function that may write or change a setting. */
+/** An assignment, a locking clause, or a function that may write or change a setting. */
 const LASTING_EFFECT =
-  /\b(?:FOR|LOCK)\b|\b(?!(?:SELECT|DISTINCT|FROM|JOIN|ON|WHERE|AND|OR|NOT|IN|ANY|EXISTS|COUNT|SUM|MIN|MAX|AVG)\b)\w+["`]?\s*\(/i;
+  /:=|\b(?:FOR|LOCK)\b|\b(?!(?:SELECT|DISTINCT|FROM|JOIN|ON|WHERE|AND|OR|NOT|IN|ANY|EXISTS|COUNT|SUM|MIN|MAX|AVG)\b)\w+["`]?\s*\(/i;
 
 /** PostgreSQL's catalog doesn't show which tables a commit would drop. */
 const DROPPED_AT_COMMIT =

@@ -4,45 +4,47 @@
  *
  * - Before a start hook changes a setting, the call's value is read.
  * - The end of the runner's savepoint puts the call's values back.
- * - The runner gets its own values again for each later query, such as that of a rollback hook, and for its next transaction.
+ * - The runner gets its own values again for each later query, such as that of an end hook, and for its next transaction.
  *
  * Each step runs while the runner has the connection, so that no other query comes between.
  */
-import { isDeepStrictEqual } from 'node:util';
-import { SETTINGS, type Setting, type SettingsDialect } from '../../../sql/connection-settings.js';
-import { tableWrittenBy, type SqlFamily } from '../../../sql/statements.js';
-import type { Savepoint } from '../../../transactions/savepoint.js';
+import { isDeepStrictEqual, promisify } from 'node:util';
+import {
+  type DriverQuery,
+  SETTINGS,
+  type Setting,
+  type SettingsDialect,
+} from '../../../sql/connection-settings.js';
+import { rowsOf } from '../../../sql/rows.js';
+import type { SqlFamily } from '../../../sql/statements.js';
+import type { Level } from '../../../transactions/level.js';
+import type { Transaction } from '../../../transactions/transaction.js';
 
 /** Where a runner is in its outermost transaction. */
-export type Phase = 'beginning' | 'open' | 'committing' | 'outside';
+export type Phase = 'beginning' | 'open' | 'outside';
 
 export class RunnerSettings {
   private readonly dialect: SettingsDialect;
   /** The values that the connection doesn't have now: the call's while {@link isShown}, and else the runner's. */
   private aside: readonly Setting[] = [];
   private isShown = false;
-  /** Set during the statements of this class, because a `beforeQuery` hook may answer those with queries. */
-  private isBusy = false;
+  /** Whether the runner's value of a session setting has ever differed from the call's. */
+  private hasOwnSession = false;
 
-  /**
-   * @param restoresAtCommit - false for hooks that keep no state. Such hooks run for every nested transaction, and their tenant stays
-   *   after it, as in TypeORM. A hook that cleans up before the commit makes this true.
-   */
+  /** @param connect - gives the driver's connection. TypeORM would run the application's query hooks, which may set a tenant themselves. */
   constructor(
     family: SqlFamily,
-    private readonly sendNow: (sql: string, parameters?: readonly unknown[]) => Promise<unknown>,
-    private restoresAtCommit: boolean,
+    private readonly connect: () => Promise<unknown>,
   ) {
     this.dialect = SETTINGS[family];
   }
 
   /** Sends a query of the runner. */
   async send<T>(sql: string, parameters: unknown, phase: Phase, send: () => Promise<T>): Promise<T> {
-    if (this.isBusy) return send();
-    const isAlone = phase === 'outside' && !this.isShown;
+    // A begin may still fail, or have to wait for another runner.
+    const isAlone = !this.isShown && phase !== 'open';
     await this.show(true);
     if (phase === 'beginning') await this.note(sql, Array.isArray(parameters) ? parameters : []);
-    this.restoresAtCommit ||= phase === 'committing' && tableWrittenBy(sql) === undefined;
     if (!isAlone) return send();
     const result = await send().catch(async (error: unknown) => {
       // On PostgreSQL this fails too, and the rollback that must follow sets the values.
@@ -53,13 +55,14 @@ export class RunnerSettings {
     return result;
   }
 
-  /** Makes the runner's outermost savepoint put the call's values back. */
-  confine(savepoint: Savepoint): Savepoint {
-    return {
+  /** Gives the connection the runner's values until its outermost savepoint ends. */
+  async confine(transaction: Transaction, level: Level): Promise<void> {
+    const { savepoint } = level;
+    level.savepoint = savepoint && {
       ...savepoint,
       release: async (result) => {
-        if (!this.restoresAtCommit) this.aside = [];
-        await this.show(false);
+        // If this fails, so does the release, with TypeORM's error.
+        await this.show(false).catch(() => undefined);
         return savepoint.release(result);
       },
       rollBack: async (error) => {
@@ -67,32 +70,44 @@ export class RunnerSettings {
         await this.show(false);
       },
     };
+    await transaction.enter(() => transaction.sendQueued(() => this.show(true)), false, level);
+  }
+
+  /** Tells the runner's delayed commit. The call may have given up its connection by then, or may do so meanwhile. */
+  async tellCommit(tell: () => Promise<void>): Promise<void> {
+    if (!this.hasOwnSession) return tell();
+    await this.show(true).catch(() => undefined);
+    await tell().finally(() => this.show(false).catch(() => undefined));
   }
 
   private async note(sql: string, parameters: readonly unknown[]): Promise<void> {
-    const names = new Set(this.dialect.namesIn(sql, parameters));
-    for (const [name] of this.aside) names.delete(name);
-    this.aside = [...this.aside, ...(await this.read([...names]))];
+    const fresh = this.dialect
+      .changedBy(sql, parameters)
+      .filter(([name]) => this.aside.every(([known]) => known !== name));
+    this.aside = [...this.aside, ...(await this.read(fresh))];
   }
 
-  /** Exchanges the connection's values with those aside. */
+  /** Gives the connection the runner's values, or the call's. */
   private async show(isShown: boolean): Promise<void> {
     if (this.isShown === isShown) return;
-    const current = await this.read(this.aside.map(([name]) => name));
+    const current = await this.read(this.aside);
     const changed = this.aside.filter((setting, index) => !isDeepStrictEqual(setting, current[index]));
+    this.hasOwnSession ||= changed.some(([, , isLocal]) => !isLocal);
     // The newest is taken back first, because a role may lack the right to change an earlier setting.
-    if (changed.length > 0) await this.query(...this.dialect.write(isShown ? changed : changed.reverse()));
+    if (changed.length > 0) await this.query(this.dialect.write(isShown ? changed : changed.reverse()));
     [this.aside, this.isShown] = [current, isShown];
   }
 
-  private async read(names: readonly string[]): Promise<readonly Setting[]> {
-    if (names.length === 0) return [];
-    const [row] = (await this.query(this.dialect.read(names))) as readonly Record<string, unknown>[];
-    return names.map((name, index) => [name, row[`v${index}`]]);
+  private async read(settings: readonly Setting[]): Promise<readonly Setting[]> {
+    if (settings.length === 0) return [];
+    const [row] = rowsOf(await this.query(this.dialect.read(settings.map(([name]) => name))));
+    return settings.map(([name, , isLocal], index) => [name, row[`v${index}`], isLocal]);
   }
 
-  private query(sql: string, parameters?: readonly unknown[]): Promise<unknown> {
-    this.isBusy = true;
-    return this.sendNow(sql, parameters).finally(() => (this.isBusy = false));
+  private async query(query: DriverQuery): Promise<unknown> {
+    const client = (await this.connect()) as {
+      query(query: DriverQuery, done: (error: unknown, answer: unknown) => void): void;
+    };
+    return promisify(client.query.bind(client))(query);
   }
 }

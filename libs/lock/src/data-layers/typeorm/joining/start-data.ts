@@ -1,6 +1,6 @@
 import { changesMoreThanSettings } from '../../../sql/connection-settings.js';
 import type { SqlFamily } from '../../../sql/statements.js';
-import { type Data, isCollection, makerOfEmpty, membersOf, sizeOf } from './data-values.js';
+import { type Data, hasClass, isCollection, makerOfEmpty, membersOf } from './data-values.js';
 
 export type Author = 'wrappers' | 'subscribers';
 
@@ -8,8 +8,6 @@ interface Entry {
   readonly value: unknown;
   /** Set if the value was an empty collection. */
   readonly renew: (() => unknown) | undefined;
-  /** Whether it looked like a flag or a count of open transactions, or had such a member. */
-  readonly mayBeGuard: boolean;
 }
 
 /**
@@ -18,24 +16,32 @@ interface Entry {
  */
 export class StartData {
   isComplete = false;
+  /** The names that the start hooks have looked for, and not found. Undefined if that is unknown. */
+  private missed: ReadonlySet<PropertyKey> | undefined;
   private statements: string[] | undefined;
   private wrappers: Map<PropertyKey, Entry> | undefined;
   private subscribers: Map<PropertyKey, Entry> | undefined;
   private properties: readonly PropertyKey[] = [];
 
-  /** Whether the subscribers' start hooks have stored more than empty collections. */
-  get hasState(): boolean {
-    return [...(this.subscribers?.values() ?? [])].some(({ renew }) => renew === undefined);
+  get hasQueries(): boolean {
+    return this.statements !== undefined;
+  }
+
+  /** Whether a start hook may have stored a **guard**: a value that it looks for first, so that it skips a nested transaction. */
+  private get mayHaveGuards(): boolean {
+    return [...(this.subscribers ?? [])].some(
+      ([name, { renew }]) =>
+        renew === undefined && (this.missed?.has(name) !== false || this.wrappers?.has(name) === true),
+    );
   }
 
   /**
-   * Whether the start hooks must find their values on every runner. They may use one to do something only once that
+   * Whether the start hooks must find their values on every runner. They may use a guard to do something only once that
    * `runner-settings.ts` can't take back, such as creating a temporary table, or setting a tenant through a function.
    */
   guardsSetUp(family: SqlFamily): boolean {
     return (
-      [...(this.subscribers?.values() ?? [])].some(({ mayBeGuard }) => mayBeGuard) &&
-      this.statements?.some((sql) => changesMoreThanSettings(sql, family)) === true
+      this.mayHaveGuards && this.statements?.some((sql) => changesMoreThanSettings(sql, family)) === true
     );
   }
 
@@ -45,8 +51,22 @@ export class StartData {
       const known = this.subscribers?.get(name) ?? this.wrappers?.get(name);
       if (known?.value === value || (!withCollections && isCollection(value))) continue;
       this.subscribers?.delete(name);
-      (this[author] ??= new Map<PropertyKey, Entry>()).set(name, entryOf(value));
+      (this[author] ??= new Map<PropertyKey, Entry>()).set(name, { value, renew: makerOfEmpty(value) });
     }
+  }
+
+  /** Notes the missed names during the start of a call's own transaction. A lookup of a missing name reaches the prototype. */
+  async watch(runner: { readonly data: object }, start: () => Promise<void>): Promise<void> {
+    const data = Object(runner.data) as Data;
+    if (hasClass(data)) return start();
+    const [prototype, missed] = [Reflect.getPrototypeOf(data), new Set<PropertyKey>()];
+    const watcher = new Proxy(Object.create(prototype) as object, {
+      get: (target, name, receiver): unknown => (missed.add(name), Reflect.get(target, name, receiver)),
+      has: (target, name) => (missed.add(name), name in target),
+    });
+    Reflect.setPrototypeOf(data, watcher);
+    await start().finally(() => Reflect.setPrototypeOf(data, prototype));
+    if (runner.data === data) this.missed = missed;
   }
 
   noteQuery(sql: string): void {
@@ -100,9 +120,4 @@ export class StartData {
     }
     return renewed;
   }
-}
-
-function entryOf(value: unknown): Entry {
-  const parts = [sizeOf(value) ?? value, ...membersOf(value).map(([, member]) => member)];
-  return { value, renew: makerOfEmpty(value), mayBeGuard: parts.some((part) => part === true || part === 1) };
 }
