@@ -20,7 +20,7 @@ const dataOf = ({ queryRunner }: Event) => queryRunner.data as Data;
 const FLAGS: Record<string, (data: Data) => unknown> = {
   'a flag': (data) => !data.begun && (data.begun = true),
   'the tenant': (data) => !data.tenant && (data.tenant = tenant.getStore()),
-  'an object': (data) => !data.request && (data.request = { tenant: 'a' }),
+  'an object': (data) => !('request' in data) && (data.request = { tenant: 'a' }),
   'a level': (data) => (data.level = (data.level ?? 0) + 1) === 1,
 };
 
@@ -35,6 +35,7 @@ const COUNTS: Record<string, ((data: Data) => number)[]> = {
 describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
   const set = ({ queryRunner }: Event, name = tenant.getStore()) =>
     queryRunner.query(`SET ${isPostgres ? 'app.tenant' : '@tenant'} = '${name}'`);
+  const setOnce = (event: Event) => (FLAGS['a flag'](dataOf(event)) ? set(event) : undefined);
   const current = (runner?: QueryRunner) =>
     (runner ?? bench.source).manager
       .query<{ name: string }[]>(`SELECT ${isPostgres ? "current_setting('app.tenant')" : '@tenant'} AS name`)
@@ -116,7 +117,7 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
           await save('c');
           return current();
         });
-        expect([count, last, sent.join('')]).toEqual([count, 'a', 'abc']);
+        expect([count, last, sent.join(''), await current()]).toEqual([count, 'a', 'abc', '']);
       }
     });
 
@@ -124,7 +125,7 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
       const seen: string[] = [];
       const look = async (runner?: QueryRunner) => void seen.push(await current(runner));
       bench.source.subscribers.push({
-        afterTransactionStart: (event) => (FLAGS['a flag'](dataOf(event)) ? set(event) : undefined),
+        afterTransactionStart: setOnce,
         afterTransactionRollback: (event) => set(event, 'log').then(() => look(event.queryRunner)),
       });
       await call(async () => {
@@ -159,7 +160,7 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
 
     it('let a runner roll back beside a query hook that sets the tenant', async () => {
       bench.source.subscribers.push({
-        afterTransactionStart: (event) => set(event),
+        afterTransactionStart: setOnce,
         beforeQuery: (event) => (/^SELECT (cur|@)/.test(event.query) ? set(event) : undefined),
       });
       await call(importAll);
@@ -184,7 +185,7 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
     it('keep the tenants of parallel runners apart', async () => {
       const seen: string[] = [];
       bench.source.subscribers.push({
-        afterTransactionStart: (event) => set(event),
+        afterTransactionStart: setOnce,
         beforeTransactionCommit: (event) => set(event, ''),
         afterTransactionRollback: (event) => set(event, ''),
       });
@@ -197,26 +198,46 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
       expect([await call(() => all().then(() => current())), seen.sort()]).toEqual(['a', ['bb', 'cc', 'dd']]);
     });
 
-    it("leave a runner's tenant set if they set none for the call", async () => {
-      bench.source.subscribers.push({
-        afterTransactionStart: (event) => (tenant.getStore() === 'a' ? undefined : set(event)),
-      });
+    it("leave a runner's tenant set if they have no guard", async () => {
+      bench.source.subscribers.push({ afterTransactionStart: (event) => set(event) });
       expect(await call(() => tenant.run('b', () => commit('a')).then(() => current()))).toBe('b');
     });
 
-    it('hear of each commit as its tenant, with a guard outside data', async () => {
-      const [begun, seen] = [new WeakSet<QueryRunner>(), [] as string[]];
+    it('find the tenant at each commit, although each resets it', async () => {
+      const seen: string[] = [];
       bench.source.subscribers.push({
-        afterTransactionStart: (event) =>
-          begun.has(event.queryRunner) ? undefined : (begun.add(event.queryRunner), set(event)),
-        afterTransactionCommit: async ({ queryRunner }) => void seen.push(await current(queryRunner)),
+        afterTransactionStart: setOnce,
+        async afterTransactionCommit(event) {
+          seen.push(await current(event.queryRunner));
+          await set(event, '');
+        },
       });
-      await call(async () => {
-        for (const name of 'bc') await tenant.run(name, () => commit(name));
-        seen.push(await current());
-      });
-      expect(seen).toEqual([...'abca']);
+      await call(() => commit('a'));
+      expect([...seen, await current()]).toEqual(['a', 'a', '']);
     });
+
+    it("have set a runner's tenant when its begin returns", async () => {
+      let seen: unknown;
+      bench.source.subscribers.push({ afterTransactionStart: setOnce });
+      await call(() => tenant.run('b', () => bench.transaction(async () => (seen = await current()))));
+      expect(seen).toBe('b');
+    });
+
+    if (isPostgres) {
+      it("end the method's local setting with the call", async () => {
+        let atEnd: unknown;
+        bench.source.subscribers.push({
+          afterTransactionStart: setOnce,
+          afterTransactionCommit: async ({ queryRunner }) => void (atEnd ??= await current(queryRunner)),
+        });
+        const inside = await call(async () => {
+          await bench.source.query("SET LOCAL app.tenant = 'admin'");
+          await tenant.run('b', () => commit('a'));
+          return current();
+        });
+        expect([inside, atEnd]).toEqual(['admin', 'a']);
+      });
+    }
 
     it('write once per transaction, by a flag or any count', async () => {
       for (const isFirst of [

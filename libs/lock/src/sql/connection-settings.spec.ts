@@ -16,6 +16,6 @@ it.each([
   ['mysql', 'SELECT @tenant := ?', [], true],
   ['mysql', 'USE acme', [], true],
 ] as const)('finds the settings of %s in %s', (family, sql, names, changesMore) => {
-  expect(SETTINGS[family].changedBy(sql, ['app.user']).map(([name]) => name)).toEqual(names);
+  expect(SETTINGS[family].namesIn(sql, ['app.user'])).toEqual(names);
   expect(changesMoreThanSettings(sql, family)).toBe(changesMore);
 });

@@ -3,8 +3,7 @@ import { mayCallAny } from './functions.js';
 import { localSettingsOf, readSettings, settingsOf, writeSettings } from './postgres/local-settings.js';
 import { isRead, statementsOf, type SqlFamily } from './statements.js';
 
-/** `isLocal`: whether it ends with the transaction. */
-export type Setting = readonly [name: string, value: unknown, isLocal: boolean];
+export type Setting = readonly [name: string, value: unknown];
 
 /** A text or the options of a query, as `pg` or `mysql2` takes it. */
 export type DriverQuery = string | object;
@@ -12,12 +11,14 @@ export type DriverQuery = string | object;
 export interface SettingsDialect {
   /** Matches a single statement that changes such settings. */
   readonly setter: RegExp;
-  /** Matches a change of a setting whose name {@link changedBy} can't find. */
+  /** Matches a change of a setting whose name {@link namesIn} can't find. */
   readonly otherSetter: RegExp;
-  /** Without their values. */
-  changedBy(sql: string, parameters: readonly unknown[]): readonly Setting[];
+  namesIn(sql: string, parameters: readonly unknown[]): readonly string[];
+  /** Those of the names whose change ends with the transaction. */
+  localNamesIn(sql: string, parameters: readonly unknown[]): readonly (string | undefined)[];
   /** Answers one row, with the columns `v0`, `v1` and so on. */
   read(names: readonly string[]): DriverQuery;
+  /** On PostgreSQL, the values end with the transaction. */
   write(settings: readonly Setting[]): DriverQuery;
 }
 
@@ -25,21 +26,19 @@ export const SETTINGS: Readonly<Record<SqlFamily, SettingsDialect>> = {
   postgres: {
     setter: /^(?:SET|SELECT\s+(?:pg_catalog\.)?set_config)\b/i,
     otherSetter: /set_config\s*\((?!\s*(?:\$\d+\s*)?(?:::\w+\s*)?,)/i,
-    changedBy(sql, parameters) {
-      const local = localSettingsOf(sql, parameters);
-      return settingsOf(sql, parameters).map((name) => [name, undefined, local.includes(name)]);
-    },
+    namesIn: settingsOf,
+    localNamesIn: localSettingsOf,
     read: readSettings,
-    write: (settings) => writeSettings(settings as readonly [string, string | null, boolean][]),
+    write: (settings) => writeSettings(settings as readonly [string, string | null][]),
   },
   mysql: {
     setter: /^SET\s+@\w/i,
     otherSetter: /,\s*(?:@@|\w)[\w.\s]*=|^SELECT\b.*:=/is,
-    changedBy: (sql) =>
+    namesIn: (sql) =>
       statementsOf(sql, 'mysql')
         .filter((statement) => SETTINGS.mysql.setter.test(statement))
-        .flatMap((statement) => statement.match(/(?<!@)@[\w.$]+(?=\s*:?=)/g) ?? [])
-        .map((name) => [name, undefined, false]),
+        .flatMap((statement) => statement.match(/(?<!@)@[\w.$]+(?=\s*:?=)/g) ?? []),
+    localNamesIn: () => [],
     read: (names) => ({
       sql: `SELECT ${names.map((name, index) => `${name} AS v${index}`).join(', ')}`,
       typeCast: keepIntegers,

@@ -47,7 +47,7 @@ export function lacksWrapper(joined: Runner, host: Runner, method: WatchedMethod
 /**
  * Whether a hook acts only at the real commit, where it sees only the `data` of the host. It would lose the events in a joined runner's
  * own `data`. That is a wrapper of the commit that the joined runner lacks, or a subscriber that waits for depth 1. Before that
- * subscriber first runs, only its source can tell. If the source doesn't, `RunnerData.shareAgain` moves the events later.
+ * subscriber first runs, only its source can tell. If the source doesn't, the runner's commit moves its events to the main runner.
  */
 export function awaitsRealCommit({ dataSource }: DataSourceRecord, host: Runner, joined: Runner): boolean {
   if (lacksWrapper(joined, host, 'commitTransaction')) return true;

@@ -131,13 +131,11 @@ export function readSettings(names: readonly string[]): string {
   return `SELECT ${names.map((name, index) => `${current(name)} AS v${index}`).join(', ')}`;
 }
 
-/** Sets them in this order, by default until the end of the transaction. It skips an unchanged setting, whose name may be invalid. */
-export function writeSettings(
-  values: readonly (readonly [name: string, value: string | null, isLocal?: boolean])[],
-): string {
-  const writes = values.map(([name, value, isLocal = true], index) => {
+/** Sets them in this order, until the end of the transaction. It skips an unchanged setting, whose name may be invalid. */
+export function writeSettings(values: readonly (readonly [string, string | null])[]): string {
+  const writes = values.map(([name, value], index) => {
     const text = value === null ? 'NULL' : freeText(value);
-    return `CASE WHEN ${current(name)} IS DISTINCT FROM ${text} THEN set_config(${freeText(name)}, ${text}, ${isLocal}) END AS v${index}`;
+    return `CASE WHEN ${current(name)} IS DISTINCT FROM ${text} THEN set_config(${freeText(name)}, ${text}, true) END AS v${index}`;
   });
   return `SELECT ${writes.join(', ')}`;
 }

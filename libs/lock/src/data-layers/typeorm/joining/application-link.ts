@@ -113,7 +113,6 @@ export class ApplicationLink extends RunnerLink {
       this.noteDataAfter(starting, 'wrappers');
       return starting;
     }
-    if (!sql.startsWith('SET TRANSACTION')) this.startData.noteQuery(sql);
     const end = plainEndOf(sql, this.family);
     // Only a transaction with locks has transactional calls.
     if (end !== undefined && !(this.transaction.hasLocks && this.transaction.frame?.joinsAllQueries === true))

@@ -43,9 +43,14 @@ export function addAll(from: unknown, to: unknown): void {
   if (from instanceof Map && to instanceof Map) for (const [key, entry] of from) to.set(key, entry);
 }
 
+export function emptyLike(collection: unknown): unknown {
+  if (Array.isArray(collection)) return [];
+  return collection instanceof Set ? new Set() : new Map();
+}
+
 /** A new collection of the second one's kind, with the entries of both. */
 export function joined(first: unknown, second: unknown): unknown {
-  const both = Array.isArray(second) ? [] : second instanceof Set ? new Set() : new Map();
+  const both = emptyLike(second);
   for (const each of [first, second]) addAll(each, both);
   return both;
 }
@@ -55,12 +60,15 @@ export function collectionsIn(value: unknown): readonly unknown[] {
   return [value, ...membersOf(value).map(([, member]) => member)].filter(isCollection);
 }
 
-/** Adds the events of a runner's value to the shared value. Changes neither, because the application may use them elsewhere. */
-export function withEvents(shared: unknown, own: unknown, isEvents: (list: unknown) => boolean): unknown {
-  if (isEvents(own)) return joined(shared, own);
-  const lists = membersOf(own).filter(([, member]) => isEvents(member));
-  if (lists.length === 0) return shared;
-  const copy = Object.assign(Object.create(Reflect.getPrototypeOf(own as Data)), shared) as Data;
-  for (const [name, list] of lists) copy[name] = joined(copy[name], list);
+/** A copy of `value`, with a new collection wherever `own` has events. The application may use the originals elsewhere. */
+export function mapEvents(
+  value: unknown,
+  own: unknown,
+  isEvents: (list: unknown) => boolean,
+  make: (old: unknown, events: unknown) => unknown,
+): unknown {
+  if (isEvents(own)) return make(value, own);
+  const copy = Object.assign(Object.create(Reflect.getPrototypeOf(own as Data)), value) as Data;
+  for (const [name, list] of membersOf(own)) if (isEvents(list)) copy[name] = make(copy[name], list);
   return copy;
 }

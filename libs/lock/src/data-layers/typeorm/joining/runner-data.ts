@@ -18,12 +18,13 @@ import {
   addAll,
   collectionsIn,
   type Data,
+  emptyLike,
   hasClass,
   isCollection,
   joined,
+  mapEvents,
   membersOf,
   sizeOf,
-  withEvents,
 } from './data-values.js';
 import type { StartData } from './start-data.js';
 
@@ -57,7 +58,7 @@ export class RunnerData {
   private view: Data | undefined;
   /** What was read through the view. The runner's user may rely on such a value instead of setting it, or may have copied it. */
   private read: Set<PropertyKey> | undefined;
-  /** Whether it must keep the main runner's `data`, for example because its user has assigned that. */
+  /** Whether the runner's user has assigned the main runner's `data` to it. */
   private isHandedOver = false;
   /** The collections that had entries at the begin, such as roles. Undefined unless the library has made the runner's own `data`. */
   private filledAtBegin: readonly unknown[] | undefined;
@@ -136,19 +137,18 @@ export class RunnerData {
     }
   }
 
-  /** Moves the runner's events to the shared `data`, and shares that from now on. For a hook that waits for the real commit. */
-  shareAgain(): void {
+  /** For a hook that waits for the real commit. The runner keeps its other values, which its own end event needs. */
+  moveEventsToMain(): void {
     const { filledAtBegin, renewed } = this;
     if (filledAtBegin === undefined) return;
-    const common = Object(this.shared.hidden ?? this.main.data) as Data;
+    const main = Object(this.shared.hidden ?? this.main.data) as Data;
     const isEvents = (list: unknown): boolean => (sizeOf(list) ?? 0) > 0 && !filledAtBegin.includes(list);
     for (const [name, own] of membersOf(this.current)) {
-      if (own === renewed?.get(common[name])) addAll(own, common[name]);
-      else if (own !== common[name])
-        Reflect.set(common, name, common[name] ? withEvents(common[name], own, isEvents) : own);
+      if (own === main[name] || !collectionsIn(own).some(isEvents)) continue;
+      if (own === renewed?.get(main[name])) addAll(own, main[name]);
+      else Reflect.set(main, name, main[name] ? mapEvents(main[name], own, isEvents, joined) : own);
+      Reflect.set(this.current, name, mapEvents(own, own, isEvents, emptyLike));
     }
-    this.filledAtBegin = this.renewed = undefined;
-    [this.isSeparate, this.isHandedOver, this.current, this.viewed] = [false, true, common, common];
   }
 
   /**

@@ -1,10 +1,10 @@
 /**
- * A runner with its own `data` looks like a new connection to subscribers. So they set its tenant at the start, and reset it at the end,
- * but the connection is the call's. This file keeps those changes to the runner:
+ * A start hook may keep a guard in `data`, so that it sets and resets the tenant only once per connection. A runner with its own `data`
+ * lacks that guard, but has the call's connection. This file keeps the repeated changes to the runner:
  *
  * - Before a start hook changes a setting, the call's value is read.
  * - The end of the runner's savepoint puts the call's values back.
- * - The runner gets its own values again for each later query, such as that of an end hook, and for its next transaction.
+ * - The runner gets its own values again for each later query, such as that of a rollback hook, and for its next transaction.
  *
  * Each step runs while the runner has the connection, so that no other query comes between.
  */
@@ -19,6 +19,7 @@ import { rowsOf } from '../../../sql/rows.js';
 import type { SqlFamily } from '../../../sql/statements.js';
 import type { Level } from '../../../transactions/level.js';
 import type { Transaction } from '../../../transactions/transaction.js';
+import type { StartQuery } from './start-data.js';
 
 /** Where a runner is in its outermost transaction. */
 export type Phase = 'beginning' | 'open' | 'outside';
@@ -28,13 +29,14 @@ export class RunnerSettings {
   /** The values that the connection doesn't have now: the call's while {@link isShown}, and else the runner's. */
   private aside: readonly Setting[] = [];
   private isShown = false;
-  /** Whether the runner's value of a session setting has ever differed from the call's. */
-  private hasOwnSession = false;
+  /** The call's values of the settings that outlast its transaction. */
+  private ofCall: readonly Setting[] = [];
 
   /** @param connect - gives the driver's connection. TypeORM would run the application's query hooks, which may set a tenant themselves. */
   constructor(
     family: SqlFamily,
     private readonly connect: () => Promise<unknown>,
+    private readonly startOfCall: readonly StartQuery[],
   ) {
     this.dialect = SETTINGS[family];
   }
@@ -73,41 +75,70 @@ export class RunnerSettings {
     await transaction.enter(() => transaction.sendQueued(() => this.show(true)), false, level);
   }
 
-  /** Tells the runner's delayed commit. The call may have given up its connection by then, or may do so meanwhile. */
+  /** Tells the runner's delayed commit. If its hooks reset the call's tenant, that is set again for the call's own commit hooks. */
   async tellCommit(tell: () => Promise<void>): Promise<void> {
-    if (!this.hasOwnSession) return tell();
-    await this.show(true).catch(() => undefined);
-    await tell().finally(() => this.show(false).catch(() => undefined));
+    const { ofCall } = this;
+    // Undefined if the call has given up its connection.
+    const hasValuesOfCall = (): Promise<boolean | undefined> =>
+      this.read(ofCall.map(([name]) => name)).then(
+        (values) => isDeepStrictEqual(values, ofCall),
+        () => undefined,
+      );
+    const hadThem = await hasValuesOfCall();
+    await tell();
+    if (hadThem === true && (await hasValuesOfCall()) === false)
+      await this.repeatSessionSetUp().catch(() => undefined);
+  }
+
+  /**
+   * Gives the session the call's tenant again, which the call's commit hooks need. The value that was read doesn't serve for that,
+   * because it may have been local, and must not stay on a pooled connection.
+   */
+  private async repeatSessionSetUp(): Promise<boolean> {
+    const { dialect, aside } = this;
+    const setters = this.startOfCall.filter((query) =>
+      aside.some(
+        ([name]) =>
+          dialect.namesIn(...query).includes(name) && !dialect.localNamesIn(...query).includes(name),
+      ),
+    );
+    for (const query of setters) await this.query(...query);
+    return setters.length > 0;
   }
 
   private async note(sql: string, parameters: readonly unknown[]): Promise<void> {
-    const fresh = this.dialect
-      .changedBy(sql, parameters)
-      .filter(([name]) => this.aside.every(([known]) => known !== name));
-    this.aside = [...this.aside, ...(await this.read(fresh))];
+    const names = new Set(this.dialect.namesIn(sql, parameters));
+    for (const [name] of this.aside) names.delete(name);
+    const [values, local] = [await this.read([...names]), this.dialect.localNamesIn(sql, parameters)];
+    this.aside = [...this.aside, ...values];
+    this.ofCall = [...this.ofCall, ...values.filter(([name]) => !local.includes(name))];
   }
 
   /** Gives the connection the runner's values, or the call's. */
   private async show(isShown: boolean): Promise<void> {
     if (this.isShown === isShown) return;
-    const current = await this.read(this.aside);
-    const changed = this.aside.filter((setting, index) => !isDeepStrictEqual(setting, current[index]));
-    this.hasOwnSession ||= changed.some(([, , isLocal]) => !isLocal);
+    const names = this.aside.map(([name]) => name);
+    const differingFrom = (values: readonly Setting[]): Setting[] =>
+      this.aside.filter((setting, index) => !isDeepStrictEqual(setting, values[index]));
+    const current = await this.read(names);
+    let changed = differingFrom(current);
+    if (changed.length > 0 && !isShown && (await this.repeatSessionSetUp()))
+      changed = differingFrom(await this.read(names));
     // The newest is taken back first, because a role may lack the right to change an earlier setting.
     if (changed.length > 0) await this.query(this.dialect.write(isShown ? changed : changed.reverse()));
     [this.aside, this.isShown] = [current, isShown];
   }
 
-  private async read(settings: readonly Setting[]): Promise<readonly Setting[]> {
-    if (settings.length === 0) return [];
-    const [row] = rowsOf(await this.query(this.dialect.read(settings.map(([name]) => name))));
-    return settings.map(([name, , isLocal], index) => [name, row[`v${index}`], isLocal]);
+  private async read(names: readonly string[]): Promise<readonly Setting[]> {
+    if (names.length === 0) return [];
+    const [row] = rowsOf(await this.query(this.dialect.read(names)));
+    return names.map((name, index) => [name, row[`v${index}`]]);
   }
 
-  private async query(query: DriverQuery): Promise<unknown> {
+  private async query(query: DriverQuery, parameters?: readonly unknown[]): Promise<unknown> {
     const client = (await this.connect()) as {
-      query(query: DriverQuery, done: (error: unknown, answer: unknown) => void): void;
+      query(query: DriverQuery, parameters: unknown, done: (error: unknown, answer: unknown) => void): void;
     };
-    return promisify(client.query.bind(client))(query);
+    return promisify(client.query.bind(client))(query, parameters);
   }
 }

@@ -4,6 +4,8 @@ import { type Data, hasClass, isCollection, makerOfEmpty, membersOf } from './da
 
 export type Author = 'wrappers' | 'subscribers';
 
+export type StartQuery = readonly [sql: string, parameters: readonly unknown[]];
+
 interface Entry {
   readonly value: unknown;
   /** Set if the value was an empty collection. */
@@ -18,13 +20,14 @@ export class StartData {
   isComplete = false;
   /** The names that the start hooks have looked for, and not found. Undefined if that is unknown. */
   private missed: ReadonlySet<PropertyKey> | undefined;
-  private statements: string[] | undefined;
+  private queries: StartQuery[] | undefined;
   private wrappers: Map<PropertyKey, Entry> | undefined;
   private subscribers: Map<PropertyKey, Entry> | undefined;
   private properties: readonly PropertyKey[] = [];
 
-  get hasQueries(): boolean {
-    return this.statements !== undefined;
+  /** The queries of the start hooks, if those may have guards. */
+  get guardedQueries(): readonly StartQuery[] | undefined {
+    return this.mayHaveGuards ? this.queries : undefined;
   }
 
   /** Whether a start hook may have stored a **guard**: a value that it looks for first, so that it skips a nested transaction. */
@@ -40,9 +43,7 @@ export class StartData {
    * `runner-settings.ts` can't take back, such as creating a temporary table, or setting a tenant through a function.
    */
   guardsSetUp(family: SqlFamily): boolean {
-    return (
-      this.mayHaveGuards && this.statements?.some((sql) => changesMoreThanSettings(sql, family)) === true
-    );
+    return this.guardedQueries?.some(([sql]) => changesMoreThanSettings(sql, family)) === true;
   }
 
   /** Notes what has changed since the last time. */
@@ -60,17 +61,23 @@ export class StartData {
     const data = Object(runner.data) as Data;
     if (hasClass(data)) return start();
     const [prototype, missed] = [Reflect.getPrototypeOf(data), new Set<PropertyKey>()];
-    const watcher = new Proxy(Object.create(prototype) as object, {
-      get: (target, name, receiver): unknown => (missed.add(name), Reflect.get(target, name, receiver)),
-      has: (target, name) => (missed.add(name), name in target),
-    });
+    // With its own `constructor`, `data` still passes for a plain object.
+    const watcher = new Proxy(
+      Object.create(prototype, { constructor: { value: data.constructor } }) as object,
+      {
+        get: (target, name, receiver): unknown => (missed.add(name), Reflect.get(target, name, receiver)),
+        has: (target, name) => (missed.add(name), name in target),
+      },
+    );
     Reflect.setPrototypeOf(data, watcher);
     await start().finally(() => Reflect.setPrototypeOf(data, prototype));
     if (runner.data === data) this.missed = missed;
   }
 
-  noteQuery(sql: string): void {
-    if (!this.isComplete) (this.statements ??= []).push(sql);
+  noteQuery(sql: string, parameters: unknown): void {
+    // TypeORM sends those two itself.
+    if (this.isComplete || sql.startsWith('START TRANSACTION') || sql.startsWith('SET TRANSACTION')) return;
+    (this.queries ??= []).push([sql, Array.isArray(parameters) ? parameters : []]);
   }
 
   noteProperties(runner: object): void {
