@@ -272,7 +272,7 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
     });
 
     it('write an outbox at depth 1, which a helper function checks', async () => {
-      const isOutermost = ({ queryRunner }: Event) => Reflect.get(queryRunner, 'transactionDepth') === 1;
+      const isLast = ({ queryRunner }: Event) => Reflect.get(queryRunner, 'transactionDepth') === 1;
       const outboxOf = ({ queryRunner: { data } }: Event) =>
         (data['outbox'] ??= { rows: [] }) as { rows: string[] };
       const written: unknown[] = [];
@@ -284,12 +284,23 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
         },
         beforeTransactionCommit(event) {
           const { events, stack } = dataOf(event);
-          if (isOutermost(event)) written.push(events?.join(''), outboxOf(event).rows.join(''), stack.join());
+          if (isLast(event)) written.push(events?.join(''), outboxOf(event).rows.join(''), stack.join());
         },
       });
       await call(importAll);
       await call(() => commit('d').then(() => commit('e')));
       expect(written).toEqual(['0ac', '0ac', 'role', 'de', 'de', 'role']);
+    });
+
+    it("write an outbox of any structure if the helper's name tells of depth", async () => {
+      const isOutermost = ({ queryRunner }: Event) => Reflect.get(queryRunner, 'transactionDepth') === 1;
+      const written: number[] = [];
+      bench.source.subscribers.push({
+        afterInsert: (event) => void (dataOf(event).open = (dataOf(event).open ?? 0) + 1),
+        beforeTransactionCommit: (event) => void (isOutermost(event) && written.push(dataOf(event).open)),
+      });
+      await call(() => commit('a').then(() => commit('b')));
+      expect(written).toEqual([2]);
     });
 
     it('fill the list of a request', async () => {

@@ -53,6 +53,10 @@ export function awaitsRealCommit({ dataSource }: DataSourceRecord, host: Runner,
   if (lacksWrapper(joined, host, 'commitTransaction')) return true;
   return dataSource.subscribers.some(
     ({ beforeTransactionCommit: hook, constructor }) =>
-      typeof hook === 'function' && [hook, constructor].join().includes('transactionDepth'),
+      typeof hook === 'function' &&
+      (DEPTH_CHECK.test(String(hook)) || String(constructor).includes('transactionDepth')),
   );
 }
+
+/** Also matches the usual names of a helper function that reads the depth. */
+const DEPTH_CHECK = /depth|outermost|nested|toplevel/i;
