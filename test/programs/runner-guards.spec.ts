@@ -38,7 +38,9 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
   const setOnce = (event: Event) => (FLAGS['a flag'](dataOf(event)) ? set(event) : undefined);
   const current = (runner?: QueryRunner) =>
     (runner ?? bench.source).manager
-      .query<{ name: string }[]>(`SELECT ${isPostgres ? "current_setting('app.tenant')" : '@tenant'} AS name`)
+      .query<{ name: string }[]>(
+        `SELECT ${isPostgres ? "current_setting('app.tenant', true)" : '@tenant'} AS name`,
+      )
       .then(([{ name }]) => String(name));
   const save = (buyer: string, manager = bench.source.manager) => manager.save('Order', { buyer });
   const commit = (buyer: string) =>
@@ -209,6 +211,7 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
         afterTransactionStart: setOnce,
         async afterTransactionCommit(event) {
           seen.push(await current(event.queryRunner));
+          dataOf(event).begun = false;
           await set(event, '');
         },
       });
@@ -221,6 +224,39 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
       bench.source.subscribers.push({ afterTransactionStart: setOnce });
       await call(() => tenant.run('b', () => bench.transaction(async () => (seen = await current()))));
       expect(seen).toBe('b');
+    });
+
+    it('leave no tenant after a failed call, if they put back what they found', async () => {
+      bench.source.subscribers.push({
+        async afterTransactionStart(event) {
+          if (!FLAGS['a flag'](dataOf(event))) return;
+          dataOf(event).tenant = await current(event.queryRunner);
+          await set(event);
+        },
+        afterTransactionRollback: (event) => set(event, String(dataOf(event).tenant)),
+      });
+      await expect(call(() => commit('a').then(() => Promise.reject(new RangeError())))).rejects.toThrow(
+        RangeError,
+      );
+      expect(await current()).toBe('null');
+    });
+
+    it('leave no tenant on a connection that they clean only once', async () => {
+      let isDirty = true;
+      bench.source.subscribers.push({
+        afterTransactionStart: setOnce,
+        afterTransactionCommit: (event) => (isDirty ? ((isDirty = false), set(event, '')) : undefined),
+      });
+      await call(() => commit('a'));
+      expect(await current()).toBe('');
+    });
+
+    it("fill the list that a runner's wrapper has made", async () => {
+      const lists: string[][] = [];
+      onRunnersOf(bench.source.driver, ({ data }) => lists.push((data['events'] = [])));
+      bench.source.subscribers.push({ afterInsert });
+      await call(importAll);
+      expect(lists.find((list) => list.includes('0'))).toEqual([...'0ac']);
     });
 
     if (isPostgres) {

@@ -13,6 +13,8 @@ export type TellEnd = (event: EndEvent) => Promise<void>;
 export interface RunnerCommit {
   readonly level: Level;
   readonly tell: TellEnd;
+  /** Whether its rollback comes before the transaction's own event, whose hooks must be the last to set the connection's tenant. */
+  readonly rollsBackFirst: () => boolean;
   /** Called if its rows are stored, after the transaction's own event. */
   readonly afterAll: () => void;
 }
@@ -55,9 +57,12 @@ export class PendingEnds {
     const [stored, undone]: PendingEnd[][] = [[], []];
     for (const end of this.ends.splice(0)) (end.isUndone || end.level.isUndone ? undone : stored).push(end);
     for (const end of stored) await end.tell('AfterTransactionCommit').catch(note);
+    for (const end of undone)
+      if (end.rollsBackFirst()) await end.tell('AfterTransactionRollback').catch(note);
     await tellOwn?.().catch(note);
     for (const end of stored) end.afterAll();
-    for (const end of undone) await end.tell('AfterTransactionRollback').catch(note);
+    for (const end of undone)
+      if (!end.rollsBackFirst()) await end.tell('AfterTransactionRollback').catch(note);
     if (errors.length > 0) throw errors[0];
   }
 }

@@ -19,6 +19,7 @@ import { rowsOf } from '../../../sql/rows.js';
 import type { SqlFamily } from '../../../sql/statements.js';
 import type { Level } from '../../../transactions/level.js';
 import type { Transaction } from '../../../transactions/transaction.js';
+import { type Data, membersOf } from './data-values.js';
 import type { StartQuery } from './start-data.js';
 
 /** Where a runner is in its outermost transaction. */
@@ -75,8 +76,11 @@ export class RunnerSettings {
     await transaction.enter(() => transaction.sendQueued(() => this.show(true)), false, level);
   }
 
-  /** Tells the runner's delayed commit. If its hooks reset the call's tenant, that is set again for the call's own commit hooks. */
-  async tellCommit(tell: () => Promise<void>): Promise<void> {
+  /**
+   * Tells the runner's delayed end. If its hooks reset the call's tenant, that is set again for the call's own end hooks. But the
+   * hooks must have noted the reset in the runner's `data`. Otherwise they may not reset again, and the tenant would stay in the pool.
+   */
+  async tellEnd(tell: () => Promise<void>, data: Data): Promise<void> {
     const { ofCall } = this;
     // Undefined if the call has given up its connection.
     const hasValuesOfCall = (): Promise<boolean | undefined> =>
@@ -85,7 +89,9 @@ export class RunnerSettings {
         () => undefined,
       );
     const hadThem = await hasValuesOfCall();
+    const guards = membersOf(data).filter(([, value]) => typeof value !== 'object');
     await tell();
+    if (guards.every(([name, value]) => data[name] === value)) return;
     if (hadThem === true && (await hasValuesOfCall()) === false)
       await this.repeatSessionSetUp().catch(() => undefined);
   }
@@ -95,9 +101,9 @@ export class RunnerSettings {
    * because it may have been local, and must not stay on a pooled connection.
    */
   private async repeatSessionSetUp(): Promise<boolean> {
-    const { dialect, aside } = this;
+    const { dialect, ofCall } = this;
     const setters = this.startOfCall.filter((query) =>
-      aside.some(
+      ofCall.some(
         ([name]) =>
           dialect.namesIn(...query).includes(name) && !dialect.localNamesIn(...query).includes(name),
       ),

@@ -119,6 +119,8 @@ export class StartData {
    */
   complete(data: Data): ReadonlyMap<unknown, unknown> {
     const renewed = new Map<unknown, unknown>();
+    for (const [name, { value, renew }] of this.wrappers ?? [])
+      if (renew !== undefined) renewed.set(value, data[name]);
     for (const [name, { value, renew }] of this.subscribers ?? []) {
       const isDefault = this.wrappers?.get(name)?.value === 0 && data[name] === 0;
       if (name in data && !isDefault) continue;
