@@ -195,7 +195,7 @@ function report(standings: readonly Standing[]): Report {
           ...SCENES.map((scene) => standing.errors.get(scene) ?? digits(delay(standing, scene))),
           String(standing.overlaps),
         ]),
-        note: `After a restart of Redis, the holder works for another ${digits(STAYS)} ms. So if the column "Redis restarted empty" shows a shorter time, a second call got the lock while the first was still working.`,
+        note: `In this benchmark, the holder outlasts the restart of Redis by ${digits(STAYS)} ms. So if the column "Redis restarted empty" shows a shorter time, a second call got the lock while the first was still working.`,
       },
     ],
     targets:
