@@ -339,6 +339,27 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
       expect(written).toEqual([2]);
     });
 
+    it('keep a collector with private fields beside a depth logger', async () => {
+      class Base {
+        readonly #prefix = '+';
+        readonly events: string[] = [];
+        take() {
+          return this.events.splice(0).map((name) => this.#prefix + name);
+        }
+      }
+      class Unit extends Base {}
+      const sent: string[] = [];
+      const unitOf = ({ queryRunner: { data } }: Event) => (data['unit'] ??= new Unit()) as Unit;
+      const log = ({ queryRunner }: Event) => void Reflect.get(queryRunner, 'transactionDepth');
+      bench.source.subscribers.push({
+        afterInsert: (event) => void unitOf(event).events.push((event.entity as { buyer: string }).buyer),
+        beforeTransactionCommit: (event) => log(event),
+        afterTransactionCommit: (event) => void sent.push(...unitOf(event).take()),
+      });
+      await call(() => commit('a').then(() => commit('b')));
+      expect(sent).toEqual(['+a', '+b']);
+    });
+
     it('fill the list of a request', async () => {
       const ofRequest: string[] = [];
       bench.source.subscribers.push({

@@ -18,6 +18,13 @@ export function hasClass(value: unknown): boolean {
   return prototype !== null && Reflect.getPrototypeOf(prototype) !== null;
 }
 
+/** A copy of such an instance would throw. Only the source of its classes shows them, also after TypeScript has compiled them. */
+export function hasPrivateFields(value: unknown): boolean {
+  if (!hasClass(value)) return false;
+  const prototype = Reflect.getPrototypeOf(Object(value) as object);
+  return /\.#|classPrivateField/.test(String(prototype?.constructor)) || hasPrivateFields(prototype);
+}
+
 /** The properties of an object other than a collection. Leaves out getters, because the library must not run them. */
 export function membersOf(value: unknown): readonly (readonly [PropertyKey, unknown])[] {
   if (typeof value !== 'object' || value === null || isCollection(value)) return [];

@@ -20,6 +20,7 @@ import {
   type Data,
   emptyLike,
   hasClass,
+  hasPrivateFields,
   isCollection,
   joined,
   mapEvents,
@@ -144,7 +145,7 @@ export class RunnerData {
     const main = Object(this.shared.hidden ?? this.main.data) as Data;
     const isEvents = (list: unknown): boolean => (sizeOf(list) ?? 0) > 0 && !filledAtBegin.includes(list);
     for (const [name, own] of membersOf(this.current)) {
-      if (own === main[name] || !collectionsIn(own).some(isEvents)) continue;
+      if (own === main[name] || !collectionsIn(own).some(isEvents) || hasPrivateFields(own)) continue;
       if (own === renewed?.get(main[name])) addAll(own, main[name]);
       else Reflect.set(main, name, main[name] ? mapEvents(main[name], own, isEvents, joined) : own);
       Reflect.set(this.current, name, mapEvents(own, own, isEvents, emptyLike));
