@@ -256,18 +256,17 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     );
   });
 
-  it.each(existing('nothing', 'fa1cf2c', '062b516', 'c32f39a', '401c7e78', '4c344d34', '06bc4913'))(
-    'locks mapped rows with any characters, installed on %s',
-    async (origin) => {
-      await restore(origin);
-      const dataSource = await open({ entities: [Place], synchronize: true });
-      const names = ['서울', "it's $$ a \\ ?", 'é $$ \\'];
-      await dataSource.getRepository(Place).insert(names.map((name) => ({ name })));
-      const strategy = bench.strategy({ resources: { place: Place }, maxConnections: 1 }, dataSource);
-      const calls = [...names, '부산'].map((name) => outcome(tokenOf(strategy, `place:${name}`)));
-      expect(await Promise.all(calls)).toEqual(['fine', 'fine', 'fine', 'LOCK_TARGET_NOT_FOUND']);
-    },
-  );
+  it.each(
+    existing('nothing', 'fa1cf2c', '062b516', 'c32f39a', '401c7e78', '4c344d34', '06bc4913', '4186a71a'),
+  )('locks mapped rows with any characters, installed on %s', async (origin) => {
+    await restore(origin);
+    const dataSource = await open({ entities: [Place], synchronize: true });
+    const names = ['서울', "it's $$ a \\ ?", 'é $$ \\'];
+    await dataSource.getRepository(Place).insert(names.map((name) => ({ name })));
+    const strategy = bench.strategy({ resources: { place: Place }, maxConnections: 1 }, dataSource);
+    const calls = [...names, '부산'].map((name) => outcome(tokenOf(strategy, `place:${name}`)));
+    expect(await Promise.all(calls)).toEqual(['fine', 'fine', 'fine', 'LOCK_TARGET_NOT_FOUND']);
+  });
 
   describe.each(['nothing', 'five columns', ...releases])(
     'with the printed rights, on %s in latin1',
@@ -370,7 +369,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     expect(query.mock.calls).toEqual([[fencesOf('sequelize').creation]]);
   });
 
-  it.each(['062b516', 'c32f39a', '401c7e78', '4c344d34', '06bc4913'])(
+  it.each(['062b516', 'c32f39a', '401c7e78', '4c344d34', '06bc4913', '4186a71a'])(
     'works as %s has left it, without a migration',
     async (origin) => {
       await restore(origin);

@@ -13,6 +13,7 @@ export const RELEASES = [
   '401c7e78',
   '4c344d34',
   '06bc4913',
+  '4186a71a',
 ] as const;
 
 export type Release = (typeof RELEASES)[number];
@@ -59,6 +60,13 @@ export const SUPPORT: Readonly<Record<Release, Support>> = {
     jobRecords: 1,
   },
   '06bc4913': {
+    databases: ['postgres', 'mariadb', 'mysql'],
+    lockTable: 6,
+    leaseTable: 1,
+    orms: ['mikro-orm', 'sequelize'],
+    jobRecords: 1,
+  },
+  '4186a71a': {
     databases: ['postgres', 'mariadb', 'mysql'],
     lockTable: 6,
     leaseTable: 1,
