@@ -1,5 +1,7 @@
 /** What only an injected client has. `test/contract/transactions` has the rules of all data layers. */
 import { setTimeout as sleep } from 'node:timers/promises';
+import { setFlagsFromString } from 'node:v8';
+import { runInNewContext } from 'node:vm';
 import { PrismaPg } from '@prisma/adapter-pg';
 import { sql } from 'drizzle-orm';
 import { int, mysqlTable } from 'drizzle-orm/mysql-core';
@@ -278,6 +280,18 @@ describeOnDatabases('an injected client', (bench, isPostgres) => {
           { transactions: prismaTransactions(PrismaService), shutdownTimeout: 60_000 },
           { providers: [PrismaService] },
         );
+
+      it('keeps no result of a call that has ended', async () => {
+        setFlagsFromString('--expose-gc');
+        const collect = runInNewContext('gc') as () => void;
+        const results: WeakRef<object>[] = [];
+        for (let count = 0; count < 30; count += 1)
+          results.push(new WeakRef((await locked(() => ({}))) as object));
+        await sleep(0);
+        collect();
+        // A connection or a timer may keep the async context of the call that has made it.
+        expect(results.filter((result) => result.deref() !== undefined).length).toBeLessThan(15);
+      });
 
       it('lifts the time-out of Prisma for a call only', async () => {
         const own = await start();

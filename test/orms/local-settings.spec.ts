@@ -97,6 +97,34 @@ describe.each(injectedOn(true))('a local setting with %s', (name) => {
     expect(seen).toEqual(['', 'on']);
   });
 
+  it('gets its earlier value back after its role has ended', async () => {
+    const asMonitor = async (tx: unknown) => {
+      // Only a superuser may change the first setting.
+      await orm.query('SET LOCAL session_replication_role = replica', tx);
+      await orm.query('SET LOCAL ROLE pg_monitor', tx);
+    };
+    const seen = await locked(async () => {
+      await orm.transaction(asMonitor);
+      return [await read('session_replication_role'), await read('role')];
+    });
+    expect(seen).toEqual(['origin', 'none']);
+  });
+
+  it('is set again before its role, after a query beside its transaction', async () => {
+    const isSet = gate();
+    const seen = await locked(() => {
+      const beside = isSet.passed.then(() => read('role'));
+      return orm.transaction(async (tx) => {
+        // Only a superuser may change the first setting.
+        await orm.query('SET LOCAL session_replication_role = replica', tx);
+        await orm.query('SET LOCAL ROLE pg_monitor', tx);
+        isSet.open();
+        return [await beside, await read('session_replication_role', tx), await read('role', tx)];
+      });
+    });
+    expect(seen).toEqual(['none', 'replica', 'pg_monitor']);
+  });
+
   it.each(['inside', 'around'])('stays with its own tx, in a transaction %s the lock', async (where) => {
     const both = async (tx: unknown) => [await read('app.a', tx), await read('app.b', tx)];
     const run = async (lock: typeof locked) => {

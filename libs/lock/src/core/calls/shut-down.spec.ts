@@ -6,6 +6,7 @@ import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { LockEvents } from '../../contracts/lock-events.js';
 import { LockStrategyProvider } from '../lock-strategy.provider.js';
 import { memoryLock } from '../../stores/memory/index.js';
+import { afterCommit } from '../tree/ways-out.js';
 import { LockExecutor } from './lock-executor.js';
 import { TransactionCoordinator } from '../../transactions/coordinator.js';
 
@@ -62,6 +63,16 @@ describe('the shut-down', () => {
     const later = [run('stock:2'), run('stock:1'), run('stock:1', 0, 0), run('stock:1', 0, 50)];
     expect(await Promise.all(later)).toEqual(['done', 'LOCK_SHUTDOWN', 'LOCK_BUSY', 'LOCK_BUSY']);
     await over;
+  });
+
+  it('waits for afterCommit() three seconds in all, not per phase', async () => {
+    const call = { keys: ['order:1'], label: 'Test.run', options: {} };
+    const order = () => executor.run(call, () => afterCommit(() => new Promise(() => undefined)));
+    await order();
+    await executor.shutDown.advanceTo('events');
+    await order();
+    await expect(beforeTimer(2_500, executor.shutDown.advanceTo('closing'))).resolves.toBeUndefined();
+    expect(printed().match(/abandons unfinished work/g)).toHaveLength(2);
   });
 
   it('lets a later call finish before the application closes its databases', async () => {

@@ -32,6 +32,11 @@ describe('the local settings of a statement', () => {
     expect(localSettingsOf(sql, ['app.bound', true, false])).toEqual(names);
   });
 
+  it('are read from parameters in any letter case', () => {
+    const sql = "SELECT set_config($1, '1', true), set_config('app.b', '1', $2)";
+    expect(localSettingsOf(sql, ['App.Tenant', 'FALSE'])).toEqual(['app.tenant']);
+  });
+
   it('are found whatever their value is', () => {
     const pieces = fc.constantFrom(
       "''",
