@@ -109,10 +109,12 @@ export class Ending {
     const isOfLock = transaction.begunBy === 'lock';
     let running: Promise<T> | undefined;
     let thrown: { readonly error: unknown } | undefined;
+    let mayCommit = false as boolean;
     const callback = async (...args: Args): Promise<T> => {
       try {
         const result = await transaction.complete(() => (running = Promise.resolve(work(...args))));
         await this.prepare();
+        mayCommit = true;
         return result;
       } catch (error) {
         thrown = { error };
@@ -127,6 +129,11 @@ export class Ending {
       return result;
     } catch (error) {
       if (isOfLock && transaction.isCommitted) throw afterTheCommit(error);
+      // postgres.js rejects as soon as its connection closes, while the callback still runs. Nothing may be sent there any more.
+      if (isOfLock && running !== undefined && thrown === undefined && !mayCommit && endsSession(error)) {
+        thrown = { error: this.lose(unusableConnection(error)) };
+        transaction.abandon();
+      }
       // Some clients reject with the error of their ROLLBACK instead.
       const first = transaction.hasLocks && thrown !== undefined ? thrown.error : error;
       const told = transaction.isEnding ? this.failCommit(error) : asLockError(first, this.loss);

@@ -25,10 +25,18 @@ function isRefusalOfPostgres({ severity, code, originalCode }: Readonly<Record<s
   return typeof state === 'string' && !isSessionEnd(severity, state);
 }
 
-/** Whether the error says that the connection is gone, or that the server is about to end it. `fatal` is a flag of `mysql2`. */
+/**
+ * Whether the error says that the connection is gone, or that the server is about to end it. `fatal` is a flag of `mysql2`.
+ * postgres.js has a code of its own, and adds `parameters` to the errors of its socket.
+ */
 export function endsSession(error: unknown): boolean {
   return wrappedErrorsOf(error).some(
-    ({ fatal, errno, code }) => fatal === true || errno === IDLE_TOO_LONG || SESSION_ENDED.test(String(code)),
+    ({ fatal, errno, code, syscall, parameters }) =>
+      fatal === true ||
+      errno === IDLE_TOO_LONG ||
+      code === 'CONNECTION_CLOSED' ||
+      (syscall !== undefined && parameters !== undefined) ||
+      SESSION_ENDED.test(String(code)),
   );
 }
 

@@ -1,10 +1,11 @@
 import type { QueryGate } from '../../contracts/data-layer.js';
 import { withText, type KnownClient, type ParameterGate } from '../../contracts/database-client.js';
+import { rowsToEnd, type Connection } from './drizzle-rows.js';
 
 export const DRIZZLE: KnownClient = {
   name: 'Drizzle',
   rawMethod: 'execute',
-  query: async (tx: { execute: (sql: string) => PromiseLike<unknown> }, sql) => tx.execute(sql),
+  query: send,
   readCommitted: { isolationLevel: 'read committed' },
   sendsGivenText: true,
   sendsAfterEnd: true,
@@ -20,6 +21,18 @@ export const DRIZZLE: KnownClient = {
   privateMembers: { isMysql: 'dialect.escapeName', route: ['session.prepareQuery'] },
 };
 
+async function send(tx: { execute: (sql: string) => PromiseLike<unknown> }, sql: string): Promise<unknown> {
+  try {
+    return tx.execute(sql);
+  } catch (error) {
+    if (!(error instanceof TypeError && error.message.includes('getSQL'))) throw error;
+  }
+  // Without a cause, because the caller's error shows only the innermost message.
+  throw new Error(
+    'transaction: true needs Drizzle 0.34 or later, whose execute() takes a text. Update drizzle-orm.',
+  );
+}
+
 /** A pool of `pg` or postgres.js has `options`. One of `mysql2` has a `config`, or wraps a pool that has. */
 interface Pool {
   readonly options?: { readonly max?: number };
@@ -34,6 +47,8 @@ export interface Query {
 
 export interface Prepared {
   execute: (values?: unknown) => Promise<unknown>;
+  /** Only on PostgreSQL, up to the first previews of 1.0. `migrate()` reads by it. */
+  all?: Prepared['execute'];
   /** Only on MariaDB and MySQL. */
   iterator?: (values?: unknown) => AsyncIterable<unknown>;
   joinsNotNullableMap?: unknown;
@@ -51,6 +66,9 @@ const NATIVE = Symbol('native methods');
 
 /** The methods of a session that every query passes. Some previews of 1.0 prepare `tx.query.…` with the second. */
 export const PREPARING = ['prepareQuery', 'prepareRelationalQuery'];
+
+/** The methods of a statement that send it, and answer with a promise. */
+export const SENDING = ['execute', 'all'] as readonly string[] as readonly 'execute'[];
 
 /** The methods of a session that write without showing their SQL. Only Drizzle's own driver for PostgreSQL has them. */
 const BULK_WRITES = ['bulkInsert', 'bulkUpdate'];
@@ -139,20 +157,23 @@ function routePrepare(name: string, tx: Drizzle, client: Drizzle, gate: Paramete
     const prepareOn = (on: Drizzle, sql: string): Prepared =>
       callNative(withChangesOf(this, session, on.session), name, withText(query, sql), ...more) as Prepared;
     const prepared = prepareOn(tx, query.sql);
-    const execute = prepared.execute.bind(prepared);
     const again = (on: Drizzle, sql: string): Prepared =>
       Object.assign(prepareOn(on, sql), { joinsNotNullableMap: prepared.joinsNotNullableMap });
-    prepared.execute = (values) =>
-      gate.query(
-        query.sql,
-        (sql, newest = tx) =>
-          sql === query.sql && newest === tx ? execute(values) : again(newest, sql).execute(values),
-        (readOnly = client) => again(readOnly, query.sql).execute(values),
-        () => parametersOf(query, values),
-      );
+    for (const method of SENDING.filter((each) => each in prepared)) {
+      const native = prepared[method].bind(prepared);
+      prepared[method] = (values) =>
+        gate.query(
+          query.sql,
+          (sql, newest = tx) =>
+            sql === query.sql && newest === tx ? native(values) : again(newest, sql)[method](values),
+          (readOnly = client) => again(readOnly, query.sql)[method](values),
+          () => parametersOf(query, values),
+        );
+    }
     if (prepared.iterator !== undefined) {
       prepared.iterator = async function* (values) {
-        yield* again(tx, await gate.admit(query.sql)).iterator?.(values) ?? [];
+        const rows = again(tx, await gate.admit(query.sql)).iterator?.(values);
+        if (rows !== undefined) yield* rowsToEnd(rows, session['client'] as Connection);
       };
     }
     return prepared;

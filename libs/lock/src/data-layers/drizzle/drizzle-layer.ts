@@ -1,15 +1,16 @@
 import type { BeginOptions, DataLayer, QueryGate } from '../../contracts/data-layer.js';
-import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { runAt } from '../../core/tree/frames.js';
 import { DRIZZLE } from '../clients/drizzle.js';
 import { InjectedLayer } from '../injected/injected-layer.js';
+import { guardedBeginOf, type Begin } from './ended-connections.js';
 import { patchQueries, patchTransaction, type Joining } from './patches.js';
-import { entityKindOf, type Config, type Database, type Session, type Work } from './private-members.js';
+import { entityKindOf, poolMissing, type Database, type Session, type Work } from './private-members.js';
+import { excuse, watchStrayWrites } from './stray-writes.js';
 
 /** The data layer of one Drizzle client. A handle is Drizzle's `tx`. `patches.ts` says where the layer is attached, and why there. */
 export class DrizzleLayer extends InjectedLayer<Database> {
   readonly savepoint = DRIZZLE.nest as DataLayer<Database>['savepoint'];
-  private readonly begin: <T>(work: Work<T>, config?: Config) => Promise<T>;
+  private readonly begin: Begin;
   private readonly sessions: ReadonlySet<Session>;
 
   constructor(
@@ -17,7 +18,8 @@ export class DrizzleLayer extends InjectedLayer<Database> {
     replicas: readonly Database[],
   ) {
     super({ isMysql: DRIZZLE.isMysql(root as never), poolSize: DRIZZLE.poolSize?.(root as never) });
-    this.begin = root.session.transaction.bind(root.session) as DrizzleLayer['begin'];
+    watchStrayWrites(this, { session: root.session, warn: (warning) => this.source.warnOnce(warning) });
+    this.begin = guardedBeginOf(root.session);
     this.sessions = new Set([root, ...replicas].map(({ session }) => session));
     const joining: Joining = { joined: () => this.joined(), gateOf: (tx) => this.gateFor(tx) };
     for (const session of this.sessions) patchQueries(session, joining);
@@ -45,17 +47,12 @@ export class DrizzleLayer extends InjectedLayer<Database> {
     return tx;
   }
 
-  /** A raw query doesn't show its session. */
+  /** A raw query doesn't show its session. The query of another client stays lazy, but is no stray write. */
   protected isLazyQuery(value: object): value is PromiseLike<unknown> {
     if (entityKindOf(value) === undefined || !('then' in value)) return false;
     const { session } = value as { readonly session?: Session };
-    return session === undefined || this.sessions.has(session);
+    const isOwn = session === undefined || this.sessions.has(session);
+    if (!isOwn) excuse(value as object);
+    return isOwn;
   }
-}
-
-export function poolMissing(): LockConfigurationError {
-  return new LockConfigurationError(
-    'drizzleTransactions() needs Drizzle on a pool of pg, postgres.js or mysql2. On a single connection, the queries of other requests ' +
-      'would run in the transaction of a locked call. Give drizzle() the URL of the database, new Pool() of pg, or createPool() of mysql2.',
-  );
 }

@@ -4,8 +4,25 @@ import type { Settings } from '../../contracts/settings.js';
 import { unsupportedDatabase } from '../../sql/databases.js';
 import type { InjectedClientOptions } from '../injected/client-options.js';
 import { injectedTransactions, type ClientKind } from '../injected/injected-transactions.js';
-import { DrizzleLayer, poolMissing } from './drizzle-layer.js';
-import { entityKindOf, isPool, missingOf, replicasOf, rootOf, type Database } from './private-members.js';
+import { DrizzleLayer } from './drizzle-layer.js';
+import {
+  entityKindOf,
+  isPool,
+  missingOf,
+  poolMissing,
+  replicasOf,
+  rootOf,
+  type Database,
+} from './private-members.js';
+
+/**
+ * The `tx` of `onBegin`, unless you give that parameter the type of your own client.
+ *
+ * @publicApi
+ */
+export interface DrizzleTransaction {
+  execute(query: string | { getSQL(): unknown }): PromiseLike<unknown>;
+}
 
 /**
  * `transaction: true` for Drizzle on a pool of `pg`, postgres.js or `mysql2`. It begins a transaction, writes the lock's fencing token

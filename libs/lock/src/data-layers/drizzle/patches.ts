@@ -5,14 +5,16 @@
  * | --------------------------------------- | ------------------------ | -------------------------------------------------------------- |
  * | the client's session                    | `transaction`            | makes a savepoint, or makes a lock inside last until the commit |
  * | that session, and those of its replicas | each `prepare…Query`     | every query passes them. Its statement joins when it is executed |
- * | the class of their statements           | `execute` and `iterator` | a statement from a service's constructor is older than the layer |
+ * | the class of their statements           | `execute`, `all`, `iterator` | a statement from a service's constructor is older than the layer |
+ * | that class, and the class of the session | see `stray-writes.ts`   | a write that can't join gets a warning                         |
  * | each `tx`                               | see `../clients/drizzle.ts` | its queries pass the gate                                   |
  *
- * The transaction is chosen at each execution, because requests share prepared statements. Other clients are left alone, and so is a
- * copy of the session that has another pool.
+ * The transaction is chosen at each execution, because requests share prepared statements. The queries of other clients are not
+ * changed, nor are those of a copy of the session that has another pool.
  */
 import type { ParameterGate } from '../../contracts/database-client.js';
-import { parametersOf, PREPARING, type Prepared } from '../clients/drizzle.js';
+import { rowsToEnd } from '../clients/drizzle-rows.js';
+import { parametersOf, PREPARING, SENDING, type Prepared } from '../clients/drizzle.js';
 import { override } from '../clients/override.js';
 import { asClientQuery } from '../injected/settings-gate.js';
 import {
@@ -59,17 +61,23 @@ export function patchQueries(session: Session, layer: Joining): void {
 }
 
 function patchStatement(statement: Prepared, layer: Joining, prepareOn: (tx: Database) => Prepared): void {
-  const { execute, iterator } = statement;
+  const { iterator } = statement;
   const joined = (): Prepared | undefined => {
     const tx = layer.joined();
     return tx && Object.assign(prepareOn(tx), { joinsNotNullableMap: statement.joinsNotNullableMap });
   };
-  // V8 puts a function that is written directly into a property among the old objects, where it would keep each statement alive.
-  const executeJoined: Prepared['execute'] = (...args) => {
-    const moved = joined();
-    return moved === undefined ? execute.apply(statement, args) : asClientQuery(() => moved.execute(...args));
-  };
-  statement.execute = executeJoined;
+  for (const method of SENDING) {
+    if (!(method in statement)) continue;
+    const native = statement[method];
+    // V8 puts a function that is written directly into a property among the old objects, where it would keep each statement alive.
+    const sendJoined: Prepared['execute'] = (...args) => {
+      const moved = joined();
+      return moved === undefined
+        ? native.apply(statement, args)
+        : asClientQuery(() => moved[method](...args));
+    };
+    statement[method] = sendJoined;
+  }
   if (iterator === undefined) return;
   const iterateJoined: typeof iterator = (...args) =>
     joined()?.iterator?.(...args) ?? iterator.apply(statement, args);
@@ -89,28 +97,29 @@ function patchEarlyStatements(session: Session, layer: Joining): void {
   const prototype = Object.getPrototypeOf(sample) as Prepared;
   if (patchedClasses.has(prototype)) return;
   patchedClasses.add(prototype);
-  const { execute, iterator } = prototype;
-  prototype.execute = function (this: OpenStatement, ...args) {
-    const joined = joinedBy(this);
-    if (joined === undefined) return execute.apply(this, args);
-    return asClientQuery(() =>
-      joined.gate.query(
-        this.query.sql,
-        (sql, newest = joined.tx) => execute.apply(movedTo(newest.session, this, sql), args),
-        (readOnly) => execute.apply(movedTo(readOnly?.session ?? this, this), args),
-        () => parametersOf(this.query, args[0]),
-      ),
-    );
-  };
+  for (const method of SENDING.filter((each) => each in prototype)) {
+    const native = prototype[method];
+    prototype[method] = function (this: OpenStatement, ...args) {
+      const joined = joinedBy(this);
+      if (joined === undefined) return native.apply(this, args);
+      return asClientQuery(() =>
+        joined.gate.query(
+          this.query.sql,
+          (sql, newest = joined.tx) => native.apply(movedTo(newest.session, this, sql), args),
+          (readOnly) => native.apply(movedTo(readOnly?.session ?? this, this), args),
+          () => parametersOf(this.query, args[0]),
+        ),
+      );
+    };
+  }
+  const { iterator } = prototype;
   if (iterator === undefined) return;
   prototype.iterator = function (this: OpenStatement, ...args) {
     const joined = joinedBy(this);
     if (joined === undefined) return iterator.apply(this, args);
     return (async function* (statement: OpenStatement): AsyncIterable<unknown> {
-      yield* iterator.apply(
-        movedTo(joined.tx.session, statement, await joined.gate.admit(statement.query.sql)),
-        args,
-      );
+      const moved = movedTo(joined.tx.session, statement, await joined.gate.admit(statement.query.sql));
+      yield* rowsToEnd(iterator.apply(moved, args), moved.client);
     })(this);
   };
 }

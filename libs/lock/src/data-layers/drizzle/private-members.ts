@@ -1,4 +1,5 @@
 /** What the library uses of Drizzle beyond its documented API. `../clients/drizzle.ts` has the members of a `tx`. */
+import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { missingMembers } from '../../contracts/private-members.js';
 import type { Prepared, Query } from '../clients/drizzle.js';
 
@@ -23,6 +24,7 @@ export interface SessionParts {
 }
 
 export interface Session extends SessionParts {
+  readonly dialect: object;
   prepareQuery: (this: Session, query: Query, ...more: unknown[]) => Prepared;
   transaction: <T>(this: Session, work: Work<T>, config?: Config) => Promise<T>;
 }
@@ -56,10 +58,11 @@ export function entityKindOf(value: unknown): string | undefined {
   return typeof kind === 'string' ? kind : undefined;
 }
 
-/** The client itself, or the primary of `withReplicas()`. */
+/** The client itself, or the primary of `withReplicas()`. A session has `transaction()` too, but is no client. */
 export function rootOf(value: unknown): Database | undefined {
   const root = ((value as { $primary?: unknown } | undefined)?.$primary ?? value) as Database;
-  return entityKindOf(root) !== undefined && typeof root.transaction === 'function' ? root : undefined;
+  const isClient = entityKindOf(root)?.endsWith('Session') === false;
+  return isClient && typeof root.transaction === 'function' ? root : undefined;
 }
 
 export function replicasOf(client: unknown): readonly Database[] {
@@ -69,6 +72,39 @@ export function replicasOf(client: unknown): readonly Database[] {
 /** By a member of the pools of `pg`, `mysql2` and postgres.js. */
 export function isPool(client: object): boolean {
   return ['totalCount', 'getConnection', 'reserve'].some((name) => name in client);
+}
+
+export function poolMissing(): LockConfigurationError {
+  return new LockConfigurationError(
+    'drizzleTransactions() needs Drizzle on a pool of pg, postgres.js or mysql2. On a single connection, the queries of other requests ' +
+      'would run in the transaction of a locked call. Give drizzle() the URL of the database, new Pool() of pg, or createPool() of mysql2.',
+  );
+}
+
+interface Address {
+  readonly connectionString?: string;
+  /** postgres.js has lists. */
+  readonly host?: string | readonly string[];
+  readonly port?: number | string | readonly number[];
+  readonly database?: string;
+}
+
+/** A pool of `pg` or postgres.js has `options`. One of `mysql2` has a `config`, or wraps a pool that has. */
+interface Pool {
+  readonly options?: Address;
+  readonly config?: { readonly connectionConfig?: Address };
+  readonly pool?: Pool;
+}
+
+/** The host, port and name of a pool's database. Two spellings of one host count as two databases. */
+export function databaseOf(pool: Pool): string | undefined {
+  const address = pool.options ?? (pool.pool ?? pool).config?.connectionConfig;
+  if (address === undefined) return undefined;
+  const { connectionString: url, host, port, database } = address;
+  if (url === undefined) return `${String(host)}:${String(port ?? 5432)}/${database}`;
+  if (!URL.canParse(url)) return url;
+  const { hostname, port: portOfUrl, pathname, searchParams } = new URL(url);
+  return `${searchParams.get('host') ?? hostname}:${portOfUrl || 5432}${pathname}`;
 }
 
 /** A copy of a statement for the connection of another session. The gate changes the text only on MySQL and MariaDB. */

@@ -13,18 +13,19 @@
  */
 import type { BeginOptions, DataLayer, DataLayerTraits, QueryGate } from '../../contracts/data-layer.js';
 import type { ParameterGate } from '../../contracts/database-client.js';
-import type { Frame } from '../../core/tree/frames.js';
+import { currentFrame, type Frame } from '../../core/tree/frames.js';
 import { addContext, type ForeignContext } from '../../core/tree/ways-out.js';
 import { carriers } from '../../transactions/carriers.js';
+import { hasConnection } from '../../transactions/handle-gate.js';
 import { refuseStricterIsolation } from '../../transactions/isolation.js';
-import { LayerLink } from '../../transactions/layers/layer-link.js';
+import { isLayerLink, LayerLink } from '../../transactions/layers/layer-link.js';
 import { handleOfCall, sourceOf } from '../../transactions/layers/layer-observer.js';
 import type { LayerSource } from '../../transactions/layers/layer-source.js';
-import { levelAround } from '../../transactions/transaction.js';
+import { levelAround, levelsAround, type Transaction } from '../../transactions/transaction.js';
 import { confineSettings, SettingsGate } from './settings-gate.js';
 
 export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> {
-  private readonly source: LayerSource;
+  protected readonly source: LayerSource;
   /** Gets the results of `outsideLocks()`. It works only while it has this reference. */
   readonly context: ForeignContext = addContext({ leave: (work, from) => this.startIfLazy(work(), from) });
 
@@ -50,6 +51,11 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
     return method();
   }
 
+  /** What the application knows as the `tx` of a transaction that the library has begun. */
+  txOf(handle: Tx): object {
+    return handle;
+  }
+
   /** The layer has no async context of its own. */
   leave<T>(work: () => T): T {
     return work();
@@ -66,8 +72,7 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
   protected joined(): Tx | undefined {
     const transaction = levelAround(this.source)?.transaction;
     if (transaction?.hasRules() !== true) return undefined;
-    return (transaction.hasLocks ? (transaction.link as LayerLink).tx : handleOfCall(this.source)) as
-      Tx | undefined;
+    return (transaction.hasLocks ? layerLinkOf(transaction).tx : handleOfCall(this.source)) as Tx | undefined;
   }
 
   /** Runs a transaction of the application. The locks that are taken inside it last until its end. */
@@ -125,5 +130,21 @@ function started<Query extends PromiseLike<unknown>>(query: Query): Query {
 
 /** @param tx - a handle that the layer has routed */
 export function linkOf(tx: object): LayerLink {
-  return carriers.get(tx)?.transaction.link as LayerLink;
+  return layerLinkOf(carriers.get(tx)?.transaction);
+}
+
+function layerLinkOf(transaction: Transaction | undefined): LayerLink {
+  const link = transaction?.link;
+  if (isLayerLink(link)) return link;
+  throw new Error(
+    'nestjs-distributed-lock has met a transaction that its data layer has not begun. Please report this bug.',
+  );
+}
+
+/** The layers of the open transactional calls around the running code. There are none while a gate sends a query. */
+export function layersOfCalls(): readonly object[] {
+  if (currentFrame() === undefined || hasConnection()) return [];
+  return levelsAround().flatMap(({ joinsAllQueries, transaction: { isOpen, link } }) =>
+    joinsAllQueries && isOpen && isLayerLink(link) ? (link.source.layer ?? []) : [],
+  );
 }

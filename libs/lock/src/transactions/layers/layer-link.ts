@@ -5,7 +5,7 @@ import { ASK_VERSION } from '../../sql/databases.js';
 import { rowsOf } from '../../sql/rows.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import { carriers } from '../carriers.js';
-import { DEADLOCKED } from '../failures.js';
+import { DEADLOCKED, endsSession } from '../failures.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../isolation.js';
 import type { Level, SavepointMaker } from '../level.js';
 import type { Link } from '../link.js';
@@ -48,6 +48,8 @@ export class LayerLink implements HandleLink {
   /** What the client has begun. */
   rootHandle!: Handle;
   private hasFailedQuery = false;
+  /** Whether its connection to MySQL or MariaDB has ended, while it had no lock. */
+  private isDisconnected = false;
   /** Whether the application has sent a savepoint of its own, which has no level. */
   private hasRawSavepoints = false;
   /** Settles when the library has rolled back a transaction that the application has not ended yet. */
@@ -85,7 +87,7 @@ export class LayerLink implements HandleLink {
   }
 
   get sendsAfterEnd(): boolean {
-    return this.traits.refusesAfterEnd !== true;
+    return this.traits.refusesAfterEnd !== true && !this.isDisconnected;
   }
 
   get needsOrder(): boolean {
@@ -166,6 +168,9 @@ export class LayerLink implements HandleLink {
     // Without a fence only MySQL's rollbacks count, after which later writes would be stored by themselves.
     const isMysql = (this.isWatched ? transaction.hasLocks && this.family : source.family) === 'mysql';
     const family = this.lockedIn ?? (isMysql ? 'mysql' : undefined);
+    // A closed connection stores no later write, so code without a lock is left to its driver.
+    this.isDisconnected ||= isMysql && !transaction.isUnderLock && endsSession(error);
+    if (this.isDisconnected && !transaction.isUnderLock) return;
     // The client may have begun a savepoint in the application's transaction before its first lock.
     const mayBeInSavepoint =
       transaction.openSavepoints > 0 || this.hasRawSavepoints || this.begunBy === 'application';
