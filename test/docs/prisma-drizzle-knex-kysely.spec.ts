@@ -15,7 +15,16 @@ import { DATA_LAYERS } from '../support/cls/data-layers';
 import { sharedPostgres, sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { blocksOf, loaderOf, PRISMA_FOLDER } from './page';
 
-const ON_POSTGRES_JS = { 'drizzle-orm/node-postgres': postgresJs };
+/** The page tells users of this driver to leave out the listener. */
+const ON_POSTGRES_JS = {
+  'drizzle-orm/node-postgres': {
+    drizzle(url: string) {
+      const db = postgresJs.drizzle(url);
+      Object.assign(db.$client, { on: () => undefined });
+      return db;
+    },
+  },
+};
 
 /** `client` names the page. A client with a layer of its own has its adapter on the common page. */
 const SET_UPS = [

@@ -17,7 +17,10 @@ const VERSIONS = ['1.0.0-beta.21', '1.0.0-rc.1', '1.0.0-rc.6'];
 const SPECS = [
   'test/nest/drizzle-queries',
   'test/contract/transactions',
+  'test/orms/drizzle-statements',
+  'test/orms/ended-connections',
   'test/orms/local-settings',
+  'test/orms/on-begin',
   'test/programs/inside-a-lock',
 ];
 

@@ -3,6 +3,7 @@ import { Test } from '@nestjs/testing';
 import { PrismaPg } from '@prisma/adapter-pg';
 import { drizzle } from 'drizzle-orm/node-postgres';
 import { drizzle as drizzleSqlite } from 'drizzle-orm/sql-js';
+import { drizzle as drizzle033 } from 'drizzle-orm033/node-postgres';
 import {
   DistributedLock,
   LockModule,
@@ -13,7 +14,7 @@ import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { drizzleTransactions } from 'nestjs-distributed-lock/drizzle';
 import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
 import { replaceLocks } from 'nestjs-distributed-lock/testing';
-import { Client } from 'pg';
+import { Client, Pool } from 'pg';
 import initSqlJs from 'sql.js';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { compileWithHost } from '../support/cls/application';
@@ -125,7 +126,9 @@ describe.each([
         { imports: [{ module: class Orders {}, providers: [provide(one)] }], providers: [provide(other)] },
       );
     const { client } = open();
-    await expect(startWith(client, open().client)).rejects.toThrow(/several clients.*Orders/);
+    await expect(startWith(client, open().client)).rejects.toThrow(
+      /several clients.*Orders.*@Global\(\)\n@Module\(\{ providers: \[\{ provide: 'CLIENT', … \}\], exports: \['CLIENT'\]/s,
+    );
     closing((await startWith(client, client)).module);
   });
 
@@ -144,6 +147,8 @@ describe.each([
     [{}, {}, 'takes the injection token'],
     ['CLIENT', { field: () => 1 }, 'name of a property'],
     ['CLIENT', { feild: 'db' }, 'feild'],
+    ['CLIENT', { onBegin: 'SET ROLE app' }, 'onBegin must be a function'],
+    ['CLIENT', { dataSources: { a: { token: 'A', onBegin: 1 } } }, 'dataSources.a: onBegin must be'],
     ['CLIENT', { dataSources: ['A'] }, 'must be an object'],
     ['CLIENT', { dataSources: { no: 'A' } }, 'count as a switch'],
   ])('refuses the arguments %p and %p', (token, options, message) => {
@@ -203,6 +208,68 @@ it('stops the start of Drizzle without a pool', () =>
   expect(
     start(drizzleTransactions('CLIENT'), provide(drizzle({ client: new Client(bench.server.url) }))),
   ).rejects.toThrow('on a pool'));
+
+it('advises no session of Drizzle as the field', async () => {
+  const copy = { ...(closing(DATA_LAYERS.Drizzle(bench.server.url)).client as object) };
+  await expect(start(drizzleTransactions('CLIENT'), provide(copy))).rejects.toThrow(
+    "name that field: { field: 'client' }",
+  );
+});
+
+it('starts with Drizzle 0.33, whose transactional calls name the version', async () => {
+  const pool = new Pool({ connectionString: bench.server.url });
+  closing({ close: () => pool.end() });
+  const app = await start(drizzleTransactions('CLIENT'), provide(drizzle033(pool)), Shop);
+  await expect(app.get(Shop).run(() => Promise.resolve())).rejects.toThrow('needs Drizzle 0.34 or later');
+  expect(await app.get(LockService).run('stock', () => 7)).toBe(7);
+});
+
+describe('another client of Prisma among the providers', () => {
+  const open = () => closing(DATA_LAYERS.Prisma(bench.server.url)).client as PrismaClient;
+  async function warningsOf(options: Parameters<typeof prismaTransactions>[1], ...providers: Provider[]) {
+    const app = await startWithOrm({ transactions: prismaTransactions('CLIENT', options) }, { providers });
+    closing(app.module);
+    return app.warnings.filter((line) => line.includes('other clients'));
+  }
+
+  it('gets one warning, also in its extended form', async () => {
+    const others = [provide(open(), 'PRODUCTS'), provide(open().$extends({}), 'ORDERS')];
+    expect(await warningsOf({}, provide(open()), ...others)).toEqual([
+      expect.stringMatching(/providers: PRODUCTS, ORDERS\..*another database, ignore this warning/),
+    ]);
+  });
+
+  it('is found in the field that the options name', async () => {
+    const providers = [provide({ db: open() }), provide({ db: open() }, 'PRODUCTS')];
+    expect(await warningsOf({ field: 'db' }, ...providers)).toEqual([expect.stringContaining('PRODUCTS.db')]);
+  });
+
+  it('gets no warning if it is named, or extends a named one', async () => {
+    const [main, reports] = [open(), open()];
+    const providers = [
+      provide(main.$extends({})),
+      provide(main, 'PLAIN'),
+      provide(reports, 'REPORTS'),
+      provide(reports.$extends({}), 'EXTENDED'),
+    ];
+    expect(await warningsOf({ dataSources: { reports: 'REPORTS' } }, ...providers)).toEqual([]);
+  });
+
+  it('is told from mocks, empty values and proxies that throw', async () => {
+    const strict = new Proxy(
+      {},
+      {
+        has(_target, name) {
+          if (name === '$transaction') throw new Error('outside a request');
+          return false;
+        },
+      },
+    );
+    const others = [deepMock(), { $transaction: jest.fn() }, null, 'text', strict];
+    const providers = others.map((each, index) => provide(each, `OTHER_${index}`));
+    expect(await warningsOf({}, provide(open()), ...providers)).toEqual([]);
+  });
+});
 
 it('keeps its client while the field shows a tx of Drizzle', async () => {
   const layer = closing(DATA_LAYERS.Drizzle(bench.server.url));

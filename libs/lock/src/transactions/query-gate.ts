@@ -18,6 +18,8 @@ export interface GatedLink<Handle> extends Link {
   send(sql: string): Promise<unknown>;
   /** Runs a read after the rollback, in a transaction in which the database refuses writes. */
   readOnly<T>(read: (handle: Handle) => Promise<T>): Promise<T>;
+  /** Runs any other query that comes after the end. By default it is sent without a transaction. */
+  sendOutside?<T>(send: (handle?: Handle) => Promise<T>): Promise<T>;
   /** The application asks for a query. */
   noteUse(): void;
   /** Sends an admitted statement. If it fails, `Ending.judge` gets the error. */
@@ -71,7 +73,8 @@ export class QueueingGate<Handle> {
   ): Promise<T> {
     const { link } = this;
     if (link.transaction.ending.refusesReads(level)) return Promise.reject(link.transaction.refusal());
-    if (isEffects(statement) || !link.transaction.refusesWrites(level)) return outside();
+    if (isEffects(statement) || !link.transaction.refusesWrites(level))
+      return link.sendOutside?.(outside) ?? outside();
     return this.refusingWrites(level, link.readOnly(outside));
   }
 

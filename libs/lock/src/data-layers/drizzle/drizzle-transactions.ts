@@ -38,7 +38,7 @@ export interface DrizzleTransaction {
  */
 export function drizzleTransactions(
   token: InjectionToken,
-  settings: Settings<InjectedClientOptions> = {},
+  settings: Settings<InjectedClientOptions<DrizzleTransaction>> = {},
 ): LockTransactionsFactory {
   return injectedTransactions(KIND, token, settings);
 }

@@ -9,11 +9,16 @@ import type { DataLayerOptions } from '../../transactions/layers/layer-transacti
  *
  * @publicApi
  */
-export interface InjectedClientOptions extends DataLayerOptions {
+export interface InjectedClientOptions<Tx = unknown> extends DataLayerOptions {
   /** The field or getter in which the provider has its client: `'db'` for `this.drizzle.db`. By default, the provider is the client. */
   readonly field?: string;
+  /**
+   * Runs in each transaction that the library begins on this client: after the fence, before the method, and in the caller's async
+   * context. Set the tenant or role here. If it throws, the method doesn't run, and the caller gets that error.
+   */
+  onBegin?(this: void, tx: Tx): unknown;
   /** More clients, by name. With `{ reports: ReportsService }`, a method can have `transaction: 'reports'`. */
-  readonly dataSources?: Readonly<Record<string, InjectionToken | InjectedClient>>;
+  readonly dataSources?: Readonly<Record<string, InjectionToken | InjectedClient<Tx>>>;
 }
 
 /**
@@ -21,10 +26,12 @@ export interface InjectedClientOptions extends DataLayerOptions {
  *
  * @publicApi
  */
-export interface InjectedClient {
+export interface InjectedClient<Tx = unknown> {
   readonly token: InjectionToken;
   /** See {@link InjectedClientOptions.field}. */
   readonly field?: string;
+  /** See {@link InjectedClientOptions.onBegin}. This client doesn't get the `onBegin` of the default client. */
+  onBegin?(this: void, tx: Tx): unknown;
 }
 
 /** The clients by the names of their data sources. The default one has no name. */
@@ -34,9 +41,11 @@ export type ClientPlaces = ReadonlyMap<string | undefined, InjectedClient>;
 export function placesOf(
   user: string,
   token: InjectionToken,
-  { field, dataSources = {} }: Omit<InjectedClientOptions, 'waitTime'>,
+  { field, onBegin, dataSources = {} }: Omit<InjectedClientOptions, 'waitTime'>,
 ): ClientPlaces {
-  const places = new Map<string | undefined, InjectedClient>([[undefined, checked(user, { token, field })]]);
+  const places = new Map<string | undefined, InjectedClient>([
+    [undefined, checked(user, { token, field, onBegin })],
+  ]);
   if (typeof dataSources !== 'object' || dataSources === null || Array.isArray(dataSources))
     throw new LockConfigurationError(
       `${user}: dataSources must be an object such as { reports: ReportsService }.`,
@@ -49,19 +58,21 @@ export function placesOf(
       );
     const place = typeof given === 'object' && given !== null ? given : { token: given };
     places.set(name, checked(where, place));
-    checkKnownOptions(where, place, { token: true, field: true }, '');
+    checkKnownOptions(where, place, { token: true, field: true, onBegin: true }, '');
   }
   return places;
 }
 
 function checked(where: string, place: InjectedClient): InjectedClient {
-  const { token, field } = place;
+  const { token, field, onBegin } = place;
   if (!['function', 'string', 'symbol'].includes(typeof token)) {
     throw new LockConfigurationError(
       `${where} takes the injection token of the client, which is a class, a string or a symbol, but got a value of type ${typeof token}.` +
         (token === undefined ? ' If you have passed one, look for a circular import.' : ''),
     );
   }
+  if (onBegin !== undefined && typeof onBegin !== 'function')
+    throw new LockConfigurationError(`${where}: onBegin must be a function, such as (tx) => setTenant(tx).`);
   if (field === undefined || (typeof field === 'string' && field !== '')) return place;
   throw new LockConfigurationError(`${where}: field must be the name of a property, such as 'client'.`);
 }

@@ -25,6 +25,7 @@ import {
   type InjectedClient,
   type InjectedClientOptions,
 } from './client-options.js';
+import type { InjectedLayer } from './injected-layer.js';
 
 /** Prisma or Drizzle. A **root** is the one object behind a client and all its extended forms. */
 export interface ClientKind<Root extends object, Tx extends object> {
@@ -32,6 +33,8 @@ export interface ClientKind<Root extends object, Tx extends object> {
   readonly user: DatabaseUser;
   /** Undefined if the value is no real client, but a mock, for example. */
   rootOf(value: unknown): Root | undefined;
+  /** A method that every client has. If it is given, the start looks for other clients, because the layer can't see their writes. */
+  readonly methodOfClients?: string;
   /** The private members that the layer needs, and this version lacks. */
   missingOf(root: Root, client: unknown): readonly string[];
   /** The error for a database or driver that the layer can't use. */
@@ -40,13 +43,20 @@ export interface ClientKind<Root extends object, Tx extends object> {
   layerOf(root: Root, client: unknown, nest: StrategyContext): DataLayer<Tx>;
 }
 
+/** Nest's record of a provider. */
+interface Provided {
+  readonly token: InjectionToken;
+  readonly metatype: { readonly prototype: unknown } | null;
+  readonly instance: unknown;
+}
+
 /** @throws {LockConfigurationError} the token or an option can't work. */
 export function injectedTransactions<Root extends object, Tx extends object>(
   kind: ClientKind<Root, Tx>,
   token: InjectionToken,
   settings: Settings<InjectedClientOptions>,
 ): LockTransactionsFactory {
-  const waitTime = waitTimeOf(kind.user, settings, { field: true, dataSources: true });
+  const waitTime = waitTimeOf(kind.user, settings, { field: true, onBegin: true, dataSources: true });
   const places = placesOf(kind.user, token, settings);
   return (nest) => new InjectedTransactions(kind, places, waitTime, nest);
 }
@@ -58,6 +68,8 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
     string | undefined,
     { readonly root: Root; readonly layer: FencedLayer | undefined }
   >();
+  /** The clients that no option names, and that a warning has listed. */
+  private readonly strangers = new Set<Root>();
   private isInTest = false;
 
   constructor(
@@ -79,6 +91,7 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
       this.refuseSecondClient(place);
       this.layerOf(name);
     }
+    this.warnOfOtherClients();
   }
 
   override async connect(dataSource?: string): Promise<void> {
@@ -130,7 +143,11 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
       );
     this.refuseTransactionHost(root, place);
     const source = sourceOfOrm(root, () => kind.layerOf(root, client, this.nest));
-    return new FencedLayer(source, source.layer as DataLayer, this.waitTime, kind.user);
+    const layer = source.layer as InjectedLayer<object>;
+    const { onBegin } = place;
+    const prepare =
+      onBegin && (async (handle: object): Promise<unknown> => await onBegin(layer.txOf(handle)));
+    return new FencedLayer(source, layer, this.waitTime, kind.user, prepare);
   }
 
   private placeOf(name: string | undefined): InjectedClient {
@@ -185,21 +202,51 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
       if (root !== undefined) modulesByRoot.set(root, metatype.name);
     }
     if (modulesByRoot.size < 2) return;
+    const isClass = typeof place.token === 'function';
+    const token = typeof place.token === 'string' ? `'${place.token}'` : labelOf({ token: place.token });
     throw new LockConfigurationError(
       `${this.kind.user} has found several clients for ${labelOf(place)}, because each of these modules provides its own: ` +
-        `${[...modulesByRoot.values()].join(', ')}. Only one client can join a transaction. Keep the provider in one module, export it ` +
-        'there, and import that module in the others.',
+        `${[...modulesByRoot.values()].join(', ')}. Only one client can join a transaction. Remove the provider from these modules, ` +
+        'and import this module in AppModule:\n\n@Global()\n' +
+        `@Module({ providers: [${isClass ? token : `{ provide: ${token}, … }`}], exports: [${token}] })\nexport class DatabaseModule {}`,
     );
+  }
+
+  /** Looks at each provider, and at its fields that have the name of a client's `field`. */
+  private warnOfOtherClients(): void {
+    const { kind, strangers } = this;
+    const { methodOfClients: method } = kind;
+    const found = [...this.found.values()];
+    if (method === undefined || found.every(({ layer }) => layer === undefined)) return;
+    const names = new Set<string>();
+    for (const { token, instance } of this.allProviders()) {
+      for (const { field } of [{ field: undefined }, ...this.places.values()]) {
+        const root = kind.rootOf(suspectOf(instance, field, method));
+        if (root === undefined || strangers.has(root) || found.some((each) => each.root === root)) continue;
+        strangers.add(root);
+        names.add(labelOf({ token, field }));
+      }
+    }
+    if (names.size === 0) return;
+    new Logger('DistributedLock').warn(
+      `${kind.user} has found other clients of ${kind.name} among the providers: ${[...names].join(', ')}. A call with transaction: true ` +
+        "sends their queries outside its transaction, so a rollback won't undo their writes. Inject " +
+        `${labelOf(this.placeOf(undefined))} instead of making a new client. If such a client has another database, ignore this ` +
+        'warning, or name that client in dataSources.',
+    );
+  }
+
+  private allProviders(): readonly Provided[] {
+    const modules = this.nest.get<ModulesContainer>(ModulesContainer).values();
+    return [...modules].flatMap(({ providers }) => [...providers.values()]);
   }
 
   private refuseTransactionHost(root: Root, place: InjectedClient): void {
     const { kind } = this;
-    const hasHost = [...this.nest.get<ModulesContainer>(ModulesContainer).values()]
-      .flatMap(({ providers }) => [...providers.values()])
-      .some(
-        ({ metatype, instance }) =>
-          isTransactionHost(metatype?.prototype) && kind.rootOf(fieldOf(instance as object, 'tx')) === root,
-      );
+    const hasHost = this.allProviders().some(
+      ({ metatype, instance }) =>
+        isTransactionHost(metatype?.prototype) && kind.rootOf(fieldOf(instance as object, 'tx')) === root,
+    );
     if (!hasHost) return;
     throw new LockConfigurationError(
       `${kind.user} can't share ${labelOf(place)} with ${HOST_PACKAGE}, because the writes of Propagation.RequiresNew and ` +
@@ -217,6 +264,18 @@ function fieldOf(provider: object, field: string): unknown {
   try {
     return Reflect.get(provider, field);
   } catch {
+    return undefined;
+  }
+}
+
+/** The provider or its plain field, if that has the method. It calls no getter, because one of an unknown provider may do anything. */
+function suspectOf(provider: unknown, field: string | undefined, method: string): unknown {
+  try {
+    const value: unknown =
+      field === undefined ? provider : Object.getOwnPropertyDescriptor(provider, field)?.value;
+    return method in Object(value) ? value : undefined;
+  } catch {
+    // The provider is null, or a proxy that works only inside a request.
     return undefined;
   }
 }

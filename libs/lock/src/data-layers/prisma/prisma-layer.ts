@@ -20,6 +20,7 @@ import {
   type Options,
   type Request,
 } from './private-members.js';
+import { TenantWatch } from './tenant-watch.js';
 
 type Work<T = unknown> = (handle: Handle) => Promise<T>;
 
@@ -29,6 +30,7 @@ export class PrismaLayer extends InjectedLayer<Handle> {
   private readonly gates = new WeakMap<Handle, ParameterGate<Handle>>();
   /** The `tx` of each transaction and savepoint that Prisma itself has begun. */
   private readonly nativeTxs = new WeakMap<Handle, Client>();
+  private readonly tenants = new TenantWatch();
   /** The open transactions of locked calls. */
   private readonly running = new Set<Promise<unknown>>();
   /** Set while `$disconnect()` waits for those. */
@@ -81,16 +83,20 @@ export class PrismaLayer extends InjectedLayer<Handle> {
     return handle;
   }
 
+  /** Without extensions, because one that wraps each query in a transaction would undo the settings of `onBegin` at once. */
+  override txOf(handle: Handle): Client {
+    return carrying(handle, this.nativeTxs.get(handle) as Client);
+  }
+
   protected isLazyQuery(value: object): value is LazyQuery {
     return isOperation(value);
   }
 
   private chooseTransaction(self: Client, request: Request): Promise<unknown> {
     const transaction = request.transaction === undefined ? this.joined() : undefined;
-    return this.native._request.call(
-      self,
-      transaction === undefined ? request : { ...request, transaction, isJoined: true },
-    );
+    if (transaction === undefined) return this.native._request.call(self, request);
+    const joined = { ...request, transaction, isJoined: true };
+    return this.native._request.call(...this.tenants.observe(linkOf(transaction), self, joined));
   }
 
   private passGate(self: Client, request: Request): Promise<unknown> {
@@ -98,10 +104,11 @@ export class PrismaLayer extends InjectedLayer<Handle> {
     const gate = request.transaction && this.gates.get(request.transaction);
     if (gate === undefined) return execute.call(self, request);
     const { model, action } = request;
+    const send = (): Promise<unknown> => execute.call(self, request);
     const ask = (): Promise<unknown> =>
       gate.query(
         model === undefined ? rawQueryOf(request).sql : effectsOf(model, action),
-        () => execute.call(self, request),
+        () => this.tenants.check(linkOf(request.transaction as Handle), request)?.then(send) ?? send(),
         (transaction) => execute.call(self, { ...request, transaction }),
         () => rawQueryOf(request).values,
       );

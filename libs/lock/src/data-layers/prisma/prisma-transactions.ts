@@ -9,6 +9,24 @@ import { PrismaLayer } from './prisma-layer.js';
 import { missingOf, rootOf, type Client, type Handle } from './private-members.js';
 
 /**
+ * The `tx` of `onBegin`, unless you give that parameter the type `Prisma.TransactionClient`.
+ *
+ * @publicApi
+ */
+export interface PrismaTransaction {
+  $executeRaw(
+    query: TemplateStringsArray | { readonly sql: string },
+    ...values: unknown[]
+  ): PromiseLike<number>;
+  $executeRawUnsafe(query: string, ...values: unknown[]): PromiseLike<number>;
+  $queryRaw<T = unknown>(
+    query: TemplateStringsArray | { readonly sql: string },
+    ...values: unknown[]
+  ): PromiseLike<T>;
+  $queryRawUnsafe<T = unknown>(query: string, ...values: unknown[]): PromiseLike<T>;
+}
+
+/**
  * `transaction: true` for Prisma 6 and 7. It begins a transaction, writes the lock's fencing token into it, runs the method, commits,
  * and then releases the lock. The method's queries on the injected client join, and `$transaction()` becomes a savepoint.
  *
@@ -21,7 +39,7 @@ import { missingOf, rootOf, type Client, type Handle } from './private-members.j
  */
 export function prismaTransactions(
   token: InjectionToken,
-  settings: Settings<InjectedClientOptions> = {},
+  settings: Settings<InjectedClientOptions<PrismaTransaction>> = {},
 ): LockTransactionsFactory {
   return injectedTransactions(KIND, token, settings);
 }
@@ -30,6 +48,7 @@ const KIND: ClientKind<Client, Handle> = {
   name: 'Prisma',
   user: 'prismaTransactions()',
   rootOf,
+  methodOfClients: '$transaction',
   missingOf,
   refusalOf: ({ _activeProvider: provider }) =>
     provider && !['postgresql', 'postgres', 'mysql'].includes(provider)

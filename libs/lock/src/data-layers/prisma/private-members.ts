@@ -14,6 +14,8 @@ export interface Request {
   readonly transaction?: Handle | undefined;
   /** The library's own mark for a request that came without a transaction. Prisma passes it on. */
   readonly isJoined?: boolean;
+  /** The library's own note on its `__internalParams`: see `tenant-watch.ts`. */
+  readonly internals?: { readonly wereRead: boolean };
 }
 
 /** A `PrismaPromise`. It is sent when it is awaited, or given a transaction. */
@@ -37,12 +39,19 @@ export interface Batch {
   readonly options?: Options | undefined;
 }
 
+interface Extensions {
+  isEmpty?(): boolean;
+  getAllQueryCallbacks?(model: string, action: string): readonly ((call: object) => unknown)[];
+}
+
 /** The client, one from `$extends`, or a `tx`. */
 export interface Client {
   /** The **root**: all those inherit from it, and every delegate asks it at the time of a query. */
   readonly _originalClient: Client;
   readonly _activeProvider: string;
   readonly _engineConfig: { readonly transactionOptions: Options };
+  /** Only for a warning, so it may be missing. */
+  readonly _extensions?: Extensions;
   _request: (this: Client, request: Request) => Promise<unknown>;
   _executeRequest: (this: Client, request: Request) => Promise<unknown>;
   _transactionWithCallback: (this: Client, transaction: Interactive) => Promise<unknown>;

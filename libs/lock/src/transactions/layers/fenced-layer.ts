@@ -40,6 +40,7 @@ export class FencedLayer {
     private readonly layer: DataLayer,
     private readonly waitTime: number,
     private readonly user: DatabaseUser,
+    private readonly onBegin?: LayerLink['onBegin'],
   ) {}
 
   get isActive(): boolean {
@@ -125,6 +126,7 @@ export class FencedLayer {
     const startedAt = performance.now();
     const call = { isFencing: false, hasBegun: false, isLate: false };
     const begun = new LayerLink(this.source, keysOf(request));
+    begun.onBegin = this.onBegin;
     let timer: NodeJS.Timeout | undefined;
     const late = new Promise<never>((_resolve, reject) => {
       const giveUp = (): void => {

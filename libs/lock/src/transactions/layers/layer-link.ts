@@ -1,6 +1,6 @@
 import type { DataLayerTraits, Statement } from '../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { currentFrame, nodesOf } from '../../core/tree/frames.js';
+import { currentFrame, nodesOf, runAt } from '../../core/tree/frames.js';
 import { ASK_VERSION } from '../../sql/databases.js';
 import { rowsOf } from '../../sql/rows.js';
 import type { SqlFamily } from '../../sql/statements.js';
@@ -39,6 +39,8 @@ export class LayerLink implements HandleLink {
   showsReads = false;
   /** Whether the application has asked for its `tx`. */
   isUsed = false;
+  /** The application's hook, if a locked call has begun the transaction. */
+  onBegin: ((tx: Handle) => Promise<unknown>) | undefined;
   /** Set with its first fence. */
   checkOpen: (() => Promise<unknown>) | undefined;
   /** Set with its first fence. Ends its running query. */
@@ -47,6 +49,7 @@ export class LayerLink implements HandleLink {
   cancelling: Promise<unknown> | undefined;
   /** What the client has begun. */
   rootHandle!: Handle;
+  private hasRunOnBegin = false;
   private hasFailedQuery = false;
   /** Whether its connection to MySQL or MariaDB has ended, while it had no lock. */
   private isDisconnected = false;
@@ -120,8 +123,14 @@ export class LayerLink implements HandleLink {
     return carried?.transaction === this.transaction ? carried.savepoint : undefined;
   }
 
+  /** {@link onBegin} runs here, so that it counts as a part of the first method: for `holdAtMost`, a lost lock and errors. */
   beforeMethod(): Promise<void> | undefined {
-    return this.source.layer?.beforeMethod?.();
+    const { onBegin, transaction } = this;
+    if (onBegin === undefined || this.hasRunOnBegin) return this.source.layer?.beforeMethod?.();
+    this.hasRunOnBegin = true;
+    return onBegin(this.tx).then(() => {
+      if (!transaction.isOpen) throw transaction.failure ?? transaction.refusal();
+    });
   }
 
   nextSavepoint(): SavepointMaker | undefined {
@@ -135,16 +144,39 @@ export class LayerLink implements HandleLink {
     return this.hasFailedQuery && this.family === 'postgres' ? this.send('SELECT 1') : undefined;
   }
 
-  async readOnly<T>(read: (handle: Handle) => Promise<T>): Promise<T> {
-    const { layer } = this.source;
-    if (layer === undefined) throw this.transaction.refusal();
+  readOnly<T>(read: (handle: Handle) => Promise<T>): Promise<T> {
     // MySQL can't change the transaction that the client has begun. The second begin ends that empty one.
     const begin = this.family === 'mysql' ? 'START TRANSACTION READ ONLY' : 'SET TRANSACTION READ ONLY';
-    const work = async (tx: Handle): Promise<T> => {
-      await layer.query(begin, tx);
-      return read(tx);
-    };
-    return layer.transaction(work, { isReadCommitted: false, waitTime: DEFAULT_WAIT_TIME_MS });
+    return this.inNewTransaction(read, begin);
+  }
+
+  /** The query may rely on the tenant that {@link onBegin} has set. Prisma's extensions have already seen it inside a transaction. */
+  sendOutside<T>(send: (handle?: Handle) => Promise<T>): Promise<T> {
+    return this.onBegin === undefined ? send() : this.inNewTransaction(send);
+  }
+
+  /** Runs a query that has missed this transaction. */
+  private async inNewTransaction<T>(send: (handle: Handle) => Promise<T>, firstSql?: string): Promise<T> {
+    const { source, onBegin } = this;
+    const { layer } = source;
+    if (layer === undefined) throw this.transaction.refusal();
+    const begin = (work: (tx: Handle) => Promise<T>): Promise<T> =>
+      layer.transaction(
+        async (tx) => {
+          if (firstSql !== undefined) await layer.query(firstSql, tx);
+          return work(tx);
+        },
+        { isReadCommitted: false, waitTime: DEFAULT_WAIT_TIME_MS },
+      );
+    if (onBegin === undefined) return begin(send);
+    // It gets a link, so that the hook's queries on the injected client join, as they do before a method.
+    const link = new LayerLink(source, this.transaction.firstKey);
+    return runAt(undefined, () =>
+      link.transaction.ending.around<T, [Handle]>(
+        (callback) => begin((tx) => callback(link.receive(tx))),
+        (tx) => onBegin(tx).then(() => send(tx)),
+      ),
+    );
   }
 
   /** If its queries can't be seen, each use of its handle counts as a write. */
