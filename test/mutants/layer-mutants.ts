@@ -87,12 +87,12 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'gives all runners one data',
-    ['typeorm/joining/joined-runner', 'const separates =', 'const separates = false &&'],
+    ['typeorm/guesses/guesses', 'if (isInSave ||', 'if (true ||'],
     EVENTS,
   ),
   layerThat(
     "leaves a runner's tenant on the call's connection",
-    ['typeorm/joining/runner-settings', 'if (changed.length > 0)', 'if (false)'],
+    ['typeorm/guesses/runner-settings', 'if (changed.length > 0)', 'if (false)'],
     test(
       'programs/runner-guards',
       'keep the tenants of parallel runners apart',

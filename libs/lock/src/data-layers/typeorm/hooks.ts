@@ -38,25 +38,3 @@ export function hasStartHooks(record: DataSourceRecord, runner: Runner): boolean
 export function hasStartSubscribers({ dataSource }: DataSourceRecord): boolean {
   return dataSource.subscribers.some((each) => each.beforeTransactionStart ?? each.afterTransactionStart);
 }
-
-/** Whether the application's wrapper of a method runs only for the host, and not for a joined runner. */
-export function lacksWrapper(joined: Runner, host: Runner, method: WatchedMethod): boolean {
-  return isWrapped(host, method) && !Object.hasOwn(joined, method);
-}
-
-/**
- * Whether a hook acts only at the real commit, where it sees only the `data` of the host. It would lose the events in a joined runner's
- * own `data`. That is a wrapper of the commit that the joined runner lacks, or a subscriber that waits for depth 1. Before that
- * subscriber first runs, only its source can tell. If the source doesn't, the runner's commit moves its events to the main runner.
- */
-export function awaitsRealCommit({ dataSource }: DataSourceRecord, host: Runner, joined: Runner): boolean {
-  if (lacksWrapper(joined, host, 'commitTransaction')) return true;
-  return dataSource.subscribers.some(
-    ({ beforeTransactionCommit: hook, constructor }) =>
-      typeof hook === 'function' &&
-      (DEPTH_CHECK.test(String(hook)) || String(constructor).includes('transactionDepth')),
-  );
-}
-
-/** Also matches the usual names of a helper function that reads the depth. */
-const DEPTH_CHECK = /depth|outermost|nested|toplevel/i;

@@ -16,13 +16,13 @@ import { Snapshot } from '../../../transactions/snapshot.js';
 import { levelsAround, type Transaction } from '../../../transactions/transaction.js';
 import { isJoined, type DataSourceRecord, type ManagerContext } from '../data-source-record.js';
 import { listenToCommands } from '../drivers/pg.js';
+import type { Author } from '../guesses/start-data.js';
 import { isWrapped } from '../hooks.js';
 import { depthOf, setDepth, shadow, type Runner } from '../private-members.js';
 import { LockedWrites } from './locked-writes.js';
 import { managerContextsOf } from './manager-contexts.js';
 import { isEndEvent, type RunnerCommit } from './pending-ends.js';
 import { isRunnerLink, readOnlyOn, RunnerLink } from './runner-link.js';
-import type { Author } from './start-data.js';
 import { callsOutside, forgetUsersAround, isUsedAround, keepLocksOf } from './unseen-calls.js';
 
 /** Sends a query on a runner, and resolves when that runner's connection is free again. */
@@ -67,15 +67,15 @@ export class ApplicationLink extends RunnerLink {
     private readonly isManual: boolean,
   ) {
     super(source);
-    this.startData.isComplete = source.createJoinedRunner === undefined;
+    this.guesses.start.isComplete = source.createJoinedRunner === undefined;
     this.noteData('wrappers');
     if (source.createJoinedRunner !== undefined && source.dataSource.subscribers.length > 0)
-      this.startData.noteProperties(runner);
+      this.guesses.start.noteProperties(runner);
   }
 
   /** Only where a transactional call can come to need it. */
   private noteData(author: Author): void {
-    if (this.source.createJoinedRunner !== undefined) this.startData.note(this.runner, author);
+    if (this.source.createJoinedRunner !== undefined) this.guesses.start.note(this.runner, author);
   }
 
   /** Notes what hooks put into `data` during a step of the start. */
@@ -83,7 +83,7 @@ export class ApplicationLink extends RunnerLink {
     if (this.source.createJoinedRunner === undefined) return;
     const note = (): void => {
       this.noteData(author);
-      this.startData.isComplete ||= author === 'subscribers';
+      this.guesses.start.isComplete ||= author === 'subscribers';
     };
     Promise.resolve(step).then(note, note);
   }
@@ -238,8 +238,9 @@ export class ApplicationLink extends RunnerLink {
   private noteWrappers(): void {
     if (this.hasNotedWrappers) return;
     this.hasNotedWrappers = true;
-    const { runner, startData } = this;
-    if (this.isManual && isWrapped(runner, 'startTransaction')) startData.note(runner, 'subscribers', false);
+    const { runner, guesses } = this;
+    if (this.isManual && isWrapped(runner, 'startTransaction'))
+      guesses.start.note(runner, 'subscribers', false);
   }
 
   async noteNewLock(label: string, key: string): Promise<void> {

@@ -65,7 +65,7 @@ async function runNested(
 ): Promise<unknown> {
   const link = runnerLinkOf(around.transaction);
   const { transaction } = link;
-  const runner = link.runnerAt(levelOf(around));
+  const runner = link.guesses.runnerAt(levelOf(around));
   const level = await link.beginNested(runner, isolation, false, levelOf(around));
   if (level === undefined) return afresh();
   const manager = savepointManager(runner.manager, { transaction, savepoint: level });

@@ -1,6 +1,9 @@
 import { changesMoreThanSettings } from '../../../sql/connection-settings.js';
 import type { SqlFamily } from '../../../sql/statements.js';
-import { type Data, hasClass, isCollection, makerOfEmpty, membersOf } from './data-values.js';
+import { hasStartSubscribers } from '../hooks.js';
+import { textOfQuery } from '../private-members.js';
+import { type Data, emptyLike, hasClass, isCollection, isNewCollection, membersOf } from './data-values.js';
+import type { GuessedLink } from './guessed-link.js';
 
 export type Author = 'wrappers' | 'subscribers';
 
@@ -8,8 +11,8 @@ export type StartQuery = readonly [sql: string, parameters: readonly unknown[]];
 
 interface Entry {
   readonly value: unknown;
-  /** Set if the value was an empty collection. */
-  readonly renew: (() => unknown) | undefined;
+  /** Whether the value was an empty collection. */
+  readonly isNew: boolean;
 }
 
 /**
@@ -33,8 +36,8 @@ export class StartData {
   /** Whether a start hook may have stored a **guard**: a value that it looks for first, so that it skips a nested transaction. */
   private get mayHaveGuards(): boolean {
     return [...(this.subscribers ?? [])].some(
-      ([name, { renew }]) =>
-        renew === undefined && (this.missed?.has(name) !== false || this.wrappers?.has(name) === true),
+      ([name, { isNew }]) =>
+        !isNew && (this.missed?.has(name) !== false || this.wrappers?.has(name) === true),
     );
   }
 
@@ -52,12 +55,33 @@ export class StartData {
       const known = this.subscribers?.get(name) ?? this.wrappers?.get(name);
       if (known?.value === value || (!withCollections && isCollection(value))) continue;
       this.subscribers?.delete(name);
-      (this[author] ??= new Map<PropertyKey, Entry>()).set(name, { value, renew: makerOfEmpty(value) });
+      (this[author] ??= new Map<PropertyKey, Entry>()).set(name, { value, isNew: isNewCollection(value) });
     }
   }
 
-  /** Notes the missed names during the start of a call's own transaction. A lookup of a missing name reaches the prototype. */
-  async watch(runner: { readonly data: object }, start: () => Promise<void>): Promise<void> {
+  /** Notes the start of a call's own transaction. Subscribers find on their runner what the wrappers have put on the host. */
+  async noteCallStart(
+    { source, host, runner }: GuessedLink,
+    begin: (instead: () => Promise<void>) => Promise<void>,
+  ): Promise<void> {
+    const hasSubscribers = (): boolean => source.dataSource.subscribers.length > 0;
+    let shown: object | undefined;
+    const show = (): Promise<void> => {
+      if (host.data !== shown) runner.data = shown = host.data;
+      if (hasSubscribers()) copyMissingProperties(host, runner);
+      return Promise.resolve();
+    };
+    void show();
+    this.note(runner, 'wrappers');
+    await (hasStartSubscribers(source) ? this.watch(runner, () => begin(show)) : begin(show));
+    void show();
+    this.note(runner, 'subscribers');
+    this.isComplete = true;
+    if (hasSubscribers()) this.noteProperties(host);
+  }
+
+  /** Notes the missed names during a start. A lookup of a missing name reaches the prototype. */
+  private async watch(runner: { readonly data: object }, start: () => Promise<void>): Promise<void> {
     const data = Object(runner.data) as Data;
     if (hasClass(data)) return start();
     const [prototype, missed] = [Reflect.getPrototypeOf(data), new Set<PropertyKey>()];
@@ -74,9 +98,11 @@ export class StartData {
     if (runner.data === data) this.missed = missed;
   }
 
-  noteQuery(sql: string, parameters: unknown): void {
+  noteQuery(query: string, parameters: unknown): void {
+    if (this.isComplete) return;
+    const sql = textOfQuery(query);
     // TypeORM sends those two itself.
-    if (this.isComplete || sql.startsWith('START TRANSACTION') || sql.startsWith('SET TRANSACTION')) return;
+    if (sql.startsWith('START TRANSACTION') || sql.startsWith('SET TRANSACTION')) return;
     (this.queries ??= []).push([sql, Array.isArray(parameters) ? parameters : []]);
   }
 
@@ -104,10 +130,10 @@ export class StartData {
    */
   beforeHooks(ofNewRunner: () => Data): Data {
     const data: Data = {};
-    for (const [name, { value, renew }] of this.wrappers ?? []) {
+    for (const [name, { value, isNew }] of this.wrappers ?? []) {
       if (this.isOfSubscribers(name) && value !== 0) continue;
       const own = typeof value === 'object' && value !== null ? ofNewRunner()[name] : undefined;
-      data[name] = own ?? renew?.() ?? value;
+      data[name] = own ?? (isNew ? emptyLike(value) : value);
     }
     return data;
   }
@@ -119,14 +145,17 @@ export class StartData {
    */
   complete(data: Data): ReadonlyMap<unknown, unknown> {
     const renewed = new Map<unknown, unknown>();
-    for (const [name, { value, renew }] of this.wrappers ?? [])
-      if (renew !== undefined) renewed.set(value, data[name]);
-    for (const [name, { value, renew }] of this.subscribers ?? []) {
+    for (const [name, { value, isNew }] of this.wrappers ?? []) if (isNew) renewed.set(value, data[name]);
+    for (const [name, { value, isNew }] of this.subscribers ?? []) {
       const isDefault = this.wrappers?.get(name)?.value === 0 && data[name] === 0;
       if (name in data && !isDefault) continue;
-      Reflect.set(data, name, renew?.() ?? value);
-      if (renew !== undefined) renewed.set(value, data[name]);
+      Reflect.set(data, name, isNew ? emptyLike(value) : value);
+      if (isNew) renewed.set(value, data[name]);
     }
     return renewed;
   }
+}
+
+function copyMissingProperties(from: object, to: object): void {
+  for (const name of Reflect.ownKeys(from)) if (!(name in to)) Reflect.set(to, name, Reflect.get(from, name));
 }

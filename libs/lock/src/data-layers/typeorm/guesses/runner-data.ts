@@ -10,9 +10,8 @@
  * Nothing tells a repository's runner from the application's before that begin. So the shared `data` is given out as a view, which
  * notes what is set through it. At the begin, those values move to the runner's own `data`.
  *
- * The `data` stays shared if it has a class, because neither a view nor a copy has its private fields, or if the application itself gives
- * all runners one object. It also stays shared for hooks that never see the commit of a joined runner (`../hooks.ts`), and for
- * start hooks that must not run twice (`start-data.ts`).
+ * A view or a copy would lack the private fields of a class, so a `data` with a class gets neither. `guesses.ts` decides whether a begin
+ * leaves the `data` shared.
  */
 import {
   addAll,
@@ -52,6 +51,8 @@ interface Write {
 export class RunnerData {
   current: object;
   isSeparate = false;
+  /** Whether the runner's user has assigned the main runner's `data` to it. */
+  isHandedOver = false;
   /** The collections of the transaction's start, each with the new one that this runner has in its place. */
   private renewed: ReadonlyMap<unknown, unknown> | undefined;
   /** What the view stands for. */
@@ -59,8 +60,6 @@ export class RunnerData {
   private view: Data | undefined;
   /** What was read through the view. The runner's user may rely on such a value instead of setting it, or may have copied it. */
   private read: Set<PropertyKey> | undefined;
-  /** Whether the runner's user has assigned the main runner's `data` to it. */
-  private isHandedOver = false;
   /** The collections that had entries at the begin, such as roles. Undefined unless the library has made the runner's own `data`. */
   private filledAtBegin: readonly unknown[] | undefined;
 
@@ -70,6 +69,10 @@ export class RunnerData {
   ) {
     this.current = this.viewed = (shared.hidden ?? main.data) as Data;
     shared.runners += 1;
+  }
+
+  get isAssigned(): boolean {
+    return this.current !== this.viewed;
   }
 
   /** Whether it is shared, and the runner's user has set nothing in it. */
@@ -115,10 +118,8 @@ export class RunnerData {
   }
 
   /** Gives the runner its own `data` for a begin, and takes that back if the begin fails. */
-  async separateFor<T>(begin: () => Promise<T>, start: StartData, dataOfNewRunner: () => Data): Promise<T> {
+  async separateFor<T>(begin: () => Promise<T>, own: Data, start: StartData): Promise<T> {
     const { current, viewed, writes } = this;
-    const own = this.makeOwn(start, dataOfNewRunner);
-    if (own === undefined) return begin();
     for (const write of writes) this.takeBack(write);
     this.show(viewed);
     [this.isSeparate, this.current, this.viewed] = [true, own, own];
@@ -153,7 +154,8 @@ export class RunnerData {
   }
 
   /**
-   * Passes on the events that no subscriber has taken, once all have heard of the commit.
+   * Passes on the events that no subscriber has taken, once all have heard of the commit. Unlike {@link moveEventsToMain}, it takes
+   * only the lists directly in `data`, also those that had entries at the begin, and leaves them filled.
    *
    * @param toRelease - whether a wrapper of `release()` may look for them in the main runner's `data`
    */
@@ -178,16 +180,9 @@ export class RunnerData {
     this.show(shared.hidden ?? this.current);
   }
 
-  private get writes(): readonly Write[] {
-    return this.shared.writes.filter(({ writer }) => writer === this);
-  }
-
-  /** Undefined if the `data` must stay shared. */
-  private makeOwn(start: StartData, dataOfNewRunner: () => Data): Data | undefined {
+  /** What the runner's own `data` would be. `ofNewRunner`: the `data` that the application's wrappers give a new runner. */
+  makeOwn(start: StartData, ofNewRunner: () => Data): Data {
     const { current, viewed, writes, shared } = this;
-    if ((this.isHandedOver || hasClass(viewed)) && current === viewed) return undefined;
-    let sample: Data | undefined;
-    const ofNewRunner = (): Data => (sample ??= dataOfNewRunner());
     const inherited = start.beforeHooks(ofNewRunner);
     for (const name of this.read ?? []) {
       if (!Object.hasOwn(viewed, name) || start.isOfSubscribers(name)) continue;
@@ -196,11 +191,18 @@ export class RunnerData {
     }
     for (const { name, value } of writes) if (name in viewed) inherited[name] = value;
     copyGetters(Object(viewed) as Data, inherited);
-    if (current !== viewed) return this.withoutCopied(Object(current) as Data, inherited);
-    const lacksValues = membersOf(viewed).some(
-      ([name, value]) => !(name in inherited) && !start.isOfSubscribers(name) && !isCollection(value),
+    return this.isAssigned ? this.withoutCopied(Object(current) as Data, inherited) : inherited;
+  }
+
+  /** Whether the shared `data` has values that the runner's own lacks, other than events and the values of start hooks. */
+  hasMoreThan(own: Data, start: StartData): boolean {
+    return membersOf(this.viewed).some(
+      ([name, value]) => !(name in own) && !start.isOfSubscribers(name) && !isCollection(value),
     );
-    return (lacksValues ? ofNewRunner() : sample) === viewed ? undefined : inherited;
+  }
+
+  private get writes(): readonly Write[] {
+    return this.shared.writes.filter(({ writer }) => writer === this);
   }
 
   /** After `runner.data = { ...runner.data, user }`, the runner must not publish the events of the main runner. */

@@ -34,13 +34,9 @@ export function membersOf(value: unknown): readonly (readonly [PropertyKey, unkn
   });
 }
 
-/** Undefined unless the value is an empty collection, which a hook has made for the events of one transaction. */
-export function makerOfEmpty(value: unknown): (() => unknown) | undefined {
-  if (sizeOf(value) !== 0) return undefined;
-  const kind = value?.constructor;
-  return kind === Array || kind === Set || kind === Map
-    ? (): unknown => Reflect.construct(kind, [])
-    : undefined;
+/** Whether the value is an empty collection, which a hook has made for the events of one transaction. */
+export function isNewCollection(value: unknown): boolean {
+  return sizeOf(value) === 0 && [Array, Set, Map].some((kind) => kind === value?.constructor);
 }
 
 /** Adds the entries of one collection to another of the same kind. */

@@ -1,0 +1,190 @@
+/**
+ * What the library guesses about the application's **hooks**: its subscribers, and its wrappers of query runners.
+ *
+ * In TypeORM, each runner has its own connection and its own `data`. In a transactional call, all runners have one connection. Up to
+ * 0.4.0 they also had one `data`, which lost events. Since 0.5.0, a runner that begins a transaction gets its own, but some hooks of
+ * released programs need the shared one. Hooks don't say what they need, so the library guesses:
+ *
+ * | guess | the released program that needs it | if it is wrong |
+ * | ----- | ---------------------------------- | -------------- |
+ * | A `beforeTransactionCommit` whose source mentions the depth waits for depth 1. The `data` stays shared | 0.4.0: an outbox that is written at the real commit | a runner's rollback loses the events of other runners, with a warning |
+ * | A wrapper of `commitTransaction()` reads the host's `data`. The `data` stays shared | 0.4.0: events that such a wrapper publishes | the same |
+ * | A start hook that misses a value in `data` and then sets it has a guard. If it changes more than settings, the `data` stays shared | 0.4.0: a temporary table that is created once | the same. With an unseen guard, the set-up runs again |
+ * | A `data` with a class, or one that the application gives to several runners, must stay one object | 0.4.0: a context with private fields | a runner's rollback loses events, with a warning |
+ * | A begin during a `save()`, or on a runner that an event has named, is a subscriber's. The `data` stays shared | 0.4.0: a subscriber with a transaction of its own | the same |
+ * | A start hook with a guard that only changes settings may run again, if those are restored (`runner-settings.ts`) | 0.4.0: a tenant that is set once, and reset at the end | extra statements. With an unseen guard, the runner's tenant stays |
+ * | What hooks have stored up to the call's start is context, and an empty collection is for events (`start-data.ts`) | 0.4.0: a tenant that a wrapper puts into `data` | a runner lacks a value, or shares a list |
+ * | What is set through a runner before its begin belongs to that runner (`runner-data.ts`) | 0.4.0: `runner.data.user = …` | other runners lack the value |
+ * | A hook that reads the depth at a runner's commit waits for depth 1. The runner's events move to the main runner | 0.4.0: an outbox whose helper reads the depth | events that lie deeper in `data` are lost |
+ * | Events that no subscriber has taken are for a wrapper of `release()`, or for the owner of the original list | 0.4.0: events that are published at the release, or by the request | events that lie deeper in `data` are lost |
+ * | A late wrapper of `createQueryRunner()` may get joined runners, unless it wraps a step of a connection's life (`late-wrappers.ts`) | 0.3.0: a wrapper that gives each runner another tenant | a runner for a second tenant has the call's |
+ *
+ * The first five guesses decide about sharing, in `RunnerGuesses.makeOwnData`. `warnings.ts` tells of the faults that remain.
+ * Change a guess, or add one, only for a program from a user or from public code.
+ */
+import type { Level } from '../../../transactions/level.js';
+import { isWrapped } from '../hooks.js';
+import type { Runner } from '../private-members.js';
+import { type Data, hasClass } from './data-values.js';
+import type { GuessedLink } from './guessed-link.js';
+import { RunnerData, SharedData } from './runner-data.js';
+import { type Phase, RunnerSettings } from './runner-settings.js';
+import { StartData } from './start-data.js';
+import { ROLLBACK_WITH_SHARED_DATA } from './warnings.js';
+
+/** What is known about the hooks of one transaction. */
+export class TransactionGuesses {
+  readonly start = new StartData();
+  /** The outermost savepoint of each joined runner that has its own `data`. */
+  owners: WeakMap<Level, RunnerGuesses> | undefined;
+  /** Undefined until the transaction has a second runner. */
+  shared: SharedData | undefined;
+
+  constructor(private readonly link: GuessedLink) {}
+
+  /** @param begin - runs the start hooks of a call's own transaction, with `instead` in place of the statement */
+  startCall(begin: (instead: () => Promise<void>) => Promise<void>): Promise<void> {
+    return this.start.noteCallStart(this.link, begin);
+  }
+
+  /** The runner that subscribers see for work in a level. Inside a runner's transaction it is that runner, whose rollback undoes the work. */
+  runnerAt(level: Level): Runner {
+    return this.ownerAt(level)?.runner ?? this.link.runner;
+  }
+
+  /** Notes a query of the main runner. */
+  noteQuery(query: string, parameters: unknown): void {
+    this.start.noteQuery(query, parameters);
+  }
+
+  private ownerAt(level: Level): RunnerGuesses | undefined {
+    for (let each: Level | undefined = level; each !== undefined; each = each.parent) {
+      const owner = each.state === 'open' ? this.owners?.get(each) : undefined;
+      if (owner !== undefined) return owner;
+    }
+    return undefined;
+  }
+}
+
+/** The delayed end event of a runner's outermost commit. `../joining/pending-ends.ts` says what the members mean. */
+export interface GuessedEnd {
+  readonly tell: (isCommit: boolean, broadcast: () => Promise<void>) => Promise<void>;
+  readonly rollsBackFirst: () => boolean;
+  readonly afterAll: () => void;
+}
+
+/** What is known about the hooks of one joined runner, other than the main one. */
+export class RunnerGuesses {
+  readonly data: RunnerData;
+  /** Set once start hooks with guards have sent a query for this runner. */
+  settings: RunnerSettings | undefined;
+  /** Whether a hook has read `transactionDepth` before its commit. That hook may wait for depth 1, which only the main runner has. */
+  wasAskedForDepth = false;
+  /** Whether an event has named it in place of the main runner. A begin may then be a subscriber's. */
+  private hasStoodIn = false;
+
+  constructor(
+    private readonly link: GuessedLink,
+    private readonly ofTransaction: TransactionGuesses,
+    readonly runner: Runner,
+  ) {
+    this.data = new RunnerData((ofTransaction.shared ??= new SharedData()), link.runner);
+  }
+
+  /** The runner that its events name outside a transaction of its own. Undefined for itself. */
+  runnerOfEvents(): Runner | undefined {
+    const { data, link, ofTransaction } = this;
+    if (data.isSeparate) return undefined;
+    const main = link.runner;
+    const mayHaveOwner = ofTransaction.owners !== undefined && data.isUntouched;
+    const shown = mayHaveOwner ? ofTransaction.runnerAt(link.transaction.level) : main;
+    if (shown !== main || main.data === data.current) return shown;
+    this.hasStoodIn ||= data.isUntouched;
+    return undefined;
+  }
+
+  noteQuery(query: string, parameters: unknown, phase: Phase): void {
+    this.ofTransaction.noteQuery(query, parameters);
+    if (phase === 'beginning' && this.data.isSeparate) this.settings ??= this.makeSettings();
+  }
+
+  /**
+   * Begins its outermost transaction, with its own `data` if the hooks allow that.
+   *
+   * @param isInSave - whether a `save()` on this runner is running
+   */
+  begin<T>(begin: () => Promise<T>, isInSave: boolean): Promise<T> {
+    const own = this.data.isSeparate ? undefined : this.makeOwnData(isInSave);
+    return own === undefined ? begin() : this.data.separateFor(begin, own, this.ofTransaction.start);
+  }
+
+  /** Its outermost transaction has begun. Returns a promise if the connection still has to get the runner's settings. */
+  noteBegun(level: Level): Promise<void> | undefined {
+    if (this.data.isSeparate) (this.ofTransaction.owners ??= new WeakMap()).set(level, this);
+    return this.settings?.confine(this.link.transaction, level);
+  }
+
+  /** Its outermost transaction was committed, and there are subscribers. */
+  noteCommit(): GuessedEnd {
+    const { data, link } = this;
+    if (this.wasAskedForDepth) data.moveEventsToMain();
+    const toRelease = link.transaction.isOpen && this.lacksWrapper('release');
+    const rollsBackFirst = (): boolean => this.settings !== undefined && !link.transaction.isCommitted;
+    return {
+      tell: (isCommit, broadcast) => {
+        const settings = isCommit || rollsBackFirst() ? this.settings : undefined;
+        return settings?.tellEnd(broadcast, Object(data.current) as Data) ?? broadcast();
+      },
+      rollsBackFirst,
+      afterAll: () => data.passOnEvents(toRelease),
+    };
+  }
+
+  /** Its outermost transaction was rolled back, and there are subscribers. */
+  noteRollback(): void {
+    if (!this.data.isSeparate) this.link.source.warnOnce(ROLLBACK_WITH_SHARED_DATA);
+  }
+
+  release(): void {
+    this.data.release();
+  }
+
+  /** Decides about sharing. Undefined if the `data` stays shared. */
+  private makeOwnData(isInSave: boolean): Data | undefined {
+    const { data, link } = this;
+    const { start } = this.ofTransaction;
+    if (isInSave || this.hasStoodIn || start.guardsSetUp(link.family)) return undefined;
+    if (this.lacksWrapper('commitTransaction') || link.source.dataSource.subscribers.some(mentionsDepth))
+      return undefined;
+    start.passProperties(link.host, this.runner);
+    let sample: Data | undefined;
+    const ofNewRunner = (): Data => (sample ??= (link.source.sampleRunner()?.data ?? {}) as Data);
+    if (data.isAssigned) return data.makeOwn(start, ofNewRunner);
+    if (data.isHandedOver || hasClass(data.current)) return undefined;
+    const own = data.makeOwn(start, ofNewRunner);
+    // Only a new runner shows whether the application gives all runners one object.
+    return (data.hasMoreThan(own, start) ? ofNewRunner() : sample) === data.current ? undefined : own;
+  }
+
+  private makeSettings(): RunnerSettings | undefined {
+    const { link } = this;
+    const queries = this.ofTransaction.start.guardedQueries;
+    return queries && new RunnerSettings(link.family, () => (link.ended?.runner ?? link).connect(), queries);
+  }
+
+  /** Whether the application's wrapper of a method runs only for the host, and not for this runner. */
+  private lacksWrapper(method: 'commitTransaction' | 'release'): boolean {
+    return isWrapped(this.link.host, method) && !Object.hasOwn(this.runner, method);
+  }
+}
+
+/** Before a subscriber first runs, only its source can tell whether it waits for depth 1. */
+function mentionsDepth({ beforeTransactionCommit: hook, constructor }: Readonly<Data>): boolean {
+  return (
+    typeof hook === 'function' &&
+    (DEPTH_CHECK.test(String(hook)) || String(constructor).includes('transactionDepth'))
+  );
+}
+
+/** Also matches the usual names of a helper function that reads the depth. */
+const DEPTH_CHECK = /depth|outermost|nested|toplevel/i;
