@@ -12,25 +12,33 @@
  * | A start hook that misses a value in `data` and then sets it has a guard. If it changes more than settings, the `data` stays shared | 0.4.0: a temporary table that is created once | the same. With an unseen guard, the set-up runs again |
  * | A `data` with a class, or one that the application gives to several runners, must stay one object | 0.4.0: a context with private fields | a runner's rollback loses events, with a warning |
  * | A begin during a `save()`, or on a runner that an event has named, is a subscriber's. The `data` stays shared | 0.4.0: a subscriber with a transaction of its own | the same |
- * | A start hook with a guard that only changes settings may run again, if those are restored (`runner-settings.ts`) | 0.4.0: a tenant that is set once, and reset at the end | extra statements. With an unseen guard, the runner's tenant stays |
+ * | A start hook with a guard that only changes settings may run again, if those are restored (`runner-settings.ts`) | 0.4.0: a tenant that is set once, and reset at the end | extra statements. With an unseen guard, the runner's tenant stays, with a warning |
  * | What hooks have stored up to the call's start is context, and an empty collection is for events (`start-data.ts`) | 0.4.0: a tenant that a wrapper puts into `data` | a runner lacks a value, or shares a list |
  * | What is set through a runner before its begin belongs to that runner (`runner-data.ts`) | 0.4.0: `runner.data.user = …` | other runners lack the value |
- * | A hook that reads the depth at a runner's commit waits for depth 1. The runner's events move to the main runner | 0.4.0: an outbox whose helper reads the depth | events that lie deeper in `data` are lost |
+ * | A hook that reads the depth at a runner's commit waits for depth 1. The runner's events move to the main runner | 0.4.0: an outbox whose helper reads the depth | events that lie deeper in `data` are lost, with a warning |
  * | Events that no subscriber has taken are for a wrapper of `release()`, or for the owner of the original list | 0.4.0: events that are published at the release, or by the request | events that lie deeper in `data` are lost |
  * | A late wrapper of `createQueryRunner()` may get joined runners, unless it wraps a step of a connection's life (`late-wrappers.ts`) | 0.3.0: a wrapper that gives each runner another tenant | a runner for a second tenant has the call's |
  *
  * The first five guesses decide about sharing, in `RunnerGuesses.makeOwnData`. `warnings.ts` tells of the faults that remain.
  * Change a guess, or add one, only for a program from a user or from public code.
  */
+import { holderAround } from '../../../core/tree/frames.js';
 import type { Level } from '../../../transactions/level.js';
+import { levelsAround } from '../../../transactions/transaction.js';
 import { isWrapped } from '../hooks.js';
-import type { Runner } from '../private-members.js';
+import { depthOf, textOfQuery, type Runner } from '../private-members.js';
 import { type Data, hasClass } from './data-values.js';
 import type { GuessedLink } from './guessed-link.js';
 import { RunnerData, SharedData } from './runner-data.js';
 import { type Phase, RunnerSettings } from './runner-settings.js';
 import { StartData } from './start-data.js';
-import { ROLLBACK_WITH_SHARED_DATA } from './warnings.js';
+import {
+  changesSettings,
+  COMMIT_REPLACED,
+  DEPTH_WITH_OWN_DATA,
+  ROLLBACK_WITH_SHARED_DATA,
+  SETTING_STAYS,
+} from './warnings.js';
 
 /** What is known about the hooks of one transaction. */
 export class TransactionGuesses {
@@ -39,12 +47,22 @@ export class TransactionGuesses {
   owners: WeakMap<Level, RunnerGuesses> | undefined;
   /** Undefined until the transaction has a second runner. */
   shared: SharedData | undefined;
+  /** The main runner's `commitTransaction` before any hook has seen that runner. */
+  private commitAtStart: unknown;
+  /** The number of running events of inner transactions that are told outside their savepoints. */
+  private innerEvents = 0;
 
   constructor(private readonly link: GuessedLink) {}
 
   /** @param begin - runs the start hooks of a call's own transaction, with `instead` in place of the statement */
   startCall(begin: (instead: () => Promise<void>) => Promise<void>): Promise<void> {
+    this.commitAtStart = commitOf(this.link.runner);
     return this.start.noteCallStart(this.link, begin);
+  }
+
+  /** A call commits its own transaction through the host, so a replacement on the main runner never runs. */
+  noteCallCommit(): void {
+    if (commitOf(this.link.runner) !== this.commitAtStart) this.link.source.warnOnce(COMMIT_REPLACED);
   }
 
   /** The runner that subscribers see for work in a level. Inside a runner's transaction it is that runner, whose rollback undoes the work. */
@@ -52,9 +70,41 @@ export class TransactionGuesses {
     return this.ownerAt(level)?.runner ?? this.link.runner;
   }
 
+  /** Tells an event before the savepoint of an inner transaction, or after it. The queries of its hooks belong to that transaction. */
+  tellInner(tell: () => Promise<void>): Promise<void> {
+    if (!this.link.transaction.hasLocks) return tell();
+    const over = (): void => void (this.innerEvents -= 1);
+    this.innerEvents += 1;
+    const told = tell();
+    Promise.resolve(told).then(over, over);
+    return told;
+  }
+
   /** Notes a query of the main runner. */
-  noteQuery(query: string, parameters: unknown): void {
+  noteQuery(query: string, parameters: unknown, level?: Level): void {
+    if (this.noteChange(query, parameters, level) && this.isInner(level))
+      this.link.source.warnOnce(SETTING_STAYS);
+  }
+
+  /** Notes a query of any runner. Returns whether it changes a setting unlike the call's start, and no runner around it restores that. */
+  noteChange(query: string, parameters: unknown, level?: Level): boolean {
+    const { transaction, family } = this.link;
     this.start.noteQuery(query, parameters);
+    if (!transaction.hasLocks || !transaction.isOpen) return false;
+    const sql = textOfQuery(query);
+    if (!changesSettings(sql, family) || this.start.hasSent(query, parameters)) return false;
+    return this.ownerAt(level ?? transaction.level)?.settings?.restores(sql, parameters, 'open') !== true;
+  }
+
+  /** Whether the running code is in a transaction inside a transactional call. The call itself may be in a savepoint. */
+  isInner(level = this.link.transaction.level): boolean {
+    const { transaction, host } = this.link;
+    const call = levelsAround().findLast(
+      (frame) =>
+        frame.transaction === transaction && frame.joinsAllQueries && frame.node.call === holderAround(frame),
+    );
+    // A savepoint that TypeORM begins on the application's own runner is no level.
+    return call !== undefined && (level !== call.node || this.innerEvents > 0 || depthOf(host) > 1);
   }
 
   private ownerAt(level: Level): RunnerGuesses | undefined {
@@ -82,6 +132,10 @@ export class RunnerGuesses {
   wasAskedForDepth = false;
   /** Whether an event has named it in place of the main runner. A begin may then be a subscriber's. */
   private hasStoodIn = false;
+  /** Its `commitTransaction` before an event has named it outside a transaction of its own. */
+  private commitAtEvent: unknown;
+  /** Whether it has changed a setting before its begin, when it could still have been the runner of `dataSource.query()`. */
+  private hasChangedSetting = false;
 
   constructor(
     private readonly link: GuessedLink,
@@ -100,12 +154,18 @@ export class RunnerGuesses {
     const shown = mayHaveOwner ? ofTransaction.runnerAt(link.transaction.level) : main;
     if (shown !== main || main.data === data.current) return shown;
     this.hasStoodIn ||= data.isUntouched;
+    this.commitAtEvent ??= commitOf(this.runner);
     return undefined;
   }
 
-  noteQuery(query: string, parameters: unknown, phase: Phase): void {
-    this.ofTransaction.noteQuery(query, parameters);
+  noteQuery(query: string, parameters: unknown, level: Level, phase: Phase): void {
+    const { link, ofTransaction } = this;
+    const changes = ofTransaction.noteChange(query, parameters, level);
     if (phase === 'beginning' && this.data.isSeparate) this.settings ??= this.makeSettings();
+    if (!changes || this.settings?.restores(textOfQuery(query), parameters, phase) === true) return;
+    if (phase !== 'outside' || this.data.isSeparate || ofTransaction.isInner(level))
+      link.source.warnOnce(SETTING_STAYS);
+    else this.hasChangedSetting = true;
   }
 
   /**
@@ -114,6 +174,7 @@ export class RunnerGuesses {
    * @param isInSave - whether a `save()` on this runner is running
    */
   begin<T>(begin: () => Promise<T>, isInSave: boolean): Promise<T> {
+    if (this.hasChangedSetting) this.link.source.warnOnce(SETTING_STAYS);
     const own = this.data.isSeparate ? undefined : this.makeOwnData(isInSave);
     return own === undefined ? begin() : this.data.separateFor(begin, own, this.ofTransaction.start);
   }
@@ -127,7 +188,10 @@ export class RunnerGuesses {
   /** Its outermost transaction was committed, and there are subscribers. */
   noteCommit(): GuessedEnd {
     const { data, link } = this;
-    if (this.wasAskedForDepth) data.moveEventsToMain();
+    if (this.wasAskedForDepth && data.isSeparate) {
+      link.source.warnOnce(DEPTH_WITH_OWN_DATA);
+      data.moveEventsToMain();
+    }
     const toRelease = link.transaction.isOpen && this.lacksWrapper('release');
     const rollsBackFirst = (): boolean => this.settings !== undefined && !link.transaction.isCommitted;
     return {
@@ -145,7 +209,10 @@ export class RunnerGuesses {
     if (!this.data.isSeparate) this.link.source.warnOnce(ROLLBACK_WITH_SHARED_DATA);
   }
 
-  release(): void {
+  /** @param hadTransaction - whether its user has begun or ended a transaction. A repository does neither. */
+  release(hadTransaction: boolean): void {
+    if (!hadTransaction && this.commitAtEvent !== undefined && this.commitAtEvent !== commitOf(this.runner))
+      this.link.source.warnOnce(COMMIT_REPLACED);
     this.data.release();
   }
 
@@ -188,3 +255,7 @@ function mentionsDepth({ beforeTransactionCommit: hook, constructor }: Readonly<
 
 /** Also matches the usual names of a helper function that reads the depth. */
 const DEPTH_CHECK = /depth|outermost|nested|toplevel/i;
+
+function commitOf(runner: Runner): unknown {
+  return Reflect.get(runner, 'commitTransaction');
+}

@@ -58,6 +58,13 @@ export class RunnerSettings {
     return result;
   }
 
+  /** Whether the end of the runner's savepoint takes back what a statement changes. */
+  restores(sql: string, parameters: unknown, phase: Phase): boolean {
+    const names = this.dialect.namesIn(sql, Array.isArray(parameters) ? parameters : []);
+    const isKept = (name: string): boolean => this.aside.some(([kept]) => kept === name);
+    return names.length > 0 && (phase === 'beginning' || names.every(isKept));
+  }
+
   /** Gives the connection the runner's values until its outermost savepoint ends. */
   async confine(transaction: Transaction, level: Level): Promise<void> {
     const { savepoint } = level;

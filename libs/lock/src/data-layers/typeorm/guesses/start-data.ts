@@ -1,3 +1,4 @@
+import { isDeepStrictEqual } from 'node:util';
 import { changesMoreThanSettings } from '../../../sql/connection-settings.js';
 import type { SqlFamily } from '../../../sql/statements.js';
 import { hasStartSubscribers } from '../hooks.js';
@@ -15,6 +16,13 @@ interface Entry {
   readonly isNew: boolean;
 }
 
+interface Sent {
+  readonly query: string;
+  readonly parameters: unknown;
+  /** Whether a wrapper has sent it on the host. Wrappers don't run again for a joined runner. */
+  readonly isOfHost: boolean;
+}
+
 /**
  * What the application's hooks have put on a transaction's runner up to its start, such as a tenant. A runner that begins a
  * transaction inside inherits that, because the wrappers don't run for it. It inherits nothing that came later, such as events.
@@ -23,14 +31,17 @@ export class StartData {
   isComplete = false;
   /** The names that the start hooks have looked for, and not found. Undefined if that is unknown. */
   private missed: ReadonlySet<PropertyKey> | undefined;
-  private queries: StartQuery[] | undefined;
+  private sent: Sent[] | undefined;
   private wrappers: Map<PropertyKey, Entry> | undefined;
   private subscribers: Map<PropertyKey, Entry> | undefined;
   private properties: readonly PropertyKey[] = [];
 
   /** The queries of the start hooks, if those may have guards. */
   get guardedQueries(): readonly StartQuery[] | undefined {
-    return this.mayHaveGuards ? this.queries : undefined;
+    const queries = (this.sent ?? []).flatMap(({ query, parameters, isOfHost }): StartQuery[] =>
+      isOfHost ? [] : [[textOfQuery(query), Array.isArray(parameters) ? parameters : []]],
+    );
+    return queries.length > 0 && this.mayHaveGuards ? queries : undefined;
   }
 
   /** Whether a start hook may have stored a **guard**: a value that it looks for first, so that it skips a nested transaction. */
@@ -98,12 +109,15 @@ export class StartData {
     if (runner.data === data) this.missed = missed;
   }
 
-  noteQuery(query: string, parameters: unknown): void {
-    if (this.isComplete) return;
-    const sql = textOfQuery(query);
+  noteQuery(query: string, parameters: unknown, isOfHost = false): void {
     // TypeORM sends those two itself.
-    if (sql.startsWith('START TRANSACTION') || sql.startsWith('SET TRANSACTION')) return;
-    (this.queries ??= []).push([sql, Array.isArray(parameters) ? parameters : []]);
+    if (this.isComplete || /^(?:START|SET) TRANSACTION/.test(textOfQuery(query))) return;
+    (this.sent ??= []).push({ query, parameters: parameters ?? [], isOfHost });
+  }
+
+  hasSent(query: string, parameters: unknown): boolean {
+    const wanted = [query, parameters ?? []];
+    return this.sent?.some((each) => isDeepStrictEqual([each.query, each.parameters], wanted)) === true;
   }
 
   noteProperties(runner: object): void {
