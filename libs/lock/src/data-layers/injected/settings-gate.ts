@@ -23,6 +23,7 @@ import { Slot } from '../../transactions/connection-queue.js';
 import { ownFrame } from '../../transactions/handle-gate.js';
 import type { LayerLink } from '../../transactions/layers/layer-link.js';
 import type { Level } from '../../transactions/level.js';
+import { sendAndRestore } from '../../transactions/send-and-restore.js';
 
 interface Scope {
   /** In the order of their changes. */
@@ -158,13 +159,7 @@ export class SettingsGate<Tx> implements ParameterGate<Tx> {
     const link = this.link();
     const back = writeSettings([...(await this.read([...values.keys()]))].reverse());
     await link.send(writeSettings([...values]));
-    const result = await send().catch(async (error: unknown) => {
-      // After an error of the database this fails too, and the rollback that must follow sets the values.
-      await link.send(back).catch(() => undefined);
-      throw error;
-    });
-    await link.send(back);
-    return result;
+    return sendAndRestore(send, () => link.send(back));
   }
 
   private async read(names: readonly string[]): Promise<SettingValues> {

@@ -18,6 +18,7 @@ import {
 import { rowsOf } from '../../../sql/rows.js';
 import type { SqlFamily } from '../../../sql/statements.js';
 import type { Level } from '../../../transactions/level.js';
+import { sendAndRestore } from '../../../transactions/send-and-restore.js';
 import type { Transaction } from '../../../transactions/transaction.js';
 import { type Data, membersOf } from './data-values.js';
 import type { StartQuery } from './start-data.js';
@@ -48,14 +49,7 @@ export class RunnerSettings {
     const isAlone = !this.isShown && phase !== 'open';
     await this.show(true);
     if (phase === 'beginning') await this.note(sql, Array.isArray(parameters) ? parameters : []);
-    if (!isAlone) return send();
-    const result = await send().catch(async (error: unknown) => {
-      // On PostgreSQL this fails too, and the rollback that must follow sets the values.
-      await this.show(false).catch(() => undefined);
-      throw error;
-    });
-    await this.show(false);
-    return result;
+    return isAlone ? sendAndRestore(send, () => this.show(false)) : send();
   }
 
   /** Whether the end of the runner's savepoint takes back what a statement changes. */
