@@ -62,6 +62,15 @@ describe('validateEnvironment', () => {
     expect(() => validateEnvironment({ REDIS_URLS: 'http://:secret@redis' })).toThrow(/^(?!.*secret)/s);
   });
 
+  it('accepts the host names of Docker Compose, which may have underscores', () => {
+    const variables = {
+      REDIS_URL: 'redis://my_redis:6379',
+      REDIS_URLS: 'redis://redis_1,redis://redis_2,redis://redis_3',
+      POSTGRES_URL: 'postgres://shop:secret@shop_db_1:5432/shop',
+    };
+    expect(validateEnvironment(variables)).toMatchObject(variables);
+  });
+
   it.each(['redis://:secret@redis:6379/2', 'rediss://redis.example.com'])('accepts %s for Redis', (url) => {
     expect(validateEnvironment({ POSTGRES_URL, REDIS_URL: url }).REDIS_URL).toBe(url);
   });

@@ -86,5 +86,5 @@ function WholeNumber(name: string, least: number, most: number): PropertyDecorat
 
 function Address(name: string, protocols: string[], example: string): PropertyDecorator {
   const options = { message: `${name} must be an address such as ${example}` };
-  return IsUrl({ protocols, require_protocol: true, require_tld: false }, options);
+  return IsUrl({ protocols, require_protocol: true, require_tld: false, allow_underscores: true }, options);
 }

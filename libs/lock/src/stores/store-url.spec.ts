@@ -8,6 +8,8 @@ describe('readStoreUrl', () => {
     [' "redis://host:6379" \n', 'redis://host:6379'],
     ["'REDISS://host'", 'rediss://host'],
     ['valkey://host/2', 'redis://host/2'],
+    ['redis://my_redis:6379', 'redis://my_redis:6379'],
+    ['postgres://app@my_db/shop', 'postgres://app@my_db/shop'],
     ['valkeys://host', 'rediss://host'],
     ['redis://host?password=a@b', 'redis://host?password=a@b'],
     ['redis://?path=/run/redis.sock', 'redis://?path=/run/redis.sock'],
