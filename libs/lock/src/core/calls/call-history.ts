@@ -10,6 +10,9 @@ export const STEPS = 90;
 /** The time that the history covers (milliseconds). */
 export const FIFTEEN_MINUTES = STEP * STEPS;
 
+/** How long a call that was turned away counts as waiting (milliseconds). */
+export const RECENT = 60_000;
+
 /** From this number of rows on, only templates of methods get their own. All others share one. */
 const MAX_TEMPLATES = 100;
 /** Maximum number of these rows for keys without a colon, such as UUIDs: millions of them would hide the templates. */
@@ -97,6 +100,7 @@ export class CallHistory {
     const closedUntil = takenAt + facts.request.holdAtLeast;
     const now = performance.now();
     template.holding -= 1;
+    this.contended.get(key)?.served(now);
     if (isLost) this.losses.push({ key, label, from: takenAt, to: now, isForced });
     else template.holds.add(now - takenAt);
     const outcome = template.isJob ? outcomeOf(call, isLost) : undefined;
@@ -114,7 +118,9 @@ export class CallHistory {
     contended.refused(call.startedAt, now);
     const held = call.facts.request.waitTime > 0 ? call.held : undefined;
     contended.turnedAway.push({ key, label, from: call.startedAt, to: now, held });
+    // Another server may win each run of a job, and a `holdAtLeast` like this call's keeps a lock on purpose.
     if (call.template.isJob) call.template.skips.push({ key, label, from: now, to: now });
+    else contended.missed(call.startedAt, call.facts.request.holdAtLeast, now);
   }
 
   /** A job was skipped without a call for its key. */
@@ -231,10 +237,30 @@ export function limitOf({ limit = 1 }: Pick<LockRequest, 'limit'>): number {
 export class ContendedKey extends Activity {
   readonly template: string;
   readonly turnedAway = new Ring<PastCall>(MAX_TURNED_AWAY);
+  private servedAt = -Infinity;
+  /** The refusals since a call was served. A minute without any ends them, because the lock may have been free meanwhile. */
+  private refusals: { readonly from: number; to: number } | undefined;
 
   constructor(event: LockEvent) {
     super();
     this.template = templateOf(event);
+  }
+
+  served(now: number): void {
+    this.servedAt = now;
+    this.refusals = undefined;
+  }
+
+  /** @param excused - milliseconds at the start of the refusals that don't count */
+  missed(startedAt: number, excused: number, now: number): void {
+    if (this.refusals !== undefined && startedAt - this.refusals.to < RECENT) this.refusals.to = now;
+    else this.refusals = { from: Math.max(startedAt, this.servedAt) + excused, to: now };
+  }
+
+  /** For how long this process has had all its calls refused (milliseconds). */
+  refusedFor(now: number): number {
+    const { refusals } = this;
+    return refusals !== undefined && now - refusals.to < RECENT ? Math.max(0, now - refusals.from) : 0;
   }
 }
 

@@ -15,6 +15,8 @@ export interface Lane extends LockLane {
   readonly waitsFor?: readonly string[];
   /** How long ago a call waited for it in vain, and the locks that such calls held. */
   readonly timeouts?: readonly Pick<AgedCall, 'to' | 'held'>[];
+  /** For how long all calls of this process have been refused. Only where other processes can't be asked. */
+  readonly refusedFor?: number;
   /** Whether its holder is a leader. */
   readonly isLed?: boolean;
   /** Whether it was lost lately, or its holder goes on without it. */
@@ -97,6 +99,7 @@ export function laneOf(parts: LaneParts): Lane {
     queue,
     waitsFor: holders.length + waiting === 0 ? [] : awaitedOf(reports, past),
     timeouts: reports.flatMap(({ turnedAway }) => turnedAway.filter(({ held }) => held !== undefined)),
+    refusedFor: parts.hasPeers ? undefined : reports[0]?.refusedFor,
     isLed: isLed(holders, queue),
     isLost: forced.length > 0,
     isReleased: (forced.length > 0 && !forced.includes(false)) || undefined,

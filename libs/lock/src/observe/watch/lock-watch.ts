@@ -271,6 +271,7 @@ function pictureOf({
   isLed: _4,
   isLost: _5,
   siblings: _6,
+  refusedFor: _7,
   ...picture
 }: Lane): LockLane {
   return picture;

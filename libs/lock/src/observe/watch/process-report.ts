@@ -1,6 +1,7 @@
 import { hostname } from 'node:os';
 import {
   FIFTEEN_MINUTES,
+  RECENT,
   STEP,
   STEPS,
   increase,
@@ -26,7 +27,7 @@ import type {
   TemplateSummary,
   WaiterReport,
 } from './question.js';
-import { MIN_CROWDED, RECENT } from './trouble.js';
+import { MIN_CROWDED } from './trouble.js';
 import { withPid } from './words.js';
 
 const MAX_CALLS = 100;
@@ -262,6 +263,7 @@ class ProcessReport {
       isComplete: holds.length < (history?.past.size ?? Infinity),
       steps: activity && this.withWaits(activity.steps(this.now), waiting),
       turnedAway: own === undefined ? [] : this.aged(this.recent(own.turnedAway)),
+      refusedFor: isClosed === true ? undefined : own?.refusedFor(this.now),
       lost: this.aged(lost).at(-1),
       isForced: allLost.length === 0 ? undefined : allLost.every(({ isForced }) => isForced === true),
       siblings: [...siblings].slice(-MAX_SIBLINGS).map(([sibling, calls]) => [sibling, this.aged(calls)]),

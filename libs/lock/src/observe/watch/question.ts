@@ -113,6 +113,8 @@ export interface KeyReport {
   /** Present when calls waited for it, or when it has no parameters. */
   readonly steps?: Steps;
   readonly turnedAway: readonly AgedCall[];
+  /** For how long all calls of the process have been refused. */
+  readonly refusedFor?: number;
   /** Other locks that its holders wait for, at age 0, or that they lately waited for in vain. */
   readonly awaited?: readonly (readonly [key: string, age: number])[];
   readonly lost?: AgedCall;

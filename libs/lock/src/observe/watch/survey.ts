@@ -1,5 +1,5 @@
 import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
-import { FIFTEEN_MINUTES, usualDuration } from '../../core/calls/call-history.js';
+import { FIFTEEN_MINUTES, RECENT, usualDuration } from '../../core/calls/call-history.js';
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { MAX_LISTED, type ListedProcess, type ListedWaiter } from '../../contracts/lock-list.js';
 import {
@@ -25,7 +25,6 @@ import {
   type SummaryQuestion,
   type TemplateSummary,
 } from './question.js';
-import { RECENT } from './trouble.js';
 import { serverOf, withPid } from './words.js';
 
 /** What all processes report about the locks of one strategy. */

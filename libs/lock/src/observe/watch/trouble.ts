@@ -1,4 +1,4 @@
-import { STEP } from '../../core/calls/call-history.js';
+import { RECENT, STEP } from '../../core/calls/call-history.js';
 import { isBehind, waitingBehind, type LockTrouble } from '../../contracts/lock-list.js';
 import { HELD_AT_LEAST } from '../../contracts/lock-strategy.js';
 import type { Lane } from './lane.js';
@@ -9,8 +9,6 @@ const STUCK_FACTOR = 3;
 /** A lock is crowded when calls wait for longer than this (milliseconds), and longer than two usual holds. */
 export const MIN_CROWDED = 1_000;
 const CROWDED_FACTOR = 2;
-/** How long a call that was turned away counts as waiting (milliseconds). */
-export const RECENT = 60_000;
 const RANKS: readonly LockTrouble[] = ['stuck', 'stuck behind', 'lost', 'crowded'];
 
 /**
@@ -82,11 +80,11 @@ function isContended(lane: Lane): boolean {
 
 /** Of several holders the latest one counts, because others still get in while one is quick. A leader holds its lock for long on purpose. */
 function isStuck(lane: Lane): boolean {
-  const { holders, waiters, rate, usualHold = 0 } = lane;
+  const { holders, waiters, rate, usualHold = 0, refusedFor = 0 } = lane;
   if (lane.isLed === true) return false;
   if (holders.length === 0 || holders.some(({ label }) => label === HELD_AT_LEAST)) return false;
-  // Where the store doesn't know since when, the lock is held for as long as calls wait for it, and none gets it.
-  const unchanged = rate > 0 ? 0 : longestWait(waiters);
+  // Where the store doesn't know since when, the lock is held for as long as calls wait for it or are refused, and none gets it.
+  const unchanged = Math.max(refusedFor, rate > 0 ? 0 : longestWait(waiters));
   const held = Math.min(...holders.map((holder) => holder.held ?? unchanged));
   return held > MIN_STUCK && held > STUCK_FACTOR * usualHold;
 }

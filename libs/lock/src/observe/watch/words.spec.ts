@@ -34,7 +34,14 @@ it.each([
 });
 
 it('names the worst lock, with the calls behind it', () => {
-  const stuck = { key: 'import', strategy: 'default', trouble: 'stuck', holders: [], waiting: 7 } as const;
+  const stuck = {
+    key: 'import',
+    strategy: 'default',
+    trouble: 'stuck',
+    holders: [],
+    waiting: 7,
+    rate: 0,
+  } as const;
   const behind = { ...stuck, key: 'catalog', trouble: 'stuck behind', behind: 'import', waiting: 4 } as const;
   const text = (...locks: Parameters<typeof troubleOf>[0]): string => {
     const { answer, rest } = troubleOf(locks) ?? { answer: '', rest: '' };
@@ -42,7 +49,8 @@ it('names the worst lock, with the calls behind it', () => {
   };
   expect(text(stuck, behind)).toBe('import is stuck. 11 calls wait behind it.');
   expect(text(behind, stuck)).toBe('catalog is stuck behind import. 4 calls wait behind it.');
-  expect(text({ ...stuck, trouble: 'crowded' })).toBe(
+  expect(text({ ...stuck, trouble: 'crowded' })).toBe('import is crowded. 7 calls wait.');
+  expect(text({ ...stuck, trouble: 'crowded', rate: 2 })).toBe(
     'import is crowded. 7 calls wait, but the queue is moving.',
   );
   expect(text({ ...stuck, waiting: 1 })).toBe('import is stuck. 1 call waits behind it.');

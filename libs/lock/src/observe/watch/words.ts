@@ -94,7 +94,7 @@ export interface Headline {
 
 type Lock = Pick<
   ListedLock,
-  'key' | 'strategy' | 'trouble' | 'isReleased' | 'behind' | 'holders' | 'waiting'
+  'key' | 'strategy' | 'trouble' | 'isReleased' | 'behind' | 'holders' | 'waiting' | 'rate'
 >;
 
 const STATES: Readonly<Record<LockTrouble, string>> = {
@@ -125,7 +125,7 @@ export function troubleOf(locks: readonly Lock[]): Headline | undefined {
   const rest = {
     stuck: `${waiting} behind it.`,
     'stuck behind': `${waiting} behind it.`,
-    crowded: `${waiting}, but the queue is moving.`,
+    crowded: worst.rate > 0 ? `${waiting}, but the queue is moving.` : `${waiting}.`,
     lost:
       worst.isReleased === true
         ? 'Its holder may still be running.'
