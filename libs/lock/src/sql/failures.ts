@@ -20,6 +20,17 @@ export function hasCode(error: unknown, code: number | string): boolean {
   return codesOf(error).includes(String(code));
 }
 
+/** The codes of PostgreSQL, then those of MySQL and MariaDB, for a wrong database, user or password. */
+const REFUSED_LOGIN = ['3D000', '28000', '28P01', 1044, 1045, 1049, 1102, 1698];
+
+/** PgBouncer has one code for all its errors, and pg has none for a missing password. */
+const REFUSED_LOGIN_TEXT = /no such (database|user)|authentication failed|client password must be/;
+
+/** Whether the server runs, but lacks the database or refuses the user. */
+export function isRefusedLogin(error: unknown): boolean {
+  return REFUSED_LOGIN.some((code) => hasCode(error, code)) || REFUSED_LOGIN_TEXT.test(errorText(error));
+}
+
 function codesOf(error: unknown): readonly string[] {
   return wrappedErrorsOf(error).flatMap(({ originalCode, errno, code }) =>
     [originalCode, errno, code].map(String),

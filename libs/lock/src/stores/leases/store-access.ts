@@ -5,6 +5,12 @@ import type { LeaseAnswer, LeaseClaim, LeaseStore, StoredLease } from './lease-s
 const MIN_REPEAT_MS = 100;
 const MAX_REPEAT_MS = 2_000;
 
+/** A store of the library that knows which of its failures won't end by themselves. */
+export interface AdvisingStore extends LeaseStore {
+  /** What to do about a failure. Undefined if waiting for the store helps. */
+  adviceOn?(failure: unknown): string | undefined;
+}
+
 /** A store as the strategy uses it: with margins for clocks, the library's errors, and repeats of failed releases. */
 export class StoreAccess {
   /** The releases that will be repeated, by their timers. */
@@ -14,7 +20,7 @@ export class StoreAccess {
 
   /** @param timeout - milliseconds after which an operation counts as failed. Absent if the store has its own limit. */
   constructor(
-    private readonly store: LeaseStore,
+    private readonly store: AdvisingStore,
     readonly strategy: string,
     private readonly timeout?: number,
   ) {}
@@ -88,7 +94,9 @@ export class StoreAccess {
   }
 
   unavailable(key: string | undefined, reason: string, cause?: unknown): LockUnavailableError {
-    const message = `${reason.replace(/\.$/, '')}. Calls work again when ${this.store.name ?? 'the store'} does.`;
+    const advice =
+      this.store.adviceOn?.(cause) ?? `Calls work again when ${this.store.name ?? 'the store'} does.`;
+    const message = `${reason.replace(/\.$/, '')}. ${advice}`;
     return new LockUnavailableError(message, { key, strategy: this.strategy, cause });
   }
 

@@ -34,7 +34,7 @@ export class QuorumStore implements LeaseStore {
     } catch (failure) {
       const { mostRefused, reason } = await this.quorum.votesOf(failure);
       if (mostRefused) return false;
-      const next = 'Extending failed, and the lock is held until lease.signal aborts';
+      const next = 'Extending failed, and the lock is held until lease.signal aborts.';
       throw this.quorum.unavailable(key, reason, next);
     }
     this.locks.set(owner, lock);
@@ -50,7 +50,7 @@ export class QuorumStore implements LeaseStore {
     } catch (failure) {
       const { mostAnswered, reason } = await this.quorum.votesOf(failure);
       if (mostAnswered) return;
-      throw this.quorum.unavailable(key, reason, 'The release is not confirmed: the lock expires by itself');
+      throw this.quorum.unavailable(key, reason, 'The release is not confirmed: the lock expires by itself.');
     }
   }
 

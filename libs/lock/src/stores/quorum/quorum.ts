@@ -10,7 +10,13 @@ import { withoutSecrets } from '../../contracts/secrets.js';
 import { EvictionWatch, fieldsOf } from '../redis-server/evictions.js';
 import { checkCommandTimeout, newRedis } from '../redis-server/ioredis.js';
 import { addressOf, followLogin, type CurrentOptions } from '../redis-server/redis-address.js';
-import { isErrorReply, MissingRights, refusedIn, tryCommands } from '../redis-server/refusals.js';
+import {
+  adviceOnRefusal,
+  isErrorReply,
+  MissingRights,
+  refusedIn,
+  tryCommands,
+} from '../redis-server/refusals.js';
 
 /** One master. */
 export interface QuorumNode {
@@ -265,10 +271,10 @@ export class Quorum {
   unavailable(
     key: string,
     reason: string,
-    next = 'Calls work again when a majority answers',
+    next: string = adviceOnRefusal(reason) ?? 'Calls work again when a majority answers.',
   ): LockUnavailableError {
     const { length } = this.clients;
-    const message = `${this.majority} of its ${length} nodes have to answer in time, but ${reason}. ${next}.`;
+    const message = `${this.majority} of its ${length} nodes have to answer in time, but ${reason}. ${next}`;
     return new LockUnavailableError(message, { key, strategy: this.strategy });
   }
 

@@ -38,6 +38,23 @@ export function refusedBy(answer: unknown): 'command' | 'key' | 'channel' | unde
   return (object as 'key' | 'channel' | undefined) ?? 'command';
 }
 
+/** What to do about a failure that won't end by itself. Undefined for all others. */
+export function adviceOnRefusal(message: string): string | undefined {
+  if (refusedBy(message) !== undefined) {
+    return "Redis refuses something that the lock needs. Restart the application to learn what, or read Redis' ACL LOG.";
+  }
+  if (/WRONGPASS|NOAUTH/.test(message)) {
+    return 'Check user and password. In a URL, % begins an escape, and is written as %25.';
+  }
+  if (/DB index is out of range/i.test(message)) {
+    return 'Redis has no database of this number: check db, or the end of the URL. Most servers have 0 to 15, some only 0.';
+  }
+  if (/self.signed|unable to (verify|get).* certificate/i.test(message)) {
+    return "Give the certificate of the server's authority as options: { tls: { ca } }.";
+  }
+  return undefined;
+}
+
 /** The commands that were refused for that reason. */
 export function refusedIn(answers: Answers, reason: ReturnType<typeof refusedBy>): string[] {
   return [...answers].filter(([, answer]) => refusedBy(answer) === reason).map(([command]) => command);

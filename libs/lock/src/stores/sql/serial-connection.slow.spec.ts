@@ -200,7 +200,9 @@ it('sqlLock refuses a replica of MariaDB, though its account may write there', a
   const { url } = await startMariadb({ args: ['--read-only'] });
   const locks = new SqlLocks();
   const lock = await locks.open({ url });
-  await expect(lock.acquire(wish('job', ONCE))).rejects.toThrow(/unavailable.*read-only.*primary/);
+  await expect(lock.acquire(wish('job', ONCE))).rejects.toThrow(
+    /unavailable.*read-only.*address of the primary\.$/,
+  );
   await query(url, 'SET GLOBAL read_only = 0');
   expect(await outcome(lock.acquire(wish('job', ONCE)))).toBe('fine');
   await locks.close();

@@ -20,10 +20,11 @@ import {
 } from '../../contracts/lock-error.js';
 import { HELD_AT_LEAST, type LockHolder, type LockState } from '../../contracts/lock-strategy.js';
 import { maskSecrets } from '../../contracts/secrets.js';
-import type { LeaseAnswer, LeaseClaim, LeaseStore, StoredLease } from '../leases/lease-store.js';
+import type { LeaseAnswer, LeaseClaim, StoredLease } from '../leases/lease-store.js';
 import { processOf } from '../leases/owners.js';
+import type { AdvisingStore } from '../leases/store-access.js';
 import { isTableError } from '../../contracts/table-errors.js';
-import { errorText } from '../../sql/failures.js';
+import { errorText, isRefusedLogin } from '../../sql/failures.js';
 import { leaseRowOf, type LeaseRow, type LeaseTable } from '../../sql/lease-table.js';
 import { lockIdentity } from '../../sql/lock-table.js';
 import { failureIn, type SqlDriver } from './drivers/driver.js';
@@ -42,6 +43,8 @@ const MAX_RENEWAL_WAIT_MS = 500;
 
 const LIST_PAGE = 1_000;
 
+const CHECK_URL = 'Check the URL or options of sqlLock(): the database, the user and the password.';
+
 /** The checked options of `sqlLock()`. All durations are milliseconds. */
 export interface SqlSettings extends TableSettings {
   readonly timeout: number;
@@ -57,7 +60,7 @@ interface Ready {
   readonly renewals: LeaseRows;
 }
 
-export class SqlStore implements LeaseStore {
+export class SqlStore implements AdvisingStore {
   readonly name: string;
   readonly fencing = true;
   readonly queues = true;
@@ -100,10 +103,21 @@ export class SqlStore implements LeaseStore {
         await (isTableError(error) ? this.rest(() => true) : this.close());
         throw error;
       }
+      const advice = isRefusedLogin(error) ? ` ${CHECK_URL}` : '';
       new Logger('DistributedLock').warn(
-        maskSecrets(`sqlLock can't use ${this.name}: ${errorText(error)}. Locked calls fail until it can.`),
+        maskSecrets(
+          `sqlLock can't use ${this.name}: ${errorText(error)}. Locked calls fail until it can.${advice}`,
+        ),
       );
     }
+  }
+
+  adviceOn(failure: unknown): string | undefined {
+    if (isRefusedLogin(failure)) return CHECK_URL;
+    if (failure instanceof Error && failureIn(this.driver, failure.cause) === 'read-only')
+      return 'Unless a failover is under way, give sqlLock() the address of the primary.';
+    if (this.ready !== undefined) return undefined;
+    return `Calls work again when ${this.name} does. If it is running, check the address and TLS settings of sqlLock().`;
   }
 
   take(claim: LeaseClaim): Promise<LeaseAnswer> {
