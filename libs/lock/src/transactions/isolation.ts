@@ -21,14 +21,18 @@ export function keepsSnapshot(isolation: unknown, family: SqlFamily): boolean {
  *
  * @param wanted - the level of a nested transaction, in any client's spelling
  * @param actual - that of the transaction around it. Undefined counts as READ COMMITTED.
+ * @param option - the option of the client that the wanted level comes from. Undefined if the transaction names its level.
  * @throws {LockConfigurationError} the wanted level is REPEATABLE READ or SERIALIZABLE, and stricter than the actual one.
  */
-export function refuseStricterIsolation(wanted: unknown, actual: unknown): void {
+export function refuseStricterIsolation(wanted: unknown, actual: unknown, option?: string): void {
   const rank = rankOf(wanted);
   if (rank <= rankOf(actual)) return;
+  const advice =
+    option === undefined
+      ? 'Run it before or after the locked method, or on another data source.'
+      : `Its level comes from ${option}. Remove the level there, or begin this transaction with READ COMMITTED.`;
   throw new LockConfigurationError(
-    `A transaction can't be ${LEVELS[rank]} inside the lock's transaction, which is ${LEVELS[rankOf(actual)]}. It was not begun. ` +
-      'Run it before or after the locked method, or on another data source.',
+    `A transaction can't be ${LEVELS[rank]} inside the lock's transaction, which is ${LEVELS[rankOf(actual)]}. It was not begun. ${advice}`,
   );
 }
 

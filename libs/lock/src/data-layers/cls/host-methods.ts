@@ -165,6 +165,7 @@ function checkIsolation(host: TransactionHost, link: LayerLink, request: readonl
   refuseStricterIsolation(
     given?.isolationLevel ?? (isDefaultWanted ? byDefault : undefined),
     link.isolation ?? (isOverridden ? undefined : byDefault),
+    given?.isolationLevel === undefined ? "the adapter's defaultTxOptions" : undefined,
   );
 }
 

@@ -160,7 +160,8 @@ export class SequelizeLayer implements DataLayer<Transaction> {
     // REPEATABLE READ is the default of MySQL anyway, and `findOrCreate()`, which passes its `where`, needs no level.
     const isDefaultWanted = this.sequelize.options.isolationLevel === 'SERIALIZABLE' && !('where' in options);
     const wanted = options['isolationLevel'] ?? (isDefaultWanted ? 'SERIALIZABLE' : undefined);
-    refuseStricterIsolation(wanted, root.options?.isolationLevel);
+    const option = options['isolationLevel'] ? undefined : "Sequelize's option isolationLevel";
+    refuseStricterIsolation(wanted, root.options?.isolationLevel, option);
   }
 
   private async beginOutermost(
