@@ -164,6 +164,8 @@ describeOnDatabases('calls on a full pool', (bench, isPostgres) => {
     await eventually('it warns', () => warn.mock.calls.length > 0, 60_000);
     end.open();
     await Promise.all([calls, ...queries]);
-    expect(warn.mock.calls[0][0]).toMatch(/2 of the pool's 6 connections.*outsideLocks\(\).*afterCommit\(\)/);
+    expect(warn.mock.calls[0][0]).toMatch(
+      /2 of the pool's 6 connections.*only slow.*outsideLocks\(\).*afterCommit\(\)/,
+    );
   });
 });

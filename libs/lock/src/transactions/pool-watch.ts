@@ -134,7 +134,8 @@ export class PoolWatch {
     this.warnedAt = performance.now();
     new Logger('DistributedLock').warn(
       `Transactional calls have ${this.calls.size} of the pool's ${this.size ? `${this.size} ` : ''}connections, and ${symptom} for ` +
-        `${Math.round(duration / 1_000)} s. ${cause}If they await a query in outsideLocks() and the pool is full, they wait for ever. ` +
+        `${Math.round(duration / 1_000)} s. If they are only slow, shorten their work or enlarge the pool. ` +
+        `${cause}If they await a query in outsideLocks() and the pool is full, they wait for ever. ` +
         "Start that work with afterCommit(), don't await it, or give it a pool of its own: see rule 3 in docs/five-rules.md.",
     );
   }
@@ -176,7 +177,7 @@ export class PoolWatch {
 }
 
 const ON_THE_CLIENT =
-  'With clsTransactions(), a likely cause is a query on the client itself, which needs a second connection. Send it through txHost.tx. ';
+  'With clsTransactions(), they may also wait for a query on the client itself, which needs a second connection. Send it through txHost.tx. ';
 
 const LOOK_MS = 100;
 
