@@ -5,6 +5,7 @@ import type { LockStrategyFactory } from '../contracts/lock-strategy.js';
 import { oldShutdownTimeouts, usedShutdownTimeouts } from '../contracts/old-aliases.js';
 import type { DeprecatedStrategyOptions } from '../contracts/old-members.js';
 import { fromText, withGettersOf, type Settings } from '../contracts/settings.js';
+import { missingUnits, warnOfSlips } from '../contracts/setting-slips.js';
 
 /** The settings without the old options among their own keys, because today's factories refuse unknown ones. */
 export function without<Given extends object>(settings: Given, old: readonly string[]): Given {
@@ -30,6 +31,7 @@ export function withShutdownTimeout(
     oldShutdownTimeouts.set(strategy, timeout);
     const used = usedShutdownTimeouts.get(nest) ?? timeout;
     if (used !== timeout) warnOfUnusedTimeout(nest.strategy, timeout, used);
+    else warnOfSlips(missingUnits(where, { shutdownTimeout: given }));
     return strategy;
   };
   oldShutdownTimeouts.set(factory, timeout);

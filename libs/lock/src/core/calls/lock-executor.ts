@@ -21,6 +21,7 @@ import { foreignPlacement } from '../tree/ways-out.js';
 import { Batches } from './batches/batches.js';
 import { typedKeys } from './call-keys.js';
 import { dataSourceOf, type MethodHooks } from './coordinator.js';
+import { CallSlips } from './call-slips.js';
 import { ForgottenValues } from './forgotten-values.js';
 import type { Lease } from './lease.js';
 import { LockAcquirer, type LockAcquirerParts } from './lock-acquirer.js';
@@ -60,6 +61,7 @@ export interface LockExecutorParts extends LockAcquirerParts {
 export class LockExecutor {
   /** For `LockService`. The decorators refuse such keys. */
   readonly forgottenValues = new ForgottenValues();
+  readonly callSlips = new CallSlips();
   private readonly acquirer: LockAcquirer;
   private readonly batches: Batches;
 

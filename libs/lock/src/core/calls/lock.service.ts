@@ -5,7 +5,7 @@ import {
   readOptionalDuration,
   type LockOptions,
 } from '../../contracts/lock-call-options.js';
-import { LockBusyError } from '../../contracts/lock-error.js';
+import { LockBusyError, LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockEvents } from '../../contracts/lock-events.js';
 import { checkKey } from '../../contracts/lock-key.js';
 import type { LockList, LockListOptions } from '../../contracts/lock-list.js';
@@ -107,6 +107,12 @@ export class LockService {
     work: (lease: Lease) => Promise<T> | T,
     options: RunSettings<T> = {},
   ): Promise<T> {
+    if (typeof work !== 'function') {
+      throw new LockConfigurationError(
+        `LockService.run takes the work as its second argument, but got a value of type ${typeof work}. ` +
+          'Write run(keys, work, options), such as run(keys, () => …, { ttl: 5000 }).',
+      );
+    }
     return this.app.executor.run(callOf(this.app, 'run', key, options), work);
   }
 
@@ -140,11 +146,9 @@ export class LockService {
     options: Settings<LockAcquireOptions> = {},
   ): Promise<Lease | null> {
     try {
+      const waitTime = isUnset(options.waitTime) ? 0 : options.waitTime;
       return await this.app.executor.acquire(
-        callOf(this.app, 'tryAcquire', key, {
-          ...options,
-          waitTime: isUnset(options.waitTime) ? 0 : options.waitTime,
-        }),
+        callOf(this.app, 'tryAcquire', key, options, { ...options, waitTime }),
       );
     } catch (error) {
       if (error instanceof LockBusyError) return null;
@@ -171,7 +175,10 @@ export class LockService {
   ): Promise<void> {
     const { retryDelay, signal, ...lockOptions } = options;
     checkKey(key);
-    const { label, options: checked } = callOf(this.app, 'lead', key, { ...lockOptions, waitTime: Infinity });
+    const { label, options: checked } = callOf(this.app, 'lead', key, options, {
+      ...lockOptions,
+      waitTime: Infinity,
+    });
     const delay = readOptionalDuration(label, 'retryDelay', retryDelay) ?? DEFAULT_RETRY_DELAY_MS;
     const candidate = { key, label, options: checked, retryDelay: delay, signal, hasCaller: true, work };
     return new Campaign(this.app, candidate).run();
@@ -203,7 +210,7 @@ export class LockService {
       const signal = options.signal
         ? AbortSignal.any([options.signal, unsubscribed.signal])
         : unsubscribed.signal;
-      const call = callOf(this.app, 'observe', key, { ...options, transaction: false, signal });
+      const call = callOf(this.app, 'observe', key, options, { ...options, transaction: false, signal });
       const drained = this.app.executor.run(call, (lease) =>
         drain(
           defer(() => source(lease)),
@@ -304,13 +311,15 @@ export class LockService {
   }
 }
 
+/** @param completed - the caller's options, with those that the method sets */
 function callOf(
   { executor }: LockServiceParts,
   method: string,
   key: string | readonly string[],
-  given: Settings<LockRunOptions>,
+  written: Settings<LockRunOptions>,
+  completed: Settings<LockRunOptions> = written,
 ): LockCall {
-  const { signal, ...settings } = given;
+  const { signal, ...settings } = completed;
   const label = `LockService.${method}`;
   const options = readLockOptions<LockOptions>(settings, label);
   const call = {
@@ -320,6 +329,7 @@ function callOf(
     signal,
   };
   executor.forgottenValues.check(call);
+  executor.callSlips.check(label, written);
   return call;
 }
 

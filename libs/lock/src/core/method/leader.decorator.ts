@@ -6,6 +6,7 @@ import {
 } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
+import { missingUnits, warnOfSlips } from '../../contracts/setting-slips.js';
 import { pretendLocks } from '../calls/assert-locked.js';
 import { DEFAULT_RETRY_DELAY_MS } from '../calls/campaign.js';
 import type { Lease } from '../calls/lease.js';
@@ -79,6 +80,7 @@ export function Leader(key: string, settings: Settings<LeaderOptions> = {}): Lea
       );
     }
     checkKnownOptions(label, settings, OPTIONS, '');
+    warnOfSlips(missingUnits(label, settings));
     const { retryDelay, ...options } = settings;
     const methodKey = compileKey(key, { label, parameters: [] });
     addLeaderMethod(target, label, {

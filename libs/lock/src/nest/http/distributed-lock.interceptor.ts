@@ -24,6 +24,7 @@ import { withWaitSignal } from '../../core/calls/lock-context.js';
 import { readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError, LockError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
+import { missingUnits, warnOfSlips } from '../../contracts/setting-slips.js';
 import { addLockedMethod, hostOf } from '../../core/method/lock-host.js';
 import { compileKey } from '../../core/method/method-key.js';
 import { eventError } from './distributed-lock-exception.filter.js';
@@ -152,6 +153,7 @@ function lockingInterceptor<Request>(
 ): Type<NestInterceptor> {
   const where = 'DistributedLockInterceptor.of';
   const options = readLockOptions<RequestLockOptions>(settings, where);
+  warnOfSlips(missingUnits(where, settings));
   const requestKey = compileKey(key, {
     label: where,
     parameters: 'properties',

@@ -1,18 +1,18 @@
-import { Logger } from '@nestjs/common';
 import { LockService } from '../../core/calls/lock.service.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { LockEvents } from '../../contracts/lock-events.js';
+import { warnOfSlips } from '../../contracts/setting-slips.js';
 import { DEFAULT_STRATEGY, LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { LockWatch } from '../../observe/watch/lock-watch.js';
 import {
   checkModuleOptions,
+  slipsIn,
   strategyFactories,
   usageOf,
   type LockModuleSettings,
 } from './lock-module-options.js';
 import { executorOf, nameOf } from './lock.module.js';
-import { missingUnits } from './missing-units.js';
 
 /**
  * The options of {@link createLocks}: those of `LockModule.forRoot` that need no application.
@@ -68,8 +68,7 @@ export async function createLocks(settings: CreateLocksOptions): Promise<Locks> 
     );
   }
   const options = checkModuleOptions(settings, undefined, WHERE);
-  for (const warning of missingUnits(`${WHERE}({ defaults })`, settings.defaults))
-    new Logger('DistributedLock').warn(warning);
+  warnOfSlips(slipsIn(settings, WHERE));
   const { shutdownTimeout } = options;
   let refusal: Error | undefined;
   const resolve = (token: unknown): never => {

@@ -17,6 +17,7 @@ import { DEFAULT_STRATEGY } from '../../core/lock-strategy.provider.js';
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
 import { ADD_TRANSACTIONS, type LockTransactionsFactory } from '../../contracts/lock-transactions.js';
 import { fromText, isUnset, valueOf, withGettersOf, type Settings } from '../../contracts/settings.js';
+import { missingUnits, strayQuotes } from '../../contracts/setting-slips.js';
 import { memoryLock } from '../../stores/memory/index.js';
 import { dataSourceTest } from './data-source-names.js';
 
@@ -200,6 +201,20 @@ export function checkModuleOptions(
     http,
     shutdownTimeout,
   };
+}
+
+/** The warnings of options that have been checked. It takes them as the user wrote them. */
+export function slipsIn(written: LockModuleSettings, where: string): readonly string[] {
+  const factories = [written.strategy ?? [], Object.values(written.strategies ?? {})].flat();
+  const resources = factories.flatMap((factory) => factsOf(factory).resources ?? []);
+  const retryAfter = Number(valueOf(written.http?.retryAfter, 'number'));
+  const inSeconds = `${where}({ http }) has retryAfter: ${retryAfter}, which means ${retryAfter} seconds. Write the unit that you mean, such as '5s'.`;
+  return [
+    ...(retryAfter >= 1_000 ? [inSeconds] : []),
+    ...missingUnits(where, written),
+    ...missingUnits(`${where}({ defaults })`, written.defaults),
+    ...strayQuotes(`A strategy of ${where}`, { resources }),
+  ];
 }
 
 export function usageOf(where: string): Usage {

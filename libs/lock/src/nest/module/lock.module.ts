@@ -42,6 +42,7 @@ import {
   MODULE_OPTIONS_TOKEN,
   checkAsyncOptions,
   checkModuleOptions,
+  slipsIn,
   strategyFactories,
   type ASYNC_OPTIONS_TYPE,
   type LockModuleExtras,
@@ -52,7 +53,6 @@ import { dataSourceNames } from './data-source-names.js';
 import { HOOK_MODULES, setFirstHooks } from './first-hooks.js';
 import { Leaders } from './leaders.js';
 import { prepareLockedMethods } from './locked-methods.js';
-import { missingUnits } from './missing-units.js';
 import { watchOtherOrms } from './other-orms.js';
 import { Consumers, guardUncaughtHandlers } from './patches.js';
 import { OwnTransactions } from './own-transactions.js';
@@ -271,14 +271,14 @@ export class LockModule
       this.logger.log(this.summary());
       if (patched !== undefined) this.logger.log(patched);
       for (const note of orms.notes) this.logger.log(note);
-      for (const warning of [
+      for (const warning of new Set([
         ...this.scopeWarnings(),
         ...missing,
         ...warnings,
         ...jobWarnings,
-        ...missingUnits('LockModule.forRoot({ defaults })', written?.defaults),
+        ...slipsIn(written ?? {}, 'LockModule.forRoot'),
         ...orms.warnings,
-      ])
+      ]))
         this.logger.warn(warning);
     } catch (error) {
       await this.failStart(error);

@@ -5,11 +5,11 @@ import { checkCombinations, resolveLockOptions } from '../../contracts/lock-call
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { ADD_TRANSACTIONS } from '../../contracts/lock-transactions.js';
+import { missingUnits } from '../../contracts/setting-slips.js';
 import { eventSourceOf } from '../../core/method/event-handlers.js';
 import { lockedMethodsOf, setHost, type LockHost, type LockedMethod } from '../../core/method/lock-host.js';
 import type { LockModuleOptions } from './lock-module-options.js';
 import { watchMade } from './application-transactions.js';
-import { missingUnits } from './missing-units.js';
 import { OwnTransactions } from './own-transactions.js';
 
 /** The parts of an application that its locked methods need. */
@@ -72,7 +72,7 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
     warnings: [
       ...[...classes].flatMap(lostLocks),
       ...shortLeases(application, methods),
-      ...new Set(methods.flatMap(({ label, settings }) => missingUnits(label, settings))),
+      ...methods.flatMap(({ label, settings }) => missingUnits(label, settings)),
       ...limitedEvents(application, [...eventHandlers]),
     ],
     dataSources: dataSourcesOf(application, methods),

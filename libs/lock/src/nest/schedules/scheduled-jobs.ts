@@ -10,10 +10,10 @@ import { missingMembersText } from '../../contracts/private-members.js';
 import { resolveLockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
+import { missingUnits } from '../../contracts/setting-slips.js';
 import { isOverridden, tickKeyOf, writtenCatchUpOf } from '../../core/method/exclusive-job.decorator.js';
 import { hostOf, type Host } from '../../core/method/lock-host.js';
 import { classOf, methodsOf, providedBy } from '../module/locked-methods.js';
-import { missingUnits } from '../module/missing-units.js';
 import { planHangWarning } from './hang-warning.js';
 import { twinJobs, type ScheduledMethod } from './job-slips.js';
 import {
@@ -37,7 +37,7 @@ export interface JobApplication extends JobParts {
   readonly jobs?: TickJobs;
 }
 
-/** Checked for missing units. `holdAtMost` is checked for all locked methods. */
+/** Durations that are rarely short in a job. `holdAtMost` is checked for all locked methods. */
 const JOB_DURATIONS = ['catchUp', 'holdAtLeast', 'waitTime'];
 
 const applications = sharedByAllVersions('job-applications', () => new WeakMap<Host, JobApplication>());

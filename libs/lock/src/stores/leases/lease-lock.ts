@@ -4,6 +4,7 @@ import { checkDuration } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-strategy.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
+import { missingUnits, warnOfSlips } from '../../contracts/setting-slips.js';
 import type { LeaseStore } from './lease-store.js';
 import { type LeaseSettings, LeaseStrategy } from './lease-strategy.js';
 
@@ -57,6 +58,7 @@ export function leaseLock(
   const settings = leaseSettingsOf('leaseLock', options);
   if (typeof createStore !== 'function') throw noStore();
   return withFacts({ resources: settings.resources }, (nest) => {
+    warnOfSlips(missingUnits('leaseLock', options));
     const store: Partial<LeaseStore> | undefined = createStore(nest);
     const missing = (['take', 'renew', 'release'] as const).find(
       (name) => typeof store?.[name] !== 'function',

@@ -8,6 +8,7 @@ import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-
 import { addOldMembers } from '../../contracts/old-aliases.js';
 import type { DeprecatedQuorumOptions, QuorumRedisClient } from '../../contracts/old-members.js';
 import { fromText, type SettingKinds, type Settings } from '../../contracts/settings.js';
+import { missingUnits, strayQuotes, warnOfSlips } from '../../contracts/setting-slips.js';
 import { readStoreUrl, splitUrls } from '../store-url.js';
 import { optionsOf, readRedisOptions, type RedisSettings } from '../redis-server/redis-address.js';
 import type { QuorumNode } from './quorum.js';
@@ -124,6 +125,10 @@ export function quorumLock(
   return withFacts({ resources }, (nest) => {
     const masters = nodes.map((node, index) =>
       readNode(isNodeToken(node) ? (clientOfToken(node, nest) ?? null) : node, index, options),
+    );
+    warnOfSlips(
+      missingUnits('quorumLock', settings),
+      strayQuotes('quorumLock', { prefix: masters.map(({ prefix }) => prefix) }),
     );
     const built = new QuorumLockStrategy(nest.strategy, {
       nodes: masters,

@@ -6,6 +6,7 @@ import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-
 import { addOldMembers } from '../../contracts/old-aliases.js';
 import type { DeprecatedRedisOptions } from '../../contracts/old-members.js';
 import { fromText, type SettingKinds, type Settings } from '../../contracts/settings.js';
+import { strayQuotes, warnOfSlips } from '../../contracts/setting-slips.js';
 import { readStoreUrl } from '../store-url.js';
 import { readRedisOptions, type CurrentOptions, type RedisSettings } from '../redis-server/redis-address.js';
 import {
@@ -155,6 +156,7 @@ export function redisLock(settings: RedisLockSettings = {}): LockStrategyFactory
         'must not contain "{}", which breaks hash tags. Remove it',
       );
     }
+    warnOfSlips(strayQuotes('redisLock', { prefix, keyPrefix: source.keyPrefix }));
     const { strategy } = nest;
     const built = new RedisLockStrategy({
       ...redis,

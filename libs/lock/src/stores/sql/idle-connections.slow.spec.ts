@@ -6,7 +6,7 @@ import { outcome, wish } from 'test/support/typeorm/lock-bench';
 
 const ONCE = { waitTime: 0 };
 const LONG = { ttl: 600_000 };
-const QUICK = { idleTimeout: 20, retryDelay: 2 };
+const QUICK = { idleTimeout: 50, retryDelay: 2 };
 const MINUTE = 60_000;
 
 describeOnSql('the idle connections of sqlLock', (scene) => {

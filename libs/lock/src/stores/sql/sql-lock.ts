@@ -6,6 +6,7 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
 import { addOldMembers } from '../../contracts/old-aliases.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
+import { missingUnits, strayQuotes, warnOfSlips } from '../../contracts/setting-slips.js';
 import { readStoreUrl } from '../store-url.js';
 import { LEASE_OPTIONS, type LeaseLockOptions, leaseSettingsOf } from '../leases/lease-lock.js';
 import { LeaseStrategy } from '../leases/lease-strategy.js';
@@ -103,6 +104,7 @@ export function sqlLock(given: Settings<SqlLockOptions>): LockStrategyFactory {
     throw wrong("schema must be a name without $, like 'public'");
   }
   return withFacts({ resources: polling.resources }, (nest) => {
+    warnOfSlips(missingUnits('sqlLock', given), strayQuotes('sqlLock', { schema }));
     const { strategy } = nest;
     const store = new SqlStore(driver, {
       strategy,

@@ -10,6 +10,7 @@ import type { LockStrategyFactory } from '../../../contracts/lock-strategy.js';
 import { exportOf, unfitPackage } from '../../../contracts/optional-packages.js';
 import { addOldMembers } from '../../../contracts/old-aliases.js';
 import { fromText, type SettingKinds, type Settings } from '../../../contracts/settings.js';
+import { missingUnits, warnOfSlips } from '../../../contracts/setting-slips.js';
 import { type DatabaseTuning, DEFAULT_TUNING } from '../connections/database-tuning.js';
 import type { DeprecatedTypeormOptions, MappedResource } from '../old-options.js';
 import type { RowMapping } from '../rows/mapped-rows.js';
@@ -54,7 +55,10 @@ export function typeormLock(
       dataSource: options.dataSource,
       transactions: (nest) => new LocklessTransactions(nest, options.dataSource),
     },
-    (nest) => addOldMembers(named('typeormLock()', new TypeormLockStrategy(nest, resolved)), nest),
+    (nest) => {
+      warnOfSlips(missingUnits('typeormLock', settings));
+      return addOldMembers(named('typeormLock()', new TypeormLockStrategy(nest, resolved)), nest);
+    },
   );
 }
 
