@@ -79,6 +79,8 @@ export class LockBusyError extends LockError {
   readonly holder: string | undefined;
   /** @internal Present if no call is known to hold the lock, but the store keeps it closed after a restart. */
   declare readonly isGracePeriod?: true;
+  /** @internal The milliseconds for which it stays closed then. Not enumerable, so that the error's JSON lacks it. */
+  declare readonly remainingGracePeriod?: number;
 
   constructor(details: LockBusyDetails) {
     const { key, waited, queueLength, holder, remainingGracePeriod } = details;
@@ -99,7 +101,9 @@ export class LockBusyError extends LockError {
     this.waited = waited;
     this.queueLength = queueLength;
     this.holder = holder;
-    if (remainingGracePeriod !== undefined) this.isGracePeriod = true;
+    if (remainingGracePeriod === undefined) return;
+    this.isGracePeriod = true;
+    Object.defineProperty(this, 'remainingGracePeriod', { value: remainingGracePeriod });
   }
 }
 
@@ -145,7 +149,10 @@ export class LockLostError extends LockError {
           "so don't retry blindly: check first, or use fenced transactions.",
         ];
     const advice = remedy === undefined ? `${outcome}, ${usualAdvice}` : `${outcome}. ${remedy}`;
-    super(`The lock on "${key}" was lost: ${reason}. ${advice}`, context);
+    const failure = isByQuery(reason)
+      ? `The call with the lock on "${key}" failed`
+      : `The lock on "${key}" was lost`;
+    super(`${failure}: ${reason}. ${advice}`, context);
     this.remedy = remedy;
     this.isRolledBack = isRolledBack;
     this.reason = maskSecrets(reason);
@@ -159,6 +166,11 @@ export const RELEASED_BY_FORCE = 'it was released by force';
 /** How the `reason` of a {@link LockLostError} begins if a query of the method has ended the transaction. */
 export const FAILED_QUERY = 'a query failed in its transaction';
 export const DEADLOCKED_QUERY = 'a deadlock ended its transaction';
+
+/** Whether this `reason` of a {@link LockLostError} is one of those two. */
+export function isByQuery(reason: string): boolean {
+  return [FAILED_QUERY, DEADLOCKED_QUERY].some((start) => String(reason).startsWith(start));
+}
 
 /**
  * The store can't be reached, or its answer can't be used. Whether the lock is free is unknown.

@@ -1,5 +1,5 @@
 import { Logger } from '@nestjs/common';
-import { DEADLOCKED_QUERY, FAILED_QUERY, LockLostError } from '../../contracts/lock-error.js';
+import { isByQuery, LockLostError } from '../../contracts/lock-error.js';
 import { printable } from '../../contracts/lock-key.js';
 import { LEADER } from './call-history.js';
 import type { LockCall } from './lock-call.js';
@@ -25,12 +25,11 @@ export class HiddenLosses {
     // Other errors than the library's may have secrets.
     const { reason, key = keys[0] } =
       loss instanceof LockLostError ? loss : { reason: 'its strategy has aborted the lease' };
-    // A failed query ends a lock that is a transaction. The query's error is then the cause of the loss, and hides nothing.
-    const isByQuery = reason.startsWith(FAILED_QUERY) || reason === DEADLOCKED_QUERY;
     const { cause, code } = Object(error) as { readonly cause?: unknown; readonly code?: unknown };
     // The error of axios has no cause.
     const isCancelled = cause === loss || code === 'ERR_CANCELED';
-    if ((isByQuery && !isCancelled) || !this.throttle.allows(label)) return;
+    // A failed query ends a lock that is a transaction. The query's error is then the cause of the loss, and hides nothing.
+    if ((isByQuery(reason) && !isCancelled) || !this.throttle.allows(label)) return;
     // The template where there is one, because keys can have personal data.
     new Logger('DistributedLock').warn(
       `${label} lost its lock on ${template ?? printable(key)}: ${printable(reason, Infinity)}. ` +

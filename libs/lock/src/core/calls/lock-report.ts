@@ -1,8 +1,9 @@
-import { LockBusyError, LockUnavailableError } from '../../contracts/lock-error.js';
+import { LockBusyError, LockUnavailableError, replaceAdvice } from '../../contracts/lock-error.js';
 import type { LockEvent, LockEvents } from '../../contracts/lock-events.js';
 import type { Hold, HoldListener } from '../tree/hold.js';
 import type { CallKey } from './call-keys.js';
 import type { RunningCall, RunningCalls } from './running-calls.js';
+import { adviceOnLease } from './wait-advice.js';
 
 /** Tells what happens to one lock of one call: by events, and in the list of running calls. */
 export class LockReport implements HoldListener {
@@ -41,7 +42,11 @@ export class LockReport implements HoldListener {
   refused(error: unknown, runsWithout: boolean): void {
     const { event, events } = this;
     this.calls.refused(this.running, error);
-    if (error instanceof LockBusyError) events.emit('busy', { ...event, waited: error.waited });
+    if (error instanceof LockBusyError) {
+      const advice = adviceOnLease(this.running.facts, this.calls.holding);
+      replaceAdvice(error, advice && `${advice} Otherwise try again later, or raise waitTime.`);
+      events.emit('busy', { ...event, waited: error.waited });
+    }
     if (error instanceof LockUnavailableError)
       events.emit('unavailable', { ...event, error, running: runsWithout });
   }

@@ -4,7 +4,7 @@ import { LockError } from '../../contracts/lock-error.js';
 import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
 import type { CallList, RunningCall } from './running-calls.js';
 import { Throttle } from './throttle.js';
-import { adviceOnPool, transactionsAround } from './wait-advice.js';
+import { adviceOnLease, adviceOnPool, transactionsAround } from './wait-advice.js';
 
 /** Calls with a shorter `waitTime` are not watched (milliseconds). */
 const MIN_WAIT_TIME = 1_000;
@@ -76,8 +76,9 @@ export class SlowWaits {
     const { label, key, template } = call.event;
     if (!this.throttle.allows(label)) return;
     const advice = adviceOnPool(frame, startedAt) ?? this.adviceFor(waiter);
+    const onLease = adviceOnLease(call, this.holding);
     const facts = await holderAndQueue(call.strategy, key).then(
-      (text) => `${text}. ${advice}`,
+      (text) => `${text}. ${advice}${onLease === undefined ? '' : ` ${onLease}`}`,
       (error: unknown) => noAnswer(error, key, template),
     );
     // The template where there is one, because keys can have personal data.

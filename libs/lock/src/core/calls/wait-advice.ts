@@ -3,6 +3,8 @@ import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import type { Frame } from '../tree/frames.js';
 import { isKeptByManual, marksAround } from '../tree/manual-transactions.js';
 import { scopeAround, type TransactionScope } from '../tree/transaction-scope.js';
+import type { CallFacts } from './lock-call.js';
+import type { CallList } from './running-calls.js';
 
 /** The transactions whose connections a call keeps while it waits at a frame. */
 export function transactionsAround(frame: Frame | undefined): readonly TransactionScope[] {
@@ -24,4 +26,18 @@ export function adviceOnManual(strategy: LockStrategy, key: string): string | un
     'A transaction that this process has begun by hand keeps it until its end. If this call belongs to that transaction, pass its ' +
     'query runner or manager as an argument of the locked method. Otherwise try again later, or raise waitTime.'
   );
+}
+
+/** Code after `acquire()` is not inside that lock, so a call with the same key waits for its own caller. */
+export function adviceOnLease(
+  { strategy, request }: CallFacts,
+  holding: CallList | undefined,
+): string | undefined {
+  for (let holder = holding?.first; holder !== undefined; holder = holder.next) {
+    const { facts } = holder;
+    if (facts.request.key !== request.key || facts.strategy !== strategy) continue;
+    if (!/^LockService\.(acquire|tryAcquire)$/.test(facts.call.label) || holder.isLost) continue;
+    return 'This process holds it by acquire(). If this call is part of the work of that lease, make it inside lease.run(() => …).';
+  }
+  return undefined;
 }

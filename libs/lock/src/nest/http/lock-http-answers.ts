@@ -1,5 +1,7 @@
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import {
+  isByQuery,
+  LockBusyError,
   LockConfigurationError,
   LockLostError,
   type LockError,
@@ -32,7 +34,7 @@ export interface LockHttpOptions {
    */
   readonly unavailable?: number;
   /**
-   * The header `Retry-After` of answers about busy and unavailable locks, in seconds.
+   * The header `Retry-After` of answers about busy and unavailable locks, in seconds. A grace period can raise it.
    *
    * @defaultValue 1
    */
@@ -71,18 +73,29 @@ const ANSWERS: Readonly<Record<LockErrorCode, Answer>> = {
   LOCK_NOT_OWNED: INTERNAL,
 };
 
-const ROLLED_BACK: Answer = ['lost', 'The lock was lost, and its transaction was rolled back.', 'warn'];
-
 export function answerTo(error: LockError, options: LockHttpOptions): LockHttpAnswer {
   const { busy = 423, lost = 409, unavailable = 503, retryAfter = 1 } = options;
-  const [status, message, level] =
-    error instanceof LockLostError && error.isRolledBack ? ROLLED_BACK : ANSWERS[error.code];
-  return {
+  const [status, message, level] = ANSWERS[error.code];
+  const answer: LockHttpAnswer = {
     status: typeof status === 'number' ? status : { busy, lost, unavailable }[status],
     message,
     retryAfter: status === 'busy' || status === 'unavailable' ? retryAfter : undefined,
     level,
   };
+  if (error instanceof LockLostError) return { ...answer, message: messageOfLoss(error) ?? message };
+  if (!(error instanceof LockBusyError) || error.remainingGracePeriod === undefined) return answer;
+  const seconds = Math.max(retryAfter, Math.ceil(error.remainingGracePeriod / 1_000));
+  const restarted = `The lock store has just restarted or lost its data. Try again in ${seconds} s.`;
+  return { ...answer, message: restarted, retryAfter: seconds };
+}
+
+/** Undefined where the usual message fits. */
+function messageOfLoss({ reason, isRolledBack }: LockLostError): string | undefined {
+  if (!isByQuery(reason))
+    return isRolledBack ? 'The lock was lost, and its transaction was rolled back.' : undefined;
+  return isRolledBack
+    ? 'A query failed, and the transaction was rolled back.'
+    : 'A query failed, and the work may be done in part. Check before you try again.';
 }
 
 const OPTIONS: OptionNames<LockHttpOptions> = {

@@ -85,6 +85,8 @@ class Line {
   private controller: AbortController | undefined;
   private timer: NodeJS.Timeout | undefined;
   private isClosed = false;
+  /** The end of the grace period that the store's last refusal has named. */
+  private graceEndsAt = 0;
 
   /** @param call - any of its calls, for the keys and the label */
   constructor(
@@ -145,6 +147,8 @@ class Line {
 
   private refused(request: StoreRequest, error: unknown): void {
     const isUnavailable = error instanceof LockUnavailableError;
+    if (error instanceof LockBusyError)
+      this.graceEndsAt = performance.now() + (error.remainingGracePeriod ?? 0);
     const calls =
       error instanceof LockShutdownError
         ? this.queue.take(() => true)
@@ -191,11 +195,13 @@ class Line {
 
   private busy({ since }: BatchedCall, cause?: LockBusyError): LockBusyError {
     const { key, strategy } = cause ?? this.event;
+    const grace = this.graceEndsAt - performance.now();
     return new LockBusyError({
       key,
       strategy,
       waited: performance.now() - since,
       holder: cause?.holder,
+      remainingGracePeriod: grace > 0 ? grace : undefined,
       cause,
     });
   }

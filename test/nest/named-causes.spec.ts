@@ -1,0 +1,217 @@
+/** Errors and answers name the cause that a call has met, and no other. */
+import { randomUUID } from 'node:crypto';
+import { ConsoleLogger, Controller, Get, type INestApplication, type Provider } from '@nestjs/common';
+import { Test } from '@nestjs/testing';
+import {
+  createLocks,
+  currentLease,
+  DistributedLock,
+  LockConfigurationError,
+  LockModule,
+  LockService,
+  memoryLock,
+  type LockModuleSettings,
+  type Locks,
+} from 'nestjs-distributed-lock';
+import { redisLock } from 'nestjs-distributed-lock/redis';
+import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { DataSource } from 'typeorm';
+import { eventually } from '../support/eventually';
+import { printed } from '../support/printed';
+import { startRedis, type RedisServer } from '../support/servers/redis-server';
+import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
+
+let work: () => Promise<unknown>;
+
+@Controller()
+class Shop {
+  @Get('try')
+  @DistributedLock('stock', { waitTime: 0, ttl: '10m' })
+  async tryOnce(): Promise<void> {}
+
+  @Get('write')
+  @DistributedLock('tag')
+  async write(): Promise<void> {
+    await work();
+  }
+
+  @DistributedLock('stock', { waitTime: 1_000, ttl: '10m', batch: 10 })
+  async sell(items: number[]): Promise<number[]> {
+    return Promise.resolve(items);
+  }
+}
+
+let redis: RedisServer;
+let app: INestApplication | undefined;
+
+beforeAll(async () => (redis = await startRedis()));
+afterAll(() => redis.stop());
+afterEach(async () => {
+  await app?.close();
+  app = undefined;
+});
+
+async function start(settings: LockModuleSettings, providers: Provider[] = []): Promise<INestApplication> {
+  const imports = [LockModule.forRoot({ ...settings, shutdownTimeout: 0 })];
+  const module = await Test.createTestingModule({ imports, controllers: [Shop], providers })
+    .setLogger(new ConsoleLogger())
+    .compile();
+  app = module.createNestApplication();
+  await app.listen(0, '127.0.0.1');
+  return app;
+}
+
+async function ask(path: string) {
+  const response = await fetch(`${await app?.getUrl()}/${path}`);
+  return { body: await response.json(), retryAfter: response.headers.get('retry-after') };
+}
+
+function messageOf(call: Promise<unknown>): Promise<string> {
+  return call.then(String, ({ message }: Error) => message);
+}
+
+describe('a busy lock', () => {
+  it('is answered with the restart and its time during a grace period', async () => {
+    await start({ strategy: redisLock({ url: redis.url, prefix: 'young:', afterRestart: 'always' }) });
+    const { body, retryAfter } = await ask('try');
+    expect(Number(retryAfter)).toBeGreaterThan(1);
+    const message = `The lock store has just restarted or lost its data. Try again in ${retryAfter} s.`;
+    expect(body).toEqual({ statusCode: 423, code: 'LOCK_BUSY', message });
+  });
+
+  it('names the grace period to every call of a batch', async () => {
+    const strategy = redisLock({ url: redis.url, prefix: 'batch:', afterRestart: 'always' });
+    const shop = (await start({ strategy })).get(Shop);
+    const messages = await Promise.all([1, 2, 3].map((item) => messageOf(shop.sell([item]))));
+    expect(messages).toEqual(Array(3).fill(expect.stringContaining('its store restarted')));
+  });
+
+  it('is answered with the other request if there is one', async () => {
+    await (
+      await start({ strategy: redisLock({ url: redis.url, prefix: 'held:' }) })
+    )
+      .get(LockService)
+      .acquire('stock');
+    expect(await ask('try')).toMatchObject({
+      body: { message: 'Another request holds the lock. Try again later.' },
+      retryAfter: '1',
+    });
+  });
+
+  it('names lease.run() to a batch if this process has acquired it', async () => {
+    const own = await start({ strategy: redisLock({ url: redis.url, prefix: 'lease:' }) });
+    await own.get(LockService).acquire('stock');
+    await expect(own.get(Shop).sell([1])).rejects.toThrow('lease.run(');
+  });
+});
+
+describe('a caught error of a query', () => {
+  let bench: LockBench;
+  beforeAll(async () => {
+    bench = await LockBench.open(anyPostgres);
+    await bench.dataSource.query(
+      "CREATE TABLE tag (name text PRIMARY KEY); INSERT INTO tag VALUES ('private')",
+    );
+  });
+  afterAll(() => bench.close());
+
+  describe.each([
+    [
+      'redisLock',
+      () => ({
+        strategy: redisLock({ url: redis.url }),
+        transactions: typeormTransactions(),
+        defaults: { transaction: true },
+      }),
+    ],
+    ['typeormLock', () => ({ strategy: typeormLock() })],
+  ])('with %s', (_, settings) => {
+    let own: INestApplication;
+    beforeEach(async () => {
+      own = await start(settings(), [{ provide: DataSource, useValue: await bench.openDataSource() }]);
+    });
+
+    it('is answered as a failed query, without its text', async () => {
+      work = () => own.get(DataSource).query("INSERT INTO tag VALUES ('private')").catch(String);
+      const message = 'A query failed, and the transaction was rolled back.';
+      expect((await ask('write')).body).toEqual({ statusCode: 409, code: 'LOCK_LOST', message });
+      await expect(own.get(Shop).write()).rejects.toThrow(
+        'The call with the lock on "tag" failed: a query failed',
+      );
+    });
+
+    it('is not blamed for a lock that is lost', async () => {
+      work = async () => {
+        const lease = currentLease();
+        await own.get(LockService).forceRelease('tag');
+        await eventually('it is lost', () => lease?.isLost === true);
+      };
+      const message = 'The lock was lost, and its transaction was rolled back.';
+      expect((await ask('write')).body).toMatchObject({ message });
+    });
+  });
+});
+
+describe('LockService', () => {
+  let locks: Locks;
+  let other: Locks;
+  let key: string;
+  const nothing = (): void => undefined;
+
+  beforeEach(async () => {
+    const strategies = { local: memoryLock() };
+    const open = () =>
+      createLocks({ strategy: redisLock({ url: redis.url }), strategies, shutdownTimeout: 0 });
+    [locks, other, key] = [await open(), await open(), randomUUID()];
+  });
+  afterEach(() => Promise.all([locks.close(), other.close()]));
+
+  it.each(['acquire', 'tryAcquire'] as const)(
+    'names lease.run() to a call that waits behind %s()',
+    async (method) => {
+      const lease = await locks[method](key);
+      await expect(locks.run(key, nothing, { waitTime: 0 })).rejects.toThrow('make it inside lease.run(');
+      const waiting = locks.run(key, nothing, { waitTime: 2_000 }).catch(nothing);
+      await eventually('the wait is logged', () => /has waited .*lease\.run\(/.test(printed()));
+      await waiting;
+      expect(await lease?.run(() => locks.run(key, () => 'ran'))).toBe('ran');
+    },
+  );
+
+  it('names no lease.run() if the lease is of another process, key or strategy', async () => {
+    await other.acquire(key);
+    await locks.acquire(`${key}:2`);
+    await locks.acquire(key, { strategy: 'local' });
+    expect(await messageOf(locks.run(key, nothing, { waitTime: 0 }))).toMatch(/\)\. Try again later/);
+  });
+
+  it('names no lease.run() if a method holds the lock', async () => {
+    let finish: (() => void) | undefined;
+    const holding = locks.run(key, () => new Promise<void>((resolve) => (finish = resolve)));
+    await eventually('it holds the lock', () => finish !== undefined);
+    expect(await messageOf(locks.run(key, nothing, { waitTime: 0 }))).toMatch(/\)\. Try again later/);
+    finish?.();
+    await holding;
+  });
+
+  it.each(['acquire', 'tryAcquire'] as const)(
+    'warns once that %s() ignores the number of redlock',
+    async (method) => {
+      await (await locks[method]([key], { ttl: 5_000 }))?.release();
+      expect(printed()).not.toContain('ignores');
+      for (let time = 0; time < 2; time += 1) await (await locks[method]([key], 5_000 as never))?.release();
+      expect(printed().match(/ignores the number 5000 .* \{ ttl: 5000 \}/g)).toHaveLength(1);
+    },
+  );
+
+  it('takes false for no options, as in isUrgent && { waitTime: 0 }', async () => {
+    expect(await locks.run(key, () => 'ran', false as never)).toBe('ran');
+  });
+
+  it('refuses the order of redlock in run(), without waiting for the lock', async () => {
+    await other.acquire(key);
+    const call = locks.run([key], 5_000 as never, nothing as never);
+    await expect(call).rejects.toThrow(LockConfigurationError);
+    await expect(call).rejects.toThrow('Write run(keys, work, options)');
+  });
+});
