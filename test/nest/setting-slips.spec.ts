@@ -3,6 +3,7 @@ import { ConsoleLogger } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
 import {
   createLocks,
+  dataLayerTransactions,
   DistributedLock,
   DistributedLockInterceptor,
   Leader,
@@ -13,7 +14,7 @@ import {
 import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
-import { typeormLock } from 'nestjs-distributed-lock/typeorm';
+import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { Masters } from '../support/masters';
 import { printed } from '../support/printed';
@@ -70,6 +71,8 @@ describe('a duration without its unit', () => {
     ['holdAtLeast', (holdAtLeast) => ({ defaults: { holdAtLeast } })],
     ['ttl', (ttl) => ({ defaults: { ttl } })],
     ['timeout', (timeout) => ({ strategy: sqlLock({ url: bench.server.url, timeout }) })],
+    ['waitTime', (waitTime) => ({ transactions: typeormTransactions({ waitTime }) })],
+    ['waitTime', (waitTime) => ({ transactions: dataLayerTransactions(() => ({}) as never, { waitTime }) })],
     ['idleTimeout', (idleTimeout) => ({ strategy: sqlLock({ url: bench.server.url, idleTimeout }) })],
     ['connectionWaitTime', (connectionWaitTime) => ({ strategy: typeormLock({ connectionWaitTime }) })],
   ])('is warned of in %s', async (option, settings) => {

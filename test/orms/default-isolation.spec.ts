@@ -1,12 +1,15 @@
 /** On MySQL and MariaDB a locked call is READ COMMITTED, so a client's default of SERIALIZABLE has each nested transaction refused. */
 import { Propagation, TransactionHost } from '@nestjs-cls/transactional';
+import { PrismaMariaDb } from '@prisma/adapter-mariadb';
 import { LockService } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
+import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
 import { sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
 import { Sequelize, Transaction } from 'sequelize';
 import { compileWithHost } from '../support/cls/application';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { startWithOrm } from '../support/orms/orm-application';
+import { PrismaClient } from '../support/prisma/generated/prisma-mariadb/client';
 import { anyMariadb, LockBench } from '../support/typeorm/lock-bench';
 
 type Nested = (options: object) => Promise<unknown>;
@@ -40,6 +43,21 @@ function naming(option: string): unknown[] {
 }
 
 describe('a refused transaction names the option that its level comes from', () => {
+  it('with Prisma', async () => {
+    const transactionOptions = { isolationLevel: 'Serializable' } as const;
+    const prisma = new PrismaClient({ adapter: new PrismaMariaDb(bench.server.url), transactionOptions });
+    const providers = [{ provide: 'CLIENT', useValue: prisma }];
+    const { module, locks } = await startWithOrm(
+      { transactions: prismaTransactions('CLIENT') },
+      { providers },
+    );
+    closers.push(() => module.close().then(() => prisma.$disconnect()));
+    const nested: Nested = (options) => prisma.$transaction(work, options);
+    expect(await outcomesOf(locks, nested, ['Serializable', 'ReadCommitted'])).toEqual(
+      naming('transactionOptions'),
+    );
+  });
+
   it('with Sequelize', async () => {
     const { SERIALIZABLE, READ_COMMITTED } = Transaction.ISOLATION_LEVELS;
     const url = bench.server.url.replace('mariadb:', 'mysql:');

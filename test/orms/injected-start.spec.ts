@@ -316,7 +316,7 @@ it('warns of a pool that calls fill, with each client', async () => {
       module.get(LockService).run(`key:${index}:${key}`, () => end.passed, { transaction: true }),
     ),
   );
-  const warnings = () => printed().match(/10 of the pool's/g) ?? [];
+  const warnings = () => printed().match(/10 of the pool's.*only slow.*a query on the client itself/g) ?? [];
   await eventually('all warnings', () => warnings().length >= modules.length).finally(() => end.open());
   await Promise.all(calls);
   expect(warnings()).toHaveLength(modules.length);

@@ -103,7 +103,9 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
     // On MySQL and MariaDB, a locked call overrides the client's default. REPEATABLE READ is the default of those servers anyway.
     const actual = link.isolation ?? (traits.isMysql === true ? undefined : defaultIsolation);
     const wanted = isolation ?? (/serializable/i.test(defaultIsolation ?? '') ? defaultIsolation : undefined);
-    if (link.transaction.isOpen) refuseStricterIsolation(wanted, actual);
+    // Only Prisma has a default level.
+    const option = isolation === undefined ? "Prisma's transactionOptions" : undefined;
+    if (link.transaction.isOpen) refuseStricterIsolation(wanted, actual, option);
     return (tx) => {
       const savepoint = carriers.get(tx)?.savepoint;
       if (savepoint !== undefined) confineSettings(savepoint);

@@ -2,6 +2,7 @@ import { checkKnownOptions, type OptionNames } from '../../contracts/known-optio
 import { checkLockOptions } from '../../contracts/lock-call-options.js';
 import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
+import { missingUnits, warnOfSlips } from '../../contracts/setting-slips.js';
 import { type DatabaseTuning, DEFAULT_TUNING } from './connections/database-tuning.js';
 import { checkTypeorm, DATA_SOURCE_USAGE } from './lock/typeorm-lock.js';
 import type { DeprecatedTransactionsOptions } from './old-options.js';
@@ -39,6 +40,7 @@ export function typeormTransactions(
   checkKnownOptions<CurrentOptions>('typeormTransactions', options, OPTIONS, '', DATA_SOURCE_USAGE);
   const { ttl = 10_000, waitTime = 15_000 } = options;
   checkLockOptions({ ttl, waitTime }, 'typeormTransactions');
+  warnOfSlips(missingUnits('typeormTransactions', settings));
   const resolved = { ...options, ttl, waitTime, tuning };
   return (nest) => new TypeormTransactions(nest, resolved);
 }

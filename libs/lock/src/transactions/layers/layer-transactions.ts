@@ -9,6 +9,7 @@ import {
   type TransactionRequest,
 } from '../../contracts/lock-transactions.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
+import { missingUnits, warnOfSlips } from '../../contracts/setting-slips.js';
 import type { DatabaseUser } from '../../sql/databases.js';
 import { FencedLayer } from './fenced-layer.js';
 import { DEFAULT_WAIT_TIME_MS } from './layer-link.js';
@@ -64,6 +65,7 @@ export function waitTimeOf(
   checkKnownOptions(where, options, { waitTime: true, ...others }, '');
   const { waitTime = DEFAULT_WAIT_TIME_MS } = options;
   checkDuration(where, 'waitTime', waitTime, { least: 1 });
+  warnOfSlips(missingUnits(where, settings));
   return Math.ceil(waitTime);
 }
 
