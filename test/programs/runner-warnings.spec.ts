@@ -60,6 +60,17 @@ describeRunners('A transactional call', (bench, isPostgres) => {
       ['in a lock without a transaction', () => bench.methods.plain(bench.key, undefined, () => save('a'))],
       ["on the method's own runner", () => bench.call(() => onRunner((manager) => save('a', manager)))],
       ["in the application's transaction", () => inTransaction(() => save('a'))],
+      [
+        'on a runner that begins after the event',
+        () =>
+          bench.call(async () => {
+            const other = bench.source.createQueryRunner();
+            const runner = Object.assign(bench.source.createQueryRunner(), { data: { user: 1 } });
+            await bench.write('a', runner.manager);
+            await bench.transaction(() => Promise.resolve(), runner);
+            await other.release();
+          }),
+      ],
     ])('is silent if the replacement runs %s', async (_, work) => {
       subscribe({ afterInsert: publishLater });
       await work();
@@ -178,6 +189,23 @@ describeRunners('A transactional call', (bench, isPostgres) => {
           return nested(current);
         },
       ],
+      [
+        'the rollback hook of a nested transaction',
+        () => {
+          subscribe({ afterTransactionRollback: (event: Event) => set(event, 'b') });
+          return expect(nested(() => Promise.reject(new RangeError()))).rejects.toThrow(RangeError);
+        },
+      ],
+      [
+        'a runner after its commit',
+        async () => {
+          const runner = bench.source.createQueryRunner();
+          await runner.startTransaction();
+          await runner.commitTransaction();
+          await set(runner, 'b');
+          await runner.release();
+        },
+      ],
     ])('warns of a tenant from %s', async (_, work) => {
       expect([await bench.call(() => work().then(() => current())), warnings()]).toEqual(['b', 1]);
     });
@@ -208,6 +236,26 @@ describeRunners('A transactional call', (bench, isPostgres) => {
     )('warns of %s', async (sql) => {
       await bench.call(() => nested((manager) => manager.query(sql)));
       expect(warnings()).toBe(1);
+    });
+
+    if (isPostgres)
+      it('is silent about SET TRANSACTION, which ends with the savepoint', async () => {
+        await bench.call(() => nested((manager) => manager.query('SET TRANSACTION READ ONLY')));
+        expect(warnings()).toBe(0);
+      });
+
+    it('restores the setting although a wrapper of startTransaction() does more than set one', async () => {
+      onRunnersOf(bench.source.driver, (runner) =>
+        wrap(runner, 'startTransaction', (start: Work) => start().then(() => runner.query(UPDATE))),
+      );
+      subscribe({ afterTransactionStart: setOnce });
+      const seen: string[] = [];
+      const work = async () => {
+        await tenant.run('b', () => onRunner(async (own) => seen.push(await current(own))));
+        seen.push(await current());
+      };
+      await tenant.run('a', () => bench.call(work));
+      expect([seen, warnings()]).toEqual([['b', 'a'], 0]);
     });
 
     it('is silent in a lock without a transaction', async () => {
