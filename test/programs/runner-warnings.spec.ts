@@ -101,8 +101,8 @@ describeRunners('A transactional call', (bench, isPostgres) => {
 
   describe('with an inner transaction that changes a setting', () => {
     const warnings = () => count('has changed a setting of the connection');
-    const set = ({ manager }: Pick<Event, 'manager'>, name = tenant.getStore()) =>
-      manager.query(isPostgres ? "SELECT set_config('app.tenant', $1, true)" : 'SET @tenant = ?', [name]);
+    const SET = isPostgres ? "SELECT set_config('app.tenant', $1, true)" : 'SET @tenant = ?';
+    const set = ({ manager }: Pick<Event, 'manager'>, name = tenant.getStore()) => manager.query(SET, [name]);
     const setOther = (manager: EntityManager) => set({ manager }, 'b');
     const current = (manager = bench.source.manager) =>
       manager
@@ -142,6 +142,17 @@ describeRunners('A transactional call', (bench, isPostgres) => {
         subscribe({ afterTransactionStart: set });
         const work = () => onRunner(current).then(() => nested(current));
         expect([await tenantAfter(work), warnings()]).toEqual(['a', 0]);
+      });
+
+      it("compares the values in the driver's query objects", async () => {
+        const query = () => ({ [isPostgres ? 'text' : 'sql']: SET, values: [tenant.getStore()] }) as never;
+        subscribe({ afterTransactionStart: ({ queryRunner }: Event) => queryRunner.query(query()) });
+        const work = () => onRunner(current).then(() => nested(current));
+        expect([await tenantAfter(work), warnings()]).toEqual(['a', 0]);
+        expect([await tenantAfter(() => tenant.run('b', () => nested(current))), warnings()]).toEqual([
+          'b',
+          1,
+        ]);
       });
 
       it('is silent if the library restores the setting', async () => {
