@@ -243,7 +243,11 @@ describeRunners('A transactional call', (bench, isPostgres) => {
             'SELECT 1; RESET ROLE',
             "DO $$ BEGIN SET LOCAL app.tenant = 'b'; END $$",
           ]
-        : ["/* traced */ set session time_zone = '+01:00'", "SELECT @tenant := 'b'"],
+        : [
+            "/* traced */ set session time_zone = '+01:00'",
+            "SELECT @tenant := 'b'",
+            "SELECT 'b' INTO @tenant",
+          ],
     )('warns of %s', async (sql) => {
       await bench.call(() => nested((manager) => manager.query(sql)));
       expect(warnings()).toBe(1);

@@ -21,12 +21,12 @@ export const SETTING_STAYS =
   'dataSource.transaction() or a new query runner: see docs/tenants.md.';
 
 /** Spares the usual queries a copy of their text. */
-const MAY_CHANGE_SETTINGS = /set_config|:=|(?:^|;|\*\/)[ \t]*(?:SET|RESET|USE|DO)\b/im;
+const MAY_CHANGE_SETTINGS = /set_config|:=|\bINTO\s+@|(?:^|;|\*\/)[ \t]*(?:SET|RESET|USE|DO)\b/im;
 
 /** The modes of a transaction end with its savepoint, and MariaDB's `SET STATEMENT` ends with its statement. */
 const CHANGE_OF_SETTINGS: Readonly<Record<SqlFamily, RegExp>> = {
   postgres: /^(?:SET\b(?!\s+(?:LOCAL\s+|SESSION\s+)?TRANSACTION)|RESET\b)|\bset_config\s*\(/i,
-  mysql: /^(?:SET\b(?!\s+STATEMENT\b)|USE\b)|@[\w.$]+\s*:=/i,
+  mysql: /^(?:SET\b(?!\s+STATEMENT\b)|USE\b)|@[\w.$]+\s*:=|\bINTO\s+@/i,
 };
 
 /** Whether a text changes a setting of the connection. A change inside a stored function doesn't show. */
