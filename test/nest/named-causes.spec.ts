@@ -185,6 +185,12 @@ describe('LockService', () => {
     expect(await messageOf(locks.run(key, nothing, { waitTime: 0 }))).toMatch(/\)\. Try again later/);
   });
 
+  it('names no lease.run() after the release of the lease', async () => {
+    await (await locks.acquire(key)).release();
+    await other.acquire(key);
+    expect(await messageOf(locks.run(key, nothing, { waitTime: 0 }))).toMatch(/\)\. Try again later/);
+  });
+
   it('names no lease.run() if a method holds the lock', async () => {
     let finish: (() => void) | undefined;
     const holding = locks.run(key, () => new Promise<void>((resolve) => (finish = resolve)));

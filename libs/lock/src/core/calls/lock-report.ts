@@ -43,7 +43,7 @@ export class LockReport implements HoldListener {
     const { event, events } = this;
     this.calls.refused(this.running, error);
     if (error instanceof LockBusyError) {
-      const advice = adviceOnLease(this.running.facts, this.calls.holding);
+      const advice = adviceOnLease(this.running.facts, this.calls.acquired);
       replaceAdvice(error, advice && `${advice} Otherwise try again later, or raise waitTime.`);
       events.emit('busy', { ...event, waited: error.waited });
     }

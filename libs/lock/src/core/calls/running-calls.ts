@@ -83,6 +83,36 @@ export class CallList {
   }
 }
 
+/** The holders that got their lock by `acquire()` or `tryAcquire()`. By key, because each refused call asks, and there may be thousands. */
+export class AcquiredLocks {
+  private readonly byKey = new Map<string, Set<RunningCall>>();
+
+  add(holder: RunningCall): void {
+    if (!isAcquired(holder)) return;
+    const { key } = holder.facts.request;
+    this.byKey.set(key, (this.byKey.get(key) ?? new Set<RunningCall>()).add(holder));
+  }
+
+  delete(holder: RunningCall): void {
+    if (!isAcquired(holder)) return;
+    const { key } = holder.facts.request;
+    const holders = this.byKey.get(key);
+    holders?.delete(holder);
+    if (holders?.size === 0) this.byKey.delete(key);
+  }
+
+  /** Whether one of them has the lock that a call wants. */
+  has({ strategy, request }: CallFacts): boolean {
+    for (const holder of this.byKey.get(request.key) ?? [])
+      if (holder.facts.strategy === strategy && !holder.isLost) return true;
+    return false;
+  }
+}
+
+function isAcquired({ facts: { call } }: RunningCall): boolean {
+  return call.label === 'LockService.acquire' || call.label === 'LockService.tryAcquire';
+}
+
 /** The calls that wait for a lock or hold one in this process, and what they did lately: for people. */
 export class RunningCalls {
   /** Identifies the application to others, of which a process can have several. */
@@ -90,6 +120,7 @@ export class RunningCalls {
   readonly startedAt = performance.now();
   readonly waiting = new CallList();
   readonly holding = new CallList();
+  readonly acquired = new AcquiredLocks();
   private readonly histories = new Map<string, CallHistory>();
 
   /** Per strategy, because two of them can lock the same key. */
@@ -111,6 +142,7 @@ export class RunningCalls {
     call.takenAt = performance.now();
     call.lease = lease;
     this.holding.add(call);
+    this.acquired.add(call);
     call.history.taken(call);
   }
 
@@ -124,6 +156,7 @@ export class RunningCalls {
   /** The lock was released, or its release failed. */
   ended(call: RunningCall, isLost: boolean): void {
     this.holding.delete(call);
+    this.acquired.delete(call);
     call.history.ended(call, isLost, isLost && call.isForced);
   }
 

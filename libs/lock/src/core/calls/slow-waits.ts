@@ -2,7 +2,7 @@ import { Logger } from '@nestjs/common';
 import { LOCK_DEFAULTS, type LockDefaults } from '../../contracts/lock-call-options.js';
 import { LockError } from '../../contracts/lock-error.js';
 import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
-import type { CallList, RunningCall } from './running-calls.js';
+import type { AcquiredLocks, CallList, RunningCall } from './running-calls.js';
 import { Throttle } from './throttle.js';
 import { adviceOnLease, adviceOnPool, transactionsAround } from './wait-advice.js';
 
@@ -34,6 +34,7 @@ export class SlowWaits {
     private readonly waiting: CallList,
     private readonly holding?: CallList,
     private readonly defaults?: LockDefaults,
+    private readonly acquired?: AcquiredLocks,
   ) {}
 
   /** Starts the timer that checks the waiting calls, unless it runs already. */
@@ -76,7 +77,7 @@ export class SlowWaits {
     const { label, key, template } = call.event;
     if (!this.throttle.allows(label)) return;
     const advice = adviceOnPool(frame, startedAt) ?? this.adviceFor(waiter);
-    const onLease = adviceOnLease(call, this.holding);
+    const onLease = adviceOnLease(call, this.acquired);
     const facts = await holderAndQueue(call.strategy, key).then(
       (text) => `${text}. ${advice}${onLease === undefined ? '' : ` ${onLease}`}`,
       (error: unknown) => noAnswer(error, key, template),

@@ -4,7 +4,7 @@ import type { Frame } from '../tree/frames.js';
 import { isKeptByManual, marksAround } from '../tree/manual-transactions.js';
 import { scopeAround, type TransactionScope } from '../tree/transaction-scope.js';
 import type { CallFacts } from './lock-call.js';
-import type { CallList } from './running-calls.js';
+import type { AcquiredLocks } from './running-calls.js';
 
 /** The transactions whose connections a call keeps while it waits at a frame. */
 export function transactionsAround(frame: Frame | undefined): readonly TransactionScope[] {
@@ -29,15 +29,7 @@ export function adviceOnManual(strategy: LockStrategy, key: string): string | un
 }
 
 /** Code after `acquire()` is not inside that lock, so a call with the same key waits for its own caller. */
-export function adviceOnLease(
-  { strategy, request }: CallFacts,
-  holding: CallList | undefined,
-): string | undefined {
-  for (let holder = holding?.first; holder !== undefined; holder = holder.next) {
-    const { facts } = holder;
-    if (facts.request.key !== request.key || facts.strategy !== strategy) continue;
-    if (!/^LockService\.(acquire|tryAcquire)$/.test(facts.call.label) || holder.isLost) continue;
-    return 'This process holds it by acquire(). If this call is part of the work of that lease, make it inside lease.run(() => …).';
-  }
-  return undefined;
+export function adviceOnLease(facts: CallFacts, acquired: AcquiredLocks | undefined): string | undefined {
+  if (acquired?.has(facts) !== true) return undefined;
+  return 'This process holds it by acquire(). If this call is part of the work of that lease, make it inside lease.run(() => …).';
 }
