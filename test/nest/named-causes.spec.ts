@@ -210,6 +210,11 @@ describe('LockService', () => {
     },
   );
 
+  it('suggests no ttl that would be refused', async () => {
+    await locks.acquire(key, 10 as never);
+    expect(printed()).toMatch(/ignores the number 10 .* \{ ttl: '30s' \}/);
+  });
+
   it('takes false for no options, as in isUrgent && { waitTime: 0 }', async () => {
     expect(await locks.run(key, () => 'ran', false as never)).toBe('ran');
   });

@@ -18,8 +18,10 @@ export class CallSlips {
 
 /** redlock takes the lock's duration in the place of the options. */
 function ignoredNumber(label: string, number: number): string {
+  // A smaller number is most likely seconds.
+  const ttl = number >= 1_000 ? number : "'30s'";
   return (
-    `${label} ignores the number ${number} in place of its options. Write { ttl: ${number} }. ` +
+    `${label} ignores the number ${number} in place of its options. Write an object, such as { ttl: ${ttl} }. ` +
     'The lock is renewed until its release, unless holdAtMost limits it.'
   );
 }
