@@ -94,6 +94,20 @@ describe('a duration without its unit', () => {
     expect(warnings()).toEqual(expected);
   });
 
+  it('is not looked for in other getters of a class of options', async () => {
+    class Config {
+      readonly shutdownTimeout = '9s';
+
+      get timeout(): number {
+        throw new Error('HTTP_TIMEOUT is not set');
+      }
+    }
+    const imports = [LockModule.forRootAsync({ useFactory: () => new Config() })];
+    const builder = Test.createTestingModule({ imports }).setLogger(new ConsoleLogger());
+    await (await (await builder.compile()).init()).close();
+    expect(warnings()).toEqual([]);
+  });
+
   it('is warned of by createLocks, and once by its calls', async () => {
     const strategy = quorumLock({ nodes: masters.urls, retryDelay: '1', nodeTimeout: '30s' });
     await using locks = await createLocks({ strategy, shutdownTimeout: '30' });

@@ -211,7 +211,8 @@ export function slipsIn(written: LockModuleSettings, where: string): readonly st
   const inSeconds = `${where}({ http }) has retryAfter: ${retryAfter}, which means ${retryAfter} seconds. Write the unit that you mean, such as '5s'.`;
   return [
     ...(retryAfter >= 1_000 ? [inSeconds] : []),
-    ...missingUnits(where, written),
+    // No other name is read, because the options may be an instance of a class with further getters.
+    ...missingUnits(where, { shutdownTimeout: written.shutdownTimeout }),
     ...missingUnits(`${where}({ defaults })`, written.defaults),
     ...strayQuotes(`A strategy of ${where}`, { resources }),
   ];
