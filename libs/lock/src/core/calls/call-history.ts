@@ -118,9 +118,10 @@ export class CallHistory {
     contended.refused(call.startedAt, now);
     const held = call.facts.request.waitTime > 0 ? call.held : undefined;
     contended.turnedAway.push({ key, label, from: call.startedAt, to: now, held });
-    // Another server may win each run of a job, and a `holdAtLeast` like this call's keeps a lock on purpose.
     if (call.template.isJob) call.template.skips.push({ key, label, from: now, to: now });
-    else contended.missed(call.startedAt, call.facts.request.holdAtLeast, now);
+    // Another server may win each run of a job, and a `holdAtLeast` like this call's keeps a lock on purpose.
+    if (call.facts.call.options.whenBusy !== 'skip')
+      contended.missed(call.startedAt, call.facts.request.holdAtLeast, now);
   }
 
   /** A job was skipped without a call for its key. */

@@ -69,6 +69,13 @@ describe('a lock of quorumLock that another server holds', () => {
     expect(await listed(here, 'import')).toMatchObject({ trouble: 'stuck', holders: [{ held: undefined }] });
   });
 
+  it('is stuck although an earlier call with a similar key would have skipped its work', async () => {
+    await here.run('user:1', () => undefined, { ...LONG, whenBusy: 'skip' });
+    await there.acquire('user:2', LONG);
+    await refuse(4, here, 'user:2');
+    expect((await listed(here, 'user:2'))?.trouble).toBe('stuck');
+  });
+
   it('is not stuck while a call is served now and then', async () => {
     const lease = await there.acquire('stock', LONG);
     await refuse(4, here, 'stock');
