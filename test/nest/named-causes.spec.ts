@@ -79,6 +79,13 @@ describe('a busy lock', () => {
     expect(body).toEqual({ statusCode: 423, code: 'LOCK_BUSY', message });
   });
 
+  it('keeps a retryAfter that is longer than the grace period', async () => {
+    const strategy = redisLock({ url: redis.url, prefix: 'patient:', afterRestart: 'always' });
+    await start({ strategy, http: { retryAfter: '1h' } });
+    const message = 'The lock store has just restarted or lost its data. Try again in 3600 s.';
+    expect(await ask('try')).toMatchObject({ body: { message }, retryAfter: '3600' });
+  });
+
   it('names the grace period to every call of a batch', async () => {
     const strategy = redisLock({ url: redis.url, prefix: 'batch:', afterRestart: 'always' });
     const shop = (await start({ strategy })).get(Shop);
@@ -101,7 +108,9 @@ describe('a busy lock', () => {
   it('names lease.run() to a batch if this process has acquired it', async () => {
     const own = await start({ strategy: redisLock({ url: redis.url, prefix: 'lease:' }) });
     await own.get(LockService).acquire('stock');
-    await expect(own.get(Shop).sell([1])).rejects.toThrow('lease.run(');
+    const messages = await Promise.all([1, 2, 3].map((item) => messageOf(own.get(Shop).sell([item]))));
+    expect(messages[0]).toContain('lease.run(');
+    expect(messages).toEqual(Array(3).fill(expect.stringContaining('is locked by another call')));
   });
 });
 
@@ -187,6 +196,14 @@ describe('LockService', () => {
 
   it('names no lease.run() after the release of the lease', async () => {
     await (await locks.acquire(key)).release();
+    await other.acquire(key);
+    expect(await messageOf(locks.run(key, nothing, { waitTime: 0 }))).toMatch(/\)\. Try again later/);
+  });
+
+  it('names no lease.run() if the lease is lost', async () => {
+    const lease = await locks.acquire(key);
+    await other.forceRelease(key);
+    await eventually('it is lost', () => lease.isLost);
     await other.acquire(key);
     expect(await messageOf(locks.run(key, nothing, { waitTime: 0 }))).toMatch(/\)\. Try again later/);
   });

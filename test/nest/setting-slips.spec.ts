@@ -54,6 +54,12 @@ describe('a name with quotes or spaces', () => {
     expect(warnings()).toEqual([option]);
   });
 
+  it('is shown without a password', async () => {
+    await start({ strategy: redisLock({ url, prefix: '"redis://shop:hunter2@cache"' }) });
+    expect(warnings()).toEqual(['prefix']);
+    expect(printed()).not.toContain('hunter2');
+  });
+
   it('keeps its locks where they are', async () => {
     await using locks = await createLocks({ strategy: redisLock({ url, prefix: '"kept:"' }) });
     const keys = await locks.run('stock', () => masters.servers[0]?.ask('KEYS', '"kept:"*'));

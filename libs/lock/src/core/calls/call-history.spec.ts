@@ -1,7 +1,7 @@
 import { randomUUID } from 'node:crypto';
 import { LockBusyError } from '../../contracts/lock-error.js';
 import type { LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
-import { CallHistory, Durations, usualDuration } from './call-history.js';
+import { CallHistory, ContendedKey, Durations, usualDuration } from './call-history.js';
 import { RunningCalls } from './running-calls.js';
 import type { CallFacts } from './lock-call.js';
 
@@ -51,6 +51,13 @@ describe('the history of calls', () => {
     for (let number = 0; number < 300; number += 1) calls.began(facts(keyOf(number)));
     calls.began(facts('settle', 'settle'));
     expect(calls.historyOf('default').templates.has('settle')).toBe(true);
+  });
+
+  it('counts the wait of a refused call only since another call was served', () => {
+    const key = new ContendedKey(facts('stock').event);
+    key.served(40_000);
+    key.missed(0, 0, 41_000);
+    expect(key.refusedFor(41_000)).toBe(1_000);
   });
 
   it('counts what happened in steps of ten seconds, and forgets it after fifteen minutes', () => {
