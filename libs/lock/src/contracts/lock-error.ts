@@ -167,7 +167,12 @@ export const RELEASED_BY_FORCE = 'it was released by force';
 export const FAILED_QUERY = 'a query failed in its transaction';
 export const DEADLOCKED_QUERY = 'a deadlock ended its transaction';
 
-/** Whether this `reason` of a {@link LockLostError} is one of those two. */
+/** How the `reason` of a {@link LockLostError} begins if its transaction has ended in another way, while the lock may still be held. */
+export const BROKEN_TRANSACTION = 'its transaction takes no more statements';
+export const UNCONFIRMED_COMMIT = 'the COMMIT was not confirmed';
+export const ENDING_STATEMENT = 'a statement ended its transaction';
+
+/** Whether this `reason` of a {@link LockLostError} is that of a failed query or a deadlock. */
 export function isByQuery(reason: string): boolean {
   return [FAILED_QUERY, DEADLOCKED_QUERY].some((start) => String(reason).startsWith(start));
 }

@@ -1,5 +1,13 @@
 /** What the error of a statement means for its transaction, and how the library says that. The same for every ORM and client. */
-import { DEADLOCKED_QUERY, FAILED_QUERY, LockError, LockLostError } from '../contracts/lock-error.js';
+import {
+  BROKEN_TRANSACTION,
+  DEADLOCKED_QUERY,
+  ENDING_STATEMENT,
+  FAILED_QUERY,
+  LockError,
+  LockLostError,
+  UNCONFIRMED_COMMIT,
+} from '../contracts/lock-error.js';
 import { errorText, hasCode, wrappedErrorsOf } from '../sql/failures.js';
 import { DEADLOCK, ENDED_EARLY, ENDS_TRANSACTION, IDLE_TOO_LONG } from '../sql/mysql-family/mysql-family.js';
 import { isSessionEnd, SESSION_ENDED } from '../sql/postgres/postgres.js';
@@ -70,14 +78,14 @@ const RULE_4 =
 export const DEADLOCKED: Loss = { reason: DEADLOCKED_QUERY };
 
 export const ENDED_BY_STATEMENT: Loss = {
-  reason: 'a statement ended its transaction, such as a procedure with COMMIT, ROLLBACK or DDL',
+  reason: `${ENDING_STATEMENT}, such as a procedure with COMMIT, ROLLBACK or DDL`,
   remedy: 'Check what is stored, and run such statements outside transactional calls.',
   mayBeStored: true,
 };
 
 export function unconfirmedCommit(error: unknown): Loss {
   return {
-    reason: `the COMMIT was not confirmed (${databaseTextOf(error)}), so it is unknown whether it was done`,
+    reason: `${UNCONFIRMED_COMMIT} (${databaseTextOf(error)}), so it is unknown whether it was done`,
     remedy: 'Check what is stored before you repeat the call.',
     mayBeStored: true,
     cause: error,
@@ -85,7 +93,7 @@ export function unconfirmedCommit(error: unknown): Loss {
 }
 
 export function unusableConnection(error: unknown): Loss {
-  return { reason: `its transaction takes no more statements (${databaseTextOf(error)})`, cause: error };
+  return { reason: `${BROKEN_TRANSACTION} (${databaseTextOf(error)})`, cause: error };
 }
 
 /** Whether this is how MySQL or MariaDB answers `SqlDatabase.beforeCommit` outside a transaction. */

@@ -1,6 +1,9 @@
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import {
+  BROKEN_TRANSACTION,
+  ENDING_STATEMENT,
   isByQuery,
+  UNCONFIRMED_COMMIT,
   LockBusyError,
   LockConfigurationError,
   LockLostError,
@@ -89,8 +92,18 @@ export function answerTo(error: LockError, options: LockHttpOptions): LockHttpAn
   return { ...answer, message: restarted, retryAfter: seconds };
 }
 
+/** Other ends of a transaction than a lost lock, by the start of their `reason`. */
+const CAUSES = [
+  [BROKEN_TRANSACTION, 'The connection to the database failed'],
+  [UNCONFIRMED_COMMIT, 'The database did not confirm the commit'],
+  [ENDING_STATEMENT, 'A statement ended the transaction early'],
+] as const;
+
 /** Undefined where the usual message fits. */
 function messageOfLoss({ reason, isRolledBack }: LockLostError): string | undefined {
+  const [, cause] = CAUSES.find(([start]) => String(reason).startsWith(start)) ?? [];
+  if (cause !== undefined)
+    return `${cause}, and ${isRolledBack ? 'the transaction was rolled back.' : 'the work may be done. Check before you try again.'}`;
   if (!isByQuery(reason))
     return isRolledBack ? 'The lock was lost, and its transaction was rolled back.' : undefined;
   return isRolledBack
