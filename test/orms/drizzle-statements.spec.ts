@@ -69,6 +69,17 @@ describeOnDatabases('a statement', (bench, isPostgres) => {
       expect([warnings(), await quantityOf(bench)]).toEqual([ONE_WARNING, 7]);
     });
 
+    it.each(['execute', 'all'])(
+      'gets one warning by %s() of a second client’s kept statement',
+      async (method) => {
+        const second = open();
+        const { locked, warnings } = await start(open());
+        const kept = update(second).prepare('kept') as unknown as Record<string, () => unknown>;
+        await locked(() => kept[method in kept ? method : 'execute']());
+        expect(warnings()).toEqual(ONE_WARNING);
+      },
+    );
+
     it('joins or gets a warning if it was prepared before the start', async () => {
       const db = open();
       const early = update(db).prepare('early');
@@ -86,6 +97,7 @@ describeOnDatabases('a statement', (bench, isPostgres) => {
       await locked(() => update(second), false);
       await locked(async () => {
         await second.select().from(stock);
+        await second.execute(isPostgres ? 'SET search_path = public' : 'SET @tenant = 1');
         await second.transaction((tx) => tx.select().from(stock), { isolationLevel: 'read committed' });
         await outsideLocks(() => update(second));
         await outsideLocks(() => second.transaction((tx) => update(tx)));

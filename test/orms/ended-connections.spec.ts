@@ -8,6 +8,7 @@ import { LockError } from 'nestjs-distributed-lock';
 import { drizzleTransactions } from 'nestjs-distributed-lock/drizzle';
 import { Pool } from 'pg';
 import postgres from 'postgres';
+import { answerTo } from '../../libs/lock/src/nest/http/lock-http-answers';
 import { rowsOf } from '../../libs/lock/src/sql/rows';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
@@ -169,7 +170,44 @@ describeOnDatabases('a connection that ends', (bench, isPostgres) => {
         await expectWholePool(1);
       });
 
+      it('is named in the HTTP answer, instead of a lost lock', async () => {
+        const answerOf = (work: () => unknown) =>
+          locked(work).catch((error: LockError) => answerTo(error, {}));
+        expect([
+          await answerOf(async () => kill(await sessionOf())),
+          await answerOf(() => statements.cause('lose the reply', /commit\b/)),
+        ]).toMatchObject([
+          {
+            status: 409,
+            message: 'The connection to the database failed, and the transaction was rolled back.',
+          },
+          {
+            status: 409,
+            message: expect.stringContaining(
+              'did not confirm the commit, and the work may be done',
+            ) as unknown,
+          },
+        ]);
+      });
+
       if (driver === 'pg') {
+        async function restart() {
+          await app.module.close();
+          const providers = [{ provide: 'CLIENT', useValue: db }];
+          app = await startWithOrm({ transactions: drizzleTransactions('CLIENT') }, { providers });
+        }
+
+        it('fails a call if a tracer has bound the session’s transaction()', async () => {
+          db = onPg({ client: db.$client });
+          const { session } = db._;
+          session.transaction = session.transaction.bind(session);
+          await restart();
+          await expect(locked(async () => kill(await sessionOf()))).rejects.toMatchObject({
+            code: 'LOCK_LOST',
+          });
+          await expectWholePool();
+        });
+
         it('leaves no listener on a connection of the pool', async () => {
           for (let count = 0; count < 3; count += 1) await locked(add);
           const client = await db.$client.connect();
@@ -180,6 +218,12 @@ describeOnDatabases('a connection that ends', (bench, isPostgres) => {
       }
 
       if (driver !== 'mysql2') return;
+
+      it('is not blamed for a procedure that commits', async () => {
+        await bench.dataSource.query('CREATE PROCEDURE finish() COMMIT');
+        const error = await locked(() => db.execute('CALL finish()')).catch((each: unknown) => each);
+        expect(answerTo(error as LockError, {}).message).toContain('A statement ended the transaction early');
+      });
 
       it('fails a call that reads an iterator', async () => {
         await bench.dataSource.query(

@@ -244,6 +244,13 @@ describe('another client of Prisma among the providers', () => {
     expect(await warningsOf({ field: 'db' }, ...providers)).toEqual([expect.stringContaining('PRODUCTS.db')]);
   });
 
+  it('is not looked for behind a getter', async () => {
+    const get = jest.fn();
+    const other = provide(Object.defineProperty({}, 'db', { get }), 'OTHER');
+    await warningsOf({ field: 'db' }, provide({ db: open() }), other);
+    expect(get).not.toHaveBeenCalled();
+  });
+
   it('gets no warning if it is named, or extends a named one', async () => {
     const [main, reports] = [open(), open()];
     const providers = [
@@ -265,7 +272,12 @@ describe('another client of Prisma among the providers', () => {
         },
       },
     );
-    const others = [deepMock(), { $transaction: jest.fn() }, null, 'text', strict];
+    const ofRequest = new Proxy(open(), {
+      get(_client, name) {
+        if (name === '_originalClient') throw new Error('outside a request');
+      },
+    });
+    const others = [deepMock(), { $transaction: jest.fn() }, null, 'text', strict, ofRequest];
     const providers = others.map((each, index) => provide(each, `OTHER_${index}`));
     expect(await warningsOf({}, provide(open()), ...providers)).toEqual([]);
   });

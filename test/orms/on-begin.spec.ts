@@ -160,6 +160,14 @@ describeOnDatabases('onBegin', (bench, isPostgres) => {
         (prisma) => prisma.$queryRawUnsafe(SET).then(() => skipping(prisma).stock.count()),
         {},
       ],
+      [
+        'a savepoint below the method’s tenant',
+        async (prisma) => {
+          await prisma.$queryRawUnsafe(SET);
+          return prisma.$transaction(() => skipping(prisma).stock.count());
+        },
+        {},
+      ],
       ['an empty onBegin', (prisma) => skipping(prisma).stock.count(), { onBegin: () => {} }],
     ])('has no warning for %s', async (_, work, options) => {
       await secure();

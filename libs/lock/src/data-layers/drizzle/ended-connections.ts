@@ -41,13 +41,14 @@ async function beginOnPg<T>(
   const seen: { client?: PgClient; hasBegun?: true } = {};
   // The next query reports the error.
   const ignore = (): void => undefined;
-  const take = async (): Promise<PgClient> => {
-    seen.client = await pool.connect();
-    seen.client.on?.('error', ignore);
-    return seen.client;
+  const listenTo = (client: PgClient): PgClient => {
+    seen.client = client;
+    client.on?.('error', ignore);
+    return client;
   };
   // `pool.query()` connects with a callback.
-  const connect: PgPool['connect'] = (...args) => (args.length > 0 ? pool.connect(...args) : take());
+  const connect: PgPool['connect'] = (...args) =>
+    args.length > 0 ? pool.connect(...args) : pool.connect().then(listenTo);
   const get = (_pool: PgPool, name: string | symbol): unknown =>
     name === 'connect' ? connect : Reflect.get(pool, name);
   const view = Object.create(session, { client: { value: new Proxy(pool, { get }) } }) as Session;
@@ -55,14 +56,14 @@ async function beginOnPg<T>(
     return await beginOn(view)((tx) => {
       seen.hasBegun = true;
       // Drizzle knows a pool by its class. If it has missed this one, all transactions share the session.
-      return tx.session === view ? Promise.reject(poolMissing()) : work(tx);
+      if (tx.session === view) return Promise.reject(poolMissing());
+      // A tracer may have bound `transaction` to the session, so that the view is unused.
+      if (seen.client === undefined) listenTo(tx.session.client as PgClient);
+      return work(tx);
     }, config);
   } finally {
-    try {
-      if (seen.hasBegun === undefined) seen.client?.release(true);
-    } catch {
-      // Drizzle 1.0.0-rc.6 has released the client itself.
-    }
+    // Drizzle 1.0.0-rc.6 has released the client itself, so this throws. An application's wrapper of `release` may reject instead.
+    if (seen.hasBegun === undefined) new Promise((done) => done(seen.client?.release(true))).catch(ignore);
     seen.client?.off?.('error', ignore);
   }
 }

@@ -5,9 +5,16 @@
  * A statement that joins is executed by the gate. So any other statement that is executed inside the call is a suspect.
  */
 import { isRead } from '../../sql/statements.js';
-import { PREPARING, type Prepared } from '../clients/drizzle.js';
+import { PREPARING, SENDING, type Prepared } from '../clients/drizzle.js';
 import { layersOfCalls } from '../injected/injected-layer.js';
-import { databaseOf, isPool, type OpenStatement, type Session } from './private-members.js';
+import {
+  databaseOf,
+  isPool,
+  type Config,
+  type OpenStatement,
+  type Session,
+  type Work,
+} from './private-members.js';
 
 interface Watched {
   readonly session: Session;
@@ -17,8 +24,13 @@ interface Watched {
 const watchedByLayer = new WeakMap<object, Watched>();
 const patchedClasses = new WeakSet<object>();
 
-/** Per statement that was prepared inside a call, and per dialect. A client shares its dialect with its transactions, which hide the pool. */
-const pools = new WeakMap<object, object | undefined>();
+/** Per dialect. A client shares its dialect with the sessions of its transactions, which don't show the pool. */
+const pools = new WeakMap<object, object>();
+
+/** A statement's property for the session that has prepared it. A `WeakMap` would slow down every query. */
+const ORIGIN = Symbol('session');
+
+type Statement = OpenStatement & { [ORIGIN]?: Session };
 
 let isExcused = false;
 
@@ -28,7 +40,7 @@ export function watchStrayWrites(layer: object, watched: Watched): void {
   const { session } = watched;
   const ofSessions = session.constructor.prototype as Session;
   const ofStatements = Object.getPrototypeOf(session.prepareQuery({ sql: '', params: [] })) as Prepared;
-  if (!patchedClasses.has(ofSessions)) notePools(ofSessions);
+  if (!patchedClasses.has(ofSessions)) noteOrigins(ofSessions);
   if (!patchedClasses.has(ofStatements)) checkStatements(ofStatements);
   patchedClasses.add(ofSessions).add(ofStatements);
 }
@@ -47,34 +59,45 @@ export function excuse(query: Partial<Prepared>): void {
   };
 }
 
-function notePools(ofSessions: Session): void {
-  for (const name of [...PREPARING, 'transaction'].filter((each) => each in ofSessions) as 'prepareQuery'[]) {
+function noteOrigins(ofSessions: Session): void {
+  for (const name of PREPARING.filter((each) => each in ofSessions) as 'prepareQuery'[]) {
     const native = ofSessions[name];
     ofSessions[name] = function (...args) {
-      if (layersOfCalls().length === 0) return native.apply(this, args);
-      if (isPool(this.client)) pools.set(this.dialect, this.client);
-      const result = native.apply(this, args);
-      pools.set(result, pools.get(this.dialect));
-      return result;
+      const statement = native.apply(this, args) as Statement;
+      statement[ORIGIN] = this;
+      return statement;
+    };
+  }
+  const { transaction } = ofSessions;
+  ofSessions.transaction = function <T>(this: Session, ...args: [Work<T>, Config?]): Promise<T> {
+    if (layersOfCalls().length > 0 && isPool(this.client)) pools.set(this.dialect, this.client);
+    return transaction.apply(this, args) as Promise<T>;
+  };
+}
+
+function checkStatements(ofStatements: Prepared): void {
+  for (const method of SENDING.filter((each) => each in ofStatements)) {
+    const native = ofStatements[method];
+    ofStatements[method] = function (this: Statement, ...args) {
+      for (const layer of isExcused ? [] : layersOfCalls()) {
+        const watched = watchedByLayer.get(layer);
+        if (watched !== undefined && isStrayWrite(this, watched.session)) watched.warn(STRAY_WRITE);
+      }
+      return native.apply(this, args);
     };
   }
 }
 
-function checkStatements(ofStatements: Prepared): void {
-  const { execute } = ofStatements;
-  ofStatements.execute = function (this: OpenStatement, ...args) {
-    for (const layer of isExcused ? [] : layersOfCalls()) {
-      const watched = watchedByLayer.get(layer);
-      if (watched !== undefined && isStrayWrite(this, watched.session)) watched.warn(STRAY_WRITE);
-    }
-    return execute.apply(this, args);
-  };
+function poolOf(statement: Statement, own: Session): object | undefined {
+  const session = statement[ORIGIN];
+  if (session !== undefined) return isPool(session.client) ? session.client : pools.get(session.dialect);
+  // It is older than the patch. In Drizzle 1.0, only its logger shows where it comes from.
+  const { client, logger } = statement as Partial<Statement>;
+  return client ?? (logger === own.logger ? own.client : undefined);
 }
 
-function isStrayWrite(statement: OpenStatement, own: Session): boolean {
-  // Only its logger shows where an early statement of Drizzle 1.0 comes from.
-  const early = statement.logger === own.logger ? own.client : undefined;
-  const pool = pools.get(statement) ?? (statement as Partial<OpenStatement>).client ?? early;
+function isStrayWrite(statement: Statement, own: Session): boolean {
+  const pool = poolOf(statement, own);
   if (pool === undefined || !isPool(pool)) return false;
   const database = databaseOf(pool);
   if (pool !== own.client && (database === undefined || database !== databaseOf(own.client))) return false;
@@ -82,8 +105,8 @@ function isStrayWrite(statement: OpenStatement, own: Session): boolean {
   return !isRead(sql) && !OF_TRANSACTION.test(sql);
 }
 
-/** How Drizzle's own statements for a transaction begin. */
-const OF_TRANSACTION = /^(?:begin|start|set|savepoint|release|commit|rollback)\b/;
+/** How the statements begin that only control a transaction. */
+const OF_TRANSACTION = /^(?:begin|start|set|savepoint|release|commit|rollback)\b/i;
 
 const STRAY_WRITE =
   "A call with transaction: true has written to its database outside its transaction, so a rollback won't undo that write. The write " +

@@ -221,7 +221,7 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
     const names = new Set<string>();
     for (const { token, instance } of this.allProviders()) {
       for (const { field } of [{ field: undefined }, ...this.places.values()]) {
-        const root = kind.rootOf(suspectOf(instance, field, method));
+        const root = clientIn(kind, instance, field, method);
         if (root === undefined || strangers.has(root) || found.some((each) => each.root === root)) continue;
         strangers.add(root);
         names.add(labelOf({ token, field }));
@@ -268,12 +268,17 @@ function fieldOf(provider: object, field: string): unknown {
   }
 }
 
-/** The provider or its plain field, if that has the method. It calls no getter, because one of an unknown provider may do anything. */
-function suspectOf(provider: unknown, field: string | undefined, method: string): unknown {
+/** The root of an unknown provider, or of its plain field. No getter is called, because it may do anything. */
+function clientIn<Root extends object>(
+  kind: Pick<ClientKind<Root, object>, 'rootOf'>,
+  provider: unknown,
+  field: string | undefined,
+  method: string,
+): Root | undefined {
   try {
     const value: unknown =
       field === undefined ? provider : Object.getOwnPropertyDescriptor(provider, field)?.value;
-    return method in Object(value) ? value : undefined;
+    return method in Object(value) ? kind.rootOf(value) : undefined;
   } catch {
     // The provider is null, or a proxy that works only inside a request.
     return undefined;
