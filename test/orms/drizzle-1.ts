@@ -39,8 +39,8 @@ async function passes(version: string, folder: string): Promise<boolean> {
     projects: undefined,
     modulePaths: [join(ROOT, 'node_modules')],
     moduleNameMapper: {
-      '^drizzle-orm(/.*)?$': ['index.cjs', 'index.js'].map((file) =>
-        join(folder, 'node_modules/drizzle-orm$1', file),
+      '^drizzle-orm(/.*)?$': ['/index.cjs', '/index.js', '.cjs', '.js'].map((end) =>
+        join(folder, `node_modules/drizzle-orm$1${end}`),
       ),
       ...ours.moduleNameMapper,
     },
