@@ -80,7 +80,7 @@ export class StartData {
     const show = (): Promise<void> => {
       if (host.data !== shown) runner.data = shown = host.data;
       if (hasSubscribers()) copyMissingProperties(host, runner);
-      return Promise.resolve();
+      return DONE;
     };
     void show();
     this.note(runner, 'wrappers');
@@ -173,3 +173,6 @@ export class StartData {
 function copyMissingProperties(from: object, to: object): void {
   for (const name of Reflect.ownKeys(from)) if (!(name in to)) Reflect.set(to, name, Reflect.get(from, name));
 }
+
+/** Spares each call three promises. */
+const DONE = Promise.resolve();
