@@ -1,6 +1,6 @@
 /**
  * The floors of the library, the lowest first. A folder may import `contracts`, the folders that it lists, and the packages that it
- * lists, which can be missing. docs/architecture.md explains the folders. Specs may import everything. `npm run lint:imports`
+ * lists, which can be missing. ARCHITECTURE.md explains the folders. Specs may import everything. `npm run lint:imports`
  */
 const FOLDERS = {
   contracts: {},

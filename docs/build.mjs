@@ -1,13 +1,14 @@
 // Builds the documentation site into dist/docs: `npm run docs`.
 import { spawnSync } from 'node:child_process';
-import { cpSync, existsSync, readdirSync, rmSync, statSync } from 'node:fs';
+import { cpSync, existsSync, rmSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 import { fileURLToPath } from 'node:url';
+import { pagesIn } from '../libs/lock/ship-manual.mjs';
 
 const docs = fileURLToPath(new URL('.', import.meta.url));
 const root = join(docs, '..');
 const pages = join(docs, 'pages');
-const PICTURES = ['benchmarks', 'dashboard'];
+const PICTURES = ['bench/figures', 'docs/dashboard'];
 
 const installed = join(docs, 'node_modules/.package-lock.json');
 if (
@@ -21,14 +22,16 @@ rmSync(pages, { recursive: true, force: true });
 for (const page of [
   'README.md',
   'README.ko.md',
+  'ARCHITECTURE.md',
   'CONTRIBUTING.md',
   'SECURITY.md',
   'libs/lock/CHANGELOG.md',
+  'bench/figures.md',
+  'bench/targets.md',
+  ...pagesIn(root),
+  ...PICTURES,
 ]) {
-  cpSync(join(root, page), join(pages, page));
-}
-for (const page of readdirSync(docs).filter((name) => name.endsWith('.md') || PICTURES.includes(name))) {
-  cpSync(join(docs, page), join(pages, 'docs', page), { recursive: true });
+  cpSync(join(root, page), join(pages, page), { recursive: true });
 }
 run('npx', 'typedoc');
 run('npx', 'vitepress', 'build');

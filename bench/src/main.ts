@@ -14,7 +14,7 @@ import { forTerminal, targetTable } from './report/tables';
 import { sentence } from './workers/worker';
 
 const ROOT = join(__dirname, '../../../..');
-const FIGURES = join(ROOT, 'docs/benchmarks.md');
+const FIGURES = join(ROOT, 'bench/figures.md');
 const TARGETS = join(ROOT, 'bench/targets.md');
 const BYPASS = 64;
 const DELAY = 1;
@@ -69,7 +69,7 @@ async function publish(results: Results, out: string | undefined): Promise<void>
   }
   await draw(
     Object.values(results.reports).flatMap(({ plots }) => plots),
-    join(out ?? dirname(FIGURES), 'benchmarks'),
+    join(out ?? dirname(FIGURES), 'figures'),
   );
 }
 

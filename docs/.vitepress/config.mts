@@ -104,7 +104,7 @@ function titleOf(page: string): string {
 
 /** The site has no source files: their names stay, as text. */
 function dropSourceLinks(markdown: MarkdownRenderer): void {
-  const isSource = (href: string | null): boolean => href !== null && /^\.\.\/(?!.*\.md(#|$))/.test(href);
+  const isSource = (href: string | null): boolean => href !== null && /^(\.\.\/|libs\/|test\/|src\/)(?!.*\.md(#|$))/.test(href);
   markdown.core.ruler.push('drop-source-links', ({ tokens }) => {
     for (const { children } of tokens) {
       let isDropped = false;

@@ -12,6 +12,8 @@ import {
 import { join, posix, sep } from 'node:path';
 
 const CHANGELOG = 'libs/lock/CHANGELOG.md';
+/** The folders that `npm run docs` fills. */
+const OF_THE_SITE = ['docs/.vitepress', 'docs/node_modules', 'docs/pages'];
 const DEFINITION = /^\[([\w-]+)\]: (\S+).*\n/gm;
 /** Code comes first, so that it is skipped. A link has its text, and a target or the name of a definition. */
 const CODE_OR_LINK =
@@ -26,7 +28,7 @@ export function shipManual(root, folder) {
   const pages = ['README.md', 'README.ko.md', ...pagesIn(root)];
   const places = new Map(pages.map((page) => [page, page]));
   places.set(CHANGELOG, folder === root ? CHANGELOG : 'CHANGELOG.md');
-  mkdirSync(join(folder, 'docs'), { recursive: true });
+  for (const page of pages) mkdirSync(join(folder, posix.dirname(page)), { recursive: true });
   for (const page of pagesIn(folder)) if (!places.has(page)) rmSync(join(folder, page), { force: true });
   for (const page of pages)
     writeFileSync(join(folder, page), relink(readFileSync(join(root, page), 'utf8'), page, places));
@@ -42,9 +44,17 @@ export function isGitInstall(root) {
   return existsSync(clones) && realpathSync(root).startsWith(realpathSync(clones) + sep);
 }
 
-/** @type {(folder: string) => string[]} */
-function pagesIn(folder) {
-  return readdirSync(join(folder, 'docs')).flatMap((name) => (name.endsWith('.md') ? `docs/${name}` : []));
+/**
+ * The pages of the manual, as paths from the top folder.
+ *
+ * @type {(top: string, folder?: string) => string[]}
+ */
+export function pagesIn(top, folder = 'docs') {
+  return readdirSync(join(top, folder), { withFileTypes: true }).flatMap((entry) => {
+    const path = `${folder}/${entry.name}`;
+    if (entry.isDirectory()) return OF_THE_SITE.includes(path) ? [] : pagesIn(top, path);
+    return path.endsWith('.md') ? path : [];
+  });
 }
 
 /**

@@ -8,6 +8,8 @@ import { PostgresLeaseTable } from '../../libs/lock/src/sql/postgres/postgres-le
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 import { blocksOf, loaderOf } from './page';
 
+const REFERENCE = 'docs/reference/prisma-drizzle.md';
+
 /** Without the collation, which neither ORM can declare. */
 const columnsIn = (create: string) =>
   (/\(\n {2}(.*?)\n\)/s.exec(create)?.[1] ?? '').replaceAll(' COLLATE "C"', '').split(/,\s+/);
@@ -30,7 +32,7 @@ const column = (name: string, type: string, isRequired: boolean, isKey: boolean,
     .join(' ');
 
 it('shows all tables for Drizzle', () => {
-  const page = loaderOf('docs/drizzle.md');
+  const page = loaderOf(['docs/orms/drizzle.md', REFERENCE]);
   const shown = Object.values({ ...page('./lock-table.schema'), ...page('./sql-lock.schema') }).map(
     (table) => {
       const { name, columns } = getTableConfig(table as PgTable);
@@ -47,7 +49,8 @@ it('shows all tables for Drizzle', () => {
 
 it('shows all tables for Prisma', () => {
   const shown = [
-    ...blocksOf('docs/prisma.md', 'prisma')
+    ...['docs/orms/prisma.md', REFERENCE]
+      .flatMap((page) => blocksOf(page, 'prisma'))
       .join('')
       .matchAll(/\{(.*?)@@map\("(\w+)"\)/gs),
   ].map(([, fields, table]) => [

@@ -8,7 +8,7 @@ import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
 import { blocksOf, loaderOf } from './page';
 
-const PAGE = 'docs/tenants.md';
+const PAGE = 'docs/recipes/tenants.md';
 const load = loaderOf(PAGE);
 const tenant = load('./tenant')['tenant'] as AsyncLocalStorage<string>;
 

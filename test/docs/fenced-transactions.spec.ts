@@ -78,7 +78,7 @@ describe('the page about fenced transactions', () => {
   });
 
   it('shows a statement that rejects reports of earlier holders', async () => {
-    const [shown = ''] = blocksOf(PAGE, 'sql');
+    const [shown = ''] = blocksOf('docs/reference/fence.md', 'sql');
     await database.query("INSERT INTO report VALUES ('daily', '', 0)");
     const tokenOf = (app: INestApplicationContext) =>
       app.get(LockService).run('report', ({ token }) => token);

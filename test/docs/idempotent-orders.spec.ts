@@ -20,7 +20,7 @@ describe('the idempotent order endpoint', () => {
     process.env.REDIS_URL = redis.url;
     process.env.DATABASE_URL = postgres.url;
     await layTables(postgres.url);
-    const { PurchasesModule } = loaderOf('docs/idempotent-orders.md')('./purchases.module');
+    const { PurchasesModule } = loaderOf('docs/recipes/idempotent-orders.md')('./purchases.module');
     // One after the other, because both run the migration.
     apps = [await serverOf(PurchasesModule as Type), await serverOf(PurchasesModule as Type)];
   }, 120_000);
@@ -97,7 +97,7 @@ async function serverOf(module: Type): Promise<INestApplication> {
 
 /** The reader's own migration. */
 async function layTables(url: string): Promise<void> {
-  const { Purchase } = loaderOf('docs/idempotent-orders.md')('./purchase.entity');
+  const { Purchase } = loaderOf('docs/recipes/idempotent-orders.md')('./purchase.entity');
   const entities = [Purchase as Type, Stock];
   const database = await new DataSource({ type: 'postgres', url, entities, synchronize: true }).initialize();
   await database

@@ -9,7 +9,7 @@ import { loaderOf } from './page';
 describe('the page about jobs', () => {
   let postgres: SharedServer;
   let apps: INestApplicationContext[] = [];
-  const load = loaderOf('docs/jobs.md');
+  const load = loaderOf(['docs/jobs.md', 'docs/recipes/queues.md']);
   const before = process.env.DATABASE_URL;
 
   beforeAll(async () => {

@@ -5,9 +5,11 @@ import { ROOT } from './page';
 
 const DOCUMENTS = [
   ...manualIn(ROOT),
+  'ARCHITECTURE.md',
   'CONTRIBUTING.md',
   'SECURITY.md',
   'libs/lock/CHANGELOG.md',
+  'bench/figures.md',
   'bench/targets.md',
 ];
 const GUIDES = DOCUMENTS.filter((document) => document.startsWith('docs/'));
@@ -45,7 +47,7 @@ describe('a link', () => {
   });
 
   it('leads to the glossary from the first use of a term', () => {
-    const pages = ['README.md', ...GUIDES.filter((guide) => guide !== 'docs/glossary.md')];
+    const pages = ['README.md', ...GUIDES.filter((guide) => guide !== 'docs/reference/glossary.md')];
     expect(pages.flatMap((page) => unlinkedTermsOf(page).map((term) => `${page}: ${term}`))).toEqual([]);
   });
 });

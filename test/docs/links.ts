@@ -7,8 +7,16 @@ const markdown = new MarkdownIt();
 
 /** The pages that the package ships, relative to the folder. */
 export function manualIn(folder: string): readonly string[] {
-  const guides = readdirSync(join(folder, 'docs')).filter((file) => file.endsWith('.md'));
-  return ['README.md', 'README.ko.md', ...guides.map((file) => `docs/${file}`)];
+  return ['README.md', 'README.ko.md', ...pagesIn(folder, 'docs')];
+}
+
+/** The pages in a folder and below it, without those that `npm run docs` installs or copies. */
+export function pagesIn(top: string, folder: string): readonly string[] {
+  return readdirSync(join(top, folder), { withFileTypes: true }).flatMap((entry) => {
+    const path = `${folder}/${entry.name}`;
+    if (!entry.isDirectory()) return path.endsWith('.md') ? path : [];
+    return /^docs\/(\.|node_modules$|pages$)/.test(path) ? [] : pagesIn(top, path);
+  });
 }
 
 export function deadLinksOf(document: string): readonly string[] {

@@ -281,7 +281,7 @@ async function startShop(mongodbUrl: string, redisUrl: string): Promise<Shop> {
     forRoot: (url: string) => MongooseModule.forRoot(url, DRIVER_OPTIONS),
     forFeature: MongooseModule.forFeature.bind(MongooseModule),
   };
-  const load = loaderOf('docs/mongoose.md', {
+  const load = loaderOf('docs/orms/mongoose.md', {
     '@nestjs/mongoose': { ...nestMongoose, MongooseModule: inJest },
   });
   const app = await NestFactory.createApplicationContext(load('./products.module').ProductsModule as Type, {

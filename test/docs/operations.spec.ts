@@ -14,7 +14,8 @@ import { contextOf, openDataSource, prepareDatabase } from '../support/typeorm/l
 import { blocksOf, ROOT } from './page';
 
 const PAGE = 'docs/operations.md';
-const text = readFileSync(join(ROOT, PAGE), 'utf8');
+const REFERENCE = 'docs/reference/command.md';
+const text = [PAGE, REFERENCE].map((page) => readFileSync(join(ROOT, page), 'utf8')).join('');
 
 describe('the page about operations', () => {
   let admin: Redis | undefined;
@@ -159,7 +160,7 @@ describe('the page about operations', () => {
     const strategy = typeormLock()(contextOf(dataSource));
     await strategy.connect?.();
     const lease = await strategy.acquire({ key: 'stock:42', waitTime: 5_000, ttl: 10_000, holdAtLeast: 0 });
-    const [shown = ''] = blocksOf(PAGE, 'sql');
+    const [shown = ''] = blocksOf(REFERENCE, 'sql');
     expect(await dataSource.query(shown)).toMatchObject([{ state: 'idle in transaction' }]);
     await lease.release();
     expect(await dataSource.query(shown)).toEqual([]);

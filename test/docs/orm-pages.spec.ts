@@ -24,7 +24,7 @@ describe('the pages of data layers', () => {
 
   /** Each creates the lock table as its page says. */
   const MIGRATIONS = {
-    'docs/mikro-orm.md': async () => {
+    'docs/orms/mikro-orm.md': async () => {
       const orm = await MikroORM.init(mikroOrmOptions(postgres.url));
       await orm.schema.updateSchema().finally(() => orm.close());
     },
@@ -32,10 +32,10 @@ describe('the pages of data layers', () => {
       const sequelize = openSequelize(postgres.url);
       await lockTableMigration.up(sequelize).finally(() => sequelize.close());
     },
-    'docs/sequelize.md': async () => {
+    'docs/orms/sequelize.md': async () => {
       const file = { exports: undefined as unknown as SequelizeMigration };
       // eslint-disable-next-line @typescript-eslint/no-implied-eval -- the code is a page of ours
-      const run = new Function('module', 'require', blocksOf('docs/sequelize.md', 'js').join('')) as (
+      const run = new Function('module', 'require', blocksOf('docs/orms/sequelize.md', 'js').join('')) as (
         ...scope: unknown[]
       ) => void;
       run(file, require);

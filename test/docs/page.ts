@@ -49,18 +49,18 @@ export function blocksOf(document: string, language: string): readonly string[] 
 }
 
 /**
- * Runs the files of a page as a reader would: `load('./orders.service')`. Their other imports come from this project,
+ * Runs the files of one or several pages as a reader would: `load('./orders.service')`. Their other imports come from this project,
  * or from the packages.
  *
  * @param instead - modules that the page leaves to the reader, or shows in several versions
  * @param compile - turns a snippet into CommonJS
  */
 export function loaderOf(
-  document: string,
+  documents: string | readonly string[],
   instead: Readonly<Record<string, unknown>> = {},
   compile: (snippet: Snippet) => string = compiled,
 ): (path: string) => Record<string, unknown> {
-  const snippets = [...snippetsOf(document), ...snippetsIn(document, 'typescript')];
+  const snippets = [documents].flat().flatMap((page) => [...snippetsOf(page), ...snippetsIn(page, 'typescript')]);
   const loaded = new Map<string, Record<string, unknown>>();
   const load = (specifier: string): unknown => {
     const path = specifier.startsWith('.') ? specifier.replace(/\.js$/, '') : specifier;

@@ -11,7 +11,7 @@ import { sharedPostgres, type SharedServer } from '../support/servers/shared-ser
 import { openDataSource } from '../support/typeorm/lock-data-source';
 import { loaderOf, snippetsOf } from './page';
 
-const Booking = loaderOf('docs/fenced-transactions.md')('./booking.entity')['Booking'] as Type<{
+const Booking = loaderOf('docs/reference/transactions.md')('./booking.entity')['Booking'] as Type<{
   createdAt: Date;
 }>;
 

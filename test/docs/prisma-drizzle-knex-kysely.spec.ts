@@ -35,7 +35,7 @@ const SET_UPS = [
   { name: 'Kysely', client: 'Kysely', hasLayer: false, instead: {} },
 ] as const;
 
-const COMMON_PAGE = 'docs/prisma-drizzle-knex-kysely.md';
+const COMMON_PAGE = 'docs/orms/nestjs-cls.md';
 
 type Page = ReturnType<typeof loaderOf>;
 
@@ -79,7 +79,7 @@ describe('the guide', () => {
 
   describe.each(SET_UPS)('with $name', ({ client, hasLayer, instead }) => {
     const name = client.toLowerCase();
-    const page = loaderOf(`docs/${name}.md`, instead);
+    const page = loaderOf(`docs/orms/${name}.md`, instead);
 
     it('loses no update of concurrent calls', async () => {
       const layer = DATA_LAYERS[client](process.env['DATABASE_URL'] ?? '');
@@ -129,7 +129,7 @@ describe('the guide', () => {
         await this.txHost.tx.execute('UPDATE stock SET quantity = 10');
       }
     }
-    const setUp = setUpOf(loaderOf('docs/drizzle.md', ON_POSTGRES_JS), 'drizzle');
+    const setUp = setUpOf(loaderOf('docs/orms/drizzle.md', ON_POSTGRES_JS), 'drizzle');
 
     it('commits a plain @Transactional()', async () => {
       await withApplication(setUp, Shop, (shop) => shop.restock());
@@ -147,7 +147,7 @@ describe('the guide', () => {
   });
 
   it('shows the model that the tests use', () => {
-    const [model = ''] = blocksOf('docs/prisma.md', 'prisma');
+    const [model = ''] = blocksOf('docs/orms/prisma.md', 'prisma');
     expect(readFileSync(join(PRISMA_FOLDER, 'schema.prisma'), 'utf8')).toContain(model);
   });
 });

@@ -1,27 +1,26 @@
-import { readdirSync, readFileSync } from 'node:fs';
+import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { problemsOf } from './compile-snippets';
+import { pagesIn } from './links';
 import { ROOT, snippetsOf, type Snippet } from './page';
 
 /** These three pages are projects of their own, which their own tests compile. */
-const DOCUMENTS = readdirSync(join(ROOT, 'docs'))
-  .filter(
-    (file) => file.endsWith('.md') && !['production.md', 'tutorial.md', 'walk-through.md'].includes(file),
-  )
-  .map((file) => `docs/${file}`);
+const DOCUMENTS = pagesIn(ROOT, 'docs').filter(
+  (page) => !['production', 'tutorial', 'walk-through'].map(pageOf).includes(page),
+);
 
 /** These sections show how to use the library. The others say how it works, and how well. */
 const GUIDES = [
-  'docs/recipes.md',
+  'docs/recipes/webhook.md',
   ...[
     'choosing-a-strategy',
     'cluster-and-sentinel',
     'fenced-transactions',
-    'idempotent-orders',
+    'recipes/idempotent-orders',
     'jobs',
     'limits',
   ].map(pageOf),
-  ...['migrating', 'observability', 'own-strategies', 'prisma-drizzle-knex-kysely', 'testing'].map(pageOf),
+  ...['migrating', 'observability', 'own-strategies', 'orms/nestjs-cls', 'testing'].map(pageOf),
 ];
 
 /** Code that the compiler must reject, with its message. */

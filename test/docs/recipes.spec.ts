@@ -22,8 +22,11 @@ import { sharedPostgres, type SharedServer } from '../support/servers/shared-ser
 import { problemsOf } from './compile-snippets';
 import { blocksOf, loaderOf } from './page';
 
-const PAGE = 'docs/recipes.md';
-const load = loaderOf(PAGE);
+const PAGES = [
+  ...['webhook', 'double-click', 'upload', 'deadlock-retry', 'job-alert', 'one-import', 'gateway'],
+  ...['oauth-refresh', 'optional-key'],
+].map((name) => `docs/recipes/${name}.md`);
+const load = loaderOf(PAGES);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
 const [Payments, Nightly, Imports, Rooms, Tokens, Checkout, Purchases, Prices] = [
@@ -68,7 +71,7 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
       apps.push(app);
     }
     db = apps[0].get(DataSource);
-    for (const sql of blocksOf(PAGE, 'sql')) await db.query(sql);
+    for (const sql of PAGES.flatMap((page) => blocksOf(page, 'sql'))) await db.query(sql);
   });
   afterAll(async () => {
     await Promise.all(apps.map((app) => app.close()));
@@ -318,7 +321,7 @@ describe('the alert for a nightly job', () => {
 });
 
 describe('the Deployment', () => {
-  const [shown = ''] = blocksOf(PAGE, 'yaml');
+  const [shown = ''] = blocksOf('docs/recipes/kubernetes.md', 'yaml');
 
   it('fits the schema of Kubernetes', () => {
     const validate = (yaml: string) => () => new Deployment(parse(yaml) as IDeployment).validate();

@@ -7,7 +7,7 @@ import { LOCK_DEFAULTS } from '../../libs/lock/src/contracts/lock-call-options';
 import { sectionsOf } from './readme-parts';
 
 describe('the reference', () => {
-  const sections = sectionsOf('docs/reference.md');
+  const sections = ['docs/reference/options.md', 'docs/reference/errors.md'].flatMap(sectionsOf);
 
   it('lists every error', () => {
     const errors = Object.keys(library).filter((name) => name.endsWith('Error') && name !== 'LockError');

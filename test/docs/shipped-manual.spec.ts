@@ -1,8 +1,8 @@
 import { execFileSync } from 'node:child_process';
 import { cpSync, mkdirSync, mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
-import { join } from 'node:path';
-import { deadLinksOf, linksOf, manualIn, tokensOf } from './links';
+import { join, relative } from 'node:path';
+import { deadLinksOf, linksOf, manualIn, targetOf, tokensOf } from './links';
 import { ROOT } from './page';
 
 const PAGES = manualIn(ROOT);
@@ -33,8 +33,11 @@ describe.each(['the tarball', 'a git install'])('the manual in %s', (kind) => {
 
   it('keeps the links between pages, and those to the web', () => {
     const keptOf = (top: string) =>
-      PAGES.flatMap((page) => linksOf(join(top, page))).filter((link) =>
-        /^(https:|#|(docs\/)?[a-z-]+\.md)/.test(link),
+      PAGES.flatMap((page) =>
+        linksOf(join(top, page)).filter(
+          (link) =>
+            link.startsWith('https:') || PAGES.includes(relative(top, targetOf(join(top, page), link).file)),
+        ),
       );
     expect(keptOf(folder)).toEqual(keptOf(ROOT));
   });

@@ -15,7 +15,7 @@ const NOWHERE = 'redis://127.0.0.1:1';
 @Module({ imports: [LockModule.forRoot({ strategy: redisLock({ url: NOWHERE }) })] })
 class AppModule {}
 
-const load = loaderOf('docs/testing.md', { '../app.module': { AppModule } });
+const load = loaderOf(['docs/testing.md', 'docs/reference/testing.md'], { '../app.module': { AppModule } });
 
 describe('the page about tests', () => {
   it('shows a setup file that lets a class made with new run', async () => {

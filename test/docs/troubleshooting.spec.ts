@@ -44,7 +44,7 @@ describe('a hot reload as the page shows it', () => {
 describe('messages of the library', () => {
   it.each([
     ['troubleshooting', /^## ["`](.+)["`]$/gm],
-    ['observability', /^\| `([^`]* [^`]*)` +\|/gm],
+    ['reference/monitoring', /^\| `([^`]* [^`]*)` +\|/gm],
   ])('are quoted as they are by docs/%s.md', (page, quote) => {
     const text = readFileSync(join(ROOT, `docs/${page}.md`), 'utf8');
     const messages = [...text.matchAll(quote)].map(([, message = '']) => message);

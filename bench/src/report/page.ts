@@ -18,7 +18,7 @@ export function writeFigures(page: string, { reports, machine, date, errors }: R
   const ofBenchmarks: [string, string][] = [
     ...Object.entries(reports).map(([name, { tables, plots }]): [string, string] => [
       name,
-      [...plots.map(({ file }) => `![${name}](benchmarks/${file})`), ...tables.map(forMarkdown)].join('\n\n'),
+      [...plots.map(({ file }) => `![${name}](figures/${file})`), ...tables.map(forMarkdown)].join('\n\n'),
     ]),
     ...Object.keys(errors).map((name): [string, string] => [name, 'It did not run.']),
   ];

@@ -94,8 +94,8 @@ async function endedBy(work: () => Promise<unknown>, keep: Command, undo: Comman
 
 /** Knex and Kysely have the adapters of their pages, because not every registry has theirs. */
 const PAGES = {
-  knex: loaderOf('docs/knex.md', {}, quickly),
-  kysely: loaderOf('docs/kysely.md', {}, quickly),
+  knex: loaderOf('docs/orms/knex.md', {}, quickly),
+  kysely: loaderOf('docs/orms/kysely.md', {}, quickly),
 };
 
 /** Without TypeScript, which dozens of test files would load for it. The tests of the pages compile them with that. */

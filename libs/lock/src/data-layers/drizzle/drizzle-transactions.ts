@@ -29,7 +29,7 @@ export interface DrizzleTransaction {
  * into it, runs the method, commits, and then releases the lock. The method's queries on the injected client join, and
  * `db.transaction()` becomes a savepoint.
  *
- * Needs the table `distributed_lock` in PostgreSQL, MariaDB or MySQL: `docs/drizzle.md` has its schema.
+ * Needs the table `distributed_lock` in PostgreSQL, MariaDB or MySQL: `docs/orms/drizzle.md` has its schema.
  *
  * @param token - the injection token of the client, such as `'DRIZZLE'`
  * @throws {LockConfigurationError} the token or an option can't work. A client that can't be protected stops the application's start.

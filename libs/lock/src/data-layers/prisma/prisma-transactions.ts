@@ -30,7 +30,7 @@ export interface PrismaTransaction {
  * `transaction: true` for Prisma 6 and 7. It begins a transaction, writes the lock's fencing token into it, runs the method, commits,
  * and then releases the lock. The method's queries on the injected client join, and `$transaction()` becomes a savepoint.
  *
- * Needs the table `distributed_lock` in PostgreSQL, MariaDB or MySQL: `docs/prisma.md` has its model.
+ * Needs the table `distributed_lock` in PostgreSQL, MariaDB or MySQL: `docs/orms/prisma.md` has its model.
  *
  * @param token - the injection token of the client, such as `PrismaService`
  * @throws {LockConfigurationError} the token or an option can't work. A client that can't be protected stops the application's start.

@@ -72,4 +72,4 @@ const FIND_SECURED_TABLE = 'SELECT 1 AS found FROM pg_catalog.pg_class WHERE rel
 const TENANT_SKIPPED =
   'A call with transaction: true has sent a query without a tenant or role, though the database has row-level security. A Prisma ' +
   'extension has read the __internalParams of that query, and may set the tenant only outside a transaction. If so, set the tenant in ' +
-  'prismaTransactions(token, { onBegin }): see docs/tenants.md. If not, onBegin: () => {} ends this warning.';
+  'prismaTransactions(token, { onBegin }): see docs/recipes/tenants.md. If not, onBegin: () => {} ends this warning.';

@@ -18,7 +18,7 @@ export const ROLLBACK_WITH_SHARED_DATA =
 export const SETTING_STAYS =
   'A transaction inside a transactional call has changed a setting of the connection, such as a tenant. That transaction is only a ' +
   "savepoint on the call's connection, so the change can stay for the rest of the call. Begin that transaction in outsideLocks(), with " +
-  'dataSource.transaction() or a new query runner: see docs/tenants.md.';
+  'dataSource.transaction() or a new query runner: see docs/reference/tenants.md.';
 
 /** Spares the usual queries a copy of their text. */
 const MAY_CHANGE_SETTINGS = /set_config|:=|\bINTO\s+@|(?:^|;|\*\/)[ \t]*(?:SET|RESET|USE|DO)\b/im;

@@ -4,8 +4,7 @@ import { OPTIONAL_PACKAGES } from '../../libs/lock/src/contracts/optional-packag
 import { ROOT } from './page';
 
 it('lists the same versions of optional packages as the errors do', () => {
-  const page = readFileSync(join(ROOT, 'docs/upgrading.md'), 'utf8');
-  const [section = ''] = /^## Optional packages$[^]*?^## /m.exec(page) ?? [];
-  const rows = [...section.matchAll(/^\| `(\S+)` +\| (.+?) +\|/gm)].map(([, name, works]) => [name, works]);
+  const page = readFileSync(join(ROOT, 'docs/reference/packages.md'), 'utf8');
+  const rows = [...page.matchAll(/^\| `(\S+)` +\| (.+?) +\|/gm)].map(([, name, works]) => [name, works]);
   expect(rows).toEqual(Object.entries(OPTIONAL_PACKAGES).map(([name, { works }]) => [name, works]));
 });
