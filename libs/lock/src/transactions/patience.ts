@@ -1,4 +1,9 @@
-/** The idle times, in milliseconds, after which a request enters the savepoint of other code: see `ConnectionQueue`. */
+/**
+ * The idle times, in milliseconds, after which a request enters the savepoint of other code: see `ConnectionQueue`.
+ *
+ * A write, a call of a stored function, and a read of a table that the savepoint has changed get the patience of a query. With Prisma,
+ * all tables count as changed after any write. `runner.startTransaction()` and Knex's `await tx.transaction()` begin savepoints by hand.
+ */
 
 /** Between two checks of the waiting requests. A read of other tables enters at the first. */
 export const LOOK_INTERVAL_MS = 5;

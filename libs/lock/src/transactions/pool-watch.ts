@@ -109,6 +109,7 @@ export class PoolWatch {
     }, LOOK_MS).unref();
   }
 
+  /** Closes the connections of end hooks that have waited too long for a second one, so that their queries get a place in the pool. */
   private lookAtHooks(isStill: boolean, size: number): void {
     const waiting: ConnectedCall[] = [];
     for (const call of this.calls.values()) {
