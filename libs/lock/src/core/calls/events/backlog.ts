@@ -7,7 +7,8 @@
  *                 event for one of its keys, or if too many tries are under way
  *
  * The handlers of brokers each have an equal part of a reserve, so a flood of other events leaves room for a prefetch count.
- * In a full heap, a handler loses its part if it has most of the events, or most of those that came while the heap filled.
+ * In a full heap, a handler loses its part if it has most of the events that came while the heap filled. It also loses it if its
+ * share of all waiting events reaches one half divided by the number of those handlers, so one eighth with four handlers.
  */
 import { getHeapSpaceStatistics, getHeapStatistics } from 'node:v8';
 import { normalOf } from '../call-keys.js';

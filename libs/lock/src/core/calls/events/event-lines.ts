@@ -9,7 +9,8 @@
  *       └───────────────── none is parked ◄──────────── opening: its events ask again, oldest first. A refusal pauses it
  *
  * A **probe** is a non-waiting request of the oldest event of a line. All paused lines share one probe at a time, in rotation. So
- * the load on a store that is down doesn't grow with the number of events or keys.
+ * the load on a store that is down doesn't grow with the number of events or keys. With `redisLock()`, events wait in the strategy
+ * until Redis has reconnected.
  */
 import type { EventWait } from '../lock-call.js';
 
