@@ -15,7 +15,7 @@ export function jobOf({
   return {
     strategy,
     template,
-    // Processes with more runs than that sent only the last one.
+    // Processes with more runs than that sent only the last one. The page then draws one bar per step of ten seconds.
     runs: sum(steps.taken) > MAX_HOLDS ? [] : runs.filter(({ to }) => to < FIFTEEN_MINUTES),
     elsewhere,
     activity: activityOf(steps),
