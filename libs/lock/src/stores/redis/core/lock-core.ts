@@ -39,6 +39,13 @@ import { Code, readReport, readTimes, sixteenDigits, type LockReport } from './w
  * - When Redis lost data, its scripts keep the lock closed for a grace period. Holders reclaim it by their
  *   next renewals, and waiters come back with their tickets.
  *
+ * A release and a new entry of the same turn of the event loop share one command. A process whose grant expired without a
+ * release may be paused, so Redis skips its entries until it answers again (the suspects of state.lua).
+ *
+ * Sources: the queue is modelled on MCS locks (Mellor-Crummey and Scott, 1991). Tickets and fencing tokens come from a counter
+ * that follows the clock but never goes back, like a hybrid logical clock (Kulkarni et al., 2014). Fencing tokens are
+ * described in Martin Kleppmann's "How to do distributed locking" (2016).
+ *
  * All times called `now` are of one clock of the process that never goes back and does not stop while the machine sleeps.
  */
 
