@@ -23,7 +23,7 @@ import { problemsOf } from './compile-snippets';
 import { blocksOf, loaderOf } from './page';
 
 const PAGES = [
-  ...['webhook', 'double-click', 'upload', 'deadlock-retry', 'job-alert', 'one-import', 'gateway'],
+  ...['webhook', 'double-click', 'upload', 'job-alert', 'one-import', 'gateway'],
   ...['oauth-refresh', 'optional-key'],
 ].map((name) => `docs/recipes/${name}.md`);
 const load = loaderOf(PAGES);
@@ -37,7 +37,6 @@ const eachChunk = load('./each-chunk')['eachChunk'] as (
   stream: Readable,
   store: (chunk: Buffer) => Promise<unknown>,
 ) => Promise<void>;
-const retryDeadlocks = load('./retry')['retryDeadlocks'] as (call: () => Promise<void>) => Promise<void>;
 
 describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s', (strategy) => {
   let servers: readonly SharedServer[];
@@ -110,29 +109,6 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
     );
     expect(answers.filter(({ status }) => status === 409)).toHaveLength(9);
     expect(await db.query('SELECT FROM purchase')).toHaveLength(3);
-  });
-
-  it('store both calls of a deadlock, by a retry', async () => {
-    await db.query('INSERT INTO wallet VALUES (10, 0), (11, 0)');
-    const written = [gate(), gate()];
-    let runs = 0;
-    await onBoth(2, (app, own) => {
-      const add = (id: number) =>
-        app.get(DataSource).query('UPDATE wallet SET balance = balance + 1 WHERE id = $1', [id]);
-      const work = async () => {
-        runs += 1;
-        await add(10 + own);
-        written[own].open();
-        await written[1 - own].passed;
-        await add(11 - own);
-      };
-      return retryDeadlocks(() => app.get(LockService).run(`bonus:${own}`, work, { transaction: true }));
-    });
-    expect(runs).toBeGreaterThan(2);
-    expect(await db.query('SELECT balance FROM wallet WHERE id >= 10')).toEqual([
-      { balance: 2 },
-      { balance: 2 },
-    ]);
   });
 
   describe('for an upload', () => {

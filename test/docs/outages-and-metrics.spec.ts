@@ -1,0 +1,93 @@
+import { once } from 'node:events';
+import { createServer } from 'node:http';
+import type { AddressInfo } from 'node:net';
+import { Logger, type DynamicModule, type Type } from '@nestjs/common';
+import { Test, type TestingModule } from '@nestjs/testing';
+import { metrics } from '@opentelemetry/api';
+import type { MeterProvider } from '@opentelemetry/sdk-metrics';
+import { LockModule, LockService, outsideLocks } from 'nestjs-distributed-lock';
+import { redisLock } from 'nestjs-distributed-lock/redis';
+import { freePort } from '../../demo/databases/free-port';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { eventually } from '../support/eventually';
+import { startRedis, type RedisServer } from '../support/servers/redis-server';
+import { blocksOf, loaderOf } from './page';
+
+const environment = { ...process.env };
+let redis: RedisServer;
+let app: TestingModule;
+
+beforeEach(async () => {
+  Logger.overrideLogger(false);
+  redis = await startRedis();
+});
+afterEach(async () => {
+  process.env = { ...environment };
+  await app.close();
+  await redis.stop();
+});
+
+async function start(providers: Type[], locks = LockModule.forRoot({ strategy: redisLock({ url: redis.url }) })) {
+  app = await (await Test.createTestingModule({ imports: [locks], providers }).compile()).init();
+  return app.get(LockService);
+}
+
+it('runs only the harmless method while Redis is down', async () => {
+  const Previews = loaderOf('docs/recipes/redis-down.md')('./previews')['Previews'] as Type<{
+    render(id: number): Promise<string>;
+  }>;
+  await redis.kill();
+  const locks = await start([Previews]);
+  const work = jest.fn();
+  await expect(locks.run('stock:1', work, { waitTime: 100 })).rejects.toMatchObject({
+    code: 'LOCK_UNAVAILABLE',
+  });
+  expect(work).not.toHaveBeenCalled();
+  expect(await app.get(Previews).render(7)).toBe('preview of 7');
+  await redis.restart();
+  expect(await locks.run('stock:1', () => 'sold', { waitTime: '1m' })).toBe('sold');
+});
+
+it('stops long work that has lost its lock', async () => {
+  const CatalogSync = loaderOf('docs/recipes/long-work.md')('./catalog-sync')['CatalogSync'] as Type<{
+    run(pages: string[], store: (text: string) => Promise<unknown>): Promise<void>;
+  }>;
+  const locks = await start([CatalogSync]);
+  const asked = gate();
+  const catalog = createServer(({ url }, response) => (url === '/2' ? asked.open() : response.end(url)));
+  await once(catalog.listen(0, '127.0.0.1'), 'listening');
+  const pages = [1, 2, 3].map((page) => `http://127.0.0.1:${(catalog.address() as AddressInfo).port}/${page}`);
+  const stored: string[] = [];
+  const run = app.get(CatalogSync).run(pages, (text) => Promise.resolve(stored.push(text)));
+  const failed = expect(run).rejects.toMatchObject({ code: 'LOCK_LOST' });
+  await asked.passed;
+  await locks.forceRelease('catalog-sync');
+  await failed.finally(() => catalog.close().closeAllConnections());
+  expect(stored).toEqual(['/1']);
+});
+
+it('serves the metrics that the page names to Prometheus', async () => {
+  const PAGE = 'docs/recipes/prometheus.md';
+  const port = await freePort();
+  Object.assign(process.env, {
+    REDIS_URL: redis.url,
+    OTEL_EXPORTER_PROMETHEUS_HOST: '127.0.0.1',
+    OTEL_EXPORTER_PROMETHEUS_PORT: String(port),
+  });
+  const page = loaderOf(PAGE)('./prometheus') as { meters: MeterProvider; locks: DynamicModule };
+  try {
+    const locks = await start([], page.locks);
+    const second = () => locks.run('stock:1', () => 'sold', { waitTime: 0, whenBusy: 'skip' });
+    await locks.run('stock:1', () => outsideLocks(second), { waitTime: '1m' });
+    const scrape = async () => (await fetch(`http://127.0.0.1:${port}/metrics`)).text();
+    await eventually('the exporter listens', () => scrape().then(Boolean, () => false));
+    const text = await scrape();
+    const [queried] = /\w+(?=\[5m\])/.exec(blocksOf(PAGE, 'text')[0]) ?? [];
+    expect(text).toMatch(/^lock_requests_total\{lock_resource="stock".*lock_outcome="busy".*\} 1$/m);
+    expect(text).toMatch(/^lock_hold_duration_count\{.*lock_outcome="ok".*\} 1$/m);
+    expect(text).toMatch(new RegExp(`^${queried}\\{lock_resource="stock".*le="0.0005"`, 'm'));
+  } finally {
+    await page.meters.shutdown();
+    metrics.disable();
+  }
+});
