@@ -12,7 +12,9 @@ const DOCUMENTS = [
   'bench/figures.md',
   'bench/targets.md',
 ];
-const GUIDES = DOCUMENTS.filter((document) => document.startsWith('docs/'));
+/** This page only leads the readers of old messages on. */
+const POINTER = 'docs/prisma-drizzle-knex-kysely.md';
+const GUIDES = DOCUMENTS.filter((document) => document.startsWith('docs/') && document !== POINTER);
 
 /** The entries of the glossary that a reader can't guess, and how a page spells them. */
 const TERMS = {

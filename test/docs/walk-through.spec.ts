@@ -13,8 +13,9 @@ import { sectionsOf } from './readme-parts';
 
 jest.setTimeout(600_000);
 
-it('has the install line of the README, whose tarball has the current version', () => {
-  const [fromGit, fromTarball] = blocksOf('README.md', 'sh');
+it('has the install line of the README, and a tarball of the current version', () => {
+  const [fromGit] = blocksOf('README.md', 'sh');
+  const [fromTarball] = blocksOf('docs/production.md', 'sh');
   const { version } = JSON.parse(readFileSync(join(ROOT, 'libs/lock/package.json'), 'utf8')) as {
     version: string;
   };
@@ -166,7 +167,7 @@ describe('a new application', () => {
   });
 
   it("runs the README's code", async () => {
-    app.paste(sectionsOf('README.md')[0]);
+    app.paste(sectionsOf('README.md').find(({ heading }) => heading === 'Example'));
     const buying = "await app.init(); console.log(await app.get(ShopService).buy('42')); await app.listen";
     app.write(
       'main.ts',
