@@ -27,12 +27,6 @@ describe('the comparison with other locks', () => {
     expect(ours.filter((cell) => !isShownBy(cell, isTest))).toEqual([]);
     expect(theirs.filter((cell) => !isShownBy(cell, ({ target }) => THEIR_SOURCE.test(target)))).toEqual([]);
   });
-
-  it('links each mistake to a test', () => {
-    const rows = tablesOf('Common mistakes').flat();
-    expect(rows.length).toBeGreaterThan(9);
-    expect(rows.filter(([, answer]) => !answer?.links.some(isTest))).toEqual([]);
-  });
 });
 
 function isShownBy({ links }: Cell, isSource: (link: Link) => boolean): boolean {

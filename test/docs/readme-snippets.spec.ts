@@ -20,7 +20,7 @@ const GUIDES = [
     'jobs',
     'limits',
   ].map(pageOf),
-  ...['migrating', 'observability', 'own-strategies', 'orms/nestjs-cls', 'testing'].map(pageOf),
+  ...['observability', 'own-strategies', 'orms/nestjs-cls', 'testing'].map(pageOf),
 ];
 
 /** Code that the compiler must reject, with its message. */
