@@ -150,6 +150,13 @@ export interface LockPeers {
  * A way to lock. A strategy waits for the lock, renews it, and reports its loss. The library does the rest for all
  * strategies: keys, reentrant calls, outcomes, `holdAtMost`, several keys, transactions, events.
  *
+ * A strategy follows these rules:
+ * - It stops waiting when `waitTime` is over or `signal` aborts, and removes what the call has left in the store.
+ * - It throws `LockBusyError` only if another call has the lock.
+ * - It counts the `ttl` from when it sends a command, not from the reply, so that the holder gives up before the store does.
+ * - It keeps a lock busy for `holdAtLeast`, even if the holder crashes.
+ * - Unless `traits.order` is `'none'`, its `inspect` lists the waiters, because the contract suite checks their order.
+ *
  * @publicApi
  */
 export abstract class LockStrategy {

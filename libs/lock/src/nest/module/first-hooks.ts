@@ -18,13 +18,13 @@ import { ModulesContainer } from '@nestjs/core';
 export interface FirstHooks {
   /** Before any `onModuleInit` of the application, where locked methods work already. */
   beforeInit(): void;
-  /** After all `onModuleInit`, and before leaders, scheduled jobs and requests begin. */
+  /** After all `onModuleInit`, and before leaders, scheduled jobs and requests begin. The tables are checked here. */
   beforeBootstrap(): Promise<void>;
-  /** After all `onApplicationBootstrap`. It is called once. */
+  /** After all `onApplicationBootstrap`. It is called once, and reads the schedules of the jobs. */
   afterBootstrap(): Promise<void>;
-  /** Before the application closes anything in `onModuleDestroy`. */
+  /** Before the application closes anything in `onModuleDestroy`. From here on, no tick or leadership begins. */
   beforeDestroy(): Promise<void>;
-  /** After its servers and consumers have closed, and before it closes its databases in `onApplicationShutdown`. */
+  /** After its servers and consumers have closed, and before it closes its databases in `onApplicationShutdown`. Waiting events finish here. */
   beforeShutdown(): Promise<void>;
 }
 

@@ -9,6 +9,10 @@ import { LimitOver, type WaitLimit } from './wait-limit.js';
  * - if no other call has ended for a while, because the others may be long, or may wait for this one;
  * - if it has waited here for as long as it may;
  * - at once if a call that has a connection has started it, because that is the work that the reserve is for.
+ *
+ * "A while" is five seconds, or a third of the `waitTime` if that is shorter. A call may wait here for its `waitTime`: the decorator's
+ * with `typeormLock()`, and otherwise that of `typeormTransactions()`. It waits at most a tenth of its `holdAtMost`, because with
+ * `redisLock()` or `sqlLock()` it already holds its lock.
  */
 export class PoolReserve {
   private readonly waiters = new Set<() => void>();

@@ -13,6 +13,9 @@ export type RowId = string | number | bigint;
  * The entity whose row the running method has locked, as `findOne` would return it now. It costs no round trip if it comes
  * before the method's first query, because the lock has read the row. Later, it reads the row again.
  *
+ * It also needs a query when it is repeated, inside your own transaction, and for an entity with eager relations or `@ChildEntity()`.
+ * So it does if the last 100 calls that locked this kind of entity haven't used it, because the lock has then stopped reading ahead.
+ *
  * @param id - which row, if the call has locked several of this entity
  * @throws {LockNotOwnedError} no call around this one holds such a row with `typeormLock({ resources })`.
  * @throws {LockTargetNotFoundError} the row was deleted, also softly.

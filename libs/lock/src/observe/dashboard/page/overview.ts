@@ -21,6 +21,11 @@ import {
 import { jobRow, jobsHeading } from './jobs.js';
 import { lockAddress, searchAddress } from './state.js';
 
+/*
+ * All locks. "As usual" has one row per template of the healthy locks, and its "Wait" and "Held" are 99th percentiles. Except with
+ * `redisLock()`, "Held now" lists the healthy locks that are held. With `typeormLock()` and `quorumLock()`, they appear after a second.
+ */
+
 /** The table of all locks: those in trouble, those as usual, and the jobs. */
 export function overviewCard(overview: Overview, lanes: readonly LockLane[], now: number): TemplateResult {
   const { moreTroubled, templates, moreTemplates, jobs, found, moreFound = 0 } = overview;

@@ -9,7 +9,13 @@ import {
 
 /*
  * The first connection to a server tries all that locks will send. Otherwise a missing right shows when calls first contend,
- * in another process, and looks like a busy lock.
+ * in another process, and looks like a busy lock. The trial uses made-up keys, and stores nothing. If Redis refuses:
+ *
+ * - an essential command or channel, or WAIT with `replicas`, the start fails;
+ * - the made-up keys, or on a Cluster the made-up channel, the library only warns, because the real keys may be allowed;
+ * - ZSCORE, the library warns;
+ * - INFO, the library warns only with `afterRestart: 'always'`;
+ * - GETRANGE, SETRANGE, PTTL, PUBSUB or CLIENT, locks with many holders are slower, as is the cleanup after a broken connection.
  */
 
 /** What the scripts send, besides their messages. */

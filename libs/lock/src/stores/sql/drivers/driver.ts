@@ -55,7 +55,10 @@ export interface DriverSource {
 
 export const APPLICATION_NAME = 'nestjs-distributed-lock';
 
-/** Firewalls forget connections that are silent for a few minutes. It also replaces 0, which means the system's two hours. */
+/**
+ * The idle time before TCP keep-alives, unless the driver's options set another. Firewalls forget connections that are silent for a few
+ * minutes. It also replaces 0, which means the system's two hours.
+ */
 export const KEEP_ALIVE_MS = 10_000;
 
 export function failureIn({ failures }: SqlDriver, error: unknown): SqlFailure | undefined {

@@ -1,4 +1,8 @@
-/** Describes each `joinAndSelect()` of a query builder as a load (`loads.ts`). In doubt, its condition counts as unknown. */
+/**
+ * Describes each `joinAndSelect()` of a query builder as a load (`loads.ts`). In doubt, its condition counts as unknown, and the
+ * collection can't be reloaded. That is so if `where()` refers to the joined table, with `groupBy()`, and for a join through a subquery.
+ * It is also so if the join's condition names a column with a custom type, or does more than compare the joined columns with constants.
+ */
 import { inspect } from 'node:util';
 import { Utils } from '@mikro-orm/core';
 import { queryOf, type Data, type Join, type Query } from '../../private-members.js';
