@@ -1,5 +1,5 @@
 /*
- * The members of 0.1.0 (098ebc2) that today's interfaces still declare. `docs/previews.md` lists them.
+ * The members of 0.1.0 (098ebc2) that today's interfaces still declare.
  *
  * Old options show that a program uses them, so the entries send only those programs through `deprecated/`. Old members of
  * requests, leases and inspections don't show it: `old-aliases.ts` adds them for every program.

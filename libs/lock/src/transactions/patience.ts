@@ -3,6 +3,7 @@
  *
  * A write, a call of a stored function, and a read of a table that the savepoint has changed get the patience of a query. With Prisma,
  * all tables count as changed after any write. `runner.startTransaction()` and Knex's `await tx.transaction()` begin savepoints by hand.
+ * In those, such queries get the manual patience.
  */
 
 /** Between two checks of the waiting requests. A read of other tables enters at the first. */

@@ -2,8 +2,8 @@
  * `inspect` and `forceRelease` for a key as it was typed. A call takes two locks if `normalize` or the case of a UUID changes its key:
  * first the normal form, which gives the lease its token, and then the typed spelling. Either lock can keep the next call out.
  *
- * A release by token can't tell that one call holds both if it took them more than a second apart, or has `limit` or `shared`. It may
- * then free `stock:7`, and leave `stock:007` locked until the call and its `holdAtLeast` end.
+ * A release by token can't tell that one call holds both if other calls share them, or if a call of another process took them more than
+ * a second apart. It may then free `stock:7`, and leave `stock:007` locked until the call and its `holdAtLeast` end.
  */
 import type { LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';

@@ -18,7 +18,7 @@ import { ModulesContainer } from '@nestjs/core';
 export interface FirstHooks {
   /** Before any `onModuleInit` of the application, where locked methods work already. */
   beforeInit(): void;
-  /** After all `onModuleInit`, and before leaders, scheduled jobs and requests begin. The tables are checked here. */
+  /** After all `onModuleInit`, and before leaders, scheduled jobs and requests begin. Failed checks of tables are repeated here. */
   beforeBootstrap(): Promise<void>;
   /** After all `onApplicationBootstrap`. It is called once, and reads the schedules of the jobs. */
   afterBootstrap(): Promise<void>;

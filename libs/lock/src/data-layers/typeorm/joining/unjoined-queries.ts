@@ -4,7 +4,8 @@
  * A table name with special characters, such as `"order-items"`, can't be parsed. Once a method without `transaction: true` has written
  * such a table through the transaction's manager, all later repository reads run in the transaction, but repository writes don't. If the
  * method reads and updates that table through a repository, the update is refused, because values from uncommitted rows could survive a
- * rollback. Updates of tables with plain names are not refused. If the transaction also has an outdated snapshot:
+ * rollback. An update of a table with a plain name is refused only if that write has the name as a word, such as `order` or `items`.
+ * If the transaction also has an outdated snapshot:
  *
  * - On PostgreSQL, the method's repository reads are refused. READ COMMITTED avoids that, and SERIALIZABLE doesn't.
  * - On MySQL and MariaDB, those reads lock their rows, in any table. After a read of `stock`, a repository update of `stock` also runs in

@@ -7,7 +7,7 @@ import { bar, classOf, fact, marks, outlines, time, usualActivity } from './draw
  * Jobs, in the overview and on the page of their lock: did the last run succeed, and if not, which one did?
  *
  * Each run is a bar, red if it failed, and a gap means that the job didn't run. Times are in the browser's time zone. Except with
- * `redisLock()`, a hollow bar is a run that another server took. That bar names the server only if the job has a record.
+ * `redisLock()`, a hollow bar is a run that another server took. The row names that server only if the job has a record.
  */
 
 /** A record has a run within this time, unless the run's process writes none. */

@@ -22,8 +22,8 @@ import { jobRow, jobsHeading } from './jobs.js';
 import { lockAddress, searchAddress } from './state.js';
 
 /*
- * All locks. "As usual" has one row per template of the healthy locks, and its "Wait" and "Held" are 99th percentiles. Except with
- * `redisLock()`, "Held now" lists the healthy locks that are held. With `typeormLock()` and `quorumLock()`, they appear after a second.
+ * All locks. "As usual" has one row per template of the healthy locks. Except with `redisLock()`, "Held now" lists the healthy locks
+ * that are held. With `typeormLock()` and `quorumLock()`, they appear after a second.
  */
 
 /** The table of all locks: those in trouble, those as usual, and the jobs. */

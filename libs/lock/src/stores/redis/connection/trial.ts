@@ -13,9 +13,10 @@ import {
  *
  * - an essential command or channel, or WAIT with `replicas`, the start fails;
  * - the made-up keys, or on a Cluster the made-up channel, the library only warns, because the real keys may be allowed;
- * - ZSCORE, the library warns;
- * - INFO, the library warns only with `afterRestart: 'always'`;
- * - GETRANGE, SETRANGE, PTTL, PUBSUB or CLIENT, locks with many holders are slower, as is the cleanup after a broken connection.
+ * - ZSCORE, the library warns.
+ *
+ * The trial leaves out commands that locks work without. Without INFO, the library warns only with `afterRestart: 'always'`. Without
+ * GETRANGE, SETRANGE, PTTL, PUBSUB or CLIENT, locks with many holders are slower, as is the cleanup after a broken connection.
  */
 
 /** What the scripts send, besides their messages. */
