@@ -34,6 +34,20 @@ describeOnDatabases('sqlLock', (bench, isPostgres) => {
     expect(texts.join()).not.toMatch(/work again|hunter2/);
   });
 
+  // MySQL answers an unknown user with a login method that it picks at random, and that may be switched off.
+  it('says to check the URL for each of many unknown users', async () => {
+    bench.needsOwnServer();
+    const texts: string[] = [];
+    for (let user = 0; user < 30; user += 1) {
+      const url = Object.assign(new URL(bench.server.url), {
+        username: `stranger${user}`,
+        password: user % 2 === 0 ? 'hunter2' : '',
+      });
+      texts.push(await failureOf(sqlLock({ url: url.href })));
+    }
+    expect(texts.filter((text) => !text.includes('Check the URL'))).toEqual([]);
+  });
+
   it('says to wait for a server that is down, and doubts only an address that has never worked', async () => {
     const strategy = await start(sqlLock({ url: bench.server.url }));
     await lockOnce(strategy);

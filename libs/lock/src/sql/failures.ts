@@ -20,8 +20,11 @@ export function hasCode(error: unknown, code: number | string): boolean {
   return codesOf(error).includes(String(code));
 }
 
+/** To hide which users exist, MySQL gives an unknown one a random login plugin. Since 8.4, one of those plugins is switched off. */
+const PLUGIN_NOT_LOADED = 1524;
+
 /** The codes of PostgreSQL, then those of MySQL and MariaDB, for a wrong database, user or password. */
-const REFUSED_LOGIN = ['3D000', '28000', '28P01', 1044, 1045, 1049, 1102, 1698];
+const REFUSED_LOGIN = ['3D000', '28000', '28P01', 1044, 1045, 1049, 1102, 1698, PLUGIN_NOT_LOADED];
 
 /** PgBouncer has one code for all its errors, and pg has none for a missing password. */
 const REFUSED_LOGIN_TEXT = /no such (database|user)|authentication failed|client password must be/;
