@@ -3,13 +3,98 @@ import { defineConfig, type MarkdownRenderer } from 'vitepress';
 
 /** The pages by kind. `test/docs/links.spec.ts` fails when one is missing. */
 const GROUPS = {
-  Start: ['README', 'docs/README', 'docs/walk-through', 'docs/tutorial', 'docs/five-rules', 'docs/choosing-a-strategy', 'docs/production'],
-  Guides: ['docs/fenced-transactions', 'docs/data-layers', 'docs/jobs', 'docs/leaders', 'docs/events', 'docs/http', 'docs/limits', 'docs/batches', 'docs/testing', 'docs/observability', 'docs/dashboard', 'docs/operations', 'docs/troubleshooting'],
-  ORMs: ['docs/orms/prisma', 'docs/orms/drizzle', 'docs/orms/mikro-orm', 'docs/orms/sequelize', 'docs/orms/mongoose', 'docs/orms/nestjs-cls', 'docs/orms/knex', 'docs/orms/kysely'],
-  Recipes: ['docs/recipes/idempotent-orders', 'docs/recipes/webhook', 'docs/recipes/double-click', 'docs/recipes/upload', 'docs/recipes/deadlock-retry', 'docs/recipes/tenants', 'docs/recipes/gateway', 'docs/recipes/optional-key', 'docs/recipes/job-alert', 'docs/recipes/long-work', 'docs/recipes/queues', 'docs/recipes/one-import', 'docs/recipes/oauth-refresh', 'docs/recipes/redis-down', 'docs/recipes/prometheus', 'docs/recipes/kubernetes'],
-  Stores: ['docs/redis-lock', 'docs/cluster-and-sentinel', 'docs/sql-lock', 'docs/mysql', 'docs/managed-services'],
-  Reference: ['docs/reference/options', 'docs/reference/errors', 'docs/reference/lock-service', 'docs/reference/transactions', 'docs/reference/nested-calls', 'docs/reference/own-transactions', 'docs/reference/fence', 'docs/reference/tenants', 'docs/reference/pools', 'docs/reference/prisma-drizzle', 'docs/reference/mikro-orm', 'docs/reference/mongoose', 'docs/reference/jobs', 'docs/reference/leaders', 'docs/reference/events', 'docs/reference/limits-and-batches', 'docs/reference/testing', 'docs/reference/monitoring', 'docs/reference/command', 'docs/reference/shutdown', 'docs/reference/packages', 'docs/reference/glossary', 'docs/api/index'],
-  'In depth': ['docs/guarantees', 'docs/integrations', 'docs/query-runners', 'docs/own-data-layer', 'docs/own-strategies', 'ARCHITECTURE'],
+  Start: [
+    'README',
+    'docs/README',
+    'docs/walk-through',
+    'docs/tutorial',
+    'docs/five-rules',
+    'docs/choosing-a-strategy',
+    'docs/production',
+  ],
+  Guides: [
+    'docs/fenced-transactions',
+    'docs/data-layers',
+    'docs/jobs',
+    'docs/leaders',
+    'docs/events',
+    'docs/http',
+    'docs/limits',
+    'docs/batches',
+    'docs/testing',
+    'docs/observability',
+    'docs/dashboard',
+    'docs/operations',
+    'docs/troubleshooting',
+  ],
+  ORMs: [
+    'docs/orms/prisma',
+    'docs/orms/drizzle',
+    'docs/orms/mikro-orm',
+    'docs/orms/sequelize',
+    'docs/orms/mongoose',
+    'docs/orms/nestjs-cls',
+    'docs/orms/knex',
+    'docs/orms/kysely',
+  ],
+  Recipes: [
+    'docs/recipes/idempotent-orders',
+    'docs/recipes/webhook',
+    'docs/recipes/double-click',
+    'docs/recipes/upload',
+    'docs/recipes/deadlock-retry',
+    'docs/recipes/tenants',
+    'docs/recipes/gateway',
+    'docs/recipes/optional-key',
+    'docs/recipes/job-alert',
+    'docs/recipes/long-work',
+    'docs/recipes/queues',
+    'docs/recipes/one-import',
+    'docs/recipes/oauth-refresh',
+    'docs/recipes/redis-down',
+    'docs/recipes/prometheus',
+    'docs/recipes/kubernetes',
+  ],
+  Stores: [
+    'docs/redis-lock',
+    'docs/cluster-and-sentinel',
+    'docs/sql-lock',
+    'docs/mysql',
+    'docs/managed-services',
+  ],
+  Reference: [
+    'docs/reference/options',
+    'docs/reference/errors',
+    'docs/reference/lock-service',
+    'docs/reference/transactions',
+    'docs/reference/nested-calls',
+    'docs/reference/own-transactions',
+    'docs/reference/fence',
+    'docs/reference/tenants',
+    'docs/reference/pools',
+    'docs/reference/prisma-drizzle',
+    'docs/reference/mikro-orm',
+    'docs/reference/mongoose',
+    'docs/reference/jobs',
+    'docs/reference/leaders',
+    'docs/reference/events',
+    'docs/reference/limits-and-batches',
+    'docs/reference/testing',
+    'docs/reference/monitoring',
+    'docs/reference/command',
+    'docs/reference/shutdown',
+    'docs/reference/packages',
+    'docs/reference/glossary',
+    'docs/api/index',
+  ],
+  'In depth': [
+    'docs/guarantees',
+    'docs/integrations',
+    'docs/query-runners',
+    'docs/own-data-layer',
+    'docs/own-strategies',
+    'ARCHITECTURE',
+  ],
   Adopting: ['docs/comparison', 'docs/benchmarks', 'docs/migrating', 'docs/upgrading', 'docs/previews'],
 };
 
@@ -56,7 +141,8 @@ function titleOf(page: string): string {
 
 /** The site has no source files: their names stay, as text. */
 function dropSourceLinks(markdown: MarkdownRenderer): void {
-  const isSource = (href: string | null): boolean => href !== null && /^(\.\.\/|libs\/|test\/|src\/)(?!.*\.md(#|$))/.test(href);
+  const isSource = (href: string | null): boolean =>
+    href !== null && /^(\.\.\/|libs\/|test\/|src\/)(?!.*\.md(#|$))/.test(href);
   markdown.core.ruler.push('drop-source-links', ({ tokens }) => {
     for (const { children } of tokens) {
       let isDropped = false;

@@ -66,7 +66,8 @@ describeOnDatabases('the retry after a deadlock', (bench, isPostgres) => {
     const app = await startWithOrm({ transactions: orm.transactions() }, { providers: [orm.provider] });
     await expectBothStored(
       (key, work) => app.locks.run(key, work, { transaction: true }),
-      (id) => (orm.client as PrismaClient).stock.update({ where: { id }, data: { quantity: { increment: 1 } } }),
+      (id) =>
+        (orm.client as PrismaClient).stock.update({ where: { id }, data: { quantity: { increment: 1 } } }),
     ).finally(() => app.module.close().then(() => orm.close()));
   });
 

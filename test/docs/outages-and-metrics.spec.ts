@@ -27,7 +27,10 @@ afterEach(async () => {
   await redis.stop();
 });
 
-async function start(providers: Type[], locks = LockModule.forRoot({ strategy: redisLock({ url: redis.url }) })) {
+async function start(
+  providers: Type[],
+  locks = LockModule.forRoot({ strategy: redisLock({ url: redis.url }) }),
+) {
   app = await (await Test.createTestingModule({ imports: [locks], providers }).compile()).init();
   return app.get(LockService);
 }
@@ -44,7 +47,7 @@ it('runs only the harmless method while Redis is down', async () => {
   });
   expect(work).not.toHaveBeenCalled();
   expect(await app.get(Previews).render(7)).toBe('preview of 7');
-  await redis.restart();
+  await redis.restart({ keepData: false });
   expect(await locks.run('stock:1', () => 'sold', { waitTime: '1m' })).toBe('sold');
 });
 
@@ -56,7 +59,9 @@ it('stops long work that has lost its lock', async () => {
   const asked = gate();
   const catalog = createServer(({ url }, response) => (url === '/2' ? asked.open() : response.end(url)));
   await once(catalog.listen(0, '127.0.0.1'), 'listening');
-  const pages = [1, 2, 3].map((page) => `http://127.0.0.1:${(catalog.address() as AddressInfo).port}/${page}`);
+  const pages = [1, 2, 3].map(
+    (page) => `http://127.0.0.1:${(catalog.address() as AddressInfo).port}/${page}`,
+  );
   const stored: string[] = [];
   const run = app.get(CatalogSync).run(pages, (text) => Promise.resolve(stored.push(text)));
   const failed = expect(run).rejects.toMatchObject({ code: 'LOCK_LOST' });

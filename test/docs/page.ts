@@ -60,7 +60,9 @@ export function loaderOf(
   instead: Readonly<Record<string, unknown>> = {},
   compile: (snippet: Snippet) => string = compiled,
 ): (path: string) => Record<string, unknown> {
-  const snippets = [documents].flat().flatMap((page) => [...snippetsOf(page), ...snippetsIn(page, 'typescript')]);
+  const snippets = [documents]
+    .flat()
+    .flatMap((page) => [...snippetsOf(page), ...snippetsIn(page, 'typescript')]);
   const loaded = new Map<string, Record<string, unknown>>();
   const load = (specifier: string): unknown => {
     const path = specifier.startsWith('.') ? specifier.replace(/\.js$/, '') : specifier;

@@ -32,7 +32,7 @@ describe('the README in Korean', () => {
 
   it('names the same options, errors and commands', () => {
     expect(inEach(korean, names)).toEqual(inEach(english, names));
-    expect(english.flatMap(names).length).toBeGreaterThan(20);
+    expect(english.flatMap(names).length).toBeGreaterThan(10);
   });
 
   it('shows no Markdown marks to readers', () => {

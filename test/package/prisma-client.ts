@@ -10,7 +10,9 @@ export async function generatePrismaClient(folder: string, version: string): Pro
     'generator client {\nprovider = "prisma-client-js"\nengineType = "client"\n}',
     `datasource db {\nprovider = "postgresql"\n${url}\n}`,
     'model Stock {\nid Int @id\nquantity Int\n}',
-    ...['docs/orms/prisma.md', 'docs/reference/prisma-drizzle.md'].flatMap((page) => blocksOf(page, 'prisma')),
+    ...['docs/orms/prisma.md', 'docs/reference/prisma-drizzle.md'].flatMap((page) =>
+      blocksOf(page, 'prisma'),
+    ),
   ];
   writeFileSync(join(folder, 'schema.prisma'), schema.join('\n'));
   // This client needs no native engine. With any file in their place, Prisma downloads none.
