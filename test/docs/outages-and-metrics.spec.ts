@@ -4,6 +4,7 @@ import type { AddressInfo } from 'node:net';
 import { Logger, type DynamicModule, type Type } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
 import { metrics } from '@opentelemetry/api';
+import { PrometheusExporter } from '@opentelemetry/exporter-prometheus';
 import type { MeterProvider } from '@opentelemetry/sdk-metrics';
 import { LockModule, LockService, outsideLocks } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
@@ -74,12 +75,16 @@ it('stops long work that has lost its lock', async () => {
 it('serves the metrics that the page names to Prometheus', async () => {
   const PAGE = 'docs/recipes/prometheus.md';
   const port = await freePort();
-  Object.assign(process.env, {
-    REDIS_URL: redis.url,
-    OTEL_EXPORTER_PROMETHEUS_HOST: '127.0.0.1',
-    OTEL_EXPORTER_PROMETHEUS_PORT: String(port),
-  });
-  const page = loaderOf(PAGE)('./prometheus') as { meters: MeterProvider; locks: DynamicModule };
+  process.env['REDIS_URL'] = redis.url;
+  class OnFreePort extends PrometheusExporter {
+    constructor(options: object) {
+      // Without a host, newer exporters listen only on localhost.
+      expect(options).toEqual({ host: '0.0.0.0', port: 9464 });
+      super({ host: '127.0.0.1', port });
+    }
+  }
+  const instead = { '@opentelemetry/exporter-prometheus': { PrometheusExporter: OnFreePort } };
+  const page = loaderOf(PAGE, instead)('./prometheus') as { meters: MeterProvider; locks: DynamicModule };
   try {
     const locks = await start([], page.locks);
     const second = () => locks.run('stock:1', () => 'sold', { waitTime: 0, whenBusy: 'skip' });

@@ -17,7 +17,9 @@ const RELEASED = {
   previews: ['FinishDistributedLockUpgrade1798156800001'],
   'prisma-drizzle-knex-kysely': ['orms/prisma.md#the-lock-table', 'orms/drizzle.md#the-lock-table'],
   'query-runners': ['shares queryRunner.data'],
+  'recipes/tenants': ['onBegin: (tx)'],
   'redis-lock': ['namespace'],
+  'reference/tenants': ['## A tenant set in a nested transaction'],
   troubleshooting: ['DELETE FROM distributed_lock', 'in the past'],
   upgrading: [
     'SpeedUpDistributedLock1798243200000',
