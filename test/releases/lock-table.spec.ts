@@ -257,7 +257,17 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
   });
 
   it.each(
-    existing('nothing', 'fa1cf2c', '062b516', 'c32f39a', '401c7e78', '4c344d34', '06bc4913', '4186a71a'),
+    existing(
+      'nothing',
+      'fa1cf2c',
+      '062b516',
+      'c32f39a',
+      '401c7e78',
+      '4c344d34',
+      '06bc4913',
+      '4186a71a',
+      'ea441c92',
+    ),
   )('locks mapped rows with any characters, installed on %s', async (origin) => {
     await restore(origin);
     const dataSource = await open({ entities: [Place], synchronize: true });
@@ -369,7 +379,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     expect(query.mock.calls).toEqual([[fencesOf('sequelize').creation]]);
   });
 
-  it.each(['062b516', 'c32f39a', '401c7e78', '4c344d34', '06bc4913', '4186a71a'])(
+  it.each(['062b516', 'c32f39a', '401c7e78', '4c344d34', '06bc4913', '4186a71a', 'ea441c92'])(
     'works as %s has left it, without a migration',
     async (origin) => {
       await restore(origin);

@@ -14,6 +14,7 @@ export const RELEASES = [
   '4c344d34',
   '06bc4913',
   '4186a71a',
+  'ea441c92',
 ] as const;
 
 export type Release = (typeof RELEASES)[number];
@@ -67,6 +68,13 @@ export const SUPPORT: Readonly<Record<Release, Support>> = {
     jobRecords: 1,
   },
   '4186a71a': {
+    databases: ['postgres', 'mariadb', 'mysql'],
+    lockTable: 6,
+    leaseTable: 1,
+    orms: ['mikro-orm', 'sequelize'],
+    jobRecords: 1,
+  },
+  ea441c92: {
     databases: ['postgres', 'mariadb', 'mysql'],
     lockTable: 6,
     leaseTable: 1,
