@@ -212,7 +212,7 @@ function isPostgres(url: string): boolean {
   return url.startsWith('postgres');
 }
 
-/** `end()` resolves before its connections have closed, so a server that stops next can still send them an error. The second listener is for a connection in use. */
+/** With the two listeners of the manual's modules. */
 function postgresPool(url: string): Pool {
   return new Pool({ connectionString: url })
     .on('error', () => undefined)
