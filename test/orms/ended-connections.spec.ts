@@ -3,7 +3,7 @@ import { drizzle as onMysql } from 'drizzle-orm/mysql2';
 import { int, mysqlTable } from 'drizzle-orm/mysql-core';
 import { drizzle as onPg, type NodePgDatabase } from 'drizzle-orm/node-postgres';
 import { drizzle as onPostgresJs } from 'drizzle-orm/postgres-js';
-import { createPool } from 'mysql2/promise';
+import { createPool, type PoolConnection } from 'mysql2/promise';
 import { LockError } from 'nestjs-distributed-lock';
 import { drizzleTransactions } from 'nestjs-distributed-lock/drizzle';
 import { Pool } from 'pg';
@@ -21,7 +21,7 @@ const POOL_SIZE = 2;
 
 let closedByPostgresJs = 0;
 
-/** `pg` has only the listener of the manual's module. Without `prepare`, postgres.js sends the text of each COMMIT. */
+/** `pg` has only the listener for idle connections, as many applications have. Without `prepare`, postgres.js sends the text of each COMMIT. */
 const DRIVERS = {
   pg: (url: string) =>
     onPg({ client: new Pool({ connectionString: url, max: POOL_SIZE }).on('error', () => undefined) }),
@@ -208,12 +208,34 @@ describeOnDatabases('a connection that ends', (bench, isPostgres) => {
           await expectWholePool();
         });
 
+        it('fails a call that gets a connection together with its end', async () => {
+          const id = await sessionOf();
+          const blocker = bench.dataSource.createQueryRunner();
+          await blocker.query('SELECT pg_advisory_lock(1)');
+          const query = db.execute('SELECT pg_advisory_xact_lock(1)').then();
+          await eventually('the query waits', async () => String(await queryOf(id)).includes('advisory'));
+          const other = await db.$client.connect();
+          const call = locked(add).catch((error: unknown) => error);
+          await eventually('the call waits for a connection', () => db.$client.waitingCount === 1);
+          // The process then reads the query's answer and the end of the session at once.
+          network.fallSilent();
+          await blocker.query('SELECT pg_advisory_unlock(1)').finally(() => blocker.release());
+          const idle = `SELECT FROM pg_stat_activity WHERE pid = ${id} AND state = 'idle'`;
+          await eventually('the query ends', async () => (await bench.dataSource.query<[]>(idle)).length > 0);
+          await kill(id);
+          network.speakAgain();
+          await query;
+          expect(await call).toMatchObject({ code: 'LOCK_UNAVAILABLE' });
+          other.release();
+          await expectWholePool();
+        });
+
         it('leaves no listener on a connection of the pool', async () => {
           for (let count = 0; count < 3; count += 1) await locked(add);
           const client = await db.$client.connect();
           client.release();
           // The pool has one listener of its own.
-          expect(client.listenerCount('error')).toBe(1);
+          expect([client.listenerCount('error'), db.$client.listenerCount('acquire')]).toEqual([1, 0]);
         });
       }
 
@@ -238,6 +260,23 @@ describeOnDatabases('a connection that ends', (bench, isPostgres) => {
         });
         await expect(call).rejects.toThrow();
         await expectWholePool();
+      });
+
+      it('keeps no listener of an iterator that was read to its end', async () => {
+        const counts = await locked(() =>
+          (db as unknown as ReturnType<typeof onMysql>).transaction(async (tx) => {
+            const { connection } = (tx as unknown as { session: { client: PoolConnection } }).session.client;
+            const before = connection.listenerCount('error');
+            const ids = [];
+            for await (const { id } of tx
+              .select()
+              .from(mysqlTable('Stock', { id: int() }))
+              .iterator())
+              ids.push(id);
+            return { ids, added: connection.listenerCount('error') - before };
+          }),
+        );
+        expect(counts).toEqual({ ids: [1], added: 0 });
       });
 
       it('gives code without a lock the errors of its driver', async () => {

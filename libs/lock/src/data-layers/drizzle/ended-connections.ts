@@ -4,6 +4,7 @@
  * | driver      | what Drizzle alone does                             | what the library does                          |
  * | ----------- | --------------------------------------------------- | ---------------------------------------------- |
  * | `pg`        | crashes on the `error` event of a checked-out client | listens for that event                         |
+ * | `pg`        | crashes on that event while the pool hands a client over | listens from the pool's event `acquire` on |
  * | `pg`        | keeps the client if its BEGIN fails                 | releases the client                            |
  * | postgres.js | crashes on its ROLLBACK to the closed connection    | never ends the callback, so no ROLLBACK is sent |
  */
@@ -18,6 +19,8 @@ interface PgClient {
 }
 
 interface PgPool {
+  on?(event: 'acquire', listener: (client: PgClient) => void): unknown;
+  off?(event: 'acquire', listener: (client: PgClient) => void): unknown;
   connect(...args: unknown[]): Promise<PgClient>;
 }
 
@@ -39,8 +42,6 @@ async function beginOnPg<T>(
 ): Promise<T> {
   const pool = session.client as PgPool;
   const seen: { client?: PgClient; hasBegun?: true } = {};
-  // The next query reports the error.
-  const ignore = (): void => undefined;
   const listenTo = (client: PgClient): PgClient => {
     seen.client = client;
     client.on?.('error', ignore);
@@ -48,7 +49,7 @@ async function beginOnPg<T>(
   };
   // `pool.query()` connects with a callback.
   const connect: PgPool['connect'] = (...args) =>
-    args.length > 0 ? pool.connect(...args) : pool.connect().then(listenTo);
+    args.length > 0 ? pool.connect(...args) : connectGuarded(pool).then(listenTo);
   const get = (_pool: PgPool, name: string | symbol): unknown =>
     name === 'connect' ? connect : Reflect.get(pool, name);
   const view = Object.create(session, { client: { value: new Proxy(pool, { get }) } }) as Session;
@@ -68,7 +69,36 @@ async function beginOnPg<T>(
   }
 }
 
-/** postgres.js rejects as soon as the connection closes, while the callback still runs. */
+/** The next query reports the error. */
+function ignore(): void {
+  return undefined;
+}
+
+/** Per pool: the number of the library's transactions that wait for a client. While there are none, the pool has no listener. */
+const waiting = new WeakMap<PgPool, number>();
+
+async function connectGuarded(pool: PgPool): Promise<PgClient> {
+  const count = (change: number): number => {
+    const now = (waiting.get(pool) ?? 0) + change;
+    waiting.set(pool, now);
+    return now;
+  };
+  if (count(1) === 1) pool.on?.('acquire', guardHandOver);
+  try {
+    return await pool.connect();
+  } finally {
+    if (count(-1) === 0) pool.off?.('acquire', guardHandOver);
+  }
+}
+
+/** `pg` hands a client over while it reads that client's messages. The next one may end it, before `connect()` has resolved. */
+function guardHandOver(client: PgClient): void {
+  client.on?.('error', ignore);
+  // By then those messages are read. Later errors belong to the client's user.
+  void Promise.resolve().then(() => client.off?.('error', ignore));
+}
+
+/** postgres.js rejects as soon as the connection closes, while the callback still runs. A late read has no `Ending` to see to that. */
 function beginOnPostgresJs<T>(begin: Begin, work: Work<T>, config?: Config): Promise<T> {
   let isClosed = false;
   const hangIfClosed = (): Promise<void> | undefined => (isClosed ? new Promise(() => undefined) : undefined);
