@@ -50,11 +50,20 @@ export interface KnownClient extends DatabaseClient {
   readonly isMysql: (client: never) => boolean;
   /** Makes the queries of one `tx` pass a {@link QueryGate}. Returns the `tx` for the application, or undefined if that can't be done. */
   readonly route: (tx: never, client: never, gate: never) => unknown;
+  /** See `DataLayer.discard`. */
+  readonly discard?: (tx: never) => Promise<void> | void;
+  /** Called at the start in place of `discard`, for a client that hides its connections and its ROLLBACK. */
+  readonly guardRollbacks?: (client: never) => void;
+  /** Whether a BEGIN that arrives after the `query_timeout` of `pg` leaves its transaction open in the pool. */
+  readonly keepsLateBegin?: boolean;
   /** The most connections of its pool, if it shows that. */
   readonly poolSize?: (client: never) => number | undefined;
   /** The private members that `isMysql` and `route` use, as paths from the client. They are checked at the start. */
   readonly privateMembers: { readonly isMysql?: string; readonly route: readonly string[] };
 }
+
+/** How `pg` fails a statement after its `query_timeout`. The error has no code. */
+export const READ_TIMEOUT = 'Query read timeout';
 
 /** A client's compiled query, with the text that the gate has given. */
 export function withText<Query extends { readonly sql: string }>(query: Query, sql: string): Query {

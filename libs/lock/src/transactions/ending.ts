@@ -13,6 +13,7 @@
  * - A statement that fails because of a loss rejects with that loss, as the next one would. One that has caused it keeps its error.
  * - An error says "rolled back" only if that is certain. The work's own error wins over all others.
  */
+import { setImmediate } from 'node:timers/promises';
 import { LockError, LockLostError } from '../contracts/lock-error.js';
 import { hasCode } from '../sql/failures.js';
 import { LOCK_WAIT_TIMEOUT } from '../sql/mysql-family/mysql-family.js';
@@ -26,6 +27,7 @@ import {
   endsSession,
   failedQuery,
   isOutsideTransaction,
+  isUnanswered,
   rolledBack,
   unconfirmedCommit,
   unusableConnection,
@@ -35,6 +37,9 @@ import {
 import type { Level } from './level.js';
 import type { Link } from './link.js';
 
+/** Read at load, so that the fake timers of a test don't stop a rollback. */
+const nextImmediate = setImmediate;
+
 /** What an {@link Ending} needs of its `Transaction`, which keeps the state and the work that has begun. */
 interface Owner {
   readonly link: Link;
@@ -43,6 +48,7 @@ interface Owner {
   readonly firstKey: string | undefined;
   readonly failure: Error | undefined;
   readonly hasLocks: boolean;
+  readonly isUnderLock: boolean;
   readonly isOpen: boolean;
   readonly isEnding: boolean;
   readonly isCommitted: boolean;
@@ -110,6 +116,7 @@ export class Ending {
     let running: Promise<T> | undefined;
     let thrown: { readonly error: unknown } | undefined;
     let mayCommit = false as boolean;
+    let isClosed = false as boolean;
     const callback = async (...args: Args): Promise<T> => {
       try {
         const result = await transaction.complete(() => (running = Promise.resolve(work(...args))));
@@ -120,6 +127,11 @@ export class Ending {
         thrown = { error };
         transaction.abandon();
         await this.drain(false);
+        if (!transaction.isUnderLock) throw error;
+        // postgres.js reports the error of a socket one turn before it closes the connection. A ROLLBACK in between breaks its pool.
+        if (endsSession(error) || endsSession(this.loss)) await nextImmediate().then(() => nextImmediate());
+        // It would crash on a ROLLBACK to the closed connection. Its caller has the error already, so this callback never ends.
+        if (isClosed) await new Promise(() => undefined);
         throw error;
       }
     };
@@ -128,9 +140,10 @@ export class Ending {
       await transaction.end(true);
       return result;
     } catch (error) {
+      isClosed = endsSession(error);
       if (isOfLock && transaction.isCommitted) throw afterTheCommit(error);
       // postgres.js rejects as soon as its connection closes, while the callback still runs. Nothing may be sent there any more.
-      if (isOfLock && running !== undefined && thrown === undefined && !mayCommit && endsSession(error)) {
+      if (isOfLock && running !== undefined && thrown === undefined && !mayCommit && isClosed) {
         thrown = { error: this.lose(unusableConnection(error)) };
         transaction.abandon();
       }
@@ -179,6 +192,7 @@ export class Ending {
   private failCheck(answer: unknown): void {
     const { transaction } = this;
     if (transaction.link.lockedIn !== undefined) throw this.lose(this.lossShownBy(answer));
+    if (transaction.isUnderLock && isUnanswered(answer)) throw answer;
     // Only `afterCommit` must learn of it.
     if (hasCode(answer, IN_FAILED_TRANSACTION)) transaction.abandon();
   }

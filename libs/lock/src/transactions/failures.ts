@@ -1,4 +1,6 @@
 /** What the error of a statement means for its transaction, and how the library says that. The same for every ORM and client. */
+import { Logger } from '@nestjs/common';
+import { READ_TIMEOUT } from '../contracts/database-client.js';
 import {
   BROKEN_TRANSACTION,
   DEADLOCKED_QUERY,
@@ -45,6 +47,21 @@ export function endsSession(error: unknown): boolean {
       code === 'CONNECTION_CLOSED' ||
       (syscall !== undefined && parameters !== undefined) ||
       SESSION_ENDED.test(String(code)),
+  );
+}
+
+/** Whether `pg` has given up after its `query_timeout`. The statement may still run, and `pg` never sends one that times out behind it. */
+export function isUnanswered(error: unknown): boolean {
+  return wrappedErrorsOf(error).some(({ message }) => String(message).endsWith(READ_TIMEOUT));
+}
+
+/** For the failed BEGIN of a client that gives its connection back without a ROLLBACK, and doesn't show that connection. */
+export function warnOfLateBegin(error: unknown): void {
+  if (!isUnanswered(error)) return;
+  new Logger('DistributedLock').warn(
+    "A BEGIN has timed out by pg's query_timeout, and its connection is back in the pool. If the BEGIN still arrives, later writes on " +
+      "that connection succeed, but may never be stored. Restart this process, and use the server's statement_timeout instead: see " +
+      'docs/reference/pools.md.',
   );
 }
 

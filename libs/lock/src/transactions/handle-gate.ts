@@ -26,6 +26,7 @@ export interface HandleLink extends GatedLink<Handle> {
   noteHandle(handle: Handle, savepoint: Level | undefined): void;
   beforeCommit(): Promise<void>;
   end<T>(isCommit: boolean, send: () => Promise<T>): Promise<T>;
+  rollBackOrDiscard<T>(send: () => Promise<T>): Promise<T>;
   takesHookQuery(): boolean;
   refusalOfStranger(): Error | undefined;
 }
@@ -130,7 +131,8 @@ export class HandleGate implements ClientGate<Handle> {
     const end = endOf(statement);
     if (end !== undefined && link.isWatched) return link.end(end === 'commit', sendNow);
     // The clients send their own COMMIT and ROLLBACK as queries, but never from inside a transactional call.
-    if (end !== undefined && transaction.frame?.joinsAllQueries !== true) return sendNow();
+    if (end !== undefined && transaction.frame?.joinsAllQueries !== true)
+      return end === 'commit' ? sendNow() : link.rollBackOrDiscard(sendNow);
     if (link.takesHookQuery()) return link.watch(statement, sendNow);
     const refusal = link.refusalOfStranger();
     if (refusal !== undefined && !onlyReads(statement)) return Promise.reject(refusal);

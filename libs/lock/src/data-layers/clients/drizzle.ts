@@ -18,6 +18,7 @@ export const DRIZZLE: KnownClient = {
   // Without a pool, all transactions share the session of the client.
   route: (tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>) =>
     tx.session === client.session ? undefined : routeDrizzle(tx, client, gate),
+  discard,
   privateMembers: { isMysql: 'dialect.escapeName', route: ['session.prepareQuery'] },
 };
 
@@ -31,6 +32,12 @@ async function send(tx: { execute: (sql: string) => PromiseLike<unknown> }, sql:
   throw new Error(
     'transaction: true needs Drizzle 0.34 or later, whose execute() takes a text. Update drizzle-orm.',
   );
+}
+
+/** Only a client that a pool has lent has `release`, and will be replaced. */
+function discard({ session }: Drizzle): void {
+  const client = session['client'] as { release?: unknown; end?(): unknown } | undefined;
+  if (client?.release !== undefined) void client.end?.();
 }
 
 /** A pool of `pg` or postgres.js has `options`. One of `mysql2` has a `config`, or wraps a pool that has. */

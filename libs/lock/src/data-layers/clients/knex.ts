@@ -12,6 +12,7 @@ export const KNEX: KnownClient = {
   isMysql: (knex: { client?: { dialect?: string } }) => knex.client?.dialect === 'mysql',
   poolSize: (knex: { client?: { pool?: { max?: number } } }) => knex.client?.pool?.max,
   route: routeOuterKnex,
+  discard: discardKnex,
   privateMembers: {
     isMysql: 'client.dialect',
     route: [
@@ -28,6 +29,7 @@ type Work = (inner: Knex) => unknown;
 
 export interface Knex {
   readonly client: {
+    readonly dialect?: string;
     query: (connection: unknown, query: string | { readonly sql: string }) => Promise<unknown>;
     stream: (
       connection: unknown,
@@ -41,8 +43,17 @@ export interface Knex {
   readonly context: {
     transaction: (work?: Work, ...more: unknown[]) => Promise<unknown>;
   };
+  isCompleted?(): boolean;
   commit: (value: unknown) => Promise<unknown>;
   rollback: (value: unknown) => Promise<unknown>;
+}
+
+/** The client of a transaction hands out that transaction's connection. Knex sets the same mark after its own `timeout()`. */
+export async function discardKnex({ client }: Knex): Promise<void> {
+  if (client.dialect !== 'postgresql') return;
+  const connection = (await client.acquireConnection()) as { __knex__disposed?: unknown; end(): unknown };
+  connection.__knex__disposed ??= 'It did not answer in time';
+  void connection.end();
 }
 
 /**
@@ -50,6 +61,8 @@ export interface Knex {
  * Knex would give the connection back to the pool with its transaction open.
  */
 function routeOuterKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
+  // Knex runs the callback even after a failed BEGIN. One that has timed out may still arrive, and take in the next user's writes.
+  if (tx.isCompleted?.() === true) discardKnex(tx).catch(() => undefined);
   for (const name of ['commit', 'rollback'] as const) {
     const end = tx[name];
     tx[name] = (value) => {

@@ -14,6 +14,7 @@ export const KYSELY: KnownClient = {
   isMysql: (client: Compiler) =>
     client.withoutPlugins().selectFrom('a').selectAll().compile().sql.includes('`a`'),
   route: routeKysely,
+  keepsLateBegin: true,
   privateMembers: {
     route: ['executeQuery', 'stream', 'plugins', 'withPlugins', 'withoutPlugins'].map(
       (name) => `getExecutor().${name}`,

@@ -1,5 +1,6 @@
 import type { Effects, QueryGate, Statement } from '../../contracts/data-layer.js';
 import type { KnownClient } from '../../contracts/database-client.js';
+import { guardRollbacks } from './prisma-rollback.js';
 
 export const PRISMA: KnownClient = {
   name: 'Prisma',
@@ -14,6 +15,7 @@ export const PRISMA: KnownClient = {
   isMysql: (client: { _activeProvider?: string }) => client._activeProvider === 'mysql',
   poolSize,
   route: routePrisma,
+  guardRollbacks,
   privateMembers: { isMysql: '_activeProvider', route: [] },
 };
 

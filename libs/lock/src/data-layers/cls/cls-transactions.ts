@@ -8,7 +8,7 @@ import type { LockTransactionsFactory } from '../../contracts/lock-transactions.
 import { exportOf } from '../../contracts/optional-packages.js';
 import type { Settings } from '../../contracts/settings.js';
 import { LayerTransactions, waitTimeOf } from '../../transactions/layers/layer-transactions.js';
-import { clientOf } from '../clients/clients.js';
+import { clientOf, knownClientOf } from '../clients/clients.js';
 import { useClient } from './host-layer.js';
 import type { HostRecord } from './host-record.js';
 import { assertPatchable, patchHost } from './patches.js';
@@ -69,6 +69,7 @@ function fenced(host: TransactionHost, query: RawQuery | undefined): HostRecord 
   const record = patchHost(host);
   useClient(record, client);
   record.isFenced = true;
+  knownClientOf(record.fallback)?.guardRollbacks?.(record.fallback);
   return record;
 }
 

@@ -1,6 +1,7 @@
 import type { BeginOptions, DataLayer, DataLayerTraits, QueryGate } from '../../contracts/data-layer.js';
 import type { DatabaseClient, KnownClient } from '../../contracts/database-client.js';
 import { missingMembers } from '../../contracts/private-members.js';
+import { warnOfLateBegin } from '../../transactions/failures.js';
 import type { Handle } from '../../transactions/handle-gate.js';
 import { currentLinkOf } from '../../transactions/layers/layer-link.js';
 import { isKnown } from '../clients/clients.js';
@@ -35,6 +36,7 @@ type Outcome = 'failed' | 'succeeded';
 class HostLayer implements DataLayer {
   readonly traits: DataLayerTraits;
   readonly savepoint: DataLayer['savepoint'];
+  readonly discard: DataLayer['discard'];
   /** Per transaction that was begun here and not entered yet: gives the host another `tx`. */
   private readonly setters = new WeakMap<Handle, (tx: unknown) => void>();
   /** Apart, because a correct method may fail before its first query, and must not use up the warning of the others. */
@@ -47,6 +49,7 @@ class HostLayer implements DataLayer {
     private readonly routable: KnownClient | undefined,
   ) {
     this.savepoint = routable?.nest;
+    this.discard = routable?.discard;
     this.traits = {
       isMysql: routable?.isMysql(record.fallback),
       ignoresGivenText: 'sendsGivenText' in client && client.sendsGivenText === false,
@@ -58,10 +61,17 @@ class HostLayer implements DataLayer {
   /** Asks the host for a new transaction. Its patched adapter takes `wanted` from the record, before the call returns. */
   transaction<T>(work: (tx: Handle) => Promise<T>, options: BeginOptions): Promise<T> {
     const { record } = this;
-    let begun: Handle;
+    let begun: Handle | undefined;
     record.wanted = (tx, setTx) => this.setters.set((begun = tx as Handle), setTx);
     try {
-      return record.host.withTransaction('REQUIRES_NEW', this.optionsOf(options), () => work(begun));
+      const ended = record.host.withTransaction('REQUIRES_NEW', this.optionsOf(options), () =>
+        work(begun as Handle),
+      );
+      if (this.routable?.keepsLateBegin !== true) return ended;
+      return ended.catch((error: unknown) => {
+        if (begun === undefined) warnOfLateBegin(error);
+        throw error;
+      });
     } finally {
       record.wanted = undefined;
     }

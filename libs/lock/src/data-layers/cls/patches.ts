@@ -4,7 +4,8 @@
  *
  * - **When**: `LockModule` patches each `TransactionHost` among the providers at its start, whichever strategy it has, unless it
  *   has `integrations: { cls: false }`. `clsTransactions()` patches its hosts at their first use. A patch is never removed.
- * - **Where**: on the host and on the object that its adapter has given it. No class is changed, and a copy keeps its `this`.
+ * - **Where**: on the host and on the object that its adapter has given it. A copy keeps its `this`. The only class that is
+ *   changed is Prisma's adapter for `pg`, by `clsTransactions()`: see `../clients/prisma-rollback.ts`.
  * - **With the adapter for TypeORM**, a host gets only the first table, because `../typeorm/patches.ts` sees its transactions. It gets
  *   both if it is given to `clsTransactions({ query })`.
  *

@@ -10,6 +10,7 @@ import { excuse, watchStrayWrites } from './stray-writes.js';
 /** The data layer of one Drizzle client. A handle is Drizzle's `tx`. `patches.ts` says where the layer is attached, and why there. */
 export class DrizzleLayer extends InjectedLayer<Database> {
   readonly savepoint = DRIZZLE.nest as DataLayer<Database>['savepoint'];
+  readonly discard: DataLayer<Database>['discard'] = DRIZZLE.discard;
   private readonly begin: Begin;
   private readonly sessions: ReadonlySet<Session>;
 

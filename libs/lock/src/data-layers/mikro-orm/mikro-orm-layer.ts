@@ -15,10 +15,11 @@ import type {
   TransactionObserver,
 } from '../../contracts/data-layer.js';
 import { carriers } from '../../transactions/carriers.js';
+import { warnOfLateBegin } from '../../transactions/failures.js';
 import { refuseStricterIsolation } from '../../transactions/isolation.js';
 import { isLayerLink } from '../../transactions/layers/layer-link.js';
 import { isInsideLock, levelAround } from '../../transactions/transaction.js';
-import type { Knex } from '../clients/knex.js';
+import { discardKnex, type Knex } from '../clients/knex.js';
 import type { Kysely } from '../clients/kysely.js';
 import { endAfter } from '../clients/open-savepoint.js';
 import { override } from '../clients/override.js';
@@ -75,8 +76,14 @@ export class MikroOrmLayer implements DataLayer {
     this.beginning.add(em);
     await em
       .begin(isReadCommitted ? { isolationLevel: IsolationLevel.READ_COMMITTED } : {})
+      .catch((error: unknown) => {
+        warnOfLateBegin(error);
+        throw error;
+      })
       .finally(() => this.beginning.delete(em));
     const tx = em.getTransactionContext<object>() as object;
+    // Knex, in MikroORM 6, hands out a transaction whose BEGIN has failed.
+    if (hasEnded(tx)) (tx as KnexTx).executionPromise.catch(warnOfLateBegin);
     const [connection, events] = [em.getConnection('write'), new TransactionEventBroadcaster(em)];
     // Not `em.rollback()`: without its handle, the entity manager would store late work by itself.
     const undo = (): Promise<void> => connection.rollback(tx, events).catch(() => undefined);
@@ -128,6 +135,11 @@ export class MikroOrmLayer implements DataLayer {
     if ('getKnex' in client) routeKnexTx(tx as KnexTx, client.getKnex(), gate as QueryGate<Knex>, afresh);
     else routeKyselyTx(tx as KyselyTx, client.getClient(), gate as QueryGate<KyselyTx>, afresh);
     return tx;
+  }
+
+  /** Kysely, which MikroORM 7 uses, ends such a connection itself. */
+  async discard(tx: object): Promise<void> {
+    if ('getKnex' in this.em.getConnection('write')) await discardKnex(tx as Knex);
   }
 
   watch(observer: TransactionObserver<object>): void {

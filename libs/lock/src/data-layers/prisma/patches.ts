@@ -1,6 +1,6 @@
 /**
- * Everything that `prismaTransactions()` changes in Prisma: five methods of one client. No class is changed, and a patch is never
- * removed.
+ * Everything that `prismaTransactions()` changes in Prisma: five methods of one client, and one of the class of its adapter for `pg`.
+ * A patch is never removed.
  *
  * | method                     | why                                                                                                 |
  * | -------------------------- | --------------------------------------------------------------------------------------------------- |
@@ -9,6 +9,7 @@
  * | `_transactionWithCallback` | makes a savepoint in a locked call. Elsewhere it makes a lock inside last until the commit          |
  * | `_transactionWithArray`    | makes a savepoint in a locked call                                                                  |
  * | `$disconnect`              | waits for transactional calls. Nest runs `onModuleDestroy` before they end, and Prisma would undo them |
+ * | the adapter's `startTransaction` | ends a connection whose ROLLBACK has timed out, for every client of the process: see `../clients/prisma-rollback.ts` |
  *
  * Prisma has no public hook for this. A query extension makes a new client, which the services don't have. A proxy misses the delegates
  * and extended clients that services keep. The driver adapter gets the queries of several requests as one.

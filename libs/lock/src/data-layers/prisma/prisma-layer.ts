@@ -51,6 +51,7 @@ export class PrismaLayer extends InjectedLayer<Handle> {
       },
       root._engineConfig.transactionOptions.isolationLevel,
     );
+    PRISMA.guardRollbacks?.(root as never);
     this.native = patchPrisma(root, {
       _request: (self, request) => this.chooseTransaction(self, request),
       _executeRequest: (self, request) => this.passGate(self, request),

@@ -5,7 +5,7 @@ import { ASK_VERSION } from '../../sql/databases.js';
 import { rowsOf } from '../../sql/rows.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import { carriers } from '../carriers.js';
-import { DEADLOCKED, endsSession } from '../failures.js';
+import { DEADLOCKED, endsSession, isUnanswered } from '../failures.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../isolation.js';
 import type { Level, SavepointMaker } from '../level.js';
 import type { Link } from '../link.js';
@@ -51,6 +51,8 @@ export class LayerLink implements HandleLink {
   rootHandle!: Handle;
   private hasRunOnBegin = false;
   private hasFailedQuery = false;
+  /** Whether a statement has met the `query_timeout` of `pg`, and so may still have the connection. */
+  private hasUnansweredQuery = false;
   /** Whether its connection to MySQL or MariaDB has ended, while it had no lock. */
   private isDisconnected = false;
   /** Whether the application has sent a savepoint of its own, which has no level. */
@@ -197,6 +199,7 @@ export class LayerLink implements HandleLink {
   async judge(error: unknown): Promise<void> {
     const { transaction, source } = this;
     this.hasFailedQuery = true;
+    this.hasUnansweredQuery ||= isUnanswered(error);
     // Without a fence only MySQL's rollbacks count, after which later writes would be stored by themselves.
     const isMysql = (this.isWatched ? transaction.hasLocks && this.family : source.family) === 'mysql';
     const family = this.lockedIn ?? (isMysql ? 'mysql' : undefined);
@@ -213,10 +216,14 @@ export class LayerLink implements HandleLink {
     return Promise.all([this.transaction.drain(), this.cancelling]);
   }
 
-  /** Without a fence, only `afterCommit` needs to know whether PostgreSQL will answer the COMMIT with a rollback. */
+  /**
+   * Without a fence, it asks only after a failed query. `afterCommit` must know whether PostgreSQL will answer the COMMIT with a rollback.
+   * And a COMMIT behind an unanswered query could time out unsent, which leaves the transaction open in the pool.
+   */
   checkBeforeCommit(): Promise<unknown> | undefined {
-    const mayBeAborted = this.hasFailedQuery && this.transaction.root.ended.isAwaited;
-    return this.checkOpen?.() ?? (mayBeAborted ? this.send('SELECT 1') : undefined);
+    const { root, isUnderLock } = this.transaction;
+    const mustAsk = (this.hasFailedQuery && root.ended.isAwaited) || (this.hasUnansweredQuery && isUnderLock);
+    return this.checkOpen?.() ?? (mustAsk ? this.send('SELECT 1') : undefined);
   }
 
   /** Rejects if the COMMIT must not be sent. */
@@ -252,7 +259,25 @@ export class LayerLink implements HandleLink {
   }
 
   private sendRollback(): Promise<unknown> {
-    return runAsOwn(async () => this.source.layer?.query('ROLLBACK', this.rootHandle)).catch(() => undefined);
+    const send = (): Promise<unknown> =>
+      runAsOwn(async () => this.source.layer?.query('ROLLBACK', this.rootHandle));
+    return this.rollBackOrDiscard(send).catch(() => undefined);
+  }
+
+  /**
+   * Sends a ROLLBACK. If that times out unsent, Drizzle and Knex give the open transaction back to the pool, and the next user commits
+   * it. So the connection is ended then. After an unanswered query it is ended first, because Knex waits only 5 s for its ROLLBACK.
+   */
+  rollBackOrDiscard<T>(send: () => Promise<T>): Promise<T> {
+    const { layer } = this.source;
+    if (layer?.discard === undefined || !this.transaction.isUnderLock) return send();
+    const discard = (): Promise<void> =>
+      runAsOwn(async () => layer.discard?.(this.rootHandle)).catch(() => undefined);
+    if (this.hasUnansweredQuery) return discard().then(send);
+    return send().catch(async (error: unknown) => {
+      if (isUnanswered(error)) await discard();
+      throw error;
+    });
   }
 
   /** Sends the client's COMMIT or ROLLBACK, and ends the transaction with it. */
@@ -277,7 +302,7 @@ export class LayerLink implements HandleLink {
     const isInsideQuery = nodesOf(currentFrame()).some(({ kind, isOver }) => kind === 'step' && !isOver);
     if (isInsideQuery && hasLocks) ending.lose(DEADLOCKED);
     this.failIfEndedByMethod();
-    return ending.rollBack(() => this.aborting?.then(send) ?? send(), isInsideQuery);
+    return ending.rollBack(() => this.aborting?.then(send) ?? this.rollBackOrDiscard(send), isInsideQuery);
   }
 
   /** The error for a write of a locked call that is not inside this transaction, so that its lock would end before the commit. */
@@ -295,7 +320,12 @@ export class LayerLink implements HandleLink {
   }
 
   async send(sql: string): Promise<unknown> {
-    return runAsOwn(() => this.source.layer?.query(sql, newestHandleOf(this)));
+    try {
+      return await runAsOwn(() => this.source.layer?.query(sql, newestHandleOf(this)));
+    } catch (error) {
+      this.hasUnansweredQuery ||= isUnanswered(error);
+      throw error;
+    }
   }
 
   async noteNewLock(label: string, key: string): Promise<void> {

@@ -1,0 +1,64 @@
+/**
+ * Prisma gives a connection of `pg` back to the pool when its ROLLBACK has timed out unsent, and the next user commits that work. It
+ * shows no connection, and also rolls back by its own `timeout`. So the class of its adapter is patched to end such a connection.
+ */
+import { READ_TIMEOUT } from '../../contracts/database-client.js';
+
+interface AdapterTransaction {
+  readonly client?: { end?(): unknown };
+  executeRaw: (query: { readonly sql: string }) => Promise<unknown>;
+}
+
+interface Adapter {
+  startTransaction: (this: Adapter, ...args: unknown[]) => Promise<AdapterTransaction>;
+}
+
+/** `PrismaPg`, or a subclass of it. */
+interface Factory {
+  readonly adapterName?: string;
+  connect(): Promise<Adapter>;
+}
+
+const patched = new WeakSet<Adapter>();
+
+/** Does nothing for another adapter, or for an application's wrapper that only passes calls on to `PrismaPg`. */
+export function guardRollbacks(client: { readonly _engineConfig?: { readonly adapter?: Factory } }): void {
+  const factory = client._engineConfig?.adapter;
+  if (factory?.adapterName === '@prisma/adapter-pg' && Object.hasOwn(factory, 'externalPool'))
+    patchAdapter(factory).catch(() => undefined);
+}
+
+/**
+ * The adapter's class is not exported, and Prisma may have made its adapter already. So `PrismaPg` is asked for another one, around a
+ * stand-in for the pool. No code of a subclass runs, because that could open a connection.
+ */
+async function patchAdapter(factory: Factory): Promise<void> {
+  const base = baseClassOf(factory);
+  if (base === factory) return;
+  const sample = await base.connect.call({ externalPool: { on: () => undefined } });
+  const prototype = Object.getPrototypeOf(sample) as Adapter;
+  const { startTransaction } = prototype as Partial<Adapter>;
+  if (startTransaction === undefined || patched.has(prototype)) return;
+  patched.add(prototype);
+  prototype.startTransaction = function (...args) {
+    return startTransaction.apply(this, args).then(guard);
+  };
+}
+
+function baseClassOf(factory: Factory): Factory {
+  const parent = Object.getPrototypeOf(factory) as Factory;
+  return 'connect' in parent ? baseClassOf(parent) : factory;
+}
+
+function guard(tx: AdapterTransaction): AdapterTransaction {
+  const { executeRaw } = tx;
+  const endIfUnanswered = (error: unknown): never => {
+    if ((error as Error | undefined)?.message === READ_TIMEOUT) void tx.client?.end?.();
+    throw error;
+  };
+  tx.executeRaw = (query) => {
+    const answer = executeRaw.call(tx, query);
+    return query.sql === 'ROLLBACK' ? answer.catch(endIfUnanswered) : answer;
+  };
+  return tx;
+}
