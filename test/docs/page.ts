@@ -91,7 +91,7 @@ function resolved(path: string): string {
   return file;
 }
 
-function compiled({ code, name }: Snippet): string {
+export function compiled({ code, name }: Snippet): string {
   // Most users of this file only read pages, and the compiler is slow to load.
   const ts = installed('typescript') as typeof TypeScript;
   const { config } = ts.readConfigFile(join(ROOT, 'tsconfig.json'), (path) => ts.sys.readFile(path)) as {

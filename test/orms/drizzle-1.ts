@@ -19,9 +19,9 @@ const SPECS = [
   'test/contract/transactions',
   'test/orms/drizzle-statements',
   'test/orms/ended-connections',
+  'test/orms/every-fault',
   'test/orms/local-settings',
   'test/orms/on-begin',
-  'test/programs/inside-a-lock',
 ];
 
 const installed = createRequire(join(ROOT, 'package.json'));

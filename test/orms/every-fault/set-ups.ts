@@ -1,0 +1,311 @@
+/**
+ * Every set-up of `transaction: true` that the manual gives, made from the code of its pages. That code is changed only to use another
+ * driver or strategy, and to switch on the client's time-outs, which expire only when a test says so.
+ */
+import { MikroORM, Utils } from '@mikro-orm/core';
+import type { SqlEntityManager } from '@mikro-orm/postgresql';
+import type { INestApplicationContext, Type } from '@nestjs/common';
+import { TransactionHost } from '@nestjs-cls/transactional';
+import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
+import type { Knex } from 'knex';
+import { type Kysely, sql as kyselySql } from 'kysely';
+import type { DataLayer } from 'nestjs-distributed-lock';
+import { Sequelize } from 'sequelize-typescript';
+import { DataSource } from 'typeorm';
+import { compiled, loaderOf } from '../../docs/page';
+import type { PrismaClient } from '../../support/prisma/generated/prisma/client';
+import { LIMITS } from './time-outs';
+
+export type Database = 'PostgreSQL' | 'MariaDB' | 'MySQL';
+
+export type Send = (sql: string) => Promise<unknown>;
+
+/** What an application does with its client. */
+export interface Client {
+  /** Sends a query as the page's locked method does. */
+  readonly send: Send;
+  /** Runs the application's own transaction. */
+  transaction(work: (send: Send) => Promise<unknown>): Promise<unknown>;
+  /** Only if the page's module leaves the pool open. */
+  close?(): Promise<unknown>;
+}
+
+/** A time-out of a client. */
+export interface TimeOut {
+  readonly limit: number;
+  /** Sends a query with it, unless each query has it. */
+  readonly send?: (app: INestApplicationContext, sql: string) => Promise<unknown>;
+}
+
+type Load = ReturnType<typeof loaderOf>;
+type Change = readonly [from: string | RegExp, to: string];
+
+export interface SetUp {
+  readonly name: string;
+  readonly pages: readonly string[];
+  readonly changes: readonly Change[];
+  /** Whether its driver is `pg`, which gets its `query_timeout` in the address of the database. */
+  readonly hasPg: boolean;
+  /** The client's default. */
+  readonly poolSize: number;
+  readonly timeOuts: Readonly<Record<string, TimeOut>>;
+  imports(load: Load): readonly unknown[];
+  client(app: INestApplicationContext, load: Load): Client;
+}
+
+/** Reads the files of a set-up's pages. Each change must fit a file, so that none goes stale when a page is edited. */
+export function readPages({ pages, changes, imports }: SetUp): { load: Load; modules: Type[] } {
+  const unused = new Set(changes);
+  const load = loaderOf(pages, {}, (snippet) => {
+    let { code } = snippet;
+    for (const change of changes) {
+      const changed = code.replaceAll(...change);
+      if (changed !== code) unused.delete(change);
+      code = changed;
+    }
+    return compiled({ ...snippet, code });
+  });
+  const modules = imports(load) as Type[];
+  expect([...unused]).toEqual([]);
+  return { load, modules };
+}
+
+export function setUpsOn(database: Database): readonly SetUp[] {
+  const isPostgres = database === 'PostgreSQL';
+  const drizzles = isPostgres ? [drizzle('pg'), drizzle('postgres.js')] : [drizzle('mysql2')];
+  return [
+    withTypeormLock(typeorm(database)),
+    typeorm(database),
+    mikroOrm(database),
+    sequelize(database),
+    prisma(database),
+    ...drizzles,
+    knex(database),
+    kysely(database),
+    prismaThroughCls(database),
+    ...drizzles.map(drizzleThroughCls),
+    ...(isPostgres ? [ownLayer()] : []),
+  ];
+}
+
+/** @param changes - for MySQL and MariaDB */
+function onDriver(database: Database, changes: readonly Change[]) {
+  const hasPg = database === 'PostgreSQL';
+  const timeOuts: SetUp['timeOuts'] = hasPg ? { query_timeout: { limit: LIMITS.query_timeout } } : {};
+  return { hasPg, poolSize: 10, changes: hasPg ? [] : changes, timeOuts };
+}
+
+function typeorm(database: Database): SetUp {
+  const options = `enableQueryTimeout: true, maxQueryExecutionTime: ${LIMITS.perQuery}`;
+  return {
+    ...onDriver(database, [["type: 'postgres'", `type: '${database.toLowerCase()}', ${options}`]]),
+    ...(database !== 'PostgreSQL' && { timeOuts: { enableQueryTimeout: { limit: LIMITS.perQuery } } }),
+    name: 'TypeORM',
+    pages: ['docs/fenced-transactions.md'],
+    imports: (load) => [load('./accounts')['AccountsModule']],
+    client: (app) => ({
+      send: (sql) => app.get(DataSource).query(sql),
+      transaction: (work) => app.get(DataSource).transaction((manager) => work((sql) => manager.query(sql))),
+    }),
+  };
+}
+
+function withTypeormLock(setUp: SetUp): SetUp {
+  const strategy: readonly Change[] = [
+    [/strategy: redisLock[^]*typeormTransactions\(\)/g, 'strategy: typeormLock()'],
+    ['typeormTransactions }', 'typeormLock }'],
+  ];
+  return { ...setUp, name: 'typeormLock()', changes: [...setUp.changes, ...strategy] };
+}
+
+function mikroOrm(database: Database): SetUp {
+  // Also for MariaDB, whose own driver gives a login only one second.
+  const driver = onDriver(database, [
+    ['PostgreSqlDriver', 'MySqlDriver'],
+    ['@mikro-orm/postgresql', '@mikro-orm/mysql'],
+  ]);
+  // It drops the parameters of the address.
+  const limit = `{ query_timeout: ${LIMITS.query_timeout} }`;
+  const options = Utils.getORMVersion().startsWith('6.') ? `{ connection: ${limit} }` : limit;
+  return {
+    ...driver,
+    ...(driver.hasPg && { changes: [['clientUrl:', `driverOptions: ${options}, clientUrl:`]] }),
+    name: 'MikroORM',
+    pages: ['docs/orms/mikro-orm.md'],
+    imports: (load) => [load('./mikro-stock.module')['StockModule']],
+    client(app) {
+      const em = app.get(MikroORM).em as SqlEntityManager;
+      return {
+        send: (sql) => em.execute(sql),
+        transaction: (work) => em.fork().transactional((inner) => work((sql) => inner.execute(sql))),
+      };
+    },
+  };
+}
+
+function sequelize(database: Database): SetUp {
+  return {
+    ...onDriver(database, []),
+    name: 'Sequelize',
+    pages: ['docs/orms/sequelize.md'],
+    poolSize: 5,
+    imports: (load) => [load('./sequelize-stock.module')['StockModule']],
+    client(app) {
+      const db = app.get(Sequelize);
+      return {
+        send: (sql) => db.query(sql),
+        transaction: (work) => db.transaction((transaction) => work((sql) => db.query(sql, { transaction }))),
+      };
+    },
+  };
+}
+
+/** Prisma's own limits are a few seconds. */
+const PATIENTLY = { maxWait: 120_000, timeout: 120_000 };
+
+const sendOnPrisma = (on: unknown, sql: string) => (on as PrismaClient).$queryRawUnsafe(sql).then();
+
+function prisma(database: Database): SetUp {
+  return {
+    ...onDriver(database, [
+      [/PrismaPg\(\{ connectionString: (\S+) \}\)/g, 'PrismaPg($1, { useTextProtocol: true })'],
+      ['PrismaPg', 'PrismaMariaDb'],
+      ['adapter-pg', 'adapter-mariadb'],
+      ['generated/prisma/', 'generated/prisma-mariadb/'],
+    ]),
+    name: 'Prisma',
+    pages: ['docs/orms/prisma.md'],
+    imports: (load) => [load('./prisma.module')['DatabaseModule'], load('./prisma-locks')['locks']],
+    client(app, load) {
+      const db = app.get(load('./prisma.module')['PrismaService'] as Type<PrismaClient>);
+      return {
+        send: (sql) => sendOnPrisma(db, sql),
+        transaction: (work) => db.$transaction((tx) => work((sql) => sendOnPrisma(tx, sql)), PATIENTLY),
+      };
+    },
+  };
+}
+
+type Drizzle = NodePgDatabase & { $client: { end(options?: object): Promise<void> } };
+
+const sendOnDrizzle = async (on: unknown, sql: string) => (on as Drizzle).execute(sql);
+
+/** The page says to leave out the listeners for the other drivers. */
+function drizzle(driver: 'pg' | 'postgres.js' | 'mysql2'): SetUp {
+  return {
+    ...onDriver(driver === 'pg' ? 'PostgreSQL' : 'MySQL', [
+      ['drizzle-orm/node-postgres', `drizzle-orm/${driver.replace('.', '-')}`],
+      [/db\.\$client\.on\(.*/g, ''],
+    ]),
+    name: `Drizzle on ${driver}`,
+    pages: ['docs/orms/drizzle.md'],
+    imports: (load) => [load('./drizzle.module')['DatabaseModule'], load('./drizzle-locks')['locks']],
+    client(app) {
+      const db = app.get<Drizzle>('DRIZZLE');
+      return {
+        send: (sql) => sendOnDrizzle(db, sql),
+        transaction: (work) => db.transaction((tx) => work((sql) => sendOnDrizzle(tx, sql))),
+        close: () => db.$client.end(driver === 'postgres.js' ? { timeout: 0 } : undefined),
+      };
+    },
+  };
+}
+
+/** The common page, with the module and the adapter of one client. */
+function throughCls(
+  page: string,
+  [module, adapter]: readonly [module: string, adapter: string],
+  send: (tx: never, sql: string) => Promise<unknown>,
+  { options = {}, close }: { options?: object; close?: (tx: never) => Promise<unknown> },
+) {
+  const files = `import { DatabaseModule } from './${module}.js'; import { adapter } from './${adapter}.js';`;
+  const change: Change = ["import { adapter, DatabaseModule } from './knex.module.js';", files];
+  const setUp = {
+    pages: ['docs/orms/nestjs-cls.md', page],
+    imports: (load: Load) => [load('./locks.module')['LocksModule']],
+    client(app: INestApplicationContext): Client {
+      const host = app.get<TransactionHost>(TransactionHost);
+      const sendOnHost: Send = (sql) => send(host.tx, sql);
+      return {
+        send: sendOnHost,
+        transaction: (work) => host.withTransaction(options as never, () => work(sendOnHost)),
+        close: async () => close?.(host.tx),
+      };
+    },
+  };
+  return <Base extends Pick<SetUp, 'changes'>>(base: Base) => ({
+    ...base,
+    ...setUp,
+    changes: [...base.changes, change],
+  });
+}
+
+function knex(database: Database): SetUp {
+  const driver = onDriver(database, [["client: 'pg'", "client: 'mysql2'"]]);
+  const timeOut = (cancel: boolean): TimeOut => ({
+    limit: LIMITS.perQuery,
+    send: async (app, sql): Promise<unknown> =>
+      (app.get(TransactionHost).tx as Knex).raw(sql).timeout(LIMITS.perQuery, { cancel }),
+  });
+  const send = async (tx: Knex, sql: string): Promise<unknown> => tx.raw(sql);
+  const close = (db: Knex) => db.destroy();
+  return {
+    ...throughCls('docs/orms/knex.md', ['knex.module', 'knex.module'], send, { close })(driver),
+    name: 'Knex',
+    timeOuts: { ...driver.timeOuts, 'timeout()': timeOut(false), 'timeout() with cancel': timeOut(true) },
+  };
+}
+
+function kysely(database: Database): SetUp {
+  const driver = onDriver(database, [
+    ['PostgresDialect', 'MysqlDialect'],
+    ["{ Pool } from 'pg'", "{ createPool } from 'mysql2'"],
+    ['new Pool({ connectionString:', 'createPool({ uri:'],
+    [/pool\.on\(.*/g, ''],
+  ]);
+  const send = (tx: Kysely<object>, sql: string) => kyselySql.raw(sql).execute(tx);
+  const close = (db: Kysely<object>) => db.destroy();
+  return {
+    ...throughCls('docs/orms/kysely.md', ['kysely.module', 'kysely.module'], send, { close })(driver),
+    name: 'Kysely',
+  };
+}
+
+function prismaThroughCls(database: Database): SetUp {
+  const base = prisma(database);
+  const changes: Change[] = [...base.changes, ['30_000', String(LIMITS.prismaTransaction)]];
+  if (!base.hasPg) changes.push(["'postgresql'", "'mysql'"]);
+  const files = ['prisma.module', 'prisma.adapter'] as const;
+  return {
+    ...throughCls('docs/orms/prisma.md', files, sendOnPrisma, { options: PATIENTLY })({ ...base, changes }),
+    name: 'Prisma through nestjs-cls',
+    timeOuts: { ...base.timeOuts, timeout: { limit: LIMITS.prismaTransaction } },
+  };
+}
+
+function drizzleThroughCls(base: SetUp): SetUp {
+  const close = (db: Drizzle) => db.$client.end(base.name.endsWith('.js') ? { timeout: 0 } : undefined);
+  const files = ['drizzle.module', 'drizzle.adapter'] as const;
+  return {
+    ...throughCls('docs/orms/drizzle.md', files, sendOnDrizzle, { close })(base),
+    name: `${base.name} through nestjs-cls`,
+  };
+}
+
+function ownLayer(): SetUp {
+  type Own = { layer: DataLayer; query: Send };
+  return {
+    ...onDriver('PostgreSQL', []),
+    name: 'an own data layer',
+    pages: ['docs/own-data-layer.md'],
+    imports: (load) => [load('./pg-stock.module')['StockModule']],
+    client(app, load) {
+      const db = app.get(load('./database')['Database'] as Type<Own>);
+      const options = { isReadCommitted: false, waitTime: 120_000 };
+      return {
+        send: (sql) => db.query(sql),
+        transaction: (work) => db.layer.transaction((tx) => work((sql) => db.layer.query(sql, tx)), options),
+      };
+    },
+  };
+}

@@ -1,0 +1,148 @@
+/** More programs in which a query of `pg` meets its `query_timeout`, so that the statements behind it time out unsent. */
+import { setTimeout as pause } from 'node:timers/promises';
+import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
+import type { PoolClient } from 'pg';
+import { eventually } from '../../support/eventually';
+import { brokenPromise, KEY, outcomeOf } from './promises';
+import { describeSetUps } from './scene';
+import type { Send } from './set-ups';
+import { LIMITS } from './time-outs';
+
+/** The others end such a connection by themselves. */
+const CLIENTS = /MikroORM|Prisma|Drizzle on pg|Knex/;
+
+describeSetUps(
+  'PostgreSQL',
+  (scene) => {
+    /** The program gets a function that writes a row, and then sends the slow query. */
+    async function expectNothingStored(
+      program: (work: (send?: Send) => Promise<unknown>) => Promise<unknown>,
+    ) {
+      const id = scene.newId();
+      const unblock = await scene.blockQueries();
+      const work = (send = scene.client.send) => send(scene.insert(id)).then(() => send(scene.blockedQuery));
+      const outcome = outcomeOf(program(work));
+      await scene.untilBlocked();
+      await scene.expire(LIMITS.query_timeout, outcome).finally(unblock);
+      expect([await brokenPromise(scene, { id, outcome }), await outcome]).toEqual([undefined, 'not stored']);
+    }
+    const caught = (work: Promise<unknown>) => work.catch(() => undefined);
+
+    it('stores nothing of a call that catches the time-out', () =>
+      expectNothingStored((work) => scene.shop.inTransaction(KEY, () => caught(work()))));
+
+    it('stores nothing of a call whose nested call times out', () =>
+      expectNothingStored((work) =>
+        scene.shop.inTransaction(KEY, () => caught(scene.shop.inTransaction('inner', work))),
+      ));
+
+    describe.each(['inTransaction', 'withoutTransaction'] as const)('and a lock %s', (method) => {
+      it("stores nothing of the application's transaction around the call", () =>
+        expectNothingStored((work) =>
+          scene.client.transaction((send) => scene.shop[method](KEY, () => work(send))),
+        ));
+
+      it('stores nothing of that transaction if it times out after the call', () =>
+        expectNothingStored((work) =>
+          scene.client.transaction((send) => scene.shop[method](KEY, () => pause(0)).then(() => work(send))),
+        ));
+
+      it('stores nothing of that transaction if it catches the time-out', () =>
+        expectNothingStored((work) =>
+          scene.client.transaction((send) => scene.shop[method](KEY, () => caught(work(send)))),
+        ));
+    });
+
+    it('stores nothing of a transaction that a locked method begins itself', () =>
+      expectNothingStored((work) =>
+        scene.shop.withoutTransaction(KEY, () => scene.client.transaction(work)),
+      ));
+
+    it('commits a call that catches the time-out, if the query ends in time for the next', async () => {
+      const id = scene.newId();
+      const { send } = scene.client;
+      const unblock = await scene.blockQueries();
+      const method = async () => {
+        await send(scene.insert(id));
+        await caught(send(scene.blockedQuery));
+        await send(scene.insert(id + 1));
+      };
+      const outcome = outcomeOf(scene.shop.inTransaction(KEY, method));
+      await scene.untilBlocked();
+      expect(scene.timeOuts.expire(LIMITS.query_timeout)).toBe(true);
+      await unblock();
+      expect([await brokenPromise(scene, { id, outcome }), await outcome]).toEqual([undefined, 'stored']);
+    });
+
+    it('keeps the connection of a call that fails for another reason', async () => {
+      scene.relay.watch();
+      await expect(scene.shop.inTransaction(KEY, () => scene.client.send('SELECT 1 / 0'))).rejects.toThrow();
+      expect([await scene.useWholePool(), scene.relay.isWatchedClosed]).toEqual([true, false]);
+    });
+
+    describe('and a method that repeats a write after its time-out', () => {
+      const slowWrite = (id: number) =>
+        scene.client.send(`INSERT INTO entry SELECT ${id} FROM gate FOR SHARE`);
+
+      it('stores it twice with query_timeout', async () => {
+        const id = scene.newId();
+        const unblock = await scene.blockQueries();
+        const call = scene.shop.inTransaction(KEY, () => slowWrite(id).catch(() => slowWrite(id + 1)));
+        await scene.untilBlocked();
+        scene.timeOuts.expire(LIMITS.query_timeout);
+        await Promise.all([unblock(), call]);
+        expect(await scene.stored(id)).toBe(2);
+      });
+
+      it('stores it once with statement_timeout', async () => {
+        const id = scene.newId();
+        const unblock = await scene.blockQueries();
+        const limited = () => scene.client.send('SET LOCAL statement_timeout = 50').then(() => slowWrite(id));
+        await scene.shop.inTransaction(KEY, () =>
+          scene.shop.inTransaction(KEY, limited).catch(() => unblock().then(() => slowWrite(id + 1))),
+        );
+        expect(await scene.stored(id)).toBe(1);
+      });
+    });
+
+    if (scene.setUp.name === 'Knex') {
+      it('ends the connection at once, because Knex waits only 5 s for a ROLLBACK', async () => {
+        const unblock = await scene.blockQueries();
+        scene.relay.watch();
+        const call = outcomeOf(scene.shop.inTransaction(KEY, () => scene.client.send(scene.blockedQuery)));
+        await scene.untilBlocked();
+        for (const what of ['the query', 'the question whether the transaction is open'])
+          await eventually(`${what} times out`, () => scene.timeOuts.expire(LIMITS.query_timeout));
+        await call;
+        await scene.untilClosed().finally(unblock);
+      });
+    }
+
+    if (scene.setUp.name === 'Drizzle on pg') {
+      it('leaves a transaction without a lock to its client', async () => {
+        const unblock = await scene.blockQueries();
+        scene.relay.watch();
+        const ended = outcomeOf(scene.client.transaction((send) => send(scene.blockedQuery)));
+        await scene.untilBlocked();
+        scene.timeOuts.expire(LIMITS.query_timeout);
+        await unblock();
+        expect([await ended, await scene.useWholePool(), scene.relay.isWatchedClosed]).toEqual([
+          'not stored',
+          true,
+          false,
+        ]);
+      });
+
+      it('stores nothing if the slow query was sent past the library', () =>
+        expectNothingStored((work) =>
+          scene.shop.inTransaction(KEY, () =>
+            scene.app.get<NodePgDatabase>('DRIZZLE').transaction(async (tx) => {
+              const { client } = tx._.session as unknown as { client: PoolClient };
+              await work((sql) => client.query(sql));
+            }),
+          ),
+        ));
+    }
+  },
+  ({ name }) => CLIENTS.test(name),
+);
