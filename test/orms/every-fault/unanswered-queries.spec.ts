@@ -1,5 +1,6 @@
 /** More programs in which a query of `pg` meets its `query_timeout`, so that the statements behind it time out unsent. */
 import { setTimeout as pause } from 'node:timers/promises';
+import { PrismaPg } from '@prisma/adapter-pg';
 import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
 import type { PoolClient } from 'pg';
 import { eventually } from '../../support/eventually';
@@ -104,6 +105,20 @@ describeSetUps(
         expect(await scene.stored(id)).toBe(1);
       });
     });
+
+    if (scene.setUp.name === 'Prisma') {
+      it('reports such a ROLLBACK as done, because Prisma 6 would keep its connection', async () => {
+        const adapter = await new PrismaPg({ connectionString: process.env['DATABASE_URL'] }).connect();
+        const tx = await adapter.startTransaction();
+        const send = (sql: string) => tx.executeRaw({ sql, args: [], argTypes: [] });
+        const unblock = await scene.blockQueries();
+        const ended = send(scene.blockedQuery).catch(() => send('ROLLBACK'));
+        await scene.untilBlocked();
+        await scene.expire(LIMITS.query_timeout, ended).finally(unblock);
+        await tx.rollback().then(() => adapter.dispose());
+        expect(await ended).toBe(0);
+      });
+    }
 
     if (scene.setUp.name === 'Knex') {
       it('ends the connection at once, because Knex waits only 5 s for a ROLLBACK', async () => {

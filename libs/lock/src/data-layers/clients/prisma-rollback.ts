@@ -52,9 +52,11 @@ function baseClassOf(factory: Factory): Factory {
 
 function guard(tx: AdapterTransaction): AdapterTransaction {
   const { executeRaw } = tx;
-  const endIfUnanswered = (error: unknown): never => {
-    if ((error as Error | undefined)?.message === READ_TIMEOUT) void tx.client?.end?.();
-    throw error;
+  // The end of the session is the rollback. After an error, Prisma 6 would never give the connection back, and its pool would shrink.
+  const endIfUnanswered = (error: unknown): number => {
+    if ((error as Error | undefined)?.message !== READ_TIMEOUT || tx.client?.end === undefined) throw error;
+    void tx.client.end();
+    return 0;
   };
   tx.executeRaw = (query) => {
     const answer = executeRaw.call(tx, query);
