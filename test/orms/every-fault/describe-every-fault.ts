@@ -1,4 +1,5 @@
 /** Every set-up meets every fault of its connection, in a call that writes a row, sends a query, and writes another row. */
+import { npmVersion } from 'drizzle-orm/version';
 import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
 import { databaseTextOf } from '../../../libs/lock/src/transactions/failures';
 import { eventually } from '../../support/eventually';
@@ -11,11 +12,14 @@ import { LIMITS } from './time-outs';
 
 /** The cells that stay wrong, because the clients have no plain cure. `docs/reference/pools.md` states each of these limits. */
 const WRONG_CELLS: Readonly<Record<string, Readonly<Record<string, Promised>>>> = {
-  'Drizzle on pg through nestjs-cls': {
-    'reset before BEGIN': 'the pool is whole',
-    'reset after BEGIN': 'the pool is whole',
-    'delay BEGIN': 'no transaction stays open',
-  },
+  // From 1.0.0-rc.6 on, Drizzle releases the connection after a failed BEGIN.
+  ...(/^0\.|beta|rc\.[1-5]\b/.test(npmVersion) && {
+    'Drizzle on pg through nestjs-cls': {
+      'reset before BEGIN': 'the pool is whole',
+      'reset after BEGIN': 'the pool is whole',
+      'delay BEGIN': 'no transaction stays open',
+    },
+  }),
   'Drizzle on postgres.js through nestjs-cls': {
     'reset before SET TRANSACTION': 'the pool is whole',
     'reset after SET TRANSACTION': 'the pool is whole',
