@@ -173,18 +173,20 @@ function limitOf({ limit, shared }: Pick<LockOptions, 'limit' | 'shared'>): numb
 /**
  * Reads options as they were typed, and checks them.
  *
+ * @param listed - the options that the error for an unknown one offers. Those of every lock pass, because calls may share one object.
  * @throws {LockConfigurationError} as {@link checkLockOptions}.
  */
 export function readLockOptions<Options extends LockOptions>(
   settings: Settings<Options>,
   where: string,
+  listed: OptionList = LOCK_OPTIONS,
 ): Options {
   let options = fromText<LockOptions>(settings, KINDS);
   if (typeof options?.transaction === 'string') {
     const transaction = readTransaction(options.transaction, where);
     if (transaction !== options.transaction) options = withGettersOf(options, { ...options, transaction });
   }
-  checkLockOptions(options, where);
+  checkLockOptions(options, where, listed);
   return options as Options;
 }
 
@@ -205,8 +207,12 @@ function readTransaction(typed: string, where: string): boolean | string {
  * @param where - what they were given to, for the message: `StockService.decrease`, or `LockModule.forRoot({ defaults })`.
  * @throws {LockConfigurationError} an option is unknown, out of its range, or contradicts another.
  */
-export function checkLockOptions(options: LockOptions, where: string): void {
-  checkKnown(options, where, LOCK_OPTIONS);
+export function checkLockOptions(
+  options: LockOptions,
+  where: string,
+  listed: OptionList = LOCK_OPTIONS,
+): void {
+  checkKnown(options, where, LOCK_OPTIONS, listed);
   for (const [name, limits] of DURATIONS) {
     if (options[name] !== undefined) checkDuration(where, name, options[name], limits);
   }
@@ -272,14 +278,22 @@ const DEFAULTS: OptionNames<LockDefaults> = {
   transaction: true,
 };
 
-export const LOCK_OPTIONS: OptionNames<LockOptions> = {
+/** The options of every place that runs work inside a lock. */
+export const WORK_OPTIONS: OptionNames<Omit<LockOptions, 'whenBusy' | 'limit' | 'shared'>> = {
   ...DEFAULTS,
   strategy: true,
+  normalize: true,
+};
+
+export const LOCK_OPTIONS: OptionNames<LockOptions> = {
+  ...WORK_OPTIONS,
   whenBusy: true,
   limit: true,
   shared: true,
-  normalize: true,
 };
+
+/** The {@link OptionNames} of any place. */
+export type OptionList = Readonly<Record<string, true>>;
 
 const CHOICES = new Map<'whenLost' | 'whenUnavailable', readonly string[]>([
   ['whenLost', ['throw', 'ignore']],
@@ -324,7 +338,7 @@ const ELSEWHERE = new Map([
   ['concurrency', 'limit'],
 ]);
 
-function checkKnown(options: object, where: string, known: Readonly<Record<string, true>>): void {
+function checkKnown(options: object, where: string, known: OptionList, listed: OptionList = known): void {
   if (typeof options !== 'object' || options === null) {
     throw new LockConfigurationError(
       `${where}: the options of a lock must be an object, got ${String(options)}.`,
@@ -332,11 +346,14 @@ function checkKnown(options: object, where: string, known: Readonly<Record<strin
   }
   for (const name of Object.keys(options)) {
     if (Object.hasOwn(known, name)) continue;
-    const here = ELSEWHERE.get(name);
+    const here = ELSEWHERE.get(name) ?? '';
+    const hint = Object.hasOwn(listed, here)
+      ? `It is called "${here}" here.`
+      : `There are ${Object.keys(listed).join(', ')}.`;
     throw new LockConfigurationError(
       Object.hasOwn(LOCK_OPTIONS, name)
         ? `${where}: ${name} can't be a default, because it changes what a single method promises. Set it on the method.`
-        : `${where}: there is no option "${name}". ${here === undefined ? `There are ${Object.keys(known).join(', ')}.` : `It is called "${here}" here.`}`,
+        : `${where}: there is no option "${name}". ${hint}`,
     );
   }
 }

@@ -1,9 +1,12 @@
 import { Observable, defer, type Subscriber } from 'rxjs';
 import type { ForgetJobOptions, JobListOptions, JobRecord } from '../../contracts/job-record.js';
+import type { OptionNames } from '../../contracts/known-options.js';
 import {
+  LOCK_OPTIONS,
   readLockOptions,
   readOptionalDuration,
   type LockOptions,
+  type OptionList,
 } from '../../contracts/lock-call-options.js';
 import { LockBusyError, LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockEvents } from '../../contracts/lock-events.js';
@@ -311,17 +314,38 @@ export class LockService {
   }
 }
 
+const ACQUIRE_OPTIONS: OptionNames<LockAcquireOptions> = {
+  waitTime: true,
+  ttl: true,
+  holdAtMost: true,
+  holdAtLeast: true,
+  strategy: true,
+  normalize: true,
+  limit: true,
+  shared: true,
+  signal: true,
+};
+
+/** The options of each method that takes a lock. */
+const OPTIONS = {
+  run: { ...LOCK_OPTIONS, signal: true } satisfies OptionNames<LockRunOptions>,
+  acquire: ACQUIRE_OPTIONS,
+  tryAcquire: ACQUIRE_OPTIONS,
+  observe: { ...ACQUIRE_OPTIONS, transaction: true },
+  lead: { strategy: true, ttl: true, retryDelay: true, signal: true } satisfies OptionNames<LeadOptions>,
+} satisfies Record<string, OptionList>;
+
 /** @param completed - the caller's options, with those that the method sets */
 function callOf(
   { executor }: LockServiceParts,
-  method: string,
+  method: keyof typeof OPTIONS,
   key: string | readonly string[],
   written: Settings<LockRunOptions>,
   completed: Settings<LockRunOptions> = written,
 ): LockCall {
   const { signal, ...settings } = completed;
   const label = `LockService.${method}`;
-  const options = readLockOptions<LockOptions>(settings, label);
+  const options = readLockOptions<LockOptions>(settings, label, OPTIONS[method]);
   const call = {
     keys: Array.isArray(key) ? (key as readonly string[]) : [key as string],
     label,

@@ -1,5 +1,11 @@
 // The wrapper of a method makes its keys, and hands the call to `../calls/lock-executor.ts`, which has the map of `core/`.
-import { readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
+import type { OptionNames } from '../../contracts/known-options.js';
+import {
+  LOCK_OPTIONS,
+  readLockOptions,
+  type LockOptions,
+  type OptionList,
+} from '../../contracts/lock-call-options.js';
 import { LockConfigurationError, type LockBusyError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
 import type { EventSource } from '../calls/lock-call.js';
@@ -74,13 +80,24 @@ export function DistributedLock<
     Pick<MethodLockOptions<Busy>, 'whenBusy'> &
     BatchOption<Size> = {},
 ): LockDecorator<Key, Busy, Size> {
+  return lockDecorator(key, settings, OPTIONS);
+}
+
+const OPTIONS: OptionNames<MethodLockOptions & BatchOption> = { ...LOCK_OPTIONS, batch: true };
+
+/** @param listed - the options of the decorator that the user has written, for the error of an unknown one */
+export function lockDecorator(
+  key: LockKey,
+  settings: Settings<Omit<MethodLockOptions, 'whenBusy'>> & Pick<MethodLockOptions, 'whenBusy'> & BatchOption,
+  listed: OptionList,
+): MethodDecorator {
   return (target: object, propertyKey: string | symbol, descriptor?: PropertyDescriptor) => {
     if (propertyKey === undefined) {
       throw new LockConfigurationError('@DistributedLock belongs on a method, not on a class.');
     }
     const label = labelOf(target, propertyKey);
     const method = lockableMethod(target, descriptor, label);
-    const options = readLockOptions<MethodLockOptions>(withoutBatch(settings), label);
+    const options = readLockOptions<MethodLockOptions>(withoutBatch(settings), label, listed);
     const batchMethod = batchMethodOf(settings.batch, { target, propertyKey, method, label }, (self, args) =>
       promised(method.apply(self, args), label),
     );

@@ -1,7 +1,8 @@
-import { checkDuration } from '../../contracts/lock-call-options.js';
+import type { OptionNames } from '../../contracts/known-options.js';
+import { checkDuration, WORK_OPTIONS } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { isUnset, valueOf, type Settings } from '../../contracts/settings.js';
-import { DistributedLock, labelOf } from './distributed-lock.decorator.js';
+import { labelOf, lockDecorator } from './distributed-lock.decorator.js';
 import type { LockDecorator, LockKey, MethodLockOptions } from './lock-decorator-types.js';
 import { compileKey, type MethodKey } from './method-key.js';
 import { parameterNames } from './parameter-names.js';
@@ -61,7 +62,7 @@ export function ExclusiveJob<Key extends LockKey>(
   key: Key,
   { oncePerTick, catchUp, ...options }: Settings<ExclusiveJobOptions> = {},
 ): LockDecorator<Key, 'skip'> {
-  const lock = DistributedLock(key, { ...options, whenBusy: 'skip' }) as MethodDecorator;
+  const lock = lockDecorator(key, { ...options, whenBusy: 'skip' }, OPTIONS);
   return (target: object, propertyKey: string | symbol, descriptor: PropertyDescriptor) => {
     const method = descriptor?.value as (...args: unknown[]) => unknown;
     lock(target, propertyKey, descriptor);
@@ -87,6 +88,8 @@ export function ExclusiveJob<Key extends LockKey>(
     Reflect.defineMetadata(WRITTEN_CATCH_UP, catchUp, target, propertyKey);
   };
 }
+
+const OPTIONS: OptionNames<ExclusiveJobOptions> = { ...WORK_OPTIONS, oncePerTick: true, catchUp: true };
 
 /** A claim lasts a little longer at most. */
 const MAX_CATCH_UP_MS = 24 * 24 * 3_600_000;

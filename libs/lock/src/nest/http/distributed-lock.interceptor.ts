@@ -21,7 +21,8 @@ import {
   type TeardownLogic,
 } from 'rxjs';
 import { withWaitSignal } from '../../core/calls/lock-context.js';
-import { readLockOptions, type LockOptions } from '../../contracts/lock-call-options.js';
+import type { OptionNames } from '../../contracts/known-options.js';
+import { readLockOptions, WORK_OPTIONS, type LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError, LockError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
 import { missingUnits, warnOfSlips } from '../../contracts/setting-slips.js';
@@ -146,13 +147,15 @@ export class ClientHungUpException extends HttpException {
   }
 }
 
+const OPTIONS: OptionNames<RequestLockOptions> = { ...WORK_OPTIONS, limit: true, shared: true };
+
 /** An interceptor with a lock around the handler. A class of its own, so that Nest injects the host of the application. */
 function lockingInterceptor<Request>(
   key: RequestKey<Request>,
   settings: Settings<RequestLockOptions>,
 ): Type<NestInterceptor> {
   const where = 'DistributedLockInterceptor.of';
-  const options = readLockOptions<RequestLockOptions>(settings, where);
+  const options = readLockOptions<RequestLockOptions>(settings, where, OPTIONS);
   warnOfSlips(missingUnits(where, settings));
   const requestKey = compileKey(key, {
     label: where,
