@@ -170,3 +170,48 @@ describe('a key template', () => {
     expect(compile(template).resource).toBe(resource);
   });
 });
+
+describe('a misspelled property in a key', () => {
+  class Row {
+    readonly _owner = undefined;
+    get owner(): undefined {
+      return this._owner;
+    }
+    get productId(): never {
+      throw new Error('The getter has run.');
+    }
+  }
+
+  function messageOf(template: string, order: unknown): string {
+    try {
+      return keyOf(template, 1, order);
+    } catch (error) {
+      return (error as LockKeyError).message;
+    }
+  }
+
+  it.each([
+    ['<order.productID>', { productId: 'secret', mail: 1 }, 'no productID, but it has productId.'],
+    ['<order.productId>', { product_id: 'secret' }, 'no productId, but it has product_id.'],
+    ['<order.lineItem.sku>', { lineitem: { sku: 'secret' } }, 'no lineItem, but it has lineitem.'],
+    ['<order.productID>', new Row(), 'no productID, but it has productId.'],
+    ['<this.Tenant>', {}, 'no Tenant, but it has tenant.'],
+  ])('names the other spelling of %s, and no data', (template, order, advice) => {
+    expect(messageOf(template, order)).toContain(advice);
+    expect(messageOf(template, order)).not.toMatch(/secret|mail|acme|Pass a value/);
+  });
+
+  it('names the spelling of a header', () => {
+    const key = compileKeyTemplate('<headers.X-Tenant>', { label: 'of', parameters: 'properties' });
+    expect(() => key.resolve({}, [{ headers: { 'x-tenant': 'a' } }])).toThrow('but it has x-tenant.');
+  });
+
+  it.each([
+    ['<order.ann>', { anna: 1, 'ann@mail.example': 1 }],
+    ['<order.productId>', { productId: undefined, product_id: 1 }],
+    ['<order.owner>', new Row()],
+    ['<order.productId>', undefined],
+  ])('is not suspected in %s (%#)', (template, order) => {
+    expect(messageOf(template, order)).toMatch(/one lock\. Pass a value\. [^@]+ as the key\.$/);
+  });
+});

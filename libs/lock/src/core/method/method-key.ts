@@ -299,10 +299,12 @@ function valueOf(
 ): string {
   let parent: unknown;
   let value: unknown = placeholder.from === 'this' ? self : args[placeholder.from];
+  let spelling: string | undefined;
   for (const property of placeholder.path) {
     parent = value;
     if (value === null || value === undefined) break;
     value = (value as Record<string, unknown>)[property];
+    if (value === undefined) spelling = otherSpelling(parent, property);
   }
   // The `id` of an ObjectId is its bytes. That of a populated Mongoose document is the hex text, and both must be one lock.
   const segment = segmentOf(value) ?? (placeholder.path.at(-1) === 'id' ? hexOfObjectId(parent) : undefined);
@@ -313,7 +315,7 @@ function valueOf(
       : 'so all such calls would share one lock';
   throw new LockKeyError(
     `<${placeholder.text}> in the key '${source}' of ${owner.label} is ${describe(value)}, ${reason}. ` +
-      (otherId(placeholder, value, parent) ?? nextStep(placeholder, value, owner)),
+      (otherId(placeholder, value, parent) ?? spelling ?? nextStep(placeholder, value, owner)),
   );
 }
 
@@ -357,6 +359,22 @@ function otherId({ text, from, path }: Placeholder, value: unknown, parent: unkn
   return (
     other && `Write <${other}> if that is its id${from === 'this' ? '' : ', or use a function as the key'}.`
   );
+}
+
+/**
+ * Finds `productId` or `product_id` for a missing `productID`. It names only a spelling of the template's own word, because the
+ * names in a row or a request can be users' data. No getter runs.
+ */
+function otherSpelling(object: unknown, wanted: string): string | undefined {
+  if (typeof object !== 'object' || object === null) return undefined;
+  if (types.isProxy(object) || ArrayBuffer.isView(object) || wanted in object) return undefined;
+  const plain = (name: string): string => name.replace(/[_-]/g, '').toLowerCase();
+  const other = Object.getOwnPropertyNames(object).find(
+    (name) => name.length <= 2 * wanted.length && plain(name) === plain(wanted),
+  );
+  return other === undefined
+    ? otherSpelling(Object.getPrototypeOf(object), wanted)
+    : `The object has no ${wanted}, but it has ${other}. Use the same spelling in the key and the object.`;
 }
 
 function nextStep({ from }: Placeholder, value: unknown, { parameters }: TemplateOwner): string {
