@@ -258,10 +258,12 @@ export class ContendedKey extends Activity {
     else this.refusals = { from: Math.max(startedAt, this.servedAt) + excused, to: now };
   }
 
-  /** For how long this process has had all its calls refused (milliseconds). */
+  /** For how many milliseconds this process has had all its calls refused. Since the last refusal, the lock may have been free. */
   refusedFor(now: number): number {
     const { refusals } = this;
-    return refusals !== undefined && now - refusals.to < RECENT ? Math.max(0, now - refusals.from) : 0;
+    return refusals !== undefined && now - refusals.to < RECENT
+      ? Math.max(0, refusals.to - refusals.from)
+      : 0;
   }
 }
 

@@ -86,6 +86,15 @@ describe('a lock of quorumLock that another server holds', () => {
     expect((await listed(here, 'stock'))?.trouble).toBeUndefined();
   });
 
+  it('is not stuck when it is taken again long after one refusal', async () => {
+    const lease = await there.acquire('order', LONG);
+    await refuse(1, here, 'order');
+    await lease.release();
+    passed += 25_000;
+    await there.acquire('order', LONG);
+    expect(await listed(here, 'order')).toMatchObject({ key: 'order', trouble: undefined });
+  });
+
   it('is not stuck because of refusals before a quiet minute', async () => {
     await there.acquire('report', LONG);
     await refuse(4, here, 'report');
