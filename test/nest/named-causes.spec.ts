@@ -39,6 +39,14 @@ class Shop {
   async sell(items: number[]): Promise<number[]> {
     return Promise.resolve(items);
   }
+
+  @DistributedLock('stock', { batch: 10 })
+  async sellByDefault(items: number[]): Promise<number[]> {
+    return Promise.resolve(items);
+  }
+
+  @DistributedLock('stock', { waitTime: '30ms' })
+  async hurry(): Promise<void> {}
 }
 
 let redis: RedisServer;
@@ -111,6 +119,50 @@ describe('a busy lock', () => {
     const messages = await Promise.all([1, 2, 3].map((item) => messageOf(own.get(Shop).sell([item]))));
     expect(messages[0]).toContain('lease.run(');
     expect(messages).toEqual(Array(3).fill(expect.stringContaining('is locked by another call')));
+  });
+});
+
+describe('a short waitTime', () => {
+  const ADVICE = "waitTime: 30 means 30 milliseconds. For seconds, write '30s'.";
+
+  /** An application whose lock `stock` is held. */
+  async function startBusy(defaults: LockModuleSettings['defaults']) {
+    const own = await start({
+      strategy: redisLock({ url: redis.url, prefix: `${randomUUID()}:` }),
+      defaults,
+    });
+    const locks = own.get(LockService);
+    await locks.acquire('stock', { waitTime: '1m', ttl: '10m' });
+    // On a busy machine, Redis may not answer within so short a time.
+    const refusalOf = async (call: () => Promise<unknown>): Promise<string> => {
+      let message = '';
+      await eventually('it is refused', async () =>
+        (message = await messageOf(call())).includes('is locked by'),
+      );
+      return message;
+    };
+    return { locks, shop: own.get(Shop), refusalOf };
+  }
+
+  it('is explained to a refused call, also if it is the default', async () => {
+    const { locks, shop, refusalOf } = await startBusy({ waitTime: 30 });
+    for (const call of [
+      () => locks.run(['cart', 'stock'], () => 1, { waitTime: 30 }),
+      () => locks.acquire('stock', { waitTime: '30' }),
+      () => shop.sellByDefault([1]),
+    ])
+      expect((await refusalOf(call)).split(ADVICE)).toHaveLength(2);
+  });
+
+  it('is not explained if it has a unit, or is no usual number of seconds', async () => {
+    const { locks, shop, refusalOf } = await startBusy({ waitTime: '30ms' });
+    for (const call of [
+      () => shop.hurry(),
+      () => shop.sellByDefault([1]),
+      () => locks.acquire('stock', { waitTime: 0 }),
+      () => locks.acquire('stock', { waitTime: 100 }),
+    ])
+      expect(await refusalOf(call)).not.toContain('For seconds');
   });
 });
 

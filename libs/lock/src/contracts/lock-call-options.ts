@@ -187,7 +187,18 @@ export function readLockOptions<Options extends LockOptions>(
     if (transaction !== options.transaction) options = withGettersOf(options, { ...options, transaction });
   }
   checkLockOptions(options, where, listed);
+  if (mayMeanSeconds(options) && /[a-z]/i.test(String(settings.waitTime)))
+    options = withGettersOf(options, { ...options, [WAIT_HAS_UNIT]: true });
   return options as Options;
+}
+
+/** Marks options whose short `waitTime` was written with its unit, as `'30ms'`. A symbol, so that copies of the options keep it. */
+const WAIT_HAS_UNIT = Symbol('waitTime has a unit');
+
+/** Whether the `waitTime` of these options is a bare number that people often mean as seconds. */
+export function mayMeanSeconds(options: Pick<LockOptions, 'waitTime'>): boolean {
+  const { waitTime = 0 } = options;
+  return waitTime >= 1 && waitTime <= 60 && Number.isInteger(waitTime) && !(WAIT_HAS_UNIT in options);
 }
 
 /** Only `true` and `false` are certain before the application's data sources are known. {@link transactionOf} reads the rest. */

@@ -116,6 +116,19 @@ export function replaceAdvice(error: LockBusyError, advice: string | undefined):
   error.stack = error.stack?.replace(USUAL_ADVICE, advice);
 }
 
+/** Appends advice to an error that other code has made. */
+export function addAdvice(error: Error, advice: string | undefined): void {
+  const { message, stack } = error;
+  if (advice === undefined || message.endsWith(advice)) return;
+  const advised = `${message} ${advice}`;
+  Reflect.set(error, 'message', advised);
+  Reflect.set(
+    error,
+    'stack',
+    stack?.replace(message, () => advised),
+  );
+}
+
 /**
  * The lock was lost while the work ran: it expired, or the store does not know it any more. Unless `isRolledBack`, the work may
  * be done, so don't retry blindly.

@@ -7,6 +7,7 @@ import {
   type ResolvedLockOptions,
 } from '../../contracts/lock-call-options.js';
 import {
+  addAdvice,
   LockBusyError,
   LockConfigurationError,
   LockLostError,
@@ -29,6 +30,7 @@ import type { BatchPart, LockCall } from './lock-call.js';
 import type { LockedCall } from './locked-call.js';
 import type { RunningCalls } from './running-calls.js';
 import type { ShutDown } from './shut-down.js';
+import { adviceOnUnit } from './wait-advice.js';
 
 /** What a {@link LockExecutor} works with. */
 export interface LockExecutorParts extends LockAcquirerParts {
@@ -104,9 +106,14 @@ export class LockExecutor {
 
   private async acquireWith(call: LockCall, defaults: LockDefaults | undefined): Promise<Lease> {
     const options: LockOptions = { ...call.options, transaction: false, whenUnavailable: 'throw' };
-    const take = (): Promise<LockedCall> =>
-      this.acquirer.take(call, resolve({ ...call, options }, defaults), true);
-    return (await (foreignPlacement()?.(take) ?? take())).lease;
+    const resolved = resolve({ ...call, options }, defaults);
+    const take = (): Promise<LockedCall> => this.acquirer.take(call, resolved, true);
+    try {
+      return (await (foreignPlacement()?.(take) ?? take())).lease;
+    } catch (error) {
+      if (error instanceof LockBusyError) addAdvice(error, adviceOnUnit(call, resolved.waitTime, defaults));
+      throw error;
+    }
   }
 
   /** Takes the locks, runs the work inside them, and releases them. */
@@ -247,8 +254,9 @@ export class LockExecutor {
   private async answerBusy<T>(
     error: LockBusyError,
     call: LockCall,
-    { whenBusy }: ResolvedLockOptions,
+    { whenBusy, waitTime }: ResolvedLockOptions,
   ): Promise<T> {
+    addAdvice(error, adviceOnUnit(call, waitTime, this.app.defaults));
     if (whenBusy === 'throw') throw error;
     // The types of the decorator and of the service check that the answer fits the method.
     if (typeof whenBusy === 'function') return (await whenBusy(error)) as T;

@@ -1,9 +1,10 @@
 /** Finds the causes of a long wait that lie in this process, and for which a longer `waitTime` is no remedy. */
+import { mayMeanSeconds, type LockDefaults } from '../../contracts/lock-call-options.js';
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import type { Frame } from '../tree/frames.js';
 import { isKeptByManual, marksAround } from '../tree/manual-transactions.js';
 import { scopeAround, type TransactionScope } from '../tree/transaction-scope.js';
-import type { CallFacts } from './lock-call.js';
+import type { CallFacts, LockCall } from './lock-call.js';
 import type { AcquiredLocks } from './running-calls.js';
 
 /** The transactions whose connections a call keeps while it waits at a frame. */
@@ -26,6 +27,18 @@ export function adviceOnManual(strategy: LockStrategy, key: string): string | un
     'A transaction that this process has begun by hand keeps it until its end. If this call belongs to that transaction, pass its ' +
     'query runner or manager as an argument of the locked method. Otherwise try again later, or raise waitTime.'
   );
+}
+
+/** Only a refused call says this, and not the start, because tests do mean such short times. */
+export function adviceOnUnit(
+  { options, wait }: LockCall,
+  waitTime: number,
+  defaults: LockDefaults = {},
+): string | undefined {
+  const written = options.waitTime === undefined ? defaults : options;
+  // The library computes the `waitTime` of a patient event.
+  if (waitTime === 0 || wait?.isPatient === true || !mayMeanSeconds(written)) return undefined;
+  return `waitTime: ${waitTime} means ${waitTime} milliseconds. For seconds, write '${waitTime}s'.`;
 }
 
 /** Code after `acquire()` is not inside that lock, so a call with the same key waits for its own caller. */
