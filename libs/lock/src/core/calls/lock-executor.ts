@@ -63,12 +63,13 @@ export interface LockExecutorParts extends LockAcquirerParts {
 export class LockExecutor {
   /** For `LockService`. The decorators refuse such keys. */
   readonly forgottenValues = new ForgottenValues();
-  readonly callSlips = new CallSlips();
+  readonly callSlips: CallSlips;
   private readonly acquirer: LockAcquirer;
   private readonly batches: Batches;
 
   constructor(private readonly app: LockExecutorParts) {
     warnOfOtherVersion();
+    this.callSlips = new CallSlips(app.defaults, this.isTransactional);
     this.acquirer = new LockAcquirer(app);
     this.batches = new Batches({
       acquirer: this.acquirer,
@@ -272,12 +273,13 @@ function resolve({ label, options }: LockCall, defaults: LockDefaults | undefine
 }
 
 /** Refuses an Observable, because its work begins when the caller subscribes, after the release. */
-function finished<T>(result: T, label: string): T {
+export function finished<T>(result: T, label: string): T {
   // A mock that has every method also has those of an Observable. Its prototype doesn't.
   if (!isObservable(result) || !isObservable(Object.getPrototypeOf(result))) return result;
   throw new LockConfigurationError(
-    `${label} returned an Observable, which would run after the lock is released. ` +
-      'Use LockService.observe, or await its value inside the lock: await firstValueFrom(…).',
+    `${label} returned an Observable, to which its caller could subscribe only after the lock is released. The method ` +
+      'itself has run. Return a promise of the value: lastValueFrom(…). Lock a route with DistributedLockInterceptor.of(), and a long ' +
+      'stream with LockService.observe, which ignores the option transaction.',
   );
 }
 

@@ -190,8 +190,14 @@ export class LockService {
   /**
    * Subscribes to a stream inside a lock. The lock is held until the stream completes, fails or is unsubscribed from. The
    * stream fails when the lock is lost. Unsubscribing also ends the waiting. It begins no transaction, which could stay open
-   * for hours.
+   * for hours. If the module's `defaults` ask for one, it warns once, unless it is given `transaction: false`.
    */
+  observe<T>(
+    key: string | readonly string[],
+    source: (lease: Lease) => Observable<T>,
+    options?: Settings<LockAcquireOptions> & { readonly transaction?: false },
+  ): Observable<T>;
+  /** The same, for an object of options that other calls share. */
   observe<T>(
     key: string | readonly string[],
     source: (lease: Lease) => Observable<T>,
@@ -354,6 +360,7 @@ function callOf(
   };
   executor.forgottenValues.check(call);
   executor.callSlips.check(label, written);
+  if (method !== 'run') executor.callSlips.checkTransaction(call, written.transaction, method === 'observe');
   return call;
 }
 

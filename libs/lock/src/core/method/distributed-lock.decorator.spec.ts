@@ -142,8 +142,11 @@ describe('a locked method', () => {
       }
     }
     const careless = (await start([Careless])).get(Careless);
-    await expect(careless.now()).rejects.toThrow('Careless.now returned no promise');
+    await expect(careless.now()).rejects.toThrow(
+      /^Careless\.now returned no promise.* has run\. Make it async\.$/,
+    );
     await expect(careless.stream()).rejects.toThrow(LockConfigurationError);
+    await expect(careless.stream()).rejects.toThrow('Careless.stream returned an Observable');
   });
 
   it('rejects an Observable, which would run without the lock', async () => {

@@ -9,6 +9,7 @@ import {
 import { LockConfigurationError, type LockBusyError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/settings.js';
 import type { EventSource } from '../calls/lock-call.js';
+import { finished } from '../calls/lock-executor.js';
 import { watched } from '../jobs/watched-call.js';
 import { batchMethodOf, partOf, withoutBatch } from './batch-method.js';
 import { eventTestOf, handleEvent } from './event-handlers.js';
@@ -220,8 +221,10 @@ function callOptions({ whenBusy, ...others }: MethodLockOptions): (args: readonl
 function promised(result: unknown, label: string): Promise<unknown> {
   if (typeof (result as PromiseLike<unknown> | null | undefined)?.then === 'function')
     return result as Promise<unknown>;
+  // An Observable has its own advice.
+  finished(result, label);
   throw new LockConfigurationError(
-    `${label} returned no promise, so the end of its work is unknown. Make it async. A stream needs LockService.observe instead.`,
+    `${label} returned no promise, so the end of its work is unknown. The method itself has run. Make it async.`,
   );
 }
 
