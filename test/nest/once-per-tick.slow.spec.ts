@@ -714,3 +714,62 @@ describe('a scheduled job that can run twice in a tick', () => {
     expect(await warningsOf(job(Interval(1_000), run, options), { defaults })).toEqual([]);
   });
 });
+
+describe('a tick whose key is held', () => {
+  let skips: string[];
+  beforeEach(() => {
+    skips = [];
+    jest
+      .spyOn(Logger.prototype, 'warn')
+      .mockImplementation((line: string) => void (line.includes('skips its tick') && skips.push(line)));
+  });
+
+  const hold = (): Promise<unknown> => apps[0].get(LockService).acquire('job', { ttl: '1h' });
+
+  function other(time: string, key: string | string[], options = {}) {
+    @Injectable()
+    class Other {
+      @Cron(time, options)
+      @ExclusiveJob(key, ONCE)
+      async run(): Promise<void> {}
+    }
+    return Other;
+  }
+
+  it.each([
+    ['an hourly cron', Cron('0 0 * * * *', { timeZone: 'UTC' })],
+    ['an hourly interval', Interval(3_600_000)],
+  ])('is logged by one server for each tick of %s', async (_, schedule) => {
+    await startThree(job(schedule));
+    await hold();
+    await pass(7_201_000);
+    expect(skips).toEqual([expect.stringContaining('T01:00:00'), expect.stringContaining('T02:00:00')]);
+  });
+
+  it.each([['job'], [['job', 'more']]])('is logged if a more frequent job has the key %j', async (key) => {
+    await startThree(job(Cron('0 * * * * *')), other('5,25,45 * * * * *', key));
+    await hold();
+    await pass(61_000);
+    expect(skips).toEqual([expect.stringMatching(/^Job\.run skips .* because "job" is held/)]);
+  });
+
+  it.each([
+    ['alone', []],
+    ['beside a job of another key', [other('* * * * * *', 'other')]],
+    ['beside a rarer job', [other('0 30 * * * *', 'job')]],
+    ['beside a job that is switched off', [other('* * * * * *', 'job', { disabled: true })]],
+  ])('is not logged for a frequent job %s', async (_, others) => {
+    await startThree(job(Cron('0 * * * * *')), ...others);
+    await hold();
+    await pass(181_000);
+    expect([runs, skips]).toEqual([[], []]);
+  });
+
+  it('is not logged by a server that has no claim, because another may run it', async () => {
+    await start([job(Cron('0 0 * * * *'), run, { ...ONCE, whenUnavailable: 'run' })]);
+    await hold();
+    const acquire = jest.spyOn(store, 'acquire').mockRejectedValueOnce(new LockUnavailableError('down'));
+    await pass(3_601_000);
+    expect([acquire.mock.calls.length, runs, skips]).toEqual([2, [], []]);
+  });
+});

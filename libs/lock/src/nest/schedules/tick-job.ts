@@ -11,18 +11,20 @@ import {
   type LockDefaults,
   type ResolvedLockOptions,
 } from '../../contracts/lock-call-options.js';
-import { LockUnavailableError } from '../../contracts/lock-error.js';
+import { LockBusyError, LockUnavailableError } from '../../contracts/lock-error.js';
 import { eventOf, type LockEvent, type LockEvents } from '../../contracts/lock-events.js';
 import { checkKey, withLowerCaseUuids } from '../../contracts/lock-key.js';
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import type { LockExecutor } from '../../core/calls/lock-executor.js';
+import { Throttle } from '../../core/calls/throttle.js';
 import type { Due, Tick } from '../../core/jobs/tick.js';
+import { watchCalls } from '../../core/jobs/watched-call.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import type { LockedMethod } from '../../core/method/lock-host.js';
 import type { MethodKey } from '../../core/method/method-key.js';
 import { overdueTimeOf, planHangWarning } from './hang-warning.js';
 import { JobRecorder } from './job-recorder.js';
-import { scheduleOf, type Schedule } from './nest-schedule.js';
+import { nextTickOf, scheduleOf, type Schedule } from './nest-schedule.js';
 import { claimTick, isClaimKept, isGracePeriod, TickRetries, type OpenClaims } from './tick-claims.js';
 import { TickReview } from './tick-review.js';
 
@@ -54,6 +56,7 @@ export interface TestTick extends Tick {
 interface Target {
   /** The keys in one text. */
   readonly key: string;
+  readonly keys: readonly string[];
   readonly event: LockEvent;
   readonly strategy: LockStrategy;
   /** Absent if the strategy keeps no records. */
@@ -62,10 +65,21 @@ interface Target {
   readonly review?: TickReview;
 }
 
+/** A job whose next tick is at least this far away logs each tick that it skips. */
+const MIN_RARE_SPAN_MS = 3_600_000;
+
+const SKIP_WARNING_INTERVAL_MS = 60_000;
+
+/** The watcher of a run whose strategy keeps no records wants to know only of refusals. */
+const UNRECORDED = { called: (): void => undefined, entered: (): void => undefined };
+
 export class TickJob {
   readonly options: ResolvedLockOptions;
   private target: Target | undefined;
   private hasStarted = false;
+  private readonly skipWarnings = new Throttle(SKIP_WARNING_INTERVAL_MS);
+  /** The ticks that run without their claim, by `whenUnavailable: 'run'`. Another server may run them, too. */
+  private readonly unclaimed = new WeakSet<Tick>();
 
   /** @param all - the jobs of the application */
   constructor(
@@ -166,11 +180,11 @@ export class TickJob {
     old?.review?.stop();
     void old?.recorder?.forget();
     const event = eventOf({ ...this.method, template: methodKey.template }, first, name);
-    return (this.target = this.withRecord({ key, event, strategy: strategies.get(name) }, keys));
+    return (this.target = this.withRecord({ key, keys, event, strategy: strategies.get(name) }));
   }
 
-  private withRecord(bare: Target, keys: readonly string[]): Target {
-    const { key, event, strategy } = bare;
+  private withRecord(bare: Target): Target {
+    const { key, keys, event, strategy } = bare;
     const store = jobStoreOf(strategy);
     if (store === undefined) return bare;
     const recorder = new JobRecorder(store, {
@@ -215,7 +229,10 @@ export class TickJob {
     } catch (error) {
       const isUnavailable = error instanceof LockUnavailableError;
       if (!isUnavailable && !isGracePeriod(error)) throw error;
-      if (isUnavailable && whenUnavailable === 'run') return true;
+      if (isUnavailable && whenUnavailable === 'run') {
+        this.unclaimed.add(tick);
+        return true;
+      }
       this.warnOfLostTick(tick, error);
       if (isUnavailable) events.emit('unavailable', { ...event, error, running: false });
       else events.emit('skipped', event);
@@ -256,10 +273,12 @@ export class TickJob {
       const run = await target.recorder?.begin(timed?.tick, overdueAt);
       return async () => {
         const warning = timed && planHangWarning(timed, overdueAt);
+        const asksAgain = (refusal: unknown): Promise<boolean> =>
+          this.asksAgain(refusal, target, tick, retries);
         try {
           await (run === undefined
-            ? call()
-            : run.run(call, (refusal) => this.asksAgain(refusal, tick, retries)));
+            ? watchCalls({ ...UNRECORDED, label, asksAgain }, call)
+            : run.run(call, asksAgain));
         } finally {
           clearTimeout(warning);
         }
@@ -270,11 +289,39 @@ export class TickJob {
   }
 
   /** The job's key can be in a grace period after the claim was granted, for example on another node of a Cluster. */
-  private async asksAgain(refusal: unknown, tick: Tick, retries: TickRetries | undefined): Promise<boolean> {
-    if (!isGracePeriod(refusal)) return false;
+  private async asksAgain(
+    refusal: unknown,
+    target: Target,
+    tick: Tick,
+    retries: TickRetries | undefined,
+  ): Promise<boolean> {
+    if (!isGracePeriod(refusal)) {
+      if (refusal instanceof LockBusyError) this.warnOfSkip(target, tick, refusal);
+      return false;
+    }
     if (await retries?.next()) return true;
     this.warnOfLostTick(tick, refusal);
     return false;
+  }
+
+  /**
+   * No other server runs a tick that this one has claimed. A frequent job stays quiet, because it skips on purpose: it outlasts its
+   * tick, or makes way for rarer work. But a job of the same key that is at least as frequent can take each of its ticks.
+   */
+  private warnOfSkip({ keys, strategy }: Target, tick: Tick, { key }: LockBusyError): void {
+    const isRival = (job: TickJob): boolean => {
+      const { target, schedule } = job;
+      if (job === this || target?.strategy !== strategy || schedule?.isOn !== true) return false;
+      const next = target.keys.some((each) => keys.includes(each)) ? nextTickOf(schedule, tick.at) : null;
+      return next !== null && spanOf(next.tick) <= spanOf(tick);
+    };
+    if (this.unclaimed.has(tick) || (spanOf(tick) < MIN_RARE_SPAN_MS && !this.all().some(isRival))) return;
+    const { label } = this.method;
+    if (!this.skipWarnings.allows(label)) return;
+    new Logger('DistributedLock').warn(
+      `${label} skips its tick of ${new Date(tick.at).toISOString()}, because "${key}" is held, and no other server runs that tick. ` +
+        'To let the job wait, give it a waitTime above the longest time for which that key is held.',
+    );
   }
 
   private warnOfLostTick({ at }: Tick, refusal: unknown): void {
@@ -304,4 +351,9 @@ export class TickJob {
     this.claimAndRun(target, tick, isOwn, call).catch((error: unknown) => logger.error(error));
     return claiming;
   }
+}
+
+/** Milliseconds until the next tick. A job that runs once has none. */
+function spanOf({ at, until }: Tick): number {
+  return until - at || Infinity;
 }
