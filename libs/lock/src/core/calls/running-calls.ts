@@ -19,6 +19,8 @@ export class RunningCall {
   takenAt = 0;
   /** When its long wait was last logged. 0 if it was not. */
   loggedAt = 0;
+  /** Milliseconds of its wait in which the event loop was blocked, so that it could not take a free lock. */
+  blockedFor = 0;
   /** Whether it was logged that its transaction stands still. */
   isStallLogged = false;
   lease: StrategyLease | undefined;

@@ -53,6 +53,15 @@ describe('the warning of a slow wait', () => {
     expect(String(warn.mock.calls[0][0]).includes('query')).toBe(transaction);
   });
 
+  it('names no holder if the call has got the lock before the store answers', async () => {
+    const call = wait(
+      strategyThat((key) => (calls.taken(call, {} as never), busy.inspect?.(key) as never)),
+      5_000,
+    );
+    await jest.advanceTimersByTimeAsync(2_500);
+    expect(warn).toHaveBeenCalledWith(expect.stringContaining('2.5 s for stock:<id>. If that is usual'));
+  });
+
   it('comes once in a while, however many wait', async () => {
     for (let caller = 0; caller < 100; caller += 1) wait(busy, 5_000);
     await jest.advanceTimersByTimeAsync(5_000);

@@ -4,7 +4,7 @@ import { LockError } from '../../contracts/lock-error.js';
 import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
 import type { AcquiredLocks, CallList, RunningCall } from './running-calls.js';
 import { Throttle } from './throttle.js';
-import { adviceOnLease, adviceOnPool, transactionsAround } from './wait-advice.js';
+import { adviceOnLease, adviceOnPool, transactionsAround, type PooledStrategy } from './wait-advice.js';
 
 /** Calls with a shorter `waitTime` are not watched (milliseconds). */
 const MIN_WAIT_TIME = 1_000;
@@ -18,6 +18,9 @@ const REPEAT_INTERVAL = 60_000;
 /** Milliseconds between two checks of the waiting calls. */
 const LOOK_INTERVAL = 100;
 
+/** Of a longer time between two checks, the rest counts as a blocked event loop (milliseconds). */
+const MAX_LOOK_GAP = 300;
+
 /**
  * Warns when a call has waited half its `waitTime`, with the holder and the length of the queue. And when a holder's transaction has
  * stood still for as long, because it may be waiting for itself.
@@ -29,6 +32,7 @@ export class SlowWaits {
   private readonly stalledMethods = new Set<string>();
   /** One timer for all waits: a timer per wait would cost every call more than all other work here. */
   private timer: NodeJS.Timeout | undefined;
+  private lookedAt = 0;
 
   constructor(
     private readonly waiting: CallList,
@@ -50,11 +54,13 @@ export class SlowWaits {
       const { request } = call.facts;
       if ((call.loggedAt !== 0 && !isPatient(call)) || !isWorthWatching(request)) return;
       isNeeded = true;
-      if (now < (call.loggedAt === 0 ? call.startedAt + slowAfter(call) : call.loggedAt + REPEAT_INTERVAL))
-        return;
+      call.blockedFor += Math.max(0, now - Math.max(this.lookedAt, call.startedAt) - MAX_LOOK_GAP);
+      const slowAt = call.startedAt + call.blockedFor + slowAfter(call);
+      if (now < (call.loggedAt === 0 ? slowAt : call.loggedAt + REPEAT_INTERVAL)) return;
       call.loggedAt = now;
       void this.warn(call, now - call.startedAt);
     });
+    this.lookedAt = now;
     this.holding?.forEach((call) => {
       const { request } = call.facts;
       const transaction = call.hold?.transaction ?? call.hold?.lender?.transaction;
@@ -76,11 +82,14 @@ export class SlowWaits {
     const { facts: call, frame, startedAt } = waiter;
     const { label, key, template } = call.event;
     if (!this.throttle.allows(label)) return;
-    const advice = adviceOnPool(frame, startedAt) ?? this.adviceFor(waiter);
+    const strategy: PooledStrategy = call.strategy;
+    const onOwnPool = strategy.adviceOnPool?.();
+    const advice = adviceOnPool(frame, startedAt) ?? onOwnPool ?? this.adviceFor(waiter);
     const onLease = adviceOnLease(call, this.acquired);
-    const facts = await holderAndQueue(call.strategy, key).then(
-      (text) => `${text}. ${advice}${onLease === undefined ? '' : ` ${onLease}`}`,
-      (error: unknown) => noAnswer(error, key, template),
+    const facts = await holderAndQueue(strategy, key).then(
+      // If the call has got the lock meanwhile, the store names that call as the holder.
+      (text) => `${waiter.takenAt === 0 ? text : ''}. ${advice}${onLease === undefined ? '' : ` ${onLease}`}`,
+      (error: unknown) => noAnswer(error, key, template) + (onOwnPool === undefined ? '' : ` ${advice}`),
     );
     // The template where there is one, because keys can have personal data.
     this.logger.warn(`${label} has waited ${(waited / 1_000).toFixed(1)} s for ${template ?? key}${facts}`);

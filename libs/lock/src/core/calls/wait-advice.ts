@@ -21,6 +21,12 @@ export function adviceOnPool(frame: Frame | undefined, since: number): string | 
     .find((advice) => advice !== undefined);
 }
 
+/** A strategy of the library that shares the application's pool. */
+export interface PooledStrategy extends LockStrategy {
+  /** Cause and remedy of a long wait, if requests wait for that pool now. */
+  adviceOnPool?(): string | undefined;
+}
+
 export function adviceOnManual(strategy: LockStrategy, key: string): string | undefined {
   if (!isKeptByManual(strategy, key)) return undefined;
   return (

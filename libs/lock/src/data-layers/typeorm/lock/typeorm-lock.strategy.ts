@@ -9,6 +9,7 @@ import {
   type StrategyContext,
   type StrategyLease,
 } from '../../../contracts/lock-strategy.js';
+import type { PooledStrategy } from '../../../core/calls/wait-advice.js';
 import { lockIdentity } from '../../../sql/lock-table.js';
 import { type StatementResult, valueOf } from '../../../sql/script.js';
 import { levelAround } from '../../../transactions/transaction.js';
@@ -19,7 +20,7 @@ import { LockDatabase } from '../connections/lock-database.js';
 import { type RowMappings, MappedRows } from '../rows/mapped-rows.js';
 import { TypeormLease } from './typeorm-lease.js';
 import { pause, WaitLimit } from '../connections/wait-limit.js';
-import { poolSizeInOptions, poolSizeOf } from '../pools.js';
+import { poolQueueOf, poolSizeInOptions, poolSizeOf } from '../pools.js';
 import { runnerLinkOf } from '../joining/runner-link.js';
 
 /** The checked options of `typeormLock()`. */
@@ -58,7 +59,7 @@ export interface ResolvedTypeormLockOptions {
  *    the server first lifts above the clock.
  * 6. Busy means that another call holds the lock. A call that gets no connection or no answer is unavailable.
  */
-export class TypeormLockStrategy extends LockStrategy {
+export class TypeormLockStrategy extends LockStrategy implements PooledStrategy {
   // Each process keeps the order of its calls, and processes alternate. Only one call per process waits for a lock in
   // the database, because more of them would use up the pool.
   override readonly traits: LockTraits = { scope: 'shared', order: 'process', fencing: true };
@@ -116,9 +117,18 @@ export class TypeormLockStrategy extends LockStrategy {
 
   override async inspect(key: string): Promise<LockInspection> {
     const { database, gate, lock } = this.targetOf(key);
-    const { oversight } = await database.identify((question) => database.run(question, key));
-    const results = await database.run(oversight.inspect(lock), key);
+    const { oversight } = await database.identify((question) => database.look(question, key));
+    const results = await database.look(oversight.inspect(lock), key);
     return inspectionOf(key, results, gate.waiting(lock.name));
+  }
+
+  adviceOnPool(): string | undefined {
+    const { isPoolFull, record } = this.open().database;
+    if (!isPoolFull || poolQueueOf(record.dataSource)?.length === 0) return undefined;
+    return (
+      `All ${poolSizeOf(record.dataSource)} connections of the pool are in use, so this call or the holder may be waiting for one. ` +
+      'Shorten the work that keeps them, or enlarge the pool.'
+    );
   }
 
   override async forceRelease(key: string, token?: number): Promise<boolean> {
