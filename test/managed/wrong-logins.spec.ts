@@ -1,10 +1,17 @@
 /** A store that runs and refuses the login is not one to wait for. */
+import { readFileSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
 import type { LockStrategyFactory } from 'nestjs-distributed-lock';
 import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
+import { Client } from 'pg';
+import { eventually } from '../support/eventually';
 import { wish } from '../support/masters';
+import { startMariadb } from '../support/servers/mariadb-server';
+import { startMysql } from '../support/servers/mysql-server';
+import { startPostgres } from '../support/servers/postgres-server';
 import { startRedis } from '../support/servers/redis-server';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { describeOnDatabases, LockBench } from '../support/typeorm/lock-bench';
 import { lockOnce, useStrategies } from './support';
 
 const { start, warnings } = useStrategies();
@@ -31,7 +38,7 @@ describeOnDatabases('sqlLock', (bench, isPostgres) => {
     mistype(url);
     const texts = [await failureOf(sqlLock({ url: url.href })), ...warnings];
     expect(texts).toEqual(Array(2).fill(expect.stringContaining('Check the URL')));
-    expect(texts.join()).not.toMatch(/work again|hunter2/);
+    expect(texts.join()).not.toMatch(/work again|hunter2|only encrypted/);
   });
 
   // MySQL answers an unknown user with a login method that it picks at random, and that may be switched off.
@@ -48,6 +55,14 @@ describeOnDatabases('sqlLock', (bench, isPostgres) => {
     expect(texts.filter((text) => !text.includes('Check the URL'))).toEqual([]);
   });
 
+  if (!isPostgres)
+    it('names TLS to a user that requires it', async () => {
+      bench.needsOwnServer();
+      await bench.dataSource.query("CREATE USER careful IDENTIFIED BY 'right' REQUIRE SSL");
+      const url = Object.assign(new URL(bench.server.url), { username: 'careful', password: 'right' });
+      expect(await failureOf(sqlLock({ url: url.href }))).toContain('If the server requires TLS');
+    });
+
   it('says to wait for a server that is down, and doubts only an address that has never worked', async () => {
     const strategy = await start(sqlLock({ url: bench.server.url }));
     await lockOnce(strategy);
@@ -58,6 +73,86 @@ describeOnDatabases('sqlLock', (bench, isPostgres) => {
     } finally {
       await bench.server.restart();
     }
+  });
+});
+
+describe('a server that answers', () => {
+  const servers: { stop(): Promise<unknown> }[] = [];
+  afterEach(async () => {
+    for (const server of servers.splice(0).reverse()) await server.stop();
+  });
+
+  async function expectTlsAdvice(url: string): Promise<void> {
+    const texts = [await failureOf(sqlLock({ url })), ...warnings];
+    expect(texts).toEqual(Array(2).fill(expect.stringContaining('only encrypted connections')));
+    expect(texts.join()).not.toMatch(/password|work again/);
+  }
+
+  it('is asked for TLS by sqlLock if PostgreSQL requires that', async () => {
+    const server = await startPostgres();
+    servers.push(server);
+    const rules = join(server.folder, 'data', 'pg_hba.conf');
+    writeFileSync(rules, readFileSync(rules, 'utf8').replace(/^host /gm, 'hostssl '));
+    await server.restart();
+    await expectTlsAdvice(server.url);
+  });
+
+  it('is asked for TLS by sqlLock if MariaDB requires that', async () => {
+    const bench = await LockBench.open(startMariadb);
+    servers.push({ stop: () => bench.close() });
+    await bench.dataSource.query('SET GLOBAL require_secure_transport = ON');
+    expect(await failureOf(sqlLock({ url: bench.server.url }))).toMatch(/turn TLS on|requires TLS/);
+  });
+
+  it('is asked for TLS by sqlLock if MySQL requires that', async () => {
+    const server = await startMysql({ args: ['--require-secure-transport=ON'] });
+    servers.push(server);
+    await expectTlsAdvice(server.url);
+  });
+
+  it('is not doubted by sqlLock or typeormLock while PostgreSQL is full', async () => {
+    const bench = await LockBench.open(() => startPostgres({ settings: { max_connections: '8' } }));
+    servers.push({ stop: () => bench.close() });
+    const dataSource = await bench.openDataSource();
+    const runner = dataSource.createQueryRunner();
+    await runner.connect();
+    await eventually('the server is full', () => {
+      const client = new Client(bench.server.url);
+      return client.connect().then(
+        () => (servers.push({ stop: () => client.end() }), false),
+        () => true,
+      );
+    });
+    const ofSql = await failureOf(sqlLock({ url: bench.server.url }));
+    const ofTypeorm = await bench.strategy({}, dataSource).acquire(wish()).catch(String);
+    await runner.release();
+    expect(ofSql).toMatch(
+      /too many clients already\. Calls work again when PostgreSQL has a free connection\.$/,
+    );
+    expect(ofTypeorm).toMatch(/too many clients already\)\.$/);
+  });
+
+  it('is not doubted by sqlLock while MariaDB is full', async () => {
+    const bench = await LockBench.open(startMariadb);
+    servers.push({ stop: () => bench.close() });
+    await bench.dataSource.query("CREATE USER few IDENTIFIED BY 'right' WITH MAX_USER_CONNECTIONS -1");
+    const url = Object.assign(new URL(bench.server.url), { username: 'few', password: 'right' });
+    await bench.dataSource.query(`GRANT ALL ON \`${url.pathname.slice(1)}\`.* TO few`);
+    expect(await failureOf(sqlLock({ url: url.href }))).toMatch(/has a free connection\.$/);
+  });
+
+  it('is not doubted by sqlLock while PostgreSQL starts or stops', async () => {
+    const server = await startPostgres();
+    servers.push(server);
+    // A server that waits for its last client refuses others with the code of one that is starting.
+    const last = new Client(server.url).on('error', () => undefined);
+    await last.connect();
+    servers.push({ stop: () => last.end() });
+    const pidFile = join(server.folder, 'data', 'postmaster.pid');
+    process.kill(parseInt(readFileSync(pidFile, 'utf8')), 'SIGTERM');
+    await eventually('it stops', () => readFileSync(pidFile, 'utf8').includes('stopping'));
+    const text = await failureOf(sqlLock({ url: server.url }));
+    expect(text).toMatch(/shutting down\. Calls work again when PostgreSQL does\.$/);
   });
 });
 

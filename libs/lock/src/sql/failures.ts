@@ -23,8 +23,21 @@ export function hasCode(error: unknown, code: number | string): boolean {
 /** To hide which users exist, MySQL gives an unknown one a random login plugin. Since 8.4, one of those plugins is switched off. */
 const PLUGIN_NOT_LOADED = 1524;
 
-/** The codes of PostgreSQL, then those of MySQL and MariaDB, for a wrong database, user or password. */
-const REFUSED_LOGIN = ['3D000', '28000', '28P01', 1044, 1045, 1049, 1102, 1698, PLUGIN_NOT_LOADED];
+/** The codes of PostgreSQL, then those of MySQL and MariaDB, for a wrong database, user or password, or a blocked account. */
+const REFUSED_LOGIN = [
+  '3D000',
+  '28000',
+  '28P01',
+  1044,
+  1045,
+  1049,
+  1102,
+  1130,
+  1698,
+  3118,
+  4151,
+  PLUGIN_NOT_LOADED,
+];
 
 /** PgBouncer has one code for all its errors, and pg has none for a missing password. */
 const REFUSED_LOGIN_TEXT = /no such (database|user)|authentication failed|client password must be/;
@@ -32,6 +45,27 @@ const REFUSED_LOGIN_TEXT = /no such (database|user)|authentication failed|client
 /** Whether the server runs, but lacks the database or refuses the user. */
 export function isRefusedLogin(error: unknown): boolean {
   return REFUSED_LOGIN.some((code) => hasCode(error, code)) || REFUSED_LOGIN_TEXT.test(errorText(error));
+}
+
+/** Also the answer to a connection without TLS: for a user with `REQUIRE SSL`, and on some MariaDB versions for `require_secure_transport`. */
+export const ACCESS_DENIED = 1045;
+
+/** Whether the server says that it takes only encrypted connections: MySQL by a code, PgBouncer in words. */
+export function requiresTls(error: unknown): boolean {
+  return hasCode(error, 3159) || /\bSSL required/.test(errorText(error));
+}
+
+/** Whether the server, or its limit for this user, allows no further connection. */
+export function isServerFull(error: unknown): boolean {
+  return (
+    ['53300', 1040, 1203, 1226].some((code) => hasCode(error, code)) ||
+    /no more connections allowed/.test(errorText(error))
+  );
+}
+
+/** Whether the server itself has sent the error, as one that is starting does. Its address is right then. */
+export function isAnswerOfServer(error: unknown): boolean {
+  return wrappedErrorsOf(error).some(({ severity, sqlMessage }) => (severity ?? sqlMessage) !== undefined);
 }
 
 function codesOf(error: unknown): readonly string[] {

@@ -24,7 +24,15 @@ import type { LeaseAnswer, LeaseClaim, StoredLease } from '../leases/lease-store
 import { processOf } from '../leases/owners.js';
 import type { AdvisingStore } from '../leases/store-access.js';
 import { isTableError } from '../../contracts/table-errors.js';
-import { errorText, isRefusedLogin } from '../../sql/failures.js';
+import {
+  ACCESS_DENIED,
+  errorText,
+  hasCode,
+  isAnswerOfServer,
+  isRefusedLogin,
+  isServerFull,
+  requiresTls,
+} from '../../sql/failures.js';
 import { leaseRowOf, type LeaseRow, type LeaseTable } from '../../sql/lease-table.js';
 import { lockIdentity } from '../../sql/lock-table.js';
 import { failureIn, type SqlDriver } from './drivers/driver.js';
@@ -42,8 +50,6 @@ const RESERVATION_SLACK_MS = 350;
 const MAX_RENEWAL_WAIT_MS = 500;
 
 const LIST_PAGE = 1_000;
-
-const CHECK_URL = 'Check the URL or options of sqlLock(): the database, the user and the password.';
 
 /** The checked options of `sqlLock()`. All durations are milliseconds. */
 export interface SqlSettings extends TableSettings {
@@ -103,20 +109,22 @@ export class SqlStore implements AdvisingStore {
         await (isTableError(error) ? this.rest(() => true) : this.close());
         throw error;
       }
-      const advice = isRefusedLogin(error) ? ` ${CHECK_URL}` : '';
+      const advice = adviceOnLogin(error);
       new Logger('DistributedLock').warn(
         maskSecrets(
-          `sqlLock can't use ${this.name}: ${errorText(error)}. Locked calls fail until it can.${advice}`,
+          `sqlLock can't use ${this.name}: ${errorText(error)}. Locked calls fail until it can.${advice === undefined ? '' : ` ${advice}`}`,
         ),
       );
     }
   }
 
   adviceOn(failure: unknown): string | undefined {
-    if (isRefusedLogin(failure)) return CHECK_URL;
+    const onLogin = adviceOnLogin(failure);
+    if (onLogin !== undefined) return onLogin;
+    if (isServerFull(failure)) return `Calls work again when ${this.name} has a free connection.`;
     if (failure instanceof Error && failureIn(this.driver, failure.cause) === 'read-only')
       return 'Unless a failover is under way, give sqlLock() the address of the primary.';
-    if (this.ready !== undefined) return undefined;
+    if (this.ready !== undefined || isAnswerOfServer(failure)) return undefined;
     return `Calls work again when ${this.name} does. If it is running, check the address and TLS settings of sqlLock().`;
   }
 
@@ -260,6 +268,18 @@ export class SqlStore implements AdvisingStore {
     const rows = new LeaseRows(this.connection, table);
     return { table, rows, renewals: new LeaseRows(this.renewalConnection, table) };
   }
+}
+
+/** Undefined unless the server has refused the login for a reason that waiting doesn't mend. */
+function adviceOnLogin(error: unknown): string | undefined {
+  const turnOnTls = 'turn TLS on in the URL or options of sqlLock().';
+  if (requiresTls(error)) return `The server takes only encrypted connections, so ${turnOnTls}`;
+  if (!isRefusedLogin(error)) return undefined;
+  // PostgreSQL doesn't say which part of the connection its rules miss. The file's name is the same in all its languages.
+  if (errorText(error).includes('pg_hba.conf'))
+    return `If the server takes only encrypted connections, ${turnOnTls} Otherwise allow this host, user and database in pg_hba.conf.`;
+  const check = 'Check the URL or options of sqlLock(): the database, the user and the password.';
+  return hasCode(error, ACCESS_DENIED) ? `${check} If the server requires TLS, turn it on there.` : check;
 }
 
 function isOpenFor(owner: string, row: LeaseRow | undefined): boolean {

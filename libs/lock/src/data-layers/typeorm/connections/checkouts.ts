@@ -5,7 +5,7 @@ import { setImmediate } from 'node:timers/promises';
 import type { QueryRunner } from 'typeorm';
 import { callsAround } from '../../../core/calls/calls-around.js';
 import { runAt } from '../../../core/tree/frames.js';
-import { errorText } from '../../../sql/failures.js';
+import { errorText, isAnswerOfServer } from '../../../sql/failures.js';
 import { startingCall } from '../../../transactions/outside-work.js';
 import type { DataSourceRecord } from '../data-source-record.js';
 import { hasIdleConnection, poolQueueOf, poolSizeOf } from '../pools.js';
@@ -136,7 +136,9 @@ export class Checkouts {
       // A wrapper of `connect()` may fail after it has got the connection.
       void release(connecting?.catch(() => undefined));
       wait.throwIfAborted();
-      const reason = `no connection to ${database.dialect.database} (${errorText(error)}). Check that it runs and has a large enough pool.`;
+      // A server that refuses the login does run, and a larger pool would only make a full one worse.
+      const advice = isAnswerOfServer(error) ? '' : ' Check that it runs and has a large enough pool.';
+      const reason = `no connection to ${database.dialect.database} (${errorText(error)}).${advice}`;
       throw database.unavailable(reason, key, error);
     }
   }
