@@ -57,6 +57,7 @@ describeOnDatabases('a statement', (bench, isPostgres) => {
     it.each<[string, (db: NodePgDatabase) => unknown]>([
       ['a query', update],
       ['raw SQL', (db) => db.execute(sql`UPDATE ${stock} SET quantity = 7`)],
+      ['SQL after a comment', (db) => db.execute(sql`/* select */ UPDATE ${stock} SET quantity = 7`)],
       ['a transaction', (db) => db.transaction((tx) => update(tx))],
       ['a savepoint', (db) => db.transaction((tx) => tx.transaction((inner) => update(inner)))],
       ['a query after one in outsideLocks()', (db) => outsideLocks(() => update(db)).then(() => update(db))],
@@ -104,6 +105,15 @@ describeOnDatabases('a statement', (bench, isPostgres) => {
         afterCommit(() => update(second).then(written.open));
       });
       await written.passed;
+      expect(warnings()).toEqual([]);
+    });
+
+    it('gets no warning if it selects from a function', async () => {
+      const second = open();
+      const { locked, warnings } = await start(open());
+      const call = isPostgres ? "set_config('app.tenant', 'acme', true)" : 'abs(1)';
+      for (const text of [`select ${call}`, `/* traced */ SELECT ${call}`])
+        await locked(() => second.transaction((tx) => tx.execute(sql.raw(text))));
       expect(warnings()).toEqual([]);
     });
 

@@ -4,7 +4,7 @@
  *
  * A statement that joins is executed by the gate. So any other statement that is executed inside the call is a suspect.
  */
-import { isRead } from '../../sql/statements.js';
+import { isRead, statementsOf } from '../../sql/statements.js';
 import { PREPARING, SENDING, type Prepared } from '../clients/drizzle.js';
 import { layersOfCalls } from '../injected/injected-layer.js';
 import {
@@ -102,11 +102,15 @@ function isStrayWrite(statement: Statement, own: Session): boolean {
   const database = databaseOf(pool);
   if (pool !== own.client && (database === undefined || database !== databaseOf(own.client))) return false;
   const { sql } = statement.query;
-  return !isRead(sql) && !OF_TRANSACTION.test(sql);
+  if (isRead(sql)) return false;
+  return statementsOf(sql, sql.includes('`') ? 'mysql' : 'postgres').some(
+    (each) => !isRead(each) && !NO_WRITE.test(each),
+  );
 }
 
-/** How the statements begin that only control a transaction. */
-const OF_TRANSACTION = /^(?:begin|start|set|savepoint|release|commit|rollback)\b/i;
+/** How the statements begin that only read, or control a transaction or cursor. A function that a SELECT calls may write unnoticed. */
+const NO_WRITE =
+  /^[\s(]*(?:select|begin|start|set|reset|savepoint|release|commit|rollback|declare|fetch|close)\b/i;
 
 const STRAY_WRITE =
   "A call with transaction: true has written to its database outside its transaction, so a rollback won't undo that write. The write " +
