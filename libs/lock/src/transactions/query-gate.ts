@@ -162,7 +162,7 @@ export class QueueingGate<Handle> {
     if (lockedIn === undefined || !transaction.isOpen || typeof statement !== 'string') return undefined;
     const word = endingStatementOf(statement, lockedIn);
     if (word === undefined) return undefined;
-    const refusal = endingRefused(word, transaction.firstKey);
+    const refusal = endingRefused(word, transaction);
     // The method wants its writes undone, and it may catch the refusal.
     if (word === 'ROLLBACK' || word === 'ABORT') transaction.fail(refusal);
     return refusal;
@@ -201,11 +201,32 @@ function closeStream(stream: Readable, { failure, firstKey: key }: Transaction):
 }
 
 /** @param word - the first word of the statement. The rest may hold a secret. */
-function endingRefused(word: string, key: string | undefined): LockConfigurationError {
+function endingRefused(word: string, { firstKey: key, begunBy }: Transaction): LockConfigurationError {
   return new LockConfigurationError(
     `${word} was not sent, because it would end the transaction of the lock on "${key}" and let the next holder in. ` +
-      'Empty a table with DELETE, and throw to roll back. Run other such statements with afterCommit(), or ' +
-      'under a lock without a transaction.',
+      adviceOnEnding(word, begunBy),
     { key },
   );
+}
+
+function adviceOnEnding(word: string, begunBy: Link['begunBy']): string {
+  switch (word) {
+    case 'COMMIT':
+    case 'END':
+      return begunBy === 'lock'
+        ? 'Leave it out: the call commits when its method has returned.'
+        : 'Let the code that has begun the transaction commit it through its ORM, after the locked method has returned.';
+    case 'ROLLBACK':
+    case 'ABORT':
+      return 'Throw an error to roll back.';
+    case 'BEGIN':
+    case 'START':
+      return 'Leave it out, or begin a nested transaction through your ORM, which makes a savepoint.';
+    case 'TRUNCATE':
+      return 'Empty a table with DELETE.';
+    case 'LOCK':
+      return 'Lock rows with SELECT … FOR UPDATE.';
+    default:
+      return 'Run such statements with afterCommit(), or under a lock without a transaction.';
+  }
 }
