@@ -47,6 +47,11 @@ export function isRefusedLogin(error: unknown): boolean {
   return REFUSED_LOGIN.some((code) => hasCode(error, code)) || REFUSED_LOGIN_TEXT.test(errorText(error));
 }
 
+/** Whether the user or role lacks a right on a table or routine. MySQL and MariaDB say the same if that is missing. */
+export function isDenied(error: unknown): boolean {
+  return ['42501', 1142, 1143, 1370].some((code) => hasCode(error, code));
+}
+
 /** Also the answer to a connection without TLS: for a user with `REQUIRE SSL`, and on some MariaDB versions for `require_secure_transport`. */
 export const ACCESS_DENIED = 1045;
 

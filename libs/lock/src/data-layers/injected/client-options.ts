@@ -14,7 +14,8 @@ export interface InjectedClientOptions<Tx = unknown> extends DataLayerOptions {
   readonly field?: string;
   /**
    * Runs in each transaction that the library begins on this client: after the fence, before the method, and in the caller's async
-   * context. Set the tenant or role here. If it throws, the method doesn't run, and the caller gets that error.
+   * context. Set the tenant or role here. Nested locked calls need that role to have SELECT, INSERT and UPDATE on `distributed_lock`.
+   * If it throws, the method doesn't run, and the caller gets that error.
    */
   onBegin?(this: void, tx: Tx): unknown;
   /** More clients, by name. With `{ reports: ReportsService }`, a method can have `transaction: 'reports'`. */

@@ -1,6 +1,7 @@
 import { setTimeout as pause } from 'node:timers/promises';
 import type { DataLayer } from '../../contracts/data-layer.js';
 import {
+  addAdvice,
   LockConfigurationError,
   LockError,
   LockUnavailableError,
@@ -11,7 +12,7 @@ import { keysOf, type TransactionRequest } from '../../contracts/lock-transactio
 import { asTableError } from '../../contracts/table-errors.js';
 import { runAt } from '../../core/tree/frames.js';
 import { ASK_VERSION, databaseOfVersion, type DatabaseUser } from '../../sql/databases.js';
-import { failureOf, hasCode, wrappedErrorsOf } from '../../sql/failures.js';
+import { failureOf, hasCode, isDenied, wrappedErrorsOf } from '../../sql/failures.js';
 import { blockedFence, type Fence, fenceWaitOf, lookAtFences, MIN_FENCE_ANSWER_MS } from '../../sql/fence.js';
 import { lockTableIn } from '../../sql/lock-table.js';
 import { MYSQL, NOT_PREPARABLE } from '../../sql/mysql/mysql.js';
@@ -93,7 +94,7 @@ export class FencedLayer {
 
   private join<T>(link: LayerLink, request: TransactionRequest, work: () => Promise<T>): Promise<T> {
     return joinFenced(link.transaction, request, {
-      fence: () => this.fence(link, request),
+      fence: () => this.fence(link, request).catch(explainAccess),
       work: () => this.enter(link, work),
       afresh: () => this.run(request, work),
     });
@@ -164,7 +165,8 @@ export class FencedLayer {
       return await Promise.race([transaction(), late]);
     } catch (error) {
       if (call.hasBegun || error instanceof LockError) throw error;
-      throw new LockUnavailableError(`the transaction could not begin: ${databaseTextOf(error)}`, {
+      const advice = isDenied(error) ? `. ${GRANT}` : '';
+      throw new LockUnavailableError(`the transaction could not begin: ${databaseTextOf(error)}${advice}`, {
         key: keysOf(request),
         cause: error,
       });
@@ -259,6 +261,26 @@ function explainBlock(error: LockBusyError | undefined, { id }: SqlDatabase): Lo
       `until the database ends its session. Set ${IDLE_LIMITS[id]} in the database: see docs/guarantees.md.`,
   );
   return error;
+}
+
+const GRANT = 'Grant the active role SELECT, INSERT and UPDATE on the table distributed_lock.';
+
+/** PostgreSQL's code for a missing table. It also hides the tables of a schema that the role may not use. */
+const NO_TABLE = '42P01';
+
+/** The fence of a call inside a transaction runs with that transaction's settings. The error stays the client's, because programs match on it. */
+function explainAccess(error: unknown): never {
+  const cause =
+    'A locked call inside a transaction writes its fence with the role and schema that are set there, as by onBegin.';
+  if (error instanceof Error && !(error instanceof LockError)) {
+    if (isDenied(error)) addAdvice(error, `(${cause} ${GRANT})`);
+    if (hasCode(error, NO_TABLE))
+      addAdvice(
+        error,
+        `(${cause} Keep the schema of distributed_lock in the search_path, and grant the role USAGE on it.)`,
+      );
+  }
+  throw error;
 }
 
 /** The setting by which each database ends a transaction that has sent nothing for some time. */

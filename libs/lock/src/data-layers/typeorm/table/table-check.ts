@@ -1,7 +1,7 @@
 import { Logger } from '@nestjs/common';
 import { LockConfigurationError, LockUnavailableError } from '../../../contracts/lock-error.js';
 import { asTableError } from '../../../contracts/table-errors.js';
-import { errorText } from '../../../sql/failures.js';
+import { errorText, isDenied } from '../../../sql/failures.js';
 import { LATEST_SCHEMA_VERSION, type SchemaState, schemaStateOf } from '../../../sql/lock-schema.js';
 import { explainGalera } from '../../../sql/mariadb/galera.js';
 import { LimitOver, WaitLimit } from '../connections/wait-limit.js';
@@ -96,11 +96,21 @@ export class TableCheck {
       this.database.dialect.sql.id === 'mariadb' && text.includes('distributed_lock_take')
         ? ' If the upgrade is finished, grant this user EXECUTE on the procedures distributed_lock_wait and distributed_lock_grant.'
         : '';
+    const remedy = isDenied(cause) ? this.grantRemedy : this.remedy;
     const error = new LockConfigurationError(
-      `A table is missing or inaccessible (${text}).${upgraded} If its name begins with distributed_lock: ${this.remedy}`,
+      `A table is missing or inaccessible (${text}).${upgraded} If its name begins with distributed_lock: ${remedy}`,
       { key, strategy: this.database.strategy, cause },
     );
     return asTableError(error);
+  }
+
+  private get grantRemedy(): string {
+    const { id } = this.database.dialect.sql;
+    const grant =
+      `Run the GRANTs of "npx nestjs-distributed-lock schema ${id} --user NAME" for the user, and for each role that a hook or a ` +
+      'transaction sets, because a call inside that transaction locks under that role.';
+    // Only PostgreSQL tells a missing right from a missing table.
+    return id === 'postgres' ? grant : `${grant} If it is missing: ${this.remedy}`;
   }
 
   private get remedy(): string {
