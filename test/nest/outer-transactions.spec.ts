@@ -4,7 +4,7 @@ import { Test, type TestingModule } from '@nestjs/testing';
 import { ClsPluginTransactional, Transactional, TransactionHost } from '@nestjs-cls/transactional';
 import { TransactionalAdapterTypeOrm } from '@nestjs-cls/transactional-adapter-typeorm';
 import { ClsModule, UseCls } from 'nestjs-cls';
-import { DistributedLock, LockModule, LockService, outsideLocks } from 'nestjs-distributed-lock';
+import { afterCommit, DistributedLock, LockModule, LockService, outsideLocks } from 'nestjs-distributed-lock';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import {
@@ -181,5 +181,40 @@ describe('beside @Transactional()', () => {
       await eventually('the hook has run', () => read !== undefined);
       expect(await read).toMatchObject({ quantity });
     }
+  });
+
+  describe.each([
+    ['typeormLock()', LockModule.forRoot({ strategy: typeormLock() })],
+    [
+      'transaction: true',
+      LockModule.forRoot({ transactions: typeormTransactions(), defaults: { transaction: true } }),
+    ],
+  ])('with %s and typeorm-transactional', (_, locks) => {
+    type Work = () => Promise<unknown>;
+    const locked = async (work: Work) => app?.get(LockService).run('stock:1', work);
+
+    it.each<[string, (work: Work) => Promise<unknown>, (hook: () => void) => void, number[]]>([
+      ['a hook below the lock runs despite a rollback', locked, runOnTransactionCommit, [1, 2]],
+      [
+        'a transaction above the lock delays that hook',
+        (work) => runInTransaction(() => locked(work)),
+        runOnTransactionCommit,
+        [2],
+      ],
+      ['afterCommit() waits for the real commit', locked, afterCommit, [2]],
+    ])('%s', async (_title, call, onCommit, expected) => {
+      const dataSource = addTransactionalDataSource(await bench.openDataSource());
+      await start(locks, dataSource);
+      const heard: number[] = [];
+      const save = (quantity: number) =>
+        runInTransaction(async () => {
+          await dataSource.getRepository(Stock).update({ id: 1 }, { quantity });
+          onCommit(() => void heard.push(quantity));
+        });
+      await expect(call(() => save(1).then(() => Promise.reject(new Error('no'))))).rejects.toThrow('no');
+      await call(() => save(2));
+      await eventually('the last hook has run', () => heard.includes(2));
+      expect(heard).toEqual(expected);
+    });
   });
 });
