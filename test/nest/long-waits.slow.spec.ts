@@ -81,7 +81,7 @@ describeOnDatabases('a long wait', (bench) => {
 
     it('says that a database without an answer may be down', async () => {
       const locks = await start(await bench.openDataSource(), typeormLock());
-      await bench.server.pause();
+      bench.server.pause();
       const call = locks.run('order', () => 1, WAIT).catch(String);
       const text = await warning().finally(() => bench.server.resume());
       await call;
