@@ -63,6 +63,14 @@ describeOnDatabases('sqlLock', (bench, isPostgres) => {
       expect(await failureOf(sqlLock({ url: url.href }))).toContain('If the server requires TLS');
     });
 
+  if (!isPostgres)
+    it("doesn't doubt the address for a locked account", async () => {
+      bench.needsOwnServer();
+      await bench.dataSource.query("CREATE USER gone IDENTIFIED BY 'right' ACCOUNT LOCK");
+      const url = Object.assign(new URL(bench.server.url), { username: 'gone', password: 'right' });
+      expect(await failureOf(sqlLock({ url: url.href }))).toMatch(/Check the URL .* the password\.$/);
+    });
+
   it('says to wait for a server that is down, and doubts only an address that has never worked', async () => {
     const strategy = await start(sqlLock({ url: bench.server.url }));
     await lockOnce(strategy);

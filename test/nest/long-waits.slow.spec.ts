@@ -59,7 +59,9 @@ describeOnDatabases('a long wait', (bench) => {
       const dataSource = await bench.openDataSource({ poolSize: 2 });
       const locks = await start(dataSource, typeormLock());
       const lease = await (await start(await bench.openDataSource(), typeormLock())).acquire('order');
-      const request = () => dataSource.transaction(() => locks.run('order', () => 1, WAIT)).catch(String);
+      // The requests keep the pool full for longer than a question waits for a connection.
+      const request = () =>
+        dataSource.transaction(() => locks.run('order', () => 1, { waitTime: '12s' })).catch(String);
       const requests = [request(), request(), request()];
       const text = await warning().finally(() => lease.release());
       await Promise.all(requests);
@@ -77,6 +79,18 @@ describeOnDatabases('a long wait', (bench) => {
       await call;
       expect(text).toContain('All 2 connections of the pool are in use');
       expect(text).not.toMatch(/may be down|no connection to/);
+    });
+
+    it('names both causes if the pool is full and the database gives no answer', async () => {
+      const dataSource = await bench.openDataSource({ poolSize: 1 });
+      const locks = await start(dataSource, typeormLock());
+      const runner = dataSource.createQueryRunner();
+      await runner.connect();
+      bench.server.pause();
+      const call = locks.run('order', () => 1, WAIT).catch(String);
+      const text = await warning().finally(() => (bench.server.resume(), runner.release()));
+      await call;
+      expect(text).toMatch(/it may be down.* connections of the pool are in use/);
     });
 
     it('says that a database without an answer may be down', async () => {

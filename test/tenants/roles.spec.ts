@@ -9,7 +9,8 @@ import { command } from '../managed/support';
 import { INJECTED, injectedOn } from '../support/orms/injected-clients';
 import { startWithOrm } from '../support/orms/orm-application';
 import { compileWithDataSource } from '../support/typeorm/application';
-import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
+import { openDataSource } from '../support/typeorm/lock-data-source';
+import { anyMariadb, anyPostgres, LockBench } from '../support/typeorm/lock-bench';
 
 let bench: LockBench;
 let role: string;
@@ -98,4 +99,17 @@ it.each<[string, () => LockModuleSettings]>([
 
   await bench.dataSource.query((await command(['schema', 'postgres', '--user', role])).printed);
   expect(await nested(locks)).toBe('ran');
+});
+
+it("names the grants and the migration on MariaDB, which doesn't say what is missing", async () => {
+  const mariadb = await LockBench.open(anyMariadb);
+  cleanUps.push(() => mariadb.close());
+  mariadb.needsOwnServer();
+  await mariadb.dataSource.query(`GRANT SELECT ON stock TO ${role} IDENTIFIED BY 'right'`);
+  const url = Object.assign(new URL(mariadb.server.url), { username: role, password: 'right' });
+  const dataSource = await openDataSource(url.href);
+  cleanUps.unshift(() => dataSource.destroy());
+  await expect(mariadb.strategy({}, dataSource).connect?.()).rejects.toThrow(
+    /Run the GRANTs of .* If it is missing: Add the migration/,
+  );
 });
