@@ -1,3 +1,7 @@
+/**
+ * The order of the statements on a transaction's one connection. Read `enter`, `leave` and `admitNext` for the usual way, then
+ * `lookForGuest` and `patienceOf` for guests, and then `noteQuery`.
+ */
 import type { Statement } from '../contracts/data-layer.js';
 import { isSavepointStatement } from '../sql/statements.js';
 import { holderAround, nodesOf, type Frame, type TreeNode, type Wait } from '../core/tree/frames.js';
@@ -51,7 +55,7 @@ interface QueuedRequest extends Wait {
 
 /**
  * Decides which request uses the connection of a transaction: one at a time, and those of the newest savepoint only, because its
- * rollback undoes all that ran since its begin.
+ * rollback undoes all that ran since its begin. Only queries with `sharesSlot`, and those inside a {@link Slot}, run beside another.
  *
  * But that savepoint may be waiting for another request, such as the query of a DataLoader. So when it stays idle, another
  * request enters it as a **guest**. The more a rollback would harm the guest, the longer the guest waits first.
@@ -282,7 +286,10 @@ export class ConnectionQueue {
     else this.admitNext();
   }
 
-  /** Milliseconds for which the newest savepoint must be idle before a request enters it. */
+  /**
+   * Milliseconds for which the newest savepoint must be idle before a request enters it. A request in a cycle of waits enters
+   * sooner, unless this is `Infinity`.
+   */
   private patienceOf(request: ConnectionRequest): number {
     const { purpose, statement } = request;
     const { isManual, hasGuests } = this.top;

@@ -1,3 +1,7 @@
+/**
+ * The state of one transaction or savepoint, and what its rollback would do to other code. `ConnectionQueue.noteQuery` records the
+ * queries here, and `SavepointStack.rollBack` asks `harmsOthers` and `doubtfulReads`. Read `living` and `merged` first.
+ */
 import type { Statement } from '../contracts/data-layer.js';
 import type { CallNode, Frame, TreeNode, Wait } from '../core/tree/frames.js';
 import { Latch } from '../core/tree/waits.js';
@@ -17,7 +21,7 @@ export class Level implements TreeNode {
   waits: Set<Wait> | undefined;
   activeAt: number | undefined;
   runningSteps: number | undefined;
-  /** The innermost call around its begin. */
+  /** The innermost call that held locks around its begin. Undefined for the root of an application's transaction. */
   call: CallNode | undefined;
   /** Undefined for the transaction itself, and until the savepoint has begun. */
   savepoint: Savepoint | undefined;
@@ -28,22 +32,37 @@ export class Level implements TreeNode {
   /** Resolves to whether it was released or committed. */
   readonly ended = new Latch<boolean>();
   state: 'open' | 'kept' | 'undone' = 'open';
-  /** Set on an application's transaction that has ended without locks. Later code runs as if outside, even after a rollback. */
+  /**
+   * Set on an application's transaction that has ended without locks. Later code runs as if outside, even after a rollback. It stays
+   * false if a level `isOrphan`, or after a rollback if one `wasDelayed`.
+   */
   isForgotten = false;
-  /** Whether this savepoint was undone from further out, while its work goes on. */
+  /**
+   * Whether this savepoint was rolled back from outside, while its code still runs. In `Promise.all([db.transaction(a), fails()])`, the
+   * outer rollback takes a's savepoint along.
+   */
   isOrphan = false;
   /** Whether its code has waited for the savepoint of other code. */
   wasDelayed = false;
-  /** Why it must not be released or committed, even if its code catches the error. */
+  /**
+   * Why it must not be released or committed, even if its code catches the error.
+   * For example, a `save()` has failed after a part of its writes.
+   */
   flaw: Error | undefined;
-  /** Whether a query has entered it as a guest. Later ones needn't wait. */
+  /**
+   * Whether a guest has entered it after waiting out its patience, so that later queries needn't wait. A harmless read doesn't set it,
+   * nor does a guest that was let in to end a cycle of waits.
+   */
   hasGuests = false;
   private readonly root: Level;
   /** The levels whose work its rollback would undo or make wrong. */
   private dependents: Set<Level> | undefined;
-  /** The tables that were written while it had the connection. Undefined stands for unknown ones. */
+  /** The tables that were written while this savepoint had the connection. Undefined stands for unknown ones. The root records none. */
   private tables: Set<string | undefined> | undefined;
-  /** The levels that have read while it had the connection, each with those of its queries that may call a function. */
+  /**
+   * The levels that have read while this savepoint had the connection, each with those of its queries that may call a function. Without
+   * locks, only guests are recorded. The root records none.
+   */
   private reads: Map<Level, Set<string>> | undefined;
 
   /** @param isManual - whether it was begun by `startTransaction()`, so that its code has no frame of its own */
@@ -82,11 +101,12 @@ export class Level implements TreeNode {
     return this.state === 'kept' && this.host !== undefined ? this.host.merged : this;
   }
 
+  /** Always false for the root. */
   get hasWrites(): boolean {
     return this.tables !== undefined;
   }
 
-  /** Whether a statement has run in it that may have written, perhaps through a function. */
+  /** Whether a statement has run in this savepoint that may have written, perhaps through a function. Always false for the root. */
   get mayHaveWrites(): boolean {
     return this.hasWrites || [...(this.reads?.values() ?? [])].some((queries) => queries.size > 0);
   }
@@ -94,6 +114,9 @@ export class Level implements TreeNode {
   /**
    * The reads that make its rollback harm other work, if they have called a function that writes. A guest's would lose that write.
    * Its own may have changed what a guest has read.
+   *
+   * A manual savepoint's own reads don't count, because the rest of its code looks like a guest. A method may call such a function
+   * through a query runner, read through a repository, and roll the runner back.
    */
   get doubtfulReads(): readonly string[] {
     const all = [...(this.reads ?? [])];
@@ -143,7 +166,7 @@ export class Level implements TreeNode {
     this.passOn();
   }
 
-  /** Moves its written tables, its reads and its dependents to its host. */
+  /** Moves its written tables, its reads and its dependents to its host. Drops them if that is the root. */
   passOn(): void {
     const { host, tables = [], dependents = [], reads = [] } = this;
     this.tables = this.dependents = this.reads = undefined;

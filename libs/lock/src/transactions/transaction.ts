@@ -11,6 +11,9 @@
  * - Its **ending** commits it or rolls it back, and decides what a failed statement means (`ending.ts`, `failures.ts`).
  * - A **fence** is a lock's token in the lock table. It makes the database refuse a holder that has lost its lock (`fences.ts`).
  * - `coordinator.ts` and `transactions-of-call.ts` begin and end transactions for the calls of `core/`.
+ *
+ * In this file, read the way of a query first: `query`, `serve`. Then that of a savepoint: `begin`, `release`, `undo`. Then that of the
+ * commit: `settle`, `seal`, `end`.
  */
 import { setMaxListeners } from 'node:events';
 import { setImmediate } from 'node:timers/promises';
@@ -81,7 +84,7 @@ export function levelsAround(source?: TransactionSource): readonly LevelFrame[] 
   return levels;
 }
 
-/** Whether the running code is inside a locked call, or inside an open transaction that has a lock. */
+/** Whether the running code is inside a locked call, or its innermost transaction is open and has a lock. */
 export function isInsideLock(): boolean {
   if (holderAround(currentFrame()) !== undefined) return true;
   const transaction = levelAround()?.transaction;
@@ -93,7 +96,7 @@ export function isLevelFrame(frame: Frame): frame is LevelFrame {
 }
 
 /**
- * A database transaction with locks, whichever library has its connection.
+ * A database transaction that has locks or may get some, whichever library has its connection.
  *
  *     open ── settle, seal ──► ending ──► committed: later work begins afresh
  *       └─────── fail ───────────┴──────► undone: later reads run outside and read-only, later writes are refused
@@ -103,8 +106,8 @@ export function isLevelFrame(frame: Frame): frame is LevelFrame {
  * Three questions differ in how near a lock is:
  *
  * - {@link hasLocks}: a call inside it has wanted one.
- * - {@link isUnderLock}: that, or it was begun inside one. Its queries then run one at a time.
- * - {@link hasRules}: that, or the running code holds one. Only then do those rules for late work hold.
+ * - {@link isUnderLock}: that, or it was begun inside one.
+ * - {@link hasRules}: that, or the running code holds one. Then those rules for late work hold, and its queue admits one query at a time.
  *
  * Without any lock, it only makes other work and the commit wait for an open savepoint.
  */
@@ -121,7 +124,7 @@ export class Transaction implements TransactionScope {
   readonly acquiredCalls = new Set<HoldingCall>();
   private state: 'open' | 'ending' | 'committed' | 'undone' = 'open';
   private readonly decision = new Latch<void>();
-  /** The nested calls that the commit waits for, and whether they have written. */
+  /** The nested calls and the work of {@link waitFor} that the commit waits for, and whether each has written. */
   private members: Map<Pick<CallNode, 'label' | 'isDone'>, boolean> | undefined;
   /** Each fails the transaction if a lock is lost. The commit runs them, because a timer may be late. */
   private checks: Set<() => void> | undefined;
@@ -214,7 +217,7 @@ export class Transaction implements TransactionScope {
     return this.state === 'committed';
   }
 
-  /** Whether its client has finished its commit or rollback. */
+  /** Whether {@link end} was called. With TypeORM, its ROLLBACK may not have been sent yet. */
   get hasEnded(): boolean {
     return this.cleaningUp !== undefined;
   }
@@ -365,7 +368,10 @@ export class Transaction implements TransactionScope {
     return this.serve(request, send, () => Promise.reject(this.refusal()));
   }
 
-  /** Sends statements that change no data, such as a renewal, as soon as the connection is free. The commit doesn't wait for them. */
+  /**
+   * Sends statements that change no data, such as a renewal, as soon as the connection is free. The COMMIT follows one that is running.
+   * One that is still queued at {@link seal} rejects.
+   */
   sendFirst<T>(send: () => Promise<T>): Promise<T> {
     const request: ConnectionRequest = {
       purpose: 'first',
@@ -375,7 +381,7 @@ export class Transaction implements TransactionScope {
     return this.serve(request, send, () => Promise.reject(this.refusal()));
   }
 
-  /** Runs a request when the queue admits it, or `late` if the transaction or its level has ended first. */
+  /** Runs a request when the queue admits it, or `late` if the transaction has ended first. Throws instead where it {@link refuses} that. */
   private async serve<T>(
     request: ConnectionRequest,
     inside: (slot: Slot) => Promise<T>,
@@ -445,7 +451,7 @@ export class Transaction implements TransactionScope {
     };
   }
 
-  /** Begins a savepoint. Resolves to undefined if the transaction has ended first, and doesn't refuse it. */
+  /** Begins a savepoint. Resolves to undefined if the transaction has ended first. After a rollback it may reject: see {@link refuses}. */
   begin(isManual = false, level = this.level, make?: SavepointMaker): Promise<Level | undefined> {
     const request: ConnectionRequest = {
       purpose: isManual ? 'manual begin' : 'begin',
@@ -607,14 +613,14 @@ export class Transaction implements TransactionScope {
     };
   }
 
-  /** Runs after the commit or rollback, the last one first. */
+  /** Adds a clean-up for {@link end}, which starts the last one first. With TypeORM, that comes before the ROLLBACK is sent. */
   onEnd(cleanUp: () => Promise<void> | void): void {
     (this.cleanUps ??= []).push(cleanUp);
   }
 
   /**
-   * Waits for the work that has begun in it, until a pass of the event loop brings no more, or the time is over. Returns undefined
-   * if no work has begun since then.
+   * Waits for the work that has begun in it, until a pass of the event loop brings no more, or the time is over
+   * ({@link MAX_SETTLE_MS}, {@link MAX_QUERY_LOOP_MS}). Returns undefined if no work has begun since the last such wait.
    */
   settle(ttl = 0): Promise<void> | undefined {
     // A locked method may commit the transaction that it was given.
@@ -644,7 +650,10 @@ export class Transaction implements TransactionScope {
     if (queue.top !== queue.root) await this.dropSavepoints();
   }
 
-  /** Rolls back the savepoints that are still open after the time for them, unless one has written. {@link seal} fails then. */
+  /**
+   * Rolls back the savepoints that are still open after the time for them. Leaves them to {@link cutOffParts} if one has written, or a
+   * statement still runs.
+   */
   private async dropSavepoints(): Promise<void> {
     const { savepoints } = this.queue;
     if (this.isBusy || savepoints.some((level) => level.hasWrites)) return;
@@ -718,7 +727,10 @@ export class Transaction implements TransactionScope {
     this.link.abort?.(cause);
   }
 
-  /** The database has committed or rolled back. Resolves when the locks that were taken inside are released. */
+  /**
+   * Called when the database has committed or rolled back. A link with `releasesBeforeRollback`, such as TypeORM's, has it called before
+   * the ROLLBACK is sent. Runs the clean-ups, which release the locks that were taken inside.
+   */
   end(isCommitted: boolean): Promise<void> {
     if (this.isOpen || this.isEnding) this.decide(isCommitted ? 'committed' : 'undone');
     return (this.cleaningUp ??= this.cleanUp());
@@ -805,10 +817,16 @@ function isLevel(node: TreeNode): node is Level {
   return node.kind === 'transaction';
 }
 
-/** How long a commit waits for nested calls and savepoints, unless the `ttl` is longer. */
+/**
+ * How long a commit waits for nested calls, savepoints and queued queries, unless the `ttl` is longer. Two un-awaited loops of queries
+ * get this time, because one of them always has a query in the queue.
+ */
 const MAX_SETTLE_MS = 10_000;
 
-/** How long a commit waits for one un-awaited query after another. The rest of them runs outside. */
+/**
+ * How long a commit waits for one un-awaited loop of queries, whose later queries run outside. The query that is running then still
+ * delays the COMMIT: see {@link Transaction.drain}.
+ */
 const MAX_QUERY_LOOP_MS = 2_000;
 
 /** How long a running query may delay the rollback of a failed transaction, before it is ended by force. */
