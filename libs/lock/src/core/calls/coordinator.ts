@@ -2,10 +2,11 @@
  * How a call begins and ends transactions. `transactions/` implements both interfaces. A call has a transaction in two ways:
  *
  * - **`transaction: true`**: the lock is taken first. Then a transaction begins, and is **fenced**: it stores the lock's fencing
- *   token, so that the database refuses it if a later holder has written already.
+ *   token, so that the database refuses it if a later holder has written already. `memoryLock()` and `quorumLock()` have no fence.
  * - **The lock is a transaction**, as with `typeormLock()`: its lease has a `transaction`, which the release ends.
  *
- * Inside another transaction, the call joins that one. Its work is then undone if it throws, and committed with the outer one.
+ * Inside another transaction of its data source, the call joins that one. Its work is then undone if it throws, and committed with the
+ * outer one. Read `runFenced` for the first way, and `runInLock`, `settle` and `commit` for the second.
  */
 import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
 import type { Hold } from '../tree/hold.js';
@@ -14,14 +15,17 @@ import type { LockCall } from './lock-call.js';
 
 /** The transactions of one application. */
 export interface Coordinator {
-  /** Whether the running code is inside an open transaction of a data source, by default of the default one. */
+  /**
+   * Whether the running code is inside an open transaction of a data source, by default of the default one.
+   * Always false if the module has no `transactions`.
+   */
   isActive(dataSource?: string): boolean;
   /** Whether a call is inside a transaction that has no frame around it: an argument or an ORM's own context shows it. */
   isGivenTransaction(call: LockCall): boolean;
   /**
    * Runs `start` inside the transaction that the call has as an argument, or else where the running code is. Begins none.
    *
-   * @param isTransactional - asked if a transaction is only inside an argument, because no other call joins that one
+   * @param isTransactional - asked for `addItem({ manager }, id)`, because only a transactional call joins a transaction inside an argument
    */
   place<T>(call: LockCall, start: () => Promise<T>, isTransactional: (call: LockCall) => boolean): Promise<T>;
   transactionsOf(call: HoldingCall): CallTransactions;
@@ -41,11 +45,14 @@ export interface CallTransactions {
   runInLock<T>(hold: Hold, work: () => Promise<T>): Promise<T>;
   /** Called when the call has got its turns. Makes a later failure undo only what is written from now on, not what others wrote while it waited. */
   noteTurns(): Promise<void> | undefined;
-  /** Waits for the un-awaited work in the transactions that its locks are. */
+  /** Waits for the un-awaited work in the first transaction that one of its locks is. */
   settle(): Promise<void> | undefined;
   /** Commits the transactions that these locks are, in this order. */
   commit(holds: readonly Hold[]): Promise<void>;
-  /** Called after those transactions have ended. Releases the locks that nested calls took inside them. */
+  /**
+   * Called after those transactions have ended. Releases the locks that nested calls took inside the transaction of a user's own strategy,
+   * if that was not committed. A transaction of `typeormLock()` does so itself.
+   */
   end(): Promise<void> | undefined;
   /** Why the transaction that its lock is has failed, if it has. */
   readonly failure: Error | undefined;

@@ -1,3 +1,4 @@
+/** What the application sees of a held lock: `Lease`, and `currentLease()`, which finds it. The state is in `locked-call.ts`. */
 import { readDuration } from '../../contracts/lock-call-options.js';
 import { currentFrame, type TreeNode } from '../tree/frames.js';
 import type { Hold } from '../tree/hold.js';
@@ -118,7 +119,8 @@ export class Lease implements AsyncDisposable {
 
   /**
    * Releases the lock. Does nothing the second time. If nested calls still run that take the same lock, the last of them
-   * releases it.
+   * releases it. If the lock is a transaction, its commit waits for them instead. An exclusive lock that was taken inside a transaction
+   * lasts until that ends.
    *
    * @throws only if the lock is a transaction that could not be committed although its work succeeded.
    */

@@ -8,8 +8,10 @@
  * - A **hold** is the right of one call or transaction to one key (`hold.ts`).
  * - A nested call **borrows** a key that its caller holds, without asking the store (`lending.ts`).
  * - Nested calls that borrow the same key exclusively run one at a time: each has a **turn** (`turns.ts`).
- * - A transaction that was begun by hand has no frame around its code, only a **mark** (`manual-transactions.ts`).
+ * - A transaction that was begun by hand has no frame around its code. TypeORM's leaves a **mark** (`manual-transactions.ts`).
  * - A transaction keeps the exclusive locks that are taken inside it until it ends. `transaction-scope.ts` has all that is known of it here.
+ *
+ * Read this file first, then `hold.ts` and `lending.ts`.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
@@ -38,7 +40,10 @@ export interface TreeNode {
    * `ended call` and `ended` replace nodes that are over, so that their memory is freed.
    */
   readonly kind: 'call' | 'transaction' | 'step' | 'request' | 'mark' | 'ended call' | 'ended';
-  /** True once it has ended and released its locks. Code that it started then runs as if outside. */
+  /**
+   * Whether code that it started now runs as if outside. A call is over once its work is done and its release has begun, and a
+   * transaction once it is committed. A lost call, and a rolled-back transaction with locks, never are: their late code must still fail.
+   */
   readonly isOver: boolean;
   /** Whether the call has rejected, or the transaction was rolled back. */
   readonly hasFailed?: boolean;
@@ -63,7 +68,7 @@ export interface CallNode extends TreeNode {
   readonly isReleasedByCaller: boolean;
   /** Whether it has all its locks, and has not released them. */
   readonly isHolding: boolean;
-  /** Whether its work has ended. A nested call may still keep its locks. */
+  /** Whether its work has ended, or its caller has released it. A nested call may still keep its locks. */
   readonly isDone: boolean;
   /** Resolves when its work has ended. */
   done(): Promise<unknown>;

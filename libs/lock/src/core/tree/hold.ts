@@ -1,3 +1,7 @@
+/**
+ * Who has a key inside one tree of calls, and when its lock is released. `lending.ts` decides which hold a call borrows. Read `lendTo`,
+ * `takeTurn`, `leave` and `endNow`, which is the life of a hold.
+ */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { isLost, type LockStrategy, type StrategyLease } from '../../contracts/lock-strategy.js';
 import type { TreeNode } from './frames.js';
@@ -5,7 +9,7 @@ import type { TimeLimit } from './time-limit.js';
 import { Turns, type TurnTaker, type TurnWish } from './turns.js';
 import { Latch } from './waits.js';
 
-/** A lock that a store has granted. All holds of its key in one tree share it. */
+/** A lock that a store has granted. Its first hold and all borrowers of that share it. */
 export interface Granted {
   readonly key: string;
   readonly lease: StrategyLease;
@@ -118,7 +122,8 @@ export class Hold implements TurnTaker {
       loan.sharing = this.sharing;
       return loan;
     }
-    // Under a `limit`, the store has granted one share, so borrowers with a limit take turns. Under an exclusive lock they share a turn.
+    // Under a `limit`, the store has granted one share. Calls nested in its holder have entered above, but those that borrow it from a
+    // transaction take turns. Under an exclusive lock, borrowers with a limit share a turn.
     loan.sharing = isShared ? undefined : limit;
     if (loan.sharing !== undefined) loan.turns = this.upgrades ??= new Turns();
     loan.queueAt(this.turns, wish);
@@ -153,7 +158,7 @@ export class Hold implements TurnTaker {
     this.first.isUsed = true;
   }
 
-  /** Called when its owner is done. It ends now, or with its last borrower. Never rejects. */
+  /** Called when its owner is done. It ends now, with its last borrower, or after a commit that is under way. Never rejects. */
   leave(): Promise<void> {
     this.isLeft = true;
     if (this.borrowers !== undefined && this.borrowers.size > 0) return Promise.resolve();

@@ -115,7 +115,7 @@ async function keep(frame: ScopeFrame, wish: KeyWish, owner: TreeNode): Promise<
   if (!turn.isLent && turn.waitTime === 0 && kept.turns.wanted > 0) throw busyInTransaction(turn, 0);
   if (kept.hold !== undefined) return lend(kept.hold, owner, wish);
   const asker: TurnTaker = { sharing: undefined, users: () => [call] };
-  // A lock that is taken in the transaction is freed when the work of its call is undone. So each call asks the store itself.
+  // A lock of `typeormLock()` is freed when the savepoint of its call is rolled back. So each such call asks the store itself.
   const asksAlone = turn.isLent || strategy.locksInTransaction !== true;
   if (asksAlone && !kept.asking.tryEnter(asker)) await kept.asking.enter(asker, turn, () => []);
   try {
@@ -220,7 +220,7 @@ interface KeptLock {
   readonly turns: Turns;
   /** Undefined until it is granted, and if the lock lives in the transaction. */
   hold: Hold | undefined;
-  /** Whether the transaction was told that it has the lock. */
+  /** Whether a call has got the key in this transaction already. Later ones skip `noteNewLock`. */
   isKnown: boolean;
 }
 

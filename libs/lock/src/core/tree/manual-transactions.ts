@@ -8,11 +8,14 @@
  * The next call for a kept key must not wait for its own transaction. So the begin leaves a **mark** in the async context of its
  * caller, and calls under that mark take turns at the same hold. Without the mark, no key is kept.
  *
- * A mark is **sure** if an `await` has come before the begin. Otherwise it also reaches the callers of that code, which may be no part of
- * the transaction (see `enterFrame`). Then it is only a hint:
+ * Only TypeORM's `startTransaction()` leaves a mark. It is **sure** if the runner was connected before, because an `await` has then come
+ * before the begin. Otherwise it may also reach the callers of that code, which may be no part of the transaction (see `enterFrame`). Then
+ * it is only a hint:
  *
  * - A call inside another transaction doesn't borrow through it.
  * - A borrower that has not used the transaction can't join it. Its data layer refuses the queries that would miss its writes.
+ *
+ * Read `enterManual` first, then `share` in `lending.ts`, and then `Mark.keep`.
  */
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';

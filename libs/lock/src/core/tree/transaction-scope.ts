@@ -1,8 +1,9 @@
+/** All that the tree of calls knows of transactions. Read `TransactionScope` first. `Transaction` in `transactions/` implements it. */
 import { currentFrame, type CallNode, type Frame, type TreeNode } from './frames.js';
 import type { Hold, PendingCommit } from './hold.js';
 
 /**
- * A database transaction around the running code, as the tree sees it. `transactions/` implements it for every ORM.
+ * A database transaction around the running code, as the tree sees it. It is the same for every ORM.
  *
  *     open ──► ending: its commit is under way ──► committed, or rolled back
  *
@@ -24,15 +25,18 @@ export interface TransactionScope extends PendingCommit {
   adviceSince(time: number): string | undefined;
   /** Tells it that a call inside it has got a lock that another call may have held since its begin. What it has read may be old. */
   noteNewLock(label: string, key: string): Promise<void> | undefined;
-  /** Takes a hold over, and releases it after its own end. With `failsWithIt`, a loss of the lock rolls it back. */
+  /** Takes a hold over, and releases it as {@link onEnd} says. With `failsWithIt`, a loss of the lock makes it {@link fail}. */
   keepUntilEnd(hold: Hold, failsWithIt: boolean): void;
   /** Fails it when one of the signals aborts, until the returned function is called. */
   dependOn(signals: () => readonly AbortSignal[]): () => void;
-  /** Runs after its commit or rollback. */
+  /** Runs after its commit, or once its rollback is certain. With TypeORM, that is before the ROLLBACK is sent. */
   onEnd(cleanUp: () => void): void;
   /** Makes its commit wait for the nested calls that the running code is inside. */
   waitForRunningCalls(): void;
-  /** Rolls it back now, though its work still runs. */
+  /**
+   * Rolls it back now, though its work still runs. Does nothing once its commit is under way. The transaction of an ORM without a data
+   * layer only counts as undone, because the library can't roll it back.
+   */
   fail(cause: Error): void;
   /** Resolves after its end, to what became of the writes that a call makes in one of its nodes. */
   outcomeOf(node: TreeNode, call: CallNode | undefined): Promise<Outcome>;
@@ -41,7 +45,7 @@ export interface TransactionScope extends PendingCommit {
 /** With a `doubt`, the transaction was committed, but the writes may have been undone. Its text says why. */
 export type Outcome = 'stored' | 'undone' | { readonly doubt: string };
 
-/** The place of code in a transaction. Each nested call or transaction in it whose work can be undone alone has its own frame. */
+/** The place of code in a transaction. Each savepoint of a nested call or `transaction()` has its own frame. One begun by hand has none. */
 export interface ScopeFrame extends Frame {
   readonly transaction: TransactionScope;
   /** Whether the code around this frame is outside the transaction. */

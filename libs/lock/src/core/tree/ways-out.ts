@@ -1,3 +1,7 @@
+/**
+ * The two ways out of a lock: `outsideLocks()` at once, and `afterCommit()` later. Both also leave the async contexts in which other
+ * libraries keep a transaction (`ForeignContext`). Read `leave` first, and then `runAfterCommit`.
+ */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { Logger } from '@nestjs/common';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -86,7 +90,7 @@ function leave<T>(work: () => T): T {
 
 /**
  * Runs work after the outermost commit and release, as {@link outsideLocks} does, and never after a rollback. Without a
- * transaction it runs after a successful call. If it is called outside every lock, it runs at once. The call doesn't wait for it.
+ * transaction it runs after a successful call. With neither a lock nor a transaction, it runs at once. The call doesn't wait for it.
  * Its error is logged. A shut-down waits up to three seconds for the work of the application's locked calls.
  *
  * @example
@@ -149,7 +153,7 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
 /** A call or transaction around an `afterCommit()`. */
 interface PendingOutcome {
   readonly outcome: Promise<Outcome>;
-  /** True before its caller goes on. The outcome may come later, after a release in the background. */
+  /** Turns true before the caller of that call or transaction goes on. The outcome may come later, after a release in the background. */
   readonly hasEnded: () => boolean;
 }
 

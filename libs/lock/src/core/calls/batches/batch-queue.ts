@@ -8,6 +8,8 @@
  * - Calls are of one **kind** if their object, method, keys and other arguments are the same. So their `waitTime` is, too.
  * - A queue has one **request** at the store. It belongs to no call, so it keeps its position when a signal ends one of them.
  * - Calls that are left after a grant or a refusal make the next request. It waits behind those of other processes.
+ *
+ * Read `BatchQueue` first, and then `kindOf`. `batches.ts` asks the store and starts the runs.
  */
 import { hexOfObjectId } from '../../../contracts/object-id.js';
 
