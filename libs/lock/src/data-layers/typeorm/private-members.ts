@@ -1,6 +1,6 @@
 /**
  * All that the library uses of TypeORM 0.3 and 1 beyond its documented API. The package may not be installed, so this file also
- * has the types of the public members that the patches need.
+ * has the types of the public members that the patches need. Read the table, and look up the rest as you need it.
  *
  * | private member                                                  | used to                                                   |
  * | --------------------------------------------------------------- | --------------------------------------------------------- |
@@ -15,7 +15,7 @@
  * | the constructor of a query runner, and that it calls `connect()` at once in `query()` | make joined runners                 |
  * | the read-only `queryRunner` of a manager                        | give one `save()` a joined runner, on a copy of the manager |
  * | that `transaction()` calls `startTransaction()` at once | tell it from a transaction that is begun by hand |
- * | `databaseConnection` of a query runner                          | tell that an `await` has come before its begin            |
+ * | `databaseConnection` of a query runner                          | tell that it is connected, and end that connection        |
  * | the `queryRunner` of repositories and query builders | find those that the manager of a savepoint returns |
  * | `_pendingQueue` and `_connectionQueue` of pools, `poolCluster._nodes` | keep a call's place in the pool's queue (`connections/pool-place.ts`) |
  * | `options.max`, `config.connectionLimit` and `_freeConnections` of pools | read the pool's size and use (`pools.ts`) |
@@ -262,7 +262,7 @@ export interface DriverClient extends EventEmitter {
   end(callback: () => void): void;
 }
 
-/** The driver of PostgreSQL has the pools, and that of MySQL and MariaDB the rest. */
+/** The driver of PostgreSQL has `master` and `slaves`. That of MySQL and MariaDB has `pool`, `mysql` and `createConnectionOptions`. */
 interface DriverInternals {
   readonly master?: EventEmitter & {
     readonly Client: new (options: object) => DriverClient;

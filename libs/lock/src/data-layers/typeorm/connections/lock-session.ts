@@ -1,3 +1,7 @@
+/**
+ * Keeps a TypeORM transaction with locks or fences alive, and notices its loss. Read `send` first, which watches each statement. Then read
+ * `scheduleRenewal`, `keepAlive` and `lose`. `of`, `claim` and `leave` are for a call that joins an application's transaction.
+ */
 import type { Readable } from 'node:stream';
 import { QueryFailedError } from 'typeorm';
 import { runnerLinkOf, type ConnectionGuard, type RunnerLink } from '../joining/runner-link.js';
@@ -25,16 +29,13 @@ export interface LockPlace {
   readonly level: Level;
 }
 
-/**
- * The server's side of a transaction that has locks or fences: it keeps the transaction alive, and notices its loss. That is
- * when its connection ends, a query ends it, or the server is silent for a `ttl`.
- */
+/** The server's side of a transaction. That is lost when its connection ends, a query ends it, or the server is silent for a `ttl`. */
 export class LockSession implements ConnectionGuard {
   readonly transaction: Transaction;
   lossReason: string | undefined;
-  /** The reason of a loss that this process is about to cause. */
+  /** The reason of a loss that this process is about to cause, by `forceRelease()`. */
   expectedLoss: string | undefined;
-  /** The names of the locks and fences that calls have taken in an application's transaction. */
+  /** The names of the locks and fences that calls have asked for in an application's transaction. */
   readonly names = new Set<string>();
   /** The lock of each statement by which a call has joined an application's transaction. */
   readonly joined: LockIdentity[] = [];
@@ -48,7 +49,7 @@ export class LockSession implements ConnectionGuard {
   private readonly lossListeners = new Map<LossListener, LockPlace | undefined>();
   /** When the server's answer to the begin had arrived, by `performance.now()`. */
   private readonly knownAt = performance.now();
-  /** A moment at which the server still held the transaction: just before the last successful query was sent. */
+  /** A moment at which the server still held the transaction: just before the last answered query, or the last look that found one running. */
   private heardAt: number;
   /** When a row of the open stream was last read. Undefined without a stream. */
   private readAt: number | undefined;
@@ -139,7 +140,7 @@ export class LockSession implements ConnectionGuard {
   }
 
   /**
-   * Notes a lock or fence that a call wants here.
+   * Notes a lock or fence that a call wants here, if this is an application's transaction.
    *
    * @throws {LockConfigurationError} a transaction around this one has it, on another connection.
    */
@@ -175,7 +176,7 @@ export class LockSession implements ConnectionGuard {
   }
 
   /**
-   * Runs the lock's own statements in a savepoint, between the method's queries. If they fail, they are undone before the
+   * Runs the lock's own statements between the method's queries. If they fail, `Dialect.undoJoin` restores the transaction before the
    * next query of the method runs.
    */
   async exclusively(statements: () => Statements, wait: WaitLimit): Promise<readonly StatementResult[]> {

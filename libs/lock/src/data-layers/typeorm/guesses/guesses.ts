@@ -1,9 +1,9 @@
 /**
  * What the library guesses about the application's **hooks**: its subscribers, and its wrappers of query runners.
  *
- * In TypeORM, each runner has its own connection and its own `data`. In a transactional call, all runners have one connection. Up to
- * 0.4.0 they also had one `data`, which lost events. Since 0.5.0, a runner that begins a transaction gets its own, but some hooks of
- * released programs need the shared one. Hooks don't say what they need, so the library guesses:
+ * In TypeORM, each runner has its own connection and its own `data`. In a transactional call, all runners have one connection. With
+ * one `data` too, they would lose events, so a runner that begins a transaction gets its own. But some hooks of programs for earlier
+ * releases need the shared one. Hooks don't say what they need, so the library guesses:
  *
  * | guess | the released program that needs it | if it is wrong |
  * | ----- | ---------------------------------- | -------------- |
@@ -19,7 +19,7 @@
  * | Events that no subscriber has taken are for a wrapper of `release()`, or for the owner of the original list | 0.4.0: events that are published at the release, or by the request | events that lie deeper in `data` are lost |
  * | A late wrapper of `createQueryRunner()` may get joined runners, unless it wraps a step of a connection's life (`late-wrappers.ts`) | 0.3.0: a wrapper that gives each runner another tenant | a runner for a second tenant has the call's |
  *
- * The first five guesses decide about sharing, in `RunnerGuesses.makeOwnData`. `warnings.ts` tells of the faults that remain.
+ * The first five guesses decide about sharing, in `RunnerGuesses.makeOwnData`: read that first. `warnings.ts` tells of the faults that remain.
  * Change a guess, or add one, only for a program from a user or from public code.
  */
 import { holderAround } from '../../../core/tree/frames.js';

@@ -3,7 +3,7 @@
  *
  * | a runner's `data` is | when                                                   | its events name |
  * | -------------------- | ------------------------------------------------------ | --------------- |
- * | shared               | at first. A repository's runner hears of no commit     | the main runner |
+ * | shared               | at first. A repository's runner hears of no commit     | the main runner, or a separate one whose transaction is around the code |
  * | assigned             | during `save(entity, { data })`, or after `data = …`   | the main runner if no other runner is in use, else itself |
  * | separate             | from the begin of its outermost transaction on         | itself          |
  *
@@ -11,7 +11,7 @@
  * notes what is set through it. At the begin, those values move to the runner's own `data`.
  *
  * A view or a copy would lack the private fields of a class, so a `data` with a class gets neither. `guesses.ts` decides whether a begin
- * leaves the `data` shared.
+ * leaves the `data` shared. Read `get`, `makeOwn` and `separateFor` first.
  */
 import {
   addAll,
@@ -108,6 +108,7 @@ export class RunnerData {
     this.show(data !== undefined && data === this.view ? this.viewed : data);
   }
 
+  /** Sets its `data`. If it is the only runner in use, the main runner shows an assigned one too, as for `save(entity, { data })`. */
   private show(data: object): void {
     const { shared, main, current } = this;
     this.current = data;

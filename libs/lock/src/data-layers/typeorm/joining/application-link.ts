@@ -1,3 +1,7 @@
+/**
+ * The application's own TypeORM transactions on PostgreSQL, MySQL and MariaDB. Each gets a link at its begin, because a lock may follow.
+ * Read `receive` first: it gets the runner's statements, and passes them to `admit`, `commit` or `rollBack`.
+ */
 import type { Readable } from 'node:stream';
 import { currentFrame, nodesOf } from '../../../core/tree/frames.js';
 import { isMark } from '../../../core/tree/manual-transactions.js';
@@ -41,6 +45,7 @@ export class ApplicationLink extends RunnerLink {
   hasOldSnapshot = false;
   /** The snapshots of transactions inside this one, on other connections, and a key that each has wanted. */
   private innerSnapshots: Set<{ readonly snapshot: Snapshot; readonly key: string }> | undefined;
+  /** See `Link.isSuspended`. Set while the callback runs, if another library keeps a manager in its async context. */
   isSuspended: (() => boolean) | undefined;
   /** One entry per open savepoint that TypeORM's depth includes: the number of savepoints that were open before it. */
   private readonly counted: number[] = [];
@@ -51,7 +56,7 @@ export class ApplicationLink extends RunnerLink {
   /** Whether PostgreSQL rolls it back at its COMMIT, without an error. A guess by the last query, until the COMMIT is answered. */
   private isAborted = false;
   isEndedByApplication = false;
-  /** True until the application's ROLLBACK is answered. The runner still says that it is active then. */
+  /** True while the application's ROLLBACK of a transaction with locks is under way. The runner still says that it is active then. */
   private awaitsRollback = false;
   /** The rollback that the library has sent, and the read-only transactions after it. */
   private rollingBack: Promise<unknown> | undefined;
@@ -88,7 +93,7 @@ export class ApplicationLink extends RunnerLink {
     Promise.resolve(step).then(note, note);
   }
 
-  /** Whether a query of the running code passes all steps of the gate. Else it is sent as it comes. */
+  /** Whether a query of the running code passes all steps of the gate. Else it doesn't wait for the connection. */
   get usesQueue(): boolean {
     const isShared = this.transaction.hasLocks || this.hasSavepoints;
     if (!isShared || !this.isEndedByApplication) return isShared;
@@ -394,7 +399,10 @@ export class ApplicationLink extends RunnerLink {
     return this.awaitsRollback ? undoing.finally(() => (this.awaitsRollback = false)) : undoing;
   }
 
-  /** The call fails. The rollback itself succeeds, because its error would hide the method's own, and leave the runner active. */
+  /**
+   * A transactional call has rolled back the query runner that it was given. The call fails. The rollback itself succeeds, because its
+   * error would hide the method's own, and leave the runner active.
+   */
   private rollBackInCall(): Promise<unknown> {
     const { transaction } = this;
     transaction.fail(

@@ -1,5 +1,6 @@
 /**
- * Queries that code inside a transaction sends on another connection: through an injected repository, for example.
+ * Queries that code inside a transaction sends on another connection: through an injected repository, for example. Such a query
+ * is sent as it is, joins the transaction whose locked writes it needs, or is refused. Read `sendUnjoined`, `sendInLevels` and `sendBeside`.
  *
  * A table name with special characters, such as `"order-items"`, can't be parsed. Once a method without `transaction: true` has written
  * such a table through the transaction's manager, all later repository reads run in the transaction, but repository writes don't. If the
@@ -124,7 +125,7 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
     isTransactional && isApplicationLink(own.link) ? missedKey(sql, own.link.laterKeys, around) : undefined;
   if (missed !== undefined) return Promise.reject(missesWrites(missed));
   const isNeeded = !isTransactional && needs(source.dataSource, sql, lockedWrites);
-  // A locked SELECT that calls a function may only read.
+  // Under a lock, a SELECT that calls a function may be a mere read, which has to see the write to an unknown table.
   const mayRead = reads || (isRead(sql) && around.laterKeys.length > 0);
   const mayBeNeeded = !isTransactional && mayRead && lockedWrites?.hasUnknownTables === true;
   if (!isNeeded && !mayBeNeeded) {
