@@ -48,7 +48,7 @@ const nextImmediate = setImmediate;
 
 const DONE = Promise.resolve();
 
-/** The place of code in a transaction. */
+/** The place of code in a transaction. Its member names are frozen: see `shared-by-copies.ts`. */
 export interface LevelFrame extends ScopeFrame {
   readonly node: Level;
   readonly transaction: Transaction;
@@ -56,6 +56,7 @@ export interface LevelFrame extends ScopeFrame {
   readonly joinsAllQueries: boolean;
 }
 
+/** Its member names are frozen: see `shared-by-copies.ts`. */
 interface SavepointOptions {
   readonly joinsAllQueries?: boolean;
   readonly isManual?: boolean;
@@ -110,6 +111,8 @@ export function isLevelFrame(frame: Frame): frame is LevelFrame {
  * - {@link hasRules}: that, or the running code holds one. Then those rules for late work hold, and its queue admits one query at a time.
  *
  * Without any lock, it only makes other work and the commit wait for an open savepoint.
+ *
+ * Its member names are frozen: see `shared-by-copies.ts`.
  */
 export class Transaction implements TransactionScope {
   private readonly queue: ConnectionQueue;

@@ -31,7 +31,10 @@ export interface Coordinator {
   transactionsOf(call: HoldingCall): CallTransactions;
 }
 
-/** What the data layer of a transaction does for the method that runs in it. */
+/**
+ * What the data layer of a transaction does for the method that runs in it.
+ * Its member names are frozen: see `shared-by-copies.ts`.
+ */
 export interface MethodHooks {
   /** Called when the call has its fences and its turns, just before its method. */
   beforeMethod?(): Promise<void> | undefined;

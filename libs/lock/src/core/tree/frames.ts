@@ -17,6 +17,7 @@ import { AsyncLocalStorage } from 'node:async_hooks';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import type { FollowUps } from './follow-ups.js';
 
+/** Its member names are frozen: see `shared-by-copies.ts`. */
 export interface Frame {
   outer: Frame | undefined;
   node: TreeNode;
@@ -24,7 +25,7 @@ export interface Frame {
   transaction?: unknown;
 }
 
-/** Code that waits for other code of its tree, for example for a turn. */
+/** Code that waits for other code of its tree, for example for a turn. Its member names are frozen: see `shared-by-copies.ts`. */
 export interface Wait {
   /** The nodes that have to end first. */
   blockers(): readonly TreeNode[];
@@ -32,7 +33,7 @@ export interface Wait {
   readonly atStore?: { readonly key: string; readonly askedAt: number; readonly waitTime: number };
 }
 
-/** Something that code runs inside. */
+/** Something that code runs inside. Its member names are frozen: see `shared-by-copies.ts`. */
 export interface TreeNode {
   /**
    * Tells nodes apart, because `instanceof` fails between copies of this package. A `step` is work of a transaction, such as a
@@ -58,7 +59,7 @@ export interface TreeNode {
   runningSteps?: number;
 }
 
-/** A locked call, as the tree sees it. */
+/** A locked call, as the tree sees it. Its member names are frozen: see `shared-by-copies.ts`. */
 export interface CallNode extends TreeNode {
   readonly kind: 'call';
   /** Its method, for messages: `StockService.decrease`. */

@@ -8,6 +8,8 @@ import type { Hold, PendingCommit } from './hold.js';
  *     open ──► ending: its commit is under way ──► committed, or rolled back
  *
  * An exclusive lock that a call takes inside it lasts until then, because the next holder must read what was written.
+ *
+ * Its member names are frozen: see `shared-by-copies.ts`.
  */
 export interface TransactionScope extends PendingCommit {
   /** A locked call with `transaction: true` or `typeormLock()`, or the application's own code. */
@@ -42,10 +44,16 @@ export interface TransactionScope extends PendingCommit {
   outcomeOf(node: TreeNode, call: CallNode | undefined): Promise<Outcome>;
 }
 
-/** With a `doubt`, the transaction was committed, but the writes may have been undone. Its text says why. */
+/**
+ * With a `doubt`, the transaction was committed, but the writes may have been undone. Its text says why.
+ * Its member names are frozen: see `shared-by-copies.ts`.
+ */
 export type Outcome = 'stored' | 'undone' | { readonly doubt: string };
 
-/** The place of code in a transaction. Each savepoint of a nested call or `transaction()` has its own frame. One begun by hand has none. */
+/**
+ * The place of code in a transaction. Each savepoint of a nested call or `transaction()` has its own frame. One begun by hand has none.
+ * Its member names are frozen: see `shared-by-copies.ts`.
+ */
 export interface ScopeFrame extends Frame {
   readonly transaction: TransactionScope;
   /** Whether the code around this frame is outside the transaction. */

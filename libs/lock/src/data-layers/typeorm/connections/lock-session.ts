@@ -23,13 +23,19 @@ const claimsInside = new WeakMap<Transaction, Map<string, Transaction>>();
 
 type LossListener = (reason: string, remedy?: string) => void;
 
-/** Where a lock was taken: the level that had the connection, and the level of its call. */
+/**
+ * Where a lock was taken: the level that had the connection, and the level of its call.
+ * Its member names are frozen: see `shared-by-copies.ts`.
+ */
 export interface LockPlace {
   readonly takenIn: Level;
   readonly level: Level;
 }
 
-/** The server's side of a transaction. That is lost when its connection ends, a query ends it, or the server is silent for a `ttl`. */
+/**
+ * The server's side of a transaction. That is lost when its connection ends, a query ends it, or the server is silent for a `ttl`.
+ * Its member names are frozen: see `shared-by-copies.ts`.
+ */
 export class LockSession implements ConnectionGuard {
   readonly transaction: Transaction;
   lossReason: string | undefined;
