@@ -119,10 +119,11 @@ export class Lease implements AsyncDisposable {
 
   /**
    * Releases the lock. Does nothing the second time. If nested calls still run that take the same lock, the last of them
-   * releases it. If the lock is a transaction, its commit waits for them instead. An exclusive lock that was taken inside a transaction
-   * lasts until that ends.
+   * releases it. If the lock is a transaction, its commit waits for them instead. An exclusive lock that was taken inside a
+   * transactional call or a `transaction()` callback lasts until that transaction ends.
    *
-   * @throws only if the lock is a transaction that could not be committed although its work succeeded.
+   * @throws only if the lock is a transaction that could not be committed although its work succeeded, or a subscriber has thrown
+   *   after that commit.
    */
   release(): Promise<void> {
     return this.call.release();

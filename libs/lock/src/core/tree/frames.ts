@@ -17,7 +17,7 @@ import { AsyncLocalStorage } from 'node:async_hooks';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import type { FollowUps } from './follow-ups.js';
 
-/** Its member names are frozen: see `shared-by-copies.ts`. */
+/** The place of code in the tree. Its member names are frozen: see `shared-by-copies.ts`. */
 export interface Frame {
   outer: Frame | undefined;
   node: TreeNode;
@@ -42,8 +42,9 @@ export interface TreeNode {
    */
   readonly kind: 'call' | 'transaction' | 'step' | 'request' | 'mark' | 'ended call' | 'ended';
   /**
-   * Whether code that it started now runs as if outside. A call is over once its work is done and its release has begun, and a
-   * transaction once it is committed. A lost call, and a rolled-back transaction with locks, never are: their late code must still fail.
+   * Whether code that it started now runs as if outside. A call is over once it is done and begins to release its locks, and a
+   * transaction once it is committed, or forgotten (`Level.isForgotten`). A lost call, and a rolled-back transaction with locks, are never
+   * over, because their late code must still fail.
    */
   readonly isOver: boolean;
   /** Whether the call has rejected, or the transaction was rolled back. */

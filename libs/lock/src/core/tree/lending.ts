@@ -115,7 +115,7 @@ async function keep(frame: ScopeFrame, wish: KeyWish, owner: TreeNode): Promise<
   if (!turn.isLent && turn.waitTime === 0 && kept.turns.wanted > 0) throw busyInTransaction(turn, 0);
   if (kept.hold !== undefined) return lend(kept.hold, owner, wish);
   const asker: TurnTaker = { sharing: undefined, users: () => [call] };
-  // A lock of `typeormLock()` is freed when the savepoint of its call is rolled back. So each such call asks the store itself.
+  // A lock of `typeormLock()` ends with the rollback of a nested transaction around its call. So each such call asks the store itself.
   const asksAlone = turn.isLent || strategy.locksInTransaction !== true;
   if (asksAlone && !kept.asking.tryEnter(asker)) await kept.asking.enter(asker, turn, () => []);
   try {

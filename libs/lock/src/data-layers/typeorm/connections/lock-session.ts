@@ -1,6 +1,6 @@
 /**
  * Keeps a TypeORM transaction with locks or fences alive, and notices its loss. Read `send` first, which watches each statement. Then read
- * `scheduleRenewal`, `keepAlive` and `lose`. `of`, `claim` and `leave` are for a call that joins an application's transaction.
+ * `scheduleRenewal`, `keepAlive` and `lose`. In an application's transaction, `of` starts the session, and `leave` ends it.
  */
 import type { Readable } from 'node:stream';
 import { QueryFailedError } from 'typeorm';
@@ -55,7 +55,10 @@ export class LockSession implements ConnectionGuard {
   private readonly lossListeners = new Map<LossListener, LockPlace | undefined>();
   /** When the server's answer to the begin had arrived, by `performance.now()`. */
   private readonly knownAt = performance.now();
-  /** A moment at which the server still held the transaction: just before the last answered query, or the last look that found one running. */
+  /**
+   * A moment at which the server still held the transaction: just before the last answered query was sent, or before {@link prove}
+   * last found a query running.
+   */
   private heardAt: number;
   /** When a row of the open stream was last read. Undefined without a stream. */
   private readAt: number | undefined;

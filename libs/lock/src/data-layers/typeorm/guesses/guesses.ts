@@ -19,8 +19,8 @@
  * | Events that no subscriber has taken are for a wrapper of `release()`, or for the owner of the original list | 0.4.0: events that are published at the release, or by the request | events that lie deeper in `data` are lost |
  * | A late wrapper of `createQueryRunner()` may get joined runners, unless it wraps a step of a connection's life (`late-wrappers.ts`) | 0.3.0: a wrapper that gives each runner another tenant | a runner for a second tenant has the call's |
  *
- * The first five guesses decide about sharing, in `RunnerGuesses.makeOwnData`: read that first. `warnings.ts` tells of the faults that remain.
- * Change a guess, or add one, only for a program from a user or from public code.
+ * The first five guesses decide about sharing, in `RunnerGuesses.makeOwnData`: read that first. `warnings.ts` tells of the faults that
+ * remain. Change a guess, or add one, only for a program from a user or from public code.
  */
 import { holderAround } from '../../../core/tree/frames.js';
 import type { Level } from '../../../transactions/level.js';

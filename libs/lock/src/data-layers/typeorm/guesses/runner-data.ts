@@ -3,7 +3,7 @@
  *
  * | a runner's `data` is | when                                                   | its events name |
  * | -------------------- | ------------------------------------------------------ | --------------- |
- * | shared               | at first. A repository's runner hears of no commit     | the main runner, or a separate one whose transaction is around the code |
+ * | shared               | at first. A repository's runner hears of no commit     | the main runner, or the separate one in whose transaction it is used |
  * | assigned             | during `save(entity, { data })`, or after `data = …`   | the main runner if no other runner is in use, else itself |
  * | separate             | from the begin of its outermost transaction on         | itself          |
  *
