@@ -118,7 +118,8 @@ export class Level implements TreeNode {
    * Its own may have changed what a guest has read.
    *
    * A manual savepoint's own reads don't count, because the rest of its code looks like a guest. A method may call such a function
-   * through a query runner, read through a repository, and roll the runner back.
+   * through a query runner, read through a repository, and roll the runner back. That goes unnoticed even if the repository has seen
+   * the function's write.
    */
   get doubtfulReads(): readonly string[] {
     const all = [...(this.reads ?? [])];
