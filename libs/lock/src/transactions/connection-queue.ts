@@ -55,7 +55,8 @@ interface QueuedRequest extends Wait {
 
 /**
  * Decides which request uses the connection of a transaction: one at a time, and those of the newest savepoint only, because its
- * rollback undoes all that ran since its begin. Only queries with `sharesSlot`, and those inside a {@link Slot}, run beside another.
+ * rollback undoes all that ran since its begin. A request runs beside another only if it has `sharesSlot`, is inside a {@link Slot}, or
+ * is let in by {@link flush}.
  *
  * But that savepoint may be waiting for another request, such as the query of a DataLoader. So when it stays idle, another
  * request enters it as a **guest**. The more a rollback would harm the guest, the longer the guest waits first.

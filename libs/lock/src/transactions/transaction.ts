@@ -616,14 +616,15 @@ export class Transaction implements TransactionScope {
     };
   }
 
-  /** Adds a clean-up for {@link end}, which starts the last one first. With TypeORM, that comes before the ROLLBACK is sent. */
+  /** Adds a clean-up for {@link end}, which starts the last one first. With `releasesBeforeRollback`, that precedes the ROLLBACK. */
   onEnd(cleanUp: () => Promise<void> | void): void {
     (this.cleanUps ??= []).push(cleanUp);
   }
 
   /**
    * Waits for the work that has begun in it, until a pass of the event loop brings no more, or the time is over
-   * ({@link MAX_SETTLE_MS}, {@link MAX_QUERY_LOOP_MS}). Returns undefined if no work has begun since the last such wait.
+   * ({@link MAX_SETTLE_MS}, {@link MAX_QUERY_LOOP_MS}). Returns undefined if no work has begun since the last such wait, and no
+   * savepoint is open.
    */
   settle(ttl = 0): Promise<void> | undefined {
     // A locked method may commit the transaction that it was given.

@@ -2,7 +2,8 @@
  * How a call begins and ends transactions. `transactions/` implements both interfaces. A call has a transaction in two ways:
  *
  * - **`transaction: true`**: the lock is taken first. Then a transaction begins, and is **fenced**: it stores the lock's fencing
- *   token, so that the database refuses it if a later holder has written already. `memoryLock()` and `quorumLock()` have no fence.
+ *   token, so that the database refuses it if a later holder has written already. There is no fence if the strategy has no
+ *   tokens, as `quorumLock()`, or if they count in one process only, as with `memoryLock()`.
  * - **The lock is a transaction**, as with `typeormLock()`: its lease has a `transaction`, which the release ends.
  *
  * Inside another transaction of its data source, the call joins that one. Its work is then undone if it throws, and committed with the
@@ -25,7 +26,8 @@ export interface Coordinator {
   /**
    * Runs `start` inside the transaction that the call has as an argument, or else where the running code is. Begins none.
    *
-   * @param isTransactional - asked for `addItem({ manager }, id)`, because only a transactional call joins a transaction inside an argument
+   * @param isTransactional - called if a transaction is only inside an argument, as in `addItem({ manager }, id)`. Only a transactional
+   *   call joins that one.
    */
   place<T>(call: LockCall, start: () => Promise<T>, isTransactional: (call: LockCall) => boolean): Promise<T>;
   transactionsOf(call: HoldingCall): CallTransactions;

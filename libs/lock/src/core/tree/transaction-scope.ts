@@ -31,7 +31,7 @@ export interface TransactionScope extends PendingCommit {
   keepUntilEnd(hold: Hold, failsWithIt: boolean): void;
   /** Fails it when one of the signals aborts, until the returned function is called. */
   dependOn(signals: () => readonly AbortSignal[]): () => void;
-  /** Runs after its commit, or once its rollback is certain. With TypeORM, that is before the ROLLBACK is sent. */
+  /** Runs after its commit or rollback. With TypeORM on PostgreSQL, MySQL and MariaDB, it runs before the ROLLBACK is sent. */
   onEnd(cleanUp: () => void): void;
   /** Makes its commit wait for the nested calls that the running code is inside. */
   waitForRunningCalls(): void;
@@ -51,7 +51,8 @@ export interface TransactionScope extends PendingCommit {
 export type Outcome = 'stored' | 'undone' | { readonly doubt: string };
 
 /**
- * The place of code in a transaction. Each savepoint of a nested call or `transaction()` has its own frame. One begun by hand has none.
+ * The place of code in a transaction. Each savepoint of a nested call or `transaction()` has its own frame. One begun by hand
+ * has no frame around the application's code.
  * Its member names are frozen: see `shared-by-copies.ts`.
  */
 export interface ScopeFrame extends Frame {

@@ -186,7 +186,7 @@ export class LockSession implements ConnectionGuard {
 
   /**
    * Runs the lock's own statements between the method's queries. If they fail, `Dialect.undoJoin` restores the transaction before the
-   * next query of the method runs.
+   * next query of the method runs, unless the transaction is lost.
    */
   async exclusively(statements: () => Statements, wait: WaitLimit): Promise<readonly StatementResult[]> {
     const connection = this.openConnection;
