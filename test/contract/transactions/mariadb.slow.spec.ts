@@ -1,8 +1,8 @@
 import { startMariadb } from '../../support/servers/mariadb-server';
-import { isInstalled } from '../../support/servers/server-package';
+import { canStart } from '../../support/servers/server-package';
 import { anyMariadb } from '../../support/typeorm/lock-bench';
 import { ROLLBACK_ON_TIMEOUT, transactionCases } from './transaction.cases';
 
-const start = () => (isInstalled('mariadb') ? startMariadb(ROLLBACK_ON_TIMEOUT) : anyMariadb());
+const start = () => (canStart('mariadb') ? startMariadb(ROLLBACK_ON_TIMEOUT) : anyMariadb());
 
 describe('a transaction on MariaDB', () => transactionCases('MariaDB', start));

@@ -3,10 +3,11 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { findProgram } from '../../../demo/databases/find-program';
 import { runTool } from '../../../demo/databases/run-tool';
+import { isInstalling, withInstallLock } from './install-lock';
 import { condaCommand, isInstalled, requireServer, SERVER_PACKAGES, type ServerKind } from './server-package';
 
 export interface ProvideOptions {
-  /** Gets a line per change to this machine. */
+  /** Gets a line per change to this machine, and one if it has to wait. */
   readonly say: (line: string) => void;
 }
 
@@ -22,7 +23,13 @@ export async function provideServer(kind: ServerKind, options: ProvideOptions): 
 
 /** As {@link provideServer}, but resolves to whether the server is there. */
 export async function tryToProvide(kind: ServerKind, { say }: ProvideOptions): Promise<boolean> {
-  if (isInstalled(kind)) return true;
+  if (isInstalled(kind) && !isInstalling()) return true;
+  await withInstallLock(() => installIfMissing(kind, say), say);
+  return isInstalled(kind);
+}
+
+async function installIfMissing(kind: ServerKind, say: ProvideOptions['say']): Promise<void> {
+  if (isInstalled(kind)) return;
   const { name, debianPackage } = SERVER_PACKAGES[kind];
   const [file, ...args] = condaCommand(kind) ?? [];
   const tellFailure = (error: unknown): void => say(`That failed: ${String(error)}`);
@@ -33,7 +40,6 @@ export async function tryToProvide(kind: ServerKind, { say }: ProvideOptions): P
     say(`${name} is missing: installing Debian's package ${debianPackage} (it starts no service).`);
     await installWithoutStarting(debianPackage).catch(tellFailure);
   }
-  return isInstalled(kind);
 }
 
 /** The programs with which the scripts of a package start its service. */

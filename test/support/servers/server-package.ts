@@ -1,8 +1,10 @@
+import { spawnSync } from 'node:child_process';
 import { existsSync } from 'node:fs';
 import { homedir } from 'node:os';
 import { join } from 'node:path';
 import { findProgram, programFolders } from '../../../demo/databases/find-program';
 import { NotRun } from '../not-run';
+import { isInstalling } from './install-lock';
 
 /** A server or browser that the tests need. */
 export interface ServerPackage {
@@ -114,7 +116,8 @@ export function condaCommand(kind: ServerKind): readonly string[] | undefined {
   ];
 }
 
-function programOf(kind: ServerKind): string | undefined {
+/** The path of the server's program, if it is there now. */
+export function programOf(kind: ServerKind): string | undefined {
   const folders = [...(SERVER_PACKAGES[kind].folders ?? []), ...programFolders(), join(CACHE, kind, 'bin')]
     // MariaDB installs itself as `mysqld`, too.
     .filter((folder) => kind !== 'mysql' || !existsSync(join(folder, 'mariadbd')));
@@ -125,8 +128,26 @@ export function isInstalled(kind: ServerKind): boolean {
   return programOf(kind) !== undefined;
 }
 
+/** As {@link isInstalled}, for a test that wants to start the server. It first installs it, as {@link requireServer} does. */
+export function canStart(kind: ServerKind): boolean {
+  installOnDemand(kind);
+  return isInstalled(kind);
+}
+
+/** Each server is tried once per test file, because a failed installation takes long. */
+const demanded = new Set<ServerKind>();
+
+/** Only in a run of named files, because `global-setup.ts` and `provide-all.ts` install the servers of a whole tier beforehand. */
+function installOnDemand(kind: ServerKind): void {
+  if (process.env.TESTS_INSTALL_SERVERS !== 'true' || demanded.has(kind)) return;
+  demanded.add(kind);
+  if (isInstalled(kind) && !isInstalling()) return;
+  const args = ['--import', 'tsx', join(__dirname, 'install-server.ts'), kind];
+  spawnSync(process.execPath, args, { cwd: __dirname, stdio: ['ignore', 'inherit', 'inherit'] });
+}
+
 /**
- * The path of the server's program.
+ * The path of the server's program. In a run of named test files, a missing server is installed first.
  *
  * @throws {MissingServer}
  */
@@ -135,6 +156,7 @@ export function requireServer(kind: ServerKind): string {
     throw new Error(
       `"npm test" must run without ${SERVER_PACKAGES[kind].name}. Name this file *.slow.spec.ts.`,
     );
+  installOnDemand(kind);
   const file = programOf(kind);
   if (file === undefined) throw new MissingServer(kind);
   return file;

@@ -15,7 +15,7 @@ import { eventually } from '../eventually';
 import { startMariadb } from '../servers/mariadb-server';
 import { startMysql } from '../servers/mysql-server';
 import { startPostgres } from '../servers/postgres-server';
-import { isInstalled, MissingServer, requireServer, type ServerKind } from '../servers/server-package';
+import { canStart, MissingServer, requireServer, type ServerKind } from '../servers/server-package';
 import { sharedMariadb, sharedMysql, sharedPostgres, type SharedServer } from '../servers/shared-server';
 import type { ThrowawayServer } from '../servers/throwaway-server';
 import {
@@ -34,17 +34,17 @@ export interface DatabaseServer
 
 /** A throwaway PostgreSQL. Where none is installed, a database on the one of POSTGRES_URL. */
 export async function anyPostgres(): Promise<DatabaseServer> {
-  return isInstalled('postgresql') ? startPostgres() : unbreakable('postgresql', await sharedPostgres());
+  return canStart('postgresql') ? startPostgres() : unbreakable('postgresql', await sharedPostgres());
 }
 
 /** A throwaway MariaDB. Where none is installed, a database on the one of MARIADB_URL. */
 export async function anyMariadb(): Promise<DatabaseServer> {
-  return isInstalled('mariadb') ? startMariadb() : unbreakable('mariadb', await sharedMariadb());
+  return canStart('mariadb') ? startMariadb() : unbreakable('mariadb', await sharedMariadb());
 }
 
 /** A throwaway MySQL. Where none is installed, a database on the one of MYSQL_URL. */
 export async function anyMysql(): Promise<DatabaseServer> {
-  return isInstalled('mysql') ? startMysql() : unbreakable('mysql', await sharedMysql());
+  return canStart('mysql') ? startMysql() : unbreakable('mysql', await sharedMysql());
 }
 
 /** A test that tries to break a shared server is reported as not run. */
