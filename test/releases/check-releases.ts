@@ -79,6 +79,7 @@ async function main(): Promise<void> {
     }
     // 098ebc2 has to be stopped before an upgrade.
     if (commit !== RELEASES[0]) await checkSideBySide(release, commit, databases, redis);
+    if (commit === RELEASES.at(-1)) await checkInOneProcess(release, commit, databases, redis[0]);
   }
   console.log(`${counts.passed} passed, ${counts.failed} failed`);
 }
@@ -193,6 +194,34 @@ async function checkSideBySide(
       await current.start(store);
       await assert.rejects(release.start(store), /LOCK_CONFIGURATION/);
     });
+  }
+}
+
+/** Two copies in one process share the objects of their calls, so this fails if a frozen name has changed: see `shared-by-copies.ts`. */
+async function checkInOneProcess(
+  release: InstalledRelease,
+  commit: Release,
+  databases: Databases,
+  redis: string,
+): Promise<void> {
+  for (const [title, copy, caller] of [
+    [`${commit} work in a call of the working tree`, release, current],
+    [`the working tree work in a call of ${commit}`, current, release],
+  ] as const) {
+    for (const transaction of [false, true]) {
+      await check(`the functions of ${title}, with transaction: ${transaction}`, async () => {
+        const application = await caller.start({
+          redis,
+          database: await databases.postgres(),
+          synchronize: true,
+        });
+        assert.deepEqual(await application.ask('useCopy', copy.project, transaction), [
+          'the call fails',
+          'the call succeeds',
+          'afterCommit() of the call that succeeds',
+        ]);
+      });
+    }
   }
 }
 

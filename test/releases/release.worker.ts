@@ -1,4 +1,5 @@
 // An application on whichever release is installed beside this file. It loads later entry points only on demand.
+import { EventEmitter, once } from 'node:events';
 import { appendFileSync, existsSync, mkdirSync, readdirSync, rmdirSync } from 'node:fs';
 import { createRequire, syncBuiltinESMExports } from 'node:module';
 import os from 'node:os';
@@ -10,6 +11,7 @@ import { NestFactory } from '@nestjs/core';
 import { Cron, ScheduleModule } from '@nestjs/schedule';
 import { TypeOrmModule } from '@nestjs/typeorm';
 import {
+  currentLease,
   ExclusiveJob,
   LockModule,
   type LockOptions,
@@ -126,6 +128,44 @@ const actions = {
   run: (key: string, options: LockOptions<number>) => locks.run(key, ({ token }) => token ?? 0, options),
 
   hold: async (key: string, options: LockOptions) => (await locks.acquire(key, options)).token ?? 0,
+
+  /**
+   * Loads the release of another project as a second copy, and uses its functions in a call that fails, and in one that succeeds.
+   * Resolves to what happened, in order.
+   */
+  async useCopy(project: string, transaction: boolean): Promise<string[]> {
+    const copy = createRequire(join(project, 'worker.cjs'))(
+      'nestjs-distributed-lock',
+    ) as typeof import('nestjs-distributed-lock');
+    if (copy.LockService === LockService) throw new Error('That is no second copy.');
+    const seen: string[] = [];
+    const followUps = new EventEmitter();
+    const transactionId = async (): Promise<unknown> =>
+      (await app.get(DataSource).query<{ id: string }[]>('SELECT txid_current() AS id'))[0].id;
+    const call = (outcome: 'fails' | 'succeeds'): Promise<void> =>
+      locks.run(
+        'copied',
+        async (lease) => {
+          copy.afterCommit(() =>
+            followUps.emit(outcome, seen.push(`afterCommit() of the call that ${outcome}`)),
+          );
+          if (copy.currentLease() !== lease) seen.push('currentLease() misses the lease');
+          if (copy.outsideLocks(currentLease) !== undefined) seen.push('outsideLocks() keeps the lease');
+          if ((await transactionId()) === (await copy.outsideLocks(transactionId)))
+            seen.push('outsideLocks() keeps the transaction');
+          seen.push(`the call ${outcome}`);
+          if (outcome === 'fails') throw new RangeError('declined');
+        },
+        { transaction, waitTime: 60_000 },
+      );
+    await call('fails').catch((error: unknown) => error instanceof RangeError || seen.push(String(error)));
+    const followed = once(followUps, 'succeeds', { signal: AbortSignal.timeout(30_000) }).catch(
+      () => undefined,
+    );
+    await call('succeeds');
+    await followed;
+    return seen;
+  },
 
   /** Each call makes a folder, which fails beside another holder, and notes its process and token. */
   async contend(key: string, options: LockOptions, calls: number, folder: string): Promise<void> {

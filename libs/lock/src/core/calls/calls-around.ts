@@ -2,7 +2,7 @@ import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
 import { currentFrame, nodesOf, type CallNode, type TreeNode } from '../tree/frames.js';
 import type { Hold } from '../tree/hold.js';
 
-/** A locked call with its locks, as transactions and data layers see it. */
+/** A locked call with its locks, as transactions and data layers see it. Its member names are frozen: see `shared-by-copies.ts`. */
 export interface HoldingCall extends CallNode {
   /** In the order in which they were taken. Empty if the work runs without a lock. */
   readonly holds: readonly Hold[];

@@ -7,6 +7,7 @@ import { sharedByAllVersions } from '../../contracts/shared-by-copies.js';
 import { currentLease, type Lease } from '../calls/lease.js';
 import type { LockCall } from '../calls/lock-call.js';
 
+/** Its member names are frozen: see `shared-by-copies.ts`. */
 export interface CallWatcher extends Pick<LockCall, 'asksAgain'> {
   /** The method: `Settlement.settle`. */
   readonly label: string;

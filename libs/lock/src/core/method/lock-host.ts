@@ -76,7 +76,10 @@ const HOST = Symbol.for(`LockHost, which methods with @DistributedLock need. Add
 Import the last three from 'nestjs-distributed-lock/testing'.
 `);
 
-/** What runs the locked methods of an object: a {@link LockHost}, or its replacement in a test. */
+/**
+ * What runs the locked methods of an object: a {@link LockHost}, or its replacement in a test.
+ * Its member names are frozen: see `shared-by-copies.ts`.
+ */
 export type Host = Pick<LockHost, 'run'>;
 
 /** Runs methods without their locks. It refuses the keys that a real host refuses, and `assertLocked` passes as with that. */

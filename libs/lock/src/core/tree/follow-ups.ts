@@ -14,6 +14,7 @@ const running = sharedByCopies('follow-up', () => new AsyncLocalStorage<FollowUp
 /** The lists that have a follow-up, each with the label of its application's call. */
 export type FollowUpOwners = ReadonlyMap<FollowUps, string>;
 
+/** Its member names are frozen: see `shared-by-copies.ts`. */
 export class FollowUp {
   private resolve: (() => void) | undefined;
   readonly ended = new Promise<void>((resolve) => (this.resolve = resolve));
@@ -42,7 +43,7 @@ export class FollowUp {
 
 const always = (): boolean => true;
 
-/** The follow-ups of one application's calls. */
+/** The follow-ups of one application's calls. Its member names are frozen: see `shared-by-copies.ts`. */
 export class FollowUps {
   private readonly labels = new Map<FollowUp, string>();
 

@@ -45,7 +45,7 @@ export function nextTickOf(schedule: Schedule | undefined, tick: number): Due | 
   }
 }
 
-/** What the library knows of one scheduled method. */
+/** What the library knows of one scheduled method. Its member names are frozen: see `shared-by-copies.ts`. */
 interface Ticks {
   readonly now: TickNow;
   /** Undefined until the scheduler has the job. */

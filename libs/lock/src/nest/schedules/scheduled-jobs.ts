@@ -30,7 +30,7 @@ import {
 import type { JobParts } from './tick-job.js';
 import { TickJobs } from './tick-jobs.js';
 
-/** All copies of this package read it, so its members stay. */
+/** All copies of this package read it. Its member names are frozen: see `shared-by-copies.ts`. */
 export interface JobApplication extends JobParts {
   readonly host: Host;
   /** Absent in the application of an older copy. */
