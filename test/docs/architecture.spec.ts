@@ -1,0 +1,43 @@
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
+import ts from 'typescript';
+import { ROOT } from './page';
+
+const PAGE = readFileSync(join(ROOT, 'ARCHITECTURE.md'), 'utf8');
+
+/** A step of a chain: the link to a file, and the names of functions with arrows between them. */
+const STEP = /^\d+\. \[`[^`]+`\]\(([^)]+)\): (`[^`]+`(?: → `[^`]+`)*)/;
+
+function linesOf(heading: string): string[] {
+  return (PAGE.split(/^## /m).find((section) => section.startsWith(heading)) ?? '').split('\n');
+}
+
+/** The functions and methods that have a body in a file. A method is there with and without its class. */
+function functionsIn(file: string): string[] {
+  const names: string[] = [];
+  const visit = (node: ts.Node): void => {
+    if (ts.isMethodDeclaration(node) && ts.isClassLike(node.parent) && node.body)
+      names.push(node.name.getText(), `${node.parent.name?.text}.${node.name.getText()}`);
+    else if (ts.isFunctionDeclaration(node) && node.name) names.push(node.name.text);
+    else if (ts.isArrowFunction(node) && ts.isVariableDeclaration(node.parent))
+      names.push(node.parent.name.getText());
+    node.forEachChild(visit);
+  };
+  visit(ts.createSourceFile(file, readFileSync(join(ROOT, file), 'utf8'), ts.ScriptTarget.Latest, true));
+  return names;
+}
+
+describe('the page on the architecture', () => {
+  it('names in each step of a sale only functions of its file', () => {
+    const steps = linesOf('One sale').filter((line) => /^\d+\. /.test(line));
+    const missing = steps.flatMap((step) => {
+      const [, file, chain] = STEP.exec(step) ?? [];
+      if (file === undefined) return step;
+      const functions = functionsIn(file);
+      const names = chain.replaceAll('`', '').split(' → ');
+      return names.filter((name) => !functions.includes(name)).map((name) => `${file}: ${name}`);
+    });
+    expect(steps).not.toEqual([]);
+    expect(missing).toEqual([]);
+  });
+});
