@@ -43,7 +43,8 @@ const project = {
 };
 
 /** The tests of `npm test` are in these folders. They need no server but Redis and PostgreSQL. */
-const QUICK = '<rootDir>/(libs|src|demo|test/(contract|nest|shop|simulator))/';
+const QUICK =
+  '<rootDir>/(libs|src|demo|test/(calls|contract|events|jobs|nest|shop|simulator|startup|test-doubles|typeorm))/';
 /** A file with this ending is in the slow tier, in whichever folder. */
 const SLOW = '\\.slow\\.spec\\.ts$';
 

@@ -39,7 +39,7 @@ function pastTheGate(orm: string, file: string, find: string, client = orm): Mut
 }
 
 const EVENTS = test(
-  'programs/runner-events',
+  'typeorm/runners/runner-events.slow',
   'publish one event per stored row',
   'with typeormLock that is outermost',
 );
@@ -48,12 +48,12 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   layerThat(
     'reuses a connection after a failed end hook',
     ['typeorm/connections/ended-connection', 'if (this.hasFailed) this', 'if (false) this'],
-    test('tenants/clean-up', 'is not reused after a failed'),
+    test('typeorm/tenants/clean-up.slow', 'is not reused after a failed'),
   ),
   layerThat(
     'releases a lent connection',
     ['typeorm/connections/ended-connection', 'if (this.loans > 0) return undefined;', ''],
-    test('tenants/clean-up', 'stays out of the pool while un-awaited work'),
+    test('typeorm/tenants/clean-up.slow', 'stays out of the pool while un-awaited work'),
   ),
   layerThat(
     'keeps an aborted waiter in the queue of the reserve',
@@ -69,7 +69,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
     'counts the writes of an undone level',
     ['typeorm/joining/assumed-transaction', 'level.isUndone || ', ''],
     test(
-      'programs/runners-inside',
+      'typeorm/runners/runners-inside.slow',
       'leaves the call alone if its only write is undone',
       'with typeormLock without a begin',
       /has written without/,
@@ -78,12 +78,12 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   layerThat(
     "releases a runner outside its caller's context",
     ['typeorm/connections/checkouts', 'context.runInAsyncScope(', '((work) => work())('],
-    test('tenants/clean-up', "is released in its caller's context"),
+    test('typeorm/tenants/clean-up.slow', "is released in its caller's context"),
   ),
   layerThat(
     'lets a wrapped copy join',
     ['typeorm/joining/source-methods', ' && copy.createQueryRunner === original.createQueryRunner', ''],
-    test('tenants/copies', 'gives a wrapper of its own a connection'),
+    test('typeorm/tenants/copies.slow', 'gives a wrapper of its own a connection'),
   ),
   layerThat(
     'gives all runners one data',
@@ -94,7 +94,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
     "leaves a runner's tenant on the call's connection",
     ['typeorm/guesses/runner-settings', 'if (changed.length > 0)', 'if (false)'],
     test(
-      'programs/runner-guards',
+      'typeorm/runners/runner-guards.slow',
       'keep the tenants of parallel runners apart',
       'with typeormLock in an outermost call',
     ),
@@ -107,12 +107,17 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   layerThat(
     'lets an end hook wait for ever',
     ['typeorm/joining/source-methods', 'waitsForPool(runner)', 'false'],
-    test('tenants/full-pools', 'succeed if an end hook awaits a query', 'beside other code', /still waits/),
+    test(
+      'typeorm/tenants/full-pools.slow',
+      'succeed if an end hook awaits a query',
+      'beside other code',
+      /still waits/,
+    ),
   ),
   layerThat(
     'takes the connection of a hook in a pool that moves',
     ['typeorm/data-source-record', 'nextRequestOf(dataSource)', 'dataSource'],
-    test('tenants/full-pools', 'keep the tenant of a hook that waits in', 'beside other code'),
+    test('typeorm/tenants/full-pools.slow', 'keep the tenant of a hook that waits in', 'beside other code'),
   ),
   pastTheGate('Prisma', 'clients/prisma', 'gate.query('),
   pastTheGate('Drizzle', 'clients/drizzle', '=>\n      gate.query('),

@@ -15,7 +15,7 @@ const ROOT = join(__dirname, '../..');
 /** The first has `prepareRelationalQuery` for every database. The second binds `transaction()` on PostgreSQL. The third has a driver of its own. */
 const VERSIONS = ['1.0.0-beta.21', '1.0.0-rc.1', '1.0.0-rc.6'];
 const SPECS = [
-  'test/nest/drizzle-queries',
+  'test/orms/drizzle-queries',
   'test/contract/transactions',
   'test/orms/drizzle-statements',
   'test/orms/ended-connections',

@@ -24,7 +24,8 @@ const ES_MODULES = '@mikro-orm|kysely|postgres';
 const SPECS = [
   'test/contract/(redis|quorum|sql-postgres|typeorm-postgres).contract',
   'test/contract/transactions',
-  'test/nest/(cls-transactions|drizzle-queries|health|outer-transactions|typeorm-layer)',
+  'test/nest/health',
+  'test/typeorm/(outer-transactions|typeorm-layer)',
   'test/orms',
   'test/programs/programs.spec',
   'open-telemetry',

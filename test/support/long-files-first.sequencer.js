@@ -3,7 +3,7 @@ const { default: Sequencer } = require('@jest/test-sequencer');
 /** Folders whose files are small, but take long: they run shared cases, generated programs or other processes. The longest come first. */
 const LONG = [
   /\/test\/(contract\/transactions|shop|orms\/entity-programs|fencing)\//,
-  /\/test\/(contract|releases|programs|e2e|fault|orms|simulator)\/|\/test\/docs\/(tutorial|readme|walk-through|own-strategy)/,
+  /\/test\/(contract|releases|programs|transactions|typeorm\/runners|fault|orms|simulator)\/|\.e2e\.|\/test\/docs\/(tutorial|readme|walk-through|own-strategy)/,
 ];
 
 /** Without the times of an earlier run, Jest starts large files first. A long file that starts last leaves workers idle. */
