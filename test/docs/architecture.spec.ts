@@ -1,4 +1,4 @@
-import { readFileSync } from 'node:fs';
+import { existsSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import ts from 'typescript';
 import { ROOT } from './page';
@@ -39,5 +39,15 @@ describe('the page on the architecture', () => {
     });
     expect(steps).not.toEqual([]);
     expect(missing).toEqual([]);
+  });
+
+  it('names existing tests in each row of its folders', () => {
+    const [, , ...rows] = linesOf('Folders').filter((line) => line.startsWith('|'));
+    const wrong = rows.filter((row) => {
+      const paths = row.split('|')[4]?.match(/(test|libs)\/[^`]+/g) ?? [];
+      return paths.length === 0 || !paths.every((path) => existsSync(join(ROOT, path)));
+    });
+    expect(rows).not.toEqual([]);
+    expect(wrong).toEqual([]);
   });
 });
