@@ -120,7 +120,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
     test('typeorm/tenants/full-pools.slow', 'keep the tenant of a hook that waits in', 'beside other code'),
   ),
   pastTheGate('Prisma', 'clients/prisma', 'gate.query('),
-  pastTheGate('Drizzle', 'clients/drizzle', '=>\n      gate.query('),
+  pastTheGate('Drizzle', 'clients/drizzle', '=>\n        gate.query('),
   pastTheGate('Knex', 'clients/knex', '=>\n    gate.query('),
   pastTheGate('Kysely', 'clients/kysely', '=>\n    gate.query('),
   pastTheGate('Sequelize', 'sequelize/sequelize-layer', 'gate.query('),
