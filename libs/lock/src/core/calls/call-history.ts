@@ -1,3 +1,7 @@
+/**
+ * What the calls of this process did lately, for `LockService.list` and the live page. `RunningCalls` writes it, and
+ * `observe/watch/process-report.ts` reads it. Read `CallHistory` first, then `TemplateHistory` and `ContendedKey`.
+ */
 import type { JobOutcome } from '../../contracts/job-record.js';
 import type { LockEvent } from '../../contracts/lock-events.js';
 import { OTHER_KEYS, resourceOf } from '../../contracts/lock-key.js';
@@ -18,7 +22,7 @@ const MAX_TEMPLATES = 100;
 /** Maximum number of these rows for keys without a colon, such as UUIDs: millions of them would hide the templates. */
 const MAX_SINGLE_KEYS = 50;
 const MAX_CONTENDED = 200;
-/** A call that waited longer found the lock taken (milliseconds). */
+/** A longer wait counts as contention (milliseconds). */
 const CONTENDED_WAIT = 10;
 const MAX_HOLDS = 256;
 const MAX_TURNED_AWAY = 64;
@@ -64,12 +68,15 @@ interface TemplateFacts {
   readonly call: Pick<CallFacts['call'], 'options'>;
 }
 
-/** What a strategy's calls did here in the last 15 minutes, in buffers of fixed size: a million keys need no more. */
+/**
+ * What a strategy's calls did here, in buffers of fixed size: a million keys need no more. Only an {@link Activity} forgets after
+ * 15 minutes. A {@link Ring} and {@link Durations} keep older calls until newer ones push them out.
+ */
 export class CallHistory {
   readonly templates = new Map<string, TemplateHistory>();
   readonly contended = new ContendedKeys();
   readonly losses = new Ring<PastCall>(MAX_LOSSES);
-  /** Calls that failed since the store stopped answering. */
+  /** Number of calls that got a `LockUnavailableError` since a call last got a lock. */
   failures = 0;
   private singleKeys = 0;
 
@@ -124,7 +131,7 @@ export class CallHistory {
       contended.missed(call.startedAt, call.facts.request.holdAtLeast, now);
   }
 
-  /** A job was skipped without a call for its key. */
+  /** A job was skipped without a call for its key, because another server has claimed its tick. */
   skipped(event: LockEvent): void {
     const { key, label } = event;
     const now = performance.now();
@@ -316,7 +323,7 @@ export class Ring<T> {
 /** Durations are counted in buckets that are an eighth of their value wide, from a sixteenth of a millisecond on. */
 const BUCKETS = 232;
 const MAX_UNITS = 2 ** 31 - 1;
-/** At this number of durations each count is halved, so that recent durations weigh more, and rare ones are kept. */
+/** At this number of durations each count is halved, so that recent durations weigh more. A count of 1 becomes 0. */
 const MAX_DURATIONS = 10_000;
 
 /** How long something takes, for percentiles. */

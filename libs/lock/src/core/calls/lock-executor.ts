@@ -58,10 +58,13 @@ export interface LockExecutorParts extends LockAcquirerParts {
  * `LockStrategyProvider` chooses one per key.
  *
  * A call waits for each lock, holds it, and releases it. Or it fails, because the lock is busy, unavailable or lost. A failed
- * release doesn't replace the method's result or error, unless the lock is a transaction and its commit fails.
+ * release never replaces the method's error. It replaces the result only if the lock is a transaction, and its commit fails or a
+ * subscriber throws after that commit.
+ *
+ * In this file, read `run`, `takeAndRun` and `runAndRelease` first.
  */
 export class LockExecutor {
-  /** For `LockService`. The decorators refuse such keys. */
+  /** Warns if `LockService` gets a key such as `order:undefined`, which the decorators refuse. */
   readonly forgottenValues = new ForgottenValues();
   readonly callSlips: CallSlips;
   private readonly acquirer: LockAcquirer;
@@ -146,7 +149,7 @@ export class LockExecutor {
   }
 
   /**
-   * {@link run} for a method with `batch`. Inside another lock or a transaction, the call runs its `work` alone. Not async,
+   * {@link run} for a method with `batch`. Unless the call {@link isOutermost}, it runs its `work` alone. Not async,
    * because that would cost each waiting call several promises.
    */
   runBatched(call: LockCall, batch: BatchPart, work: () => Promise<unknown>): Promise<unknown> {
@@ -185,7 +188,7 @@ export class LockExecutor {
     return transaction === undefined ? options : { ...options, transaction };
   }
 
-  /** Whether a call is inside no lock and no transaction. */
+  /** Whether a call is inside no lock and no transaction. The mark of a manual transaction counts only once that has a lock. */
   private isOutermost(call: LockCall, options: ResolvedLockOptions): boolean {
     const { coordinator } = this.app;
     const isInside = (node: TreeNode): boolean =>
@@ -229,7 +232,7 @@ export class LockExecutor {
     let result: T;
     try {
       result = await locked.run(transaction === false ? method : () => locked.transactions.runFenced(method));
-      // A committed transaction stands, even if the lock was lost since: the database has checked its fencing token.
+      // With `transaction`, `runFenced` has checked the lock after the method. A later loss doesn't undo a commit.
       if (transaction === false && whenLost === 'throw' && locked.isLost)
         throw lostAfterwards(locked.signal.reason, result);
     } catch (error) {

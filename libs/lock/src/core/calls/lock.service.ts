@@ -1,3 +1,7 @@
+/**
+ * The public API for locks without the decorator. `callOf` turns the arguments of a method that locks into a call for `LockExecutor`.
+ * Read `run` and `callOf` first. The methods from `list` on take no lock.
+ */
 import { Observable, defer, type Subscriber } from 'rxjs';
 import type { ForgetJobOptions, JobListOptions, JobRecord } from '../../contracts/job-record.js';
 import type { OptionNames } from '../../contracts/known-options.js';
@@ -87,7 +91,8 @@ export class LockService {
    *
    * @throws {LockBusyError} the lock was not free within `waitTime`, unless `whenBusy` says otherwise.
    * @throws {LockUnavailableError} the store can't be reached, unless `whenUnavailable` says otherwise.
-   * @throws {LockLostError} the lock was lost while the work ran, unless `whenLost` says otherwise.
+   * @throws {LockLostError} the lock was lost while the work ran. `whenLost: 'ignore'` prevents that, except in a call that begins a
+   *   transaction.
    */
   async run<T>(
     key: string | readonly string[],
@@ -164,8 +169,9 @@ export class LockService {
    * returns, use `@Leader`. The work's signal aborts when the leadership ends, for whatever reason, and at the latest when another
    * process may lead.
    *
-   * Resolves when the work is done, `signal` aborts or the application shuts down: after its hooks
-   * `onModuleDestroy`, so don't await it there. If the work fails, the process applies again. Use a strategy of scope 'shared' whose lock is no transaction, such as `redisLock()`.
+   * Resolves when the work is done, `signal` aborts or the application shuts down. A leader's work is stopped only after the hooks
+   * `onModuleDestroy`, so don't await it there. If the work fails, the process applies again. Use a strategy of scope 'shared' whose
+   * lock is no transaction, such as `redisLock()`.
    *
    * The `holdAtMost` and `holdAtLeast` of the module's `defaults` don't apply to a leader.
    *
@@ -189,8 +195,9 @@ export class LockService {
 
   /**
    * Subscribes to a stream inside a lock. The lock is held until the stream completes, fails or is unsubscribed from. The
-   * stream fails when the lock is lost. Unsubscribing also ends the waiting. It begins no transaction, which could stay open
-   * for hours. If the module's `defaults` ask for one, it warns once, unless it is given `transaction: false`.
+   * stream fails when the lock is lost. Unsubscribing also ends the waiting. It ignores the option `transaction`, because
+   * a transaction could stay open for hours. If the module's `defaults` ask for one, it warns once, unless it is given
+   * `transaction: false`. With `typeormLock()` it doesn't warn: that lock is a transaction, which stays open as long as the stream.
    */
   observe<T>(
     key: string | readonly string[],
@@ -240,8 +247,8 @@ export class LockService {
   }
 
   /**
-   * The locks that calls hold or wait for now, those in trouble first. It asks all processes that share the store. Where the
-   * strategy can't, it lists the calls of this process.
+   * The locks that calls hold or wait for now, those in trouble first. With `redisLock()`, it asks all processes.
+   * Otherwise it lists the calls of this process, and with `sqlLock()` also the locks that others hold.
    *
    * @example
    * ```ts

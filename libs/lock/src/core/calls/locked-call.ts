@@ -32,10 +32,14 @@ export interface LockedCallParts {
  * A call is **done** when its work has ended, or when its caller has released it. Its locks may last longer. Like every node of the
  * tree, it is **over** when code that it has started no longer runs inside it.
  *
- * - A lock is released after the commit, never before it: the next holder must read what was written.
+ * - A call commits its own transaction before it releases its locks: the next holder must read what was written.
  * - A call inside a transaction gets its keys, then joins the transaction, then waits for its turns. In another order, parallel
  *   calls deadlock.
- * - A lost lock ends the transaction at once, whether or not the method returns.
+ * - A lost lock ends the call's transaction at once, whether or not the method returns, unless the commit is under way.
+ *
+ * Read `add`, `hold`, `run`, `setDone` and `release`, in this order.
+ *
+ * The names of the members that it implements are frozen: see `shared-by-copies.ts`.
  */
 export class LockedCall implements Lender, LeasedCall {
   readonly kind = 'call';
@@ -53,13 +57,13 @@ export class LockedCall implements Lender, LeasedCall {
   private ownLease: Lease | undefined;
   private ownTransactions: CallTransactions | undefined;
   private state: 'taking' | 'holding' | 'releasing' = 'taking';
-  /** How its work has ended. That decides between commit and rollback. */
+  /** How its work, or its commit, has ended. Only {@link runNoted} sets `succeeded`, without which a lock's transaction is rolled back. */
   private result: 'none' | 'succeeded' | 'failed' = 'none';
   /** Whether one of its locks is a transaction that the release ends. */
   private endsTransaction = false;
-  /** Number of calls of {@link run} whose work has not ended. */
+  /** Number of calls of {@link runNoted} whose work has not ended, as with an un-awaited `lease.run()`. */
   private running = 0;
-  /** Number of writes that have begun inside it and keep its locks: see {@link beginWrite}. */
+  /** Number of running writes that keep its locks, such as an un-awaited `manager.save()`: see {@link beginWrite}. */
   private writes = 0;
   /** Releases the locks. Set while the call is done, and only those writes keep them. */
   private afterWrites: (() => void) | undefined;
@@ -140,7 +144,7 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   lendable(strategy: LockStrategy, key: string): Hold | undefined {
-    // A listener of an un-awaited write may want the key that this write keeps.
+    // The `afterInsert` subscriber of an un-awaited `save()` may want the key that this write keeps.
     if (this.state !== 'holding' && this.afterWrites === undefined) return undefined;
     const hold = this.holdFor(key);
     return hold?.granted.strategy === strategy && !hold.isEnded ? hold : undefined;
@@ -277,7 +281,7 @@ export class LockedCall implements Lender, LeasedCall {
     return this.options.waitTime === 0 ? atMost(MAX_RELEASE_WAIT_MS, released) : Promise.resolve();
   }
 
-  /** Rejects only if the lock is a transaction that could not be committed although its work succeeded. */
+  /** Rejects only if the lock is a transaction whose work succeeded: it could not be committed, or a subscriber threw after the commit. */
   release(): Promise<void> {
     this.state = 'releasing';
     if (this.isReleasedByCaller) this.becomeDone();
