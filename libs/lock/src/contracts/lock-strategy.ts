@@ -45,7 +45,10 @@ export interface LeaseTransaction {
   readonly isForeign?: boolean;
   /** Runs work whose queries join the transaction. It neither commits nor rolls back. */
   run<T>(work: () => Promise<T>): Promise<T>;
-  /** Commits the work. If this rejects, the work is not permanent, and the call rejects with the same error. */
+  /**
+   * Commits the work. If this rejects, so does the call. The work is then not permanent, unless the error says otherwise: the commit may
+   * have got no answer, or a hook may have thrown after it.
+   */
   commit(): Promise<void>;
 }
 

@@ -9,9 +9,11 @@
  *
  * - No COMMIT is sent after a loss, and no write either, because MySQL and MariaDB would store it by itself.
  * - A failed statement is judged while it still has the connection, so before the next one is sent. Where its error doesn't tell
- *   what is left of the transaction, the database is asked.
+ *   what is left of the transaction, the database is asked, if the link has `checkOpen`.
  * - A statement that fails because of a loss rejects with that loss, as the next one would. One that has caused it keeps its error.
- * - An error says "rolled back" only if that is certain. The work's own error wins over all others.
+ * - An error says "rolled back" only if that is certain. With a lock, the work's own error wins over that of the ROLLBACK.
+ *
+ * Read `prepare`, `commit` and `rollBack` first, then `judge` and `lose`. `around` is for clients that commit when a callback resolves.
  */
 import { setImmediate } from 'node:timers/promises';
 import { LockError, LockLostError } from '../contracts/lock-error.js';
@@ -71,6 +73,7 @@ interface FailureFacts {
   readonly rollsBackOnTimeout?: boolean;
 }
 
+/** Its member names are frozen: see `shared-by-copies.ts`. */
 export class Ending {
   /** Why the server no longer has the transaction. Unlike `Transaction.failure`, it is also set while the transaction ends. */
   loss: LockLostError | undefined;
@@ -226,7 +229,7 @@ export class Ending {
   }
 
   /**
-   * Sends the ROLLBACK when no query runs any more, and ends the transaction.
+   * Sends the ROLLBACK when no query runs any more. It ends the transaction afterwards, or first with `releasesBeforeRollback`.
    *
    * @param isInsideQuery - whether a running query awaits this rollback
    */
@@ -329,7 +332,10 @@ export class Ending {
     return loss;
   }
 
-  /** The application's transaction says itself that it was rolled back. A call may have several, so it says that for all. */
+  /**
+   * Adds "rolled back" to the loss of an application's transaction, if that is certain. For the transaction of a call,
+   * `TransactionsOfCall.explain` does so, because a call may have several.
+   */
   private explain(error: unknown): unknown {
     const { link } = this.transaction;
     const isCertain = link.begunBy === 'application' && link.lockedIn !== undefined && !this.mayBeStored;

@@ -14,7 +14,7 @@ interface EndingSteps {
   readonly commitsAtOnce?: boolean;
   /** Whether the application has sent its COMMIT or ROLLBACK. Undefined if the link doesn't know that. */
   readonly isEndedByApplication?: boolean;
-  /** Whether the locks that were taken inside are released before its ROLLBACK is answered. */
+  /** Whether the locks that were taken inside begin their release before its ROLLBACK is sent. */
   readonly releasesBeforeRollback?: boolean;
   /** Resolves when no query runs any more. It may end one by force. By default, or after undefined, `Ending` waits for the query. */
   drain?(isCommit: boolean): Promise<unknown> | undefined;

@@ -22,7 +22,14 @@ import { Snapshot } from '../snapshot.js';
 import { levelAround, Transaction } from '../transaction.js';
 import type { LayerSource } from './layer-source.js';
 
-/** The link of one transaction of a data layer: one that a locked call has begun, or one of the application. */
+/**
+ * The link of one transaction of a data layer: one that a locked call has begun, or one of the application.
+ *
+ * Read `receive` first, which routes the client's queries through the gate. Then read `watch` and `judge`, for a failed query. If the
+ * layer {@link isWatched}, as for MikroORM and Sequelize, the client's COMMIT and ROLLBACK come to `end`.
+ *
+ * Its member names are frozen: see `shared-by-copies.ts`.
+ */
 export class LayerLink implements HandleLink {
   readonly kind = 'layer';
   readonly begunBy: Link['begunBy'];
@@ -37,11 +44,11 @@ export class LayerLink implements HandleLink {
   isRouted = false;
   /** Whether its queries pass its {@link snapshot} at least. */
   showsReads = false;
-  /** Whether the application has asked for its `tx`. */
+  /** Whether the application has sent a query through its {@link gate}, or has read the `tx` of nestjs-cls. */
   isUsed = false;
   /** The application's hook, if a locked call has begun the transaction. */
   onBegin: ((tx: Handle) => Promise<unknown>) | undefined;
-  /** Set with its first fence. */
+  /** Set by each transactional call in it, also if that call has no fence, as with `memoryLock()`. */
   checkOpen: (() => Promise<unknown>) | undefined;
   /** Set with its first fence. Ends its running query. */
   cancelQuery: (() => void) | undefined;
@@ -55,11 +62,11 @@ export class LayerLink implements HandleLink {
   private hasUnansweredQuery = false;
   /** Whether its connection to MySQL or MariaDB has ended, while it had no lock. */
   private isDisconnected = false;
-  /** Whether the application has sent a savepoint of its own, which has no level. */
+  /** Whether the application has sent a savepoint of its own, as by `query('SAVEPOINT mine')`. That has no level. */
   private hasRawSavepoints = false;
   /** Settles when the library has rolled back a transaction that the application has not ended yet. */
   private aborting: Promise<unknown> | undefined;
-  /** Whether the client's COMMIT or ROLLBACK has come to the gate. */
+  /** Whether the client's COMMIT or ROLLBACK has come to {@link end}. Never set unless it {@link isWatched}. */
   private hasSeenEnd = false;
 
   /** @param key - of the locked call that begins it. Undefined if the application does. */
@@ -181,7 +188,7 @@ export class LayerLink implements HandleLink {
     );
   }
 
-  /** If its queries can't be seen, each use of its handle counts as a write. */
+  /** If it has a lock and its queries can't be seen, each use of its handle counts as a write. */
   noteUse(): void {
     this.isUsed = true;
     if (!this.isRouted && this.transaction.hasLocks) this.transaction.noteUnseenWrite();
@@ -200,7 +207,7 @@ export class LayerLink implements HandleLink {
     const { transaction, source } = this;
     this.hasFailedQuery = true;
     this.hasUnansweredQuery ||= isUnanswered(error);
-    // Without a fence only MySQL's rollbacks count, after which later writes would be stored by themselves.
+    // Until a transactional call has set `lockedIn`, only MySQL's rollbacks count, after which later writes would be stored by themselves.
     const isMysql = (this.isWatched ? transaction.hasLocks && this.family : source.family) === 'mysql';
     const family = this.lockedIn ?? (isMysql ? 'mysql' : undefined);
     // A closed connection stores no later write, so code without a lock is left to its driver.
@@ -217,8 +224,8 @@ export class LayerLink implements HandleLink {
   }
 
   /**
-   * Without a fence, it asks only after a failed query. `afterCommit` must know whether PostgreSQL will answer the COMMIT with a rollback.
-   * And a COMMIT behind an unanswered query could time out unsent, which leaves the transaction open in the pool.
+   * Without {@link checkOpen}, it asks only after a failed query. `afterCommit` must know whether PostgreSQL will answer the COMMIT with a
+   * rollback. And a COMMIT behind an unanswered query could time out unsent, which leaves the transaction open in the pool.
    */
   checkBeforeCommit(): Promise<unknown> | undefined {
     const { root, isUnderLock } = this.transaction;
@@ -237,7 +244,10 @@ export class LayerLink implements HandleLink {
     if (transaction.frame?.joinsAllQueries === true) transaction.fail(transaction.misuse(ENDED_BY_METHOD));
   }
 
-  /** Whether the running code is a hook that the ORM awaits between the end of a locked method and its COMMIT. */
+  /**
+   * Whether the running code is a hook that the ORM awaits between the end of a locked method and its COMMIT, such as a MikroORM
+   * subscriber that inserts a row in `beforeTransactionCommit`.
+   */
   takesHookQuery(): boolean {
     const { transaction } = this;
     const isHook = this.begunBy === 'lock' && transaction.isEnding && transaction.frame === undefined;
@@ -246,7 +256,10 @@ export class LayerLink implements HandleLink {
     return true;
   }
 
-  /** The application's code may hang, and no callback of the library is around a watched transaction. So this sends the ROLLBACK. */
+  /**
+   * Called by `Transaction.fail`. Sends the ROLLBACK of a watched transaction that the application has begun: its code may hang, and no
+   * callback of the library is around it.
+   */
   abort(): void {
     const { transaction } = this;
     this.cancelQuery?.();
@@ -266,7 +279,8 @@ export class LayerLink implements HandleLink {
 
   /**
    * Sends a ROLLBACK. If that times out unsent, Drizzle and Knex give the open transaction back to the pool, and the next user commits
-   * it. So the connection is ended then. After an unanswered query it is ended first, because Knex waits only 5 s for its ROLLBACK.
+   * it. So under a lock, the connection is ended then. After an unanswered query it is ended first, because Knex waits only 5 s for
+   * its ROLLBACK.
    */
   rollBackOrDiscard<T>(send: () => Promise<T>): Promise<T> {
     const { layer } = this.source;
