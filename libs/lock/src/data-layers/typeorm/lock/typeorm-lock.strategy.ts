@@ -37,12 +37,13 @@ export interface ResolvedTypeormLockOptions {
  * A pessimistic lock in the database: a transaction that takes the lock, and holds it until its end.
  *
  *     queue ────────► connection ────► BEGIN, take ───────► method ───────► COMMIT
- *     one call per    at most          waits only for       its queries     the connection goes
- *     key at once     maxConnections   other processes      join            back to the pool
+ *     one call per    at most          waits in the         its queries     the connection goes
+ *     key at once     maxConnections   database             join            back to the pool
  *
  * What a call passes through, and the file that decides there:
  *
- * - A call waits for its **key** and its **connection** in this process, so waiting uses no connection (`../connections/connection-gate.ts`).
+ * - A call waits for its **key** and its **connection** in this process, and uses no connection meanwhile
+ *   (`../connections/connection-gate.ts`).
  * - A **connection** belongs to the pool or to one call, or has ended. `../connections/connections.ts` has its life.
  * - A **grant** is the database's answer: the fencing token, or why there is none. `acquisition.ts` decides whether to try
  *   again. The SQL is in `sql/`, and what is used of `pg` and `mysql2` in `../drivers/`.
@@ -51,17 +52,22 @@ export interface ResolvedTypeormLockOptions {
  *
  * What always holds:
  *
- * 1. The lock ends with its transaction, never before. So the next holder reads what this one committed.
+ * 1. The lock ends with its transaction, so the next holder reads what this one committed. Exception: a lock that was taken in a
+ *    savepoint is lost with the rollback of that.
  * 2. The database decides which call holds a lock. The queues only save connections.
- * 3. A call inside a transaction enters no queue and takes no second connection, so it can't wait for itself.
+ * 3. A call inside a transaction of this data source enters no queue, and locks on that connection, so it can't wait for itself.
+ *    On MySQL and MariaDB, it may borrow a second connection for a moment.
  * 4. A connection in an unknown state is ended, never reused. The server then rolls back what was open on it.
  * 5. Fencing tokens rise through crashes and a clock that is set back. They come from a sequence, which each new session of
  *    the server first lifts above the clock.
- * 6. Busy means that another call holds the lock. A call that gets no connection or no answer is unavailable.
+ * 6. Busy means that a holder, its `holdAtLeast` or a lock on the row keeps the call out, or that the call has lost a deadlock. A call
+ *    that gets no connection or no answer is unavailable.
+ *
+ * In this file, read `acquire` first.
  */
 export class TypeormLockStrategy extends LockStrategy implements PooledStrategy {
-  // Each process keeps the order of its calls, and processes alternate. Only one call per process waits for a lock in
-  // the database, because more of them would use up the pool.
+  // Each process keeps the order of its calls, and processes alternate. Only one call per process takes a connection to wait
+  // for a lock in the database, because more of them would use up the pool.
   override readonly traits: LockTraits = { scope: 'shared', order: 'process', fencing: true };
   override readonly resources: readonly string[];
   override readonly locksInTransaction = true;
@@ -173,7 +179,7 @@ export class TypeormLockStrategy extends LockStrategy implements PooledStrategy 
     await this.opened?.database.close();
   }
 
-  /** Ends a transaction, and with it its locks, though its method runs. Returns false if it was ending already. */
+  /** Ends a transaction, and with it its locks, though its method runs. Returns false without a holder, or if it was ending already. */
   private async takeAway(taken: Taken | undefined): Promise<boolean> {
     if (taken?.session.transaction.isOpen !== true) return false;
     taken.session.cut(TAKEN_AWAY);
