@@ -6,6 +6,8 @@
  * and meanings are **frozen**, though no type check says so. For example, that copy's `afterCommit()` calls `succeeded()` on a call of
  * this copy. After a rename, its work would never run. `npm run check:releases` tries `afterCommit()`, `currentLease()` and
  * `outsideLocks()` between this build and the last release.
+ *
+ * Exception: a member that other copies reach only through {@link sharedByDataLayers} may change, if {@link LAYER_VERSION} is raised.
  */
 import { Logger } from '@nestjs/common';
 

@@ -6,7 +6,10 @@ import type { TransactionSource } from './transaction-source.js';
 
 /** What `Ending` needs of a link. One whose client sends all statements by itself has none of it. */
 interface EndingSteps {
-  /** The kind of database, once the transaction has a lock or fence there. From then on, no statement may end it. */
+  /**
+   * The kind of database, once a transactional call or a lock of `typeormLock()` is in the transaction, also without a fence. From
+   * then on, no statement may end it.
+   */
   readonly lockedIn?: SqlFamily | undefined;
   /** For errors. */
   readonly strategy?: string | undefined;

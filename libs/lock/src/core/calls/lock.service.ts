@@ -91,8 +91,8 @@ export class LockService {
    *
    * @throws {LockBusyError} the lock was not free within `waitTime`, unless `whenBusy` says otherwise.
    * @throws {LockUnavailableError} the store can't be reached, unless `whenUnavailable` says otherwise.
-   * @throws {LockLostError} the lock was lost while the work ran. `whenLost: 'ignore'` prevents that, except in a call that begins a
-   *   transaction.
+   * @throws {LockLostError} the lock was lost while the work ran. `whenLost: 'ignore'` prevents that, except in a transactional
+   *   call, whether that begins its transaction or joins one.
    */
   async run<T>(
     key: string | readonly string[],

@@ -56,7 +56,7 @@ export interface ResolvedTypeormLockOptions {
  *    savepoint is lost with the rollback of that.
  * 2. The database decides which call holds a lock. The queues only save connections.
  * 3. A call inside a transaction of this data source enters no queue, and locks on that connection, so it can't wait for itself.
- *    On MySQL and MariaDB, it may borrow a second connection for a moment.
+ *    It may borrow a second connection for a moment, such as to cancel its wait, or on MySQL and MariaDB to create the lock's row.
  * 4. A connection in an unknown state is ended, never reused. The server then rolls back what was open on it.
  * 5. Fencing tokens rise through crashes and a clock that is set back. They come from a sequence, which each new session of
  *    the server first lifts above the clock.
