@@ -7,7 +7,7 @@ import { printed } from '../../support/printed';
 import type { Mishap } from './message-relay';
 import { brokenPromise, type FaultyCall, KEY, type Outcome, outcomeOf, type Promised } from './promises';
 import { describeSetUps } from './scene';
-import type { Database } from './set-ups';
+import type { Database, Send } from './set-ups';
 import { LIMITS } from './time-outs';
 
 /** The cells that stay wrong, because the clients have no plain cure. `docs/reference/pools.md` states each of these limits. */
@@ -98,6 +98,17 @@ export function describeEveryFault(database: Database): void {
       hitEachMessage('reset after'));
 
     if (setUp.name.includes('postgres.js')) {
+      it.each([
+        ['replaces', () => Promise.reject(new Error('The order was not saved.'))],
+        ['ignores', () => undefined],
+      ])('keeps its promises if a transaction inside a lock %s the error of a reset', async (_, handle) => {
+        const { client, relay, shop } = scene;
+        const id = scene.newId();
+        const work = (send: Send) => (relay.watch('reset before', 1), send(scene.insert(id)).catch(handle));
+        const outcome = outcomeOf(shop.withoutTransaction(KEY, () => client.transaction(work)));
+        await expectPromisesKept({ id, outcome }, 'not stored');
+      });
+
       it("keeps its promises if a reset hits a call in the application's transaction", async () => {
         for (let number = 1; ; number += 1) {
           const { client, relay, shop } = scene;

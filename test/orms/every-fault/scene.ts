@@ -45,7 +45,7 @@ const START: Record<Database, () => Promise<Server>> = {
 export function describeSetUps(
   database: Database,
   define: (scene: Scene) => void,
-  isChosen: (setUp: SetUp) => boolean = () => true,
+  setUps = setUpsOn(database),
 ): void {
   const environment = { ...process.env };
   let [server, redis, timeOuts] = [] as unknown as [Server, SharedServer, TimeOuts];
@@ -61,7 +61,7 @@ export function describeSetUps(
     await Promise.all([server.stop(), redis.stop()]);
   });
 
-  describe.each(setUpsOn(database).filter(isChosen))('with $name', (setUp) => {
+  describe.each(setUps)('with $name', (setUp) => {
     const scene = new Scene(setUp, database);
     beforeAll(() => scene.open(server, timeOuts));
     afterAll(() => scene.close());
@@ -74,6 +74,8 @@ export class Scene {
   app!: INestApplicationContext;
   shop!: Shop;
   client!: Client;
+  /** Gets a file of the pages. */
+  load!: ReturnType<typeof readPages>['load'];
   relay!: MessageRelay;
   readonly isPostgres: boolean;
   /** Waits while {@link blockQueries} lasts. */
@@ -131,6 +133,7 @@ export class Scene {
     const { load, modules } = readPages(setUp);
     const root = { module: class {}, imports: modules, providers: [Shop] };
     this.app = await NestFactory.createApplicationContext(root, { logger: ['warn'], abortOnError: false });
+    this.load = load;
     this.shop = this.app.get(Shop);
     this.client = setUp.client(this.app, load);
     await this.shop.inTransaction('first', () => this.client.send(this.insert(this.newId())));

@@ -1,16 +1,21 @@
 /** More programs in which a query of `pg` meets its `query_timeout`, so that the statements behind it time out unsent. */
 import { setTimeout as pause } from 'node:timers/promises';
+import type { Type } from '@nestjs/common';
 import { PrismaPg } from '@prisma/adapter-pg';
 import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
+import type { Knex } from 'knex';
 import type { PoolClient } from 'pg';
 import { eventually } from '../../support/eventually';
+import type { PrismaClient } from '../../support/prisma/generated/prisma/client';
 import { brokenPromise, KEY, outcomeOf } from './promises';
 import { describeSetUps } from './scene';
-import type { Send } from './set-ups';
+import { type Send, setUpsOn } from './set-ups';
 import { LIMITS } from './time-outs';
 
-/** The others end such a connection by themselves. */
-const CLIENTS = /MikroORM|Prisma|Drizzle on pg|Knex/;
+/** The others end such a connection by themselves. Reversed, so that here `clsTransactions()` is the first to patch Prisma's adapter. */
+const SET_UPS = setUpsOn('PostgreSQL')
+  .filter(({ name }) => /MikroORM|Prisma|Drizzle on pg|Knex/.test(name))
+  .toReversed();
 
 describeSetUps(
   'PostgreSQL',
@@ -75,9 +80,15 @@ describeSetUps(
       expect([await brokenPromise(scene, { id, outcome }), await outcome]).toEqual([undefined, 'stored']);
     });
 
-    it('keeps the connection of a call that fails for another reason', async () => {
+    it("keeps the connection and the application's error if the ROLLBACK is answered", async () => {
+      const unblock = await scene.blockQueries();
+      const own = new Error('The report took too long.');
+      const work = (send: Send) => send(scene.blockedQuery).catch(() => Promise.reject(own));
       scene.relay.watch();
-      await expect(scene.shop.inTransaction(KEY, () => scene.client.send('SELECT 1 / 0'))).rejects.toThrow();
+      const call = scene.shop.withoutTransaction(KEY, () => scene.client.transaction(work));
+      await scene.untilBlocked();
+      scene.timeOuts.expire(LIMITS.query_timeout);
+      await Promise.all([expect(call).rejects.toBe(own), unblock()]);
       expect([await scene.useWholePool(), scene.relay.isWatchedClosed]).toEqual([true, false]);
     });
 
@@ -107,6 +118,26 @@ describeSetUps(
     });
 
     if (scene.setUp.name === 'Prisma') {
+      it('stores nothing of a nested transaction whose rollback times out', async () => {
+        const id = scene.newId();
+        const db = scene.app.get(scene.load('./prisma.module')['PrismaService'] as Type<PrismaClient>);
+        const unblock = await scene.blockQueries();
+        const nested = (tx: Pick<PrismaClient, '$transaction'>) =>
+          tx.$transaction(async (inner) => {
+            for (const sql of [scene.insert(id), scene.blockedQuery]) await inner.$queryRawUnsafe(sql);
+          });
+        const method = () =>
+          db.$transaction((tx) => nested(tx as never).catch(unblock), { timeout: 120_000 });
+        const outcome = outcomeOf(scene.shop.withoutTransaction(KEY, method));
+        await scene.untilBlocked();
+        for (const what of ['the query', 'its rollback'])
+          await eventually(`${what} times out`, () => scene.timeOuts.expire(LIMITS.query_timeout));
+        expect([await brokenPromise(scene, { id, outcome }), await outcome]).toEqual([
+          undefined,
+          'not stored',
+        ]);
+      });
+
       it('reports such a ROLLBACK as done, because Prisma 6 would keep its connection', async () => {
         const adapter = await new PrismaPg({ connectionString: process.env['DATABASE_URL'] }).connect();
         const tx = await adapter.startTransaction();
@@ -120,16 +151,41 @@ describeSetUps(
       });
     }
 
-    if (scene.setUp.name === 'Knex') {
-      it('ends the connection at once, because Knex waits only 5 s for a ROLLBACK', async () => {
+    if (['Knex', 'MikroORM'].includes(scene.setUp.name)) {
+      it('stores nothing if the ROLLBACK times out after the 5 s that Knex waits', async () => {
+        const id = scene.newId();
+        const { send } = scene.client;
         const unblock = await scene.blockQueries();
-        scene.relay.watch();
-        const call = outcomeOf(scene.shop.inTransaction(KEY, () => scene.client.send(scene.blockedQuery)));
+        const method = () => send(scene.insert(id)).then(() => send(scene.blockedQuery));
+        const outcome = outcomeOf(scene.shop.inTransaction(KEY, method));
         await scene.untilBlocked();
         for (const what of ['the query', 'the question whether the transaction is open'])
           await eventually(`${what} times out`, () => scene.timeOuts.expire(LIMITS.query_timeout));
-        await call;
-        await scene.untilClosed().finally(unblock);
+        await outcome;
+        expect(scene.timeOuts.expire(LIMITS.query_timeout)).toBe(true);
+        await unblock();
+        expect([await brokenPromise(scene, { id, outcome }), await outcome]).toEqual([
+          undefined,
+          'not stored',
+        ]);
+      });
+    }
+
+    if (scene.setUp.name === 'Knex') {
+      it('gives a query that waits for the ended connection another one', async () => {
+        const knex = scene.app.get<Knex>('KNEX');
+        const others = await Promise.all(
+          Array.from({ length: scene.setUp.poolSize - 1 }, () => knex.transaction()),
+        );
+        const unblock = await scene.blockQueries();
+        const call = outcomeOf(scene.shop.inTransaction(KEY, () => scene.client.send(scene.blockedQuery)));
+        await scene.untilBlocked();
+        const waiter = outcomeOf(scene.client.send(scene.insert(scene.newId())));
+        for (const what of ['the query', 'the question whether the transaction is open', 'the ROLLBACK'])
+          await eventually(`${what} times out`, () => scene.timeOuts.expire(LIMITS.query_timeout));
+        const outcomes = await Promise.all([call, waiter]);
+        await Promise.all([unblock(), ...others.map(async (each) => each.rollback())]);
+        expect(outcomes).toEqual(['not stored', 'stored']);
       });
     }
 
@@ -139,8 +195,7 @@ describeSetUps(
         scene.relay.watch();
         const ended = outcomeOf(scene.client.transaction((send) => send(scene.blockedQuery)));
         await scene.untilBlocked();
-        scene.timeOuts.expire(LIMITS.query_timeout);
-        await unblock();
+        await scene.expire(LIMITS.query_timeout, ended).finally(unblock);
         expect([await ended, await scene.useWholePool(), scene.relay.isWatchedClosed]).toEqual([
           'not stored',
           true,
@@ -159,5 +214,5 @@ describeSetUps(
         ));
     }
   },
-  ({ name }) => CLIENTS.test(name),
+  SET_UPS,
 );

@@ -32,8 +32,8 @@ export interface DataLayer<Tx extends object = object> {
   /** Runs the callback in a savepoint of the client. Only for a client that can't work with savepoints that it has not made. */
   savepoint?(tx: Tx, callback: (inner: Tx) => Promise<unknown>): PromiseLike<unknown>;
   /**
-   * Ends the connection of a transaction, so that its pool drops it. Only for a client of `pg` that gives the connection back although
-   * its ROLLBACK has met the `query_timeout`. It needs a `route` under which that ROLLBACK passes the gate.
+   * Ends the connection of a transaction, so that its pool drops it. Called if a ROLLBACK that passes the gate meets the `query_timeout`
+   * of `pg`, and the transaction has a lock or was begun inside one. Only for a client that would use that connection again.
    */
   discard?(tx: Tx): Promise<void> | void;
   /** Runs a whole call with `transaction: true`, from before its transaction or savepoint until after it. For an ORM with an identity map. */

@@ -1,12 +1,14 @@
 /** What `clsTransactions()` needs of Prisma, Kysely, Knex and Drizzle to make a `DataLayer`. Each has a file in `data-layers/clients/`. */
 import type { NestedTransaction, QueryGate, Statement } from './data-layer.js';
 
-/** The gate as the library's own clients see it. Kysely needs these members, because it sends some statements past its executor. */
+/** The gate as the library's own clients see it. Kysely and MikroORM 6 need these members, because they send some statements past it. */
 export interface ClientGate<Tx> extends QueryGate<Tx> {
   /** Throws if this statement would end a transaction with a lock. */
   refuseIfEnding(sql: string): void;
   /** The gate for a handle that a statement has just made: that of the savepoint which the adapter is beginning, or else this one. */
   ofNewHandle(): ClientGate<Tx>;
+  /** Sends a ROLLBACK at once, and calls `DataLayer.discard` if that times out. */
+  rollBackOrDiscard?<T>(send: () => Promise<T>): Promise<T>;
 }
 
 /** A gate that may also ask for the values of a statement's parameters. Every {@link QueryGate} is one. */

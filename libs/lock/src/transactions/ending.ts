@@ -29,6 +29,7 @@ import {
   endsSession,
   failedQuery,
   isOutsideTransaction,
+  isSocketErrorOfPostgresJs,
   isUnanswered,
   rolledBack,
   unconfirmedCommit,
@@ -131,8 +132,9 @@ export class Ending {
         transaction.abandon();
         await this.drain(false);
         if (!transaction.isUnderLock) throw error;
-        // postgres.js reports the error of a socket one turn before it closes the connection. A ROLLBACK in between breaks its pool.
-        if (endsSession(error) || endsSession(this.loss)) await nextImmediate().then(() => nextImmediate());
+        // A ROLLBACK between the error of its socket and the close would cost postgres.js a connection of its pool.
+        if (isSocketErrorOfPostgresJs(transaction.link.socketError ?? error))
+          await nextImmediate().then(() => nextImmediate());
         // It would crash on a ROLLBACK to the closed connection. Its caller has the error already, so this callback never ends.
         if (isClosed) await new Promise(() => undefined);
         throw error;
@@ -185,6 +187,7 @@ export class Ending {
       const draining = this.drain(true);
       if (draining !== undefined) await draining;
       if (this.loss !== undefined) throw this.loss;
+      if (link.socketError !== undefined && transaction.isUnderLock) throw link.socketError;
       const checking = link.checkBeforeCommit?.();
       if (checking !== undefined) await checking.catch((answer: unknown) => this.failCheck(answer));
     } catch (error) {

@@ -36,17 +36,26 @@ function isRefusalOfPostgres({ severity, code, originalCode }: Readonly<Record<s
 }
 
 /**
- * Whether the error says that the connection is gone, or that the server is about to end it. `fatal` is a flag of `mysql2`.
- * postgres.js has a code of its own, and adds `parameters` to the errors of its socket.
+ * Whether the error says that the connection is gone, or that the server is about to end it. `fatal` is a flag of `mysql2`, and
+ * postgres.js has a code of its own.
  */
 export function endsSession(error: unknown): boolean {
+  return (
+    isSocketErrorOfPostgresJs(error) ||
+    wrappedErrorsOf(error).some(
+      ({ fatal, errno, code }) =>
+        fatal === true ||
+        errno === IDLE_TOO_LONG ||
+        code === 'CONNECTION_CLOSED' ||
+        SESSION_ENDED.test(String(code)),
+    )
+  );
+}
+
+/** postgres.js adds `parameters` to such an error, and reports it one turn of the event loop before it closes the connection. */
+export function isSocketErrorOfPostgresJs(error: unknown): boolean {
   return wrappedErrorsOf(error).some(
-    ({ fatal, errno, code, syscall, parameters }) =>
-      fatal === true ||
-      errno === IDLE_TOO_LONG ||
-      code === 'CONNECTION_CLOSED' ||
-      (syscall !== undefined && parameters !== undefined) ||
-      SESSION_ENDED.test(String(code)),
+    ({ syscall, parameters }) => syscall !== undefined && parameters !== undefined,
   );
 }
 

@@ -159,6 +159,10 @@ export class HandleGate implements ClientGate<Handle> {
     return this.link.beforeCommit();
   }
 
+  rollBackOrDiscard<T>(send: () => Promise<T>): Promise<T> {
+    return this.link.rollBackOrDiscard(send);
+  }
+
   ofNewHandle(): HandleGate {
     const level = ownFrame()?.savepoint;
     return level === undefined ? this : new HandleGate(this.link, level);

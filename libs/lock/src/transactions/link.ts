@@ -19,6 +19,8 @@ interface EndingSteps {
   readonly isEndedByApplication?: boolean;
   /** Whether the locks that were taken inside begin their release before its ROLLBACK is sent. */
   readonly releasesBeforeRollback?: boolean;
+  /** Set if postgres.js has failed a query with the error of its socket. The application may have caught or replaced that error. */
+  readonly socketError?: Error | undefined;
   /** Resolves when no query runs any more. It may end one by force. By default, or after undefined, `Ending` waits for the query. */
   drain?(isCommit: boolean): Promise<unknown> | undefined;
   /** Asks the database whether the transaction is open, and rejects if not. Its caller has the connection. */

@@ -60,7 +60,8 @@ function guard(tx: AdapterTransaction): AdapterTransaction {
   };
   tx.executeRaw = (query) => {
     const answer = executeRaw.call(tx, query);
-    return query.sql === 'ROLLBACK' ? answer.catch(endIfUnanswered) : answer;
+    // After a dropped ROLLBACK TO SAVEPOINT, the COMMIT would store the failed nested transaction.
+    return query.sql.startsWith('ROLLBACK') ? answer.catch(endIfUnanswered) : answer;
   };
   return tx;
 }

@@ -1,5 +1,6 @@
 /** The transactions of MikroORM 6. It begins and ends those of Knex by hand, and awaits their `executionPromise`. */
 import type { QueryGate } from '../../contracts/data-layer.js';
+import type { ClientGate } from '../../contracts/database-client.js';
 import { nativesOf, routeKnexQueries, type Knex } from '../clients/knex.js';
 import { endAfter, openSavepoint } from '../clients/open-savepoint.js';
 
@@ -27,9 +28,14 @@ export function routeKnexTx(
   route(tx, gate);
   // Knex takes no more statements once it has asked for its COMMIT, so that one can't wait at the gate.
   const { query } = tx.client;
+  // Knex's `rollback()` doesn't reject, so only its statement shows a time-out.
+  const sendRollback: typeof query = (...args) => {
+    const send = (): Promise<unknown> => nativesOf(tx).query(...args);
+    return (gate as ClientGate<Knex>).rollBackOrDiscard?.(send) ?? send();
+  };
   const end = (word: string, native: () => Promise<unknown>): Promise<unknown> => {
     const send = (): Promise<unknown> => {
-      tx.client.query = nativesOf(tx).query;
+      tx.client.query = word === 'commit' ? nativesOf(tx).query : sendRollback;
       const ending = native();
       tx.client.query = query;
       return ending;

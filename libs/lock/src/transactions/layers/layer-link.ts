@@ -5,7 +5,7 @@ import { ASK_VERSION } from '../../sql/databases.js';
 import { rowsOf } from '../../sql/rows.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import { carriers } from '../carriers.js';
-import { DEADLOCKED, endsSession, isUnanswered } from '../failures.js';
+import { DEADLOCKED, endsSession, isSocketErrorOfPostgresJs, isUnanswered } from '../failures.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../isolation.js';
 import type { Level, SavepointMaker } from '../level.js';
 import type { Link } from '../link.js';
@@ -56,6 +56,7 @@ export class LayerLink implements HandleLink {
   cancelling: Promise<unknown> | undefined;
   /** What the client has begun. */
   rootHandle!: Handle;
+  socketError: Error | undefined;
   private hasRunOnBegin = false;
   private hasFailedQuery = false;
   /** Whether a statement has met the `query_timeout` of `pg`, and so may still have the connection. */
@@ -207,6 +208,7 @@ export class LayerLink implements HandleLink {
     const { transaction, source } = this;
     this.hasFailedQuery = true;
     this.hasUnansweredQuery ||= isUnanswered(error);
+    if (isSocketErrorOfPostgresJs(error)) this.socketError = error as Error;
     // Until a transactional call has set `lockedIn`, only MySQL's rollbacks count, after which later writes would be stored by themselves.
     const isMysql = (this.isWatched ? transaction.hasLocks && this.family : source.family) === 'mysql';
     const family = this.lockedIn ?? (isMysql ? 'mysql' : undefined);
@@ -278,18 +280,15 @@ export class LayerLink implements HandleLink {
   }
 
   /**
-   * Sends a ROLLBACK. If that times out unsent, Drizzle and Knex give the open transaction back to the pool, and the next user commits
-   * it. So under a lock, the connection is ended then. After an unanswered query it is ended first, because Knex waits only 5 s for
-   * its ROLLBACK.
+   * Sends a ROLLBACK. Under a lock, it ends the connection if that times out. `pg` may have dropped it unsent. Drizzle and Knex would
+   * give the open transaction back to the pool, and the next user would commit it.
    */
   rollBackOrDiscard<T>(send: () => Promise<T>): Promise<T> {
     const { layer } = this.source;
     if (layer?.discard === undefined || !this.transaction.isUnderLock) return send();
-    const discard = (): Promise<void> =>
-      runAsOwn(async () => layer.discard?.(this.rootHandle)).catch(() => undefined);
-    if (this.hasUnansweredQuery) return discard().then(send);
     return send().catch(async (error: unknown) => {
-      if (isUnanswered(error)) await discard();
+      if (isUnanswered(error))
+        await runAsOwn(async () => layer.discard?.(this.rootHandle)).catch(() => undefined);
       throw error;
     });
   }
@@ -334,12 +333,7 @@ export class LayerLink implements HandleLink {
   }
 
   async send(sql: string): Promise<unknown> {
-    try {
-      return await runAsOwn(() => this.source.layer?.query(sql, newestHandleOf(this)));
-    } catch (error) {
-      this.hasUnansweredQuery ||= isUnanswered(error);
-      throw error;
-    }
+    return runAsOwn(() => this.source.layer?.query(sql, newestHandleOf(this)));
   }
 
   async noteNewLock(label: string, key: string): Promise<void> {
