@@ -205,13 +205,6 @@ describeOnDatabases('sequelizeTransactions', (bench) => {
     expect(warnings).toEqual([]);
   });
 
-  it("gives a model's hook no transaction without useCLS()", async () => {
-    const given: unknown[] = [];
-    Seat.addHook('afterCreate', 'note', (_seat, { transaction }) => void given.push(transaction));
-    await locked(() => add(1)).finally(() => Seat.removeHook('afterCreate', 'note'));
-    expect(given).toEqual([undefined]);
-  });
-
   describe('with useCLS()', () => {
     const storage = new AsyncLocalStorage<Map<string, unknown>>();
     const namespace = {
@@ -237,67 +230,6 @@ describeOnDatabases('sequelizeTransactions', (bench) => {
         sequelize.transaction(() => locked(() => outsideLocks(() => add(3))).then(fails)),
       ).rejects.toThrow('no');
       expect(await seats()).toEqual([1, 3]);
-    });
-
-    describe("a model's hook", () => {
-      /** The announced rows, each with whether another connection could see it. */
-      let heard: [unknown, boolean][];
-      const announce = async (id: unknown) => void heard.push([id, (await seats()).includes(id as number)]);
-      const usualHook = (seat: Model, { transaction }: { transaction?: Transaction | null }) =>
-        transaction ? transaction.afterCommit(() => announce(seat.get('id'))) : announce(seat.get('id'));
-
-      beforeEach(() => {
-        heard = [];
-        Seat.addHook('afterCreate', 'usual', usualHook);
-      });
-      afterEach(() => void Seat.removeHook('afterCreate', 'usual'));
-
-      it('announces between the commit and the return, and nothing that is undone', async () => {
-        await outcome(locked(() => add(1).then(fails)));
-        await locked(async () => {
-          await add(2);
-          await outcome(locked(() => add(3).then(fails)));
-          await Seat.unscoped().bulkCreate([{ id: 4 }], { individualHooks: true });
-          await add(5, null);
-        });
-        expect(heard).toEqual([2, 4, 5].map((id) => [id, true]));
-      });
-
-      it('waits for the commit also on a later model, and on the instance', async () => {
-        const columns = { id: { type: DataTypes.INTEGER, primaryKey: true } };
-        const Late = sequelize.define('late', columns, { tableName: 'seats', timestamps: false });
-        sequelize.addHook('afterCreate', 'usual', usualHook);
-        await locked(() => Late.create({ id: 1 })).finally(() =>
-          sequelize.removeHook('afterCreate', 'usual'),
-        );
-        expect(heard).toEqual([[1, true]]);
-      });
-
-      it('announces at once what is written outside a transaction', async () => {
-        await outcome(locked(() => outsideLocks(() => add(1)).then(fails)));
-        await app.locks.run('seats', () => add(2).then(() => expect(heard).toHaveLength(2)));
-      });
-
-      it('sends a query with its transaction where it would go without that', async () => {
-        Seat.addHook('beforeCreate', 'usual', async (seat, { transaction }) => {
-          if (seat.get('id') !== 1) return;
-          await Seat.findOrCreate({ where: { id: 2 }, transaction });
-          await outsideLocks(() => add(3, transaction));
-          await reports.query('INSERT INTO seats VALUES (4)', { transaction });
-        });
-        await outcome(locked(() => add(1).then(fails)));
-        Seat.removeHook('beforeCreate', 'usual');
-        expect([await seats(), heard]).toEqual([[3, 4], [[3, true]]]);
-      });
-
-      it('may log its options, and roll back before it throws', async () => {
-        Seat.addHook('afterCreate', 'usual', async (_seat, options) => {
-          JSON.stringify(options);
-          await options.transaction?.rollback();
-          await fails();
-        });
-        expect([await outcome(locked(() => add(1))), await seats(), heard]).toEqual(['no', [], []]);
-      });
     });
 
     it('shows the code of a savepoint that savepoint', () =>

@@ -5,13 +5,11 @@
  * | ---------------- | -------------------------------------- | --------------------------------------------------------------- |
  * | the instance     | `query` and `transaction`              | no hook can delay a query, or sees a transaction begin          |
  * | its base class   | the same two                           | a copy of another class must not write past a call's rollback   |
- * | each model       | `runHooks`                             | no hook runs before the model's own: see `hook-handles.ts`      |
  * | each transaction | `commit`, `rollback` and `afterCommit` | see `delayed-end.ts` and `nested-transactions.ts`               |
  *
  * A copy of the instance keeps its own options and methods. It joins a locked call if it has the pool of the instance.
  */
 import { override } from '../clients/override.js';
-import { hasHookHandle } from './hook-handles.js';
 import { hasSamePool, type Sequelize } from './sequelize-context.js';
 
 type Name = 'query' | 'transaction';
@@ -50,14 +48,7 @@ export function patchSequelize(sequelize: Sequelize, wrappers: Wrappers): void {
 
 function wrap(owner: Sequelize, name: Name, wrappersOf: (self: Sequelize) => Wrappers | undefined): Method {
   const native = owner[name] as Method;
-  const optionsAt = name === 'query' ? 1 : 0;
   return function (this: Sequelize | undefined, ...args) {
-    const options = args[optionsAt];
-    if (hasHookHandle(options)) {
-      // `findOrCreate()`, which passes its `where`, would never end what it begins inside a transaction that it is given.
-      if (name === 'transaction' && 'where' in options) return Promise.resolve(options.transaction);
-      args[optionsAt] = { ...options, transaction: undefined };
-    }
     const self = this?.connectionManager === undefined ? owner : this;
     const wrapped = wrappersOf(self)?.[name](native.bind(self) as never) as Method | undefined;
     return (wrapped ?? native).apply(self, args);

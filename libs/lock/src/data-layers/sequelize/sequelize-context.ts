@@ -18,19 +18,10 @@ export interface Options extends Readonly<Record<string, unknown>> {
 
 export type Work = (tx: Transaction) => unknown;
 
-export interface Model {
-  readonly sequelize: Sequelize;
-  readonly runHooks: (this: Model, name: unknown, ...args: unknown[]) => unknown;
-  hasHook(name: string): boolean;
-}
-
 export interface Sequelize {
   readonly options: { readonly isolationLevel?: string | null; readonly pool?: { readonly max?: number } };
   readonly connectionManager: object;
-  readonly models: Readonly<Record<string, Model>>;
   getDialect(): string;
-  hasHook(name: string): boolean;
-  addHook(name: 'afterDefine', hook: (model: Model) => unknown): unknown;
   addHook(name: 'afterQuery', hook: (options: Options) => unknown): unknown;
   query: (sql: string | { readonly query: string }, options?: Options) => Promise<unknown>;
   transaction: (options?: Options | Work, work?: Work) => Promise<unknown>;
@@ -73,7 +64,7 @@ export function transactionAmong(sequelize: Sequelize, args: readonly unknown[])
   return args.flatMap((arg) => [arg, own(arg, 'transaction')]).find(isOpen);
 }
 
-export function namespaceOf(sequelize: Sequelize): Namespace | undefined {
+function namespaceOf(sequelize: Sequelize): Namespace | undefined {
   return (sequelize.constructor as { readonly _cls?: Namespace })._cls;
 }
 

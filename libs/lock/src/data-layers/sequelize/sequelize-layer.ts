@@ -11,7 +11,6 @@ import { refuseStricterIsolation } from '../../transactions/isolation.js';
 import { isInsideLock, levelAround } from '../../transactions/transaction.js';
 import { endAfter } from '../clients/open-savepoint.js';
 import { delayEnd, sendingIn } from './delayed-end.js';
-import { giveHandlesToHooks } from './hook-handles.js';
 import { NestedTransactions, type Route } from './nested-transactions.js';
 import { patchSequelize } from './patches.js';
 import {
@@ -100,7 +99,6 @@ export class SequelizeLayer implements DataLayer<Transaction> {
 
   watch(observer: TransactionObserver<Transaction>): void {
     this.observer = observer;
-    giveHandlesToHooks(this.sequelize, () => observer.joined());
     patchSequelize(this.sequelize, {
       query: (native) => (sql, options) => this.send(native, sql, options ?? {}),
       transaction: (native) => (options, work) =>
