@@ -1,7 +1,8 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
+import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Scope } from '@nestjs/common';
-import { DistributedLock, outsideLocks } from 'nestjs-distributed-lock';
+import { Logger, Scope } from '@nestjs/common';
+import { afterCommit, DistributedLock, outsideLocks } from 'nestjs-distributed-lock';
 import { lockTableMigration, sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
 import { DataTypes, Sequelize, type Model, type ModelStatic, type Transaction } from 'sequelize';
 import { memoryStorage, Umzug } from 'umzug';
@@ -216,6 +217,71 @@ describeOnDatabases('sequelizeTransactions', (bench) => {
 
     beforeAll(() => void Sequelize.useCLS(namespace));
     afterAll(() => void Reflect.deleteProperty(Sequelize, '_cls'));
+
+    describe("and a model's hook", () => {
+      const WARNING = /hooks may get no options\.transaction/g;
+      let own: Sequelize;
+      let Own: typeof Seat;
+      let started: OrmApplication;
+
+      beforeEach(() => {
+        own = openSequelize(bench.server.url);
+        Own = own.define(
+          'seat',
+          { id: { type: DataTypes.INTEGER, primaryKey: true } },
+          { timestamps: false },
+        );
+      });
+      afterEach(() => started.module.close().then(() => own.close()));
+
+      async function warningsOfStart() {
+        const providers = [{ provide: Sequelize, useValue: own }];
+        started = await startWithOrm({ transactions: sequelizeTransactions() }, { providers });
+        return started.warnings.join().match(WARNING)?.length ?? 0;
+      }
+      const create = (id: number, after = () => Promise.resolve()) =>
+        started.locks.run(randomUUID(), () => Own.create({ id }).then(after), { transaction: true });
+
+      it.each<[string, () => unknown]>([
+        ['afterSave', () => Own.addHook('afterSave', () => undefined)],
+        ['afterBulkDestroy of the instance', () => own.addHook('afterBulkDestroy', () => undefined)],
+      ])('warns at the start of %s', async (_, addHook) => {
+        addHook();
+        expect(await warningsOfStart()).toBe(1);
+      });
+
+      it('warns at the first call of a hook that was added later', async () => {
+        expect(await warningsOfStart()).toBe(0);
+        Own.addHook('afterCreate', () => undefined);
+        const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
+        await create(1).then(() => create(2));
+        const lines = warn.mock.calls.join();
+        warn.mockRestore();
+        expect(lines.match(WARNING)).toHaveLength(1);
+      });
+
+      it("doesn't warn of a hook before a write", async () => {
+        Own.addHook('beforeCreate', () => undefined);
+        expect(await warningsOfStart()).toBe(0);
+      });
+
+      it("doesn't warn without useCLS()", async () => {
+        Own.addHook('afterCreate', () => undefined);
+        Reflect.deleteProperty(Sequelize, '_cls');
+        expect(await warningsOfStart().finally(() => Sequelize.useCLS(namespace))).toBe(0);
+      });
+
+      it('announces only stored rows through the afterCommit() that the warning names', async () => {
+        const heard: unknown[] = [];
+        Own.addHook('afterCreate', (seat) =>
+          afterCommit(async () => heard.push([seat.get('id'), await seats()])),
+        );
+        await warningsOfStart();
+        await outcome(create(1, fails)).then(() => create(2));
+        await eventually('a row is announced', () => heard.length > 0);
+        expect(heard).toEqual([[2, [2]]]);
+      });
+    });
 
     it('keeps the queries of another instance and of outsideLocks() outside', async () => {
       await expect(

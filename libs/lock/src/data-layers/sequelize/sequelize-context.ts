@@ -21,7 +21,9 @@ export type Work = (tx: Transaction) => unknown;
 export interface Sequelize {
   readonly options: { readonly isolationLevel?: string | null; readonly pool?: { readonly max?: number } };
   readonly connectionManager: object;
+  readonly models: Readonly<Record<string, Pick<Sequelize, 'hasHook'>>>;
   getDialect(): string;
+  hasHook(name: string): boolean;
   addHook(name: 'afterQuery', hook: (options: Options) => unknown): unknown;
   query: (sql: string | { readonly query: string }, options?: Options) => Promise<unknown>;
   transaction: (options?: Options | Work, work?: Work) => Promise<unknown>;
@@ -64,7 +66,7 @@ export function transactionAmong(sequelize: Sequelize, args: readonly unknown[])
   return args.flatMap((arg) => [arg, own(arg, 'transaction')]).find(isOpen);
 }
 
-function namespaceOf(sequelize: Sequelize): Namespace | undefined {
+export function namespaceOf(sequelize: Sequelize): Namespace | undefined {
   return (sequelize.constructor as { readonly _cls?: Namespace })._cls;
 }
 

@@ -8,9 +8,11 @@ import type {
 } from '../../contracts/data-layer.js';
 import { afterCommit } from '../../core/tree/ways-out.js';
 import { refuseStricterIsolation } from '../../transactions/isolation.js';
+import { sourceOf } from '../../transactions/layers/layer-observer.js';
 import { isInsideLock, levelAround } from '../../transactions/transaction.js';
 import { endAfter } from '../clients/open-savepoint.js';
 import { delayEnd, sendingIn } from './delayed-end.js';
+import { earlyHooksWarning } from './early-hooks.js';
 import { NestedTransactions, type Route } from './nested-transactions.js';
 import { patchSequelize } from './patches.js';
 import {
@@ -34,6 +36,7 @@ export class SequelizeLayer implements DataLayer<Transaction> {
   private readonly routes = new WeakMap<Transaction, Route>();
   /** The transaction whose callback is around the running code. */
   private readonly around = new AsyncLocalStorage<Transaction | undefined>();
+  private hasBegun = false;
   private observer: TransactionObserver<Transaction> | undefined;
 
   constructor(private readonly sequelize: Sequelize) {
@@ -51,6 +54,9 @@ export class SequelizeLayer implements DataLayer<Transaction> {
 
   /** Without a callback, because `useCLS()` would give the transaction of one to the models of every instance. */
   async transaction<T>(work: (tx: Transaction) => Promise<T>, { isReadCommitted }: BeginOptions): Promise<T> {
+    // An application may add its hooks after `LockModule` has started.
+    if (!this.hasBegun) this.warnOfEarlyHooks();
+    this.hasBegun = true;
     const tx = (await this.native.transaction(
       isReadCommitted ? { isolationLevel: 'READ COMMITTED' } : {},
     )) as Transaction;
@@ -97,8 +103,14 @@ export class SequelizeLayer implements DataLayer<Transaction> {
     return tx;
   }
 
+  private warnOfEarlyHooks(): void {
+    const warning = earlyHooksWarning(this.sequelize);
+    if (warning !== undefined) sourceOf(this as unknown as DataLayer).warnOnce(warning);
+  }
+
   watch(observer: TransactionObserver<Transaction>): void {
     this.observer = observer;
+    this.warnOfEarlyHooks();
     patchSequelize(this.sequelize, {
       query: (native) => (sql, options) => this.send(native, sql, options ?? {}),
       transaction: (native) => (options, work) =>
