@@ -3,10 +3,14 @@ import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import type { LockStrategyFactory } from 'nestjs-distributed-lock';
 import { quorumLock } from 'nestjs-distributed-lock/quorum';
+import { lockTableMigration, sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { Client } from 'pg';
+import { Sequelize } from 'sequelize';
 import { eventually } from '../support/eventually';
 import { wish } from '../support/masters';
+import { startWithOrm } from '../support/orms/orm-application';
+import { openSequelize } from '../support/orms/orms';
 import { startMariadb } from '../support/servers/mariadb-server';
 import { startMysql } from '../support/servers/mysql-server';
 import { startPostgres } from '../support/servers/postgres-server';
@@ -103,6 +107,25 @@ describe('a server that answers', () => {
     writeFileSync(rules, readFileSync(rules, 'utf8').replace(/^host /gm, 'hostssl '));
     await server.restart();
     await expectTlsAdvice(server.url);
+  });
+
+  it('is not waited for, and no grant on a table is advised, if the user may not connect', async () => {
+    const server = await startPostgres();
+    servers.push(server);
+    const admin = openSequelize(server.url);
+    await lockTableMigration.up(admin);
+    await admin.query(
+      "CREATE ROLE guest LOGIN PASSWORD 'right'; REVOKE CONNECT ON DATABASE postgres FROM PUBLIC",
+    );
+    await admin.close();
+    const { href: url } = Object.assign(new URL(server.url), { username: 'guest', password: 'right' });
+    expect(await failureOf(sqlLock({ url }))).toMatch(/permission denied for database.* Check the URL/);
+
+    const providers = [{ provide: Sequelize, useValue: openSequelize(url) }];
+    const app = await startWithOrm({ transactions: sequelizeTransactions() }, { providers });
+    servers.push({ stop: () => app.module.close() });
+    const call = app.locks.run('stock', () => undefined, { transaction: true });
+    await expect(call).rejects.toThrow(/permission denied for database "postgres"\.?$/);
   });
 
   it('is asked for TLS by sqlLock if MariaDB requires that', async () => {

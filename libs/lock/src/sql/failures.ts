@@ -44,7 +44,15 @@ const REFUSED_LOGIN_TEXT = /no such (database|user)|authentication failed|client
 
 /** Whether the server runs, but lacks the database or refuses the user. */
 export function isRefusedLogin(error: unknown): boolean {
-  return REFUSED_LOGIN.some((code) => hasCode(error, code)) || REFUSED_LOGIN_TEXT.test(errorText(error));
+  // PostgreSQL has one code for all missing rights. Only that to connect ends the session.
+  const mayNotConnect = wrappedErrorsOf(error).some(
+    ({ code, severity }) => code === '42501' && severity === 'FATAL',
+  );
+  return (
+    mayNotConnect ||
+    REFUSED_LOGIN.some((code) => hasCode(error, code)) ||
+    REFUSED_LOGIN_TEXT.test(errorText(error))
+  );
 }
 
 /** Whether the user or role lacks a right on a table or routine. MySQL and MariaDB say the same if that is missing. */

@@ -165,7 +165,7 @@ export class FencedLayer {
       return await Promise.race([transaction(), late]);
     } catch (error) {
       if (call.hasBegun || error instanceof LockError) throw error;
-      const advice = isDenied(error) ? `. ${GRANT}` : '';
+      const advice = call.isFencing && isDenied(error) ? `. ${GRANT}` : '';
       throw new LockUnavailableError(`the transaction could not begin: ${databaseTextOf(error)}${advice}`, {
         key: keysOf(request),
         cause: error,
