@@ -7,6 +7,7 @@ import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import type { DataSource } from 'typeorm';
 import { eventually } from '../support/eventually';
 import { printed } from '../support/printed';
+import { StatementProxy } from '../support/statement-proxy';
 import { compileWithDataSource } from '../support/typeorm/application';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 
@@ -25,7 +26,7 @@ async function warning(): Promise<string> {
   return /has waited.*/.exec(printed())?.[0] ?? '';
 }
 
-describeOnDatabases('a long wait', (bench) => {
+describeOnDatabases('a long wait', (bench, isPostgres) => {
   afterEach(async () => {
     await Promise.all(apps.splice(0).map((app) => app.close()));
     jest.restoreAllMocks();
@@ -92,6 +93,22 @@ describeOnDatabases('a long wait', (bench) => {
       await call;
       expect(text).toMatch(/it may be down.* connections of the pool are in use/);
     });
+
+    if (isPostgres)
+      it('looks at the lock through the full pool if no further connection can be opened', async () => {
+        const proxy = await StatementProxy.open(bench.server.url);
+        const dataSource = await bench.openDataSource({ poolSize: 1, more: { url: proxy.url } });
+        const locks = await start(dataSource, typeormLock());
+        const runner = dataSource.createQueryRunner();
+        await runner.connect();
+        proxy.cause('lose the reply', /\0user\0/, 100);
+        const inspection = locks.inspect('order');
+        await eventually('a login fails', () => proxy.pending < 100);
+        await runner.release();
+        await expect(
+          inspection.finally(() => dataSource.destroy().then(() => proxy.close())),
+        ).resolves.toMatchObject({ key: 'order' });
+      });
 
     it('says that a database without an answer may be down', async () => {
       const locks = await start(await bench.openDataSource(), typeormLock());

@@ -753,6 +753,13 @@ describe('a tick whose key is held', () => {
     expect(skips).toEqual([expect.stringMatching(/^Job\.run skips .* because "job" is held/)]);
   });
 
+  it('is logged if a job with the same key is as frequent', async () => {
+    await startThree(job(Cron('0 * * * * *')), other('30 * * * * *', 'job'));
+    await hold();
+    await pass(61_000);
+    expect(skips).toContainEqual(expect.stringMatching(/^Job\.run skips /));
+  });
+
   it.each([
     ['alone', []],
     ['beside a job of another key', [other('* * * * * *', 'other')]],

@@ -108,6 +108,14 @@ describeOnDatabases('a statement', (bench, isPostgres) => {
       expect(warnings()).toEqual([]);
     });
 
+    if (isPostgres)
+      it('gets the warning if a write follows a SELECT in one text', async () => {
+        const second = open();
+        const { locked, warnings } = await start(open());
+        await locked(() => second.execute(sql`select 1; UPDATE ${stock} SET quantity = 7`));
+        expect(warnings()).toHaveLength(1);
+      });
+
     it('gets no warning if it selects from a function', async () => {
       const second = open();
       const { locked, warnings } = await start(open());
