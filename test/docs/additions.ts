@@ -1,0 +1,51 @@
+/** What a page tells its reader to add to an application. A page's test adds just that, so a step that the page omits fails the test. */
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
+import type { Type } from '@nestjs/common';
+import { blocksOf, ROOT } from './page';
+
+const LISTS = ['imports', 'controllers', 'providers'] as const;
+
+/** As in "Add `Payments` and `Refunds` to the `providers` of …". */
+const INSTRUCTION = /((?:`\w+`(?:,| and)? )+)to (?:the |its )?`(imports|controllers|providers)`/g;
+
+export type Additions<Item> = Record<(typeof LISTS)[number], Item[]>;
+
+/** The names that a page adds to each list of the reader's module. */
+export function additionsOf(page: string): Additions<string> {
+  const additions: Additions<string> = { imports: [], controllers: [], providers: [] };
+  for (const [, names, list] of readFileSync(join(ROOT, page), 'utf8').matchAll(INSTRUCTION))
+    additions[list as keyof typeof additions].push(...(names.match(/\w+(?=`)/g) ?? []));
+  return additions;
+}
+
+/** The file of a page that exports a name. */
+export function fileOf(name: string, pages: string | readonly string[]): string | undefined {
+  const exported = new RegExp(`^export (class|const) ${name}\\b`, 'm');
+  const blocks = [pages].flat().flatMap((page) => [...blocksOf(page, 'ts'), ...blocksOf(page, 'typescript')]);
+  return /^\/\/ (\S+)\.ts\n/.exec(blocks.find((code) => exported.test(code)) ?? '')?.[1];
+}
+
+/** The additions of some pages, as their files export them. `load` is the `loaderOf` those pages. */
+export function metadataOf(
+  pages: string | readonly string[],
+  load: (path: string) => Record<string, unknown>,
+): Additions<Type> {
+  const valueOf = (name: string): Type => {
+    const file = fileOf(name, pages);
+    if (file === undefined) throw new Error(`No file of ${String(pages)} exports ${name}.`);
+    return load(`./${file}`)[name] as Type;
+  };
+  const all = [pages].flat().map(additionsOf);
+  const [imports, controllers, providers] = LISTS.map((list) =>
+    all.flatMap((each) => each[list]).map(valueOf),
+  );
+  return { imports, controllers, providers };
+}
+
+/** The SQL with which some pages create their tables. */
+export function tablesOf(pages: string | readonly string[]): readonly string[] {
+  return [pages]
+    .flat()
+    .flatMap((page) => blocksOf(page, 'sql').filter((sql) => sql.startsWith('CREATE TABLE')));
+}
