@@ -1,5 +1,6 @@
 /** The set-up for row-level security with Prisma and Drizzle, its three limits, and their remedies. */
 import type { AsyncLocalStorage } from 'node:async_hooks';
+import type { Type } from '@nestjs/common';
 import { DistributedLock, outsideLocks, type LockTransactionsFactory } from 'nestjs-distributed-lock';
 import { rowsOf } from '../../libs/lock/src/sql/rows';
 import { INJECTED, injectedOn, type InjectedOrm } from '../support/orms/injected-clients';
@@ -9,7 +10,7 @@ import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
 import { blocksOf, loaderOf } from './page';
 
 const PAGE = 'docs/recipes/tenants.md';
-const load = loaderOf(PAGE);
+const load = loaderOf([PAGE, 'docs/orms/prisma.md']);
 const tenant = load('./tenant')['tenant'] as AsyncLocalStorage<string>;
 
 class Batches {
@@ -40,7 +41,8 @@ describe.each(injectedOn(true))('row-level security with %s', (name) => {
       Object.assign(new URL(bench.server.url), { username: 'shop', password: 'shop' }).href,
     );
     const transactions = load(`./${client}-tenant`)['transactions'] as LockTransactionsFactory;
-    const providers = [{ provide: client.toUpperCase(), useValue: orm.client }, Batches];
+    const token = client === 'prisma' ? (load('./prisma.module')['PrismaService'] as Type) : 'DRIZZLE';
+    const providers = [{ provide: token, useValue: orm.client }, Batches];
     app = await startWithOrm({ transactions }, { providers });
   });
   afterAll(() => app.module.close().then(() => orm.close()));

@@ -5,7 +5,9 @@ import { PRISMA_FOLDER, ROOT, SNIPPET_FOLDER, type Snippet } from './page';
 
 /** Compiles each snippet as a module of its own, with the settings of the project. @returns what the compiler says. */
 export function problemsOf(snippets: readonly Snippet[]): readonly string[] {
-  const paths = snippets.map(({ file }, number) => join(SNIPPET_FOLDER, file ?? `snippet-${number + 1}.ts`));
+  const paths = snippets.map(({ file }, number) =>
+    join(file?.startsWith('test/') ? ROOT : SNIPPET_FOLDER, file ?? `snippet-${number + 1}.ts`),
+  );
   const files = new Map(paths.map((path, number) => [path, snippets[number]?.code ?? '']));
   const { config } = ts.readConfigFile(join(ROOT, 'tsconfig.json'), (path) => ts.sys.readFile(path)) as {
     config: { include?: unknown };

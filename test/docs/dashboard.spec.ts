@@ -1,7 +1,10 @@
-import type { INestApplication, Type } from '@nestjs/common';
+import type { INestApplication } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
+import { LockModule } from 'nestjs-distributed-lock';
+import { redisLock } from 'nestjs-distributed-lock/redis';
 import { startBrowser } from '../dashboard/browser';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
+import { metadataOf } from './additions';
 import { loaderOf } from './page';
 
 describe('the page about the live page', () => {
@@ -11,10 +14,13 @@ describe('the page about the live page', () => {
 
   beforeAll(async () => {
     redis = await startRedis();
-    process.env.REDIS_URL = redis.url;
     process.env.LOCKS_PASSWORD = 'sésame: open';
-    const { AppModule } = loaderOf('docs/dashboard.md')('./shop-with-locks-page.module');
-    app = await NestFactory.create(AppModule as Type, { logger: false, abortOnError: false });
+    const { imports } = metadataOf('docs/dashboard.md', loaderOf('docs/dashboard.md'));
+    const locks = LockModule.forRoot({ strategy: redisLock({ url: redis.url }) });
+    app = await NestFactory.create(
+      { module: class {}, imports: [locks, ...imports] },
+      { logger: false, abortOnError: false },
+    );
     await app.listen(0, '127.0.0.1');
   });
   afterAll(async () => {

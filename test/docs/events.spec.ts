@@ -7,12 +7,14 @@ import { eventually } from '../support/eventually';
 import { startRabbitmq, type RabbitmqServer } from '../support/servers/rabbitmq-server';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres } from '../support/servers/shared-server';
+import { metadataOf, tablesOf } from './additions';
 import { loaderOf } from './page';
 
+const PAGE = 'docs/events.md';
 const DEPOSITS = 200;
 
 describe('the page about events', () => {
-  const load = loaderOf('docs/events.md');
+  const load = loaderOf(PAGE);
   const consume = load('./consumer')['consume'] as (
     module: Type,
     url: string,
@@ -27,23 +29,17 @@ describe('the page about events', () => {
   it('books each deposit once, through a shut-down and an outage', async () => {
     const [redis, postgres] = [await startRedis(), await sharedPostgres()];
     const dataSource = await new DataSource({ type: 'postgres', url: postgres.url }).initialize();
-    await dataSource.query(
-      'CREATE TABLE booking (id text PRIMARY KEY, account int, balance int, position serial)',
-    );
+    for (const sql of tablesOf(PAGE)) await dataSource.query(sql);
     const balances = async (): Promise<number[]> =>
       (await dataSource.query<{ balance: number }[]>('SELECT balance FROM booking ORDER BY position')).map(
         ({ balance }) => balance,
       );
-    const { DepositsController, DepositsService } = load('./deposits.service') as Record<string, Type>;
+    const { controllers, providers } = metadataOf(PAGE, load);
 
     @Module({
       imports: [LockModule.forRoot({ strategy: redisLock({ url: redis.url }), defaults: { ttl: 1_000 } })],
-      controllers: [DepositsController],
-      providers: [
-        { provide: DataSource, useValue: dataSource },
-        load('./ledger')['Ledger'] as Type,
-        DepositsService,
-      ],
+      controllers,
+      providers: [{ provide: DataSource, useValue: dataSource }, ...providers],
     })
     class App {}
 

@@ -1,10 +1,13 @@
 import type { DynamicModule, INestApplicationContext, Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { LockService } from 'nestjs-distributed-lock';
+import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
+import { metadataOf, tablesOf } from './additions';
 import { blocksOf, loaderOf } from './page';
+import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
 const PAGE = 'docs/fenced-transactions.md';
 
@@ -18,24 +21,19 @@ describe('the page about fenced transactions', () => {
   let apps: readonly INestApplicationContext[] = [];
   let transfers: readonly Transfers[];
   let database: DataSource;
-  const load = loaderOf(PAGE);
+  const load = loaderOf([PAGE, WALK_THROUGH]);
   const environment = { ...process.env };
 
   beforeAll(async () => {
     [redis, postgres] = await Promise.all([startRedis(), sharedPostgres()]);
     process.env.REDIS_URL = redis.url;
     process.env.DATABASE_URL = postgres.url;
-    const { AccountsModule, Accounts, Account } = load('./accounts') as Record<string, Type>;
-    database = new DataSource({
-      type: 'postgres',
-      url: postgres.url,
-      synchronize: true,
-      entities: [Account],
-    });
-    await database.initialize();
-    await database.query('CREATE TABLE report (name text PRIMARY KEY, body text, token bigint)');
+    database = await new DataSource({ type: 'postgres', url: postgres.url }).initialize();
+    for (const sql of tablesOf(PAGE)) await database.query(sql);
+    const module = { module: class {}, ...metadataOf(PAGE, load) };
     // One after the other, because both run the migration.
-    apps = [await serverOf(AccountsModule), await serverOf(AccountsModule)];
+    apps = [await serverOf(module), await serverOf(module)];
+    const { Accounts } = load('./accounts') as Record<string, Type>;
     transfers = apps.map((app) => app.get<Transfers>(Accounts));
   });
   afterAll(async () => {
@@ -79,13 +77,36 @@ describe('the page about fenced transactions', () => {
 
   it('shows a statement that rejects reports of earlier holders', async () => {
     const [shown = ''] = blocksOf('docs/reference/fence.md', 'sql');
-    await database.query("INSERT INTO report VALUES ('daily', '', 0)");
+    await database.query("CREATE TABLE report AS SELECT 'daily' AS name, '' AS body, 0::bigint AS token");
     const tokenOf = (app: INestApplicationContext) =>
       app.get(LockService).run('report', ({ token }) => token);
     const [earlier, later] = [await tokenOf(apps[0]), await tokenOf(apps[1])];
     await database.query(shown, ['of tonight', later]);
     await database.query(shown, ['late', earlier]);
     expect(await database.query('SELECT body FROM report')).toEqual([{ body: 'of tonight' }]);
+  });
+
+  it("shows deposits on the locked row, in the walk-through's application", async () => {
+    const { Account, DatabaseModule, Deposits } = {
+      ...load('./accounts'),
+      ...load('./database.module'),
+      ...load('./deposits'),
+    } as Record<string, Type>;
+    const own = await sharedPostgres();
+    const module = addedToWalkThrough(PAGE, load, own.url, {
+      strategy: typeormLock({ resources: { account: Account } }),
+    });
+    const imports = module.imports?.filter((each) => each !== DatabaseModule);
+    const app = await serverOf({ module: class {}, ...module, imports });
+    try {
+      const db = app.get(DataSource);
+      for (const sql of [...tablesOf(PAGE), 'INSERT INTO account VALUES (7, 0)']) await db.query(sql);
+      const deposits = app.get<{ deposit(id: number, amount: number): Promise<void> }>(Deposits);
+      await Promise.all([1, 2, 3, 4].map((amount) => deposits.deposit(7, amount)));
+      expect(await db.query('SELECT balance FROM account')).toEqual([{ balance: 10 }]);
+    } finally {
+      await app.close().finally(() => own.stop());
+    }
   });
 });
 

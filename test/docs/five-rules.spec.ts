@@ -1,16 +1,20 @@
 import type { Type } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
-import { TypeOrmModule } from '@nestjs/typeorm';
 import { knex } from 'knex';
-import { createLocks, LockModule, memoryLock, outsideLocks } from 'nestjs-distributed-lock';
-import { InstallDistributedLock1798156800000, typeormLock } from 'nestjs-distributed-lock/typeorm';
+import { createLocks, memoryLock, outsideLocks } from 'nestjs-distributed-lock';
+import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { eventually } from '../support/eventually';
 import { sharedPostgres } from '../support/servers/shared-server';
+import { tablesOf } from './additions';
 import { loaderOf } from './page';
+import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+
+const PAGE = 'docs/five-rules.md';
+const load = loaderOf([PAGE, WALK_THROUGH]);
 
 it('sends a lazy query only as rule 3 shows, and logs its error', async () => {
-  const { inBackground } = loaderOf('docs/five-rules.md')('./in-background') as {
+  const { inBackground } = load('./in-background') as {
     inBackground: (query: unknown, log: (error: unknown) => void) => void;
   };
   const server = await sharedPostgres();
@@ -32,31 +36,18 @@ it('sends a lazy query only as rule 3 shows, and logs its error', async () => {
   }
 });
 
-it('pays an invoice once under parallel calls, as rule 5 shows', async () => {
-  const { InvoicePayments } = loaderOf('docs/five-rules.md')('./invoice-payments') as {
-    InvoicePayments: Type<{ pay(id: number): Promise<void> }>;
-  };
+it('pays a bill once under parallel calls, as rule 5 shows', async () => {
   const server = await sharedPostgres();
-  const app = await Test.createTestingModule({
-    imports: [
-      TypeOrmModule.forRoot({
-        type: 'postgres',
-        url: server.url,
-        migrations: [InstallDistributedLock1798156800000],
-        migrationsRun: true,
-      }),
-      LockModule.forRoot({ strategy: typeormLock(), defaults: { waitTime: '1m' } }),
-    ],
-    providers: [InvoicePayments],
-  }).compile();
+  const module = addedToWalkThrough(PAGE, load, server.url, { strategy: typeormLock() });
+  const app = await Test.createTestingModule(module).compile();
   try {
     await app.init();
     const db = app.get(DataSource);
-    await db.query('CREATE TABLE invoice AS SELECT 1 AS id, false AS paid');
-    await db.query('CREATE TABLE payment (invoice_id int)');
-    await Promise.all(Array.from({ length: 8 }, () => app.get(InvoicePayments).pay(1)));
-    expect(await db.query('SELECT invoice_id FROM payment')).toEqual([{ invoice_id: 1 }]);
-    expect(await db.query('SELECT paid FROM invoice')).toEqual([{ paid: true }]);
+    for (const sql of [...tablesOf(PAGE), 'INSERT INTO bill VALUES (1, false)']) await db.query(sql);
+    const bills = app.get(load('./bills')['Bills'] as Type<{ pay(id: number): Promise<void> }>);
+    await Promise.all(Array.from({ length: 8 }, () => bills.pay(1)));
+    expect(await db.query('SELECT bill FROM receipt')).toEqual([{ bill: 1 }]);
+    expect(await db.query('SELECT paid FROM bill')).toEqual([{ paid: true }]);
   } finally {
     await app.close();
     await server.stop();

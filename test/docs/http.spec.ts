@@ -4,6 +4,7 @@ import { Test } from '@nestjs/testing';
 import { DistributedLock } from 'nestjs-distributed-lock';
 import { LockTestingModule, TestLocks } from 'nestjs-distributed-lock/testing';
 import { eventually } from '../support/eventually';
+import { metadataOf } from './additions';
 import { loaderOf } from './page';
 
 /** Answers as Sentry's filter does, which is no dependency of this project. */
@@ -48,7 +49,7 @@ describe('the filter beside Sentry', () => {
 
 it('answers 409 for a timer that a lost lock has cancelled', async () => {
   const locks = new TestLocks();
-  const controllers = [loaderOf('docs/http.md')('./exports.controller')['ExportsController'] as Type];
+  const { controllers } = metadataOf('docs/http.md', loaderOf('docs/http.md'));
   const imports = [LockTestingModule.forTest({ locks })];
   const app = (await Test.createTestingModule({ imports, controllers }).compile()).createNestApplication();
   await app.listen(0, '127.0.0.1');

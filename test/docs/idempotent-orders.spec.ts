@@ -1,11 +1,14 @@
-import type { INestApplication, Type } from '@nestjs/common';
-import { NestFactory } from '@nestjs/core';
+import type { INestApplication, ModuleMetadata } from '@nestjs/common';
+import { Test } from '@nestjs/testing';
+import { redisLock } from 'nestjs-distributed-lock/redis';
+import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { Stock } from '../../src/stock/stock.entity';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { loaderOf } from './page';
+import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
+const PAGE = 'docs/recipes/idempotent-orders.md';
 const BUYERS = 20;
 const ITEMS = 5;
 
@@ -13,19 +16,17 @@ describe('the idempotent order endpoint', () => {
   let redis: SharedServer;
   let postgres: SharedServer;
   let apps: readonly INestApplication[] = [];
-  const environment = { ...process.env };
 
   beforeAll(async () => {
     [redis, postgres] = await Promise.all([startRedis(), sharedPostgres()]);
-    process.env.REDIS_URL = redis.url;
-    process.env.DATABASE_URL = postgres.url;
-    await layTables(postgres.url);
-    const { PurchasesModule } = loaderOf('docs/recipes/idempotent-orders.md')('./purchases.module');
-    // One after the other, because both run the migration.
-    apps = [await serverOf(PurchasesModule as Type), await serverOf(PurchasesModule as Type)];
+    const load = loaderOf([PAGE, WALK_THROUGH]);
+    const locks = { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
+    const start = () => serverOf(addedToWalkThrough(PAGE, load, postgres.url, locks));
+    // One after the other, because both synchronize the tables.
+    apps = [await start(), await start()];
+    await apps[0].get(DataSource).query(`INSERT INTO stock SELECT generate_series(1, 5), ${ITEMS}`);
   }, 120_000);
   afterAll(async () => {
-    process.env = environment;
     await Promise.all(apps.map((app) => app.close()));
     await Promise.all([redis.stop(), postgres.stop()]);
   });
@@ -84,24 +85,15 @@ describe('the idempotent order endpoint', () => {
   }
 
   async function left(id: number): Promise<number> {
-    const stock = await apps[0]?.get(DataSource).getRepository(Stock).findOneByOrFail({ id });
-    return stock?.quantity ?? -1;
+    const [{ quantity }] = await apps[0]
+      .get(DataSource)
+      .query<{ quantity: number }[]>('SELECT quantity FROM stock WHERE id = $1', [id]);
+    return quantity;
   }
 });
 
-async function serverOf(module: Type): Promise<INestApplication> {
-  const app = await NestFactory.create(module, { logger: false, abortOnError: false });
+async function serverOf(module: ModuleMetadata): Promise<INestApplication> {
+  const app = (await Test.createTestingModule(module).compile()).createNestApplication();
   await app.listen(0, '127.0.0.1');
   return app;
-}
-
-/** The reader's own migration. */
-async function layTables(url: string): Promise<void> {
-  const { Purchase } = loaderOf('docs/recipes/idempotent-orders.md')('./purchase.entity');
-  const entities = [Purchase as Type, Stock];
-  const database = await new DataSource({ type: 'postgres', url, entities, synchronize: true }).initialize();
-  await database
-    .getRepository(Stock)
-    .insert([1, 2, 3, 4, 5].map((id) => ({ id, name: `article ${id}`, quantity: ITEMS })));
-  await database.destroy();
 }

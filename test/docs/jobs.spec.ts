@@ -1,9 +1,11 @@
-import type { INestApplicationContext, Type } from '@nestjs/common';
+import type { INestApplicationContext } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
-import { LockEvents } from 'nestjs-distributed-lock';
+import { LockEvents, LockModule } from 'nestjs-distributed-lock';
+import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { Client } from 'pg';
 import { eventually } from '../support/eventually';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
+import { metadataOf } from './additions';
 import { loaderOf } from './page';
 
 describe('the page about jobs', () => {
@@ -24,9 +26,12 @@ describe('the page about jobs', () => {
   });
 
   it('shows a job that runs at most once per second on two servers', async () => {
-    const { BatchModule } = load('./settlement');
+    const start = () => {
+      const locks = LockModule.forRoot({ strategy: sqlLock({ url: postgres.url }) });
+      return serverOf({ module: class {}, imports: [locks, ...metadataOf('docs/jobs.md', load).imports] });
+    };
     const startedAt = Date.now();
-    apps = await Promise.all([serverOf(BatchModule as Type), serverOf(BatchModule as Type)]);
+    apps = await Promise.all([start(), start()]);
     let [runs, skipped] = [0, 0];
     for (const app of apps) {
       app.get(LockEvents).on('acquired', () => (runs += 1));
@@ -54,10 +59,6 @@ describe('the page about jobs', () => {
     } finally {
       await client.end();
     }
-  });
-
-  it('shows a locked processor whose key can be resolved', () => {
-    expect(load('./orders.processor')).toHaveProperty('OrdersProcessor');
   });
 });
 

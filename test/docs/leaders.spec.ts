@@ -4,6 +4,7 @@ import { createLocks, LockModule, memoryLock, type LockService } from 'nestjs-di
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { eventually } from '../support/eventually';
 import { sharedPostgres } from '../support/servers/shared-server';
+import { metadataOf } from './additions';
 import { loaderOf } from './page';
 
 describe('the page about leaders', () => {
@@ -14,7 +15,7 @@ describe('the page about leaders', () => {
     const Ticker = load('./ticker')['Ticker'] as Type<{ readonly ticks: number }>;
     const start = async () => {
       const imports = [LockModule.forRoot({ strategy: sqlLock({ url: postgres.url }) })];
-      const module = { module: class {}, imports, providers: [Ticker] };
+      const module = { module: class {}, ...metadataOf('docs/leaders.md', load), imports };
       const app = await NestFactory.createApplicationContext(module, { logger: false, abortOnError: false });
       return { app, ticker: app.get(Ticker) };
     };

@@ -2,7 +2,7 @@ import { once } from 'node:events';
 import { createServer, type Server, type ServerResponse } from 'node:http';
 import type { AddressInfo } from 'node:net';
 import { BullModule, getQueueToken } from '@nestjs/bullmq';
-import type { INestApplicationContext, ModuleMetadata, Type } from '@nestjs/common';
+import type { INestApplicationContext, Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import type { Queue } from 'bullmq';
 import { LockModule, LockService } from 'nestjs-distributed-lock';
@@ -10,6 +10,7 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
+import { metadataOf } from './additions';
 import { loaderOf } from './page';
 
 describe('the page about limits', () => {
@@ -22,15 +23,11 @@ describe('the page about limits', () => {
   afterAll(() => redis.stop());
 
   /** Starts another server. */
-  async function start(
-    provider: unknown,
-    imports: ModuleMetadata['imports'] = [],
-  ): Promise<INestApplicationContext> {
-    const module = {
-      module: class {},
-      imports: [LockModule.forRoot({ strategy: redisLock({ url: redis.url }) }), ...imports],
-      providers: [provider as Type],
-    };
+  async function start(): Promise<INestApplicationContext> {
+    const { imports, providers } = metadataOf('docs/limits.md', load);
+    const locks = LockModule.forRoot({ strategy: redisLock({ url: redis.url }) });
+    const queues = BullModule.forRoot({ connection: { url: redis.url } });
+    const module = { module: class {}, imports: [locks, queues, ...imports], providers };
     const app = await NestFactory.createApplicationContext(module, { logger: false, abortOnError: false });
     apps.push(app);
     return app.init();
@@ -60,7 +57,7 @@ describe('the page about limits', () => {
 
     it('five times at once from two servers, then once per ended call', async () => {
       const { ExchangeRates } = load('./exchange-rates');
-      const servers = [await start(ExchangeRates), await start(ExchangeRates)];
+      const servers = [await start(), await start()];
       const rates = servers.map((app) => app.get<RatesOfPage>(ExchangeRates as Type));
       const calls = [...rates, ...rates, ...rates, ...rates].map((each) => each.rate('KRW'));
       for (let answered = 0; answered < calls.length; answered += 1) {
@@ -75,10 +72,7 @@ describe('the page about limits', () => {
   });
 
   it('runs two jobs per tenant in BullMQ, and delays the others', async () => {
-    const { VideosProcessor } = load('./videos.processor');
-    const connection = { host: redis.host, port: redis.port, maxRetriesPerRequest: null };
-    const queues = [BullModule.forRoot({ connection }), BullModule.registerQueue({ name: 'videos' })];
-    const app = await start(VideosProcessor, queues);
+    const app = await start();
     const locks = app.get(LockService);
     const renderings = [1, 2].map(() => locks.acquire('video:acme', { limit: 2 }));
     await Promise.all(renderings);
@@ -98,7 +92,7 @@ describe('the page about limits', () => {
 
   it('exports a catalogue many times at once, but never during its import', async () => {
     const { Catalogue } = load('./catalogue');
-    const app = await start(Catalogue);
+    const app = await start();
     const catalogue = app.get<CatalogueOfPage>(Catalogue as Type);
     await catalogue.import(pricesOf(1, Promise.resolve()));
     const [reading, importing] = [gate(), gate()];

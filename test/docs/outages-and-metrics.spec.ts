@@ -1,20 +1,20 @@
 import { once } from 'node:events';
 import { createServer } from 'node:http';
 import type { AddressInfo } from 'node:net';
-import { Logger, type DynamicModule, type Type } from '@nestjs/common';
+import { Logger, type Type } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
 import { metrics } from '@opentelemetry/api';
 import { PrometheusExporter } from '@opentelemetry/exporter-prometheus';
 import type { MeterProvider } from '@opentelemetry/sdk-metrics';
-import { LockModule, LockService, outsideLocks } from 'nestjs-distributed-lock';
+import { LockModule, LockService, outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { freePort } from '../../demo/databases/free-port';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
+import { metadataOf } from './additions';
 import { blocksOf, loaderOf } from './page';
 
-const environment = { ...process.env };
 let redis: RedisServer;
 let app: TestingModule;
 
@@ -23,23 +23,22 @@ beforeEach(async () => {
   redis = await startRedis();
 });
 afterEach(async () => {
-  process.env = { ...environment };
   await app.close();
   await redis.stop();
 });
 
-async function start(
-  providers: Type[],
-  locks = LockModule.forRoot({ strategy: redisLock({ url: redis.url }) }),
-) {
+async function start(providers: Type[], { instrumentation }: LockModuleOptions = {}) {
+  const locks = LockModule.forRoot({ strategy: redisLock({ url: redis.url }), instrumentation });
   app = await (await Test.createTestingModule({ imports: [locks], providers }).compile()).init();
   return app.get(LockService);
 }
 
+const providersOf = (page: string) => metadataOf(page, loaderOf(page)).providers;
+
 it('runs only the harmless method while Redis is down', async () => {
-  const Previews = loaderOf('docs/recipes/redis-down.md')('./previews')['Previews'] as Type<{
+  const [Previews] = providersOf('docs/recipes/redis-down.md') as Type<{
     render(id: number): Promise<string>;
-  }>;
+  }>[];
   await redis.kill();
   const locks = await start([Previews]);
   const work = jest.fn();
@@ -53,9 +52,9 @@ it('runs only the harmless method while Redis is down', async () => {
 });
 
 it('stops long work that has lost its lock', async () => {
-  const CatalogSync = loaderOf('docs/recipes/long-work.md')('./catalog-sync')['CatalogSync'] as Type<{
+  const [CatalogSync] = providersOf('docs/recipes/long-work.md') as Type<{
     run(pages: string[], store: (text: string) => Promise<unknown>): Promise<void>;
-  }>;
+  }>[];
   const locks = await start([CatalogSync]);
   const asked = gate();
   const catalog = createServer(({ url }, response) => (url === '/2' ? asked.open() : response.end(url)));
@@ -75,7 +74,6 @@ it('stops long work that has lost its lock', async () => {
 it('serves the metrics that the page names to Prometheus', async () => {
   const PAGE = 'docs/recipes/prometheus.md';
   const port = await freePort();
-  process.env['REDIS_URL'] = redis.url;
   class OnFreePort extends PrometheusExporter {
     constructor(options: object) {
       // Without a host, newer exporters listen only on localhost.
@@ -84,9 +82,9 @@ it('serves the metrics that the page names to Prometheus', async () => {
     }
   }
   const instead = { '@opentelemetry/exporter-prometheus': { PrometheusExporter: OnFreePort } };
-  const page = loaderOf(PAGE, instead)('./prometheus') as { meters: MeterProvider; locks: DynamicModule };
+  const page = loaderOf(PAGE, instead)('./prometheus') as LockModuleOptions & { meters: MeterProvider };
   try {
-    const locks = await start([], page.locks);
+    const locks = await start([], page);
     const second = () => locks.run('stock:1', () => 'sold', { waitTime: 0, whenBusy: 'skip' });
     await locks.run('stock:1', () => outsideLocks(second), { waitTime: '1m' });
     const scrape = async () => (await fetch(`http://127.0.0.1:${port}/metrics`)).text();

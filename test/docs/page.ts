@@ -14,8 +14,8 @@ export const PRISMA_FOLDER = join(ROOT, 'test/support/prisma');
 
 const installed = createRequire(__filename);
 
-/** A first line that names the snippet's file, so that other snippets can import it. */
-const FILE_NAME = /^\/\/ ([\w.-]+\.ts)\n/;
+/** A first line that names the snippet's file, so that other snippets can import it. The file is in `src`, unless it names `test`. */
+const FILE_NAME = /^\/\/ ((?:test\/)?[\w.-]+\.ts)\n/;
 
 export interface Snippet {
   /** Where the snippet is in the page, for messages. */

@@ -1,4 +1,4 @@
-import { mkdirSync, symlinkSync, writeFileSync } from 'node:fs';
+import { cpSync, mkdirSync, symlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { runTool } from '../../demo/databases/run-tool';
 import { throwawayFolder } from '../../demo/databases/unprivileged-user';
@@ -15,6 +15,9 @@ const LIBRARY = join(ROOT, 'libs/lock');
 /** A new Nest application with the packed library, into which pages are pasted. It begins with the walk-through's first files. */
 export class PastedApplication extends ThrowawayServer {
   readonly project = join(this.folder, 'shop');
+
+  /** A copy of `src` as Nest's CLI has generated it. */
+  readonly starter = join(this.folder, 'starter');
 
   /** The sections with files that are not pasted yet. */
   readonly sections = sectionsOf(PAGE).filter(({ code }) => code.some((block) => block.startsWith('ts')));
@@ -76,6 +79,7 @@ export class PastedApplication extends ThrowawayServer {
       [...command.split(' '), '--skip-install', '--skip-git'],
       this.folder,
     );
+    cpSync(join(this.project, 'src'), this.starter, { recursive: true });
     this.pasteNext('Lock a route');
   }
 

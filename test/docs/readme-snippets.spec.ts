@@ -12,14 +12,9 @@ const DOCUMENTS = pagesIn(ROOT, 'docs').filter(
 /** These sections show how to use the library. The others say how it works, and how well. */
 const GUIDES = [
   'docs/recipes/webhook.md',
-  ...[
-    'choosing-a-strategy',
-    'cluster-and-sentinel',
-    'fenced-transactions',
-    'recipes/idempotent-orders',
-    'jobs',
-    'limits',
-  ].map(pageOf),
+  ...['cluster-and-sentinel', 'fenced-transactions', 'recipes/idempotent-orders', 'jobs', 'limits'].map(
+    pageOf,
+  ),
   ...['observability', 'own-strategies', 'orms/nestjs-cls', 'testing'].map(pageOf),
 ];
 

@@ -4,34 +4,35 @@ import type { AddressInfo } from 'node:net';
 import { PassThrough, type Readable } from 'node:stream';
 import { text } from 'node:stream/consumers';
 import type { INestApplication, Type } from '@nestjs/common';
-import { WsAdapter } from '@nestjs/platform-ws';
 import { ScheduleModule } from '@nestjs/schedule';
 import { Test, type TestingModule } from '@nestjs/testing';
-import { TypeOrmModule } from '@nestjs/typeorm';
 import { Deployment, type IDeployment } from 'kubernetes-models/apps/v1/Deployment';
-import { LockEvents, LockModule, LockService } from 'nestjs-distributed-lock';
+import { LockEvents, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { LockTestingModule, TestLocks } from 'nestjs-distributed-lock/testing';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { io } from 'socket.io-client';
 import { DataSource } from 'typeorm';
-import { WebSocket } from 'ws';
 import { parse } from 'yaml';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
+import { metadataOf, tablesOf } from './additions';
 import { problemsOf } from './compile-snippets';
 import { blocksOf, loaderOf } from './page';
+import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
 const PAGES = [
-  ...['webhook', 'double-click', 'upload', 'job-alert', 'one-import', 'gateway'],
+  ...['webhook', 'double-click', 'upload', 'one-import', 'gateway'],
   ...['oauth-refresh', 'optional-key'],
 ].map((name) => `docs/recipes/${name}.md`);
-const load = loaderOf(PAGES);
+const ALERT = 'docs/recipes/job-alert.md';
+const load = loaderOf([...PAGES, ALERT, WALK_THROUGH]);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
-const [Payments, Nightly, Imports, Rooms, Tokens, Checkout, Purchases, Prices] = [
-  ...['payments', 'nightly.controller', 'imports.controller', 'rooms.gateway', 'tokens', 'checkout'],
-  ...['purchases.controller', 'prices.controller'],
+const [Payments, Nightly, Imports, Tokens, Checkout, Prices] = [
+  ...['payments', 'nightly.controller', 'imports.controller', 'tokens', 'checkout'],
+  'prices.controller',
 ].map((file) => Object.values(load(`./${file}`))[0] as Type<Methods>);
 const eachChunk = load('./each-chunk')['eachChunk'] as (
   stream: Readable,
@@ -48,29 +49,23 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
   beforeAll(async () => {
     const [redis, postgres] = (servers = [await startRedis(), await sharedPostgres()]);
     while (apps.length < 2) {
-      const module = await Test.createTestingModule({
-        imports: [
-          TypeOrmModule.forRoot({ type: 'postgres', url: postgres.url, synchronize: true }),
-          LockModule.forRoot({
-            defaults: { waitTime: '1m' },
-            ...(strategy === 'typeormLock'
-              ? { strategy: typeormLock({ connectTimeout: '1m' }) }
-              : { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() }),
-          }),
-        ],
-        controllers: [Imports, Purchases, Prices],
-        providers: [Payments, Rooms, Tokens, Checkout],
-      }).compile();
+      const locks =
+        strategy === 'typeormLock'
+          ? { strategy: typeormLock({ connectTimeout: '1m' }) }
+          : { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
+      const module = await Test.createTestingModule(
+        addedToWalkThrough(PAGES, load, postgres.url, locks),
+      ).compile();
       const app = module.createNestApplication();
       app.use((request: IncomingMessage, _response: unknown, next: () => void) => {
         Object.assign(request, { user: { id: request.headers['x-user'] } });
         next();
       });
-      await app.useWebSocketAdapter(new WsAdapter(app)).listen(0, '127.0.0.1');
+      await app.listen(0, '127.0.0.1');
       apps.push(app);
     }
     db = apps[0].get(DataSource);
-    for (const sql of PAGES.flatMap((page) => blocksOf(page, 'sql'))) await db.query(sql);
+    for (const sql of tablesOf(PAGES)) await db.query(sql);
   });
   afterAll(async () => {
     await Promise.all(apps.map((app) => app.close()));
@@ -105,10 +100,10 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
   it('order once per user, however often each clicks', async () => {
     await db.query("INSERT INTO cart_item VALUES (0, 'fig'), (1, 'fig'), (2, 'fig')");
     const answers = await onBoth(12, async (app, click) =>
-      fetch(`${await app.getUrl()}/purchases`, { method: 'POST', headers: { 'x-user': `${click % 3}` } }),
+      fetch(`${await app.getUrl()}/cart/order`, { method: 'POST', headers: { 'x-user': `${click % 3}` } }),
     );
     expect(answers.filter(({ status }) => status === 409)).toHaveLength(9);
-    expect(await db.query('SELECT FROM purchase')).toHaveLength(3);
+    expect(await db.query('SELECT FROM cart_order')).toHaveLength(3);
   });
 
   describe('for an upload', () => {
@@ -163,12 +158,12 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
 
   describe('in a gateway', () => {
     async function join(app: INestApplication, data: object) {
-      const socket = new WebSocket((await app.getUrl()).replace('http', 'ws'));
-      await once(socket, 'open');
-      socket.send(JSON.stringify({ event: 'join', data }));
-      const answer = String((await once(socket, 'message'))[0]);
-      socket.close();
-      return JSON.parse(answer) as { event: string };
+      const socket = io(await app.getUrl(), { forceNew: true, transports: ['websocket'] });
+      const answer = new Promise<{ event: string; data: unknown }>((resolve) =>
+        socket.onAny((event: string, body: unknown) => resolve({ event, data: body })),
+      );
+      socket.emit('join', data);
+      return answer.finally(() => socket.close());
     }
 
     it('seat four of twelve players', async () => {
@@ -238,7 +233,7 @@ describe('the alert for a nightly job', () => {
       LockTestingModule.forTest({ locks, defaults: { ttl: '10m' } }),
       ScheduleModule.forRoot(),
     ];
-    app = await (await Test.createTestingModule({ imports, controllers: [Nightly] }).compile()).init();
+    app = await (await Test.createTestingModule({ ...metadataOf(ALERT, load), imports }).compile()).init();
   };
   const pass = (minutes: number) => jest.advanceTimersByTimeAsync(minutes * 60_000);
   const check = () => app.get(Nightly).check();

@@ -83,7 +83,7 @@ describe('the page about tenants', () => {
       const [app, other] = [await start(), await open(url)];
       for (const name of TENANTS) {
         const create = async () => {
-          await app.get(DataSource).query(`CREATE SCHEMA "${name}" CREATE TABLE invoice (number int)`);
+          await app.get(DataSource).query(blocksOf(PAGE, 'sql')[1].replace('acme', `"${name}"`));
           return other.query<[]>('SELECT 1 FROM pg_namespace WHERE nspname = $1', [name]);
         };
         expect(await app.get(LockService).run('tenants', create, { transaction: true })).toEqual([]);

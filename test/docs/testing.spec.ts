@@ -15,7 +15,9 @@ const NOWHERE = 'redis://127.0.0.1:1';
 @Module({ imports: [LockModule.forRoot({ strategy: redisLock({ url: NOWHERE }) })] })
 class AppModule {}
 
-const load = loaderOf(['docs/testing.md', 'docs/reference/testing.md'], { '../app.module': { AppModule } });
+const load = loaderOf(['docs/testing.md', 'docs/reference/testing.md'], {
+  '../src/app.module': { AppModule },
+});
 
 describe('the page about tests', () => {
   it('shows a setup file that lets a class made with new run', async () => {
@@ -31,7 +33,7 @@ describe('the page about tests', () => {
   });
 
   it('shows how to start a whole application without its Redis', async () => {
-    const { startForTest } = load('./start-for-test') as {
+    const { startForTest } = load('./test/start-for-test') as {
       startForTest(): Promise<{ readonly app: INestApplicationContext; readonly locks: TestLocks }>;
     };
     const { app, locks } = await startForTest();

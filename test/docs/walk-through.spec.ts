@@ -9,6 +9,7 @@ import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { blocksOf, ROOT } from './page';
 import { PAGE, PastedApplication, run, runNode } from './pasted-application';
+import { describePastedPages } from './pasted-pages.cases';
 import { sectionsOf } from './readme-parts';
 
 jest.setTimeout(600_000);
@@ -107,6 +108,8 @@ describe('the walk-through, pasted into one application,', () => {
     expect(app.sections).toEqual([]);
   });
 });
+
+describePastedPages();
 
 describe('a new application', () => {
   const PRODUCTION = 'docs/production.md';

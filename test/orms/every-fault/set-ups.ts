@@ -102,7 +102,7 @@ function typeorm(database: Database): SetUp {
     ...(database !== 'PostgreSQL' && { timeOuts: { enableQueryTimeout: { limit: LIMITS.perQuery } } }),
     name: 'TypeORM',
     pages: ['docs/fenced-transactions.md'],
-    imports: (load) => [load('./accounts')['AccountsModule']],
+    imports: (load) => [load('./database.module')['DatabaseModule']],
     client: (app) => ({
       send: (sql) => app.get(DataSource).query(sql),
       transaction: (work) => app.get(DataSource).transaction((manager) => work((sql) => manager.query(sql))),

@@ -1,0 +1,194 @@
+/**
+ * Each guide and recipe gets a copy of the application that it names, with its files and additions. The copy must compile with the
+ * starter's settings and the packed library, and start. The other tests of this folder call the pages' methods.
+ */
+import { cpSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs';
+import { isBuiltin } from 'node:module';
+import { dirname, join } from 'node:path';
+import { Client } from 'pg';
+import { throwawayFolder } from '../../demo/databases/unprivileged-user';
+import { compileProject } from '../support/compiler';
+import { startPostgres, type PostgresServer } from '../support/servers/postgres-server';
+import { startRedis, type RedisServer } from '../support/servers/redis-server';
+import type { ServerCommand } from '../support/servers/server-process';
+import { ThrowawayServer } from '../support/servers/throwaway-server';
+import { additionsOf, fileOf, tablesOf } from './additions';
+import { pagesIn } from './links';
+import { ROOT, snippetsOf, type Snippet } from './page';
+import { PAGE as WALK_THROUGH, PastedApplication } from './pasted-application';
+
+const GUIDES = [
+  ...['five-rules', 'fenced-transactions', 'jobs', 'leaders', 'events', 'http', 'limits', 'batches'],
+  ...['testing', 'observability', 'dashboard', 'troubleshooting'],
+].map((name) => `docs/${name}.md`);
+const PAGES = [...GUIDES, ...pagesIn(ROOT, 'docs/recipes')].filter((page) => snippetsOf(page).length > 0);
+
+/** What a page can be added to. Each has the files and packages of the one before it. */
+const STAGES = ['starter', 'lock-a-route', 'add-a-typeorm-transaction'];
+
+/** How a page names what it is added to. */
+const BASE = /\[(?:an application with [^\]]+|the walk-through's application)\]\(([^)#]+)#?([^)]*)\)/g;
+
+/** Its page says that it needs a provider of the reader. */
+const LEFT_TO_THE_READER = ['TenantInvoices'];
+
+const read = (page: string) => readFileSync(join(ROOT, page), 'utf8');
+
+/** The stage to which a page is added, and the pages that are pasted there, with the page itself as the last. */
+function planOf(page: string): { stage: number; pages: readonly string[] } {
+  const bases = [...read(page).matchAll(BASE)].map(([, path, anchor]) => {
+    const base = join(dirname(page), path);
+    return base === WALK_THROUGH ? { stage: STAGES.indexOf(anchor), pages: [] } : planOf(base);
+  });
+  return {
+    stage: Math.max(0, ...bases.map(({ stage }) => stage)),
+    pages: [...bases.flatMap(({ pages }) => pages), page],
+  };
+}
+
+/** Without tests, which `testing.spec.ts` runs, and without the files that belong to another ORM's application. */
+function filesOf(page: string): readonly Snippet[] {
+  return snippetsOf(page).filter(({ file = '' }) => !/\.spec\.ts$|^(prisma|drizzle)-/.test(file));
+}
+
+function withAdditions(module: string, pages: readonly string[]): string {
+  const [imports, controllers, providers] = (['imports', 'controllers', 'providers'] as const).map((list) =>
+    pages.flatMap((page) => additionsOf(page)[list]),
+  );
+  const lines = [...imports, ...controllers, ...providers].map(
+    (name) => `import { ${name} } from './${fileOf(name, pages)}.js';\n`,
+  );
+  const LISTS = /imports: \[([^]*?),?\s*\],\s+controllers: \[(.*)\],\s+providers: \[(.*)\]/;
+  const [lists = '', ...before] = LISTS.exec(module) ?? [];
+  const after = Object.entries({ imports, controllers, providers }).map(
+    ([list, added], place) => `${list}: [${[before[place], ...added].filter(Boolean).join()}]`,
+  );
+  expect(lists).not.toBe('');
+  return lines.join('') + module.replace(lists, after.join());
+}
+
+class StartedPage extends ThrowawayServer {
+  constructor(
+    private readonly main: string,
+    private readonly env: Readonly<Record<string, string>>,
+  ) {
+    super(throwawayFolder('page'));
+  }
+
+  protected command(port: number): ServerCommand {
+    const env = { REDIS_URL: undefined, DATABASE_URL: undefined, NODE_OPTIONS: '', PORT: String(port) };
+    return {
+      file: process.execPath,
+      args: [this.main],
+      cwd: this.folder,
+      env: { ...env, ...this.env },
+      ready: /Listening/,
+    };
+  }
+}
+
+export function describePastedPages(): void {
+  describe('a guide or recipe', () => {
+    let app: PastedApplication;
+    let redis: RedisServer;
+    let postgres: PostgresServer;
+
+    beforeAll(async () => {
+      [redis, postgres] = [await startRedis(), await startPostgres()];
+      app = new PastedApplication(redis.url, postgres.url);
+      await app.start();
+      await app.kill();
+      const source = join(app.project, 'src');
+      const stages = [app.starter, join(app.folder, 'with-locks'), source];
+      cpSync(join(source, 'main.ts'), join(app.starter, 'main.ts'));
+      cpSync(source, stages[1], { recursive: true });
+      app.pasteNext('Write unit tests');
+      app.pasteNext('Run a job on one server');
+      app.pasteNext('Add a TypeORM transaction');
+
+      for (const page of PAGES) {
+        const { stage, pages } = planOf(page);
+        const copy = join(app.project, 'pages', page);
+        cpSync(stages[stage], join(copy, 'src'), { recursive: true });
+        mkdirSync(join(copy, 'test'));
+        for (const { file = '', code } of pages.flatMap(filesOf))
+          writeFileSync(join(copy, file.startsWith('test/') ? '' : 'src', file), code, { flag: 'wx' });
+        const module = join(copy, 'src/app.module.ts');
+        writeFileSync(module, withAdditions(readFileSync(module, 'utf8'), pages));
+      }
+      const config = join(app.project, 'tsconfig.pages.json');
+      writeFileSync(
+        config,
+        JSON.stringify({ extends: './tsconfig.json', include: ['pages'], exclude: ['**/*.spec.ts'] }),
+      );
+      compileProject(config);
+    });
+    afterAll(async () => {
+      await app.stop();
+      await Promise.all([redis.stop(), postgres.stop()]);
+    });
+
+    it('has a table name of its own, so that readers can combine pages', () => {
+      const tables = tablesOf(PAGES).flatMap(
+        (sql) => sql.match(/(?<=CREATE TABLE (IF NOT EXISTS )?)[a-z_]+/g) ?? [],
+      );
+      expect(tables).toEqual([...new Set(tables)]);
+    });
+
+    describe.each(PAGES)('%s', (page) => {
+      const { stage, pages } = planOf(page);
+      const code = filesOf(page)
+        .map((snippet) => snippet.code)
+        .join('');
+      const added = Object.values(additionsOf(page)).flat();
+
+      it('says where its classes are registered', () => {
+        const classes = [
+          ...code.matchAll(/^@(?:Injectable|Controller|Module|Processor|WebSocket)[^]*?class (\w+)/gm),
+        ];
+        const listed = code.match(/(?<=(providers|controllers|guards): \[[\w, ]*)\w+/g) ?? [];
+        const known = [...added, ...listed, ...LEFT_TO_THE_READER];
+        expect(classes.map(([, name]) => name).filter((name) => !known.includes(name))).toEqual([]);
+      });
+
+      it('imports only packages that the reader has installed', () => {
+        const manifest = readFileSync(join(app.project, 'package.json'), 'utf8');
+        const ends = ['## Install', '## Write unit tests', '## Leave Redis out'];
+        const text = read(WALK_THROUGH).split(ends[stage])[0] + pages.map(read).join('');
+        const commands = (text.match(/npm i [^`\n]+/g) ?? []).join(' ').split(' ');
+        const imported = code.match(/(?<=from ')(@[\w-]+\/)?\w[\w:-]*/g) ?? [];
+        const isThere = (name: string) =>
+          isBuiltin(name) ||
+          name === 'nestjs-distributed-lock' ||
+          commands.includes(name) ||
+          manifest.includes(`"${name}"`);
+        expect(imported.filter((name) => !isThere(name))).toEqual([]);
+      });
+
+      if (added.length === 0) return;
+
+      it('starts without a warning', async () => {
+        const database = await postgres.createDatabase();
+        const client = new Client(database);
+        await client.connect();
+        await client.query(tablesOf(pages).join('')).finally(() => client.end());
+        const values = { DATABASE_URL: database, REDIS_URL: redis.url, LOCKS_PASSWORD: 'secret' };
+        const named =
+          read(page)
+            .match(/environment variables? [^.]+/g)
+            ?.join() ?? '';
+        const env = Object.fromEntries(Object.entries(values).filter(([name]) => named.includes(name)));
+        const started = new StartedPage(join(app.project, 'dist/pages', page, 'src/main.js'), env);
+        // Only the walk-through's last stage reads this file.
+        writeFileSync(join(started.folder, '.env'), `DATABASE_URL=${database}\nREDIS_URL=${redis.url}\n`);
+        await started.start();
+        try {
+          expect(await (await fetch(`http://127.0.0.1:${started.port}`)).text()).toBe('Hello World!');
+          expect(started.output).not.toMatch(/WARN|ERROR/);
+        } finally {
+          await started.stop();
+        }
+      });
+    });
+  });
+}
