@@ -41,6 +41,7 @@ const GROUPS = {
     'docs/recipes/idempotent-orders',
     'docs/recipes/webhook',
     'docs/recipes/double-click',
+    'docs/recipes/failed-login',
     'docs/recipes/upload',
     'docs/recipes/deadlock-retry',
     'docs/recipes/tenants',

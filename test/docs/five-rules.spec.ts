@@ -2,10 +2,14 @@ import type { Type } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
 import { knex } from 'knex';
 import { createLocks, memoryLock, outsideLocks } from 'nestjs-distributed-lock';
-import { typeormLock } from 'nestjs-distributed-lock/typeorm';
+import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
+import { rowsOf } from '../../libs/lock/src/sql/rows';
 import { eventually } from '../support/eventually';
+import { INJECTED, injectedOn } from '../support/orms/injected-clients';
+import { createStock, startWithOrm } from '../support/orms/orm-application';
 import { sharedPostgres } from '../support/servers/shared-server';
+import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
 import { tablesOf } from './additions';
 import { loaderOf } from './page';
 import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
@@ -52,4 +56,39 @@ it('pays a bill once under parallel calls, as rule 5 shows', async () => {
     await app.close();
     await server.stop();
   }
+});
+
+describe("an injected client inside the method's own transaction, as rule 5 says,", () => {
+  const bench = new LockBench();
+  beforeAll(() => bench.open(anyPostgres));
+  beforeEach(() => createStock(bench));
+  afterAll(() => bench.close());
+
+  const typeorm = () => ({
+    provider: { provide: DataSource, useValue: bench.dataSource },
+    transactions: typeormTransactions,
+    query: (sql: string, manager: unknown = bench.dataSource) => (manager as DataSource).query(sql),
+    transaction: <T>(work: (manager: unknown) => Promise<T>) => bench.dataSource.transaction(work),
+    close: () => Promise.resolve(),
+  });
+
+  it.each(['TypeORM', ...injectedOn(true)] as const)(
+    'sees its write, except in outsideLocks(): %s',
+    async (name) => {
+      const orm = name === 'TypeORM' ? typeorm() : INJECTED[name](bench.server.url);
+      const app = await startWithOrm({ transactions: orm.transactions() }, { providers: [orm.provider] });
+      const read = async () => rowsOf(await orm.query('SELECT quantity FROM "Stock"'))[0]?.['quantity'];
+      const book = () =>
+        orm.transaction(async (tx) => {
+          await orm.query('UPDATE "Stock" SET quantity = quantity + 1', tx);
+          return [await read(), await outsideLocks(read)];
+        });
+      try {
+        expect(await book()).toEqual([0, 0]);
+        expect(await app.locks.run('stock:1', book, { transaction: true })).toEqual([2, 1]);
+      } finally {
+        await app.module.close().then(() => orm.close());
+      }
+    },
+  );
 });

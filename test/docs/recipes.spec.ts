@@ -7,7 +7,7 @@ import type { INestApplication, Type } from '@nestjs/common';
 import { ScheduleModule } from '@nestjs/schedule';
 import { Test, type TestingModule } from '@nestjs/testing';
 import { Deployment, type IDeployment } from 'kubernetes-models/apps/v1/Deployment';
-import { LockEvents, LockService } from 'nestjs-distributed-lock';
+import { LockEvents, LockService, outsideLocks } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { LockTestingModule, TestLocks } from 'nestjs-distributed-lock/testing';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
@@ -24,15 +24,15 @@ import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
 const PAGES = [
   ...['webhook', 'double-click', 'upload', 'one-import', 'gateway'],
-  ...['oauth-refresh', 'optional-key'],
+  ...['oauth-refresh', 'optional-key', 'failed-login'],
 ].map((name) => `docs/recipes/${name}.md`);
 const ALERT = 'docs/recipes/job-alert.md';
 const load = loaderOf([...PAGES, ALERT, WALK_THROUGH]);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
-const [Payments, Nightly, Imports, Tokens, Checkout, Prices] = [
+const [Payments, Nightly, Imports, Tokens, Checkout, Prices, Logins] = [
   ...['payments', 'nightly.controller', 'imports.controller', 'tokens', 'checkout'],
-  'prices.controller',
+  ...['prices.controller', 'logins'],
 ].map((file) => Object.values(load(`./${file}`))[0] as Type<Methods>);
 const eachChunk = load('./each-chunk')['eachChunk'] as (
   stream: Readable,
@@ -104,6 +104,44 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
     );
     expect(answers.filter(({ status }) => status === 409)).toHaveLength(9);
     expect(await db.query('SELECT FROM cart_order')).toHaveLength(3);
+  });
+
+  describe('for a failed login', () => {
+    const logIn = (app: INestApplication, code: string) =>
+      app
+        .get(Logins)
+        .logIn(1, code)
+        .then(
+          () => 'Welcome.',
+          (error: Error) => error.message,
+        );
+    const locked = <T>(work: () => Promise<T>) =>
+      apps[0].get(LockService).run('login:1', work, { transaction: true });
+    const failures = () => db.query<unknown[]>('SELECT failures FROM login ORDER BY id');
+
+    beforeEach(() => db.query("DELETE FROM login; INSERT INTO login VALUES (1, '4711')"));
+
+    it('allow three wrong codes, even if they come together', async () => {
+      expect([await logIn(apps[0], '0'), await logIn(apps[1], '4711')]).toEqual(['Wrong code.', 'Welcome.']);
+      const answers = await onBoth(10, (app) => logIn(app, '0'));
+      expect(answers.filter((answer) => answer === 'Wrong code.')).toHaveLength(3);
+      expect(await logIn(apps[0], '4711')).toBe('Too many attempts.');
+    });
+
+    it('lose the count if the throw ends an outer transaction', async () => {
+      await expect(locked(() => apps[0].get(Logins).logIn(1, '0'))).rejects.toThrow('Wrong code.');
+      expect(await failures()).toEqual([{ failures: 0 }]);
+    });
+
+    it('keep only the write in outsideLocks() after a throw', async () => {
+      const call = locked(async () => {
+        await db.query('UPDATE login SET failures = 1');
+        await outsideLocks(() => db.query("INSERT INTO login VALUES (2, '', 2)"));
+        throw new Error('refused');
+      });
+      await expect(call).rejects.toThrow('refused');
+      expect(await failures()).toEqual([{ failures: 0 }, { failures: 2 }]);
+    });
   });
 
   describe('for an upload', () => {
