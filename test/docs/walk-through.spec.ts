@@ -22,6 +22,8 @@ it('has the install line of the README, and a tarball of the current version', (
   };
   expect(blocksOf(PAGE, 'sh')[0]).toContain(fromGit);
   expect(fromTarball).toContain(`npm i ./nestjs-distributed-lock-${version}.tgz`);
+  const tarballs = readFileSync(join(ROOT, 'docs/production.md'), 'utf8').match(/[\d.]+(?=\.tgz)/g);
+  expect(new Set(tarballs)).toEqual(new Set([version]));
 });
 
 describe('the walk-through, pasted into one application,', () => {
@@ -220,9 +222,12 @@ describe('a new application', () => {
       expect(await post('sales')).toBe('5');
     });
 
-    it('is unhealthy while Redis is down', async () => {
+    it('is unhealthy while Redis is down, and names its address', async () => {
       await redis.stop();
       await untilHealth(503);
+      expect(await (await fetch(`http://127.0.0.1:${app.port}/health`)).text()).toContain(
+        new URL(redis.url).host,
+      );
     });
   });
 });

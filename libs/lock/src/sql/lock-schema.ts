@@ -14,8 +14,10 @@ import type { Statements } from './script.js';
  * - **Version 3** has `distributed_lock_wait` and `distributed_lock_grant`. The caller locks an entity's row between them.
  *   MySQL begins here, with routines of its own.
  * - **Version 4** adds two procedures on MySQL, which save round trips. Processes that know only version 3 work beside them.
- * - **Version 5** adds a successor to one of them, which harms the application's pool when it locks an entity's row.
- * - **Version 6** follows by `addVersion6`. It adds `distributed_lock_try` on PostgreSQL, which only release 0.3.0 calls.
+ * - **Version 5** adds a successor to one of them, which can't lock an entity's row: with mysql2 3.22 and older, that would change
+ *   the collation of the application's pooled connections.
+ * - **Version 6** follows by `addVersion6`. It adds `distributed_lock_try` on PostgreSQL, for all roles that may update the table.
+ *   Only release 0.3.0 calls it.
  *
  * A routine records the version, because ORMs offer to delete a table that they don't know. The recorded version rises only when
  * older processes can't use the schema any more, so it stays 3 in versions 4 to 6.

@@ -1,0 +1,79 @@
+import { getQueueToken } from '@nestjs/bullmq';
+import type { Type } from '@nestjs/common';
+import { Test, type TestingModule } from '@nestjs/testing';
+import type { Queue } from 'bullmq';
+import { LockService } from 'nestjs-distributed-lock';
+import { redisLock } from 'nestjs-distributed-lock/redis';
+import { sqlLock } from 'nestjs-distributed-lock/sql';
+import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { DataSource, Repository } from 'typeorm';
+import { eventually } from '../support/eventually';
+import { startRedis } from '../support/servers/redis-server';
+import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
+import { loaderOf } from './page';
+import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+
+const QUEUES = 'docs/recipes/queues.md';
+const BATCHES = 'docs/batches.md';
+const load = loaderOf([QUEUES, BATCHES, WALK_THROUGH]);
+const environment = { ...process.env };
+
+let redis: SharedServer;
+let postgres: SharedServer;
+const apps: TestingModule[] = [];
+
+const STRATEGIES = {
+  redisLock: () => redisLock({ url: redis.url }),
+  sqlLock: () => sqlLock({ url: postgres.url }),
+  typeormLock: () => typeormLock({ connectTimeout: '1m' }),
+};
+
+beforeEach(async () => {
+  [redis, postgres] = [await startRedis(), await sharedPostgres()];
+  process.env['REDIS_URL'] = redis.url;
+});
+afterEach(async () => {
+  await Promise.all(apps.splice(0).map((app) => app.close()));
+  await Promise.all([redis.stop(), postgres.stop()]);
+  process.env = { ...environment };
+});
+
+/** The servers synchronize their tables one after the other, and then start together. */
+async function start(page: string, count: number, strategy = STRATEGIES.redisLock): Promise<TestingModule> {
+  while (apps.length < count) {
+    const locks = { strategy: strategy(), transactions: typeormTransactions() };
+    apps.push(await Test.createTestingModule(addedToWalkThrough(page, load, postgres.url, locks)).compile());
+  }
+  await Promise.all(apps.map((app) => app.init()));
+  return apps[0];
+}
+
+it.each(Object.entries(STRATEGIES))('seeds once when three servers start, with %s', async (_, strategy) => {
+  const app = await start(QUEUES, 3, strategy);
+  expect(await app.get(DataSource).query('SELECT id FROM stock ORDER BY id')).toEqual([{ id: 1 }, { id: 2 }]);
+});
+
+it('runs a job of BullMQ once the lock of its article is free', async () => {
+  const app = await start(QUEUES, 1);
+  const locks = app.get(LockService);
+  const lease = await locks.acquire('stock:fig');
+  const job = await app.get<Queue>(getQueueToken('orders')).add('pack', { sku: 'fig' });
+  await eventually('the job waits', async () => (await locks.inspect('stock:fig')).waiters.length === 1);
+  await lease.release();
+  await eventually('the job is done', () => job.isCompleted());
+});
+
+it('sells a stock in batches to the buyers of two servers', async () => {
+  const db = (await start(BATCHES, 2)).get(DataSource);
+  await db.query('INSERT INTO stock VALUES (1, 25)');
+  const reads = jest.spyOn(Repository.prototype, 'findOneByOrFail');
+  const FlashSale = load('./flash-sale')['FlashSale'] as Type<{
+    buy(id: number, quantity: number): Promise<string>;
+  }>;
+  const answers = await Promise.all(
+    Array.from({ length: 40 }, (_, buyer) => apps[buyer % 2].get(FlashSale).buy(1, 2)),
+  );
+  expect(answers.filter((answer) => answer === 'sold')).toHaveLength(12);
+  expect(await db.query('SELECT quantity FROM stock')).toEqual([{ quantity: 1 }]);
+  expect(reads.mock.calls.length).toBeLessThan(40);
+});
