@@ -13,7 +13,6 @@ const GROUPS = {
     'docs/production',
   ],
   Guides: [
-    'docs/fenced-transactions',
     'docs/data-layers',
     'docs/jobs',
     'docs/leaders',
@@ -28,6 +27,7 @@ const GROUPS = {
     'docs/troubleshooting',
   ],
   ORMs: [
+    'docs/fenced-transactions',
     'docs/orms/prisma',
     'docs/orms/drizzle',
     'docs/orms/mikro-orm',
@@ -96,7 +96,7 @@ const GROUPS = {
     'docs/own-strategies',
     'ARCHITECTURE',
   ],
-  Adopting: ['docs/comparison', 'docs/benchmarks', 'docs/migrating', 'docs/upgrading', 'docs/previews'],
+  Adopting: ['docs/comparison', 'docs/benchmarks', 'docs/migrating', 'docs/upgrading'],
 };
 
 const PAGES = new URL('../pages/', import.meta.url);
@@ -127,6 +127,8 @@ export default defineConfig({
     outline: [2, 3],
     sidebar: Object.entries(GROUPS).map(([text, pages]) => ({
       text,
+      // The theme unfolds the group of the open page.
+      collapsed: text === 'Start' ? undefined : true,
       items: pages.map((page) =>
         page === 'README'
           ? { text: 'Overview', link: '/' }
