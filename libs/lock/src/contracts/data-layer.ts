@@ -141,7 +141,9 @@ export interface QueryGate<Tx> {
    *
    * @param inside - sends the query in the transaction, with the text that it gets. For {@link Effects}, that text is empty. If a
    *   client keeps state per handle, it sends the query through `newest`, where that is given: the handle of the newest savepoint.
-   * @param outside - sends it after the end of the transaction: through `readOnly` if that is given, else through the pool
+   *   The text may differ from the application's, because the library rewrites some queries.
+   * @param outside - sends the original query after the end of the transaction, so never through its handle: through `readOnly` if that
+   *   is given, else through the pool. After a rollback, `readOnly` is a read-only transaction, which keeps the query from writing.
    */
   query<T>(
     statement: Statement,

@@ -84,6 +84,7 @@ function isStuck(lane: Lane): boolean {
   if (lane.isLed === true) return false;
   if (holders.length === 0 || holders.some(({ label }) => label === HELD_AT_LEAST)) return false;
   // Where the store doesn't know since when, the lock is held for as long as calls wait for it or are refused, and none gets it.
+  // Skipped jobs don't count as refused.
   const unchanged = Math.max(refusedFor, rate > 0 ? 0 : longestWait(waiters));
   const held = Math.min(...holders.map((holder) => holder.held ?? unchanged));
   return held > MIN_STUCK && held > STUCK_FACTOR * usualHold;

@@ -41,6 +41,9 @@ export interface LeaseAnswer {
  * Each operation must be atomic, and may arrive late or twice. An operation that can't reach the store rejects with any
  * error. A `LockConfigurationError` ends a wait at once.
  *
+ * If an operation throws, or doesn't answer within `timeout`, the call gets a `LockUnavailableError`. A `LockError` is passed on
+ * unchanged. Only `renew` may throw a `LockLostError`. If `take` times out, the strategy calls `release` as a precaution.
+ *
  * @publicApi
  */
 export interface LeaseStore {

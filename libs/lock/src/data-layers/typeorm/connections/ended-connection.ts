@@ -18,7 +18,8 @@ export class EndedConnection {
     source: DataSourceRecord,
     private readonly onRelease: () => void,
   ) {
-    // Ended instead of returned, because a hook may not have reset it yet.
+    // Ended instead of returned, because a hook may not have reset it yet. That happens at once if locked calls fill the pool, and
+    // otherwise after the pool has stood still for a few seconds.
     call.giveUp = () => {
       if (this.loans > 0) return;
       source.warnOnce(GIVEN_UP);

@@ -19,6 +19,10 @@
  * | Events that no subscriber has taken are for a wrapper of `release()`, or for the owner of the original list | 0.4.0: events that are published at the release, or by the request | events that lie deeper in `data` are lost |
  * | A late wrapper of `createQueryRunner()` may get joined runners, unless it wraps a step of a connection's life (`late-wrappers.ts`) | 0.3.0: a wrapper that gives each runner another tenant | a runner for a second tenant has the call's |
  *
+ * A subscriber with `beforeTransactionCommit` mentions the depth if its class contains `transactionDepth`, or if the hook's source,
+ * including comments, contains `depth`, `outermost`, `nested` or `topLevel`. A minifier or decorator can change that. The `data` also stays
+ * shared inside the application's own transaction, if subscribers stored a value at its start and ran SQL that the library can't undo.
+ *
  * The first five guesses decide about sharing, in `RunnerGuesses.makeOwnData`: read that first. `warnings.ts` tells of the faults that
  * remain. Change a guess, or add one, only for a program from a user or from public code.
  */

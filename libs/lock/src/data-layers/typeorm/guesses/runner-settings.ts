@@ -6,7 +6,7 @@
  * - The end of the runner's savepoint puts the call's values back.
  * - The runner gets its own values again for each later query, such as that of a rollback hook, and for its next transaction.
  *
- * Each step runs while the runner has the connection, so that no other query comes between.
+ * Each step runs while the runner has the connection, so that no other query comes between. Together they cost at least four statements.
  */
 import { isDeepStrictEqual, promisify } from 'node:util';
 import {

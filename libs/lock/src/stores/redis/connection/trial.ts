@@ -89,6 +89,7 @@ export async function tryServer(
     );
   }
   // Behind one endpoint with several shards, a script reaches the sharded channels of its own shard only.
+  // So the lock falls back to ordinary Pub/Sub, and warns if that loses messages too.
   if (!handOff.isLost || settings.inbox === undefined) return { sharded, missing, doubts };
   const plain = sharded ? await tryHandOff(sockets, false, keys, channel) : handOff;
   const isBetter = !plain.isLost && !plain.isChannelRefused && plain.refused.length === 0;
