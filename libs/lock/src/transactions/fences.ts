@@ -67,8 +67,6 @@ export function joinFenced<T>(
  * Asks the stores whether the running call still holds these locks, because a purge may have deleted the rows of later holders.
  * If a lock is still held after its fence is written, no later holder has written, and each will wait for this transaction.
  *
- * It runs if over 30 seconds have passed before the method starts, and on every call if the tokens are not timestamps in microseconds.
- *
  * @throws {LockLostError} a lock has expired, though this process has not noticed.
  */
 async function confirmFences(fences: readonly TransactionFence[]): Promise<void> {

@@ -30,7 +30,10 @@ export interface ChangedRow {
   readonly twin: object;
 }
 
-/** PostgreSQL turns a list of composite keys into nested conditions, and 10,000 exceed its stack. */
+/**
+ * A refresh takes one query per this many rows of each entity class, and one per loaded to-many relation. PostgreSQL turns a list of
+ * composite keys into nested conditions, and 10,000 exceed its stack.
+ */
 const MAX_KEYS_PER_QUERY = 1_000;
 
 export function chunksOf<T>(items: readonly T[]): T[][] {
