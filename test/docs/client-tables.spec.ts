@@ -1,12 +1,11 @@
 /** The models that the pages of Prisma and Drizzle show for the library's tables. */
-import { getTableConfig, type PgTable } from 'drizzle-orm/pg-core';
 import { createLocks } from 'nestjs-distributed-lock';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { LOCK_COLUMNS } from '../../libs/lock/src/sql/lock-table';
 import { PostgresJobTable } from '../../libs/lock/src/sql/postgres/postgres-job-table';
 import { PostgresLeaseTable } from '../../libs/lock/src/sql/postgres/postgres-lease-table';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
-import { blocksOf, loaderOf } from './page';
+import { drizzleTablesOf, prismaTablesOf } from './model-tables';
 
 const REFERENCE = 'docs/reference/prisma-drizzle.md';
 
@@ -20,52 +19,14 @@ const TABLES = {
   distributed_lock_job: columnsIn(new PostgresJobTable().create()),
 };
 
-const column = (name: string, type: string, isRequired: boolean, isKey: boolean, value?: string) =>
-  [
-    name,
-    type,
-    isRequired && 'NOT NULL',
-    isKey && 'PRIMARY KEY',
-    value && `DEFAULT ${value.replaceAll('"', "'")}`,
-  ]
-    .filter(Boolean)
-    .join(' ');
+const STOCK = [expect.stringMatching(/^id int/), expect.stringMatching(/^quantity int/)] as unknown;
 
 it('shows all tables for Drizzle', () => {
-  const page = loaderOf(['docs/orms/drizzle.md', REFERENCE]);
-  const shown = Object.values({ ...page('./lock-table.schema'), ...page('./sql-lock.schema') }).map(
-    (table) => {
-      const { name, columns } = getTableConfig(table as PgTable);
-      return [
-        name,
-        columns.map((each) =>
-          column(each.name, each.getSQLType(), each.notNull, each.primary, JSON.stringify(each.default)),
-        ),
-      ];
-    },
-  );
-  expect(Object.fromEntries(shown)).toEqual(TABLES);
+  expect(drizzleTablesOf(['docs/orms/drizzle.md', REFERENCE])).toEqual({ ...TABLES, stock: STOCK });
 });
 
 it('shows all tables for Prisma', () => {
-  const shown = [
-    ...['docs/orms/prisma.md', REFERENCE]
-      .flatMap((page) => blocksOf(page, 'prisma'))
-      .join('')
-      .matchAll(/\{(.*?)@@map\("(\w+)"\)/gs),
-  ].map(([, fields, table]) => [
-    table,
-    [...fields.matchAll(/^ {2}(\w+) +(\S+)(.*)/gm)].map(([, name, type, rest]) =>
-      column(
-        name,
-        (/@db\.(\S+)/.exec(rest)?.[1] ?? type).toLowerCase(),
-        !type.endsWith('?'),
-        rest.includes('@id'),
-        /@default\((.*?)\)/.exec(rest)?.[1],
-      ),
-    ),
-  ]);
-  expect(Object.fromEntries(shown)).toEqual(TABLES);
+  expect(prismaTablesOf(['docs/orms/prisma.md', REFERENCE])).toEqual({ ...TABLES, Stock: STOCK });
 });
 
 describeOnDatabases('the table from such a model', (bench) => {

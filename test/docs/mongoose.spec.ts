@@ -17,8 +17,10 @@ import { eventually } from '../support/eventually';
 import { DRIVER_OPTIONS, type MongodbServer, startMongodb } from '../support/servers/mongodb-server';
 import { type RedisServer, startRedis } from '../support/servers/redis-server';
 import { TcpProxy } from '../support/tcp-proxy';
+import { metadataOf } from './additions';
 import { loaderOf } from './page';
 
+const PAGE = 'docs/orms/mongoose.md';
 const BUYERS = 20;
 const ITEMS = 5;
 
@@ -281,10 +283,11 @@ async function startShop(mongodbUrl: string, redisUrl: string): Promise<Shop> {
     forRoot: (url: string) => MongooseModule.forRoot(url, DRIVER_OPTIONS),
     forFeature: MongooseModule.forFeature.bind(MongooseModule),
   };
-  const load = loaderOf('docs/orms/mongoose.md', {
+  const load = loaderOf(PAGE, {
     '@nestjs/mongoose': { ...nestMongoose, MongooseModule: inJest },
   });
-  const app = await NestFactory.createApplicationContext(load('./products.module').ProductsModule as Type, {
+  const module = { module: class {}, ...metadataOf(PAGE, load) };
+  const app = await NestFactory.createApplicationContext(module, {
     logger: false,
     abortOnError: false,
   });

@@ -1,12 +1,49 @@
-import { MikroORM } from '@mikro-orm/core';
-import { ConflictException, type Type } from '@nestjs/common';
+import { readdirSync, readFileSync } from 'node:fs';
+import { join } from 'node:path';
+import { MikroORM, type Options } from '@mikro-orm/core';
+import { ConflictException, type ModuleMetadata, type Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { dataLayerTransactions, type DataLayer } from 'nestjs-distributed-lock';
 import { describeDataLayer } from 'nestjs-distributed-lock/testing';
 import { lockTableMigration, type SequelizeMigration } from 'nestjs-distributed-lock/sequelize';
-import { mikroOrmOptions, openSequelize } from '../support/orms/orms';
+import { openSequelize } from '../support/orms/orms';
 import { sharedPostgres, sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { blocksOf, loaderOf, snippetsOf } from './page';
+import { fileOf, metadataOf, tablesOf } from './additions';
+import { blocksOf, loaderOf, ROOT, snippetsOf } from './page';
+
+describe.each(readdirSync(join(ROOT, 'docs/orms')))('the page %s', (name) => {
+  const page = `docs/orms/${name}`;
+  const read = (path: string) => readFileSync(join(ROOT, path), 'utf8');
+  const builtOn = /^First \[.*?\]\((.*?)\)/m.exec(read(page))?.[1];
+  const text = (read(page) + (builtOn ? read(`docs/orms/${builtOn}`) : '')).replaceAll(/^```[^]*?^```/gm, '');
+  const code = snippetsOf(page)
+    .map((snippet) => snippet.code)
+    .join('');
+  const found = (pattern: RegExp, within: string) => [...within.matchAll(pattern)].map(([, match]) => match);
+
+  it('names the environment variables that its code reads', () => {
+    expect(found(/process\.env\['(\w+)'\]/g, code).filter((each) => !text.includes(`\`${each}\``))).toEqual(
+      [],
+    );
+  });
+
+  it('installs the packages that its code imports', () => {
+    const installed = found(/npm i ([^`\n]+)/g, text).flatMap((list) =>
+      list.replaceAll(/@\d+/g, '').split(' '),
+    );
+    const imported = found(/from '((?:@[\w-]+\/)?\w[\w-]*)/g, code);
+    // `pg` has no types of its own.
+    const types =
+      /from '(pg|drizzle-orm\/node-postgres)'/.test(code) && /\.on\(/.test(code) ? ['@types/pg'] : [];
+    // The page of nestjs-cls leaves the clients to their own pages.
+    const given = [
+      '@nestjs/common',
+      'nestjs-distributed-lock',
+      ...(name === 'nestjs-cls.md' ? ['drizzle-orm'] : []),
+    ];
+    expect([...imported, ...types].filter((each) => ![...given, ...installed].includes(each))).toEqual([]);
+  });
+});
 
 describe('the pages of data layers', () => {
   let postgres: SharedServer;
@@ -22,46 +59,53 @@ describe('the pages of data layers', () => {
     await Promise.all([postgres.stop(), redis.stop()]);
   });
 
-  /** Each creates the lock table as its page says. */
-  const MIGRATIONS = {
-    'docs/orms/mikro-orm.md': async () => {
-      const orm = await MikroORM.init(mikroOrmOptions(postgres.url));
-      await orm.schema.updateSchema().finally(() => orm.close());
-    },
-    'docs/own-data-layer.md': async () => {
-      const sequelize = openSequelize(postgres.url);
-      await lockTableMigration.up(sequelize).finally(() => sequelize.close());
-    },
-    'docs/orms/sequelize.md': async () => {
-      const file = { exports: undefined as unknown as SequelizeMigration };
-      // eslint-disable-next-line @typescript-eslint/no-implied-eval -- the code is a page of ours
-      const run = new Function('module', 'require', blocksOf('docs/orms/sequelize.md', 'js').join('')) as (
-        ...scope: unknown[]
-      ) => void;
-      run(file, require);
-      const sequelize = openSequelize(postgres.url);
-      await file.exports.up(sequelize.getQueryInterface()).finally(() => sequelize.close());
-    },
-  };
-
-  it.each(Object.entries(MIGRATIONS))('%s sells five items to twelve buyers', async (page, migrate) => {
-    await migrate();
-    const database = openSequelize(postgres.url);
-    await database.query(
-      'CREATE TABLE stock (id int PRIMARY KEY, quantity int NOT NULL); INSERT INTO stock VALUES (4601, 5)',
-    );
+  it('sells five items to twelve buyers with MikroORM', async () => {
+    const page = 'docs/orms/mikro-orm.md';
     const load = loaderOf(page);
-    const fileOf = (kind: string) =>
-      `./${snippetsOf(page)
-        .find(({ file }) => file?.includes(kind))
-        ?.file?.replace('.ts', '')}`;
-    const app = await NestFactory.createApplicationContext(load(fileOf('module'))['StockModule'] as Type, {
-      logger: false,
-      abortOnError: false,
-    });
+    // MikroORM's CLI is not installed. Its first migration has the same statements.
+    const orm = await MikroORM.init(load('./mikro-orm.config')['default'] as Options);
+    await orm.schema.updateSchema().finally(() => orm.close());
+    await expectToSellOut(page, load, metadataOf(page, load), tablesOf(page));
+  });
+
+  it('sells five items to twelve buyers with Sequelize', async () => {
+    const page = 'docs/orms/sequelize.md';
+    const [migration = ''] = blocksOf(page, 'js');
+    // In a new Nest application, a `.js` file is an ES module.
+    expect(migration).toMatch(/^\/\/ migrations\/\S+\.cjs\n/);
+    const file = { exports: undefined as unknown as SequelizeMigration };
+    // eslint-disable-next-line @typescript-eslint/no-implied-eval -- the code is a page of ours
+    const run = new Function('module', 'require', migration) as (...scope: unknown[]) => void;
+    run(file, require);
+    const sequelize = openSequelize(postgres.url);
+    await file.exports.up(sequelize.getQueryInterface()).finally(() => sequelize.close());
+    const load = loaderOf(page);
+    await expectToSellOut(page, load, metadataOf(page, load), tablesOf(page));
+  });
+
+  it('sells five items to twelve buyers with your own data layer', async () => {
+    const page = 'docs/own-data-layer.md';
+    const sequelize = openSequelize(postgres.url);
+    await lockTableMigration.up(sequelize).finally(() => sequelize.close());
+    const load = loaderOf(page);
+    await expectToSellOut(page, load, { imports: [load('./pg-stock.module')['StockModule'] as Type] }, [
+      'CREATE TABLE stock (id int PRIMARY KEY, quantity int NOT NULL)',
+    ]);
+  });
+
+  async function expectToSellOut(
+    page: string,
+    load: ReturnType<typeof loaderOf>,
+    metadata: ModuleMetadata,
+    tables: readonly string[],
+  ) {
+    const database = openSequelize(postgres.url);
+    await database.query([...tables, 'INSERT INTO stock VALUES (4601, 5)'].join(';'));
+    const module = { module: class {}, ...metadata };
+    const app = await NestFactory.createApplicationContext(module, { logger: false, abortOnError: false });
     try {
       const stocks = app.get(
-        load(fileOf(page.includes('own') ? 'module' : 'service'))['StockService'] as Type<{
+        load(`./${fileOf('StockService', page)}`)['StockService'] as Type<{
           decrease(id: number): Promise<void>;
         }>,
       );
@@ -72,7 +116,7 @@ describe('the pages of data layers', () => {
     } finally {
       await app.close().then(() => database.close());
     }
-  });
+  }
 });
 
 describe('the example of a data layer', () => {

@@ -1,19 +1,20 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { Injectable, type Type } from '@nestjs/common';
+import { Injectable, type ModuleMetadata, type Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { Transactional, TransactionHost } from '@nestjs-cls/transactional';
 import { TransactionalAdapterDrizzleOrm } from '@nestjs-cls/transactional-adapter-drizzle-orm';
 import { DistributedLock } from 'nestjs-distributed-lock';
+import { sql } from 'drizzle-orm';
 import * as postgresJs from 'drizzle-orm/postgres-js';
 import type { PostgresJsDatabase } from 'drizzle-orm/postgres-js';
 import { Client } from 'pg';
-import { lockTableIn } from '../../libs/lock/src/sql/lock-table';
-import { POSTGRES } from '../../libs/lock/src/sql/postgres/postgres';
-import { POSTGRES_SCHEMA } from '../../libs/lock/src/sql/postgres/postgres-schema';
-import { DATA_LAYERS } from '../support/cls/data-layers';
+import { runCommand } from '../../libs/lock/src/cli/command';
+import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { sharedPostgres, sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { blocksOf, loaderOf, PRISMA_FOLDER } from './page';
+import { metadataOf, tablesOf } from './additions';
+import { drizzleTablesOf, prismaTablesOf, statementsOf } from './model-tables';
+import { blocksOf, loaderOf, PRISMA_FOLDER, ROOT } from './page';
 
 /** The page tells users of this driver to leave out the listener. */
 const ON_POSTGRES_JS = {
@@ -26,16 +27,50 @@ const ON_POSTGRES_JS = {
   },
 };
 
-/** `client` names the page. A client with a layer of its own has its adapter on the common page. */
-const SET_UPS = [
-  { name: 'Prisma', client: 'Prisma', hasLayer: true, instead: {} },
-  { name: 'Drizzle on node-postgres', client: 'Drizzle', hasLayer: true, instead: {} },
-  { name: 'Drizzle on postgres.js', client: 'Drizzle', hasLayer: true, instead: ON_POSTGRES_JS },
-  { name: 'Knex', client: 'Knex', hasLayer: false, instead: {} },
-  { name: 'Kysely', client: 'Kysely', hasLayer: false, instead: {} },
+const COMMON_PAGE = 'docs/orms/nestjs-cls.md';
+
+const pageOf = (name: string) => `docs/orms/${name}.md`;
+
+/** `name` names the page. These clients have a layer of their own, and their adapter on the common page. */
+const WITH_LAYER = [
+  { title: 'Prisma', name: 'prisma', instead: {} },
+  { title: 'Drizzle on node-postgres', name: 'drizzle', instead: {} },
+  { title: 'Drizzle on postgres.js', name: 'drizzle', instead: ON_POSTGRES_JS },
 ] as const;
 
-const COMMON_PAGE = 'docs/orms/nestjs-cls.md';
+/** Reads the quantity, and then writes one more. */
+const COUNT = {
+  async prisma(tx: unknown) {
+    const { stock } = tx as PrismaClient;
+    const { quantity } = await stock.findUniqueOrThrow({ where: { id: 1 } });
+    await stock.update({ where: { id: 1 }, data: { quantity: quantity + 1 } });
+  },
+  async drizzle(tx: unknown) {
+    const db = tx as PostgresJsDatabase;
+    const [{ quantity }] = await db.select({ quantity: sql<number>`quantity` }).from(sql`stock`);
+    await db.execute(sql`UPDATE stock SET quantity = ${quantity + 1}`);
+  },
+};
+
+/** The SQL that the common page's command prints. */
+async function lockTableByCommand(): Promise<string> {
+  const command = /`npx nestjs-distributed-lock (.*?) \| psql/.exec(
+    readFileSync(join(ROOT, COMMON_PAGE), 'utf8'),
+  );
+  let script = '';
+  const print = (text: string) => void (script += text);
+  expect(
+    await runCommand(command?.[1].split(' ') ?? [], { environment: {}, version: '', print, say: print }),
+  ).toBe(0);
+  return script;
+}
+
+/** The statements that create a client's tables, as its page says. */
+async function schemaOf(name: string): Promise<readonly string[]> {
+  if (name === 'prisma') return statementsOf(prismaTablesOf([pageOf(name)]));
+  if (name === 'drizzle') return statementsOf(drizzleTablesOf([pageOf(name)]));
+  return [await lockTableByCommand(), ...tablesOf(pageOf(name))];
+}
 
 type Page = ReturnType<typeof loaderOf>;
 
@@ -52,6 +87,7 @@ const environment = { ...process.env };
 describe('the guide', () => {
   let servers: readonly SharedServer[];
   let database: Client;
+  let table: string;
 
   beforeAll(async () => {
     const [redis, postgres] = await Promise.all([sharedRedis(), sharedPostgres()]);
@@ -60,56 +96,79 @@ describe('the guide', () => {
     process.env['DATABASE_URL'] = postgres.url;
     database = new Client({ connectionString: postgres.url });
     await database.connect();
-    const lockTable = POSTGRES_SCHEMA.install(lockTableIn(POSTGRES)).join(';');
-    await database.query(`${lockTable}; CREATE TABLE "Stock" (id integer PRIMARY KEY, quantity integer)`);
-    // Prisma's table has the name of its model. The other pages call it `stock`.
-    await database.query('CREATE VIEW stock AS SELECT * FROM "Stock"');
   });
-  beforeEach(() => database.query('DELETE FROM "Stock"; INSERT INTO "Stock" VALUES (1, 3)'));
   afterAll(async () => {
     process.env = environment;
     await database.end();
     await Promise.all(servers.map((server) => server.stop()));
   });
 
+  /** Empties the database, and creates the tables of a page, with three items. */
+  async function createTables(name: string): Promise<void> {
+    // Prisma's table has the name of its model.
+    table = name === 'prisma' ? '"Stock"' : 'stock';
+    await database.query('DROP SCHEMA public CASCADE; CREATE SCHEMA public');
+    for (const statement of await schemaOf(name)) await database.query(statement);
+    await database.query(`INSERT INTO ${table} VALUES (1, 3)`);
+  }
+
   async function quantities(): Promise<readonly number[]> {
-    const { rows } = await database.query<{ quantity: number }>('SELECT quantity FROM stock');
+    const { rows } = await database.query<{ quantity: number }>(`SELECT quantity FROM ${table}`);
     return rows.map(({ quantity }) => quantity);
   }
 
-  describe.each(SET_UPS)('with $name', ({ client, hasLayer, instead }) => {
-    const name = client.toLowerCase();
-    const page = loaderOf(`docs/orms/${name}.md`, instead);
+  async function expectToSellOut(stock: Stock): Promise<void> {
+    const sales = await Promise.allSettled(Array.from({ length: 5 }, () => stock.decrease(1)));
+    const refused = sales.flatMap((sale) => (sale.status === 'rejected' ? [String(sale.reason)] : []));
+    expect(refused).toEqual(['ConflictException: Sold out', 'ConflictException: Sold out']);
+    expect(await quantities()).toEqual([0]);
+  }
 
-    it('loses no update of concurrent calls', async () => {
-      const layer = DATA_LAYERS[client](process.env['DATABASE_URL'] ?? '');
+  describe.each(WITH_LAYER)('with $title', ({ name, instead }) => {
+    const page = loaderOf(pageOf(name), instead);
+
+    beforeEach(() => createTables(name));
+
+    it('sells no more than there is', async () => {
+      const module = { module: class {}, ...metadataOf(pageOf(name), page) };
+      const app = await NestFactory.createApplicationContext(module, {
+        logger: ['error'],
+        abortOnError: false,
+      });
+      try {
+        await expectToSellOut(app.get(serviceOf(page, name)));
+      } finally {
+        await app.close();
+        if (name === 'drizzle') await app.get<Closable>('DRIZZLE').$client?.end();
+      }
+    });
+
+    it('loses no update of concurrent calls through nestjs-cls', async () => {
       @Injectable()
       class Shop {
         constructor(readonly txHost: TransactionHost) {}
 
         @DistributedLock('stock:1', { transaction: true, waitTime: 120_000 })
         async count(): Promise<void> {
-          await layer.count(this.txHost.tx);
+          await COUNT[name](this.txHost.tx);
         }
       }
       await withApplication(setUpOf(page, name), Shop, (shop) =>
         Promise.all(Array.from({ length: 20 }, () => shop.count())),
-      ).finally(() => layer.close());
+      );
       expect(await quantities()).toEqual([23]);
     });
+  });
 
-    it('sells no more than there is', async () => {
-      const { StockService } = page(`./${client.toLowerCase()}-stock.service`) as {
-        StockService: Type<Stock>;
-      };
-      const sell = (stock: Stock) => Promise.allSettled(Array.from({ length: 5 }, () => stock.decrease(1)));
-      const sales = await (hasLayer
-        ? withLayer(page, name, StockService, sell)
-        : withApplication(setUpOf(page, name), StockService, sell));
-      const refused = sales.flatMap((sale) => (sale.status === 'rejected' ? [String(sale.reason)] : []));
-      expect(refused).toEqual(['ConflictException: Sold out', 'ConflictException: Sold out']);
-      expect(await quantities()).toEqual([0]);
-    });
+  it.each(['knex', 'kysely'])('sells no more than there is with %s', async (name) => {
+    await createTables(name);
+    const page = loaderOf(pageOf(name));
+    await withApplication(
+      setUpOf(page, name),
+      serviceOf(page, name),
+      expectToSellOut,
+      metadataOf(pageOf(name), page),
+    );
   });
 
   describe('on postgres.js', () => {
@@ -131,6 +190,8 @@ describe('the guide', () => {
     }
     const setUp = setUpOf(loaderOf('docs/orms/drizzle.md', ON_POSTGRES_JS), 'drizzle');
 
+    beforeEach(() => createTables('drizzle'));
+
     it('commits a plain @Transactional()', async () => {
       await withApplication(setUp, Shop, (shop) => shop.restock());
       expect(await quantities()).toEqual([10]);
@@ -146,9 +207,13 @@ describe('the guide', () => {
     });
   });
 
-  it('shows the model that the tests use', () => {
-    const [model = ''] = blocksOf('docs/orms/prisma.md', 'prisma');
-    expect(readFileSync(join(PRISMA_FOLDER, 'schema.prisma'), 'utf8')).toContain(model);
+  it('shows the models that the tests use', () => {
+    const schema = readFileSync(join(PRISMA_FOLDER, 'schema.prisma'), 'utf8');
+    expect(schema).toContain(
+      blocksOf(pageOf('prisma'), 'prisma')
+        .join('\n')
+        .replace(/^\/\/.*\n/, ''),
+    );
   });
 });
 
@@ -163,36 +228,23 @@ interface Closable {
   readonly $client?: { end(): Promise<void> };
 }
 
-/** Runs `work` in an application that has only what the client's own page shows. */
-async function withLayer<Result>(
-  page: Page,
-  name: string,
-  service: Type<Stock>,
-  work: (stock: Stock) => Promise<Result>,
-) {
-  const imports = [page(`./${name}.module`)['DatabaseModule'], page(`./${name}-locks`)['locks']] as Type[];
-  const module = { module: class {}, imports, providers: [service] };
-  const app = await NestFactory.createApplicationContext(module, { logger: ['error'], abortOnError: false });
-  try {
-    return await work(app.get(service));
-  } finally {
-    await app.close();
-    if (name === 'drizzle') await app.get<Closable>('DRIZZLE').$client?.end();
-  }
+function serviceOf(page: Page, name: string) {
+  return page(`./${name}-stock.service`)['StockService'] as Type<Stock>;
 }
 
-/** Runs `work` in an application with the common page's `locks.module.ts`, which imports `setUp`. */
+/**
+ * Runs `work` in an application with the common page's `locks.module.ts`, which imports `setUp`.
+ *
+ * @param own - what the client's page adds; by default, a service that the reader writes
+ */
 async function withApplication<Service, Result>(
   setUp: Readonly<Record<string, unknown>>,
   service: Type<Service>,
   work: (service: Service) => Promise<Result>,
+  own: ModuleMetadata = { providers: [service] },
 ): Promise<Result> {
-  const page = loaderOf(COMMON_PAGE, { './knex.module': setUp });
-  const module = {
-    module: class {},
-    imports: [page('./locks.module')['LocksModule'] as Type],
-    providers: [service],
-  };
+  const { imports } = metadataOf(COMMON_PAGE, loaderOf(COMMON_PAGE, { './knex.module': setUp }));
+  const module = { module: class {}, ...own, imports: [...imports, ...(own.imports ?? [])] };
   const app = await NestFactory.createApplicationContext(module, { logger: ['error'], abortOnError: false });
   const client = app.get(TransactionHost).tx as Closable;
   try {

@@ -9,7 +9,6 @@ export async function generatePrismaClient(folder: string, version: string): Pro
   const schema = [
     'generator client {\nprovider = "prisma-client-js"\nengineType = "client"\n}',
     `datasource db {\nprovider = "postgresql"\n${url}\n}`,
-    'model Stock {\nid Int @id\nquantity Int\n}',
     ...['docs/orms/prisma.md', 'docs/reference/prisma-drizzle.md'].flatMap((page) =>
       blocksOf(page, 'prisma'),
     ),
