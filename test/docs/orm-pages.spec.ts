@@ -1,7 +1,7 @@
 import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { MikroORM, type Options } from '@mikro-orm/core';
-import { ConflictException, type ModuleMetadata, type Type } from '@nestjs/common';
+import { ConflictException, type Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { dataLayerTransactions, type DataLayer } from 'nestjs-distributed-lock';
 import { describeDataLayer } from 'nestjs-distributed-lock/testing';
@@ -65,7 +65,7 @@ describe('the pages of data layers', () => {
     // MikroORM's CLI is not installed. Its first migration has the same statements.
     const orm = await MikroORM.init(load('./mikro-orm.config')['default'] as Options);
     await orm.schema.updateSchema().finally(() => orm.close());
-    await expectToSellOut(page, load, metadataOf(page, load), tablesOf(page));
+    await expectToSellOut(page, load);
   });
 
   it('sells five items to twelve buyers with Sequelize', async () => {
@@ -80,7 +80,7 @@ describe('the pages of data layers', () => {
     const sequelize = openSequelize(postgres.url);
     await file.exports.up(sequelize.getQueryInterface()).finally(() => sequelize.close());
     const load = loaderOf(page);
-    await expectToSellOut(page, load, metadataOf(page, load), tablesOf(page));
+    await expectToSellOut(page, load);
   });
 
   it('sells five items to twelve buyers with your own data layer', async () => {
@@ -88,20 +88,13 @@ describe('the pages of data layers', () => {
     const sequelize = openSequelize(postgres.url);
     await lockTableMigration.up(sequelize).finally(() => sequelize.close());
     const load = loaderOf(page);
-    await expectToSellOut(page, load, { imports: [load('./pg-stock.module')['StockModule'] as Type] }, [
-      'CREATE TABLE stock (id int PRIMARY KEY, quantity int NOT NULL)',
-    ]);
+    await expectToSellOut(page, load);
   });
 
-  async function expectToSellOut(
-    page: string,
-    load: ReturnType<typeof loaderOf>,
-    metadata: ModuleMetadata,
-    tables: readonly string[],
-  ) {
+  async function expectToSellOut(page: string, load: ReturnType<typeof loaderOf>) {
     const database = openSequelize(postgres.url);
-    await database.query([...tables, 'INSERT INTO stock VALUES (4601, 5)'].join(';'));
-    const module = { module: class {}, ...metadata };
+    await database.query([...tablesOf(page), 'INSERT INTO stock VALUES (4601, 5)'].join(';'));
+    const module = { module: class {}, ...metadataOf(page, load) };
     const app = await NestFactory.createApplicationContext(module, { logger: false, abortOnError: false });
     try {
       const stocks = app.get(

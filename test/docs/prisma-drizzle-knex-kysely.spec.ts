@@ -14,7 +14,7 @@ import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { sharedPostgres, sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { metadataOf, tablesOf } from './additions';
 import { drizzleTablesOf, prismaTablesOf, statementsOf } from './model-tables';
-import { blocksOf, loaderOf, PRISMA_FOLDER, ROOT } from './page';
+import { blocksOf, loaderOf, PRISMA_FOLDER } from './page';
 
 /** The page tells users of this driver to leave out the listener. */
 const ON_POSTGRES_JS = {
@@ -52,11 +52,9 @@ const COUNT = {
   },
 };
 
-/** The SQL that the common page's command prints. */
+/** The SQL that the command prints to which the common page links. */
 async function lockTableByCommand(): Promise<string> {
-  const command = /`npx nestjs-distributed-lock (.*?) \| psql/.exec(
-    readFileSync(join(ROOT, COMMON_PAGE), 'utf8'),
-  );
+  const command = /^npx nestjs-distributed-lock (.*?) \| psql/.exec(blocksOf('docs/operations.md', 'sh')[0]);
   let script = '';
   const print = (text: string) => void (script += text);
   expect(
@@ -209,11 +207,7 @@ describe('the guide', () => {
 
   it('shows the models that the tests use', () => {
     const schema = readFileSync(join(PRISMA_FOLDER, 'schema.prisma'), 'utf8');
-    expect(schema).toContain(
-      blocksOf(pageOf('prisma'), 'prisma')
-        .join('\n')
-        .replace(/^\/\/.*\n/, ''),
-    );
+    expect(schema).toContain(blocksOf(pageOf('prisma'), 'prisma').join('\n'));
   });
 });
 
