@@ -85,7 +85,11 @@ describe("an injected client inside the method's own transaction, as rule 5 says
         });
       try {
         expect(await book()).toEqual([0, 0]);
-        expect(await app.locks.run('stock:1', book, { transaction: true })).toEqual([2, 1]);
+        const twice = async () => [await book(), await book()];
+        expect(await app.locks.run('stock:1', twice, { transaction: true })).toEqual([
+          [2, 1],
+          [3, 1],
+        ]);
       } finally {
         await app.module.close().then(() => orm.close());
       }

@@ -32,6 +32,13 @@ const BASE = /\[(?:an application with [^\]]+|the walk-through's application)\]\
 /** Its page says that it needs a provider of the reader. */
 const LEFT_TO_THE_READER = ['TenantInvoices'];
 
+/** Packages that another one loads by itself. */
+const LOADED_BY: Readonly<Record<string, string>> = {
+  '@nestjs/websockets': '@nestjs/platform-socket.io',
+  amqplib: 'amqp-connection-manager',
+  typeorm: 'pg',
+};
+
 const read = (page: string) => readFileSync(join(ROOT, page), 'utf8');
 
 /** The stage to which a page is added, and the pages that are pasted there, with the page itself as the last. */
@@ -162,7 +169,8 @@ export function describePastedPages(): void {
           name === 'nestjs-distributed-lock' ||
           commands.includes(name) ||
           manifest.includes(`"${name}"`);
-        expect(imported.filter((name) => !isThere(name))).toEqual([]);
+        const needed = imported.flatMap((name) => [name, LOADED_BY[name] ?? []].flat());
+        expect(needed.filter((name) => !isThere(name))).toEqual([]);
       });
 
       if (added.length === 0) return;

@@ -2,7 +2,7 @@ import { getQueueToken } from '@nestjs/bullmq';
 import type { Type } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
 import type { Queue } from 'bullmq';
-import { LockService } from 'nestjs-distributed-lock';
+import { LockEvents, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
@@ -21,6 +21,7 @@ const environment = { ...process.env };
 let redis: SharedServer;
 let postgres: SharedServer;
 const apps: TestingModule[] = [];
+const lockedKeys: string[] = [];
 
 const STRATEGIES = {
   redisLock: () => redisLock({ url: redis.url }),
@@ -31,6 +32,7 @@ const STRATEGIES = {
 beforeEach(async () => {
   [redis, postgres] = [await startRedis(), await sharedPostgres()];
   process.env['REDIS_URL'] = redis.url;
+  lockedKeys.length = 0;
 });
 afterEach(async () => {
   await Promise.all(apps.splice(0).map((app) => app.close()));
@@ -44,12 +46,14 @@ async function start(page: string, count: number, strategy = STRATEGIES.redisLoc
     const locks = { strategy: strategy(), transactions: typeormTransactions() };
     apps.push(await Test.createTestingModule(addedToWalkThrough(page, load, postgres.url, locks)).compile());
   }
+  for (const app of apps) app.get(LockEvents).on('acquired', ({ key }) => lockedKeys.push(key));
   await Promise.all(apps.map((app) => app.init()));
   return apps[0];
 }
 
 it.each(Object.entries(STRATEGIES))('seeds once when three servers start, with %s', async (_, strategy) => {
   const app = await start(QUEUES, 3, strategy);
+  expect(lockedKeys).toEqual(['seed', 'seed', 'seed']);
   expect(await app.get(DataSource).query('SELECT id FROM stock ORDER BY id')).toEqual([{ id: 1 }, { id: 2 }]);
 });
 

@@ -1,3 +1,5 @@
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
 import { Module } from '@nestjs/common';
 import type { INestApplicationContext } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
@@ -7,7 +9,7 @@ import { replaceLocks, type TestLocks } from 'nestjs-distributed-lock/testing';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { anyPostgres, LockBench, outcome } from '../support/typeorm/lock-bench';
-import { loaderOf } from './page';
+import { loaderOf, ROOT } from './page';
 
 /** There is no Redis at this address, so an application that needs one would get no lock. */
 const NOWHERE = 'redis://127.0.0.1:1';
@@ -28,7 +30,9 @@ describe('the page about tests', () => {
       }
     }
     await expect(new Shop().buy()).rejects.toThrow("can't take its lock");
-    load('./setup-locks');
+    const [, path] =
+      /setupFiles: \['src(.+?)\.ts'\]/.exec(readFileSync(join(ROOT, 'docs/testing.md'), 'utf8')) ?? [];
+    load(`.${path}`);
     await expect(new Shop().buy()).resolves.toBe('sold');
   });
 
