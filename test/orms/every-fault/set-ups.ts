@@ -168,7 +168,9 @@ const sendOnPrisma = (on: unknown, sql: string) => (on as PrismaClient).$queryRa
 function prisma(database: Database): SetUp {
   return {
     ...onDriver(database, [
-      [/PrismaPg\(\{ connectionString: (\S+) \}\)/g, 'PrismaPg($1, { useTextProtocol: true })'],
+      [/new Pool\(\{ connectionString: (.+) \}\)/g, '$1'],
+      [/pool\.on\(.*/g, ''],
+      ['disposeExternalPool', 'useTextProtocol'],
       ['PrismaPg', 'PrismaMariaDb'],
       ['adapter-pg', 'adapter-mariadb'],
       ['generated/prisma/', 'generated/prisma-mariadb/'],
