@@ -18,6 +18,10 @@ class Office {
   }
 }
 
+it.each(['ignore', false])('refuses hooks: %p', (hooks) => {
+  expect(() => sequelizeTransactions({ hooks } as never)).toThrow("hooks must be 'warn' or 'accept'");
+});
+
 describeOnDatabases('sequelizeTransactions', (bench) => {
   let sequelize: Sequelize;
   let reports: Sequelize;
@@ -234,9 +238,9 @@ describeOnDatabases('sequelizeTransactions', (bench) => {
       });
       afterEach(() => started.module.close().then(() => own.close()));
 
-      async function warningsOfStart() {
+      async function warningsOfStart(hooks?: string) {
         const providers = [{ provide: Sequelize, useValue: own }];
-        started = await startWithOrm({ transactions: sequelizeTransactions() }, { providers });
+        started = await startWithOrm({ transactions: sequelizeTransactions({ hooks }) }, { providers });
         return started.warnings.join().match(WARNING)?.length ?? 0;
       }
       const create = (id: number, after = () => Promise.resolve()) =>
@@ -265,10 +269,20 @@ describeOnDatabases('sequelizeTransactions', (bench) => {
         expect(await warningsOfStart()).toBe(0);
       });
 
-      it("doesn't warn without useCLS()", async () => {
+      it('warns without useCLS(), too', async () => {
         Own.addHook('afterCreate', () => undefined);
         Reflect.deleteProperty(Sequelize, '_cls');
-        expect(await warningsOfStart().finally(() => Sequelize.useCLS(namespace))).toBe(0);
+        expect(await warningsOfStart().finally(() => Sequelize.useCLS(namespace))).toBe(1);
+      });
+
+      it.each(['accept', ' Accept '])("doesn't warn with hooks: '%s'", async (hooks) => {
+        Own.addHook('afterCreate', () => undefined);
+        expect(await warningsOfStart(hooks)).toBe(0);
+        const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
+        await create(1);
+        const lines = warn.mock.calls.join();
+        warn.mockRestore();
+        expect(lines).not.toMatch(WARNING);
       });
 
       it('announces only stored rows through the afterCommit() that the warning names', async () => {

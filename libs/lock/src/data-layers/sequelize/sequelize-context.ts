@@ -66,7 +66,7 @@ export function transactionAmong(sequelize: Sequelize, args: readonly unknown[])
   return args.flatMap((arg) => [arg, own(arg, 'transaction')]).find(isOpen);
 }
 
-export function namespaceOf(sequelize: Sequelize): Namespace | undefined {
+function namespaceOf(sequelize: Sequelize): Namespace | undefined {
   return (sequelize.constructor as { readonly _cls?: Namespace })._cls;
 }
 

@@ -39,7 +39,10 @@ export class SequelizeLayer implements DataLayer<Transaction> {
   private hasBegun = false;
   private observer: TransactionObserver<Transaction> | undefined;
 
-  constructor(private readonly sequelize: Sequelize) {
+  constructor(
+    private readonly sequelize: Sequelize,
+    private readonly acceptsHooks: boolean,
+  ) {
     this.native = {
       query: sequelize.query.bind(sequelize),
       transaction: sequelize.transaction.bind(sequelize),
@@ -104,6 +107,7 @@ export class SequelizeLayer implements DataLayer<Transaction> {
   }
 
   private warnOfEarlyHooks(): void {
+    if (this.acceptsHooks) return;
     const warning = earlyHooksWarning(this.sequelize);
     if (warning !== undefined) sourceOf(this as unknown as DataLayer).warnOnce(warning);
   }

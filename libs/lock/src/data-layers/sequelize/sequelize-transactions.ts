@@ -4,7 +4,7 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { StrategyContext } from '../../contracts/lock-strategy.js';
 import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
 import { unfitPackage } from '../../contracts/optional-packages.js';
-import type { Settings } from '../../contracts/settings.js';
+import { valueOf, type Settings } from '../../contracts/settings.js';
 import { unsupportedDatabase } from '../../sql/databases.js';
 import { sourceOfOrm } from '../../transactions/layers/layer-observer.js';
 import {
@@ -22,12 +22,21 @@ import { SequelizeLayer } from './sequelize-layer.js';
  *
  * Needs the table `distributed_lock` in PostgreSQL, MariaDB or MySQL: see {@link lockTableMigration}.
  *
+ * It warns if a hook runs after a write, because that hook may get no `options.transaction`. `hooks: 'accept'` silences the warning.
+ *
  * @throws {LockConfigurationError} an option is unknown, or has a value that can't work.
  *
  * @publicApi
  */
-export function sequelizeTransactions(settings: Settings<DataLayerOptions> = {}): LockTransactionsFactory {
-  const waitTime = waitTimeOf(USER, settings);
+export function sequelizeTransactions(
+  settings: Settings<DataLayerOptions> & { readonly hooks?: 'warn' | 'accept' | (string & {}) } = {},
+): LockTransactionsFactory {
+  const waitTime = waitTimeOf(USER, settings, { hooks: true });
+  const hooks = valueOf(settings.hooks, ['warn', 'accept']) ?? 'warn';
+  if (hooks !== 'warn' && hooks !== 'accept')
+    throw new LockConfigurationError(
+      "sequelizeTransactions: hooks must be 'warn' or 'accept'. Leave it out for 'warn'.",
+    );
   return (nest) => {
     assertIntegration(nest, 'sequelize', USER);
     const lookUp = (name?: string): unknown =>
@@ -35,7 +44,7 @@ export function sequelizeTransactions(settings: Settings<DataLayerOptions> = {})
     return new LayerTransactions(
       USER,
       waitTime,
-      (name) => sourceOfOrm(checked(lookUp(name)), (orm) => new SequelizeLayer(orm)),
+      (name) => sourceOfOrm(checked(lookUp(name)), (orm) => new SequelizeLayer(orm, hooks === 'accept')),
       lookUp,
     );
   };
