@@ -59,7 +59,7 @@ export const PLANTED_BUGS: readonly PlantedBug[] = [
   },
   {
     name: 'counts a renewed lease from the answer',
-    edits: [core('renewed(deadlineOf(command.sentAt', 'renewed(deadlineOf(now')],
+    edits: [core('renewed(command.sentAt', 'renewed(now')],
   },
   {
     name: 'counts the lease of a message from when it is read',

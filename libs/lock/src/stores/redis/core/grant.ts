@@ -76,8 +76,11 @@ export class Grant {
   deadline: number;
   /** Infinity while a renewal is on its way. */
   renewAt = 0;
-  /** When a reply last gave it a whole lease. */
-  renewedAt: number;
+  /** When a reply last reported its lease, and how many milliseconds Redis had left of that. */
+  private renewedAt: number;
+  private renewedFor: number;
+  /** When its holder last asked for more time. */
+  private extendedAt = -Infinity;
   /** Whether enough replicas have it. `WAIT` counts only what the current connection wrote. */
   replication: 'not written' | 'written' | 'asked' | 'done';
   /** The conversation in which Redis has granted or last renewed it. */
@@ -85,10 +88,12 @@ export class Grant {
   /** When Redis last said that it is in force. */
   private confirmedAt: number;
 
+  /** @param left - milliseconds for which Redis keeps it, counted from `since` */
   constructor(
     { token, text, count }: ReportedGrant,
     entries: readonly Entry[],
-    deadline: number,
+    since: number,
+    left: number,
     now: number,
     isReply: boolean,
   ) {
@@ -101,9 +106,10 @@ export class Grant {
       this.gracePeriod = Math.max(this.gracePeriod, gracePeriod);
       this.limit = limit;
     }
-    this.deadline = deadline;
+    this.deadline = deadlineOf(since, left);
     this.confirmedAt = now;
     this.renewedAt = isReply ? now : -Infinity;
+    this.renewedFor = left;
     this.replication = isReply ? 'written' : 'not written';
     this.scheduleRenewal();
   }
@@ -117,6 +123,15 @@ export class Grant {
   /** Whether a call has it, or `holdAtLeast` of an earlier one keeps it. */
   isInUse(now: number): boolean {
     return this.holder !== undefined || this.keptUntil > now;
+  }
+
+  /**
+   * Whether it must be renewed before it serves a call, because a slow start could use up its rest, or a crash would cut the call's
+   * `holdAtLeast` short. If Redis has just given it all that the call needs, a slow reply has made it short, and so would the next.
+   */
+  isTooShortFor(call: Caller, now: number): boolean {
+    if (this.deadline - now >= Math.max(call.holdAtLeast, call.ttl / 2)) return false;
+    return this.renewedAt !== now || this.renewedFor < leaseOf(call);
   }
 
   /** Gives the lock to a call. Returns its fencing token. */
@@ -165,6 +180,7 @@ export class Grant {
   /** The holder asks for more time. The command is sent at once, even if a renewal is on its way. */
   extend(until: number, now: number): void {
     if (this.holder !== undefined) this.holder.extendUntil = until;
+    this.extendedAt = now;
     // It serves no other call: if that died, it would keep others out for as long.
     this.served = this.count;
     this.renewAt = now;
@@ -193,12 +209,17 @@ export class Grant {
     this.scheduleRenewal();
   }
 
-  /** A renewal has succeeded. */
-  renewed(deadline: number, now: number, isCurrent: boolean): void {
+  /** A renewal has succeeded: Redis keeps the grant for `left` milliseconds. */
+  renewed(sentAt: number, left: number, now: number, isCurrent: boolean): void {
+    const { renewAt } = this;
     if (isCurrent) this.renewAt = now;
     this.renewedAt = now;
-    this.confirm(deadline, now, isCurrent);
-    if (this.holder !== undefined && this.holder.extendUntil <= this.deadline) this.endExtension(undefined);
+    this.renewedFor = left;
+    this.confirm(deadlineOf(sentAt, left), now, isCurrent);
+    // Another process may have got the lock between this renewal and `extend`. So the extension waits for its own command.
+    if (sentAt < this.extendedAt) this.renewAt = renewAt;
+    else if (this.holder !== undefined && this.holder.extendUntil <= this.deadline)
+      this.endExtension(undefined);
   }
 
   /** Answers the holder that asked for more time. */

@@ -164,6 +164,59 @@ describe('the core of a lock', () => {
     expect(scene.heard).not.toContain('a lost the lock');
   });
 
+  it('confirms no extension by the late reply to an earlier renewal', () => {
+    const scene = new Scene();
+    scene.acquire('a');
+    scene.reply(scene.granted(5, '2:1:10000:1'));
+    scene.now += 4_000;
+    scene.core.tick(scene.now);
+    const late = `E-${scene.now}${scene.now + 10_000}`;
+    scene.now += 100;
+    scene.extend('a', 1);
+    scene.reply(late);
+    scene.reply(`X-${scene.now}`);
+    expect(scene.heard).toEqual(['a has the lock', 'a lost the lock', 'a was not extended']);
+  });
+
+  it('sends an extension at once, though an earlier reply comes first', () => {
+    const scene = new Scene();
+    scene.acquire('a');
+    scene.reply(scene.granted(5, '2:1:10000:1'));
+    scene.now += 4_000;
+    scene.core.tick(scene.now);
+    scene.now += 1;
+    // A new waiter holds all commands back until the end of the turn.
+    scene.acquire('b');
+    scene.extend('a', 1);
+    scene.reply(`E-${scene.now}${scene.now + 10_000}`);
+    scene.core.tick(scene.now);
+    expect(scene.sent.map(({ script }) => script)).toContain('extend');
+  });
+
+  it.each(['renewal', 'grant'])('starts no holdAtLeast on the shorter %s of another call', (kind) => {
+    const scene = new Scene({ bypass: 1 });
+    scene.acquire('a');
+    scene.acquire('b', { holdAtLeast: 60_000 });
+    scene.core.tick(scene.now);
+    if (kind === 'grant') scene.giveUp('a');
+    scene.reply(scene.granted(5, '2:2:10000:1'));
+    if (kind === 'renewal') {
+      scene.now += 4_000;
+      scene.core.tick(scene.now);
+      scene.release('a');
+      scene.reply(`E-${scene.now}${scene.now + 10_000}`);
+    }
+    scene.core.tick(scene.now);
+    expect(scene.heard).not.toContain('b has the lock');
+    const lease = Number(scene.sent[0]?.args[1]);
+    expect(lease).toBeGreaterThan(60_000);
+    const reply = `E-${scene.now}${scene.now + lease}`;
+    // Even a slow reply serves it now, or it would never start.
+    scene.now += 3_000;
+    scene.reply(reply);
+    expect(scene.heard).toContain('b has the lock');
+  });
+
   it('lets no call inherit the extension of the one before', () => {
     const scene = new Scene();
     scene.acquire('a');
