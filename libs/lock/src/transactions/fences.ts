@@ -1,4 +1,5 @@
 /** The one writing of fences, for TypeORM and all other clients. `sql/fence.ts` reads the answers. */
+import { confirmLease } from '../contracts/confirmation.js';
 import { LockError } from '../contracts/lock-error.js';
 import { keysOf, type TransactionFence, type TransactionRequest } from '../contracts/lock-transactions.js';
 import { callsAround } from '../core/calls/calls-around.js';
@@ -73,10 +74,9 @@ async function confirmFences(fences: readonly TransactionFence[]): Promise<void>
   const holds = callsAround().flatMap((call) => call.holds);
   const confirm = async ({ key }: TransactionFence): Promise<void> => {
     const { lease } = holds.find(({ granted }) => granted.key === key)?.granted ?? {};
-    if (lease === undefined || lease.remaining === Infinity) return;
+    if (lease === undefined) return;
     try {
-      // Only an extension beyond what the process knows has to reach the store.
-      await lease.extend(Math.ceil(lease.remaining) + MARGIN_MS);
+      await confirmLease(lease);
     } catch (error) {
       // A user's strategy may be unable to extend. Its own signal decides then.
       if (error instanceof LockError) throw error;
@@ -84,5 +84,3 @@ async function confirmFences(fences: readonly TransactionFence[]): Promise<void>
   };
   await Promise.all(fences.map(confirm));
 }
-
-const MARGIN_MS = 10;

@@ -1,3 +1,4 @@
+import { isConfirmation } from '../../contracts/confirmation.js';
 import { LockLostError, LockNotOwnedError } from '../../contracts/lock-error.js';
 import type { LockRequest, StrategyLease } from '../../contracts/lock-strategy.js';
 
@@ -62,7 +63,8 @@ export abstract class ExpiringLease implements StrategyLease {
 
   async extend(duration: number): Promise<void> {
     this.checkHeld();
-    if (duration > this.remaining) await this.prolong(duration);
+    if (isConfirmation(this.loss.signal, duration)) await this.prolong(this.request.ttl);
+    else if (duration > this.remaining) await this.prolong(duration);
   }
 
   release(): Promise<void> {
@@ -138,7 +140,7 @@ export abstract class ExpiringLease implements StrategyLease {
         this.failure = error;
         this.renewIn(ttl / 10);
       });
-    this.renewal = setTimeout(renew, delay);
+    this.renewal = setTimeout(renew, Math.max(0, delay));
   }
 
   private async leave(): Promise<void> {

@@ -1,3 +1,4 @@
+import { isConfirmation } from '../../contracts/confirmation.js';
 import {
   LockBusyError,
   LockLostError,
@@ -131,7 +132,8 @@ export class RedisCall implements Caller, StrategyLease {
 
   /** One after the other, so that each answer belongs to its request. */
   extend(duration: number): Promise<void> {
-    const extended = (this.extending ?? Promise.resolve()).then(() => this.extendNow(duration));
+    const wanted = isConfirmation(this.signal, duration) ? 0 : duration;
+    const extended = (this.extending ?? Promise.resolve()).then(() => this.extendNow(wanted));
     this.extending = extended.catch(() => undefined);
     return extended;
   }
