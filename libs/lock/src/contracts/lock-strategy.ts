@@ -34,6 +34,8 @@ export interface LockRequest extends DeprecatedName {
    * not keep a connection of the application for the whole wait.
    */
   readonly isPatient?: boolean;
+  /** @internal A job has this key at every run, so there are few such keys. Only set with `holdAtLeast`. */
+  readonly isFixedJobKey?: boolean;
 }
 
 /**
@@ -147,6 +149,8 @@ export interface LockPeers {
    * @throws {LockUnavailableError} the store can't be reached.
    */
   ask(question: string, names?: readonly string[]): Promise<ReadonlyMap<string, string>>;
+  /** @internal Whether the store names this process as a holder because of the `holdAtLeast` of a call that has ended. */
+  keepsClosed?(key: string): boolean;
 }
 
 /**

@@ -327,10 +327,12 @@ export class LockAcquirer {
     const holdAtLeast = normal !== undefined && normal === withLowerCaseUuids(key) ? 0 : options.holdAtLeast;
     const name = this.app.strategies.nameFor(typed, requested);
     const ttl = holdAtMost === undefined ? wanted : Math.max(SHORTEST_TTL, Math.min(wanted, holdAtMost));
+    const request = { key, waitTime, ttl, holdAtLeast, limit, signal };
     return {
       call,
       event: eventOf(call, key, name),
-      request: { key, waitTime, ttl, holdAtLeast, limit, signal },
+      request:
+        holdAtLeast > 0 && call.hasFixedJobKeys === true ? { ...request, isFixedJobKey: true } : request,
       strategy: this.strategyOf(call.label, options, name),
       trace: this.app.instrumentation?.traceId?.(),
       wait: call.wait,

@@ -26,6 +26,8 @@ export interface LockCall {
   readonly eventSource?: EventSource | undefined;
   /** Present while such a call waits as an event: see `EventWaits`. */
   readonly wait?: EventWait;
+  /** Whether it is the call of a job whose keys are the same at every run. */
+  readonly hasFixedJobKeys?: boolean;
   /** Present for the run of a claimed tick. Resolves to whether the call asks the strategy again after this refusal. */
   readonly asksAgain?: ((refusal: unknown) => Promise<boolean>) | undefined;
 }

@@ -10,6 +10,7 @@ import { LockConfigurationError, type LockBusyError } from '../../contracts/lock
 import type { Settings } from '../../contracts/settings.js';
 import type { EventSource } from '../calls/lock-call.js';
 import { finished } from '../calls/lock-executor.js';
+import { FixedKeys } from '../jobs/fixed-keys.js';
 import { watched } from '../jobs/watched-call.js';
 import { batchMethodOf, partOf, withoutBatch } from './batch-method.js';
 import { eventTestOf, handleEvent } from './event-handlers.js';
@@ -110,6 +111,7 @@ export function lockDecorator(
     });
     const optionsOf = callOptions(options);
     const sourceOf = eventTestOf(propertyKey);
+    const fixedKeys = options.whenBusy === 'skip' ? new FixedKeys() : undefined;
 
     // Not async, because every promise costs Node 20 a quarter of a microsecond once AsyncLocalStorage is in use.
     const run = (
@@ -133,6 +135,7 @@ export function lockDecorator(
           args,
           batch: batch && onBegin ? { ...batch, onBegin } : batch,
           eventSource,
+          hasFixedJobKeys: fixedKeys?.note(keys),
         };
         const work = (): Promise<unknown> => {
           onBegin?.();

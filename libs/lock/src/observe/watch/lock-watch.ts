@@ -82,8 +82,9 @@ export class LockWatch {
     const { strategies, calls } = this.parts;
     if (calls === undefined) return;
     for (const name of strategies.names) {
-      strategies.get(name).peers?.join((question) => {
-        return JSON.stringify(answerTo(JSON.parse(question) as Question, calls, name));
+      const { peers } = strategies.get(name);
+      peers?.join((question) => {
+        return JSON.stringify(answerTo(JSON.parse(question) as Question, calls, name, peers));
       });
     }
   }

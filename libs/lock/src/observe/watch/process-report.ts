@@ -1,4 +1,5 @@
 import { hostname } from 'node:os';
+import type { LockPeers } from '../../contracts/lock-strategy.js';
 import {
   FIFTEEN_MINUTES,
   RECENT,
@@ -38,9 +39,14 @@ const LOST = 1e9;
 const NO_STEPS: Steps = { taken: [], waited: [], turnedAway: [] };
 
 /** The answer of this process about its locks of one strategy: usually below 50 KB, and 1.5 MB with 100 busy jobs. */
-export function answerTo(question: Question, calls: RunningCalls, strategy: string): Summary | KeysAnswer {
+export function answerTo(
+  question: Question,
+  calls: RunningCalls,
+  strategy: string,
+  peers?: LockPeers,
+): Summary | KeysAnswer {
   const report = new ProcessReport(calls, strategy);
-  return question.about === 'summary' ? report.summary(question) : report.keys(question);
+  return question.about === 'summary' ? report.summary(question) : report.keys(question, peers);
 }
 
 /** The calls of one key, the oldest first. */
@@ -121,8 +127,14 @@ class ProcessReport {
     };
   }
 
-  keys({ keys, siblings }: KeysQuestion): KeysAnswer {
-    const groups = new Map(keys.map((key): [string, Group] => [key, { holding: [], waiting: [] }]));
+  keys({ keys, siblings }: KeysQuestion, peers: LockPeers | undefined): KeysAnswer {
+    // The history has only the last calls, and a `holdAtLeast` can outlast them.
+    const groups = new Map(
+      keys.map((key): [string, Group] => [
+        key,
+        { holding: [], waiting: [], isClosed: peers?.keepsClosed?.(key) || undefined },
+      ]),
+    );
     for (const [name, { past }] of this.history.templates) {
       for (const { key, closedUntil = 0 } of past.all()) {
         const group = groups.get(key);

@@ -94,7 +94,7 @@ export async function surveyOf(
       if (isLike(answer, sample)) answers.set(process, answer);
       else others.add(answer.host);
     };
-    if (calls !== undefined) add(peers?.name ?? HERE, answerTo(question, calls, name));
+    if (calls !== undefined) add(peers?.name ?? HERE, answerTo(question, calls, name, peers));
     for (const [process, text] of (await asked) ?? []) add(process, parse(text));
     return answers;
   };

@@ -92,6 +92,10 @@ export class LockRoute implements Outputs {
     return Math.max(0, this.closedUntil - this.clock.now());
   }
 
+  get keepsClosed(): boolean {
+    return this.core.keepsClosed(this.clock.now());
+  }
+
   // What calls want.
 
   acquire(call: Caller): void {

@@ -114,6 +114,11 @@ export class RedisCall implements Caller, StrategyLease {
     return this.request.key;
   }
 
+  /** Without the claim of its tick, or its own key, a job would run twice. */
+  get isAlwaysRestored(): boolean {
+    return this.request.isFixedJobKey === true || this.key.startsWith('@tick:');
+  }
+
   /** Made on first use, because most locks are short. */
   get signal(): AbortSignal {
     this.controller ??= new AbortController();

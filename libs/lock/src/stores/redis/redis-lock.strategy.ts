@@ -45,6 +45,9 @@ export type RedisLockSettings = RedisSource & {
 /** Maximum number of idle locks in memory, about 1 KB each. Making one takes longer than taking a free lock. */
 const MAX_IDLE = 1_000;
 
+/** Maximum number of locks that stay in memory for a long `holdAtLeast`, about 2.4 KB each. Those of jobs stay beyond it. */
+const MAX_KEPT = 5_000;
+
 /** Milliseconds between two log lines about errors of Redis. */
 const FAILURE_LOG_PAUSE = 60_000;
 
@@ -114,6 +117,7 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
       this.router,
       clock,
       (key, token) => this.routes.get(stateKey(this.prefix, key))?.forceRelease(token) ?? false,
+      (key) => this.routes.get(stateKey(this.prefix, key))?.keepsClosed ?? false,
     );
     withJobStore(this, new RedisJobStore(prefix, settings.strategy, this.router));
     let lastId = 0;
@@ -126,6 +130,7 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
       inboxes,
       nextId: () => (lastId += 1),
       random: Math.random,
+      hasManyKeys: () => this.routes.size > MAX_KEPT + MAX_IDLE,
       gracePeriodBegan: (duration) => this.warnOfGracePeriod(duration),
       grantMissed: (route, token, isCounterGone) => this.grantMissed(route, token, isCounterGone),
       commandFailed: (error) => this.warnOfFailure(error),

@@ -54,6 +54,7 @@ export class RedisPeers implements LockPeers {
     private readonly clock: LocalClock,
     /** Takes a lock from the call of this process that has the token. Returns whether it held the lock. */
     private readonly releaseOwn: (key: string, token: number) => boolean,
+    readonly keepsClosed: (key: string) => boolean,
   ) {
     this.name = describeInstance(process);
     this.questions = `${prefix}{processes}:questions:`;

@@ -1,6 +1,6 @@
 import { Grant } from './grant.js';
 import { RedisClock } from './redis-clock.js';
-import { LockCore } from './lock-core.js';
+import { LockCore, type CoreSettings } from './lock-core.js';
 import type { Caller, Command, Conversation } from './lock-core.types.js';
 
 const PROCESS = 'A'.repeat(31) + '1';
@@ -17,7 +17,7 @@ class Scene {
   private readonly calls = new Map<string, Caller>();
   private lastId = 0;
 
-  constructor(settings: { readonly bypass?: number; readonly replicas?: number } = {}) {
+  constructor(settings: Partial<CoreSettings> = {}) {
     this.core = new LockCore(
       { process: PROCESS, bypass: 0, replicas: 0, nextId: () => ++this.lastId, random: () => 0, ...settings },
       {
@@ -215,6 +215,35 @@ describe('the core of a lock', () => {
     scene.now += 3_000;
     scene.reply(reply);
     expect(scene.heard).toContain('b has the lock');
+  });
+
+  it.each([1, 2, Infinity])('leaves a long holdAtLeast to Redis with many keys and limit %d', (limit) => {
+    const scene = new Scene({ hasManyKeys: () => true });
+    scene.acquire('a', { ttl: 70_000, holdAtLeast: 60_000, limit });
+    scene.reply(scene.granted(5, `2:1:70000:${Math.min(limit, 999_999_999)}`, scene.now + 70_000));
+    scene.now += 1_000;
+    scene.release('a');
+    scene.core.tick(scene.now);
+    expect(scene.sent.map(({ args }) => args[2])).toEqual(['0000000000000005:59000:0000000000000005']);
+    expect(scene.heard).toEqual(['a has the lock', 'a has released']);
+    scene.reply('R');
+    expect(scene.core.isIdle).toBe(true);
+  });
+
+  it.each([
+    ['with few keys', false, { holdAtLeast: 60_000 }],
+    ['of a reader', false, { holdAtLeast: 60_000, limit: Infinity }],
+    ['that is short', true, { holdAtLeast: 5_000 }],
+    ['of a job', true, { holdAtLeast: 60_000, isAlwaysRestored: true }],
+  ])('keeps the grant for a holdAtLeast %s', (_what, hasMany, terms) => {
+    const scene = new Scene({ hasManyKeys: () => hasMany });
+    scene.acquire('a', terms);
+    scene.reply(scene.granted(5, '2:1:70000:1', scene.now + 70_000));
+    expect(scene.core.keepsClosed(scene.now)).toBe(false);
+    scene.release('a');
+    scene.core.tick(scene.now);
+    expect(scene.takeSent()).toEqual([]);
+    expect(scene.core.keepsClosed(scene.now)).toBe(true);
   });
 
   it('lets no call inherit the extension of the one before', () => {

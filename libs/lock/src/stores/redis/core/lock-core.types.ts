@@ -9,6 +9,8 @@ export interface Caller {
   readonly waits: boolean;
   readonly ttl: number;
   readonly holdAtLeast: number;
+  /** Whether its process restores its `holdAtLeast` after data loss, however many keys that process has. */
+  readonly isAlwaysRestored?: boolean;
   /** How many may hold the lock together, this call included: from 1 to Infinity. */
   readonly limit: number;
   /** The call holds the lock, with this fencing token. */

@@ -17,6 +17,10 @@ export class RestingGrants {
     return this.byToken.size;
   }
 
+  get all(): readonly Grant[] {
+    return Array.from(this.byToken.values(), ({ grant }) => grant);
+  }
+
   withToken(token: string): Grant | undefined {
     return this.byToken.get(token)?.grant;
   }
