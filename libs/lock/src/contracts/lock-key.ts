@@ -4,6 +4,14 @@ import { hexOfObjectId } from './object-id.js';
 /** The longest key, in bytes of UTF-8. */
 export const MAX_KEY_BYTES = 1_024;
 
+/**
+ * Whether {@link checkKey} will refuse any key with this text. Such text is passed on to it as it is, because escaping, normalizing or
+ * splitting megabytes would take seconds, and many times their memory.
+ */
+export function isOverlong(text: string): boolean {
+  return text.length > MAX_KEY_BYTES;
+}
+
 /** Stands for all keys that are not worth a name of their own, such as ids. */
 export const OTHER_KEYS = '<other keys>';
 
@@ -22,6 +30,11 @@ export function escapeSegment(value: string | number | bigint | { toHexString():
 export function escapeSegment(value: string): string;
 export function escapeSegment(value: unknown): string {
   if (typeof value !== 'string') return textOfId(value);
+  if (isOverlong(value)) {
+    // A key function may hash the result, so it is not refused. One `replace` would keep all its matches in memory.
+    const half = value.length >> 1;
+    return escapeSegment(value.slice(0, half)) + escapeSegment(value.slice(half));
+  }
   return value.replace(
     RESERVED,
     (character) => `%${character.charCodeAt(0).toString(16).toUpperCase().padStart(2, '0')}`,

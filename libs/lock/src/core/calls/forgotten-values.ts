@@ -1,5 +1,5 @@
 import { Logger } from '@nestjs/common';
-import { forgottenSegmentOf, printable } from '../../contracts/lock-key.js';
+import { forgottenSegmentOf, isOverlong, printable } from '../../contracts/lock-key.js';
 import type { LockCall } from './lock-call.js';
 import { Throttle } from './throttle.js';
 
@@ -15,7 +15,7 @@ export class ForgottenValues {
   check({ label, keys }: LockCall): void {
     for (const key of keys) {
       // The call itself refuses these.
-      if (typeof key !== 'string' || key === '') continue;
+      if (typeof key !== 'string' || key === '' || isOverlong(key)) continue;
       const mistake = mistakeIn(key);
       if (mistake === undefined || !this.throttle.allows(`${label} ${mistake}`)) continue;
       new Logger('DistributedLock').warn(

@@ -1,4 +1,4 @@
-import { MAX_KEY_BYTES } from '../../contracts/lock-key.js';
+import { isOverlong } from '../../contracts/lock-key.js';
 
 const MAX_FIXED_KEYS = 100;
 
@@ -12,7 +12,7 @@ export class FixedKeys {
   /** Notes the keys of a run, and returns whether they are all fixed. */
   note(keys: readonly string[]): boolean {
     for (const key of keys) {
-      if (this.keys.size < MAX_FIXED_KEYS && key.length <= MAX_KEY_BYTES) this.keys.add(key);
+      if (this.keys.size < MAX_FIXED_KEYS && !isOverlong(key)) this.keys.add(key);
     }
     return keys.every((key) => this.keys.has(key));
   }

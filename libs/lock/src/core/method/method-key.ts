@@ -5,6 +5,7 @@ import {
   checkKey,
   escapeSegment,
   forgottenSegmentOf,
+  isOverlong,
   normalSegment,
   printable,
 } from '../../contracts/lock-key.js';
@@ -78,7 +79,7 @@ function checkedKey(key: unknown, label: string): string {
         'not a string. It must return a key, or a list of keys, at once.',
     );
   }
-  const forgotten = forgottenSegmentOf(key);
+  const forgotten = isOverlong(key) ? undefined : forgottenSegmentOf(key);
   if (forgotten !== undefined) {
     throw new LockKeyError(
       `The key function of ${label} returned '${printable(key)}', where a segment is ${forgotten === '' ? 'empty' : forgotten}, ` +
@@ -155,7 +156,7 @@ export function compileKeyTemplate(source: string, owner: TemplateOwner): KeyTem
       let key = prefix;
       for (const [position, placeholder] of placeholders.entries()) {
         const value = valueOf(placeholder, self, args, source, owner);
-        key += (isNormal ? normalSegment(value) : value) + suffixes[position];
+        key += (isNormal && !isOverlong(value) ? normalSegment(value) : value) + suffixes[position];
       }
       return key;
     },
@@ -323,6 +324,7 @@ function valueOf(
 function segmentOf(value: unknown): string | undefined {
   switch (typeof value) {
     case 'string':
+      if (isOverlong(value)) return value;
       return value === '' ? undefined : escapeSegment(value);
     case 'number':
       return Number.isFinite(value) ? String(value) : undefined;
