@@ -7,8 +7,9 @@ import { Logger } from '@nestjs/common';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import { FollowUp, type FollowUps } from './follow-ups.js';
-import { currentFrame, holderAround, isCall, runAt, type Frame } from './frames.js';
+import { currentFrame, holderAround, isCall, runAt, type CallNode, type Frame } from './frames.js';
 import { isScopeFrame, type Outcome } from './transaction-scope.js';
+import { noteWaitingFor, warnIfManyWaitFor } from './waiting-follow-ups.js';
 
 /**
  * Runs work with no lease and no transaction. Its queries use their own connections, and its locked calls wait like those of
@@ -125,18 +126,27 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
     } else if (isCall(node)) {
       // A leader may hold its lease for days, so the calls inside it don't wait for that.
       if (!node.isReleasedByCaller || pending.length === 0)
-        pending.push({ outcome: node.succeeded().then(outcomeOfCall), hasEnded: () => node.isDone });
+        pending.push({
+          outcome: node.succeeded().then(outcomeOfCall),
+          hasEnded: () => node.isDone,
+          call: node,
+        });
     } else if (node.isOver && node.hasFailed === true && pending.length === 0) {
       return;
     }
   }
   const decisive = pending.slice(0, deciding);
+  const outerCall = pending.slice(decisive.length).findLast(({ hasEnded }) => !hasEnded())?.call;
+  if (outerCall !== undefined) warnIfManyWaitFor(outerCall);
   const followUp = new FollowUp(owners, () => decisive.every(({ hasEnded }) => hasEnded()));
   try {
     if (pending.length > 0) {
       // The calls around a rolled-back transaction may run on for long, and no shut-down should wait for dropped work.
       void outcomesOf(decisive).then(
-        (early) => early.includes('undone') && followUp.end(),
+        (early) => {
+          if (early.includes('undone')) followUp.end();
+          else if (outerCall !== undefined) noteWaitingFor(outerCall);
+        },
         () => undefined,
       );
       const outcomes = (await outcomesOf(pending)).slice(0, deciding);
@@ -155,6 +165,8 @@ interface PendingOutcome {
   readonly outcome: Promise<Outcome>;
   /** Turns true before the caller of that call or transaction goes on. The outcome may come later, after a release in the background. */
   readonly hasEnded: () => boolean;
+  /** Absent for a transaction. */
+  readonly call?: CallNode;
 }
 
 function outcomesOf(pending: readonly PendingOutcome[]): Promise<readonly Outcome[]> {
