@@ -69,6 +69,11 @@ export class TcpProxy {
     for (const pair of this.pairs) pair.fallSilent();
   }
 
+  /** Holds back the data of the connection that was opened last. */
+  silenceNewest(): void {
+    [...this.pairs].at(-1)?.fallSilent();
+  }
+
   /** Delivers all data that it held back. */
   speakAgain(): void {
     this.silent = false;

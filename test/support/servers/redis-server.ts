@@ -20,7 +20,7 @@ export async function startRedis(options: RedisServerOptions = {}): Promise<Redi
 }
 
 export class RedisServer extends ThrowawayServer {
-  constructor(private readonly args: readonly string[]) {
+  constructor(private args: readonly string[]) {
     super(throwawayFolder('redis'));
   }
 
@@ -40,7 +40,8 @@ export class RedisServer extends ThrowawayServer {
   }
 
   /** Restarts the server on the same port, with its data or empty. After `kill()`, only `--appendonly` keeps data. */
-  async restart({ keepData }: { readonly keepData: boolean }): Promise<void> {
+  async restart({ keepData, args = [] }: RedisServerOptions & { readonly keepData: boolean }): Promise<void> {
+    this.args = [...this.args, ...args];
     if (keepData) await this.shutDown();
     else await this.forget();
     await this.launch();

@@ -52,7 +52,18 @@ export function adviceOnRefusal(message: string): string | undefined {
   if (/self.signed|unable to (verify|get).* certificate/i.test(message)) {
     return "Give the certificate of the server's authority as options: { tls: { ca } }.";
   }
+  if (/\bOOM\b/.test(message)) return 'Free memory in Redis, or raise its maxmemory.';
+  if (/max number of clients/.test(message))
+    return 'Close other connections to Redis, or raise its maxclients.';
   return undefined;
+}
+
+/** Why a server closes new connections. A full one says so first, but ioredis mostly reports only the closing. */
+export const CUT_OFF_CAUSES = 'may be down, expect TLS, or have reached its maxclients';
+
+/** Whether the other side has closed the connection. */
+export function isCutOff(message: string): boolean {
+  return /ECONNRESET|EPIPE|Connection is closed|socket disconnected before/.test(message);
 }
 
 /** The commands that were refused for that reason. */
