@@ -1,5 +1,14 @@
 import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
-import { adviceOnRefusal, MissingRights } from '../redis-server/refusals.js';
+import {
+  adviceOnRefusal,
+  CUT_OFF_CAUSES,
+  isCutOff,
+  isErrorReply,
+  MissingRights,
+} from '../redis-server/refusals.js';
+
+/** For a Redis that was reached, so that address, password and TLS are right. */
+export const AWAIT_REDIS = 'Calls work again when Redis does.';
 
 /** Replaces the general advice of an error where its cause says more. Returns all other errors as they are. */
 export function explainFailure(error: unknown): unknown {
@@ -17,7 +26,12 @@ export function explainFailure(error: unknown): unknown {
   const reason = cause.cause instanceof MissingRights ? cause.cause : cause;
   if (reason instanceof MissingRights)
     return new LockUnavailableError(reason.message, { key, strategy, cause });
-  const advice = adviceOnRefusal(cause.message);
+  const advice = adviceOnRefusal(cause.message) ?? adviceOnOutage(cause);
   if (advice === undefined) return error;
   return new LockUnavailableError(`${cause.message.replace(/\.$/, '')}. ${advice}`, { key, strategy, cause });
+}
+
+function adviceOnOutage(failure: Error): string | undefined {
+  if (isErrorReply((failure.cause as Error | undefined) ?? failure)) return AWAIT_REDIS;
+  return isCutOff(failure.message) ? `Redis ${CUT_OFF_CAUSES}.` : undefined;
 }

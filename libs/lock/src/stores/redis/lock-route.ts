@@ -104,6 +104,10 @@ export class LockRoute implements Outputs {
     this.afterInput();
   }
 
+  isBusyFor(call: Caller): boolean {
+    return this.core.isBusyFor(call);
+  }
+
   /** The call stops waiting. Returns why it did not get the lock. */
   giveUp(call: Caller): Refusal {
     const isBusy = this.core.giveUp(call);

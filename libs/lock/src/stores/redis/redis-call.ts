@@ -8,12 +8,16 @@ import {
 } from '../../contracts/lock-error.js';
 import type { LockRequest, StrategyLease } from '../../contracts/lock-strategy.js';
 import type { Caller, Refusal } from './core/lock-core.types.js';
+import { AWAIT_REDIS } from './explain-failure.js';
 import { describeInstance } from './instance-id.js';
 import type { LockRoute } from './lock-route.js';
 import type { Alarm } from './lock-route.types.js';
 
 /** How long a non-waiting call gives Redis to answer (milliseconds). That includes a second try on a new connection. */
 const ANSWER_TIMEOUT = 1_000;
+
+/** How often a call whose wait is over looks for a late answer. It ignores shorter blocks of the event loop. */
+const ANSWER_POLL_MS = 10;
 
 /** Gets an error if Redis did not do it. */
 type Outcome = (failure: Error | undefined) => void;
@@ -27,6 +31,8 @@ export class RedisCall implements Caller, StrategyLease {
   readonly releasesInBackground = true;
   token = 0;
   private readonly startedAt: number;
+  /** Milliseconds of its `waitTime` that passed before its command could leave. */
+  private unsentFor = 0;
   private alarm: Alarm | undefined;
   private controller: AbortController | undefined;
   private loss: LockLostError | undefined;
@@ -54,7 +60,10 @@ export class RedisCall implements Caller, StrategyLease {
     this.startedAt = clock.now();
     // The command leaves when this turn of the event loop ends, perhaps after long work.
     if (!this.waits) clock.afterTurn(() => this.waitUntil(clock.now() + ANSWER_TIMEOUT));
-    else if (waitTime !== Infinity) this.waitUntil(this.startedAt + waitTime);
+    else if (waitTime !== Infinity) {
+      this.waitUntil(this.startedAt + waitTime);
+      clock.afterTurn(() => (this.unsentFor = clock.now() - this.startedAt));
+    }
     if (signal !== undefined) {
       this.onAborted = () => this.giveUp(signal.reason);
       signal.addEventListener('abort', this.onAborted, { once: true });
@@ -82,9 +91,10 @@ export class RedisCall implements Caller, StrategyLease {
   refused(refusal: Refusal): void {
     if (!refusal.busy) {
       const { error } = refusal;
-      return this.fail(
-        this.unavailable(error.message, error, 'Check address, password and TLS, and that Redis runs.'),
-      );
+      const next = this.route.isConnected
+        ? AWAIT_REDIS
+        : 'Check address, password and TLS, and that Redis runs.';
+      return this.fail(this.unavailable(error.message, error, next));
     }
     const { clock } = this.route;
     const { holder, remainingGracePeriod = this.route.remainingGracePeriod } = refusal;
@@ -98,11 +108,21 @@ export class RedisCall implements Caller, StrategyLease {
     );
   }
 
-  private waitUntil(time: number): void {
+  /**
+   * A blocked event loop can use up the wait before a healthy Redis could answer. "Unavailable" would then let
+   * `whenUnavailable: 'run'` run beside a holder. So a call without an answer gets the blocked time back, once.
+   *
+   * @param answerBy - the end of that extra time
+   */
+  private waitUntil(time: number, answerBy?: number): void {
     if (this.reject === undefined) return;
     const { route } = this;
     const timeOut = (): void => {
-      if (this.reject !== undefined) this.refused(route.giveUp(this));
+      if (this.reject === undefined) return;
+      const now = route.clock.now();
+      const endsAt = answerBy ?? now + Math.min(this.unsentFor + now - time, ANSWER_TIMEOUT);
+      if (now + ANSWER_POLL_MS > endsAt || route.isBusyFor(this)) this.refused(route.giveUp(this));
+      else this.waitUntil(now + ANSWER_POLL_MS, endsAt);
     };
     // After a pause of the process, Node runs timers before it reads answers that have arrived.
     this.alarm = route.clock.at(time, () => setImmediate(timeOut));

@@ -4,6 +4,7 @@ import { RedisClock } from '../core/redis-clock.js';
 import { SCRIPTS } from '../core/scripts/scripts.generated.js';
 import type { LocalClock } from '../local-clock.js';
 import type { ScriptName, ServerConnection } from '../lock-route.types.js';
+import { InboxWatch } from './inbox-watch.js';
 import type { ServerFacts } from './server-facts.js';
 
 /** How long a server with unanswered commands may be silent (milliseconds). A half-open connection emits no error. */
@@ -23,7 +24,7 @@ const MAX_PACKET = 32;
 /** Callbacks of a {@link Connection}. */
 export interface ConnectionOwner {
   ended(reason: Error): void;
-  /** The connection {@link Connection.isSuspect is suspect}. Called once per silence. */
+  /** The connection {@link Connection.isSuspect is suspect}. Called once per silence, or per check of a silent inbox. */
   suspected(): void;
 }
 
@@ -33,11 +34,11 @@ export interface ConnectionOwner {
  */
 export class Connection implements ServerConnection {
   readonly clock = new RedisClock();
-  /** Whether an answer is overdue. Either the server is slow, or a proxy has dropped the connection without a word. */
-  isSuspect = false;
   /** Whether any command since the handshake was answered. */
   hasAnswered = false;
   private isEnded = false;
+  private isOverdue = false;
+  private inboxWatch: InboxWatch | undefined;
   private unanswered = 0;
   private heardAt = 0;
   private silence: NodeJS.Timeout | undefined;
@@ -66,6 +67,11 @@ export class Connection implements ServerConnection {
       socket.once('error', (error) => this.end(error));
     }
     inbox.on('moved', () => this.rejectSubscriptions());
+  }
+
+  /** Whether an answer is overdue. Either the server is slow, or a proxy has dropped a socket without a word. */
+  get isSuspect(): boolean {
+    return this.isOverdue || this.inboxWatch?.isSilent === true;
   }
 
   get isSharded(): boolean {
@@ -97,6 +103,19 @@ export class Connection implements ServerConnection {
     this.known.add(script);
     // Sends only the keys that this script needs, so that it can run when the lock's other key has already moved.
     this.send(this.commands, command, [text, String(count), ...keys.slice(0, count), ...args], answered);
+    this.inboxWatch?.checkIfDue();
+  }
+
+  /** Subscribes to the inbox that serves all locks. Its silence only makes the connection suspect, so a false alarm fails no call. */
+  openInbox(channel: string): Promise<unknown> {
+    const subscribe = (): Promise<unknown> =>
+      this.inbox[this.isSharded ? 'ssubscribe' : 'subscribe'](channel);
+    if (this.inbox !== this.commands) {
+      this.inboxWatch = new InboxWatch(subscribe, this.localClock, () => {
+        if (this.isOpen) this.owner.suspected();
+      });
+    }
+    return subscribe();
   }
 
   forget(script: ScriptName): void {
@@ -210,6 +229,8 @@ export class Connection implements ServerConnection {
   }
 
   private uncork(stream: Redis['stream']): void {
+    // The turn may have blocked the event loop for long. Redis owes no answer before the commands have left.
+    if (this.unanswered <= this.corked) this.heardAt = this.localClock.now();
     this.corked = 0;
     stream.uncork();
   }
@@ -222,7 +243,7 @@ export class Connection implements ServerConnection {
 
   private heard(): void {
     this.unanswered -= 1;
-    this.isSuspect = false;
+    this.isOverdue = false;
     this.hasAnswered = true;
     this.heardAt = this.localClock.now();
   }
@@ -233,7 +254,7 @@ export class Connection implements ServerConnection {
     if (this.unanswered === 0 || this.isEnded) return;
     const silence = this.localClock.now() - this.heardAt;
     const usual = this.roundTrip + (this.isCounting ? REPLICATION_TIMEOUT : 0);
-    const limit = this.isSuspect ? MAX_SILENCE : Math.min(usual + SUSPECT_SILENCE, MAX_SILENCE);
+    const limit = this.isOverdue ? MAX_SILENCE : Math.min(usual + SUSPECT_SILENCE, MAX_SILENCE);
     // Soon also while it is suspect, because an answer and a new silence may follow.
     if (silence < limit)
       this.silence = setTimeout(() => this.checkSilence(), Math.min(limit - silence, SUSPECT_SILENCE));
@@ -241,7 +262,7 @@ export class Connection implements ServerConnection {
     else if (!hasRead) setImmediate(() => this.checkSilence(true));
     else if (silence >= MAX_SILENCE) this.end(new Error(`Redis was silent for ${Math.round(silence)} ms`));
     else {
-      this.isSuspect = true;
+      this.isOverdue = true;
       this.owner.suspected();
       this.checkSilence();
     }

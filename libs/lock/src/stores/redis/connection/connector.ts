@@ -4,12 +4,19 @@ import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { withoutSecrets } from '../../../contracts/secrets.js';
 import { fieldsOf, type EvictionWatch } from '../../redis-server/evictions.js';
 import { checkShardedChannels } from '../../redis-server/ioredis.js';
-import { answerTo, MissingRights } from '../../redis-server/refusals.js';
+import { answerTo, CUT_OFF_CAUSES, isCutOff, MissingRights } from '../../redis-server/refusals.js';
 import { ServerStart } from '../core/server-start.js';
 import type { LocalClock } from '../local-clock.js';
 import type { Server } from '../lock-route.types.js';
 import { Connection, disconnect } from './connection.js';
-import { askServer, isReplica, ReplicaError, type ServerFacts } from './server-facts.js';
+import {
+  askServer,
+  awaitData,
+  isReplica,
+  ReplicaError,
+  saysLoading,
+  type ServerFacts,
+} from './server-facts.js';
 import { tryServer, type Sockets, type Verdict } from './trial.js';
 
 /** Callbacks of a {@link Connector}. */
@@ -83,6 +90,8 @@ export class Connector implements Server {
   private isAttempting = false;
   /** Whether the connection has replaced a suspect one. */
   private isReplacement = false;
+  /** Whether the server last said that it loads its data. */
+  private isLoading = false;
   private failures = 0;
   private pause: NodeJS.Timeout | undefined;
   private opening: Redis[] = [];
@@ -199,6 +208,8 @@ export class Connector implements Server {
   private async shakeHands(connect: () => Promise<Redis>): Promise<Connection> {
     const { address, localClock, inbox: ownInbox, isCluster } = this.settings;
     const commands = await connect();
+    // A server that loads answers the whole handshake, and the next script would end this connection, too.
+    if (this.isLoading) this.isLoading = !(await awaitData(commands));
     const askedAt = localClock.now();
     const told = await askServer(commands);
     const answeredAt = localClock.now();
@@ -233,7 +244,7 @@ export class Connector implements Server {
     // At once: a lease may be waiting to be renewed.
     await Promise.all([
       ...this.previous.map((client) => kill(client, commands)),
-      ownInbox !== undefined && (facts.sharded ? inbox.ssubscribe(ownInbox) : inbox.subscribe(ownInbox)),
+      ownInbox !== undefined && connection.openInbox(ownInbox),
     ]).catch((error: unknown) => {
       throw this.missingRights ?? error;
     });
@@ -317,6 +328,10 @@ export class Connector implements Server {
     this.isReplacement = false;
     if (this.isClosed) return;
     this.lastError = reason;
+    const wasLoading = this.isLoading;
+    this.isLoading = saysLoading(reason.message);
+    if (this.isLoading && !wasLoading)
+      this.warnOfOutage(`Redis (${this.settings.address}) is loading its data`);
     this.user.disconnected(this, reason);
     if (!this.isAttempting) this.pause = setTimeout(() => this.attempt(), Math.random() * MIN_PAUSE);
   }
@@ -331,16 +346,20 @@ export class Connector implements Server {
     if (this.failures === 1 && !(error instanceof LockConfigurationError) && error !== this.missingRights) {
       const { address } = this.settings;
       const reason =
-        error instanceof MissingRights
-          ? error.message
-          : `Redis (${address}) can't be reached: ${error.message}`;
-      this.logger.warn(
-        `${reason.replace(/\.$/, '')}. Calls wait for it up to their waitTime, and the lock keeps trying to connect.`,
+        error.message.replace(/\.$/, '') + (isCutOff(error.message) ? ` (it ${CUT_OFF_CAUSES})` : '');
+      this.warnOfOutage(
+        error instanceof MissingRights ? reason : `Redis (${address}) can't be reached: ${reason}`,
       );
     }
     const pause = Math.min(MIN_PAUSE * 2 ** Math.min(this.failures - 1, 10), MAX_PAUSE);
     this.pause = setTimeout(() => this.attempt(), pause * (0.5 + Math.random() / 2));
     this.user.failed(this, error);
+  }
+
+  private warnOfOutage(reason: string): void {
+    this.logger.warn(
+      `${reason}. Calls wait for it up to their waitTime, and the lock keeps trying to connect.`,
+    );
   }
 }
 

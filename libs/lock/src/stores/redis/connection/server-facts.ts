@@ -1,7 +1,14 @@
+import { setTimeout as sleep } from 'node:timers/promises';
 import type { Redis } from 'ioredis';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { fieldsOf, type ServerInfo } from '../../redis-server/evictions.js';
-import { isErrorReply, refusedBy } from '../../redis-server/refusals.js';
+import { answerTo, isErrorReply, refusedBy } from '../../redis-server/refusals.js';
+
+/** How long one handshake waits for a server that loads its data. */
+const MAX_LOADING_WAIT_MS = 1_000;
+
+/** Short, because a lease may be waiting to be renewed. */
+const LOADING_POLL_MS = 25;
 
 /** What a server says about itself at the handshake. */
 export interface ServerFacts {
@@ -82,6 +89,20 @@ function refuseUnfit(fields: ServerInfo): void {
     );
   }
   if (isReplica(fields)) throw new ReplicaError();
+}
+
+/** Waits a while for the server to load its data, and resolves to whether it has. It asks by a script, because an ACL may forbid INFO. */
+export async function awaitData(connection: Redis): Promise<boolean> {
+  const endsAt = performance.now() + MAX_LOADING_WAIT_MS;
+  while (saysLoading(await answerTo(connection.eval('return 0', 0)))) {
+    if (performance.now() >= endsAt) return false;
+    await sleep(LOADING_POLL_MS);
+  }
+  return true;
+}
+
+export function saysLoading(answer: unknown): boolean {
+  return String(answer).startsWith('LOADING');
 }
 
 export function isReplica(info: ServerInfo): boolean {
