@@ -51,6 +51,8 @@ export class LockRecord {
   readonly stopped = new Map<Process, number>();
   /** When a call of each process ended last. */
   readonly endedAt = new Map<Process, number>();
+  /** The leases that ended calls have asked for, by process id, each with the time until which a grant may be for such a call. */
+  private readonly pastLeases = new Map<string, Map<number, number>>();
 
   constructor(state: string) {
     this.inspection = new Inspection(state, this);
@@ -58,6 +60,13 @@ export class LockRecord {
 
   closedUntil(): number {
     return Math.max(0, ...this.closing.map(({ closedUntil }) => closedUntil));
+  }
+
+  /** The longest lease that the calls of a process have asked for, except those that were over before `since`. */
+  askedBy(id: string, since: number): number {
+    const running = [...this.waiting, ...this.holding].filter(({ lock }) => lock.process.id === id);
+    const past = [...(this.pastLeases.get(id) ?? [])].filter(([, until]) => until >= since);
+    return Math.max(0, ...running.map(({ askedLease }) => askedLease), ...past.map(([lease]) => lease));
   }
 
   /** A call stops waiting. */
@@ -69,7 +78,10 @@ export class LockRecord {
 
   /** A call ends. Later calls may have failed as busy because of it. */
   ends(call: Call, now: number): void {
-    this.endedAt.set(call.lock.process, now);
+    const { process } = call.lock;
+    const leases = this.pastLeases.get(process.id) ?? new Map<number, number>();
+    this.pastLeases.set(process.id, leases.set(call.askedLease, now + call.holdAtLeast + SLACK));
+    this.endedAt.set(process, now);
     for (const other of this.waiting) if (!other.waits) other.hadRival ||= isRival(call, other);
   }
 }
@@ -232,6 +244,8 @@ export class Checks {
   extended(call: Call, failure: Error | undefined): void {
     if (!this.extending.delete(call)) this.fail(`${call.name} is extended twice`);
     if (failure !== undefined || call.state !== 'holding') return;
+    if ((this.recordOf(call).heardAt.get(call.lock.process) ?? 0) < call.extendedAt)
+      this.fail(`${call.name} was extended, though Redis has not heard of its process since it asked`);
     const missing = call.extendedUntil - call.lock.process.now - call.remaining;
     if (missing > 0.001) this.fail(`${call.name} was extended, but ends ${missing} ms too early`);
   }

@@ -44,13 +44,15 @@ export class Inspection {
     this.restored = new Set([...grants.map(({ token }) => token), ...entries]);
   }
 
-  /** Redis must keep the lock for at least as long as its holder relies on it, and no longer than any call asked for. */
+  /** Redis must keep the lock for at least as long as its holder relies on it, and no longer than its calls asked for. */
   private checkLease({ grants }: Look): string | undefined {
     const { holding, losses, longestLease } = this.record;
-    for (const { token, ends, entries } of grants) {
-      const asked = Math.max(longestLease, ...entries.map((entry) => Number(entry.split(':')[2])));
-      // Renewals ask for a little more than the rest of a lease.
-      if (ends > asked * 1.02 + 50)
+    for (const { holder, token, ends, entries } of grants) {
+      // A grace period, and a `holdAtLeast` that is left to Redis, have no process.
+      const byCalls = /^[.!]+$/.test(holder) ? longestLease : this.record.askedBy(holder, timeOf(token));
+      const asked = Math.max(byCalls, ...entries.map((entry) => Number(entry.split(':')[2])));
+      // Redis counts whole milliseconds.
+      if (ends > asked + 2)
         return `Redis keeps the grant ${token} for ${ends} ms more, but no call asked for more than ${asked} ms`;
     }
     for (const call of holding) {

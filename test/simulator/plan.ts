@@ -23,6 +23,10 @@ export interface Settings {
   readonly latency: number;
   /** Whether the only faults are stale connections, one per process at most. Those may fail no call. */
   readonly isOnlyStale: boolean;
+  /** Whether processes have so many keys that they leave a long `holdAtLeast` to Redis. */
+  readonly hasManyKeys: boolean;
+  /** Whether long holders confirm their leases again and again, as the steps of an import do. */
+  readonly hasSteps: boolean;
 }
 
 /** One call, or several calls of one caller in a row. Durations are in milliseconds. */
@@ -109,6 +113,8 @@ export function planOf(seed: number): Plan {
     mayKill: !random.oneIn(3),
     latency: random.pick([0.3, 1, 5]),
     isOnlyStale: seed % 8 === 0,
+    hasManyKeys: seed % 5 < 2,
+    hasSteps: seed % 7 > 4,
     scripts: (['shipped', 'early summary', 'mixed'] as const)[seed % 3],
   };
   const locks = Array.from({ length: random.between(1, 3) }, (_, at) => `{lock-${at + 1}}`);

@@ -28,6 +28,23 @@ export const PLANTED_BUGS: readonly PlantedBug[] = [
     edits: [core('grant.leaseToRenew(now)', '2 * grant.leaseToRenew(now)')],
   },
   {
+    name: 'prolongs a lease further with each confirmation',
+    edits: [
+      core(
+        'grant.extend(now + duration, now)',
+        'grant.extend(Math.max(now + duration, grant.deadline + 10), now)',
+      ),
+    ],
+  },
+  {
+    name: 'confirms a lease by the reply to an earlier renewal',
+    edits: [{ file: 'grant.ts', find: 'sentAt < this.extendedAt', replace: 'false' }],
+  },
+  {
+    name: 'drops a holdAtLeast that it leaves to Redis',
+    edits: [core('if (isLeftToRedis) this.endGrant(grant);', 'if (isLeftToRedis) grant.keptUntil = 0;')],
+  },
+  {
     name: 'accepts answers of an old conversation',
     edits: [
       core(

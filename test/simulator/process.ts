@@ -13,6 +13,9 @@ const TRY_LIMIT = 1_000;
 /** After this time a caller tries again if it did not get the lock (milliseconds). */
 const RETRY_PAUSE = 10;
 
+/** Between two confirmations of a lease (milliseconds). */
+const STEP_PAUSE = 40;
+
 /** The code under test: the real one, or one with a planted bug. */
 export type RouteClass = new (state: string, settings: RouteSettings) => LockRoute;
 
@@ -43,6 +46,9 @@ export class Call implements Caller {
   wasDisconnected = false;
   /** The end that `extend` asked for, by the local clock. */
   extendedUntil = 0;
+  /** When it last called `extend`, and the longest duration so far. */
+  extendedAt = 0;
+  extendedBy = 0;
 
   constructor(
     readonly plan: CallPlan,
@@ -70,6 +76,12 @@ export class Call implements Caller {
     return this.plan.limit;
   }
 
+  /** The longest lease that it has asked for so far. Beyond a `ttl` there is a margin of 2 %, and 500 ms for a slow grant. */
+  get askedLease(): number {
+    const { ttl, holdAtLeast, extendedBy } = this;
+    return Math.max(ttl, holdAtLeast && (holdAtLeast + 4) / 0.98 + 500, (extendedBy + 4) / 0.98);
+  }
+
   /** How long the call relies on the lock, by its own clock. */
   get remaining(): number {
     const { route, process } = this.lock;
@@ -89,7 +101,7 @@ export class Call implements Caller {
   }
 
   extended(failure: Error | undefined): void {
-    this.lock.process.checks.extended(this, failure);
+    this.lock.process.extended(this, failure);
   }
 
   lost(reason: string): void {
@@ -298,6 +310,7 @@ export class Process {
       inboxes: 'inbox:',
       nextId: () => (this.lastId += 1),
       random: () => this.world.noise(2_000 + this.number),
+      hasManyKeys: () => this.settings.hasManyKeys,
       gracePeriodBegan: () => undefined,
       grantMissed: (_route, _token, isCounterGone) => this.checks.grantMissed(state, isCounterGone),
       commandFailed: () => undefined,
@@ -333,16 +346,25 @@ export class Process {
       this.after(refusal.busy ? RETRY_PAUSE : 10 * RETRY_PAUSE, () => this.ask(call.plan, call.again - 1));
   }
 
+  extended(call: Call, failure: Error | undefined): void {
+    this.checks.extended(call, failure);
+    if (this.settings.hasSteps) this.after(STEP_PAUSE, () => this.extend(call, 0));
+  }
+
+  /** With a duration of 0 it is a confirmation. */
+  private extend(call: Call, duration: number): void {
+    if (call.state !== 'holding') return;
+    call.extendedUntil = this.now + duration;
+    call.extendedAt = this.world.now;
+    call.extendedBy = Math.max(call.extendedBy, duration);
+    this.checks.extends(call);
+    call.lock.route.extend(call, duration);
+  }
+
   private hold(call: Call): void {
     const { hold, extend } = call.plan;
-    if (extend > 0) {
-      this.after(hold / 2, () => {
-        if (call.state !== 'holding') return;
-        call.extendedUntil = this.now + extend;
-        this.checks.extends(call);
-        call.lock.route.extend(call, extend);
-      });
-    }
+    if (extend > 0 || (this.settings.hasSteps && hold >= 100))
+      this.after(hold / 2, () => this.extend(call, extend));
     if (hold > 0) this.after(hold, () => this.finish(call));
     else this.finish(call);
   }
