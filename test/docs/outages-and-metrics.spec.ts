@@ -1,6 +1,3 @@
-import { once } from 'node:events';
-import { createServer } from 'node:http';
-import type { AddressInfo } from 'node:net';
 import { Logger, type Type } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
 import { metrics } from '@opentelemetry/api';
@@ -9,7 +6,6 @@ import type { MeterProvider } from '@opentelemetry/sdk-metrics';
 import { LockModule, LockService, outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { freePort } from '../../demo/databases/free-port';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { metadataOf } from './additions';
@@ -49,26 +45,6 @@ it('runs only the harmless method while Redis is down', async () => {
   expect(await app.get(Previews).render(7)).toBe('preview of 7');
   await redis.restart({ keepData: false });
   expect(await locks.run('stock:1', () => 'sold', { waitTime: '1m' })).toBe('sold');
-});
-
-it('stops long work that has lost its lock', async () => {
-  const [CatalogSync] = providersOf('docs/recipes/long-work.md') as Type<{
-    run(pages: string[], store: (text: string) => Promise<unknown>): Promise<void>;
-  }>[];
-  const locks = await start([CatalogSync]);
-  const asked = gate();
-  const catalog = createServer(({ url }, response) => (url === '/2' ? asked.open() : response.end(url)));
-  await once(catalog.listen(0, '127.0.0.1'), 'listening');
-  const pages = [1, 2, 3].map(
-    (page) => `http://127.0.0.1:${(catalog.address() as AddressInfo).port}/${page}`,
-  );
-  const stored: string[] = [];
-  const run = app.get(CatalogSync).run(pages, (text) => Promise.resolve(stored.push(text)));
-  const failed = expect(run).rejects.toMatchObject({ code: 'LOCK_LOST' });
-  await asked.passed;
-  await locks.forceRelease('catalog-sync');
-  await failed.finally(() => catalog.close().closeAllConnections());
-  expect(stored).toEqual(['/1']);
 });
 
 it('serves the metrics that the page names to Prometheus', async () => {

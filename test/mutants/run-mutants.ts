@@ -2,6 +2,7 @@ import { Listr } from 'listr2';
 import { parseArgs } from 'node:util';
 import { ENDING_MUTANTS } from './ending-mutants';
 import { LAYER_MUTANTS } from './layer-mutants';
+import { LEASE_MUTANTS } from './lease-mutants';
 import { INJECTED_MUTANTS } from './injected-mutants';
 import { type Mutant, MUTANTS, type NamedTest } from './mutants';
 import { TREE_MUTANTS } from './tree-mutants';
@@ -57,7 +58,14 @@ async function main(): Promise<void> {
 /** The mutants whose name contains the text of `--only`. */
 function chosenMutants(): readonly Mutant[] {
   const { values } = parseArgs({ options: { only: { type: 'string', default: '' } } });
-  const all = [...MUTANTS, ...TREE_MUTANTS, ...ENDING_MUTANTS, ...LAYER_MUTANTS, ...INJECTED_MUTANTS];
+  const all = [
+    ...MUTANTS,
+    ...TREE_MUTANTS,
+    ...ENDING_MUTANTS,
+    ...LAYER_MUTANTS,
+    ...INJECTED_MUTANTS,
+    ...LEASE_MUTANTS,
+  ];
   const mutants = all.filter(({ name }) => name.includes(values.only));
   if (mutants.length > 0) return mutants;
   const names = all.map(({ name }) => `  ${name}`).join('\n');
