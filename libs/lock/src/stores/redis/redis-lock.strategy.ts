@@ -11,14 +11,14 @@ import {
   type StrategyLease,
 } from '../../contracts/lock-strategy.js';
 import { EvictionWatch } from '../redis-server/evictions.js';
-import { MissingRights, refusedBy } from '../redis-server/refusals.js';
+import { isErrorReply, MissingRights, refusedBy } from '../redis-server/refusals.js';
 import { ClusterRouter } from './connection/cluster-router.js';
 import type { ClusterSource, ConnectionSource } from './connection/connection-source.js';
 import type { AfterRestart, Connector } from './connection/connector.js';
 import { SingleRouter, type Router, type RouterUser } from './connection/router.js';
 import { Code, sixteenDigits } from './core/wire.js';
 import { DeletedLocks } from './deleted-locks.js';
-import { explainFailure } from './explain-failure.js';
+import { AWAIT_REDIS, explainFailure } from './explain-failure.js';
 import { describeInstance, newInstanceId } from './instance-id.js';
 import { LocalClock } from './local-clock.js';
 import { inspectionOf } from './lock-inspection.js';
@@ -292,7 +292,10 @@ export class RedisLockStrategy extends LockStrategy implements RouterUser {
     await this.router.start();
     const reply = await this.routeOf(stateKey(this.prefix, key)).run(script, more);
     if (typeof reply === 'string') return reply;
-    throw explainFailure(this.unavailable(key, reply));
+    if (reply === undefined || isErrorReply(reply)) throw explainFailure(this.unavailable(key, reply));
+    // The connection had worked, so no setting is to blame.
+    const context = { key, strategy: this.settings.strategy, cause: reply };
+    throw new LockUnavailableError(`${unreachable(reply).message}. ${AWAIT_REDIS}`, context);
   }
 
   /** Reads the reply to a forced release, which may hand the lock off to this process. Returns whether a grant has ended. */

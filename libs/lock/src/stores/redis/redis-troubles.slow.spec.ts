@@ -85,6 +85,7 @@ describe('redisLock in trouble', () => {
   it('blames neither loading nor maxclients for one broken connection', async () => {
     const lock = await locks.connected();
     proxy.makeStale('reset');
+    await expect(lock.inspect?.('key')).rejects.toThrow(/\)\. Calls work again when Redis does\.$/);
     await lock.acquire(request());
     expect(printed()).not.toMatch(/loading|maxclients/);
   });
