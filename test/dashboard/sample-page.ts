@@ -6,7 +6,7 @@ import type { LockPicture, Overview, ReleaseOutcome } from '../../libs/lock/src/
 import { LOCK, OVERVIEW } from './sample';
 
 /** Shows the page what a test gives it, and records what the page asked for. */
-export class SamplePictures implements Pick<LockWatch, 'overview' | 'lock' | 'release'> {
+export class SamplePictures implements Pick<LockWatch, 'overview' | 'hasStrategy' | 'lock' | 'release'> {
   readonly searches: (string | undefined)[] = [];
   readonly released: (readonly [key: string, token: number, strategy: string | undefined])[] = [];
   outcome: ReleaseOutcome = 'released';
@@ -21,6 +21,10 @@ export class SamplePictures implements Pick<LockWatch, 'overview' | 'lock' | 're
   overview(search?: string): Promise<Overview> {
     this.searches.push(search);
     return Promise.resolve(this.all);
+  }
+
+  hasStrategy(): boolean {
+    return true;
   }
 
   lock(): Promise<LockPicture> {

@@ -89,6 +89,12 @@ export class LockWatch {
     }
   }
 
+  /** Whether the application has the strategy that a call with this key and option would use. */
+  hasStrategy(key: string, strategy: string): boolean {
+    const { strategies } = this.parts;
+    return strategies.names.includes(strategies.nameFor(key, strategy));
+  }
+
   /** One lock. Undefined when the store says that it is free, it was not used lately, and no job has it. */
   async lock(key: string, strategy?: string): Promise<LockPicture | undefined> {
     const name = this.parts.strategies.nameFor(key, strategy);
