@@ -1,7 +1,14 @@
 import timers, { setTimeout as sleep } from 'node:timers/promises';
 import { ConsoleLogger } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
-import { afterCommit, createLocks, LockModule, LockService, memoryLock } from 'nestjs-distributed-lock';
+import {
+  afterCommit,
+  createLocks,
+  LockModule,
+  LockService,
+  memoryLock,
+  outsideLocks,
+} from 'nestjs-distributed-lock';
 import { LockTestingModule, replaceLocks, TestLocks } from 'nestjs-distributed-lock/testing';
 import { beforeTimer } from '../support/before-timer';
 import { printed } from '../support/printed';
@@ -71,6 +78,25 @@ describe('a shut-down', () => {
     expect(printed().match(/abandons.*?run/g)).toEqual([
       'abandons unfinished work of afterCommit(): 2 of LockService.run',
     ]);
+    expect(printed()).toContain('Make it shorter');
+    expect(printed()).not.toContain('has not begun');
+  });
+
+  it('says that work waits for its job, with remedies that work', async () => {
+    const { app, locks, order } = await start();
+    await new Promise<void>((done) => {
+      void locks.run('job', async () => {
+        await order(() => steps.push('inside'));
+        steps.push('after the step');
+        await outsideLocks(() => order(() => steps.push('outside')));
+        done();
+        await hang();
+      });
+    });
+    await app.close();
+    expect(steps).toEqual(['after the step', 'outside', 'closed']);
+    expect(printed()).toMatch(/1 of LockService\.run\. .* has not begun.* outermost lock.* outsideLocks\(\)/);
+    expect(printed()).not.toContain('Make it shorter');
   });
 
   it('follows the fake timers that a test advances', async () => {

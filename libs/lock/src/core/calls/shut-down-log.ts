@@ -1,5 +1,6 @@
 /** Names the calls that a shut-down cuts off. `events/drop-log.ts` does so for events. */
 import { Logger } from '@nestjs/common';
+import type { FollowUps } from '../tree/follow-ups.js';
 import { keyList } from './events/drop-log.js';
 import type { CallList } from './running-calls.js';
 
@@ -24,7 +25,8 @@ export function warnOfWaiters(waiting: CallList, until: number): void {
 export function warnOfHolders(holding: CallList): void {
   const labels = new Set<string>();
   for (let call = holding.first; call !== undefined; call = call.next) {
-    if (!call.isLost) labels.add(call.facts.event.label);
+    // A call that has ended stays in the list until the store confirms its release.
+    if (!call.isLost && call.hold?.isEnded !== true) labels.add(call.facts.event.label);
   }
   if (labels.size === 0) return;
   new Logger('DistributedLock').warn(
@@ -33,12 +35,21 @@ export function warnOfHolders(holding: CallList): void {
   );
 }
 
+/** Gives up the due follow-ups, and says why they are unfinished. */
+export function abandonFollowUps(followUps: FollowUps): void {
+  warnOfFollowUps(
+    followUps.abandon(({ isWaiting }) => isWaiting === true),
+    'It has not begun, because it waits for the release of its outermost lock. In a job, act after each awaited step instead. ' +
+      "Or run the step in outsideLocks(), unless it needs the job's key.",
+  );
+  warnOfFollowUps(followUps.abandon(), 'Make it shorter, or use an outbox for work that must happen.');
+}
+
 /** @param counts - the unfinished works of `afterCommit()` per method */
-export function warnOfFollowUps(counts: ReadonlyMap<string, number>): void {
+function warnOfFollowUps(counts: ReadonlyMap<string, number>, advice: string): void {
   if (counts.size === 0) return;
   const methods = [...counts].map(([label, count]) => `${count} of ${label}`).join(', ');
   new Logger('DistributedLock').warn(
-    `The shut-down abandons unfinished work of afterCommit(): ${methods}. That work is lost if the process ends now. ` +
-      'Make it shorter, or use an outbox for work that must happen.',
+    `The shut-down abandons unfinished work of afterCommit(): ${methods}. That work is lost if the process ends now. ${advice}`,
   );
 }

@@ -35,7 +35,7 @@ import { currentFrame, heldKeys } from '../tree/frames.js';
 import type { EventWaits } from './events/event-waits.js';
 import type { CallFacts } from './lock-call.js';
 import type { CallList, RunningCall, RunningCalls } from './running-calls.js';
-import { warnOfFollowUps, warnOfHolders, warnOfWaiters } from './shut-down-log.js';
+import { abandonFollowUps, warnOfHolders, warnOfWaiters } from './shut-down-log.js';
 
 const PHASES = ['running', 'retiring', 'draining', 'events', 'closing'] as const;
 type Phase = (typeof PHASES)[number];
@@ -178,7 +178,7 @@ export class ShutDown {
         await finishLateCalls();
       }
       followUpTime -= this.waited - began;
-      warnOfFollowUps(followUps.abandon());
+      abandonFollowUps(followUps);
     };
     await finishLastWork();
     yield;

@@ -19,6 +19,8 @@ export class FollowUp {
   private resolve: (() => void) | undefined;
   readonly ended = new Promise<void>((resolve) => (this.resolve = resolve));
   private readonly owners: FollowUpOwners;
+  /** Whether its work has not begun. Missing in older copies of this package. */
+  isWaiting?: boolean = true;
 
   /** Without a call around it, a follow-up belongs to the owners of the follow-up that has registered it. */
   constructor(
@@ -32,6 +34,7 @@ export class FollowUp {
   run<T>(work: () => T): T {
     // Frees the calls and transactions, because a timer of the work may keep this object for long.
     this.isDue = always;
+    this.isWaiting = false;
     return running.run(this, work);
   }
 
@@ -65,11 +68,11 @@ export class FollowUps {
     if (own !== undefined) this.delete(own);
   }
 
-  /** Removes the due follow-ups, and returns their number per label. */
-  abandon(): ReadonlyMap<string, number> {
+  /** Removes the due follow-ups, or the chosen ones among them, and returns their number per label. */
+  abandon(isChosen: (followUp: FollowUp) => boolean = always): ReadonlyMap<string, number> {
     const counts = new Map<string, number>();
     for (const [followUp, label] of this.labels) {
-      if (!followUp.isDue()) continue;
+      if (!followUp.isDue() || !isChosen(followUp)) continue;
       counts.set(label, (counts.get(label) ?? 0) + 1);
       this.delete(followUp);
     }
