@@ -18,6 +18,7 @@ const GROUPS = {
     'docs/leaders',
     'docs/events',
     'docs/http',
+    'docs/interceptor',
     'docs/limits',
     'docs/batches',
     'docs/testing',

@@ -4,7 +4,8 @@ import type { TestingModule } from '@nestjs/testing';
 import { LockService, type LockModuleSettings, type LockOptions } from 'nestjs-distributed-lock';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
-import { lastValueFrom, of } from 'rxjs';
+import { from, lastValueFrom, of } from 'rxjs';
+import { DataSource } from 'typeorm';
 import { printed } from '../support/printed';
 import { compileWithDataSource } from '../support/typeorm/application';
 import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
@@ -65,9 +66,40 @@ it('warns of no lock of typeormLock(), which is a transaction', async () => {
   expect(warnings()).toHaveLength(1);
 });
 
+it.each([{ transaction: true }, { strategy: 'row', transaction: false }])(
+  'observe joins a caller with %j, without a warning',
+  async (options) => {
+    await start({ strategies: { row: typeormLock() }, defaults: { transaction: true } });
+    const transactionId = () => app.get(DataSource).query<unknown>('SELECT txid_current()');
+    const work = async () => [
+      await transactionId(),
+      await lastValueFrom(locks.observe('stock', () => from(transactionId()))),
+    ];
+    const [outer, inner] = await locks.run('order', work, options);
+    expect(inner).toEqual(outer);
+    expect(warnings()).toEqual([]);
+  },
+);
+
+it.each<[string, () => Promise<unknown>]>([
+  ['a call without a transaction', () => locks.run('order', () => CALLS.observe({ transaction: true }))],
+  [
+    'a call with another data source',
+    () => locks.run('order', () => CALLS.observe({ transaction: 'reports' }), { transaction: true }),
+  ],
+  [
+    'a transaction without a fence',
+    () => app.get(DataSource).transaction(() => CALLS.observe({ transaction: true })),
+  ],
+])('observe warns inside %s', async (_, call) => {
+  await start();
+  await call();
+  expect(warnings()).toHaveLength(1);
+});
+
 it('refuses an Observable with advice that keeps the transaction', async () => {
   await start();
   await expect(locks.run('stock', () => of(1), { transaction: true })).rejects.toThrow(
-    /method itself has run.* DistributedLockInterceptor\.of\(\).*\.observe, which ignores the option transaction/,
+    /method itself has run.* DistributedLockInterceptor\.of\(\).*\.observe, which ignores the option transaction.* half its writes/,
   );
 });

@@ -19,7 +19,7 @@ import { PAGE as WALK_THROUGH, PastedApplication } from './pasted-application';
 
 const GUIDES = [
   ...['five-rules', 'fenced-transactions', 'jobs', 'leaders', 'events', 'http', 'limits', 'batches'],
-  ...['testing', 'observability', 'dashboard', 'troubleshooting'],
+  ...['testing', 'observability', 'dashboard', 'interceptor', 'troubleshooting'],
 ].map((name) => `docs/${name}.md`);
 const PAGES = [...GUIDES, ...pagesIn(ROOT, 'docs/recipes')].filter((page) => snippetsOf(page).length > 0);
 

@@ -4,6 +4,8 @@ import {
   type LockOptions,
 } from '../../contracts/lock-call-options.js';
 import { missingUnits, warnOfSlips } from '../../contracts/setting-slips.js';
+import { callsAround, type HoldingCall } from './calls-around.js';
+import type { Coordinator } from './coordinator.js';
 import type { LockCall } from './lock-call.js';
 import { Throttle } from './throttle.js';
 
@@ -17,6 +19,7 @@ export class CallSlips {
   constructor(
     private readonly defaults: ApplicationDefaults | undefined,
     private readonly isTransactional: (call: LockCall) => boolean,
+    private readonly coordinator: Pick<Coordinator, 'isActive'>,
   ) {}
 
   /** @param written - the options as the caller wrote them */
@@ -31,20 +34,33 @@ export class CallSlips {
    * For the methods that ignore the option `transaction`. They stay quiet if the lock itself is a transaction.
    *
    * @param written - that option as the caller wrote it
-   * @param countsDefault - whether the module's default asks for one, too. It does where the method runs work, as `run` does.
+   * @param runsWork - whether the method runs work, as `run` does. Then the module's default counts, and so does a transactional caller.
    */
-  checkTransaction(call: LockCall, written: LockOptions['transaction'], countsDefault: boolean): void {
-    const wanted = written ?? (countsDefault && this.defaults?.transaction);
-    if (!transactionOf(wanted, this.defaults)) return;
+  checkTransaction(call: LockCall, written: LockOptions['transaction'], runsWork: boolean): void {
+    const wanted = transactionOf(written ?? (runsWork && this.defaults?.transaction), this.defaults);
+    if (!wanted || (runsWork && this.joinsCaller(wanted))) return;
     if (this.isTransactional({ ...call, options: { strategy: call.options.strategy, transaction: false } }))
       return;
     if (!this.once.allows(call.label)) return;
     warnOfSlips([
       `${call.label} begins no transaction, though ${written ? 'its options' : "the module's defaults"} ask for one. Writes outside ` +
-        'a transaction are neither fenced nor rolled back. Use LockService.run, or DistributedLockInterceptor.of() for a route. ' +
-        `If it needs no transaction, ${countsDefault ? 'pass transaction: false' : 'leave the option out'}.`,
+        'a transaction are neither fenced nor rolled back. Await the work inside LockService.run. ' +
+        `If it needs no transaction, ${runsWork ? 'pass transaction: false' : 'leave the option out'}.`,
     ]);
   }
+
+  /** Whether the running code is inside a transactional call, and in a transaction of the wanted data source. */
+  private joinsCaller(wanted: string | true): boolean {
+    return (
+      callsAround().some(hasTransaction) && this.coordinator.isActive(wanted === true ? undefined : wanted)
+    );
+  }
+}
+
+function hasTransaction({ options, holds }: HoldingCall): boolean {
+  return (
+    options.transaction !== false || holds.some(({ granted }) => granted.lease.transaction !== undefined)
+  );
 }
 
 /** redlock takes the lock's duration in the place of the options. */

@@ -72,7 +72,7 @@ export class LockExecutor {
 
   constructor(private readonly app: LockExecutorParts) {
     warnOfOtherVersion();
-    this.callSlips = new CallSlips(app.defaults, this.isTransactional);
+    this.callSlips = new CallSlips(app.defaults, this.isTransactional, app.coordinator);
     this.acquirer = new LockAcquirer(app);
     this.batches = new Batches({
       acquirer: this.acquirer,
@@ -281,8 +281,8 @@ export function finished<T>(result: T, label: string): T {
   if (!isObservable(result) || !isObservable(Object.getPrototypeOf(result))) return result;
   throw new LockConfigurationError(
     `${label} returned an Observable, to which its caller could subscribe only after the lock is released. The method ` +
-      'itself has run. Return a promise of the value: lastValueFrom(…). Lock a route with DistributedLockInterceptor.of(), and a long ' +
-      'stream with LockService.observe, which ignores the option transaction.',
+      'itself has run. Return a promise of the value: lastValueFrom(…). A stream can be locked with DistributedLockInterceptor.of(), or with ' +
+      'LockService.observe, which ignores the option transaction. With both, a stream that is cut off can store half its writes: see docs/interceptor.md.',
   );
 }
 

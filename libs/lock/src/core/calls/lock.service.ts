@@ -2,7 +2,7 @@
  * The public API for locks without the decorator. `callOf` turns the arguments of a method that locks into a call for `LockExecutor`.
  * Read `run` and `callOf` first. The methods from `list` on take no lock.
  */
-import { Observable, defer, type Subscriber } from 'rxjs';
+import { Observable } from 'rxjs';
 import type { ForgetJobOptions, JobListOptions, JobRecord } from '../../contracts/job-record.js';
 import type { OptionNames } from '../../contracts/known-options.js';
 import {
@@ -26,6 +26,7 @@ import { namesToken, readToken, type ForceReleaseOptions } from './force-release
 import type { Lease } from './lease.js';
 import type { LockCall } from './lock-call.js';
 import type { LockExecutor } from './lock-executor.js';
+import { observeLocked } from './observed-stream.js';
 import { Spellings } from './spellings.js';
 
 /** {@link LockOptions} for work without the decorator. */
@@ -197,7 +198,10 @@ export class LockService {
    * Subscribes to a stream inside a lock. The lock is held until the stream completes, fails or is unsubscribed from. The
    * stream fails when the lock is lost. Unsubscribing also ends the waiting. It ignores the option `transaction`, because
    * a transaction could stay open for hours. If the module's `defaults` ask for one, it warns once, unless it is given
-   * `transaction: false`. With `typeormLock()` it doesn't warn: that lock is a transaction, which stays open as long as the stream.
+   * `transaction: false`, or runs in the transaction of a locked call.
+   *
+   * A lock of `typeormLock()` is itself a transaction, which stays open as long as the stream. Values arrive before its commit.
+   * Unsubscribing after the first value commits the writes until then.
    */
   observe<T>(
     key: string | readonly string[],
@@ -227,18 +231,7 @@ export class LockService {
         ? AbortSignal.any([options.signal, unsubscribed.signal])
         : unsubscribed.signal;
       const call = callOf(this.app, 'observe', key, options, { ...options, transaction: false, signal });
-      const drained = this.app.executor.run(call, (lease) =>
-        drain(
-          defer(() => source(lease)),
-          subscriber,
-          unsubscribed.signal,
-          lease.signal,
-        ),
-      );
-      drained.then(
-        () => subscriber.complete(),
-        (error: unknown) => subscriber.error(error),
-      );
+      observeLocked(this.app.executor, call, { source, subscriber, unsubscribed: unsubscribed.signal });
       return () =>
         unsubscribed.abort(
           new Error(`The stream inside the lock on "${String(key)}" was unsubscribed from.`),
@@ -369,35 +362,4 @@ function callOf(
   executor.callSlips.check(label, written);
   if (method !== 'run') executor.callSlips.checkTransaction(call, written.transaction, method === 'observe');
   return call;
-}
-
-/**
- * Passes a stream on. Resolves when it completes, or when its subscriber has what it wanted: `firstValueFrom` unsubscribes after
- * the first value. Rejects when it fails, when the lock is lost, and when it is unsubscribed from before it has passed anything on.
- */
-function drain<T>(
-  source: Observable<T>,
-  subscriber: Subscriber<T>,
-  unsubscribed: AbortSignal,
-  lost: AbortSignal,
-): Promise<void> {
-  const ending = AbortSignal.any([unsubscribed, lost]);
-  return new Promise((resolve, reject) => {
-    let hasValue = false;
-    const subscription = source.subscribe({
-      next: (value) => {
-        hasValue = true;
-        subscriber.next(value);
-      },
-      error: reject,
-      complete: resolve,
-    });
-    const end = (): void => {
-      subscription.unsubscribe();
-      if (hasValue && !lost.aborted) resolve();
-      else reject(ending.reason as Error);
-    };
-    if (ending.aborted) end();
-    else ending.addEventListener('abort', end, { once: true });
-  });
 }

@@ -4,22 +4,13 @@ import { types } from 'node:util';
 import {
   HttpException,
   Injectable,
-  StreamableFile,
   mixin,
   type CallHandler,
   type ExecutionContext,
   type NestInterceptor,
   type Type,
 } from '@nestjs/common';
-import {
-  Observable,
-  Subscription,
-  catchError,
-  finalize,
-  tap,
-  type Subscriber,
-  type TeardownLogic,
-} from 'rxjs';
+import { Observable, catchError, finalize, tap, type Subscriber } from 'rxjs';
 import { withWaitSignal } from '../../core/calls/lock-context.js';
 import type { OptionNames } from '../../contracts/known-options.js';
 import { readLockOptions, WORK_OPTIONS, type LockOptions } from '../../contracts/lock-call-options.js';
@@ -29,15 +20,9 @@ import { missingUnits, warnOfSlips } from '../../contracts/setting-slips.js';
 import { addLockedMethod, hostOf } from '../../core/method/lock-host.js';
 import { compileKey } from '../../core/method/method-key.js';
 import { eventError } from './distributed-lock-exception.filter.js';
-import {
-  closed,
-  exchangeOf,
-  nodeResponse,
-  onHangUp,
-  type HttpExchange,
-  type HttpResponse,
-} from './http-response.js';
+import { exchangeOf, nodeResponse, onHangUp, type HttpExchange } from './http-response.js';
 import type { LockHttpOptions } from './lock-http-answers.js';
+import { runLocked, type AroundHandler, type LockedHandler } from './locked-handler.js';
 import { httpExceptionOf } from './old-http-exceptions.js';
 
 /** The properties of an Express or Fastify request that keys are usually made of. Name your own type where you need more. */
@@ -77,9 +62,14 @@ export class DistributedLockInterceptor implements NestInterceptor {
   constructor(private readonly httpOptions?: LockHttpOptions) {}
 
   /**
-   * An interceptor that also locks the handler, or every handler of a controller or resolver, by a key of the request. The lock
-   * is held until the handler's promise or stream has ended, so a stream has to complete by itself. Gateways and messages have no
-   * request: lock their handlers with `@DistributedLock`.
+   * An interceptor that also locks the handler, or every handler of a controller or resolver, by a key of the request. Gateways and
+   * messages have no request: lock their handlers with `@DistributedLock`.
+   *
+   * **List it last, on the method**, because a later interceptor decides when the handler has ended. A `timeout()` there ends the lock
+   * while the handler still runs, and a `catchError` commits the writes of a handler that has failed.
+   *
+   * A promise keeps the lock until it settles, and a stream until it completes. But a time-out or a hang-up can cut a stream off,
+   * and its writes until then are committed. See docs/interceptor.md.
    *
    * @example
    * ```ts
@@ -172,9 +162,11 @@ function lockingInterceptor<Request>(
       const label = `${context.getClass().name}.${context.getHandler().name}`;
       if (request === undefined) throw noRequest(label, where);
       const handler: LockedHandler = {
+        label,
         next,
         response,
         isEventStream: isEventStream(context),
+        isGenerator: types.isGeneratorFunction(context.getHandler()),
       };
       const lock: AroundHandler = (work, signal) => {
         const keys = requestKey.resolve(this, [request]);
@@ -204,91 +196,6 @@ const SSE_METADATA = '__sse__';
 
 function isEventStream(context: ExecutionContext): boolean {
   return Reflect.getMetadata(SSE_METADATA, context.getHandler()) === true;
-}
-
-interface LockedHandler {
-  readonly next: CallHandler;
-  readonly response: HttpResponse | undefined;
-  /** Whether the stream of the handler ends when the client hangs up. */
-  readonly isEventStream: boolean;
-}
-
-/** Runs work inside the lock of the handler. The signal ends the waiting. */
-type AroundHandler = (work: () => Promise<void>, signal: AbortSignal) => Promise<void>;
-
-function runLocked(
-  handler: LockedHandler,
-  lock: AroundHandler,
-  subscriber: Subscriber<unknown>,
-): TeardownLogic {
-  const left = new AbortController();
-  const results: unknown[] = [];
-  // A key function may throw. The handler fails then.
-  const ended = (async () => lock(() => forward(handler, subscriber, results, left.signal), left.signal))();
-  // Interceptors outside and the client get the results after the commit and the release: a cache must not keep what fails.
-  ended.then(
-    () => {
-      for (const result of results) subscriber.next(result);
-      subscriber.complete();
-    },
-    (error: unknown) => subscriber.error(error),
-  );
-  return () => left.abort();
-}
-
-/** Passes on events and streamed bodies, and collects all other results. Resolves when the handler has ended. */
-function forward(
-  { next, response, isEventStream }: LockedHandler,
-  subscriber: Subscriber<unknown>,
-  results: unknown[],
-  left: AbortSignal,
-): Promise<void> {
-  return new Promise((resolve, reject) => {
-    // The client may have left while the transaction began.
-    left.throwIfAborted();
-    let last: unknown;
-    let emitted = isEventStream;
-    const subscription = new Subscription();
-    const stop = (): void => {
-      subscription.unsubscribe();
-      resolve();
-    };
-    // A `timeout()` outside can't stop a promise, so the lock is held until the method has ended.
-    const leave = (): void => {
-      if (emitted) stop();
-    };
-    left.addEventListener('abort', leave, { once: true });
-    subscription.add(
-      next.handle().subscribe({
-        next(value) {
-          last = value;
-          emitted = true;
-          keepContext(value);
-          if (left.aborted) stop();
-          else if (isEventStream || isStreamed(value)) subscriber.next(value);
-          else results.push(value);
-        },
-        error: reject,
-        complete() {
-          if (!isStreamed(last) || response === undefined) return resolve();
-          // Nest sends the body after the handler has ended.
-          resolve(closed(response));
-          subscriber.complete();
-        },
-      }),
-    );
-  });
-}
-
-/** Whether Nest sends the value piece by piece: a file, or since Nest 12 an async iterable, a web stream or a web response. */
-function isStreamed(value: unknown): boolean {
-  const isWebResponse = Object.prototype.toString.call(value) === '[object Response]';
-  return value instanceof StreamableFile || isWebResponse || Symbol.asyncIterator in Object(value);
-}
-
-/** Lets the body of an async generator find its lock. Nest runs it later, and it would wait for itself. */
-function keepContext(value: unknown): void {
-  if (types.isGeneratorObject(value)) value.next = AsyncResource.bind(value.next.bind(value));
 }
 
 function noRequest(label: string, where: string): LockConfigurationError {

@@ -1,0 +1,37 @@
+import type { INestApplication } from '@nestjs/common';
+import { NestFactory } from '@nestjs/core';
+import { redisLock } from 'nestjs-distributed-lock/redis';
+import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { DataSource } from 'typeorm';
+import { startRedis, type RedisServer } from '../support/servers/redis-server';
+import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
+import { loaderOf } from './page';
+import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+
+const PAGE = 'docs/interceptor.md';
+
+describe('the page about the interceptor', () => {
+  let redis: RedisServer;
+  let postgres: SharedServer;
+  let app: INestApplication;
+
+  beforeAll(async () => {
+    [redis, postgres] = await Promise.all([startRedis(), sharedPostgres()]);
+    const locks = { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
+    const metadata = addedToWalkThrough(PAGE, loaderOf([PAGE, WALK_THROUGH]), postgres.url, locks);
+    app = await NestFactory.create({ module: class {}, ...metadata }, { abortOnError: false });
+    await app.listen(0, '127.0.0.1');
+  });
+  afterAll(async () => {
+    await app.close();
+    await Promise.all([redis.stop(), postgres.stop()]);
+  });
+
+  it('counts every parallel request, however it spells the id', async () => {
+    const url = await app.getUrl();
+    const ids = Array.from({ length: 20 }, (_, place) => '1'.padStart(1 + (place % 4), '0'));
+    const answers = await Promise.all(ids.map((id) => fetch(`${url}/restock/${id}`, { method: 'POST' })));
+    expect(answers.map(({ status }) => status)).toEqual(ids.map(() => 201));
+    expect(await app.get(DataSource).query('SELECT * FROM stock')).toEqual([{ id: 1, quantity: 20 }]);
+  });
+});
