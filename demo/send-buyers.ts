@@ -9,6 +9,10 @@ async function main(address: string | undefined): Promise<void> {
   const purchases = await sendBuyers(shop, BUYERS, () => undefined);
   const count = (wanted: string): number => purchases.filter(({ outcome }) => outcome === wanted).length;
   console.log(`${count('sold')} sold, ${count('refused')} refused, ${count('failed')} failed`);
+  if (count('refused') === purchases.length)
+    console.log(
+      'The shop is sold out. Restart "npm start" for new stock, unless POSTGRES_URL names your own database.',
+    );
   const failures = purchases.flatMap(({ failure }) => failure ?? []);
   for (const reason of new Set(failures))
     console.log(`${failures.filter((each) => each === reason).length} failed with ${reason}`);

@@ -145,3 +145,15 @@ jobs:
       - uses: ./.github/actions/servers
       - run: npm ci
       - run: npm run demo
+
+  # As a laptop with only Node has it: no servers, and a listen queue of 128.
+  demo-macos:
+    name: The two scenes on macOS
+    runs-on: macos-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-node@v4
+        with: { node-version: 22, cache: npm }
+      - run: npm ci
+      - run: npm run demo

@@ -1,4 +1,4 @@
-import { Agent, type IncomingMessage, request } from 'node:http';
+import { type ClientRequest, type IncomingMessage, request } from 'node:http';
 import { json } from 'node:stream/consumers';
 
 /** The answer to one buyer. */
@@ -14,26 +14,62 @@ export interface Purchase {
   readonly failure?: string;
 }
 
-/** Sends this many buyers at once, each with a connection of its own, and each for one item. */
+/** A server's listen queue may be as short as 128, as on macOS, and a connection that doesn't fit is dropped. */
+const MAX_CONNECTING = 32;
+
+/** Sends one buyer's order, and resolves to the answer. */
+type Order = () => Promise<IncomingMessage>;
+
+/** Lets this many buyers order at once, each on a connection of its own, and each one item. They connect first, a few at a time. */
 export async function sendBuyers(
   shop: string,
   count: number,
   answered: (purchase: Purchase) => void,
   route: 'orders' | 'flash-orders' = 'orders',
 ): Promise<readonly Purchase[]> {
-  const agent = new Agent({ maxSockets: Infinity });
-  const buyer = async (): Promise<Purchase> => {
-    const purchase = await buy(`${shop}/stock/1/${route}`, agent);
+  const orders: Order[] = [];
+  while (orders.length < count) {
+    const length = Math.min(MAX_CONNECTING, count - orders.length);
+    orders.push(...(await Promise.all(Array.from({ length }, () => connect(`${shop}/stock/1/${route}`)))));
+  }
+  const buyer = async (order: Order): Promise<Purchase> => {
+    const purchase = await buy(order);
     answered(purchase);
     return purchase;
   };
-  return Promise.all(Array.from({ length: count }, buyer));
+  return Promise.all(orders.map(buyer));
 }
 
-async function buy(url: string, agent: Agent): Promise<Purchase> {
+/**
+ * Sends the headers of an order, and holds back its body. The server's `100 Continue` shows that the connection has left the listen
+ * queue. A failure is reported by the order.
+ */
+function connect(url: string): Promise<Order> {
+  const body = JSON.stringify({ quantity: 1 });
+  const headers = {
+    'content-type': 'application/json',
+    'content-length': body.length,
+    expect: '100-continue',
+  };
+  return new Promise((connected) => {
+    let post: ClientRequest | undefined;
+    const ready = (): void =>
+      connected(() => {
+        post?.end(body);
+        return answer;
+      });
+    const answer = new Promise<IncomingMessage>((resolve, reject) => {
+      post = request(url, { method: 'POST', agent: false, headers }, resolve);
+      post.on('error', reject).once('continue', ready);
+    });
+    answer.then(ready, ready);
+  });
+}
+
+async function buy(order: Order): Promise<Purchase> {
   const start = performance.now();
   try {
-    const response = await post(url, { quantity: 1 }, agent);
+    const response = await order();
     const body = (await json(response).catch((error: unknown) => {
       throw error instanceof SyntaxError ? new Error(`the answer ${response.statusCode} is no JSON`) : error;
     })) as { readonly id?: number; readonly error?: string };
@@ -45,14 +81,6 @@ async function buy(url: string, agent: Agent): Promise<Purchase> {
   } catch (error) {
     return { outcome: 'failed', duration: performance.now() - start, failure: String(error) };
   }
-}
-
-function post(url: string, body: unknown, agent: Agent): Promise<IncomingMessage> {
-  const payload = JSON.stringify(body);
-  const headers = { 'content-type': 'application/json', 'content-length': Buffer.byteLength(payload) };
-  return new Promise((resolve, reject) => {
-    request(url, { method: 'POST', agent, headers }, resolve).once('error', reject).end(payload);
-  });
 }
 
 function arrivalOf({ headers }: IncomingMessage): Purchase['arrival'] {

@@ -82,12 +82,10 @@ async function sell(
     answers += 1;
     if (answers % 50 === 0) onProgress?.(`${answers} of ${BUYERS} buyers answered`);
   };
-  const start = performance.now();
   const { peak, result: purchases } = await peakDuring(
     () => database.connectionsInUse(),
     () => sendBuyers(shop, BUYERS, countAnswer, batch ? 'flash-orders' : 'orders'),
   );
-  const time = performance.now() - start;
   const sold = await database.itemsSold();
   const durations = purchases.map(({ duration }) => duration).sort((a, b) => a - b);
   return {
@@ -96,7 +94,7 @@ async function sell(
     failures: purchases.flatMap(({ failure }) => failure ?? []),
     oversold: Math.max(0, sold - ITEMS),
     left: await database.itemsLeft(),
-    time,
+    time: percentile(durations, 1),
     p50: percentile(durations, 0.5),
     p99: percentile(durations, 0.99),
     outOfOrder: countOutOfOrder(purchases),
