@@ -200,6 +200,29 @@ export function readCommandLine(
   };
 }
 
+/** Other commands accept these flags, and ignore them. They can't refuse them, because scripts may pass them. */
+const COMMANDS_OF_FLAG = {
+  all: ['list'],
+  watch: ['list'],
+  yes: ['release', 'forget-job', 'clear-typeorm'],
+} as const;
+
+/** A line for each flag of a valid command line that has no effect. */
+export function ignoredFlags(args: readonly string[], action: string): readonly string[] {
+  const { tokens } = parse(args);
+  const given = tokens.flatMap((token) => (token.kind === 'option' ? [token.name] : []));
+  const unused = Object.entries<readonly string[]>(COMMANDS_OF_FLAG)
+    .filter(([flag, actions]) => given.some((name) => name === flag) && !actions.includes(action))
+    .map(([flag, actions]) => `--${flag} is ignored, because it is only for ${actions.join(', ')}.\n`);
+  const repeated = given
+    .filter(
+      (name, at) =>
+        given.indexOf(name) < at && OPTIONS[name].type === 'string' && !('multiple' in OPTIONS[name]),
+    )
+    .map((name) => `An earlier --${name} is ignored, because only the last one counts.\n`);
+  return [...unused, ...repeated];
+}
+
 function parse(args: readonly string[]) {
   try {
     return parseArgs({ args: [...args], options: OPTIONS, allowPositionals: true, tokens: true });

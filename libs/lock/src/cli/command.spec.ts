@@ -65,6 +65,20 @@ describe('the command', () => {
     await eventually(`${length} queued`, async () => (await redis.zcard('lock:{stock:42}:queue')) === length);
   }
 
+  it.each([
+    [['inspect', 'stock:42'], ['--watch'], '--watch is ignored'],
+    [['release', 'stock:42'], ['-a'], '--all is ignored'],
+    [['jobs'], ['--yes'], '--yes is ignored'],
+    [['inspect', 'stock:42', '--timeout', '1m'], ['--timeout', '2m'], 'An earlier --timeout is ignored'],
+  ])('runs %j with %j as without, and says so', async (args, flags, line) => {
+    const plain = await run(args);
+    expect(plain.said).not.toContain('ignored');
+    expect(await run([...args, ...flags])).toEqual({
+      ...plain,
+      said: expect.stringContaining(line) as string,
+    });
+  });
+
   describe('list', () => {
     let application: TestingModule;
 
@@ -254,6 +268,13 @@ describe('the command', () => {
       const { code, said } = await run(['release', 'stock:42']);
       expect(said).toContain('Use --yes to skip the question.');
       await expectHeldBy(held.token);
+      expect(code).toBe(ExitCode.NOT_RELEASED);
+    });
+
+    it('answers in JSON without a terminal, too', async () => {
+      await holder.acquire(REQUEST);
+      const { code, printed } = await run(['release', 'stock:42', '--json']);
+      expect(JSON.parse(printed)).toMatchObject({ key: 'stock:42', held: true, released: false });
       expect(code).toBe(ExitCode.NOT_RELEASED);
     });
 

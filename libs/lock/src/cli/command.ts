@@ -1,5 +1,5 @@
 import { maskSettings } from '../contracts/secrets.js';
-import { ExitCode, HELP, readCommandLine, UsageError } from './command-line.js';
+import { ExitCode, HELP, ignoredFlags, readCommandLine, UsageError } from './command-line.js';
 import { schemaScript } from './schema-script.js';
 import type { Surroundings } from './surroundings.js';
 import { UnreachableError } from './unreachable.js';
@@ -8,6 +8,8 @@ import { UnreachableError } from './unreachable.js';
 export async function runCommand(args: readonly string[], surroundings: Surroundings): Promise<ExitCode> {
   try {
     const command = readCommandLine(args, surroundings.environment);
+    if (typeof command === 'object')
+      for (const line of ignoredFlags(args, command.action)) surroundings.say(line);
     if (command === 'help') surroundings.print(HELP);
     else if (command === 'version') surroundings.print(`${surroundings.version}\n`);
     else if (command.action === 'schema') surroundings.print(schemaScript(command));

@@ -87,10 +87,10 @@ class LockCommand {
       // Not printed: with --json, the answer is for a program.
       surroundings.say(inspectionText(seen));
       if (surroundings.ask === undefined) {
-        surroundings.say(
-          'Not released: there is no terminal to confirm in. Use --yes to skip the question.\n',
+        return this.leaveAlone(
+          seen,
+          'Not released: there is no terminal to confirm in. Use --yes to skip the question.',
         );
-        return ExitCode.NOT_RELEASED;
       }
       const holders = count(seen.holders.length, 'holder');
       const sure = await surroundings.ask(

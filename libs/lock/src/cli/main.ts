@@ -78,8 +78,7 @@ function missingPackage(error: unknown): string | undefined {
   if (name === undefined) return undefined;
   return (
     `This command needs the package ${name}, which is not installed beside nestjs-distributed-lock. In your project:\n` +
-    `  npm install ${name}\nWithout a project:\n` +
-    `  npx --package nestjs-distributed-lock --package ${name} nestjs-distributed-lock --help`
+    `  npm install ${name}`
   );
 }
 
