@@ -445,14 +445,12 @@ describe('@Leader', () => {
     expect(() => Leader(...(args as [string]))({}, 'run', descriptor)).toThrow(message);
   });
 
-  it('refuses to stand twice on one method, and on a method with other parameters', () => {
+  it('refuses to stand twice on one method', () => {
     expect(() => {
       class Twice {
-        // @ts-expect-error -- it gets a signal
         @Leader('a')
-        // @ts-expect-error -- the same
         @Leader('b')
-        run(_id: number): void {}
+        run(): void {}
       }
       return Twice;
     }).toThrow(/has @Leader twice/);

@@ -71,7 +71,7 @@ describe('createLocks', () => {
     [{}, /createLocks: strategy is missing/],
     [{ strategy: undefined }, /createLocks: strategy is missing/],
     [undefined, /createLocks: strategy is missing/],
-    [{ strategy: memoryLock(), ttl: 5 }, /no option "ttl".*belong into defaults/],
+    [{ strategy: memoryLock(), ttl: 5 }, /no option "ttl".*belong in defaults/],
     [{ strategy: memoryLock(), defaults: { ttl: 5 } }, /createLocks\({ defaults }\): ttl/],
     [{ strategy: typeormLock() }, /needs the provider DataSource.*sqlLock/],
   ])('refuses %j', async (options, message) => {

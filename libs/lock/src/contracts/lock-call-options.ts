@@ -289,7 +289,7 @@ const DEFAULTS: OptionNames<LockDefaults> = {
   transaction: true,
 };
 
-/** The options of every place that runs work inside a lock. */
+/** The options that `@ExclusiveJob` shares with `@DistributedLock` and `LockService.run`. */
 export const WORK_OPTIONS: OptionNames<Omit<LockOptions, 'whenBusy' | 'limit' | 'shared'>> = {
   ...DEFAULTS,
   strategy: true,

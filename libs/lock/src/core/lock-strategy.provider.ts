@@ -185,7 +185,7 @@ export class LockStrategyProvider {
     throw new LockConfigurationError(
       `The factory of the lock strategy "${name}" must return a LockStrategy, but returned ${typeof strategy}. ` +
         (strategy instanceof LockTransactions
-          ? 'It makes transactions, so it belongs into transactions of LockModule.forRoot.'
+          ? 'It makes transactions, so it belongs in transactions of LockModule.forRoot.'
           : 'Perhaps it has to be called: redisLock({ … }) instead of redisLock.'),
       { strategy: name },
     );

@@ -1,4 +1,4 @@
-import { DistributedLock, ExclusiveJob } from 'nestjs-distributed-lock';
+import { DistributedLock, ExclusiveJob, Leader } from 'nestjs-distributed-lock';
 
 class Stock {
   readonly id: number = 0;
@@ -145,6 +145,16 @@ export const refused = () =>
     @DistributedLock('stock:<id>', { whenBusy: (_error, id: string) => id.length })
     async otherArgument(id: number): Promise<number> {
       return id;
+    }
+
+    // @ts-expect-error a leader gets a signal
+    @Leader('feed')
+    leadWithId(_id: number): void {}
+
+    // @ts-expect-error the list must be last
+    @DistributedLock('stock:<id>', { batch: 10 })
+    async batchWithListFirst(items: string[], id: number): Promise<string[]> {
+      return items.slice(id);
     }
 
     // @ts-expect-error a batch needs a list

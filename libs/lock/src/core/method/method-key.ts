@@ -278,7 +278,7 @@ function unknownParameter(
     owner,
     `names the parameter <${name}>, which the method does not have`,
     (names.length === 0 ? 'It has no parameters. ' : `It has: ${names.join(', ')}. `) +
-      'If the code is minified or compiled to old JavaScript, names are lost: name the argument by its position, as <0>.',
+      'If the code is bundled, minified or compiled to old JavaScript, names can change: name the argument by its position, as <0>.',
   );
 }
 

@@ -59,7 +59,7 @@ export async function createLocks(settings: CreateLocksOptions): Promise<Locks> 
     WHERE,
     settings ?? {},
     OPTIONS,
-    'waitTime, ttl and their like belong into defaults',
+    'waitTime, ttl and their like belong in defaults',
     usageOf(WHERE),
   );
   if ((settings?.strategy ?? settings?.strategies?.[DEFAULT_STRATEGY]) === undefined) {

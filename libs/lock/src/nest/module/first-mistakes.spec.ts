@@ -61,7 +61,7 @@ describe('the error of a first mistake', () => {
     ['but got a string', forRoot, { strategy: REDIS }],
     ['sqlLock must be called', forRoot, { strategy: sqlLock }],
     ['typeormTransactions must be called', forRoot, { transactions: typeormTransactions }],
-    ['belongs into transactions', forRoot, { strategy: typeormTransactions() }],
+    ['belongs in transactions', forRoot, { strategy: typeormTransactions() }],
     ['openTelemetry()', forRoot, { instrumentation: openTelemetry }],
     ['useFactory', forRootAsync, undefined],
     ['useFactory', forRootAsync, { strategy: memoryLock() }],

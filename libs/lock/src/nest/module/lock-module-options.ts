@@ -153,7 +153,7 @@ export function checkModuleOptions(
     where,
     options,
     OPTIONS,
-    'waitTime, ttl and their like belong into defaults',
+    'waitTime, ttl and their like belong in defaults',
     usageOf(where),
   );
   checkFactory(options.strategy, `${where}: strategy`);

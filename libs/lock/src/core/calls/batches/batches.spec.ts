@@ -420,7 +420,6 @@ describe('a method with batch', () => {
     it('if its last parameter is no list', () => {
       const define = () => {
         class Shop {
-          // @ts-expect-error the list must be last
           @DistributedLock('stock:<id>', { batch: 10 })
           async sell(items: string[], id: number): Promise<string[]> {
             return items.slice(id);
