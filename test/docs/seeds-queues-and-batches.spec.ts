@@ -10,6 +10,7 @@ import { DataSource, Repository } from 'typeorm';
 import { eventually } from '../support/eventually';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
+import { tablesOf } from './additions';
 import { loaderOf } from './page';
 import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
@@ -65,6 +66,18 @@ it('runs a job of BullMQ once the lock of its article is free', async () => {
   await eventually('the job waits', async () => (await locks.inspect('stock:fig')).waiters.length === 1);
   await lease.release();
   await eventually('the job is done', () => job.isCompleted());
+});
+
+it('adds a job only once its row is committed', async () => {
+  const app = await start(QUEUES, 1);
+  const [db, queue] = [app.get(DataSource), app.get<Queue>(getQueueToken('orders'))];
+  await db.query(tablesOf(QUEUES).join(''));
+  const parcels = app.get(load('./parcels')['Parcels'] as Type<{ order(sku: string): Promise<void> }>);
+  // A call around it holds the commit back.
+  const orderAndLook = () => parcels.order('fig').then(() => queue.getJobs());
+  expect(await app.get(LockService).run('cart', orderAndLook, { transaction: true })).toEqual([]);
+  await eventually('the job is done', async () => (await queue.getCompletedCount()) === 1);
+  expect(await db.query('SELECT sku FROM parcel')).toEqual([{ sku: 'fig' }]);
 });
 
 it('sells a stock in batches to the buyers of two servers', async () => {
