@@ -6,6 +6,7 @@ import { DataSource } from 'typeorm';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { metadataOf, tablesOf } from './additions';
+import { withUrlsInEnvFile } from './env-file';
 import { blocksOf, loaderOf } from './page';
 import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
@@ -30,7 +31,7 @@ describe('the page about fenced transactions', () => {
     process.env.DATABASE_URL = postgres.url;
     database = await new DataSource({ type: 'postgres', url: postgres.url }).initialize();
     for (const sql of tablesOf(PAGE)) await database.query(sql);
-    const module = { module: class {}, ...metadataOf(PAGE, load) };
+    const module = { module: class {}, ...(await withUrlsInEnvFile(() => metadataOf(PAGE, load))) };
     // One after the other, because both run the migration.
     apps = [await serverOf(module), await serverOf(module)];
     const { Accounts } = load('./accounts') as Record<string, Type>;

@@ -18,6 +18,7 @@ import { DRIVER_OPTIONS, type MongodbServer, startMongodb } from '../support/ser
 import { type RedisServer, startRedis } from '../support/servers/redis-server';
 import { TcpProxy } from '../support/tcp-proxy';
 import { metadataOf } from './additions';
+import { withUrlsInEnvFile } from './env-file';
 import { loaderOf } from './page';
 
 const PAGE = 'docs/orms/mongoose.md';
@@ -280,13 +281,14 @@ async function startShop(mongodbUrl: string, redisUrl: string): Promise<Shop> {
   process.env.REDIS_URL = redisUrl;
   const { getModelToken, MongooseModule } = nestMongoose;
   const inJest = {
-    forRoot: (url: string) => MongooseModule.forRoot(url, DRIVER_OPTIONS),
+    forRootAsync: ({ useFactory }: { useFactory: () => object }) =>
+      MongooseModule.forRootAsync({ useFactory: () => ({ ...useFactory(), ...DRIVER_OPTIONS }) }),
     forFeature: MongooseModule.forFeature.bind(MongooseModule),
   };
   const load = loaderOf(PAGE, {
     '@nestjs/mongoose': { ...nestMongoose, MongooseModule: inJest },
   });
-  const module = { module: class {}, ...metadataOf(PAGE, load) };
+  const module = { module: class {}, ...(await withUrlsInEnvFile(() => metadataOf(PAGE, load))) };
   const app = await NestFactory.createApplicationContext(module, {
     logger: false,
     abortOnError: false,

@@ -9,6 +9,7 @@ import { lockTableMigration, type SequelizeMigration } from 'nestjs-distributed-
 import { openSequelize } from '../support/orms/orms';
 import { sharedPostgres, sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { fileOf, metadataOf, tablesOf } from './additions';
+import { withUrlsInEnvFile } from './env-file';
 import { blocksOf, loaderOf, ROOT, snippetsOf } from './page';
 
 describe.each(readdirSync(join(ROOT, 'docs/orms')))('the page %s', (name) => {
@@ -63,7 +64,7 @@ describe('the pages of data layers', () => {
     const page = 'docs/orms/mikro-orm.md';
     const load = loaderOf(page);
     // MikroORM's CLI is not installed. Its first migration has the same statements.
-    const orm = await MikroORM.init(load('./mikro-orm.config')['default'] as Options);
+    const orm = await MikroORM.init((loaderOf(page)('./mikro-orm.config')['default'] as () => Options)());
     await orm.schema.updateSchema().finally(() => orm.close());
     await expectToSellOut(page, load);
   });
@@ -94,7 +95,7 @@ describe('the pages of data layers', () => {
   async function expectToSellOut(page: string, load: ReturnType<typeof loaderOf>) {
     const database = openSequelize(postgres.url);
     await database.query([...tablesOf(page), 'INSERT INTO stock VALUES (4601, 5)'].join(';'));
-    const module = { module: class {}, ...metadataOf(page, load) };
+    const module = { module: class {}, ...(await withUrlsInEnvFile(() => metadataOf(page, load))) };
     const app = await NestFactory.createApplicationContext(module, { logger: false, abortOnError: false });
     try {
       const stocks = app.get(

@@ -13,6 +13,7 @@ import { runCommand } from '../../libs/lock/src/cli/command';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { sharedPostgres, sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { metadataOf, tablesOf } from './additions';
+import { withUrlsInEnvFile } from './env-file';
 import { drizzleTablesOf, prismaTablesOf, statementsOf } from './model-tables';
 import { blocksOf, loaderOf, PRISMA_FOLDER } from './page';
 
@@ -128,7 +129,7 @@ describe('the guide', () => {
     beforeEach(() => createTables(name));
 
     it('sells no more than there is', async () => {
-      const module = { module: class {}, ...metadataOf(pageOf(name), page) };
+      const module = { module: class {}, ...(await withUrlsInEnvFile(() => metadataOf(pageOf(name), page))) };
       const app = await NestFactory.createApplicationContext(module, {
         logger: ['error'],
         abortOnError: false,
@@ -237,7 +238,9 @@ async function withApplication<Service, Result>(
   work: (service: Service) => Promise<Result>,
   own: ModuleMetadata = { providers: [service] },
 ): Promise<Result> {
-  const { imports } = metadataOf(COMMON_PAGE, loaderOf(COMMON_PAGE, { './knex.module': setUp }));
+  const { imports } = await withUrlsInEnvFile(() =>
+    metadataOf(COMMON_PAGE, loaderOf(COMMON_PAGE, { './knex.module': setUp })),
+  );
   const module = { module: class {}, ...own, imports: [...imports, ...(own.imports ?? [])] };
   const app = await NestFactory.createApplicationContext(module, { logger: ['error'], abortOnError: false });
   const client = app.get(TransactionHost).tx as Closable;

@@ -1,7 +1,7 @@
 import { parseArgs, type ParseArgsConfig } from 'node:util';
 import { checkKey } from '../contracts/lock-key.js';
 import { isUnset, valueOf } from '../contracts/settings.js';
-import { readStoreUrl, splitUrls, storeKindOf, type StoreUrl } from '../stores/store-url.js';
+import { ENV_FILE_ADVICE, readStoreUrl, splitUrls, storeKindOf, type StoreUrl } from '../stores/store-url.js';
 import { type SchemaCommand, SCHEMAS } from './schema-script.js';
 
 export const HELP = `Shows the locks of redisLock() and sqlLock() with their holders and waiters, and releases stuck ones.
@@ -368,7 +368,7 @@ function urlOf(source: string, text: string): StoreUrl {
   try {
     return readStoreUrl(source, text, ['redis', 'postgres', 'mysql']);
   } catch (error) {
-    throw new UsageError((error as Error).message);
+    throw new UsageError((error as Error).message.replace(`. ${ENV_FILE_ADVICE}`, ''));
   }
 }
 

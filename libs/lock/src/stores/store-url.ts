@@ -42,6 +42,12 @@ const ESCAPES =
   'In a password, write # as %23, / as %2F, ? as %3F and % as %25, as encodeURIComponent does. ' +
   'In a .env file, # begins a comment unless the value has quotes';
 
+export const ENV_FILE_ADVICE =
+  'If it is in a .env file, read it in the factory of LockModule.forRootAsync, which runs after ConfigModule has loaded that file';
+
+/** The advice for an address that is missing. */
+export const UNSET_ADVICE = `Check that its variable is set before the options are read. ${ENV_FILE_ADVICE}`;
+
 /** Stands in for a missing host, without which `URL` refuses `postgres://user@/shop?host=/run/postgresql`. */
 const NO_HOST = 'no-host.invalid';
 
@@ -71,8 +77,7 @@ export function readStoreUrl(option: string, given: unknown, kinds: readonly Sto
   const like = `must be like ${kinds.map((kind) => EXAMPLES[kind]).join(', or ')}`;
   const text = given instanceof URL ? given.href : typeof given === 'string' ? unquoted(given) : given;
   const absence = absenceOf(text);
-  if (absence !== undefined)
-    throw wrong(`${absence}. Check that its variable is set before the options are read`);
+  if (absence !== undefined) throw wrong(`${absence}. ${UNSET_ADVICE}`);
   if (typeof text !== 'string') throw wrong(`${like}, but is of type ${typeof text}`);
 
   const typed = schemeOf(text);
@@ -98,7 +103,7 @@ export function readStoreUrl(option: string, given: unknown, kinds: readonly Sto
   const elsewhere = ['host', 'path', 'socketPath'].map((name) => url.searchParams.get(name)).find(Boolean);
   // Only PostgreSQL has a convention for that. Other drivers would dial localhost, where each server has locks of its own.
   if (host === 'undefined' || (host === '' && !elsewhere && kind !== 'postgres')) {
-    throw wrong('has no host. Check that its variable is set before the options are read');
+    throw wrong(`has no host. ${UNSET_ADVICE}`);
   }
   const database = kind === 'redis' ? /^\d+/.exec(path ?? '')?.[0] : path;
   if (path !== undefined && database === undefined) {
