@@ -50,7 +50,8 @@ describe.each(['redisLock', 'sqlLock'])('long work with %s', (strategy) => {
 
   it('leaves a lease of one ttl when it is killed after 2,000 steps', async () => {
     const holder = fork(join(__dirname, 'long-work.worker.ts'), [database.url, store.url, String(STEPS)], {
-      execArgv: ['--import', 'tsx'],
+      // `fetch` takes its listener from the signal only at a garbage collection.
+      execArgv: ['--import', 'tsx', '--disable-warning=MaxListenersExceededWarning'],
     });
     holder.once('message', () => holder.kill('SIGKILL'));
     expect(await once(holder, 'exit')).toEqual([null, 'SIGKILL']);

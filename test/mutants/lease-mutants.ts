@@ -27,12 +27,13 @@ export const LEASE_MUTANTS: readonly Mutant[] = [
   },
   {
     name: 'long work: keeps every ended call with holdAtLeast in memory',
-    edits: [{ file: `${REDIS}/redis-lock.strategy.ts`, find: 'MAX_KEPT + MAX_IDLE', replace: 'Infinity' }],
+    edits: [
+      { file: `${REDIS}/core/lock-core.ts`, find: 'if (isLeftToRedis) this.endGrant(grant);', replace: '' },
+    ],
     caughtBy: {
-      file: 'test/calls/many-kept-keys.slow.spec.ts',
-      within: 'one server',
-      title: 'leave the later keys to Redis',
-      because: /holdAtLeast of an earlier holder/,
+      file: `${REDIS}/core/lock-core.spec.ts`,
+      title: 'leaves a long holdAtLeast to Redis with many keys and limit 1',
+      because: /:59000:/,
     },
   },
 ];
