@@ -267,6 +267,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
       '06bc4913',
       '4186a71a',
       'ea441c92',
+      'e18fa41b',
     ),
   )('locks mapped rows with any characters, installed on %s', async (origin) => {
     await restore(origin);
@@ -379,7 +380,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     expect(query.mock.calls).toEqual([[fencesOf('sequelize').creation]]);
   });
 
-  it.each(['062b516', 'c32f39a', '401c7e78', '4c344d34', '06bc4913', '4186a71a', 'ea441c92'])(
+  it.each(['062b516', 'c32f39a', '401c7e78', '4c344d34', '06bc4913', '4186a71a', 'ea441c92', 'e18fa41b'])(
     'works as %s has left it, without a migration',
     async (origin) => {
       await restore(origin);

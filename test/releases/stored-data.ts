@@ -15,6 +15,7 @@ export const RELEASES = [
   '06bc4913',
   '4186a71a',
   'ea441c92',
+  'e18fa41b',
 ] as const;
 
 export type Release = (typeof RELEASES)[number];
@@ -75,6 +76,13 @@ export const SUPPORT: Readonly<Record<Release, Support>> = {
     jobRecords: 1,
   },
   ea441c92: {
+    databases: ['postgres', 'mariadb', 'mysql'],
+    lockTable: 6,
+    leaseTable: 1,
+    orms: ['mikro-orm', 'sequelize'],
+    jobRecords: 1,
+  },
+  e18fa41b: {
     databases: ['postgres', 'mariadb', 'mysql'],
     lockTable: 6,
     leaseTable: 1,
