@@ -32,7 +32,10 @@ import { LockedCall, type LockedCallParts } from './locked-call.js';
 import { RunningCalls } from './running-calls.js';
 import { ShutDown } from './shut-down.js';
 import { SlowWaits } from './slow-waits.js';
+import { Throttle } from './throttle.js';
 import { adviceOnManual, adviceOnPool, transactionsAround } from './wait-advice.js';
+
+const SKIP_WARNING_INTERVAL_MS = 60_000;
 
 /** What a {@link LockAcquirer} works with. */
 export interface LockAcquirerParts {
@@ -56,6 +59,7 @@ export class LockAcquirer {
   private readonly callParts: LockedCallParts;
   private readonly slowWaits: SlowWaits;
   private readonly warned = new Set<string>();
+  private readonly skipWarnings = new Throttle(SKIP_WARNING_INTERVAL_MS);
   readonly eventWaits: EventWaits;
   readonly shutDown: ShutDown;
 
@@ -166,6 +170,7 @@ export class LockAcquirer {
       if (locked.needsTurns && !this.joinsTransaction(locked)) await locked.takeTurns();
     } catch (error) {
       await Promise.all([locked.setDone(false), locked.release()]);
+      if (options.whenBusy === 'skip' && !locked.isReleasedByCaller) this.warnOfSkip(call, error);
       throw error;
     }
     if (!isReported) return locked;
@@ -344,6 +349,16 @@ export class LockAcquirer {
     const strategy = this.app.strategies.get(name);
     if (options.limit !== undefined && strategy.traits.limits !== true) throw limitsMissing(label, name);
     return strategy;
+  }
+
+  /** A skipped call counts on a holder to do the work, but in a grace period there may be none. A tick has its own warning. */
+  private warnOfSkip({ label, asksAgain }: LockCall, refusal: unknown): void {
+    const isGracePeriod = refusal instanceof LockBusyError && refusal.isGracePeriod === true;
+    if (!isGracePeriod || asksAgain !== undefined || !this.skipWarnings.allows(label)) return;
+    this.logger.warn(
+      `${label} is skipped, and may have run on no server, because its lock store has just started or lost data, and keeps locks ` +
+        'closed for a grace period. To let it wait, give it a waitTime above that period: see docs/reference/jobs.md#outages.',
+    );
   }
 
   /** Warns once per method of a lock inside a transaction whose end the library can't see, unless the lock lives in it. */
