@@ -1,6 +1,7 @@
 import type { EventEmitter } from 'node:events';
 import type { QueryGate } from '../../contracts/data-layer.js';
 import { withText, type KnownClient } from '../../contracts/database-client.js';
+import { isAnswerOfServer } from '../../sql/failures.js';
 
 export const KNEX: KnownClient = {
   name: 'Knex',
@@ -43,6 +44,7 @@ export interface Knex {
   readonly context: {
     transaction: (work?: Work, ...more: unknown[]) => Promise<unknown>;
   };
+  readonly executionPromise?: Promise<unknown>;
   isCompleted?(): boolean;
   commit: (value: unknown) => Promise<unknown>;
   rollback: (value: unknown) => Promise<unknown>;
@@ -62,7 +64,11 @@ export async function discardKnex({ client }: Knex): Promise<void> {
  */
 function routeOuterKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
   // Knex runs the callback even after a failed BEGIN. One that has timed out may still arrive, and take in the next user's writes.
-  if (tx.isCompleted?.() === true) discardKnex(tx).catch(() => undefined);
+  if (tx.isCompleted?.() === true) {
+    tx.executionPromise
+      ?.catch((error: unknown) => (isAnswerOfServer(error) ? undefined : discardKnex(tx)))
+      .catch(() => undefined);
+  }
   for (const name of ['commit', 'rollback'] as const) {
     const end = tx[name];
     tx[name] = (value) => {
