@@ -1,5 +1,4 @@
 /** What the error of a statement means for its transaction, and how the library says that. The same for every ORM and client. */
-import { Logger } from '@nestjs/common';
 import { READ_TIMEOUT } from '../contracts/database-client.js';
 import {
   BROKEN_TRANSACTION,
@@ -14,6 +13,7 @@ import { errorText, hasCode, wrappedErrorsOf } from '../sql/failures.js';
 import { DEADLOCK, ENDED_EARLY, ENDS_TRANSACTION, IDLE_TOO_LONG } from '../sql/mysql-family/mysql-family.js';
 import { isSessionEnd, SESSION_ENDED } from '../sql/postgres/postgres.js';
 import type { SqlFamily } from '../sql/statements.js';
+import type { TransactionSource } from './transaction-source.js';
 
 /**
  * What the server has rolled back after a statement has failed:
@@ -65,11 +65,11 @@ export function isUnanswered(error: unknown): boolean {
 }
 
 /** For the failed BEGIN of a client that gives its connection back without a ROLLBACK, and doesn't show that connection. */
-export function warnOfLateBegin(error: unknown): void {
+export function warnOfLateBegin(source: TransactionSource, error: unknown): void {
   if (!isUnanswered(error)) return;
-  new Logger('DistributedLock').warn(
+  source.warnOnce(
     "A BEGIN has timed out by pg's query_timeout, and its connection is back in the pool. If the BEGIN still arrives, later writes on " +
-      "that connection succeed, but may never be stored. Restart this process, and use the server's statement_timeout instead: see " +
+      'that connection succeed, but may never be stored. Restart this process, and set statement_timeout with ALTER ROLE instead: see ' +
       'docs/reference/pools.md.',
   );
 }

@@ -69,7 +69,7 @@ class HostLayer implements DataLayer {
       );
       if (this.routable?.keepsLateBegin !== true) return ended;
       return ended.catch((error: unknown) => {
-        if (begun === undefined) warnOfLateBegin(error);
+        if (begun === undefined) warnOfLateBegin(record, error);
         throw error;
       });
     } finally {

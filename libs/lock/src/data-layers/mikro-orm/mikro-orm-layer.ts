@@ -18,6 +18,7 @@ import { carriers } from '../../transactions/carriers.js';
 import { warnOfLateBegin } from '../../transactions/failures.js';
 import { refuseStricterIsolation } from '../../transactions/isolation.js';
 import { isLayerLink } from '../../transactions/layers/layer-link.js';
+import { sourceOf } from '../../transactions/layers/layer-observer.js';
 import { isInsideLock, levelAround } from '../../transactions/transaction.js';
 import { discardKnex, type Knex } from '../clients/knex.js';
 import type { Kysely } from '../clients/kysely.js';
@@ -73,17 +74,18 @@ export class MikroOrmLayer implements DataLayer {
   async transaction<T>(work: (tx: object) => Promise<T>, { isReadCommitted }: BeginOptions): Promise<T> {
     const context = this.em.getContext(false);
     const em = this.starting.has(context) ? context : context.fork({ disableTransactions: false });
+    const warn = (error: unknown): void => warnOfLateBegin(sourceOf(this as unknown as DataLayer), error);
     this.beginning.add(em);
     await em
       .begin(isReadCommitted ? { isolationLevel: IsolationLevel.READ_COMMITTED } : {})
       .catch((error: unknown) => {
-        warnOfLateBegin(error);
+        warn(error);
         throw error;
       })
       .finally(() => this.beginning.delete(em));
     const tx = em.getTransactionContext<object>() as object;
     // Knex, in MikroORM 6, hands out a transaction whose BEGIN has failed.
-    if (hasEnded(tx)) (tx as KnexTx).executionPromise.catch(warnOfLateBegin);
+    if (hasEnded(tx)) (tx as KnexTx).executionPromise.catch(warn);
     const [connection, events] = [em.getConnection('write'), new TransactionEventBroadcaster(em)];
     // Not `em.rollback()`: without its handle, the entity manager would store late work by itself.
     const undo = (): Promise<void> => connection.rollback(tx, events).catch(() => undefined);
