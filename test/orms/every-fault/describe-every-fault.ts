@@ -1,4 +1,5 @@
 /** Every set-up meets every fault of its connection, in a call that writes a row, sends a query, and writes another row. */
+import { setTimeout as pause } from 'node:timers/promises';
 import { npmVersion } from 'drizzle-orm/version';
 import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
 import { databaseTextOf } from '../../../libs/lock/src/transactions/failures';
@@ -131,6 +132,19 @@ export function describeEveryFault(database: Database): void {
     }
 
     if (WRONG_CELLS[setUp.name]?.['delay BEGIN'] !== undefined) {
+      if (!setUp.name.includes('Drizzle'))
+        it('warns only of the first BEGIN that times out', async () => {
+          for (let round = 0; round < 2; round += 1) {
+            scene.relay.watch('delay', 1);
+            const { outcome } = call();
+            await eventually('the BEGIN is sent', () => scene.relay.hit !== undefined);
+            await scene.expire(LIMITS.query_timeout, outcome);
+            await scene.relay.deliver();
+          }
+          await scene.startAfresh();
+          expect(printed().split(WARNING)).toHaveLength(2);
+        });
+
       it('commits a call whose BEGIN is late, if no query_timeout expires', async () => {
         scene.relay.watch('delay', 1);
         const late = call();
@@ -149,6 +163,20 @@ export function describeEveryFault(database: Database): void {
         await expectPromisesKept(faulty, 'not stored');
         expect(printed()).not.toContain(WARNING);
       });
+
+      if (setUp.name === 'TypeORM')
+        it(`stores nothing of the application's transaction with a lock after ${name}`, async () => {
+          const id = scene.newId();
+          const unblock = await scene.blockQueries();
+          const work = (own: Send) =>
+            scene.shop.withoutTransaction(KEY, () =>
+              own(scene.insert(id)).then(() => own(scene.blockedQuery)),
+            );
+          const outcome = outcomeOf(scene.client.transaction(work));
+          await scene.untilBlocked();
+          await scene.expire(limit, outcome).finally(unblock);
+          await expectPromisesKept({ id, outcome }, 'not stored');
+        });
     }
 
     it("stores nothing if a slow query exceeds the server's time-out", async () => {
@@ -197,6 +225,22 @@ export function describeEveryFault(database: Database): void {
       await scene.endSession();
       await expectPromisesKept(earlier, 'stored');
     });
+
+    if (setUp.name === 'Prisma' && setUp.hasPg) {
+      it('survives the end of a session that the pool is handing to a transaction', async () => {
+        const { client, blockedQuery } = scene;
+        const unblock = await scene.blockQueries();
+        const others = Array.from({ length: setUp.poolSize - 1 }, () => client.send(blockedQuery));
+        const last = client.send("SELECT set_config('idle_session_timeout', '1', false) FROM pg_sleep(1)");
+        await scene.untilBlocked();
+        const waiter = call();
+        await pause(300);
+        // The process is busy, so it reads the answer and the end of its session together.
+        Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1_200);
+        await Promise.all([last.finally(unblock), ...others]);
+        expect(await brokenPromise(scene, waiter)).toBeUndefined();
+      });
+    }
 
     it('survives a restart of the database during a call', async () => {
       await expectPromisesKept(

@@ -2,6 +2,7 @@
 import { setTimeout as pause } from 'node:timers/promises';
 import type { Type } from '@nestjs/common';
 import { PrismaPg } from '@prisma/adapter-pg';
+import { TransactionHost } from '@nestjs-cls/transactional';
 import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
 import type { Knex } from 'knex';
 import type { PoolClient } from 'pg';
@@ -14,7 +15,7 @@ import { LIMITS } from './time-outs';
 
 /** The others end such a connection by themselves. Reversed, so that here `clsTransactions()` is the first to patch Prisma's adapter. */
 const SET_UPS = setUpsOn('PostgreSQL')
-  .filter(({ name }) => /MikroORM|Prisma|Drizzle on pg|Knex/.test(name))
+  .filter(({ name }) => /TypeORM|MikroORM|Prisma|Drizzle on pg|Knex/.test(name))
   .toReversed();
 
 describeSetUps(
@@ -34,8 +35,10 @@ describeSetUps(
     }
     const caught = (work: Promise<unknown>) => work.catch(() => undefined);
 
-    it('stores nothing of a call that catches the time-out', () =>
-      expectNothingStored((work) => scene.shop.inTransaction(KEY, () => caught(work()))));
+    // TypeORM's layer sends its COMMIT without that time-out, so there the call succeeds.
+    if (scene.setUp.name !== 'TypeORM')
+      it('stores nothing of a call that catches the time-out', () =>
+        expectNothingStored((work) => scene.shop.inTransaction(KEY, () => caught(work()))));
 
     it('stores nothing of a call whose nested call times out', () =>
       expectNothingStored((work) =>
@@ -172,6 +175,14 @@ describeSetUps(
     }
 
     if (scene.setUp.name === 'Knex') {
+      it('keeps the connection if the server refuses the BEGIN', async () => {
+        const host = scene.app.get<TransactionHost>(TransactionHost);
+        scene.relay.watch();
+        const refused = host.withTransaction({ isolationLevel: 'snapshot' } as never, () => pause(0));
+        await expect(refused).rejects.toThrow('syntax error');
+        expect([await scene.useWholePool(), scene.relay.isWatchedClosed]).toEqual([true, false]);
+      });
+
       it('gives a query that waits for the ended connection another one', async () => {
         const knex = scene.app.get<Knex>('KNEX');
         const others = await Promise.all(

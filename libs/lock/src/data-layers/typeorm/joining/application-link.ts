@@ -27,6 +27,7 @@ import { LockedWrites } from './locked-writes.js';
 import { managerContextsOf } from './manager-contexts.js';
 import { isEndEvent, type RunnerCommit } from './pending-ends.js';
 import { isRunnerLink, readOnlyOn, RunnerLink } from './runner-link.js';
+import { watchEnd, type End } from './unanswered-ends.js';
 import { callsOutside, forgetUsersAround, isUsedAround, keepLocksOf } from './unseen-calls.js';
 
 /** Sends a query on a runner, and resolves when that runner's connection is free again. */
@@ -128,7 +129,9 @@ export class ApplicationLink extends RunnerLink {
     const answer = this.keepUnseenLocks()?.then(() => this.admit(sql, sendOn)) ?? this.admit(sql, sendOn);
     if (!isSavepointRollback(sql, this.family)) return answer;
     // The library's rollback has undone the savepoint, too. After an error here, TypeORM would keep the runner active for ever.
-    return answer.catch((error: unknown) => this.rollingBack ?? Promise.reject(error));
+    return this.watchEnd('ROLLBACK TO', answer).catch(
+      (error: unknown) => this.rollingBack ?? Promise.reject(error),
+    );
   }
 
   private admit(sql: string, sendOn: SendOn<unknown>): Promise<unknown> {
@@ -324,6 +327,16 @@ export class ApplicationLink extends RunnerLink {
     return this.sendNatively.call(this.runner, sql);
   }
 
+  private sendEnd(end: 'COMMIT' | 'ROLLBACK'): Promise<unknown> {
+    return this.watchEnd(end, this.sendNow(end));
+  }
+
+  private watchEnd(end: End, answer: Promise<unknown>): Promise<unknown> {
+    return this.family === 'postgres' && this.transaction.isUnderLock
+      ? watchEnd(this.runner, end, answer)
+      : answer;
+  }
+
   override watch<T>(sql: string, send: () => Promise<T>): Promise<T> {
     this.snapshot.isTaken ||= this.family === 'postgres' && /\b(?:INSERT|UPDATE|DELETE)\b/i.test(sql);
     if (!this.transaction.hasLocks) return send();
@@ -353,14 +366,14 @@ export class ApplicationLink extends RunnerLink {
   }
 
   private commit(): Promise<unknown> {
-    if (this.isEndedByApplication) return this.sendNow('COMMIT');
+    if (this.isEndedByApplication) return this.sendEnd('COMMIT');
     const { transaction } = this;
     if (this.usesQueue || !transaction.isOpen || transaction.root.ended.isAwaited)
       return this.commitWatched();
     // No lock, savepoint or `afterCommit` depends on it.
     transaction.seal();
     this.isEndedByApplication = true;
-    const committing = this.sendNow('COMMIT');
+    const committing = this.sendEnd('COMMIT');
     void committing.then(
       () => void transaction.end(true),
       () => void transaction.end(false),
@@ -378,7 +391,7 @@ export class ApplicationLink extends RunnerLink {
       await this.guard?.leave();
       const stopListening = this.family === 'postgres' ? await this.listenToCommit() : undefined;
       this.isEndedByApplication = true;
-      return this.sendNow('COMMIT').finally(stopListening);
+      return this.sendEnd('COMMIT').finally(stopListening);
     };
     return ending.commit(send, () => !this.isAborted);
   }
@@ -393,7 +406,7 @@ export class ApplicationLink extends RunnerLink {
   }
 
   private rollBack(): Promise<unknown> {
-    if (this.isEndedByApplication) return this.sendNow('ROLLBACK');
+    if (this.isEndedByApplication) return this.sendEnd('ROLLBACK');
     this.isEndedByApplication = true;
     forgetUsersAround(this.transaction);
     this.awaitsRollback = this.transaction.hasLocks;
@@ -416,7 +429,7 @@ export class ApplicationLink extends RunnerLink {
   private undo(): Promise<unknown> {
     return this.transaction.ending.rollBack(async () => {
       await this.guard?.leave().catch(() => undefined);
-      return this.sendNow('ROLLBACK');
+      return this.sendEnd('ROLLBACK');
     });
   }
 
