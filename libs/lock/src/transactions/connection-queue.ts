@@ -82,10 +82,12 @@ export class ConnectionQueue {
   /**
    * @param onChange - called when a request has ended
    * @param onStuck - called when savepoints wait for each other's end
+   * @param onSecondManual - called when a manual savepoint has waited in vain for the end of another, and enters it
    */
   constructor(
     private readonly onChange: () => void,
     private readonly onStuck: () => void,
+    private readonly onSecondManual: () => void,
   ) {}
 
   private get waiters(): Map<Level | 'first', Set<QueuedRequest>> {
@@ -97,9 +99,22 @@ export class ConnectionQueue {
   }
 
   get hasWaitingWork(): boolean {
+    return this.hasWaiter(({ purpose }) => purpose !== 'first');
+  }
+
+  /** Whether a manual savepoint waits for the end of another. */
+  get hasSecondManual(): boolean {
+    return this.hasWaiter((request) => this.isSecondManual(request));
+  }
+
+  private isSecondManual({ purpose }: ConnectionRequest): boolean {
+    return purpose === 'manual begin' && this.top.isManual;
+  }
+
+  private hasWaiter(fits: (request: ConnectionRequest) => boolean): boolean {
     if (this.queued === undefined) return false;
     for (const waiters of this.waiters.values()) {
-      for (const { request } of waiters) if (request.purpose !== 'first') return true;
+      for (const { request } of waiters) if (fits(request)) return true;
     }
     return false;
   }
@@ -280,6 +295,7 @@ export class ConnectionQueue {
         const isDue = idle >= patience;
         if (!isDue && (patience === Infinity || !isInCycle(waiter))) continue;
         this.top.hasGuests ||= isDue && patience > 0;
+        if (isDue && this.isSecondManual(waiter.request)) this.onSecondManual();
         return void this.admit(waiter);
       }
     }

@@ -4,6 +4,7 @@ import { askFunctions, mayCall } from '../sql/functions.js';
 import type { ConnectionQueue } from './connection-queue.js';
 import { Level, type SavepointMaker } from './level.js';
 import type { Link } from './link.js';
+import { SAVEPOINT_PATIENCE_MS } from './patience.js';
 import { savepointBySql } from './savepoint.js';
 import type { Wording } from './transaction-source.js';
 
@@ -107,6 +108,15 @@ export class SavepointStack {
     const functions = await askFunctions(link.family, async (sql) => link.send?.(sql));
     if (link.source !== undefined) link.source.functions = functions;
     return functions;
+  }
+
+  warnOfSecondManual(): void {
+    const { link, wording } = this.owner;
+    link.source?.warnOnce(
+      `In ${this.queue.top.call?.label ?? 'a transaction'}, a second transaction without a callback has waited ` +
+        `${SAVEPOINT_PATIENCE_MS / 1_000} s for the end of the first. Both are savepoints on one connection, and without a callback ` +
+        `the library can't tell a nested one from a parallel one. ${wording.useCallback}.`,
+    );
   }
 
   private nextMaker(): SavepointMaker {

@@ -153,6 +153,7 @@ export class Transaction implements TransactionScope {
     this.queue = new ConnectionQueue(
       () => this.wake(),
       () => this.fail(this.misuse('its nested transactions waited for each other. End the newest one first')),
+      () => this.stack.warnOfSecondManual(),
     );
     this.root = this.queue.root;
   }
@@ -227,7 +228,10 @@ export class Transaction implements TransactionScope {
 
   get stalledFor(): number | undefined {
     if (this.link.hidesOutsideQueries !== true || !this.isOpen) return undefined;
-    return this.isBusy ? 0 : performance.now() - (this.root.activeAt ?? this.begunAt);
+    // The wait of a second manual savepoint has a warning of its own.
+    return this.isBusy || this.queue.hasSecondManual
+      ? 0
+      : performance.now() - (this.root.activeAt ?? this.begunAt);
   }
 
   /** Whether a statement or stream has its connection. */
