@@ -68,11 +68,44 @@ describeOnDatabases('sqlLock', (bench, isPostgres) => {
     });
 
   if (!isPostgres)
-    it("doesn't doubt the address for a locked account", async () => {
+    it("doesn't doubt the address or password of a locked account", async () => {
       bench.needsOwnServer();
       await bench.dataSource.query("CREATE USER gone IDENTIFIED BY 'right' ACCOUNT LOCK");
       const url = Object.assign(new URL(bench.server.url), { username: 'gone', password: 'right' });
-      expect(await failureOf(sqlLock({ url: url.href }))).toMatch(/Check the URL .* the password\.$/);
+      expect(await failureOf(sqlLock({ url: url.href }))).toMatch(
+        /Unlock that account, or give sqlLock\(\) another\.$/,
+      );
+    });
+
+  if (!isPostgres)
+    it.each(['QUERIES', 'UPDATES'])(
+      'names the limit of %s per hour, and no lack of connections',
+      async (limit) => {
+        bench.needsOwnServer();
+        const url = Object.assign(new URL(bench.server.url), {
+          username: limit.toLowerCase(),
+          password: 'right',
+        });
+        await bench.dataSource.query(
+          `CREATE USER ${url.username} IDENTIFIED BY 'right' WITH MAX_${limit}_PER_HOUR 1`,
+        );
+        await bench.dataSource.query(`GRANT ALL ON \`${url.pathname.slice(1)}\`.* TO ${url.username}`);
+        expect(await failureOf(sqlLock({ url: url.href }))).toMatch(
+          /has exceeded .* hourly limit is raised or starts anew\.$/,
+        );
+      },
+    );
+
+  if (isPostgres)
+    it("doesn't say to wait for a table with row-level security", async () => {
+      bench.needsOwnServer();
+      await lockOnce(await start(sqlLock({ url: bench.server.url })));
+      await bench.dataSource.query(
+        `CREATE USER tenant PASSWORD 'right' IN ROLE pg_read_all_data, pg_write_all_data;
+         ALTER TABLE distributed_lock_lease ENABLE ROW LEVEL SECURITY`,
+      );
+      const url = Object.assign(new URL(bench.server.url), { username: 'tenant', password: 'right' });
+      expect(await failureOf(sqlLock({ url: url.href }))).toMatch(/a policy for all its rows\.$/);
     });
 
   it('says to wait for a server that is down, and doubts only an address that has never worked', async () => {

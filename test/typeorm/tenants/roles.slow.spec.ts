@@ -36,6 +36,23 @@ function nested(locks: LockService, method: () => unknown = () => 'ran'): Promis
     .catch((error: unknown) => error);
 }
 
+/** The role has its grants. Both remedies that the error names are tried. */
+async function expectAdviceOnRowSecurity(locks: LockService): Promise<void> {
+  const run = (sql: string) => bench.dataSource.query(sql);
+  await run('ALTER TABLE distributed_lock ENABLE ROW LEVEL SECURITY');
+  try {
+    const text = String(await nested(locks));
+    expect(text).toContain('give the active role a policy');
+    expect(text).not.toMatch(/Grant the|GRANTs|missing/);
+    await run(`CREATE POLICY ${role} ON distributed_lock TO ${role} USING (true)`);
+    expect(await nested(locks)).toBe('ran');
+    await run(`DROP POLICY ${role} ON distributed_lock`);
+  } finally {
+    await run('ALTER TABLE distributed_lock DISABLE ROW LEVEL SECURITY');
+  }
+  expect(await nested(locks)).toBe('ran');
+}
+
 describe.each(injectedOn(true))('onBegin of %s', (name) => {
   async function start(setting: string, url = bench.server.url) {
     const orm = INJECTED[name](url);
@@ -61,6 +78,11 @@ describe.each(injectedOn(true))('onBegin of %s', (name) => {
     expect(ofMethod).toHaveProperty('message', expect.not.stringContaining('Grant'));
   });
 
+  it('names row-level security on the lock table, and no grant', async () => {
+    await bench.dataSource.query(`GRANT ALL ON distributed_lock TO ${role}`);
+    await expectAdviceOnRowSecurity((await start(`ROLE ${role}`)).locks);
+  });
+
   it('names the search_path that hides the lock table', async () => {
     const text = String(await nested((await start('search_path = tenant')).locks));
     expect(text).toContain('Keep the schema of distributed_lock in the search_path');
@@ -83,23 +105,28 @@ it.each<[string, () => LockModuleSettings]>([
     'typeormTransactions',
     () => ({ strategy: sqlLock({ url: bench.server.url }), transactions: typeormTransactions() }),
   ],
-])("TypeORM's start hook gets the grants that are enough for %s, and no migration", async (_, settings) => {
-  const dataSource = await bench.openDataSource();
-  dataSource.subscribers.push({
-    afterTransactionStart: ({ queryRunner }) => queryRunner.query(`SET LOCAL ROLE ${role}`),
-  });
-  const app = await compileWithDataSource(dataSource, settings());
-  cleanUps.push(() => app.close());
-  const locks = (await app.init()).get(LockService);
+])(
+  "TypeORM's start hook gets the grants that are enough for %s, and no migration",
+  async (name, settings) => {
+    const dataSource = await bench.openDataSource();
+    dataSource.subscribers.push({
+      afterTransactionStart: ({ queryRunner }) => queryRunner.query(`SET LOCAL ROLE ${role}`),
+    });
+    const app = await compileWithDataSource(dataSource, settings());
+    cleanUps.push(() => app.close());
+    const locks = (await app.init()).get(LockService);
 
-  const error = await nested(locks);
-  expect(error).toMatchObject({ code: 'LOCK_CONFIGURATION' });
-  expect(String(error)).toMatch(/Run the GRANTs of .* schema postgres --user NAME.* each role that a hook/);
-  expect(String(error)).not.toContain('migration');
+    const error = await nested(locks);
+    expect(error).toMatchObject({ code: 'LOCK_CONFIGURATION' });
+    expect(String(error)).toMatch(/Run the GRANTs of .* schema postgres --user NAME.* each role that a hook/);
+    expect(String(error)).not.toMatch(/migration|If its name|policy/);
 
-  await bench.dataSource.query((await command(['schema', 'postgres', '--user', role])).printed);
-  expect(await nested(locks)).toBe('ran');
-});
+    await bench.dataSource.query((await command(['schema', 'postgres', '--user', role])).printed);
+    expect(await nested(locks)).toBe('ran');
+    // Only a fence writes a row here.
+    if (name === 'typeormTransactions') await expectAdviceOnRowSecurity(locks);
+  },
+);
 
 it("names the grants and the migration on MariaDB, which doesn't say what is missing", async () => {
   const mariadb = await LockBench.open(anyMariadb);

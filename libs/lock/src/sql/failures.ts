@@ -23,21 +23,8 @@ export function hasCode(error: unknown, code: number | string): boolean {
 /** To hide which users exist, MySQL gives an unknown one a random login plugin. Since 8.4, one of those plugins is switched off. */
 const PLUGIN_NOT_LOADED = 1524;
 
-/** The codes of PostgreSQL, then those of MySQL and MariaDB, for a wrong database, user or password, or a blocked account. */
-const REFUSED_LOGIN = [
-  '3D000',
-  '28000',
-  '28P01',
-  1044,
-  1045,
-  1049,
-  1102,
-  1130,
-  1698,
-  3118,
-  4151,
-  PLUGIN_NOT_LOADED,
-];
+/** The codes of PostgreSQL, then those of MySQL and MariaDB, for a wrong database, user or password. */
+const REFUSED_LOGIN = ['3D000', '28000', '28P01', 1044, 1045, 1049, 1102, 1130, 1698, PLUGIN_NOT_LOADED];
 
 /** PgBouncer has one code for all its errors, and pg has none for a missing password. */
 const REFUSED_LOGIN_TEXT = /no such (database|user)|authentication failed|client password must be/;
@@ -55,6 +42,21 @@ export function isRefusedLogin(error: unknown): boolean {
   );
 }
 
+/** By the codes of MySQL and of MariaDB. */
+export function isAccountLocked(error: unknown): boolean {
+  return hasCode(error, 3118) || hasCode(error, 4151);
+}
+
+/** Undefined unless row-level security has refused a write. That has the code of a missing right, and Prisma drops `routine`. */
+export function adviceOnRowSecurity(error: unknown, table = 'distributed_lock'): string | undefined {
+  const isRefused = wrappedErrorsOf(error).some(
+    ({ routine, message }) =>
+      routine === 'ExecWithCheckOptions' || String(message).includes('row-level security'),
+  );
+  if (!isRefused || !isDenied(error)) return undefined;
+  return `Disable row-level security on the table ${table}, or give the active role a policy for all its rows.`;
+}
+
 /** Whether the user or role lacks a right on a table or routine. MySQL and MariaDB say the same if that is missing. */
 export function isDenied(error: unknown): boolean {
   return ['42501', 1142, 1143, 1370].some((code) => hasCode(error, code));
@@ -68,10 +70,18 @@ export function requiresTls(error: unknown): boolean {
   return hasCode(error, 3159) || /\bSSL required/.test(errorText(error));
 }
 
+/** MySQL and MariaDB have one code for all limits of a user. All but one count per hour. */
+const USER_LIMIT = 1226;
+
+export function isOverHourlyLimit(error: unknown): boolean {
+  return hasCode(error, USER_LIMIT) && !errorText(error).includes('max_user_connections');
+}
+
 /** Whether the server, or its limit for this user, allows no further connection. */
 export function isServerFull(error: unknown): boolean {
+  if (isOverHourlyLimit(error)) return false;
   return (
-    ['53300', 1040, 1203, 1226].some((code) => hasCode(error, code)) ||
+    ['53300', 1040, 1203, USER_LIMIT].some((code) => hasCode(error, code)) ||
     /no more connections allowed/.test(errorText(error))
   );
 }

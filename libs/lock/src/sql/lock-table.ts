@@ -1,6 +1,6 @@
 import { hash } from 'node:crypto';
 
-/** Where the lock table is, and the quoted names of all that belongs to it. `schema/lock-schema.ts` explains the versions. */
+/** Where the lock table is, and the quoted names of all that belongs to it. `lock-schema.ts` explains the versions. */
 export interface LockTable {
   /** Not quoted. The connection's own when absent. */
   readonly schema?: string;

@@ -1,5 +1,5 @@
 /**
- * Leases as rows of a table, which `sql/leases/lease-table.ts` describes. No transaction stays open, and no session has state.
+ * Leases as rows of a table, which `sql/lease-table.ts` describes. No transaction stays open, and no session has state.
  *
  * **Two connections.** Renewals have their own, so that waiters can't delay them. All else shares the other.
  *
@@ -26,14 +26,17 @@ import type { AdvisingStore } from '../leases/store-access.js';
 import { isTableError } from '../../contracts/table-errors.js';
 import {
   ACCESS_DENIED,
+  adviceOnRowSecurity,
   errorText,
   hasCode,
+  isAccountLocked,
   isAnswerOfServer,
+  isOverHourlyLimit,
   isRefusedLogin,
   isServerFull,
   requiresTls,
 } from '../../sql/failures.js';
-import { leaseRowOf, type LeaseRow, type LeaseTable } from '../../sql/lease-table.js';
+import { LEASE_TABLE, leaseRowOf, type LeaseRow, type LeaseTable } from '../../sql/lease-table.js';
 import { lockIdentity } from '../../sql/lock-table.js';
 import { failureIn, type SqlDriver } from './drivers/driver.js';
 import { SerialConnection } from './serial-connection.js';
@@ -119,8 +122,10 @@ export class SqlStore implements AdvisingStore {
   }
 
   adviceOn(failure: unknown): string | undefined {
-    const onLogin = adviceOnLogin(failure);
-    if (onLogin !== undefined) return onLogin;
+    const onAccess = adviceOnLogin(failure) ?? adviceOnRowSecurity(failure, LEASE_TABLE);
+    if (onAccess !== undefined) return onAccess;
+    if (isOverHourlyLimit(failure))
+      return 'Calls work again when that hourly limit is raised or starts anew.';
     if (isServerFull(failure)) return `Calls work again when ${this.name} has a free connection.`;
     if (failure instanceof Error && failureIn(this.driver, failure.cause) === 'read-only')
       return 'Unless a failover is under way, give sqlLock() the address of the primary.';
@@ -274,6 +279,7 @@ export class SqlStore implements AdvisingStore {
 function adviceOnLogin(error: unknown): string | undefined {
   const turnOnTls = 'turn TLS on in the URL or options of sqlLock().';
   if (requiresTls(error)) return `The server takes only encrypted connections, so ${turnOnTls}`;
+  if (isAccountLocked(error)) return 'Unlock that account, or give sqlLock() another.';
   if (!isRefusedLogin(error)) return undefined;
   // PostgreSQL doesn't say which part of the connection its rules miss. The file's name is the same in all its languages.
   if (errorText(error).includes('pg_hba.conf'))

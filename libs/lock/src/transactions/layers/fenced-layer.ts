@@ -12,7 +12,7 @@ import { keysOf, type TransactionRequest } from '../../contracts/lock-transactio
 import { asTableError } from '../../contracts/table-errors.js';
 import { runAt } from '../../core/tree/frames.js';
 import { ASK_VERSION, databaseOfVersion, type DatabaseUser } from '../../sql/databases.js';
-import { failureOf, hasCode, isDenied, wrappedErrorsOf } from '../../sql/failures.js';
+import { adviceOnRowSecurity, failureOf, hasCode, isDenied, wrappedErrorsOf } from '../../sql/failures.js';
 import { blockedFence, type Fence, fenceWaitOf, lookAtFences, MIN_FENCE_ANSWER_MS } from '../../sql/fence.js';
 import { lockTableIn } from '../../sql/lock-table.js';
 import { MYSQL, NOT_PREPARABLE } from '../../sql/mysql/mysql.js';
@@ -165,7 +165,7 @@ export class FencedLayer {
       return await Promise.race([transaction(), late]);
     } catch (error) {
       if (call.hasBegun || error instanceof LockError) throw error;
-      const advice = call.isFencing && isDenied(error) ? `. ${GRANT}` : '';
+      const advice = call.isFencing && isDenied(error) ? `. ${adviceOnRowSecurity(error) ?? GRANT}` : '';
       throw new LockUnavailableError(`the transaction could not begin: ${databaseTextOf(error)}${advice}`, {
         key: keysOf(request),
         cause: error,
@@ -273,7 +273,7 @@ function explainAccess(error: unknown): never {
   const cause =
     'A locked call inside a transaction writes its fence with the role and schema that are set there, as by onBegin.';
   if (error instanceof Error && !(error instanceof LockError)) {
-    if (isDenied(error)) addAdvice(error, `(${cause} ${GRANT})`);
+    if (isDenied(error)) addAdvice(error, `(${cause} ${adviceOnRowSecurity(error) ?? GRANT})`);
     if (hasCode(error, NO_TABLE))
       addAdvice(
         error,

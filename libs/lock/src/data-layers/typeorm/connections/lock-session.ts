@@ -6,7 +6,7 @@ import type { Readable } from 'node:stream';
 import { QueryFailedError } from 'typeorm';
 import { runnerLinkOf, type ConnectionGuard, type RunnerLink } from '../joining/runner-link.js';
 import { LockConfigurationError, LockLostError } from '../../../contracts/lock-error.js';
-import { errorText } from '../../../sql/failures.js';
+import { errorText, isServerFull } from '../../../sql/failures.js';
 import type { LockIdentity } from '../../../sql/lock-table.js';
 import type { StatementResult, Statements } from '../../../sql/script.js';
 import { ENDED_BY_STATEMENT, endsSession, type Loss } from '../../../transactions/failures.js';
@@ -39,7 +39,7 @@ export interface LockPlace {
 export class LockSession implements ConnectionGuard {
   readonly transaction: Transaction;
   lossReason: string | undefined;
-  /** The reason of a loss that this process is about to cause, by `forceRelease()`. */
+  /** The reason of a loss that this process is about to cause, as by `forceRelease()`. */
   expectedLoss: string | undefined;
   /** The names of the locks and fences that calls have asked for in an application's transaction. */
   readonly names = new Set<string>();
@@ -325,9 +325,18 @@ export class LockSession implements ConnectionGuard {
     if (isOpen || isEnding) ending.lose({ reason, remedy });
   }
 
-  /** Set once the `ttl` of `typeormTransactions()` is over, because the driver may report only a broken connection. */
+  /** Set once the `ttl` is over, because the driver may report only a broken connection. */
   get adviceOnTtl(): string | undefined {
-    if (this.leftOfTtl > 0 || this.database.user !== 'typeormTransactions()') return undefined;
+    if (this.leftOfTtl > 0) return undefined;
+    const { refusal } = this.database.spare;
+    // `prove` keeps trying, so an older refusal shows that the process stood still for long enough to cause the loss.
+    if (this.transaction.isBusy && refusal && performance.now() - refusal.at < 2 * this.renewalInterval) {
+      const remedy = isServerFull(refusal.error)
+        ? '. Allow each process one connection more than its pool size'
+        : '';
+      return `A second connection must confirm that a long query still runs, but none could be opened (${errorText(refusal.error)})${remedy}`;
+    }
+    if (this.database.user !== 'typeormTransactions()') return undefined;
     return (
       `The database ends a transaction that is silent for ${Math.round(this.ttl)} ms, whatever the call's ttl is. ` +
       'If the method blocks the event loop for that long, raise typeormTransactions({ ttl })'

@@ -5,6 +5,8 @@ import { newClientOf, type DriverClient, type Source } from '../private-members.
 
 /** One connection beside the pool, for the lock's questions while long queries fill that. It is open only while it is used. */
 export class SpareConnection {
+  /** Why the latest attempt to open it has failed, and when, by `performance.now()`. */
+  refusal: { readonly error: Error; readonly at: number } | undefined;
   private opened: { readonly client: DriverClient; readonly ready: Promise<DriverConnection> } | undefined;
   private last: Promise<unknown> = Promise.resolve();
   private users = 0;
@@ -40,7 +42,12 @@ export class SpareConnection {
   private open(): NonNullable<typeof this.opened> {
     const client = newClientOf(this.dataSource).on('error', () => undefined);
     const ready = new Promise<DriverConnection>((resolve, reject) =>
-      client.connect((error) => (error ? reject(error) : resolve(this.driver.wrap(client)))),
+      client.connect((error) => {
+        // An attempt that `run` has given up ends with an error, too.
+        if (this.opened?.client === client)
+          this.refusal = error ? { error, at: performance.now() } : undefined;
+        return error ? reject(error) : resolve(this.driver.wrap(client));
+      }),
     );
     return { client, ready };
   }

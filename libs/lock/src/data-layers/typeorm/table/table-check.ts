@@ -1,7 +1,7 @@
 import { Logger } from '@nestjs/common';
 import { LockConfigurationError, LockUnavailableError } from '../../../contracts/lock-error.js';
 import { asTableError } from '../../../contracts/table-errors.js';
-import { errorText, isDenied } from '../../../sql/failures.js';
+import { adviceOnRowSecurity, errorText, isDenied } from '../../../sql/failures.js';
 import { LATEST_SCHEMA_VERSION, type SchemaState, schemaStateOf } from '../../../sql/lock-schema.js';
 import { explainGalera } from '../../../sql/mariadb/galera.js';
 import { LimitOver, WaitLimit } from '../connections/wait-limit.js';
@@ -90,18 +90,24 @@ export class TableCheck {
   /** The error for a statement that missed a table, a routine or a right. The next call checks the table again. */
   refusal(cause: unknown, key?: string): LockConfigurationError {
     this.isFound = this.hasProcedures = this.database.dialect.isChecked = false;
+    const context = { key, strategy: this.database.strategy, cause };
+    return asTableError(new LockConfigurationError(this.explain(cause), context));
+  }
+
+  private explain(cause: unknown): string {
     const text = errorText(cause);
+    // It may be the table of a locked row. A name before a dot is that of a database or schema.
+    const isOfLock = /\bdistributed_lock(?!\w*`?\.)/.test(text);
+    const onRowSecurity = isOfLock ? adviceOnRowSecurity(cause) : undefined;
+    if (onRowSecurity !== undefined) return `A table is inaccessible (${text}). ${onRowSecurity}`;
     // MariaDB hides routines from a user without the right to call them, and with them the version of the table.
     const upgraded =
       this.database.dialect.sql.id === 'mariadb' && text.includes('distributed_lock_take')
         ? ' If the upgrade is finished, grant this user EXECUTE on the procedures distributed_lock_wait and distributed_lock_grant.'
         : '';
     const remedy = isDenied(cause) ? this.grantRemedy : this.remedy;
-    const error = new LockConfigurationError(
-      `A table is missing or inaccessible (${text}).${upgraded} If its name begins with distributed_lock: ${remedy}`,
-      { key, strategy: this.database.strategy, cause },
-    );
-    return asTableError(error);
+    const condition = isOfLock ? '' : ' If its name begins with distributed_lock:';
+    return `A table is missing or inaccessible (${text}).${upgraded}${condition} ${remedy}`;
   }
 
   private get grantRemedy(): string {
