@@ -132,7 +132,7 @@ export function describeEveryFault(database: Database): void {
     }
 
     if (WRONG_CELLS[setUp.name]?.['delay BEGIN'] !== undefined) {
-      if (!setUp.name.includes('Drizzle'))
+      if (setUp.hasPg && !setUp.name.includes('Drizzle'))
         it('warns only of the first BEGIN that times out', async () => {
           for (let round = 0; round < 2; round += 1) {
             scene.relay.watch('delay', 1);

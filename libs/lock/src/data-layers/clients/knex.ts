@@ -1,7 +1,6 @@
 import type { EventEmitter } from 'node:events';
 import type { QueryGate } from '../../contracts/data-layer.js';
 import { withText, type KnownClient } from '../../contracts/database-client.js';
-import { isAnswerOfServer } from '../../sql/failures.js';
 
 export const KNEX: KnownClient = {
   name: 'Knex',
@@ -64,9 +63,12 @@ export async function discardKnex({ client }: Knex): Promise<void> {
  */
 function routeOuterKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
   // Knex runs the callback even after a failed BEGIN. One that has timed out may still arrive, and take in the next user's writes.
+  // Only an answer of the server has a severity.
   if (tx.isCompleted?.() === true) {
     tx.executionPromise
-      ?.catch((error: unknown) => (isAnswerOfServer(error) ? undefined : discardKnex(tx)))
+      ?.catch((error: { readonly severity?: string }) =>
+        error.severity === undefined ? discardKnex(tx) : undefined,
+      )
       .catch(() => undefined);
   }
   for (const name of ['commit', 'rollback'] as const) {

@@ -74,7 +74,7 @@ export class MikroOrmLayer implements DataLayer {
   async transaction<T>(work: (tx: object) => Promise<T>, { isReadCommitted }: BeginOptions): Promise<T> {
     const context = this.em.getContext(false);
     const em = this.starting.has(context) ? context : context.fork({ disableTransactions: false });
-    const warn = (error: unknown): void => warnOfLateBegin(sourceOf(this as unknown as DataLayer), error);
+    const warn = (error: unknown): void => warnOfLateBegin(sourceOf(this), error);
     this.beginning.add(em);
     await em
       .begin(isReadCommitted ? { isolationLevel: IsolationLevel.READ_COMMITTED } : {})
