@@ -88,8 +88,8 @@ export class Accepted {
   }
 }
 
-/** Never made: every member is refused by the compiler. */
-export const refused = () =>
+/** Never made: every member is refused by the compiler. A class expression would refuse any decorator, and so prove nothing. */
+export function refused() {
   class Refused {
     // @ts-expect-error a locked method must return a Promise
     @DistributedLock('stock:<id>')
@@ -202,7 +202,9 @@ export const refused = () =>
     // @ts-expect-error a static method belongs to no application
     @DistributedLock('stock')
     static async ofTheClass(): Promise<void> {}
-  };
+  }
+  return Refused;
+}
 
 describe('the types of the decorator', () => {
   it('accept what can be locked', () => {
