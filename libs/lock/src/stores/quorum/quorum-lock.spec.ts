@@ -6,7 +6,7 @@ const NODES = ['redis://one:6379', 'redis://two:6379', 'redis://three:6379'];
 
 describe('quorumLock', () => {
   it.each<[string, unknown, RegExp]>([
-    ['no nodes', {}, /nodes must be an odd number.*at least 3, got 0/],
+    ['no nodes', {}, /nodes must be an odd number.*at least 3, got 0.*\.env.*forRootAsync/],
     ['one node', { nodes: NODES.slice(0, 1) }, /got 1/],
     ['four nodes', { nodes: [...NODES, 'redis://four'] }, /an odd number.*got 4/],
     ['a URL of something else', { nodes: ['http://one', NODES[1], NODES[2]] }, /nodes\[0\].*redis:\/\//],

@@ -9,7 +9,7 @@ import { addOldMembers } from '../../contracts/old-aliases.js';
 import type { DeprecatedQuorumOptions, QuorumRedisClient } from '../../contracts/old-members.js';
 import { fromText, type SettingKinds, type Settings } from '../../contracts/settings.js';
 import { missingUnits, strayQuotes, warnOfSlips } from '../../contracts/setting-slips.js';
-import { readStoreUrl, splitUrls } from '../store-url.js';
+import { readStoreUrl, splitUrls, UNSET_ADVICE } from '../store-url.js';
 import { optionsOf, readRedisOptions, type RedisSettings } from '../redis-server/redis-address.js';
 import type { QuorumNode } from './quorum.js';
 import { QuorumLockStrategy } from './quorum-lock.strategy.js';
@@ -110,7 +110,11 @@ export function quorumLock(
   const { retryDelay = 100, nodeTimeout = 1_000, eviction = 'warn', resources = [] } = options;
   const nodes = listOf(options.nodes);
   if (nodes.length < 3 || nodes.length % 2 === 0) {
-    throw wrong('nodes', `an odd number of independent Redis masters, at least 3, got ${nodes.length}`);
+    const advice = nodes.length === 0 ? `. ${UNSET_ADVICE}` : '';
+    throw wrong(
+      'nodes',
+      `an odd number of independent Redis masters, at least 3, got ${nodes.length}${advice}`,
+    );
   }
   for (const [index, node] of nodes.entries()) if (!isNodeToken(node)) readNode(node, index, options);
   if (!['warn', 'accept'].includes(eviction)) throw wrong('eviction', "'warn' or 'accept'");
