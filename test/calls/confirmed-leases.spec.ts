@@ -1,4 +1,4 @@
-import type { LockStrategy, StrategyLease } from 'nestjs-distributed-lock';
+import { ExpiringLease, type LockStrategy, type StrategyLease } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { randomUUID } from 'node:crypto';
@@ -75,7 +75,25 @@ describe.each([
     const lease = await strategy.acquire(request({ key, ttl: HOUR }));
     await confirmLease(lease);
     const other = factoryOf(server.url)({ strategy: 'default', get: () => undefined as never });
-    await other.forceRelease?.(key).finally(() => other.close?.());
+    await other.forceRelease?.(key);
+    await other.close?.();
     await expect(confirmLease(wrapped(lease))).rejects.toMatchObject({ code: 'LOCK_LOST' });
   });
+});
+
+it('confirms the lease of any store by an ordinary renewal', async () => {
+  const asked: number[] = [];
+  class OwnLease extends ExpiringLease {
+    protected extendInStore(duration: number) {
+      asked.push(duration);
+      return Promise.resolve(true);
+    }
+
+    protected async releaseInStore() {}
+  }
+  const lease = new OwnLease(request({ ttl: HOUR }), 'default', HOUR / 2);
+  await confirmLease(lease);
+  await confirmLease(lease);
+  await lease.release();
+  expect(asked).toEqual([HOUR, HOUR]);
 });

@@ -100,6 +100,7 @@ describe.each(Object.entries(STORES))('thousands of ended calls with holdAtLeast
       jobs.sync(),
       jobs.clean(),
       locks.run('@tick:1-2:report', () => 1, HOLD),
+      locks.run('eu:@tick:1-2:report', () => 1, HOLD),
     ]);
     for (const master of store.masters) {
       await master.ask('FLUSHALL');
@@ -110,7 +111,7 @@ describe.each(Object.entries(STORES))('thousands of ended calls with holdAtLeast
         ({ held }) => held,
         () => undefined,
       );
-    for (const key of ['mail:4999', 'report', 'sync:eu', 'clean', '@tick:1-2:report'])
+    for (const key of ['mail:4999', 'report', 'sync:eu', 'clean', '@tick:1-2:report', 'eu:@tick:1-2:report'])
       await eventually(`${key} is restored`, async () => (await isHeld(key)) === true);
     await eventually('a later key is free', async () => (await isHeld('mail:6499')) === false);
   });

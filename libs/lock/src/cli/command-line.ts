@@ -220,7 +220,7 @@ export function ignoredFlags(args: readonly string[], action: string): readonly 
         given.indexOf(name) < at && OPTIONS[name].type === 'string' && !('multiple' in OPTIONS[name]),
     )
     .map((name) => `An earlier --${name} is ignored, because only the last one counts.\n`);
-  return [...unused, ...repeated];
+  return [...unused, ...new Set(repeated)];
 }
 
 function parse(args: readonly string[]) {

@@ -59,7 +59,10 @@ export interface StrategyLease extends DeprecatedName {
   readonly key: string;
   /** The fencing token: rises with every holder of this lock. Undefined where the strategy has none. A safe integer. */
   readonly token: number | undefined;
-  /** Aborts with a `LockLostError`, before another call can get the lock. A release does not abort it. */
+  /**
+   * Aborts with a `LockLostError`, before another call can get the lock. A release does not abort it. Your own object around a lease
+   * of `redisLock()` must pass this very signal on. Otherwise each transactional call stretches a lease that is over 30 seconds old.
+   */
   readonly signal: AbortSignal;
   /** Whether `signal` is aborted, for strategies that make the signal only when it is read. */
   readonly isLost?: boolean;

@@ -134,9 +134,9 @@ export class RedisCall implements Caller, StrategyLease {
     return this.request.key;
   }
 
-  /** Without the claim of its tick, or its own key, a job would run twice. */
+  /** Without the claim of its tick, or its own key, a job would run twice. A wrapper of the strategy may prefix the keys. */
   get isAlwaysRestored(): boolean {
-    return this.request.isFixedJobKey === true || this.key.startsWith('@tick:');
+    return this.request.isFixedJobKey === true || this.key.includes('@tick:');
   }
 
   /** Made on first use, because most locks are short. */
