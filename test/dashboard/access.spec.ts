@@ -99,6 +99,11 @@ describe.each([ExpressAdapter, FastifyAdapter])('the live page with %p', (Adapte
     expect(await Promise.all(['a', 'b', 'c'].map((path) => statusOf(path)))).toEqual([200, 403, 200]);
   });
 
+  it('looks for a job whose keys together are longer than a key may be', async () => {
+    await start({ guards: 'none' });
+    expect(await statusOf(`locks/lock?key=${'a'.repeat(600)}+${'b'.repeat(600)}`)).toBe(404);
+  });
+
   it('answers bad input with 400, and releases nothing', async () => {
     await start({ guards: 'none' });
     const lease = await app.get(LockService).acquire('a');

@@ -143,6 +143,25 @@ describe.each([
   });
 });
 
+describe('a file behind take(1)', () => {
+  const transfer = new Transfer('a file', 'take(1) and a stall');
+
+  beforeAll(() => start([transfer], {}));
+  afterAll(() => app.close());
+
+  it('commits without the 3 s, so that its source finds the rows', async () => {
+    const real = setTimeout;
+    // The 3 s don't pass, so that the result doesn't depend on the machine's speed.
+    const clock = jest
+      .spyOn(globalThis, 'setTimeout')
+      .mockImplementation((run, ms, ...rest) => real(run, ms === 3_000 ? 600_000 : ms, ...rest));
+    const answer = await fetch(`${await app.getUrl()}/${transfer.id}`).finally(() => clock.mockRestore());
+    await eventually('it is committed', () => transfer.mails === 1, 10_000);
+    expect(await storedBy(transfer.id)).toBe('debit');
+    await answer.body?.cancel();
+  });
+});
+
 describe('a route without a transaction', () => {
   const transfers = (['several values', 'events', 'observe()'] as const).map(
     (shape) => new Transfer(shape, 'a time-out'),
@@ -154,6 +173,22 @@ describe('a route without a transaction', () => {
   it.each(transfers)('stops $shape at a time-out, without a warning', async (transfer) => {
     await play(transfer);
     expect([await storedBy(transfer.id), logged(transfer.id)]).toEqual(['debit', []]);
+  });
+});
+
+describe('a generator behind take(1)', () => {
+  const transfer = new Transfer('a generator', 'take(1) and an error');
+
+  beforeAll(() => start([transfer], {}));
+  afterAll(() => app.close());
+
+  it('is rolled back if it fails after the 3 s', async () => {
+    const answer = await fetch(`${await app.getUrl()}/${transfer.id}`);
+    await new Promise((resolve) => setTimeout(resolve, 3_100));
+    transfer.resumed.open();
+    await answer.text().catch(() => undefined);
+    await untilFree(transfer.id);
+    expect(await storedBy(transfer.id)).toBe('');
   });
 });
 

@@ -8,7 +8,8 @@
  *     events, or a begun answer   when they complete     rollback      they are cut off at once
  *     async generator             with the response      rollback      it is cut off when the response closes
  *     returned generator          with the response      cut off       the same, or 3 s after the subscriber has left
- *     file, Node or web stream    with the response      commit        it commits at that time, without a warning
+ *     Node or web stream          with the response      commit        it commits at that time, without a warning
+ *     file                        with the response      commit        it commits at once, without a warning
  *
  * A handler that is **cut off** commits, with a warning. Without a transaction, nothing gets the 3 s, and nothing is logged.
  */
@@ -132,6 +133,8 @@ class HandlerRun {
     this.isUnfinished = false;
     this.left.removeEventListener('abort', this.leave);
     if (!isStreamed(body) || response === undefined) return this.end();
+    // The source of a file runs outside the transaction. The 3 s would only hide the handler's writes from it.
+    if (this.left.aborted && body instanceof StreamableFile) return this.end();
     // Nest sends the body after the handler has returned it.
     if (this.isTransactional && isAsyncGenerator(body)) this.followGenerator(body, response);
     closed(response).then(() => this.end(), this.reject);
