@@ -1,4 +1,5 @@
 /** A TypeORM transaction that is begun by hand inside a lock, and whose end meets the `query_timeout` of `pg`. */
+import { Logger } from '@nestjs/common';
 import { DataSource, type QueryRunner } from 'typeorm';
 import { eventually } from '../../support/eventually';
 import { brokenPromise, KEY, outcomeOf } from './promises';
@@ -61,6 +62,53 @@ describeSetUps(
         expect(await outcomeOf(runner.commitTransaction())).toBe('not stored');
       }, 2);
       await expectNothingStored();
+    });
+
+    it.each([
+      ['commits if it repeats', 1],
+      ["fails if it doesn't repeat", 0],
+    ])('%s its own ROLLBACK TO that has timed out', async (_, rows) => {
+      const undone = scene.newId();
+      const runner = scene.app.get(DataSource).createQueryRunner();
+      const call = scene.shop.withoutTransaction(KEY, async () => {
+        await runner.startTransaction();
+        for (const sql of [scene.insert(id), 'SAVEPOINT own', scene.insert(undone)]) await runner.query(sql);
+        await timeOut(runner.query(scene.blockedQuery));
+        await timeOut(runner.query('ROLLBACK TO SAVEPOINT own'));
+        await unblock();
+        if (rows > 0) await runner.query('ROLLBACK TO SAVEPOINT own');
+        await runner.commitTransaction();
+      });
+      const [{ status }] = await Promise.allSettled([call.finally(() => runner.release())]);
+      expect(status).toBe(rows > 0 ? 'fulfilled' : 'rejected');
+      expect([await scene.stored(id), await scene.stored(undone)]).toEqual([rows, 0]);
+    });
+
+    it.each([
+      ['commits if it repeats', 1, ['rollbackTransaction', 'commitTransaction'], 'fulfilled'],
+      ['fails if it commits after', 0, ['commitTransaction'], 'rejected'],
+      ['warns if it only rolls back after', 0, ['rollbackTransaction'], 'fulfilled'],
+    ] as const)('%s a nested rollback that has timed out', async (title, rows, steps, outcome) => {
+      const undone = scene.newId();
+      const runner = scene.app.get(DataSource).createQueryRunner();
+      const warn = jest.spyOn(Logger.prototype, 'warn');
+      const call = scene.shop.withoutTransaction(KEY, async () => {
+        for (const row of [id, undone]) {
+          await runner.startTransaction();
+          await runner.query(scene.insert(row));
+        }
+        await timeOut(runner.query(scene.blockedQuery));
+        await timeOut(runner.rollbackTransaction());
+        await unblock();
+        for (const step of steps) await runner[step]();
+      });
+      const [{ status }] = await Promise.allSettled([call.finally(() => runner.release())]);
+      const log = warn.mock.calls.join();
+      warn.mockRestore();
+      expect(status).toBe(outcome);
+      expect(log.includes('nested rollback')).toBe(title.startsWith('warns'));
+      expect([await scene.stored(id), await scene.stored(undone)]).toEqual([rows, 0]);
+      if (rows === 0) await expectNothingStored();
     });
 
     it("stores a runner's write after its rollback has timed out", async () => {

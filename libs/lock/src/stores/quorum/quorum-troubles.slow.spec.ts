@@ -73,6 +73,19 @@ describe('quorumLock with troubled masters', () => {
     expect(await Promise.all(calls)).toEqual(['LOCK_BUSY', 'granted']);
   });
 
+  it('repeats no release for a take that stopped masters never got', async () => {
+    const [running, ...stopped] = masters.servers;
+    if (running === undefined) throw new Error('There must be masters.');
+    await Promise.all(stopped.map((server) => server.kill()));
+    const lock = await masters.lock({ nodeTimeout: 20_000 });
+    await masters.client(running).config('RESETSTAT');
+    expect(await outcome(lock.acquire(wish({ ttl })))).toBe('LOCK_UNAVAILABLE');
+    await masters.closeLocks();
+    // Only the take and its undoing.
+    const stats = await masters.client(running).info('commandstats');
+    expect(Number(/evalsha:calls=(\d+)/.exec(stats)?.[1] ?? 0)).toBeLessThanOrEqual(2);
+  });
+
   it('advises on masters that are out of memory', async () => {
     const lock = await masters.lock({ nodeTimeout: 20_000 });
     await configure('maxmemory', 1);

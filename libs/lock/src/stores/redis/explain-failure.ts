@@ -32,6 +32,8 @@ export function explainFailure(error: unknown): unknown {
 }
 
 function adviceOnOutage(failure: Error): string | undefined {
+  if (/is a replica|\bREADONLY\b/.test(failure.message))
+    return 'Unless a failover is under way, give redisLock() the address of the master.';
   if (isErrorReply((failure.cause as Error | undefined) ?? failure)) return AWAIT_REDIS;
   return isCutOff(failure.message) ? `Redis ${CUT_OFF_CAUSES}.` : undefined;
 }

@@ -118,6 +118,12 @@ describe('redisLock in trouble', () => {
     expect(await outcome(lock.acquire(request()))).toBe('granted');
   });
 
+  it('blames no password for a server that has become a replica', async () => {
+    const lock = await locks.connected();
+    await admin.replicaof('127.0.0.1', server.port);
+    await expect(lock.acquire(request({ waitTime: 1_500 }))).rejects.toThrow(/address of the master\.$/);
+  });
+
   it('blames no address or password for missing replicas', async () => {
     const lock = await locks.connected({ replicas: 1 });
     await expect(lock.acquire(request())).rejects.toThrow(/0 of 1 replicas.*when Redis does\.$/);
@@ -152,6 +158,15 @@ describe('redisLock in trouble', () => {
       await pause();
       block(1_800);
       expect(await Promise.all(calls)).toEqual(['LOCK_BUSY', 'granted']);
+    });
+
+    it('lets Redis answer, if the block ends just before the wait does', async () => {
+      const lock = await locks.connected();
+      await lock.acquire(request({ key: 'warm', ttl }));
+      proxy.slowDown(() => 100);
+      const call = outcome(lock.acquire(request({ waitTime: 1_020, ttl })));
+      block(1_000);
+      expect(await call).toBe('granted');
     });
 
     it('keeps the connection whose command had not left yet', async () => {

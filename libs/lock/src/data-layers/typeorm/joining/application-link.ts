@@ -27,7 +27,7 @@ import { LockedWrites } from './locked-writes.js';
 import { managerContextsOf } from './manager-contexts.js';
 import { isEndEvent, type RunnerCommit } from './pending-ends.js';
 import { isRunnerLink, readOnlyOn, RunnerLink } from './runner-link.js';
-import { watchEnd, type End } from './unanswered-ends.js';
+import { discardIfRollbackOwed, watchEnd } from './unanswered-ends.js';
 import { callsOutside, forgetUsersAround, isUsedAround, keepLocksOf } from './unseen-calls.js';
 
 /** Sends a query on a runner, and resolves when that runner's connection is free again. */
@@ -126,12 +126,11 @@ export class ApplicationLink extends RunnerLink {
     if (end !== undefined && !(this.transaction.hasLocks && this.transaction.frame?.joinsAllQueries === true))
       return end === 'COMMIT' ? this.commit() : this.rollBack();
     if (end === 'ROLLBACK' && this.isManual) return this.rollBackInCall();
+    discardIfRollbackOwed(this.runner, sql);
     const answer = this.keepUnseenLocks()?.then(() => this.admit(sql, sendOn)) ?? this.admit(sql, sendOn);
     if (!isSavepointRollback(sql, this.family)) return answer;
     // The library's rollback has undone the savepoint, too. After an error here, TypeORM would keep the runner active for ever.
-    return this.watchEnd('ROLLBACK TO', answer).catch(
-      (error: unknown) => this.rollingBack ?? Promise.reject(error),
-    );
+    return this.watchEnd(sql, answer).catch((error: unknown) => this.rollingBack ?? Promise.reject(error));
   }
 
   private admit(sql: string, sendOn: SendOn<unknown>): Promise<unknown> {
@@ -328,10 +327,11 @@ export class ApplicationLink extends RunnerLink {
   }
 
   private sendEnd(end: 'COMMIT' | 'ROLLBACK'): Promise<unknown> {
+    discardIfRollbackOwed(this.runner, end);
     return this.watchEnd(end, this.sendNow(end));
   }
 
-  private watchEnd(end: End, answer: Promise<unknown>): Promise<unknown> {
+  private watchEnd(end: string, answer: Promise<unknown>): Promise<unknown> {
     return this.family === 'postgres' && this.transaction.isUnderLock
       ? watchEnd(this.runner, end, answer)
       : answer;
