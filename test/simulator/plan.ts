@@ -23,7 +23,7 @@ export interface Settings {
   readonly latency: number;
   /** Whether the only faults are stale connections, one per process at most. Those may fail no call. */
   readonly isOnlyStale: boolean;
-  /** Whether processes have so many keys that they leave a long `holdAtLeast` to Redis. */
+  /** If true, the process releases an ended call's grant, and Redis keeps the lock closed for the rest of a long `holdAtLeast`. */
   readonly hasManyKeys: boolean;
   /** Whether long holders confirm their leases again and again, as the steps of an import do. */
   readonly hasSteps: boolean;

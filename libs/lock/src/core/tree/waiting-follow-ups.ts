@@ -18,7 +18,7 @@ export function noteWaitingFor(call: CallNode): void {
 /** Called for each new follow-up, so a job with one big last step gets no warning. Warns once per method. */
 export function warnIfManyWaitFor(call: CallNode): void {
   const count = counts.get(call) ?? 0;
-  if (count < MAX_QUIET_FOLLOW_UPS || call.isDone || warnedLabels.has(call.label)) return;
+  if (count < MAX_QUIET_FOLLOW_UPS || warnedLabels.has(call.label)) return;
   warnedLabels.add(call.label);
   new Logger('DistributedLock').warn(
     `${count} afterCommit() callbacks of committed transactions wait until ${call.label} ends, and are lost if the process ends first. ` +
