@@ -17,6 +17,10 @@ describe('the command line', () => {
     });
   });
 
+  it.each(['$REDIS_URL', 'redis://undefined:6379'])('gives no advice about Nest for the URL %s', (url) => {
+    expect(() => read(['list', '--url', url])).toThrow(/^--url [^.]+\. Check that its variable is set\.$/);
+  });
+
   it('lists without a key, or what has a text in it', () => {
     expect(read(['list', '--watch', '--redis', URL])).toMatchObject({ action: 'list', key: '', watch: true });
     expect(read(['list', 'worker-2', '-a', '--redis', URL])).toMatchObject({ key: 'worker-2', all: true });

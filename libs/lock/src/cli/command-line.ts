@@ -1,7 +1,7 @@
 import { parseArgs, type ParseArgsConfig } from 'node:util';
 import { checkKey } from '../contracts/lock-key.js';
 import { isUnset, valueOf } from '../contracts/settings.js';
-import { ENV_FILE_ADVICE, readStoreUrl, splitUrls, storeKindOf, type StoreUrl } from '../stores/store-url.js';
+import { readStoreUrl, splitUrls, storeKindOf, type StoreUrl } from '../stores/store-url.js';
 import { type SchemaCommand, SCHEMAS } from './schema-script.js';
 
 export const HELP = `Shows the locks of redisLock() and sqlLock() with their holders and waiters, and releases stuck ones.
@@ -366,9 +366,9 @@ function addressOf(flags: Flags, { REDIS_URL = '', DATABASE_URL = '' }: NodeJS.P
 
 function urlOf(source: string, text: string): StoreUrl {
   try {
-    return readStoreUrl(source, text, ['redis', 'postgres', 'mysql']);
+    return readStoreUrl(source, text, ['redis', 'postgres', 'mysql'], 'Check that its variable is set');
   } catch (error) {
-    throw new UsageError((error as Error).message.replace(`. ${ENV_FILE_ADVICE}`, ''));
+    throw new UsageError((error as Error).message);
   }
 }
 

@@ -34,7 +34,7 @@ describe('readStoreUrl', () => {
   });
 
   it.each([
-    [undefined, /is undefined\. Check that its variable is set.*\.env.*forRootAsync/],
+    [undefined, /is undefined\. Check that its variable is set.*\.env.*ConfigModule.forRoot.*forRootAsync/],
     ['undefined', /is undefined/],
     [' "" ', /is empty/],
     ['${REDIS_URL}', /name of a variable/],

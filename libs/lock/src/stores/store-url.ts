@@ -42,11 +42,10 @@ const ESCAPES =
   'In a password, write # as %23, / as %2F, ? as %3F and % as %25, as encodeURIComponent does. ' +
   'In a .env file, # begins a comment unless the value has quotes';
 
-export const ENV_FILE_ADVICE =
-  'If it is in a .env file, read it in the factory of LockModule.forRootAsync, which runs after ConfigModule has loaded that file';
-
-/** The advice for an address that is missing. */
-export const UNSET_ADVICE = `Check that its variable is set before the options are read. ${ENV_FILE_ADVICE}`;
+/** The advice for an address that is missing in the options of a strategy. */
+export const UNSET_ADVICE =
+  'Check that its variable is set before the options are read. ' +
+  'If it is in a .env file, load that file with ConfigModule.forRoot(), and read the variable in the factory of LockModule.forRootAsync';
 
 /** Stands in for a missing host, without which `URL` refuses `postgres://user@/shop?host=/run/postgresql`. */
 const NO_HOST = 'no-host.invalid';
@@ -71,13 +70,18 @@ export function splitUrls(list: string): string[] {
  * @param option - what the URL was given as, for the message: `redisLock: url`.
  * @throws {LockConfigurationError} it can't be read. The message says why, and repeats no part that may be a password.
  */
-export function readStoreUrl(option: string, given: unknown, kinds: readonly StoreKind[]): StoreUrl {
+export function readStoreUrl(
+  option: string,
+  given: unknown,
+  kinds: readonly StoreKind[],
+  unsetAdvice: string = UNSET_ADVICE,
+): StoreUrl {
   const wrong = (problem: string): LockConfigurationError =>
     new LockConfigurationError(`${option} ${problem}.`);
   const like = `must be like ${kinds.map((kind) => EXAMPLES[kind]).join(', or ')}`;
   const text = given instanceof URL ? given.href : typeof given === 'string' ? unquoted(given) : given;
   const absence = absenceOf(text);
-  if (absence !== undefined) throw wrong(`${absence}. ${UNSET_ADVICE}`);
+  if (absence !== undefined) throw wrong(`${absence}. ${unsetAdvice}`);
   if (typeof text !== 'string') throw wrong(`${like}, but is of type ${typeof text}`);
 
   const typed = schemeOf(text);
@@ -103,7 +107,7 @@ export function readStoreUrl(option: string, given: unknown, kinds: readonly Sto
   const elsewhere = ['host', 'path', 'socketPath'].map((name) => url.searchParams.get(name)).find(Boolean);
   // Only PostgreSQL has a convention for that. Other drivers would dial localhost, where each server has locks of its own.
   if (host === 'undefined' || (host === '' && !elsewhere && kind !== 'postgres')) {
-    throw wrong(`has no host. ${UNSET_ADVICE}`);
+    throw wrong(`has no host. ${unsetAdvice}`);
   }
   const database = kind === 'redis' ? /^\d+/.exec(path ?? '')?.[0] : path;
   if (path !== undefined && database === undefined) {

@@ -39,7 +39,9 @@ describe('settings as people mistype them', () => {
   it('warns of an unset host of Redis', () => {
     const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
     redisLock({ options: { host: undefined } });
-    expect(warn.mock.calls).toEqual([[expect.stringContaining('options.host is not set')]]);
+    expect(warn.mock.calls).toEqual([
+      [expect.stringMatching(/options.host is not set.*\.env.*forRootAsync/)],
+    ]);
   });
 
   it('reads rejectUnauthorized from text', () => {

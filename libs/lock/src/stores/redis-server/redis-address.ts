@@ -2,7 +2,7 @@ import { Logger } from '@nestjs/common';
 import type { RedisOptions } from 'ioredis';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { isUnset, tlsOf, valueOf } from '../../contracts/settings.js';
-import { readStoreUrl, storeKindOf, type StoreUrl } from '../store-url.js';
+import { readStoreUrl, storeKindOf, type StoreUrl, UNSET_ADVICE } from '../store-url.js';
 
 /** Gives the options of ioredis for the next connection. It reads the user's object each time, whose password may be renewed. */
 export type CurrentOptions = () => RedisOptions;
@@ -56,7 +56,7 @@ export function readRedisOptions(option: string, given: unknown = {}, url?: Stor
   // No error, because applications have started with it.
   if (!hasAddress && 'host' in options) {
     new Logger('DistributedLock').warn(
-      `${option}.host is not set, so the locks are in the Redis on localhost. Check the setting that it comes from.`,
+      `${option}.host is not set, so the locks are in the Redis on localhost. ${UNSET_ADVICE}.`,
     );
   }
   const fromUrl = url === undefined ? {} : optionsOf(url);

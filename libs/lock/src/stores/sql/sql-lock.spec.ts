@@ -21,7 +21,7 @@ describe('sqlLock', () => {
     [
       'an unset URL of pg',
       { type: 'postgres', options: { connectionString: undefined } },
-      /connectionString is not set/,
+      /connectionString is not set.*\.env.*forRootAsync/,
     ],
     [
       'a URL among the options against the type',

@@ -1,6 +1,6 @@
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { tlsOf } from '../../../contracts/settings.js';
-import type { StoreUrl } from '../../store-url.js';
+import { type StoreUrl, UNSET_ADVICE } from '../../store-url.js';
 
 type Options = Readonly<Record<string, unknown>>;
 type Kind = StoreUrl['kind'];
@@ -19,9 +19,7 @@ export function namesServer(options: object): boolean {
 export function refuseUnsetAddress(options: object): void {
   const unset = ADDRESSES.find((name) => name in options);
   if (unset === undefined || namesServer(options)) return;
-  throw new LockConfigurationError(
-    `sqlLock: options.${unset} is not set. Check the setting that it comes from.`,
-  );
+  throw new LockConfigurationError(`sqlLock: options.${unset} is not set. ${UNSET_ADVICE}.`);
 }
 
 /** A URL among the options that the driver would ignore, and the other options. */
