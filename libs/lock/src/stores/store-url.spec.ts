@@ -47,6 +47,8 @@ describe('readStoreUrl', () => {
     ['redis://app:12/hunter2@host', /\/ as %2F/],
     ['redis://app:a@hunter2?b@host', /\? as %3F/],
     ['postgres://app:hunter2%@host/shop', /% that begins no escape/],
+    ['redis://undefined:undefined', /undefined port.*forRootAsync/],
+    ['postgres://app:hunter2@undefined:NaN/shop', /undefined port.*forRootAsync/],
     ['redis://', /has no host/],
     ['redis://:hunter2@undefined:6379', /has no host/],
     ['redis://:hunter2@host/locks', /number of a database.*prefix/],

@@ -92,6 +92,9 @@ export function readStoreUrl(
 
   const href = `${scheme}${text.slice(typed.length)}`;
   const url = parse(href);
+  if (url === undefined && /:(undefined|NaN)([/?][^@]*)?$/.test(href)) {
+    throw wrong(`has an undefined port. ${unsetAdvice}`);
+  }
   if (url === undefined) throw wrong(`${like}, but its host or port can't be read. ${ESCAPES}`);
   if ([url.pathname, url.hash, ...url.searchParams.keys()].some((part) => part.includes('@'))) {
     throw wrong(`has a #, / or ? before its @. ${ESCAPES}`);
