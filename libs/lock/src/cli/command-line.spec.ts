@@ -1,4 +1,4 @@
-import { readCommandLine, UsageError } from './command-line.js';
+import { type Command, ignoredFlags, readCommandLine, UsageError } from './command-line.js';
 
 const URL = 'redis://user:secret@localhost:6379/2';
 const DATABASE = 'mysql://user:secret@localhost/shop';
@@ -19,6 +19,23 @@ describe('the command line', () => {
 
   it.each(['$REDIS_URL', 'redis://undefined:6379'])('gives no advice about Nest for the URL %s', (url) => {
     expect(() => read(['list', '--url', url])).toThrow(/^--url [^.]+\. Check that its variable is set\.$/);
+  });
+
+  it.each([
+    'list --all --watch',
+    'release stock:42 --yes --yes',
+    'forget-job settle --yes',
+    `clear-typeorm --yes --url ${DATABASE}`,
+    'list --cluster --redis redis://one --redis redis://two',
+    'schema postgres --user one --user two',
+    'list --sni cache',
+    'list --sni db --url postgres://[::1]/shop',
+  ])('ignores no flag of "%s"', (line) => {
+    expect(ignoredIn(line)).toEqual([]);
+  });
+
+  it.each(['postgres://localhost/shop', 'mysql://127.0.0.1/shop'])('says that %s ignores --sni', (url) => {
+    expect(ignoredIn(`list --sni db --url ${url}`)).toEqual([expect.stringContaining('--sni is ignored')]);
   });
 
   it('lists without a key, or what has a text in it', () => {
@@ -131,4 +148,9 @@ describe('the command line', () => {
 
 function read(args: readonly string[], redisUrl?: string): ReturnType<typeof readCommandLine> {
   return readCommandLine(args, { REDIS_URL: redisUrl });
+}
+
+function ignoredIn(line: string): readonly string[] {
+  const args = line.split(' ');
+  return ignoredFlags(args, read(args, URL) as Command);
 }

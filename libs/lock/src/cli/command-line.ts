@@ -1,3 +1,4 @@
+import { isIP } from 'node:net';
 import { parseArgs, type ParseArgsConfig } from 'node:util';
 import { checkKey } from '../contracts/lock-key.js';
 import { isUnset, valueOf } from '../contracts/settings.js';
@@ -208,7 +209,10 @@ const COMMANDS_OF_FLAG = {
 } as const;
 
 /** A line for each flag of a valid command line that has no effect. */
-export function ignoredFlags(args: readonly string[], action: string): readonly string[] {
+export function ignoredFlags(
+  args: readonly string[],
+  { action, address }: { readonly action: string; readonly address?: StoreAddress },
+): readonly string[] {
   const { tokens } = parse(args);
   const given = tokens.flatMap((token) => (token.kind === 'option' ? [token.name] : []));
   const unused = Object.entries<readonly string[]>(COMMANDS_OF_FLAG)
@@ -220,7 +224,16 @@ export function ignoredFlags(args: readonly string[], action: string): readonly 
         given.indexOf(name) < at && OPTIONS[name].type === 'string' && !('multiple' in OPTIONS[name]),
     )
     .map((name) => `An earlier --${name} is ignored, because only the last one counts.\n`);
+  if (address?.tls?.sni !== undefined && !takesServerName(address.urls[0]))
+    unused.push(
+      'The name in --sni is ignored, because it is only for Redis, and for PostgreSQL at an IP address.\n',
+    );
   return [...unused, ...new Set(repeated)];
+}
+
+/** mysql2 never reads `servername`, and pg replaces it with a host that is a name. */
+function takesServerName({ kind, host }: StoreUrl): boolean {
+  return kind === 'redis' || (kind === 'postgres' && isIP(host) !== 0);
 }
 
 function parse(args: readonly string[]) {
