@@ -30,12 +30,26 @@ describe('the command line', () => {
     'schema postgres --user one --user two',
     'list --sni cache',
     'list --sni db --url postgres://[::1]/shop',
+    'list --sni db --url postgres://user@/shop?host=127.0.0.1',
+    'list --sni db --url postgres://db/shop?host=db&host=%3A%3A1',
+    'list --sni db --url postgres://127.0.0.1/shop?host=',
   ])('ignores no flag of "%s"', (line) => {
     expect(ignoredIn(line)).toEqual([]);
   });
 
-  it.each(['postgres://localhost/shop', 'mysql://127.0.0.1/shop'])('says that %s ignores --sni', (url) => {
+  it.each([
+    'postgres://localhost/shop',
+    'postgres://127.0.0.1/shop?host=db',
+    'postgres:///shop',
+    'mysql://127.0.0.1/shop',
+  ])('says that %s ignores --sni', (url) => {
     expect(ignoredIn(`list --sni db --url ${url}`)).toEqual([expect.stringContaining('--sni is ignored')]);
+  });
+
+  it('takes --sni for an IP address in PGHOST, unless the URL has a host', () => {
+    const environment = { PGHOST: '127.0.0.1' };
+    expect(ignoredIn('list --sni db --url postgres:///shop', environment)).toEqual([]);
+    expect(ignoredIn('list --sni db --url postgres://db/shop', environment)).toHaveLength(1);
   });
 
   it('lists without a key, or what has a text in it', () => {
@@ -150,7 +164,7 @@ function read(args: readonly string[], redisUrl?: string): ReturnType<typeof rea
   return readCommandLine(args, { REDIS_URL: redisUrl });
 }
 
-function ignoredIn(line: string): readonly string[] {
+function ignoredIn(line: string, environment = {}): readonly string[] {
   const args = line.split(' ');
-  return ignoredFlags(args, read(args, URL) as Command);
+  return ignoredFlags(args, read(args, URL) as Command, environment);
 }

@@ -212,6 +212,7 @@ const COMMANDS_OF_FLAG = {
 export function ignoredFlags(
   args: readonly string[],
   { action, address }: { readonly action: string; readonly address?: StoreAddress },
+  environment: NodeJS.ProcessEnv,
 ): readonly string[] {
   const { tokens } = parse(args);
   const given = tokens.flatMap((token) => (token.kind === 'option' ? [token.name] : []));
@@ -224,7 +225,7 @@ export function ignoredFlags(
         given.indexOf(name) < at && OPTIONS[name].type === 'string' && !('multiple' in OPTIONS[name]),
     )
     .map((name) => `An earlier --${name} is ignored, because only the last one counts.\n`);
-  if (address?.tls?.sni !== undefined && !takesServerName(address.urls[0]))
+  if (address?.tls?.sni !== undefined && !takesServerName(address.urls[0], environment['PGHOST']))
     unused.push(
       'The name in --sni is ignored, because it is only for Redis, and for PostgreSQL at an IP address.\n',
     );
@@ -232,8 +233,11 @@ export function ignoredFlags(
 }
 
 /** mysql2 never reads `servername`, and pg replaces it with a host that is a name. */
-function takesServerName({ kind, host }: StoreUrl): boolean {
-  return kind === 'redis' || (kind === 'postgres' && isIP(host) !== 0);
+function takesServerName({ kind, href, host }: StoreUrl, defaultHost: string = ''): boolean {
+  if (kind !== 'postgres') return kind === 'redis';
+  // pg prefers the last `host` of the query to the URL's own.
+  const inQuery = new URLSearchParams(/\?[^#]*/.exec(href)?.[0]).getAll('host').at(-1);
+  return isIP(inQuery || host || defaultHost) !== 0;
 }
 
 function parse(args: readonly string[]) {
