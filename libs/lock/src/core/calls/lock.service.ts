@@ -12,7 +12,7 @@ import {
   type LockOptions,
   type OptionList,
 } from '../../contracts/lock-call-options.js';
-import { LockBusyError, LockConfigurationError } from '../../contracts/lock-error.js';
+import { LockBusyError, LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
 import type { LockEvents } from '../../contracts/lock-events.js';
 import { checkKey } from '../../contracts/lock-key.js';
 import type { LockList, LockListOptions } from '../../contracts/lock-list.js';
@@ -253,7 +253,7 @@ export class LockService {
   /** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
   list(options?: LockListOptions): Promise<LockList>;
   list(options: Settings<LockListOptions> = {}): Promise<LockList> {
-    return this.app.list(fromText<LockListOptions>(options, { limit: 'number' }));
+    return answerOf(this.app, this.app.list(fromText<LockListOptions>(options, { limit: 'number' })));
   }
 
   /**
@@ -270,7 +270,7 @@ export class LockService {
    */
   async jobs(options: JobListOptions = {}): Promise<readonly JobRecord[]> {
     await this.app.jobs?.flush();
-    return listJobs(this.app.strategies, options);
+    return answerOf(this.app, listJobs(this.app.strategies, options));
   }
 
   /**
@@ -281,7 +281,7 @@ export class LockService {
    */
   async forgetJob(key: string, options: ForgetJobOptions = {}): Promise<boolean> {
     await this.app.jobs?.flush();
-    return forgetJob(this.app.strategies, key, options);
+    return answerOf(this.app, forgetJob(this.app.strategies, key, options));
   }
 
   /**
@@ -293,7 +293,8 @@ export class LockService {
     key: string,
     options: Pick<ForceReleaseOptions, 'strategy' | 'normalize'> = {},
   ): Promise<LockState> {
-    return withOldFields(await this.spellingsOf('inspect', key, options).inspect());
+    const spellings = this.spellingsOf('inspect', key, options);
+    return withOldFields(await answerOf(this.app, spellings.inspect()));
   }
 
   /**
@@ -308,8 +309,9 @@ export class LockService {
   async forceRelease(key: string, options: ForceReleaseOptions = {}): Promise<boolean> {
     const isByToken = namesToken(options);
     const spellings = this.spellingsOf('forceRelease', key, options);
-    if (!isByToken) return spellings.release();
-    return spellings.releaseByToken(readToken(key, options.token), this.app.executor.calls.holding);
+    const { calls } = this.app.executor;
+    if (!isByToken) return answerOf(this.app, spellings.release());
+    return answerOf(this.app, spellings.releaseByToken(readToken(key, options.token), calls.holding));
   }
 
   private spellingsOf(method: string, key: string, { strategy, normalize }: ForceReleaseOptions): Spellings {
@@ -317,6 +319,22 @@ export class LockService {
     const { strategies } = this.app;
     const options = readLockOptions<LockOptions>({ normalize }, `LockService.${method}`);
     return new Spellings(strategies.get(strategies.nameFor(key, strategy)), key, options);
+  }
+}
+
+/** Awaits a query that takes no lock. A closed store fails like one that is down, so its own error would blame a healthy server. */
+async function answerOf<T>({ executor }: LockServiceParts, query: Promise<T>): Promise<T> {
+  try {
+    return await query;
+  } catch (error) {
+    // An application may catch the subclass that its own strategy throws.
+    const isPlain = error instanceof LockUnavailableError && error.name === LockUnavailableError.name;
+    if (!isPlain || !executor.shutDown.isClosing) throw error;
+    throw new LockUnavailableError(
+      'the application is shutting down, which closes its connections. ' +
+        'Await this call in beforeApplicationShutdown at the latest, or before close().',
+      { key: error.key, strategy: error.strategy, cause: error.cause },
+    );
   }
 }
 

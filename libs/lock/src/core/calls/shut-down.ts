@@ -94,6 +94,11 @@ export class ShutDown {
     setMaxListeners(0, this.signal);
   }
 
+  /** Whether the stores are closed, or about to be. */
+  get isClosing(): boolean {
+    return this.phase === 'closing';
+  }
+
   /** Takes the steps up to the end of a phase. No step is taken twice. */
   async advanceTo(phase: Phase): Promise<void> {
     this.followUps.excuseCaller();
@@ -203,7 +208,7 @@ export class ShutDown {
     ask: (request: LockRequest) => Promise<StrategyLease>,
   ): Promise<StrategyLease> {
     const refusal = shutdownError(event.key, event.strategy);
-    if (this.phase === 'closing' && heldKeys(currentFrame()).length === 0) {
+    if (this.isClosing && heldKeys(currentFrame()).length === 0) {
       // Failing at once would let a worker that still fetches jobs fail its whole queue.
       this.refusalPause ??= sleep(LAST_WAIT_MS).finally(() => (this.refusalPause = undefined));
       await this.refusalPause;
