@@ -268,6 +268,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
       '4186a71a',
       'ea441c92',
       'e18fa41b',
+      '08f79189',
     ),
   )('locks mapped rows with any characters, installed on %s', async (origin) => {
     await restore(origin);
@@ -380,13 +381,20 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     expect(query.mock.calls).toEqual([[fencesOf('sequelize').creation]]);
   });
 
-  it.each(['062b516', 'c32f39a', '401c7e78', '4c344d34', '06bc4913', '4186a71a', 'ea441c92', 'e18fa41b'])(
-    'works as %s has left it, without a migration',
-    async (origin) => {
-      await restore(origin);
-      await expectIntact(origin, await rowsOf(url));
-    },
-  );
+  it.each([
+    '062b516',
+    'c32f39a',
+    '401c7e78',
+    '4c344d34',
+    '06bc4913',
+    '4186a71a',
+    'ea441c92',
+    'e18fa41b',
+    '08f79189',
+  ])('works as %s has left it, without a migration', async (origin) => {
+    await restore(origin);
+    await expectIntact(origin, await rowsOf(url));
+  });
 
   it.each(RELEASES.flatMap((release) => SUPPORT[release].orms?.map((orm) => [release, orm] as const) ?? []))(
     'keeps the fences that %s wrote with %s',

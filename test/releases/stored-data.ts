@@ -16,6 +16,7 @@ export const RELEASES = [
   '4186a71a',
   'ea441c92',
   'e18fa41b',
+  '08f79189',
 ] as const;
 
 export type Release = (typeof RELEASES)[number];
@@ -83,6 +84,13 @@ export const SUPPORT: Readonly<Record<Release, Support>> = {
     jobRecords: 1,
   },
   e18fa41b: {
+    databases: ['postgres', 'mariadb', 'mysql'],
+    lockTable: 6,
+    leaseTable: 1,
+    orms: ['mikro-orm', 'sequelize'],
+    jobRecords: 1,
+  },
+  '08f79189': {
     databases: ['postgres', 'mariadb', 'mysql'],
     lockTable: 6,
     leaseTable: 1,
