@@ -33,7 +33,6 @@ describe('sqlLock', () => {
     ['an unknown type', { type: 'sqlite', options: {} }, /type must be/],
     ['a type against the URL', { url, type: 'mysql' }, /type is 'mysql', but url begins with postgres/],
     ['a pool beside a URL', { url, pool: new Pool() }, /either pool, or url/],
-    ['a client as a pool', { pool: new Client() }, /pool must be a Pool/],
     ['an unknown option', { url, ttl: 5 }, /no option "ttl"/],
     ['a switch that is none', { url, createTable: 'perhaps' }, /createTable must be true or false/],
     ['an empty schema', { url, schema: '' }, /schema must be a name/],
@@ -44,6 +43,11 @@ describe('sqlLock', () => {
     const build = (): unknown => sqlLock(options as SqlLockOptions);
     expect(build).toThrow(LockConfigurationError);
     expect(build).toThrow(message);
+  });
+
+  it('rejects a client as a pool when it is built', () => {
+    const factory = sqlLock({ pool: new Client() });
+    expect(() => factory({ strategy: 'sql', get: () => undefined as never })).toThrow(/pool must be a Pool/);
   });
 
   it.each<[SqlLockOptions, object]>([
