@@ -167,6 +167,18 @@ export const CONSUMERS: readonly Consumer[] = [
     without: NO_TYPEORM,
   },
   {
+    name: 'Nest 10.0.0',
+    play: 'redis',
+    formats: ['CommonJS'],
+    resolutions: [NODE10],
+    dependencies: {
+      ...NEST_10,
+      ...{ '@nestjs/common': '10.0.0', '@nestjs/core': '10.0.0', 'reflect-metadata': '^0.1.13' },
+      ioredis: '^5.4.0',
+    },
+    without: NO_TYPEORM,
+  },
+  {
     name: 'Nest 10, TypeORM 0.3',
     play: 'typeorm',
     formats: ['CommonJS'],
