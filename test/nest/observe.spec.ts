@@ -1,0 +1,324 @@
+/** Nest's option `instrument` makes each provider a proxy. `observe.slow.spec.ts` has the other ORMs and databases. */
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { randomUUID } from 'node:crypto';
+import {
+  Controller,
+  Get,
+  Injectable,
+  Module,
+  Scope,
+  UseInterceptors,
+  type ModuleMetadata,
+} from '@nestjs/common';
+import { createObserveModule } from '@nestjs/observe';
+import { Cron, ScheduleModule } from '@nestjs/schedule';
+import { Test } from '@nestjs/testing';
+import { getRepositoryToken, TypeOrmModule } from '@nestjs/typeorm';
+import {
+  DistributedLock,
+  DistributedLockInterceptor,
+  ExclusiveJob,
+  Leader,
+  LockModule,
+  LockService,
+  type LockModuleOptions,
+  type LockStrategyFactory,
+} from 'nestjs-distributed-lock';
+import { LockDashboardModule } from 'nestjs-distributed-lock/dashboard';
+import { redisLock } from 'nestjs-distributed-lock/redis';
+import { sqlLock } from 'nestjs-distributed-lock/sql';
+import { replaceLocks, TestLocks } from 'nestjs-distributed-lock/testing';
+import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { DataSource, type EntityManager, type QueryRunner, type Repository } from 'typeorm';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { eventually } from '../support/eventually';
+import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
+import { anyPostgres, LockBench, outcome, wish } from '../support/typeorm/lock-bench';
+import { Order, Stock } from '../support/typeorm/stock.entity';
+import { closeObserved, decline, startObserved } from './observed-application';
+
+const [first, second] = [new LockBench(), new LockBench()];
+let redis: SharedServer;
+
+beforeAll(async () => {
+  [redis] = await Promise.all([sharedRedis(), first.open(anyPostgres), second.open(anyPostgres)]);
+});
+beforeEach(async () => {
+  for (const { dataSource } of [first, second]) {
+    await dataSource.query('DELETE FROM distributed_lock');
+    await dataSource.manager.save(Stock, { id: 1, sku: 'tea', quantity: 0 });
+  }
+});
+afterEach(() => closeObserved().then(() => Promise.all([first.clear(), second.clear()])));
+afterAll(() => Promise.all([first.close(), second.close(), redis.stop()]));
+
+const quantities = () =>
+  Promise.all(
+    [first, second].map(
+      async ({ dataSource }) => (await dataSource.manager.findOneByOrFail(Stock, { id: 1 })).quantity,
+    ),
+  );
+const add = (manager: EntityManager) => manager.increment(Stock, { id: 1 }, 'quantity', 1);
+const databaseOf = ({ server: { url } }: LockBench, name?: string) => [
+  TypeOrmModule.forRoot({ type: 'postgres', url, name, entities: [Stock, Order] }),
+  TypeOrmModule.forFeature([Stock], name),
+];
+const defaults = { transaction: true, waitTime: 60_000 };
+const onRedis = () => redisLock({ url: redis.url, prefix: `${randomUUID()}:` });
+const SETUPS = {
+  redisLock: () => ({ strategy: onRedis(), transactions: typeormTransactions(), defaults }),
+  sqlLock: () => ({
+    strategy: sqlLock({ url: first.server.url }),
+    transactions: typeormTransactions(),
+    defaults,
+  }),
+  typeormLock: () => ({ strategy: typeormLock(), defaults }),
+};
+
+async function startShop(options: LockModuleOptions, more: ModuleMetadata = {}) {
+  const imports = [...databaseOf(first), LockModule.forRoot(options), ...(more.imports ?? [])];
+  const shop = await startObserved({ ...more, imports });
+  const stocks = shop.app.get<Repository<Stock>>(getRepositoryToken(Stock));
+  const sell = (afterRead?: () => Promise<unknown>, afterWrite?: () => Promise<unknown>) =>
+    shop.inRequest(() =>
+      shop.locks.run('stock:1', async () => {
+        const { quantity } = await stocks.findOneByOrFail({ id: 1 });
+        await afterRead?.();
+        await stocks.save({ id: 1, quantity: quantity + 1 });
+        await afterWrite?.();
+      }),
+    );
+  return { ...shop, sell };
+}
+
+describe.each(Object.entries(SETUPS))('%s with @nestjs/observe', (_name, options) => {
+  it('stores each sale, rolls a failed one back, and warns of nothing', async () => {
+    const { sell, warnings } = await startShop(options());
+    await Promise.all([sell(), sell(), sell()]);
+    await expect(sell(undefined, decline)).rejects.toThrow('declined');
+    expect([await quantities(), warnings]).toEqual([[3, 0], []]);
+  });
+
+  it('refuses the write of a holder that has lost its lock', async () => {
+    const { sell, locks } = await startShop(options());
+    const [read, resumed] = [gate(), gate()];
+    const late = outcome(sell(() => (read.open(), resumed.passed)));
+    await read.passed;
+    await locks.forceRelease('stock:1');
+    await Promise.all([sell(), sell()]).finally(() => resumed.open());
+    expect([await late, await quantities()]).toEqual(['LOCK_LOST', [2, 0]]);
+  });
+
+  it('leaves other data sources their own database', async () => {
+    const { app, inRequest } = await startShop(options(), { imports: databaseOf(second, 'second') });
+    const stocks = app.get<Repository<Stock>>(getRepositoryToken(Stock, 'second'));
+    await inRequest(() => stocks.increment({ id: 1 }, 'quantity', 1));
+    await add(second.dataSource.manager);
+    expect(await quantities()).toEqual([0, 2]);
+  });
+});
+
+describe('the transactions of an application with @nestjs/observe', () => {
+  @Injectable()
+  class Shop {
+    @DistributedLock('stock:1')
+    async sell(manager: EntityManager, then?: () => Promise<unknown>) {
+      await add(manager);
+      await then?.();
+    }
+  }
+
+  it('take in a locked call, if the proxy has created their manager', async () => {
+    const { app, inRequest, locks } = await startShop(SETUPS.redisLock());
+    const source = app.get(DataSource);
+    const work = () => locks.run('stock:1', () => add(source.manager)).then(decline);
+    await expect(inRequest(() => source.createEntityManager().transaction(work))).rejects.toThrow('declined');
+    expect(await quantities()).toEqual([0, 0]);
+  });
+
+  it.each(['runner', 'manager'])('keep the lock, if their %s is a provider', async (kind) => {
+    const useFactory = async (source: DataSource) => {
+      const runner = source.createQueryRunner();
+      if (kind === 'runner') return runner;
+      await runner.startTransaction();
+      return runner.manager;
+    };
+    const providers = [Shop, { provide: 'TX', scope: Scope.REQUEST, inject: [DataSource], useFactory }];
+    const { app, inRequest, locks, warnings } = await startShop(SETUPS.redisLock(), { providers });
+    const seen = await inRequest(async () => {
+      const tx = await app.resolve<unknown, QueryRunner & EntityManager>('TX');
+      const [runner, manager] = kind === 'runner' ? [tx, tx.manager] : [tx.queryRunner as QueryRunner, tx];
+      if (kind === 'runner') await runner.startTransaction();
+      const ends = [
+        await outcome(app.get(Shop).sell(manager)),
+        await outcome(app.get(Shop).sell(manager, decline)),
+      ];
+      const { held } = await locks.inspect('stock:1');
+      await runner.commitTransaction();
+      await runner.release();
+      return [...ends, held];
+    });
+    await eventually('the lock is free', async () => !(await locks.inspect('stock:1')).held);
+    expect([seen, await quantities(), warnings]).toEqual([['fine', 'declined', true], [1, 0], []]);
+  });
+
+  it('roll back a route that is an async generator, and throws', async () => {
+    @Controller('export')
+    class Export {
+      constructor(private readonly source: DataSource) {}
+
+      @Get()
+      @UseInterceptors(DistributedLockInterceptor.of('stock:1'))
+      async *rows() {
+        await add(this.source.manager);
+        yield await decline();
+      }
+    }
+    const { url, sell } = await startShop(SETUPS.redisLock(), { controllers: [Export] });
+    expect((await fetch(`${url}/export`)).status).toBe(500);
+    await sell();
+    expect(await quantities()).toEqual([1, 0]);
+  });
+
+  it('stay under replaceLocks', async () => {
+    const builder = Test.createTestingModule(
+      {
+        imports: [LockModule.forRoot({ strategy: typeormLock() })],
+        // An older testing module instruments only values.
+        providers: [{ provide: DataSource, useValue: await first.openDataSource() }],
+      },
+      { instrument: createObserveModule().ObserveInstrument },
+    );
+    replaceLocks(builder);
+    const app = await (await builder.compile()).init();
+    const end = await outcome(
+      app.get(LockService).run('stock:1', () => add(app.get(DataSource).manager).then(decline)),
+    );
+    await app.close();
+    expect([end, await quantities()]).toEqual(['declined', [0, 0]]);
+  });
+
+  it.each([
+    ['is a provider', () => typeormLock(), (given: unknown) => given],
+    [
+      'is in a provider',
+      () => ({ strategy: typeormLock() }),
+      (given: unknown) => (given as LockModuleOptions).strategy,
+    ],
+  ])('come from a typeormLock() that %s', async (_title, useFactory, read) => {
+    @Module({ providers: [{ provide: 'SETTING', useFactory }], exports: ['SETTING'] })
+    class Settings {}
+    const locking = LockModule.forRootAsync({
+      imports: [Settings],
+      inject: ['SETTING'],
+      useFactory: (given: unknown) => ({ strategy: read(given) as LockStrategyFactory, defaults }),
+    });
+    const { app, locks } = await startObserved({ imports: [...databaseOf(first), locking] });
+    await locks.run('stock:1', () => add(app.get(DataSource).manager));
+    expect(await quantities()).toEqual([1, 0]);
+  });
+});
+
+describe('a proxy for the current tenant, with @nestjs/observe around it', () => {
+  const tenant = new AsyncLocalStorage<DataSource>();
+  const LOCKS = `SELECT 1 FROM pg_locks JOIN pg_database d ON d.oid = database WHERE locktype = 'advisory' AND datname = current_database()`;
+
+  it("gets its lock in the tenant's database, and moves no write", async () => {
+    const [main, oak] = [await first.openDataSource(), await second.openDataSource()];
+    const useValue = new Proxy(main, {
+      get: (_main, name): unknown => Reflect.get(tenant.getStore() ?? main, name),
+    });
+    const { locks, warnings } = await startObserved({
+      imports: [LockModule.forRoot(SETUPS.typeormLock())],
+      providers: [{ provide: DataSource, useValue }],
+    });
+    const work = async () => {
+      await main.manager.save(Stock, { id: 1, quantity: 5 });
+      return Promise.all([main, oak].map(async (each) => (await each.query<unknown[]>(LOCKS)).length > 0));
+    };
+    expect(await tenant.run(oak, () => locks.run('stock:1', work))).toEqual([false, true]);
+    expect(await quantities()).toEqual([5, 0]);
+    expect(await locks.run('stock:1', work)).toEqual([true, false]);
+    expect(warnings).toContainEqual(expect.stringContaining('a proxy or a copy'));
+  });
+});
+
+describe('other wrappers of a data source', () => {
+  const bound = (source: DataSource) => (_target: object, name: PropertyKey) => {
+    const value: unknown = Reflect.get(source, name);
+    return typeof value === 'function' && name !== 'constructor' ? (value.bind(source) as unknown) : value;
+  };
+
+  it.each<[string, boolean, (source: DataSource) => unknown]>([
+    ['none', true, (source) => source],
+    ['a proxy that binds', true, (source) => new Proxy(source, { get: bound(source) })],
+    ['a proxy of an empty object', false, (source) => new Proxy({}, { get: bound(source) })],
+    [
+      'a proxy of the class',
+      false,
+      (source) => new Proxy(Object.create(DataSource.prototype) as object, { get: bound(source) }),
+    ],
+    ['a plain proxy', false, (source) => new Proxy(source, {})],
+    ['a copy', false, (source): unknown => Object.create(source)],
+  ])('move no query, and roll back or warn at the start: %s', async (_title, joins, wrap) => {
+    const source = await first.openDataSource();
+    const warnings: string[] = [];
+    const app = await Test.createTestingModule({
+      imports: [LockModule.forRoot(SETUPS.typeormLock())],
+      providers: [{ provide: DataSource, useValue: wrap(source) }],
+    })
+      .setLogger({ log() {}, error() {}, warn: (line: string) => warnings.push(line) })
+      .compile();
+    await app.init();
+    const atStart = [...warnings];
+    const end = await outcome(app.get(LockService).run('stock:1', () => add(source.manager).then(decline)));
+    await second.dataSource.query('UPDATE stock SET quantity = 7');
+    await app.close();
+    expect([end, await quantities()]).toEqual(['declined', [joins ? 0 : 1, 7]]);
+    expect(atStart).toEqual(joins ? [] : [expect.stringContaining('a proxy or a copy')]);
+  });
+});
+
+describe('a provider with an alias, with @nestjs/observe', () => {
+  it('has one leader and one job, which the live page shows', async () => {
+    let runs = 0;
+    @Injectable()
+    class Feed {
+      @Leader('feed')
+      async lead() {}
+
+      @Cron('* * * * * *')
+      @ExclusiveJob('settle', { oncePerTick: true })
+      settle() {
+        return Promise.resolve(void (runs += 1));
+      }
+    }
+    const { locks, url, warnings } = await startObserved({
+      imports: [
+        ScheduleModule.forRoot(),
+        LockModule.forRoot({ strategy: onRedis() }),
+        LockDashboardModule.forRoot({ path: 'locks', guards: [{ canActivate: () => true }] }),
+      ],
+      providers: [Feed, { provide: 'FEED', useExisting: Feed }],
+    });
+    expect(warnings).toEqual([]);
+    await eventually('the job has run', async () => runs > 0 && (await locks.jobs()).length === 1);
+    await eventually('it leads', async () => (await locks.inspect('feed')).held);
+    expect(await locks.inspect('feed')).toMatchObject({ waiters: [] });
+    await eventually('the page shows it', async () =>
+      (await (await fetch(`${url}/locks/overview`)).text()).includes('"leader":"'),
+    );
+  });
+});
+
+describe('TestLocks behind a proxy', () => {
+  it('forget a holdAtLeast when their last application closes', async () => {
+    const locks = new TestLocks();
+    const strategy = new Proxy(locks.nextStrategy(), {});
+    await (await strategy.acquire(wish('settle', { holdAtLeast: 3_600_000 }))).release();
+    await strategy.close?.();
+    const next = locks.nextStrategy();
+    expect(await outcome(next.acquire(wish('settle', { waitTime: 0 })))).toBe('fine');
+    await next.close?.();
+  });
+});
