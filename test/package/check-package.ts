@@ -4,6 +4,7 @@ import { checkConsumer, type Surroundings } from './check-consumer.js';
 import { CONSUMERS } from './consumers.js';
 import { Findings, tableOf } from './findings.js';
 import { checkLibrary } from './library-checks.js';
+import { checkNewApplication, NEW_APPLICATION } from './new-application.js';
 import { type NodeVersion, nodeVersions } from './node-versions.js';
 import { packLibrary, type PackedLibrary, removeWorkFolder, workFolder } from './packed-library.js';
 import { endPrograms } from './program.js';
@@ -51,7 +52,8 @@ function tasks(
   findings: Findings,
   words: readonly string[],
 ): Listr<Context, 'default', 'simple'> {
-  const consumers = CONSUMERS.filter(({ name }) => words.every((word) => name.includes(word)));
+  const isChosen = (name: string): boolean => words.every((word) => name.includes(word));
+  const consumers = CONSUMERS.filter(({ name }) => isChosen(name));
   return new Listr<Context>(
     [
       {
@@ -88,6 +90,11 @@ function tasks(
             })),
             { concurrent: 2, rendererOptions: { collapseSubtasks: false } },
           ),
+      },
+      {
+        title: NEW_APPLICATION,
+        enabled: isChosen(NEW_APPLICATION),
+        task: (context) => checkNewApplication({ ...context, folder, findings }),
       },
     ],
     { registerSignalListeners: false },
