@@ -52,6 +52,18 @@ describe('the command line', () => {
     expect(ignoredIn('list --sni db --url postgres://db/shop', environment)).toHaveLength(1);
   });
 
+  it.each([
+    ['postgres://db:5433/shop', 'db:5433'],
+    ['postgres://db:5433/shop?host=first&host=other', 'other:5433'],
+    ['postgres://db:5433/shop?host=%3A%3A1&port=6432', '[::1]:6432'],
+    ['postgres://app@/shop?host=/run/postgresql', '/run/postgresql'],
+    ['postgres:///shop', 'of-variable'],
+    ['mysql://db/shop?host=other', 'db'],
+  ])('names the host that the driver takes from %s', (url, hosts) => {
+    const command = readCommandLine(['list', '--url', url], { PGHOST: 'of-variable' });
+    expect(command).toMatchObject({ address: { hosts } });
+  });
+
   it('lists without a key, or what has a text in it', () => {
     expect(read(['list', '--watch', '--redis', URL])).toMatchObject({ action: 'list', key: '', watch: true });
     expect(read(['list', 'worker-2', '-a', '--redis', URL])).toMatchObject({ key: 'worker-2', all: true });
@@ -166,5 +178,5 @@ function read(args: readonly string[], redisUrl?: string): ReturnType<typeof rea
 
 function ignoredIn(line: string, environment = {}): readonly string[] {
   const args = line.split(' ');
-  return ignoredFlags(args, read(args, URL) as Command, environment);
+  return ignoredFlags(args, readCommandLine(args, { REDIS_URL: URL, ...environment }) as Command);
 }

@@ -8,8 +8,7 @@ import { UnreachableError } from './unreachable.js';
 export async function runCommand(args: readonly string[], surroundings: Surroundings): Promise<ExitCode> {
   try {
     const command = readCommandLine(args, surroundings.environment);
-    if (typeof command === 'object')
-      for (const line of ignoredFlags(args, command, surroundings.environment)) surroundings.say(line);
+    if (typeof command === 'object') for (const line of ignoredFlags(args, command)) surroundings.say(line);
     if (command === 'help') surroundings.print(HELP);
     else if (command === 'version') surroundings.print(`${surroundings.version}\n`);
     else if (command.action === 'schema') surroundings.print(schemaScript(command));
