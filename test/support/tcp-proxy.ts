@@ -24,6 +24,8 @@ export type StaleWay = (typeof STALE_WAYS)[number];
 interface Target {
   readonly host: string;
   readonly port: number;
+  /** The address from which the proxy connects. */
+  readonly localAddress?: string;
 }
 
 /** A proxy for any protocol over TCP. It can delay data, be silent, and break connections, as a network can. */
@@ -46,7 +48,8 @@ export class TcpProxy {
   private constructor(public target: Target) {
     this.server = createServer((near) => {
       this.opened += 1;
-      const pair = new Pair(near, connect(this.target.port, this.target.host), () => this.pairs.delete(pair));
+      const { host, port, localAddress } = this.target;
+      const pair = new Pair(near, connect({ host, port, localAddress }), () => this.pairs.delete(pair));
       pair.slowDown(this.delay);
       if (this.silent) pair.fallSilent();
       this.pairs.add(pair);

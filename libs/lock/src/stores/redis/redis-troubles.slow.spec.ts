@@ -1,7 +1,9 @@
+import { connect } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Redis } from 'ioredis';
 import { eventually } from 'test/support/eventually';
 import { outcome } from 'test/support/masters';
+import { notRun } from 'test/support/not-run';
 import { printed } from 'test/support/printed';
 import { RedisLocks, request } from 'test/support/redis-locks';
 import { whileLoading } from 'test/support/servers/loading-redis';
@@ -98,6 +100,20 @@ describe('redisLock in trouble', () => {
     expect(printed()).toMatch(/maxclients|max number of clients/);
     await admin.config('SET', 'maxclients', 100);
     expect(await outcome(lock.acquire(request()))).toBe('granted');
+  });
+
+  it('names the password if Redis is in protected mode', async () => {
+    // Redis 7.0 takes each address but 127.0.0.1 for that of another machine.
+    const remote = { host: server.host, port: server.port, localAddress: '127.0.0.2' };
+    const answer = await new Promise((resolve) =>
+      connect(remote).on('data', resolve).on('error', resolve).end('PING\r\n'),
+    );
+    if (!/DENIED|ECONNRESET|EPIPE/.test(String(answer)))
+      notRun('no loopback address counts as a remote one here');
+    proxy.target = remote;
+    const lock = await locks.connected();
+    const error = await lock.acquire(request({ waitTime: 100 })).catch(String);
+    expect(error).toMatch(/a password to leave protected mode|Give Redis a password/);
   });
 
   it('asks for the address, and not for maxclients, if nothing listens', async () => {
