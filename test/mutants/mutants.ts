@@ -52,6 +52,30 @@ export const MUTANTS: readonly Mutant[] = [
     caughtBy: { ...ROUND, because: OVERTAKEN },
   },
   {
+    name: 'publishes a grant on the former master, too',
+    edits: [{ file: `${SCRIPTS}/includes/hand-off.lua`, find: 'redis.REPL_NONE', replace: 'redis.REPL_ALL' }],
+    caughtBy: {
+      file: 'test/maintenance/redis-topology.spec.ts',
+      title: 'stores the grant of a waiter on the former master',
+      because: /Expected substring: "\d{16}"/,
+    },
+  },
+  {
+    name: 'publishes a grant without saving it while a slot moves',
+    edits: [
+      {
+        file: `${SCRIPTS}/includes/hand-off.lua`,
+        find: "redis.pcall('ZRANGE'",
+        replace: "redis.call('ZRANGE'",
+      },
+    ],
+    caughtBy: {
+      file: 'test/maintenance/published-grants.spec.ts',
+      title: 'saves every published grant while its slot moves',
+      because: /"isUnsaved": true/,
+    },
+  },
+  {
     name: 'serves the last first, in memory',
     edits: [
       {

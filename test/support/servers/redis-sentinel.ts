@@ -64,6 +64,18 @@ export class SentinelTrio {
     await eventually('the replica is the master', isDone, 60_000);
   }
 
+  async restartSentinels(): Promise<void> {
+    for (const sentinel of this.sentinels) await sentinel.restart();
+    await this.untilReady();
+  }
+
+  /** Resolves when a client listens to the announcements of the Sentinel that {@link failOver} asks. */
+  untilHeard(): Promise<void> {
+    return eventually('a client listens to the Sentinel', async () =>
+      String(await this.ask((sentinel) => sentinel.client('LIST'))).includes(' sub=1 '),
+    );
+  }
+
   async untilReady(): Promise<void> {
     await eventually('the Sentinels know each other and the replica', async () => {
       const fields = await this.ask(
@@ -103,6 +115,11 @@ class Sentinel extends ThrowawayServer {
     private readonly master: RedisServer,
   ) {
     super(throwawayFolder('sentinel'));
+  }
+
+  async restart(): Promise<void> {
+    await this.shutDown();
+    await this.launch();
   }
 
   protected command(port: number): ServerCommand {

@@ -1,0 +1,127 @@
+// A transactional step asks the store whether an old lock is still held: see `transactions/fences.ts`.
+import { randomUUID } from 'node:crypto';
+import type { LockStrategy, LockTransactions } from 'nestjs-distributed-lock';
+import { allSetupsOn, startApplication, type Application, type Setup } from '../programs/applications';
+import { eventually } from '../support/eventually';
+import { startRedis, type RedisServer } from '../support/servers/redis-server';
+import { TcpProxy } from '../support/tcp-proxy';
+import { anyPostgres, LockBench, outcome } from '../support/typeorm/lock-bench';
+
+/** Longer than a test may take. */
+const LONG = 600_000;
+
+const HOUR_IN_MICROSECONDS = 3_600_000_000;
+
+const bench = new LockBench();
+let redis: RedisServer;
+let proxy: TcpProxy;
+let app: Application;
+let key: string;
+let runs: number;
+let failedQuestions: number;
+/** Whether the store's answers never come after the first failure. */
+let fallsSilent: boolean;
+
+beforeAll(async () => {
+  redis = await startRedis();
+  await bench.open(anyPostgres);
+});
+beforeEach(async () => {
+  [key, runs, failedQuestions, fallsSilent] = [`import:${randomUUID()}`, 0, 0, false];
+  proxy = await TcpProxy.open(redis);
+});
+afterEach(async () => {
+  await app.close();
+  await proxy.close();
+});
+afterAll(() => Promise.all([bench.close(), redis.stop()]));
+
+function watchQuestions(strategy: LockStrategy): void {
+  const acquire = strategy.acquire.bind(strategy);
+  strategy.acquire = async (request) => {
+    const lease = await acquire(request);
+    const extend = lease.extend.bind(lease);
+    lease.extend = async (duration) => {
+      if (fallsSilent && failedQuestions > 0) await new Promise(() => undefined);
+      await extend(duration).catch((error: unknown) => {
+        failedQuestions += 1;
+        throw error;
+      });
+    };
+    return lease;
+  };
+}
+
+/** Starts an application whose fencing tokens are an hour old. */
+async function start(
+  client: Setup['client'],
+  change: { waitTime?: number; ttl?: number } = {},
+): Promise<void> {
+  const servers = { database: bench.server.url, redis: `redis://127.0.0.1:${proxy.port}` };
+  const long = { waitTime: LONG, ttl: LONG };
+  const limits = { lock: long, transaction: { ...long, ...change } };
+  app = await startApplication({ strategy: 'redisLock', client }, servers, limits, watchQuestions);
+  const transactions = app.module.get<LockTransactions>(Symbol.for('nestjs-distributed-lock:transactions'));
+  const run = transactions.run.bind(transactions);
+  transactions.run = (request, work) => {
+    const fences = request.fences.map((fence) => ({ ...fence, token: fence.token - HOUR_IN_MICROSECONDS }));
+    return run({ ...request, fences }, work);
+  };
+}
+
+const step = () =>
+  app.locks.run(key, () => app.query(`SELECT ${(runs += 1)} AS runs`), { transaction: true });
+
+/** Takes the lock, disconnects Redis, and runs the work. */
+function inOutage(work: () => Promise<unknown>): Promise<string> {
+  const disconnected = () => {
+    proxy.fallSilent();
+    proxy.cut();
+    return work().finally(() => proxy.speakAgain());
+  };
+  return outcome(app.locks.run(key, disconnected));
+}
+
+const untilRefused = () => eventually('the step has asked in vain', () => failedQuestions > 0);
+
+describe.each(allSetupsOn(true).filter(({ strategy }) => strategy === 'redisLock'))(
+  'with $client',
+  ({ client }) => {
+    it.each([
+      ['a new', step],
+      ['an open', () => app.transaction(step)],
+    ])('runs a step in %s transaction when Redis is back', async (_which, work) => {
+      await start(client);
+      const ended = inOutage(work);
+      await untilRefused();
+      const runsInOutage = runs;
+      proxy.speakAgain();
+      expect([await ended, runsInOutage, runs]).toEqual(['fine', 0, 1]);
+    });
+  },
+);
+
+it('runs no step whose lock was released by force during the outage', async () => {
+  await start('TypeORM');
+  const operator = await startApplication(app.setup, { database: bench.server.url, redis: redis.url });
+  const ended = inOutage(step);
+  await untilRefused();
+  await operator.locks.forceRelease(key).finally(() => operator.close());
+  proxy.speakAgain();
+  expect([await ended, runs]).toEqual(['LOCK_LOST', 0]);
+});
+
+it.each([
+  ['TypeORM', { waitTime: 1_000 }],
+  ['TypeORM', { ttl: 2_000 }],
+  ['Knex', { waitTime: 1_000 }],
+] as const)('gives a step up if Redis stays away: %s with %j', async (client, limit) => {
+  await start(client, limit);
+  expect([await inOutage(step), runs]).toEqual(['LOCK_UNAVAILABLE', 0]);
+});
+
+it('gives a step up if a repeated question gets no answer', async () => {
+  await start('TypeORM', { waitTime: 1_000 });
+  fallsSilent = true;
+  expect([await inOutage(step), runs]).toEqual(['LOCK_UNAVAILABLE', 0]);
+});
