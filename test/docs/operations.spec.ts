@@ -109,9 +109,9 @@ describe('the page about operations', () => {
   });
 
   it('names only options that the command has', () => {
-    const options = [...text.matchAll(/[` ](--[a-z]+)/g)].map(([, option = '']) => option);
+    const options = [...text.matchAll(/[` ](--[a-z-]*[a-z])/g)].map(([, option = '']) => option);
     expect(options.length).toBeGreaterThan(6);
-    const ofMysqldump = ['--routines'];
+    const ofMysqldump = ['--single-transaction', '--routines'];
     expect(options.filter((option) => !HELP.includes(option))).toEqual(ofMysqldump);
   });
 
