@@ -32,11 +32,11 @@ jobs:
       - run: npm run api:check
       - run: npm run docs
 
-  # Every test, with the servers that the tests start themselves. GitHub sets CI=true, so a missing one is a failure.
+  # The tests start their servers themselves. GitHub sets CI=true, so a missing one is a failure.
   test:
-    name: Tests on Node ${{ matrix.node }}
+    name: Quick tier on Node ${{ matrix.node }}
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
@@ -48,7 +48,11 @@ jobs:
       - uses: ./.github/actions/servers
       - run: npm ci
       - run: npm test
-      - run: npm run test:slow
+
+  # soak.yml runs it on the other Nodes.
+  slow:
+    uses: ./.github/workflows/slow.yml
+    with: { node: '20.19' }
 
   # The contract of the strategies on the servers that people run. These files need only the server of the variable.
   redis:
@@ -121,9 +125,13 @@ jobs:
 
   # The library as it would be published, installed in projects of users.
   package:
-    name: The packed library
+    name: The packed library, check:${{ matrix.check }}
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        check: [package, releases]
     steps:
       - uses: actions/checkout@v4
         with: { fetch-depth: 0 } # check:releases packs earlier commits
@@ -131,8 +139,7 @@ jobs:
         with: { node-version: '20.19', cache: npm }
       - uses: ./.github/actions/servers
       - run: npm ci
-      - run: npm run check:package
-      - run: npm run check:releases
+      - run: npm run check:${{ matrix.check }}
 
   demo:
     name: The two scenes

@@ -28,6 +28,14 @@ jobs:
           MINUTES: ${{ inputs.minutes || '60' }}
           SEED: ${{ inputs.seed || github.run_number }}
 
+  slow:
+    strategy:
+      fail-fast: false
+      matrix:
+        node: ['22', '24', '26']
+    uses: ./.github/workflows/slow.yml
+    with: { node: '${{ matrix.node }}' }
+
   mutants:
     runs-on: ubuntu-latest
     timeout-minutes: 120
