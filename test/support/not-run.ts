@@ -12,3 +12,7 @@ export function notRun(reason: string): never {
 export function needsLinux(because: string): void {
   if (process.platform !== 'linux') notRun(`Needs Linux: ${because}.`);
 }
+
+export function isCi(): boolean {
+  return !['', '0', 'false'].includes(process.env.CI ?? '');
+}

@@ -2,7 +2,7 @@ import { setTimeout as pause } from 'node:timers/promises';
 import type { Circus } from '@jest/types';
 import type { EnvironmentContext, JestEnvironmentConfig } from '@jest/environment';
 import { TestEnvironment } from 'jest-environment-node';
-import { NotRun, notRun } from './not-run';
+import { isCi, NotRun, notRun } from './not-run';
 import { catchPrinted } from './printed';
 import { disableAsyncStorages } from './sandbox/async-storages';
 import { declareBuiltIns } from './sandbox/built-ins';
@@ -111,8 +111,7 @@ export default class LockTestEnvironment extends TestEnvironment {
 /** Compares names, because each test file has its own copy of the classes. */
 function reasonNotToRun(error: unknown): string | undefined {
   const { name, message, cause } = (error ?? {}) as Partial<Error>;
-  const isCi = !['', '0', 'false'].includes(process.env.CI ?? '');
-  if (name === 'NotRun' || (name === 'MissingServer' && !isCi)) return message;
+  if (name === 'NotRun' || (name === 'MissingServer' && !isCi())) return message;
   return cause === undefined ? undefined : reasonNotToRun(cause);
 }
 

@@ -4,6 +4,7 @@ import { join } from 'node:path';
 import { createConnection } from 'mysql2/promise';
 import { findProgram } from '../../../demo/databases/find-program';
 import { runTool } from '../../../demo/databases/run-tool';
+import { requireChosen } from './chosen-databases';
 import { requireServer } from './server-package';
 import { copyEmptyData, IS_TEST, serverFolder } from './server-data';
 import type { ServerCommand } from './server-process';
@@ -17,6 +18,7 @@ export interface MariadbServerOptions {
 
 /** An empty throwaway MariaDB on a free loopback port. */
 export async function startMariadb(options: MariadbServerOptions = {}): Promise<MariadbServer> {
+  requireChosen('mariadb');
   requireServer('mariadb');
   const server = new MariadbServer(unprivilegedUser('mysql'), options.args ?? []);
   await server.start();

@@ -3,6 +3,7 @@ import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { createConnection } from 'mysql2/promise';
 import { runTool } from '../../../demo/databases/run-tool';
+import { requireChosen } from './chosen-databases';
 import { copyEmptyData, serverFolder } from './server-data';
 import { requireServer } from './server-package';
 import type { ServerCommand } from './server-process';
@@ -12,6 +13,7 @@ import { ThrowawayServer } from './throwaway-server';
 export async function startMysql({
   args = [],
 }: { readonly args?: readonly string[] } = {}): Promise<MysqlServer> {
+  requireChosen('mysql');
   const server = new MysqlServer(requireServer('mysql'), args);
   await server.start();
   return server;

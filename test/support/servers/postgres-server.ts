@@ -4,6 +4,7 @@ import { dirname, join } from 'node:path';
 import { Client } from 'pg';
 import { runTool } from '../../../demo/databases/run-tool';
 import { postgresPrograms } from '../../../demo/databases/throwaway-postgres';
+import { requireChosen } from './chosen-databases';
 import { copyEmptyData, serverFolder } from './server-data';
 import type { ServerCommand } from './server-process';
 import { ThrowawayServer } from './throwaway-server';
@@ -19,6 +20,7 @@ export interface PostgresServerOptions {
 
 /** An empty throwaway PostgreSQL on a free loopback port. */
 export async function startPostgres(options: PostgresServerOptions = {}): Promise<PostgresServer> {
+  requireChosen('postgres');
   requireServer('postgresql');
   const user = unprivilegedUser('postgres');
   const server = new PostgresServer(user, options.settings ?? {}, options.standbyOf);

@@ -1,4 +1,5 @@
 import { randomBytes } from 'node:crypto';
+import { requireChosen } from './chosen-databases';
 import { createMariadbDatabase, dropMariadbDatabase, startMariadb } from './mariadb-server';
 import { startMysql } from './mysql-server';
 import { createPostgresDatabase, dropPostgresDatabase, startPostgres } from './postgres-server';
@@ -20,19 +21,22 @@ export async function sharedRedis(): Promise<SharedServer> {
 }
 
 /** A new database on the PostgreSQL of POSTGRES_URL, or on a throwaway one. */
-export function sharedPostgres(): Promise<SharedServer> {
+export async function sharedPostgres(): Promise<SharedServer> {
+  requireChosen('postgres');
   return POSTGRES_URL
     ? newDatabase(POSTGRES_URL, createPostgresDatabase, dropPostgresDatabase)
     : startPostgres();
 }
 
 /** A new database on the MariaDB of MARIADB_URL, or on a throwaway one. */
-export function sharedMariadb(): Promise<SharedServer> {
+export async function sharedMariadb(): Promise<SharedServer> {
+  requireChosen('mariadb');
   return MARIADB_URL ? newDatabase(MARIADB_URL, createMariadbDatabase, dropMariadbDatabase) : startMariadb();
 }
 
 /** A new database on the MySQL of MYSQL_URL, or on a throwaway one. */
-export function sharedMysql(): Promise<SharedServer> {
+export async function sharedMysql(): Promise<SharedServer> {
+  requireChosen('mysql');
   return MYSQL_URL ? newDatabase(MYSQL_URL, createMariadbDatabase, dropMariadbDatabase) : startMysql();
 }
 
