@@ -780,3 +780,36 @@ describe('a tick whose key is held', () => {
     expect([acquire.mock.calls.length, runs, skips]).toEqual([2, [], []]);
   });
 });
+
+describe('two jobs with one key', () => {
+  const DAY = 86_400_000;
+  const at = (time: string, name?: string) => job(Cron(time, { timeZone: 'UTC', name }));
+
+  it.each([0, 1, 2, 3, 4, 5, 6])('are warned of at a start on day %i of the week', async (day) => {
+    const warnings = watchWarnings(/same ticks/);
+    jest.setSystemTime(Date.now() + day * DAY);
+    await start([at('0 2 * * *'), at('0 2 * * 1-5')]);
+    expect(warnings()).toHaveLength(1);
+    await pass(7 * DAY);
+    expect(warnings()).toHaveLength(1);
+  });
+
+  it('are warned of at their first common tick after setTime()', async () => {
+    const warnings = watchWarnings(/same ticks/);
+    const app = await start([at('0 2 * * *'), at('0 3 * * *', 'moved')]);
+    app.get(SchedulerRegistry).getCronJob('moved').setTime(new CronTime('0 2 * * 1-5', 'UTC'));
+    await pass(7 * DAY);
+    expect(warnings()).toHaveLength(1);
+  });
+
+  it.each(['1 2 * * 1-5', '0 2 * * 1', '0 2,14 * * *'])(
+    'are silent as a nightly one and "%s"',
+    async (time) => {
+      const warnings = watchWarnings(/same ticks/);
+      const Nightly = at('0 2 * * *');
+      await start([Nightly, { provide: 'again', useClass: Nightly }, at(time)]);
+      await pass(7 * DAY);
+      expect(warnings()).toEqual([]);
+    },
+  );
+});
