@@ -12,6 +12,7 @@ import type { EntityManager } from '@mikro-orm/postgresql';
 import { Scope } from '@nestjs/common';
 import { afterCommit, DistributedLock, outsideLocks } from 'nestjs-distributed-lock';
 import { LockTableSchema, mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
+import { outsideFailed } from '../../libs/lock/src/nest/schedules/tick-context';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { CreateRequestContext, Transactional } from '../support/orms/mikro-orm-decorators';
 import { startWithOrm, times, type OrmApplication } from '../support/orms/orm-application';
@@ -342,8 +343,31 @@ describeOnDatabases(`mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench
     ],
     ['REQUIRES_NEW', () => em.transactional(sell, { propagation: TransactionPropagation.REQUIRES_NEW })],
   ])('refuses a second transaction: %s', async (_, work) => {
-    await expect(locked(work)).rejects.toThrow('A second transaction was refused');
+    await expect(locked(work)).rejects.toThrow(
+      /A second transaction was refused.*em.fork.*keepTransactionContext/,
+    );
     expect(await sql('SELECT id, sold FROM shows')).toEqual([{ id: 1, sold: 0 }]);
+  });
+
+  it.each([
+    ['flushed', () => em.flush()],
+    ['pending', () => undefined],
+  ])('stores no %s change of a failed call in a tick that it has started', async (_, flush) => {
+    const due = gate();
+    let tick: Promise<void> | undefined;
+    const failing = locked(async () => {
+      tick = due.passed.then(() => outsideFailed(() => locked(sell)));
+      const show = await read();
+      show.sold += 10;
+      em.persist(Object.assign(new Seat(), { id: 9, show }));
+      await flush();
+      await fails();
+    });
+    await expect(failing).rejects.toThrow('no');
+    due.open();
+    await tick;
+    expect(await sold()).toBe(1);
+    expect(await seats()).not.toContain(9);
   });
 
   it('keeps what outsideLocks() flushes, after a rollback', async () => {
