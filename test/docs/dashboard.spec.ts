@@ -1,27 +1,37 @@
-import type { INestApplication } from '@nestjs/common';
-import { NestFactory } from '@nestjs/core';
+import type { INestApplication, Type } from '@nestjs/common';
+import { ConfigService } from '@nestjs/config';
+import { APP_GUARD, NestFactory } from '@nestjs/core';
 import { LockModule } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { startBrowser } from '../dashboard/browser';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { metadataOf } from './additions';
 import { loaderOf } from './page';
+import * as auth from './usual-auth';
+
+const PAGE = 'docs/dashboard.md';
+const load = loaderOf(PAGE, { './auth': auth });
 
 describe('the page about the live page', () => {
   let redis: RedisServer;
   let app: INestApplication;
   const before = { ...process.env };
 
+  async function start(imports: Type[], globalGuards: Type[] = []): Promise<INestApplication> {
+    const locks = LockModule.forRoot({ strategy: redisLock({ url: redis.url }) });
+    const providers = globalGuards.map((useClass) => ({ provide: APP_GUARD, useClass }));
+    const started = await NestFactory.create(
+      { module: class {}, imports: [locks, ...imports], providers },
+      { logger: false, abortOnError: false },
+    );
+    await started.listen(0, '127.0.0.1');
+    return started;
+  }
+
   beforeAll(async () => {
     redis = await startRedis();
     process.env.LOCKS_PASSWORD = 'sésame: open';
-    const { imports } = metadataOf('docs/dashboard.md', loaderOf('docs/dashboard.md'));
-    const locks = LockModule.forRoot({ strategy: redisLock({ url: redis.url }) });
-    app = await NestFactory.create(
-      { module: class {}, imports: [locks, ...imports] },
-      { logger: false, abortOnError: false },
-    );
-    await app.listen(0, '127.0.0.1');
+    app = await start(metadataOf(PAGE, load).imports);
   });
   afterAll(async () => {
     process.env = before;
@@ -45,6 +55,37 @@ describe('the page about the live page', () => {
     } finally {
       await browser.close();
     }
+  });
+
+  it.each(['', ' '])('refuses to start with the password %j', (password) => {
+    const Guard = load('./basic-auth.guard')['BasicAuthGuard'] as Type<object>;
+    expect(() => new Guard(new ConfigService({ LOCKS_PASSWORD: password }))).toThrow('LOCKS_PASSWORD');
+  });
+
+  describe.each([
+    ['with', [auth.LoginGuard, auth.RolesGuard]],
+    ['without', []],
+  ])('%s global guards', (_, globalGuards) => {
+    const password = `Basic ${Buffer.from('admin:sésame: open').toString('base64')}`;
+
+    it.each([
+      ['cookie', { cookie: 'session=user' }, { cookie: 'session=admin' }, [401, 403, 200]],
+      ['bearer', { authorization: 'Bearer user' }, { authorization: password }, [401, 401, 200]],
+    ])('admits only the administrator with the %s set-up', async (kind, user, administrator, expected) => {
+      const own = await start([auth.AuthModule, load(`./${kind}-page`)['locksPage'] as Type], globalGuards);
+      try {
+        for (const path of ['locks', 'locks/overview']) {
+          const url = `${await own.getUrl()}/${path}`;
+          const answers = await Promise.all(
+            [{}, user, administrator].map((headers) => fetch(url, { headers })),
+          );
+          await Promise.all(answers.map((answer) => answer.text()));
+          expect(answers.map(({ status }) => status)).toEqual(expected);
+        }
+      } finally {
+        await own.close();
+      }
+    });
   });
 
   it('makes a browser ask for the password', async () => {
