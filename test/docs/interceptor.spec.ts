@@ -1,5 +1,12 @@
-import type { INestApplication } from '@nestjs/common';
+import {
+  Controller,
+  Get,
+  UseInterceptors,
+  type INestApplication,
+  type NestInterceptor,
+} from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
+import { currentLease, DistributedLockInterceptor, LockModule } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
@@ -33,5 +40,33 @@ describe('the page about the interceptor', () => {
     const answers = await Promise.all(ids.map((id) => fetch(`${url}/restock/${id}`, { method: 'POST' })));
     expect(answers.map(({ status }) => status)).toEqual(ids.map(() => 201));
     expect(await app.get(DataSource).query('SELECT * FROM stock')).toEqual([{ id: 1, quantity: 20 }]);
+  });
+
+  it('keeps another interceptor outside the lock only with of() on the top line', async () => {
+    const keys: unknown[] = [];
+    const other: NestInterceptor = {
+      intercept: (_, next) => (keys.push(currentLease()?.key), next.handle()),
+    };
+    @Controller()
+    class Lines {
+      @Get('top')
+      @UseInterceptors(DistributedLockInterceptor.of('top'))
+      @UseInterceptors(other)
+      async top(): Promise<void> {}
+
+      @Get('bottom')
+      @UseInterceptors(other)
+      @UseInterceptors(DistributedLockInterceptor.of('bottom'))
+      async bottom(): Promise<void> {}
+    }
+    const imports = [LockModule.forRoot({ strategy: redisLock({ url: redis.url }) })];
+    const own = await NestFactory.create(
+      { module: class {}, imports, controllers: [Lines] },
+      { abortOnError: false },
+    );
+    await own.listen(0, '127.0.0.1');
+    for (const path of ['top', 'bottom']) await fetch(`${await own.getUrl()}/${path}`);
+    await own.close();
+    expect(keys).toEqual([undefined, 'bottom']);
   });
 });
