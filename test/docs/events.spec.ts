@@ -1,10 +1,13 @@
 import { Logger, Module, type Type } from '@nestjs/common';
+import { NestFactory } from '@nestjs/core';
 import { connect } from 'amqplib';
-import { LockModule } from 'nestjs-distributed-lock';
+import { LockModule, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
+import { InstallDistributedLock1798156800000, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
-import { startRabbitmq, type RabbitmqServer } from '../support/servers/rabbitmq-server';
+import { startRabbitmq } from '../support/servers/rabbitmq-server';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres } from '../support/servers/shared-server';
 import { metadataOf, tablesOf } from './additions';
@@ -19,16 +22,16 @@ describe('the page about events', () => {
     module: Type,
     url: string,
   ) => Promise<{ close(): Promise<void> }>;
-  let rabbitmq: RabbitmqServer;
 
-  beforeAll(async () => {
-    Logger.overrideLogger(false);
-    rabbitmq = await startRabbitmq();
-  });
+  beforeAll(() => void Logger.overrideLogger(false));
 
-  it('books each deposit once, through a shut-down and an outage', async () => {
-    const [redis, postgres] = [await startRedis(), await sharedPostgres()];
-    const dataSource = await new DataSource({ type: 'postgres', url: postgres.url }).initialize();
+  async function setUp(redis: string, postgres: string, ttl?: number) {
+    const dataSource = await new DataSource({
+      type: 'postgres',
+      url: postgres,
+      migrations: [InstallDistributedLock1798156800000],
+      migrationsRun: true,
+    }).initialize();
     for (const sql of tablesOf(PAGE)) await dataSource.query(sql);
     const balances = async (): Promise<number[]> =>
       (await dataSource.query<{ balance: number }[]>('SELECT balance FROM booking ORDER BY position')).map(
@@ -37,12 +40,53 @@ describe('the page about events', () => {
     const { controllers, providers } = metadataOf(PAGE, load);
 
     @Module({
-      imports: [LockModule.forRoot({ strategy: redisLock({ url: redis.url }), defaults: { ttl: 1_000 } })],
+      imports: [
+        LockModule.forRoot({
+          strategy: redisLock({ url: redis }),
+          transactions: typeormTransactions(),
+          defaults: { ttl },
+        }),
+      ],
       controllers,
       providers: [{ provide: DataSource, useValue: dataSource }, ...providers],
     })
     class App {}
+    return { App, dataSource, balances };
+  }
 
+  it('keeps the balance after a lost lock, and with an amount as text', async () => {
+    const [redis, postgres] = [await startRedis(), await sharedPostgres()];
+    const { App, dataSource, balances } = await setUp(redis.url, postgres.url);
+    const app = await NestFactory.createApplicationContext(App, { abortOnError: false });
+    const deposits = app.get(
+      load('./deposits.service')['DepositsService'] as Type<{ book(deposit: object): Promise<void> }>,
+    );
+    const book = (id: string, amount: unknown) => deposits.book({ id, account: 7, amount });
+    const [read, resume] = [gate(), gate()];
+    jest.spyOn(dataSource, 'query').mockImplementationOnce(async (sql, values) => {
+      const rows: unknown = await dataSource.query(sql, values);
+      read.open();
+      return resume.passed.then(() => rows);
+    });
+    const redelivered = book('paused', 1).catch(() => book('paused', 1));
+    await read.passed;
+    await app.get(LockService).forceRelease('account:7');
+    await book('next', 100);
+    resume.open();
+    await redelivered;
+    await book('text', '50');
+    const stored = await balances();
+
+    await app.close();
+    await dataSource.destroy();
+    await Promise.all([redis.stop(), postgres.stop()]);
+    expect(stored).toEqual([100, 101, 151]);
+  });
+
+  it('books each deposit once, through a shut-down and an outage', async () => {
+    const rabbitmq = await startRabbitmq();
+    const [redis, postgres] = [await startRedis(), await sharedPostgres()];
+    const { App, dataSource, balances } = await setUp(redis.url, postgres.url, 1_000);
     const first = await consume(App, rabbitmq.url);
     const terminateFirst = process.listeners('SIGTERM').at(-1);
     const second = await consume(App, rabbitmq.url);

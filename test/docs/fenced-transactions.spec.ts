@@ -76,6 +76,10 @@ describe('the page about fenced transactions', () => {
     await expect(transfers[0]?.transfer(2, 2, 1)).rejects.toThrow('Name two accounts');
   });
 
+  it('shows a transfer that refuses an amount as text', async () => {
+    await expect(transfers[0].transfer(1, 3, '5' as never)).rejects.toThrow('an amount');
+  });
+
   it('shows a statement that rejects reports of earlier holders', async () => {
     const [shown = ''] = blocksOf('docs/reference/fence.md', 'sql');
     await database.query("CREATE TABLE report AS SELECT 'daily' AS name, '' AS body, 0::bigint AS token");
@@ -104,6 +108,7 @@ describe('the page about fenced transactions', () => {
       for (const sql of [...tablesOf(PAGE), 'INSERT INTO account VALUES (7, 0)']) await db.query(sql);
       const deposits = app.get<{ deposit(id: number, amount: number): Promise<void> }>(Deposits);
       await Promise.all([1, 2, 3, 4].map((amount) => deposits.deposit(7, amount)));
+      await expect(deposits.deposit(7, '5' as never)).rejects.toThrow('an amount');
       expect(await db.query('SELECT balance FROM account')).toEqual([{ balance: 10 }]);
     } finally {
       await app.close().finally(() => own.stop());

@@ -1,11 +1,13 @@
-import type { INestApplication, ModuleMetadata } from '@nestjs/common';
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
+import type { INestApplication, ModuleMetadata, Type } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
-import { loaderOf } from './page';
+import { compiled, loaderOf, ROOT } from './page';
 import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
 const PAGE = 'docs/recipes/idempotent-orders.md';
@@ -68,6 +70,39 @@ describe('the idempotent order endpoint', () => {
 
   it('rejects an order without an idempotency key', async () => {
     expect(await post(0, '', { stockId: 1, quantity: 1 })).toMatchObject({ status: 400 });
+  });
+
+  it('gives two customers with one key an order each, after the advised change', async () => {
+    const [advice = ''] = /several customers.*/.exec(readFileSync(join(ROOT, PAGE), 'utf8')) ?? [];
+    const changed = (code: string): string =>
+      code
+        .replace(', unique: true', '')
+        .replace('requestId!: string;', "$& @Column('integer') customerId!: number;")
+        .replace(/(\w+)\(\{ requestId/g, (call, name: string) =>
+          advice.includes(`\`${name}\``) ? `${call}, customerId: order.customerId` : call,
+        );
+    const load = loaderOf([PAGE, WALK_THROUGH], {}, (each) =>
+      compiled({ ...each, code: changed(each.code) }),
+    );
+    const own = await sharedPostgres();
+    const locks = { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
+    const app = await serverOf(addedToWalkThrough(PAGE, load, own.url, locks));
+    try {
+      await app
+        .get(DataSource)
+        .query(
+          'INSERT INTO stock VALUES (1, 9); CREATE UNIQUE INDEX ON purchase ("customerId", "requestId")',
+        );
+      const purchases = app.get(
+        load('./purchases.service')['PurchasesService'] as Type<{ buy(order: object): Promise<object> }>,
+      );
+      for (const customerId of [1, 2, 1]) {
+        const order = { customerId, requestId: 'first', stockId: 1, quantity: 1 };
+        expect(await purchases.buy(order)).toMatchObject({ id: customerId, customerId });
+      }
+    } finally {
+      await app.close().finally(() => own.stop());
+    }
   });
 
   async function post(

@@ -1,6 +1,7 @@
 import { once } from 'node:events';
 import { createServer, type Server, type ServerResponse } from 'node:http';
 import type { AddressInfo } from 'node:net';
+import { Readable } from 'node:stream';
 import { BullModule, getQueueToken } from '@nestjs/bullmq';
 import type { INestApplicationContext, Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
@@ -23,9 +24,9 @@ describe('the page about limits', () => {
   afterAll(() => redis.stop());
 
   /** Starts another server. */
-  async function start(): Promise<INestApplicationContext> {
+  async function start(store = redis): Promise<INestApplicationContext> {
     const { imports, providers } = metadataOf('docs/limits.md', load);
-    const locks = LockModule.forRoot({ strategy: redisLock({ url: redis.url }) });
+    const locks = LockModule.forRoot({ strategy: redisLock({ url: store.url }) });
     const queues = BullModule.forRoot({ connection: { url: redis.url } });
     const module = { module: class {}, imports: [locks, queues, ...imports], providers };
     const app = await NestFactory.createApplicationContext(module, { logger: false, abortOnError: false });
@@ -69,6 +70,18 @@ describe('the page about limits', () => {
       }
       expect(await Promise.all(calls)).toEqual(Array(8).fill(1_700));
     });
+
+    it.each([
+      [429, ''],
+      [503, '503'],
+      [200, '<h1>Maintenance</h1>'],
+    ])('and takes status %i with %j for no rate', async (status, body) => {
+      const rates = (await start()).get<RatesOfPage>(load('./exchange-rates')['ExchangeRates'] as Type);
+      const rate = rates.rate('KRW').catch(String);
+      await eventually('the request', () => requests.length === 1);
+      requests.shift()?.writeHead(status).end(body);
+      expect(await rate).toMatch('no rate');
+    });
   });
 
   it('runs two jobs per tenant in BullMQ, and delays the others', async () => {
@@ -88,6 +101,36 @@ describe('the page about limits', () => {
     await eventually('the delayed jobs run', async () => {
       return (await states()).every((state) => state === 'completed');
     });
+  });
+
+  it('runs a job after an outage of the lock store', async () => {
+    const store = await startRedis();
+    const app = await start(store);
+    const queue = app.get<Queue>(getQueueToken('videos'));
+    await store.kill();
+    const job = await queue.add('render', { tenant: 'acme' });
+    await eventually('an attempt fails', async () =>
+      Boolean((await queue.getJob(`${job.id}`))?.failedReason),
+    );
+    expect(await job.isFailed()).toBe(false);
+    await store.restart({ keepData: false });
+    await eventually('the job is done', () => job.isCompleted());
+    await apps.pop()?.close();
+    await store.stop();
+  });
+
+  it('keeps the catalogue after a broken or empty import', async () => {
+    const catalogue = (await start()).get<CatalogueOfPage>(load('./catalogue')['Catalogue'] as Type);
+    await catalogue.import(pricesOf(1, Promise.resolve()));
+    async function* broken(): AsyncGenerator<readonly [string, number]> {
+      yield ['apple', 2];
+      throw new Error('broken');
+    }
+    await expect(catalogue.import(broken())).rejects.toThrow('broken');
+    await expect(catalogue.import(Readable.from([]))).rejects.toThrow('empty');
+    const write = jest.fn();
+    await catalogue.export(write);
+    expect(write.mock.calls).toEqual([['apple: 1'], ['pear: 1']]);
   });
 
   it('exports a catalogue many times at once, but never during its import', async () => {

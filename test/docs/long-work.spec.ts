@@ -48,6 +48,14 @@ describe.each(['redisLock', 'sqlLock'])('long work with %s', (strategy) => {
     expect(await query('SELECT * FROM catalog_page')).toEqual([{ content: '/1' }]);
   });
 
+  it('stores no error page', async () => {
+    const site = createServer((_, response) => response.writeHead(502).end('Bad Gateway'));
+    await once(site.listen(0, '127.0.0.1'), 'listening');
+    const run = catalog.sync.run([`http://127.0.0.1:${(site.address() as AddressInfo).port}`], jest.fn());
+    await expect(run.finally(() => site.close().closeAllConnections())).rejects.toThrow('502');
+    expect(await query('SELECT * FROM catalog_page')).toEqual([]);
+  });
+
   it('leaves a lease of one ttl when it is killed after 2,000 steps', async () => {
     const holder = fork(join(__dirname, 'long-work.worker.ts'), [database.url, store.url, String(STEPS)], {
       // `fetch` takes its listener from the signal only at a garbage collection.

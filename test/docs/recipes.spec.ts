@@ -15,6 +15,7 @@ import { io } from 'socket.io-client';
 import { DataSource } from 'typeorm';
 import { parse } from 'yaml';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { eventually } from '../support/eventually';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { metadataOf, tablesOf } from './additions';
@@ -83,6 +84,14 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
     await db.query('INSERT INTO wallet VALUES (2, 0)');
     await apps[1].get(Payments).receive('early', 2, 100);
     expect(await db.query('SELECT balance FROM wallet WHERE id = 2')).toEqual([{ balance: 100 }]);
+  });
+
+  it('add an amount that comes as text, and refuse a missing one', async () => {
+    await db.query('INSERT INTO wallet VALUES (3, 100)');
+    for (const cents of [null, ''])
+      await expect(apps[0].get(Payments).receive('text', 3, cents)).rejects.toThrow();
+    await apps[0].get(Payments).receive('text', 3, '50');
+    expect(await db.query('SELECT balance FROM wallet WHERE id = 3')).toEqual([{ balance: 150 }]);
   });
 
   it('refuse a second import of one tenant, while the first runs', async () => {
@@ -170,6 +179,16 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
       expect(await prices()).toEqual(OLD);
     });
 
+    it.each(['', '\r\n', 'pear;1,20', '"pear",3'])('keep the old rows after the body %j', async (body) => {
+      expect(await put(body)).toBe(400);
+      expect(await prices()).toEqual(OLD);
+    });
+
+    it('ignore a byte order mark', async () => {
+      await put('\uFEFFpear,3\r\n');
+      expect(await prices()).toEqual([{ sku: 'pear', cents: 3 }]);
+    });
+
     it('keep the old rows when the client hangs up', async () => {
       const begun = gate();
       jest.spyOn(apps[0].get(Prices), 'insert').mockImplementationOnce(() => Promise.resolve(begun.open()));
@@ -223,6 +242,7 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
     let lifetime: number | undefined;
     const provider = createServer((request, response) => {
       void text(request).then((body) => {
+        if (body.endsWith('revoked')) return void response.end('{"error":"invalid_grant"}');
         const number = used.push(new URLSearchParams(body).get('refresh_token'));
         response.end(
           JSON.stringify({ access_token: `a${number}`, refresh_token: `r${number}`, expires_in: lifetime }),
@@ -244,6 +264,26 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
       expect(new Set(await onBoth(20, (app) => app.get(Tokens).get('crm')))).toEqual(new Set(['a1']));
       expect(used).toEqual(['r0']);
     });
+
+    it('keep the old token after an error with status 200', async () => {
+      await db.query("UPDATE oauth SET refresh = 'revoked'");
+      await expect(apps[0].get(Tokens).get('crm')).rejects.toThrow('invalid_grant');
+      expect(await db.query('SELECT access FROM oauth')).toEqual([{ access: 'a0' }]);
+    });
+
+    // The page advises against typeormLock().
+    if (strategy === 'redisLock')
+      it('keep the new token when the database ends the connection', async () => {
+        const END_WRITER = `SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+          WHERE datname = current_database() AND wait_event_type = 'Lock' AND query LIKE 'UPDATE oauth%'`;
+        const blocker = db.createQueryRunner();
+        await blocker.query('BEGIN; SELECT FROM oauth FOR UPDATE');
+        const token = apps[1].get(Tokens).get('crm').catch(String);
+        await eventually('the write fails', async () => (await db.query<unknown[]>(END_WRITER)).length > 0);
+        await blocker.query('ROLLBACK').finally(() => blocker.release());
+        expect(await token).toBe('a1');
+        expect(await db.query('SELECT refresh FROM oauth')).toEqual([{ refresh: 'r1' }]);
+      });
 
     it('keep the new token when the caller rolls back', async () => {
       const work = async () => Promise.reject(new Error(String(await apps[0].get(Tokens).get('crm'))));

@@ -2,7 +2,7 @@ import { getQueueToken } from '@nestjs/bullmq';
 import type { Type } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
 import type { Queue } from 'bullmq';
-import { LockEvents, LockService } from 'nestjs-distributed-lock';
+import { createLocks, LockEvents, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
@@ -66,6 +66,37 @@ it('runs a job of BullMQ once the lock of its article is free', async () => {
   await eventually('the job waits', async () => (await locks.inspect('stock:fig')).waiters.length === 1);
   await lease.release();
   await eventually('the job is done', () => job.isCompleted());
+});
+
+it('runs a job that was waiting for its lock at a shutdown', async () => {
+  await using other = await createLocks({ strategy: STRATEGIES.redisLock() });
+  const lease = await other.acquire('stock:fig');
+  await (await start(QUEUES, 1)).get<Queue>(getQueueToken('orders')).add('pack', { sku: 'fig' });
+  await eventually('the job waits', async () => (await other.inspect('stock:fig')).waiters.length === 1);
+  await apps.pop()?.close();
+  await lease.release();
+  const queue = (await start(QUEUES, 1)).get<Queue>(getQueueToken('orders'));
+  expect(await queue.getFailedCount()).toBe(0);
+  await eventually('the job is done', async () => (await queue.getCompletedCount()) === 1);
+});
+
+it('releases the lock of an export that ends in an outage', async () => {
+  const store = await startRedis();
+  const app = await start(QUEUES, 1, () => redisLock({ url: store.url }));
+  const [locks, queue] = [app.get(LockService), app.get<Queue>(getQueueToken('exports'))];
+  const release = jest.spyOn(locks, 'forceRelease');
+  await queue.pause();
+  await app.get(load('./exports')['Exports'] as Type<{ start(account: number): Promise<void> }>).start(7);
+  await store.kill();
+  await queue.resume();
+  await eventually('the export has ended', () => release.mock.calls.length > 0);
+  await expect(release.mock.results[0].value).rejects.toMatchObject({ code: 'LOCK_UNAVAILABLE' });
+  await store.restart({ keepData: false });
+  await eventually('the job has ended', async () => (await queue.getActiveCount()) === 0);
+  expect(await queue.getFailedCount()).toBe(0);
+  await locks.run('export:7', () => undefined);
+  await apps.pop()?.close();
+  await store.stop();
 });
 
 it('adds a job only once its row is committed', async () => {
