@@ -1,6 +1,7 @@
 /**
  * Applies the option `decorators`. Each decorator goes on the controller and on all its handlers, because some guards read only the
- * metadata of the class, and others only that of the handler. A decorator without its effect could leave the page open, so it is refused.
+ * metadata of the class, and others only that of the handler. A decorator that can't be applied there is refused, because the
+ * page could stay open. One that does nothing is accepted.
  */
 import type { Type } from '@nestjs/common';
 import { LockConfigurationError } from '../../contracts/lock-error.js';

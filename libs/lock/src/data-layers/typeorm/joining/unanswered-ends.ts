@@ -47,8 +47,8 @@ export async function watchEnd(runner: Runner, end: string, answer: Promise<unkn
 }
 
 /**
- * Fails a commit that would keep what the application has failed to undo. After a failed nested rollback, TypeORM still counts that
- * savepoint, so its next commit is only the RELEASE of it.
+ * Fails a commit that would keep what the application has failed to undo. After a failed nested rollback, a newer TypeORM still counts
+ * that savepoint, so its next commit is only the RELEASE of it. TypeORM 0.3.20 doesn't count it.
  */
 export function discardIfRollbackOwed(runner: Runner, sql: string): void {
   const owed = unanswered.get(runner)?.owed;
