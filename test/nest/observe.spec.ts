@@ -10,6 +10,7 @@ import {
   UseInterceptors,
   type ModuleMetadata,
 } from '@nestjs/common';
+import { NestFactory } from '@nestjs/core';
 import { createObserveModule } from '@nestjs/observe';
 import { Cron, ScheduleModule } from '@nestjs/schedule';
 import { Test } from '@nestjs/testing';
@@ -21,6 +22,8 @@ import {
   Leader,
   LockModule,
   LockService,
+  LockStrategyProvider,
+  memoryLock,
   type LockModuleOptions,
   type LockStrategyFactory,
 } from 'nestjs-distributed-lock';
@@ -180,6 +183,11 @@ describe('the transactions of an application with @nestjs/observe', () => {
     expect(await quantities()).toEqual([1, 0]);
   });
 
+  it('are watched from the start, also without a data layer', async () => {
+    const { notes } = await startShop({});
+    expect(notes).toContainEqual(expect.stringContaining('Patched TypeORM (1 data source)'));
+  });
+
   it('stay under replaceLocks', async () => {
     const builder = Test.createTestingModule(
       {
@@ -241,6 +249,33 @@ describe('a proxy for the current tenant, with @nestjs/observe around it', () =>
     expect(await locks.run('stock:1', work)).toEqual([true, false]);
     expect(warnings).toContainEqual(expect.stringContaining('a proxy or a copy'));
   });
+
+  /** As a proxy provider of nestjs-cls, it also shows the properties of the current tenant. */
+  const forwarding = (current: () => DataSource) =>
+    new Proxy(Object.create(DataSource.prototype) as object, {
+      get: (_target, name): unknown => Reflect.get(current(), name),
+      getOwnPropertyDescriptor: (_target, name) => Reflect.getOwnPropertyDescriptor(current(), name),
+    });
+
+  it.each(['redisLock', 'typeormLock'] as const)(
+    "begins on each of three tenants' pools, with %s",
+    async (setup) => {
+      const names = ['elm', 'oak', 'ash'];
+      const all = await Promise.all(
+        names.map((applicationName) => first.openDataSource({ more: { applicationName } })),
+      );
+      const { locks } = await startObserved({
+        imports: [LockModule.forRoot(SETUPS[setup]())],
+        providers: [{ provide: DataSource, useValue: forwarding(() => tenant.getStore() ?? all[0]) }],
+      });
+      const look = () =>
+        first.dataSource.query<unknown[]>(
+          `SELECT DISTINCT application_name AS name FROM pg_stat_activity WHERE datname = current_database() AND xact_start IS NOT NULL`,
+        );
+      for (const [index, name] of names.entries())
+        expect(await tenant.run(all[index], () => locks.run('stock:1', look))).toContainEqual({ name });
+    },
+  );
 });
 
 describe('other wrappers of a data source', () => {
@@ -248,6 +283,20 @@ describe('other wrappers of a data source', () => {
     const value: unknown = Reflect.get(source, name);
     return typeof value === 'function' && name !== 'constructor' ? (value.bind(source) as unknown) : value;
   };
+
+  it('let the application start, although they work only in a request', async () => {
+    const useValue = new Proxy(Object.create(DataSource.prototype) as object, {
+      getOwnPropertyDescriptor() {
+        throw new Error('No tenant');
+      },
+    });
+    const app = await Test.createTestingModule({
+      imports: [LockModule.forRoot()],
+      providers: [{ provide: 'TENANT', useValue }],
+    }).compile();
+    expect(await outcome(app.init())).toBe('fine');
+    await app.close();
+  });
 
   it.each<[string, boolean, (source: DataSource) => unknown]>([
     ['none', true, (source) => source],
@@ -257,6 +306,15 @@ describe('other wrappers of a data source', () => {
       'a proxy of the class',
       false,
       (source) => new Proxy(Object.create(DataSource.prototype) as object, { get: bound(source) }),
+    ],
+    [
+      'a proxy with runners of its own',
+      false,
+      (source) =>
+        new Proxy(source, {
+          get: (target, name): unknown =>
+            name === 'createQueryRunner' ? () => source.createQueryRunner() : Reflect.get(target, name),
+        }),
     ],
     ['a plain proxy', false, (source) => new Proxy(source, {})],
     ['a copy', false, (source): unknown => Object.create(source)],
@@ -321,4 +379,30 @@ describe('TestLocks behind a proxy', () => {
     expect(await outcome(next.acquire(wish('settle', { waitTime: 0 })))).toBe('fine');
     await next.close?.();
   });
+});
+
+it('sees two strategies for one resource, if an instrument passes its proxy on as this', async () => {
+  class Shop {
+    @DistributedLock('stock:1')
+    async sell() {}
+
+    @DistributedLock('stock:1', { strategy: 'other' })
+    async restock() {}
+  }
+  @Module({
+    imports: [LockModule.forRoot({ strategy: memoryLock(), strategies: { other: memoryLock() } })],
+    providers: [Shop],
+  })
+  class Root {}
+  const get = (target: object, name: PropertyKey) => {
+    const value: unknown = Reflect.get(target, name);
+    return typeof value === 'function' ? new Proxy(value, {}) : value;
+  };
+  const instanceDecorator = (it: unknown) =>
+    it instanceof LockStrategyProvider ? new Proxy(it, { get }) : it;
+  const starting = NestFactory.createApplicationContext(Root, {
+    instrument: { instanceDecorator },
+    abortOnError: false,
+  });
+  await expect(starting).rejects.toThrow('locked by two strategies');
 });

@@ -35,9 +35,10 @@ export async function startObserved({ imports = [], controllers = [], providers 
   })
   class Root {}
 
+  const notes: string[] = [];
   const warnings: string[] = [];
   const note = (line: string, ...more: unknown[]) => more.at(-1) === 'DistributedLock' && warnings.push(line);
-  const logger = { log() {}, warn: note, error: note };
+  const logger = { log: (line: string) => notes.push(line), warn: note, error: note };
   const app = await NestFactory.create(Root, { instrument: ObserveInstrument, logger, abortOnError: false });
   closings.push(() => app.close());
   await app.listen(0, '127.0.0.1');
@@ -49,7 +50,7 @@ export async function startObserved({ imports = [], controllers = [], providers 
     expect(await (await fetch(url)).json()).toBe(true);
     return result;
   };
-  return { app, url, warnings, inRequest, locks: app.get(LockService) };
+  return { app, url, notes, warnings, inRequest, locks: app.get(LockService) };
 }
 
 export const decline = () => Promise.reject(new Error('declined'));

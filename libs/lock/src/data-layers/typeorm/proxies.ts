@@ -6,22 +6,28 @@ import { isDataSource, runnerBehind, sourceOf, type Runner, type Source } from '
 
 /** The data source that a proxy wraps. Any other provider stays as it is. */
 export function sourceBehind<T>(provided: T): T {
-  if (!types.isProxy(provided) || !hasMethods(provided, 'createQueryRunner')) return provided;
-  const source = sourceOf(Object(ownValue(provided, 'driver')) as Source['driver']);
-  return isDataSource(source) ? (source as T) : provided;
+  if (!types.isProxy(provided)) return provided;
+  try {
+    if (!hasMethods(provided, 'createQueryRunner')) return provided;
+    const source = sourceOf(Object(ownValue(provided, 'driver')) as Source['driver']);
+    return isDataSource(source) ? (source as T) : provided;
+  } catch {
+    // The proxy works only inside a request.
+    return provided;
+  }
 }
 
 /**
  * {@link sourceBehind} for a proxy that replaces methods, as that of Nest's option `instrument` does. Any other proxy stays, because it
- * may stand for another tenant at each call. So does one that shows another tenant's driver now.
+ * may stand for another tenant at each call, or prepare runners for one. So does one that shows another tenant's driver now.
  */
-export function sourceInUse<T extends Record<'driver' | 'createQueryRunner' | 'query', unknown>>(
+export function sourceInUse<T extends Record<'driver' | 'createEntityManager' | 'query', unknown>>(
   provided: T,
 ): T {
   const source = sourceBehind(provided);
   if (source === provided || provided.driver !== source.driver) return provided;
   const hasSameMethods =
-    provided.createQueryRunner === source.createQueryRunner && provided.query === source.query;
+    provided.createEntityManager === source.createEntityManager && provided.query === source.query;
   return hasSameMethods ? provided : source;
 }
 
