@@ -57,6 +57,7 @@ describe('the command line', () => {
     ['postgres://db:5433/shop?host=first&host=other', 'other:5433'],
     ['postgres://db:5433/shop?host=%3A%3A1&port=6432', '[::1]:6432'],
     ['postgres://app@/shop?host=/run/postgresql', '/run/postgresql'],
+    ['postgres://db/shop?host=other;password=secret&port=5?password=secret', 'other:5'],
     ['postgres:///shop', 'of-variable'],
     ['mysql://db/shop?host=other', 'db'],
   ])('names the host that the driver takes from %s', (url, hosts) => {
