@@ -83,6 +83,19 @@ describe('a job with oncePerTick stores its later runs', () => {
     await expectLaterRuns();
   });
 
+  it('while the call that has started it runs on without its lock', async () => {
+    let stored: Promise<void> | undefined;
+    const change = async () => {
+      const signal = currentLease()?.signal;
+      await outsideLocks(() => locks.forceRelease('report'));
+      await eventually('the loss is known', () => signal?.aborted === true);
+      cron.start();
+      await (stored = outsideLocks(expectLaterRuns));
+    };
+    await expect(locks.run('report', change)).rejects.toMatchObject({ code: 'LOCK_LOST' });
+    await stored;
+  });
+
   it('under the key of the leader that has started it', async () => {
     firstRun = restartAndFail;
     const started = gate();
