@@ -1,7 +1,9 @@
 import type { QueryRunner } from 'typeorm';
 import { LockDatabase } from '../../libs/lock/src/data-layers/typeorm/connections/lock-database';
+import { tagComment } from '../../libs/lock/src/sql/postgres/postgres';
 import { eventually } from '../support/eventually';
 import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
+import { contextOf } from '../support/typeorm/lock-data-source';
 import { Stock } from '../support/typeorm/stock.entity';
 
 const ADVICE = 'a blocked table, as during a backup';
@@ -52,6 +54,23 @@ describeOnDatabases('a blocked table', (bench, isPostgres) => {
   }
 
   beforeAll(() => bench.dataSource.manager.insert(Stock, { id: 1, sku: 'chair', quantity: 0 }));
+
+  if (isPostgres)
+    it('has a cancellation that spares a session with any other wait, such as for a replica', async () => {
+      const { oversight } = new LockDatabase(contextOf(bench.dataSource)).dialect;
+      const sleeper = outcome(bench.dataSource.query(`${tagComment('spared')} SELECT pg_sleep(600)`));
+      const asleep = "FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+      await eventually(
+        'it waits',
+        async () => (await bench.dataSource.query<unknown[]>(`SELECT ${asleep}`)).length > 0,
+      );
+      const cancelled = await bench.dataSource.query<unknown[]>(
+        oversight.cancelAbandoned?.('spared') as string,
+      );
+      await bench.dataSource.query(`SELECT pg_cancel_backend(pid) ${asleep}`);
+      await sleeper;
+      expect(cancelled).toEqual([]);
+    });
 
   // In a block of its own, so that it runs before the bench closes the pools.
   describe('for longer than calls wait', () => {

@@ -1,8 +1,9 @@
 // A transactional step asks the store whether an old lock is still held: see `transactions/fences.ts`.
 import { randomUUID } from 'node:crypto';
-import type { LockStrategy, LockTransactions } from 'nestjs-distributed-lock';
+import { afterCommit, type LockStrategy, type LockTransactions } from 'nestjs-distributed-lock';
 import { allSetupsOn, startApplication, type Application, type Setup } from '../programs/applications';
 import { eventually } from '../support/eventually';
+import { createStock, quantityOf } from '../support/orms/orm-application';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { TcpProxy } from '../support/tcp-proxy';
 import { anyPostgres, LockBench, outcome } from '../support/typeorm/lock-bench';
@@ -18,6 +19,7 @@ let proxy: TcpProxy;
 let app: Application;
 let key: string;
 let runs: number;
+let commits: number;
 let failedQuestions: number;
 /** Whether the store's answers never come after the first failure. */
 let fallsSilent: boolean;
@@ -28,6 +30,8 @@ beforeAll(async () => {
 });
 beforeEach(async () => {
   [key, runs, failedQuestions, fallsSilent] = [`import:${randomUUID()}`, 0, 0, false];
+  commits = 0;
+  await createStock(bench);
   proxy = await TcpProxy.open(redis);
 });
 afterEach(async () => {
@@ -70,7 +74,15 @@ async function start(
 }
 
 const step = () =>
-  app.locks.run(key, () => app.query(`SELECT ${(runs += 1)} AS runs`), { transaction: true });
+  app.locks.run(
+    key,
+    () => {
+      runs += 1;
+      afterCommit(() => (commits += 1));
+      return app.count();
+    },
+    { transaction: true },
+  );
 
 /** Takes the lock, disconnects Redis, and runs the work. */
 function inOutage(work: () => Promise<unknown>): Promise<string> {
@@ -82,21 +94,27 @@ function inOutage(work: () => Promise<unknown>): Promise<string> {
   return outcome(app.locks.run(key, disconnected));
 }
 
+const inCall = (work: () => Promise<string>) => app.locks.run(`${key}:outer`, work, { transaction: true });
+
 const untilRefused = () => eventually('the step has asked in vain', () => failedQuestions > 0);
 
 describe.each(allSetupsOn(true).filter(({ strategy }) => strategy === 'redisLock'))(
   'with $client',
   ({ client }) => {
     it.each([
-      ['a new', step],
-      ['an open', () => app.transaction(step)],
+      ['a new', () => inOutage(step)],
+      [
+        'an open',
+        () => (client === 'TypeORM' ? inOutage(() => app.transaction(step)) : inCall(() => inOutage(step))),
+      ],
     ])('runs a step in %s transaction when Redis is back', async (_which, work) => {
       await start(client);
-      const ended = inOutage(work);
+      const ended = work();
       await untilRefused();
       const runsInOutage = runs;
       proxy.speakAgain();
-      expect([await ended, runsInOutage, runs]).toEqual(['fine', 0, 1]);
+      expect([await ended, runsInOutage, runs, await quantityOf(bench)]).toEqual(['fine', 0, 1, 1]);
+      await eventually('afterCommit() has run', () => commits === 1);
     });
   },
 );
@@ -113,15 +131,39 @@ it('runs no step whose lock was released by force during the outage', async () =
 
 it.each([
   ['TypeORM', { waitTime: 1_000 }],
-  ['TypeORM', { ttl: 2_000 }],
+  ['TypeORM', { ttl: 8_000 }],
   ['Knex', { waitTime: 1_000 }],
 ] as const)('gives a step up if Redis stays away: %s with %j', async (client, limit) => {
   await start(client, limit);
   expect([await inOutage(step), runs]).toEqual(['LOCK_UNAVAILABLE', 0]);
 });
 
-it('gives a step up if a repeated question gets no answer', async () => {
-  await start('TypeORM', { waitTime: 1_000 });
-  fallsSilent = true;
-  expect([await inOutage(step), runs]).toEqual(['LOCK_UNAVAILABLE', 0]);
+it.each(['TypeORM', 'Knex'] as const)(
+  'gives a step up if a repeated question gets no answer: %s',
+  async (client) => {
+    await start(client, { waitTime: 1_000 });
+    fallsSilent = true;
+    expect([await inOutage(step), runs]).toEqual(['LOCK_UNAVAILABLE', 0]);
+  },
+);
+
+it("leaves the application's own transaction time to go on without the step", async () => {
+  await start('Prisma');
+  let end: string | undefined;
+  const work = async () => {
+    end = await outcome(step());
+    await app.query('SELECT 1');
+  };
+  expect([await inOutage(() => app.transaction(work)), end, runs]).toEqual(['fine', 'LOCK_UNAVAILABLE', 0]);
+});
+
+it('keeps no transaction of a data layer open while a step waits', async () => {
+  await start('injected Drizzle');
+  const ended = inOutage(step);
+  await untilRefused();
+  const open =
+    "SELECT FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'";
+  await eventually('none is open', async () => (await bench.dataSource.query<unknown[]>(open)).length === 0);
+  proxy.speakAgain();
+  expect([await ended, runs]).toEqual(['fine', 1]);
 });

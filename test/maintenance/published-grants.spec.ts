@@ -140,3 +140,17 @@ it.each([
     errors: '',
   });
 });
+
+it('still replicates what it saves after a published grant', async () => {
+  const [master, replica] = [await start(), await start()];
+  await master.ask('CONFIG', 'SET', 'repl-diskless-sync-delay', '0');
+  await replica.ask('REPLICAOF', master.host, String(master.port));
+  await eventually('it follows', async () => (await replica.ask('INFO')).includes('master_link_status:up'));
+  expect(await play(master, () => undefined)).toMatchObject({ hasGranted: true });
+  const clients = [master, replica].map(({ url }) => new Redis(url));
+  cleanUps.push(() => clients.forEach((client) => client.disconnect()));
+  await clients[0].set('last', '1');
+  await eventually('it has all', async () => (await clients[1].exists('last')) === 1);
+  const keys = await clients[0].keys('*');
+  expect(await clients[1].mget(keys)).toEqual(await clients[0].mget(keys));
+});
