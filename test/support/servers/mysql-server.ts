@@ -28,7 +28,8 @@ const SETTINGS = [
   ...['--loose-innodb-redo-log-capacity=16M', '--innodb-buffer-pool-size=32M', '--performance-schema=OFF'],
   ...[
     '--innodb-flush-method=nosync',
-    '--innodb-doublewrite=OFF',
+    // Small, but not off: a server that is killed in the middle of a page's write would not start again.
+    '--innodb-doublewrite-pages=4',
     '--innodb-flush-log-at-trx-commit=0',
     '--sync-binlog=0',
   ],
