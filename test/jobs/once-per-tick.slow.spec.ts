@@ -724,7 +724,10 @@ describe('a tick whose key is held', () => {
       .mockImplementation((line: string) => void (line.includes('skips its tick') && skips.push(line)));
   });
 
-  const hold = (): Promise<unknown> => apps[0].get(LockService).acquire('job', { ttl: '1h' });
+  let held: { release(): Promise<unknown> };
+  const hold = async () => (held = await apps[0].get(LockService).acquire('job', { ttl: '1h' }));
+  // Otherwise the shutdown waits 10 seconds for it.
+  afterEach(() => held.release());
 
   function other(time: string, key: string | string[], options = {}) {
     @Injectable()
