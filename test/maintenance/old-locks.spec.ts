@@ -147,15 +147,23 @@ it.each(['TypeORM', 'Knex'] as const)(
   },
 );
 
-it("leaves the application's own transaction time to go on without the step", async () => {
-  await start('Prisma');
-  let end: string | undefined;
-  const work = async () => {
-    end = await outcome(step());
-    await app.query('SELECT 1');
-  };
-  expect([await inOutage(() => app.transaction(work)), end, runs]).toEqual(['fine', 'LOCK_UNAVAILABLE', 0]);
-});
+it.each(['Prisma', 'injected Drizzle', 'Knex'] as const)(
+  "leaves the application's own transaction its time to go on without the steps: %s",
+  async (client) => {
+    await start(client);
+    const ends: unknown[] = [];
+    const work = async () => {
+      while (ends.length < 3) ends.push(await step().catch((error: unknown) => error));
+      await app.count();
+    };
+    const ended = await inOutage(() => app.transaction(work));
+    expect([ended, failedQuestions, runs, await quantityOf(bench)]).toEqual(['fine', 3, 0, 1]);
+    for (const end of ends) {
+      expect(end).toHaveProperty('code', 'LOCK_UNAVAILABLE');
+      expect(String(end)).toContain("doesn't wait for the store inside your own transaction");
+    }
+  },
+);
 
 it('keeps no transaction of a data layer open while a step waits', async () => {
   await start('injected Drizzle');
