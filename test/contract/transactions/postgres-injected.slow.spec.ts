@@ -2,4 +2,5 @@ import { isInjected } from '../../support/orms/injected-clients';
 import { anyPostgres } from '../../support/typeorm/lock-bench';
 import { transactionCases } from './transaction.cases';
 
-describe('a transaction on PostgreSQL', () => transactionCases('PostgreSQL', anyPostgres, isInjected));
+describe('a transaction on PostgreSQL', () =>
+  transactionCases('PostgreSQL', anyPostgres, ({ client }) => isInjected(client)));

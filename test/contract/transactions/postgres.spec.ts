@@ -3,4 +3,8 @@ import { anyPostgres } from '../../support/typeorm/lock-bench';
 import { transactionCases } from './transaction.cases';
 
 describe('a transaction on PostgreSQL', () =>
-  transactionCases('PostgreSQL', anyPostgres, (client) => !isInjected(client)));
+  transactionCases(
+    'PostgreSQL',
+    anyPostgres,
+    ({ strategy, client }) => strategy === 'redisLock' && !isInjected(client),
+  ));

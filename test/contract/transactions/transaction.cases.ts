@@ -2,7 +2,7 @@
  * The one suite of `transaction: true`: what the manual promises of a transaction. Each case runs on `typeormLock()`,
  * `typeormTransactions()` and every data layer, on each database. A test of one ORM's own methods belongs in that ORM's file.
  *
- * Each database has a file of its own, so that they run in parallel. The first cases are those of `describeDataLayer`. The
+ * Each database has files of its own, so that they run in parallel. The first cases are those of `describeDataLayer`. The
  * others, in this folder, need more than a user's layer must offer.
  */
 import { Logger } from '@nestjs/common';
@@ -11,7 +11,7 @@ import {
   ROUTED_LAYERS,
   WATCHING_LAYERS,
 } from '../../../libs/lock/src/testing/layer-contract/layer.cases';
-import { allSetupsOn } from '../../programs/applications';
+import { allSetupsOn, type Setup } from '../../programs/applications';
 import { notRun } from '../../support/not-run';
 import { createStock } from '../../support/orms/orm-application';
 import { sharedRedis, type SharedServer } from '../../support/servers/shared-server';
@@ -27,10 +27,10 @@ export const ROLLBACK_ON_TIMEOUT = { args: ['--innodb-rollback-on-timeout'] };
 export function transactionCases(
   name: string,
   start: Parameters<LockBench['open']>[0],
-  hasClient: (client: string) => boolean = () => true,
+  hasSetup: (setup: Setup) => boolean = () => true,
 ): void {
   const database = new LockBench();
-  const setups = allSetupsOn(name === 'PostgreSQL').filter(({ client }) => hasClient(client));
+  const setups = allSetupsOn(name === 'PostgreSQL').filter(hasSetup);
   let redis: SharedServer;
 
   beforeAll(async () => {

@@ -2,6 +2,7 @@ import { fork, type ChildProcess } from 'node:child_process';
 import { randomUUID } from 'node:crypto';
 import { once } from 'node:events';
 import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { compiledWorker } from '../../support/compiled-worker';
 import { eventually } from '../../support/eventually';
 import { sharedRedis, type SharedServer } from '../../support/servers/shared-server';
@@ -49,6 +50,10 @@ describe('two servers with a data source for each of 200 tenants', () => {
   });
 
   it('keep no destroyed data source in memory', async () => {
-    await eventually('all are collected', async () => (await ask('count')).every((count) => count === 0));
+    await eventually('all are collected', async () => {
+      // Each count is a full garbage collection in both servers.
+      await sleep(1_000);
+      return (await ask('count')).every((count) => count === 0);
+    });
   });
 });

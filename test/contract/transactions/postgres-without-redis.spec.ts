@@ -1,0 +1,10 @@
+import { isInjected } from '../../support/orms/injected-clients';
+import { anyPostgres } from '../../support/typeorm/lock-bench';
+import { transactionCases } from './transaction.cases';
+
+describe('a transaction on PostgreSQL', () =>
+  transactionCases(
+    'PostgreSQL',
+    anyPostgres,
+    ({ strategy, client }) => strategy !== 'redisLock' && !isInjected(client),
+  ));
