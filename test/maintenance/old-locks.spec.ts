@@ -1,6 +1,11 @@
 // A transactional step asks the store whether an old lock is still held: see `transactions/fences.ts`.
 import { randomUUID } from 'node:crypto';
-import { afterCommit, type LockStrategy, type LockTransactions } from 'nestjs-distributed-lock';
+import {
+  afterCommit,
+  type LockOptions,
+  type LockStrategy,
+  type LockTransactions,
+} from 'nestjs-distributed-lock';
 import { allSetupsOn, startApplication, type Application, type Setup } from '../programs/applications';
 import { eventually } from '../support/eventually';
 import { createStock, quantityOf } from '../support/orms/orm-application';
@@ -85,39 +90,41 @@ const step = () =>
   );
 
 /** Takes the lock, disconnects Redis, and runs the work. */
-function inOutage(work: () => Promise<unknown>): Promise<string> {
+function inOutage(work: () => Promise<unknown>, options: LockOptions = {}): Promise<string> {
   const disconnected = () => {
     proxy.fallSilent();
     proxy.cut();
     return work().finally(() => proxy.speakAgain());
   };
-  return outcome(app.locks.run(key, disconnected));
+  return outcome(app.locks.run(key, disconnected, options));
 }
 
 const inCall = (work: () => Promise<string>) => app.locks.run(`${key}:outer`, work, { transaction: true });
 
 const untilRefused = () => eventually('the step has asked in vain', () => failedQuestions > 0);
 
-describe.each(allSetupsOn(true).filter(({ strategy }) => strategy === 'redisLock'))(
-  'with $client',
-  ({ client }) => {
-    it.each([
-      ['a new', () => inOutage(step)],
-      [
-        'an open',
-        () => (client === 'TypeORM' ? inOutage(() => app.transaction(step)) : inCall(() => inOutage(step))),
-      ],
-    ])('runs a step in %s transaction when Redis is back', async (_which, work) => {
-      await start(client);
-      const ended = work();
-      await untilRefused();
-      const runsInOutage = runs;
-      proxy.speakAgain();
-      expect([await ended, runsInOutage, runs, await quantityOf(bench)]).toEqual(['fine', 0, 1, 1]);
-      await eventually('afterCommit() has run', () => commits === 1);
-    });
-  },
-);
+const CLIENTS = allSetupsOn(true)
+  .filter(({ strategy }) => strategy === 'redisLock')
+  .map(({ client }) => client);
+
+/** Ways to run work in an open transaction, during an outage. */
+const OPEN = {
+  "the application's": (work: () => Promise<unknown>) => inOutage(() => app.transaction(work)),
+  "another call's": (work: () => Promise<unknown>) => inCall(() => inOutage(work)),
+};
+
+it.each([
+  ...CLIENTS.map((client) => ['a new', client, inOutage] as const),
+  ...Object.entries(OPEN).map(([which, around]) => [which, 'TypeORM', around] as const),
+])('runs a step in %s transaction when Redis is back: %s', async (_which, client, around) => {
+  await start(client);
+  const ended = around(step);
+  await untilRefused();
+  const runsInOutage = runs;
+  proxy.speakAgain();
+  expect([await ended, runsInOutage, runs, await quantityOf(bench)]).toEqual(['fine', 0, 1, 1]);
+  await eventually('afterCommit() has run', () => commits === 1);
+});
 
 it('runs no step whose lock was released by force during the outage', async () => {
   await start('TypeORM');
@@ -147,21 +154,62 @@ it.each(['TypeORM', 'Knex'] as const)(
   },
 );
 
-it.each(['Prisma', 'injected Drizzle', 'Knex'] as const)(
-  "leaves the application's own transaction its time to go on without the steps: %s",
-  async (client) => {
+describe.each(Object.entries(OPEN))('in %s transaction', (_which, around) => {
+  it.each(CLIENTS.filter((client) => client !== 'TypeORM'))(
+    'fails steps without a wait, and stores the fallback: %s',
+    async (client) => {
+      await start(client);
+      const ends: unknown[] = [];
+      const ended = await around(async () => {
+        while (ends.length < 3) ends.push(await step().catch((error: unknown) => error));
+        await app.count();
+      });
+      expect([ended, failedQuestions, runs, await quantityOf(bench)]).toEqual(['fine', 3, 0, 1]);
+      for (const end of ends) {
+        expect(end).toHaveProperty('code', 'LOCK_UNAVAILABLE');
+        expect(String(end)).toContain("doesn't wait for the store inside an open transaction");
+      }
+    },
+  );
+
+  it('gives a step of TypeORM up if Redis stays away', async () => {
+    await start('TypeORM', { waitTime: 1_000 });
+    expect([await around(step), runs]).toEqual(['LOCK_UNAVAILABLE', 0]);
+  });
+});
+
+it.each([
+  ['TypeORM', false],
+  ['Prisma', true],
+] as const)(
+  'gives steps up while a fallback still has the lock: %s, silent: %s',
+  async (client, isSilent) => {
     await start(client);
-    const ends: unknown[] = [];
+    const ends: string[] = [];
     const work = async () => {
-      while (ends.length < 3) ends.push(await step().catch((error: unknown) => error));
+      fallsSilent = isSilent;
+      ends.push(await outcome(step()));
+      fallsSilent = false;
+      ends.push(await outcome(step()));
       await app.count();
     };
-    const ended = await inOutage(() => app.transaction(work));
-    expect([ended, failedQuestions, runs, await quantityOf(bench)]).toEqual(['fine', 3, 0, 1]);
-    for (const end of ends) {
-      expect(end).toHaveProperty('code', 'LOCK_UNAVAILABLE');
-      expect(String(end)).toContain("doesn't wait for the store inside your own transaction");
-    }
+    expect([await inOutage(work, { ttl: 20_000 }), ...ends]).toEqual([
+      'fine',
+      'LOCK_UNAVAILABLE',
+      'LOCK_UNAVAILABLE',
+    ]);
+    expect([runs, await quantityOf(bench)]).toEqual([0, 1]);
+  },
+);
+
+it.each([{ ttl: LONG / 10 }, { holdAtMost: LONG / 10 }])(
+  'waits by the ttl of the lock, not of the step: %j',
+  async (options) => {
+    await start('Knex');
+    const ended = inOutage(step, options);
+    await untilRefused();
+    proxy.speakAgain();
+    expect([await ended, runs]).toEqual(['fine', 1]);
   },
 );
 
