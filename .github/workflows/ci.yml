@@ -127,7 +127,7 @@ jobs:
   package:
     name: The packed library, check:${{ matrix.check }}
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
