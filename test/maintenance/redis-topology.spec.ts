@@ -1,5 +1,6 @@
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Cluster, Command, type ClusterOptions } from 'ioredis';
+import { Cluster, Command, Redis, type ClusterOptions } from 'ioredis';
+import { freePort } from '../../demo/databases/free-port';
 import { eventually } from '../support/eventually';
 import { printed } from '../support/printed';
 import { RedisLocks, request } from '../support/redis-locks';
@@ -118,22 +119,28 @@ it('lets a call wait that replaces the only waiter of a moving slot', async () =
   expect(await second).toBe('granted');
 });
 
-it('follows a failover soon after all Sentinels have restarted', async () => {
-  const trio = forThisTest(await startSentinels());
-  // The usual pause is a minute. This one outlasts the test.
-  const options = { name: trio.name, sentinels: trio.addresses, sentinelReconnectStrategy: () => 600_000 };
-  const lock = await locks.connected({ options });
-  await trio.untilHeard();
+it.each(['options', 'client'])(
+  'follows a failover soon after all Sentinels have restarted: %s',
+  async (given) => {
+    const trio = forThisTest(await startSentinels());
+    // The usual pause is a minute. This one outlasts the test.
+    const options = { name: trio.name, sentinels: trio.addresses, sentinelReconnectStrategy: () => 600_000 };
+    const lock = await locks.connected(
+      given === 'options' ? { options } : { client: new Redis({ ...options, lazyConnect: true }) },
+    );
+    await trio.untilHeard();
 
-  await trio.restartSentinels();
-  await trio.untilHeard();
-  await trio.failOver();
+    await trio.restartSentinels();
+    await trio.untilHeard();
+    await trio.failOver();
 
-  const master = await trio.master();
-  await untilSays(master, /inbox/, 'PUBSUB', 'SHARDCHANNELS');
-  const { token } = await lock.acquire(PATIENT);
-  expect(await master.ask('GET', STATE)).toContain(String(token));
-}, 240_000);
+    const master = await trio.master();
+    await untilSays(master, /inbox/, 'PUBSUB', 'SHARDCHANNELS');
+    const { token } = await lock.acquire(PATIENT);
+    expect(await master.ask('GET', STATE)).toContain(String(token));
+  },
+  240_000,
+);
 
 it('keeps its locks when all nodes of a Cluster get new addresses', async () => {
   const { servers } = forThisTest(await startRedisCluster());
@@ -144,21 +151,28 @@ it('keeps its locks when all nodes of a Cluster get new addresses', async () => 
     return proxy;
   };
   const former = await Promise.all(servers.map(giveAddress));
-  const seed = addressOf(await proxyOf(servers[0]));
-  const lock = await locks.connected({ client: new Cluster([seed], { lazyConnect: true, natMap }) });
+  const seed = await proxyOf(servers[0]);
+  const lock = await locks.connected({
+    client: new Cluster([addressOf(seed)], { lazyConnect: true, natMap }),
+  });
   const held = await lock.acquire(PATIENT);
 
   await Promise.all(servers.map(giveAddress));
+  seed.target = { host: '127.0.0.1', port: await freePort() };
+  const { opened } = seed;
   for (const proxy of former) {
     proxy.fallSilent();
     proxy.cut();
   }
 
-  await eventually('the holder can extend', () =>
+  const canExtend = () =>
     held.extend(900_000).then(
       () => true,
       () => false,
-    ),
-  );
+    );
+  await eventually('the seed was asked in vain', async () => !(await canExtend()) && seed.opened > opened);
+  seed.target = servers[0];
+
+  await eventually('the holder can extend', canExtend);
   await expect(lock.acquire({ ...PATIENT, key: 'stock:2' })).resolves.toBeDefined();
 });
