@@ -1,12 +1,10 @@
 // A transactional step asks the store whether an old lock is still held: see `transactions/fences.ts`.
 import { randomUUID } from 'node:crypto';
-import {
-  afterCommit,
-  type LockOptions,
-  type LockStrategy,
-  type LockTransactions,
-} from 'nestjs-distributed-lock';
+import { afterCommit, type LockStrategy, type LockTransactions } from 'nestjs-distributed-lock';
+import { freePort } from '../../demo/databases/free-port';
+import { LocalClock } from '../../libs/lock/src/stores/redis/local-clock';
 import { allSetupsOn, startApplication, type Application, type Setup } from '../programs/applications';
+import { beforeTimer } from '../support/before-timer';
 import { eventually } from '../support/eventually';
 import { createStock, quantityOf } from '../support/orms/orm-application';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
@@ -18,6 +16,8 @@ const LONG = 600_000;
 
 const HOUR_IN_MICROSECONDS = 3_600_000_000;
 
+const ADVICE = 'call it again';
+
 const bench = new LockBench();
 let redis: RedisServer;
 let proxy: TcpProxy;
@@ -25,17 +25,20 @@ let app: Application;
 let key: string;
 let runs: number;
 let commits: number;
-let failedQuestions: number;
-/** Whether the store's answers never come after the first failure. */
-let fallsSilent: boolean;
+let questions: number;
+let skipped = 0;
+/** Runs when a step has asked the store, before an answer can come. */
+let onQuestion: () => void;
 
 beforeAll(async () => {
+  // The second for a reconnection lasts longer than a test, so that no busy machine uses it up.
+  jest.spyOn(LocalClock.prototype, 'now').mockImplementation(() => skipped + performance.now() / 200);
   redis = await startRedis();
   await bench.open(anyPostgres);
 });
 beforeEach(async () => {
-  [key, runs, failedQuestions, fallsSilent] = [`import:${randomUUID()}`, 0, 0, false];
-  commits = 0;
+  [key, runs, commits, questions] = [`import:${randomUUID()}`, 0, 0, 0];
+  onQuestion = () => undefined;
   await createStock(bench);
   proxy = await TcpProxy.open(redis);
 });
@@ -49,26 +52,22 @@ function watchQuestions(strategy: LockStrategy): void {
   const acquire = strategy.acquire.bind(strategy);
   strategy.acquire = async (request) => {
     const lease = await acquire(request);
+    if (lease.key !== key) return lease;
     const extend = lease.extend.bind(lease);
-    lease.extend = async (duration) => {
-      if (fallsSilent && failedQuestions > 0) await new Promise(() => undefined);
-      await extend(duration).catch((error: unknown) => {
-        failedQuestions += 1;
-        throw error;
-      });
+    lease.extend = (duration) => {
+      questions += 1;
+      onQuestion();
+      return extend(duration);
     };
     return lease;
   };
 }
 
 /** Starts an application whose fencing tokens are an hour old. */
-async function start(
-  client: Setup['client'],
-  change: { waitTime?: number; ttl?: number } = {},
-): Promise<void> {
+async function start(client: Setup['client']): Promise<void> {
   const servers = { database: bench.server.url, redis: `redis://127.0.0.1:${proxy.port}` };
   const long = { waitTime: LONG, ttl: LONG };
-  const limits = { lock: long, transaction: { ...long, ...change } };
+  const limits = { lock: long, transaction: long };
   app = await startApplication({ strategy: 'redisLock', client }, servers, limits, watchQuestions);
   const transactions = app.module.get<LockTransactions>(Symbol.for('nestjs-distributed-lock:transactions'));
   const run = transactions.run.bind(transactions);
@@ -89,137 +88,102 @@ const step = () =>
     { transaction: true },
   );
 
-/** Takes the lock, disconnects Redis, and runs the work. */
-function inOutage(work: () => Promise<unknown>, options: LockOptions = {}): Promise<string> {
-  const disconnected = () => {
-    proxy.fallSilent();
-    proxy.cut();
-    return work().finally(() => proxy.speakAgain());
-  };
-  return outcome(app.locks.run(key, disconnected, options));
-}
+type Work = () => Promise<unknown>;
 
-const inCall = (work: () => Promise<string>) => app.locks.run(`${key}:outer`, work, { transaction: true });
+const inLock = (work: Work) => outcome(app.locks.run(key, work));
 
-const untilRefused = () => eventually('the step has asked in vain', () => failedQuestions > 0);
+/** The transactions that a step can run in. */
+const AROUND = {
+  'a new': inLock,
+  "the application's": (work: Work) => inLock(() => app.transaction(work)),
+  "another call's": (work: Work) =>
+    outcome(app.locks.run(`${key}:outer`, () => app.locks.run(key, work), { transaction: true })),
+};
 
 const CLIENTS = allSetupsOn(true)
   .filter(({ strategy }) => strategy === 'redisLock')
   .map(({ client }) => client);
 
-/** Ways to run work in an open transaction, during an outage. */
-const OPEN = {
-  "the application's": (work: () => Promise<unknown>) => inOutage(() => app.transaction(work)),
-  "another call's": (work: () => Promise<unknown>) => inCall(() => inOutage(work)),
-};
+async function loseRedis(): Promise<void> {
+  proxy.target = { host: '127.0.0.1', port: await freePort() };
+  proxy.cut();
+}
 
-it.each([
-  ...CLIENTS.map((client) => ['a new', client, inOutage] as const),
-  ...Object.entries(OPEN).map(([which, around]) => [which, 'TypeORM', around] as const),
-])('runs a step in %s transaction when Redis is back: %s', async (_which, client, around) => {
-  await start(client);
-  const ended = around(step);
-  await untilRefused();
-  const runsInOutage = runs;
-  proxy.speakAgain();
-  expect([await ended, runsInOutage, runs, await quantityOf(bench)]).toEqual(['fine', 0, 1, 1]);
-  await eventually('afterCommit() has run', () => commits === 1);
-});
+describe.each(Object.entries(AROUND))('in %s transaction', (_which, around) => {
+  it.each(CLIENTS)('runs a step whose connection to Redis breaks: %s', async (client) => {
+    await start(client);
+    onQuestion = () => proxy.cut();
+    expect([await around(step), questions, runs, await quantityOf(bench)]).toEqual(['fine', 1, 1, 1]);
+    await eventually('afterCommit() has run', () => commits === 1);
+  });
 
-it('runs no step whose lock was released by force during the outage', async () => {
-  await start('TypeORM');
-  const operator = await startApplication(app.setup, { database: bench.server.url, redis: redis.url });
-  const ended = inOutage(step);
-  await untilRefused();
-  await operator.locks.forceRelease(key).finally(() => operator.close());
-  proxy.speakAgain();
-  expect([await ended, runs]).toEqual(['LOCK_LOST', 0]);
-});
+  it.each(CLIENTS)('fails steps at once if Redis is down, and stores a fallback: %s', async (client) => {
+    await start(client);
+    const ends: unknown[] = [];
+    const ended = await around(async () => {
+      await loseRedis();
+      while (ends.length < 3) ends.push(await step().catch((error: unknown) => error));
+      await (around === inLock ? app.transaction(() => app.count()) : app.count());
+    });
+    expect([ended, questions, runs, await quantityOf(bench)]).toEqual(['fine', 3, 0, 1]);
+    for (const end of ends) {
+      expect(end).toHaveProperty('code', 'LOCK_UNAVAILABLE');
+      expect(String(end)).toContain(ADVICE);
+    }
+  });
 
-it.each([
-  ['TypeORM', { waitTime: 1_000 }],
-  ['TypeORM', { ttl: 8_000 }],
-  ['Knex', { waitTime: 1_000 }],
-] as const)('gives a step up if Redis stays away: %s with %j', async (client, limit) => {
-  await start(client, limit);
-  expect([await inOutage(step), runs]).toEqual(['LOCK_UNAVAILABLE', 0]);
-});
+  it.each(['TypeORM', 'Knex'] as const)('can repeat a step until Redis is back: %s', async (client) => {
+    await start(client);
+    const ended = await around(async () => {
+      await loseRedis();
+      await expect(step()).rejects.toHaveProperty('code', 'LOCK_UNAVAILABLE');
+      proxy.target = redis;
+      await eventually('the step runs', async () => (await outcome(step())) === 'fine');
+    });
+    expect([ended, runs, await quantityOf(bench)]).toEqual(['fine', 1, 1]);
+  });
 
-it.each(['TypeORM', 'Knex'] as const)(
-  'gives a step up if a repeated question gets no answer: %s',
-  async (client) => {
-    await start(client, { waitTime: 1_000 });
-    fallsSilent = true;
-    expect([await inOutage(step), runs]).toEqual(['LOCK_UNAVAILABLE', 0]);
-  },
-);
-
-describe.each(Object.entries(OPEN))('in %s transaction', (_which, around) => {
-  it.each(CLIENTS.filter((client) => client !== 'TypeORM'))(
-    'fails steps without a wait, and stores the fallback: %s',
-    async (client) => {
-      await start(client);
-      const ends: unknown[] = [];
-      const ended = await around(async () => {
-        while (ends.length < 3) ends.push(await step().catch((error: unknown) => error));
-        await app.count();
-      });
-      expect([ended, failedQuestions, runs, await quantityOf(bench)]).toEqual(['fine', 3, 0, 1]);
-      for (const end of ends) {
-        expect(end).toHaveProperty('code', 'LOCK_UNAVAILABLE');
-        expect(String(end)).toContain("doesn't wait for the store inside an open transaction");
-      }
-    },
-  );
-
-  it('gives a step of TypeORM up if Redis stays away', async () => {
-    await start('TypeORM', { waitTime: 1_000 });
-    expect([await around(step), runs]).toEqual(['LOCK_UNAVAILABLE', 0]);
+  it.each(['TypeORM', 'Knex'] as const)('runs no step whose lock was taken meanwhile: %s', async (client) => {
+    await start(client);
+    const operator = await startApplication(app.setup, { database: bench.server.url, redis: redis.url });
+    onQuestion = () => {
+      proxy.cut();
+      proxy.speakAgain();
+    };
+    let failure: unknown;
+    await around(async () => {
+      proxy.fallSilent();
+      await operator.locks.forceRelease(key);
+      failure = await step().catch((error: unknown) => error);
+    }).finally(() => operator.close());
+    await eventually('the step has failed', () => failure !== undefined);
+    expect([failure, questions, runs]).toEqual([expect.objectContaining({ code: 'LOCK_LOST' }), 1, 0]);
+    expect(String(failure)).not.toContain(ADVICE);
   });
 });
 
-it.each([
-  ['TypeORM', false],
-  ['Prisma', true],
-] as const)(
-  'gives steps up while a fallback still has the lock: %s, silent: %s',
-  async (client, isSilent) => {
-    await start(client);
-    const ends: string[] = [];
-    const work = async () => {
-      fallsSilent = isSilent;
-      ends.push(await outcome(step()));
-      fallsSilent = false;
-      ends.push(await outcome(step()));
-      await app.count();
-    };
-    expect([await inOutage(work, { ttl: 20_000 }), ...ends]).toEqual([
-      'fine',
-      'LOCK_UNAVAILABLE',
-      'LOCK_UNAVAILABLE',
-    ]);
-    expect([runs, await quantityOf(bench)]).toEqual([0, 1]);
-  },
-);
+describe('while the new connection is silent', () => {
+  async function reconnectInSilence(): Promise<void> {
+    const { opened } = proxy;
+    proxy.fallSilent();
+    proxy.cut();
+    await eventually('it reconnects', () => proxy.opened > opened);
+  }
 
-it.each([{ ttl: LONG / 10 }, { holdAtMost: LONG / 10 }])(
-  'waits by the ttl of the lock, not of the step: %j',
-  async (options) => {
-    await start('Knex');
-    const ended = inOutage(step, options);
-    await untilRefused();
-    proxy.speakAgain();
-    expect([await ended, runs]).toEqual(['fine', 1]);
-  },
-);
+  beforeEach(() => start('TypeORM'));
 
-it('keeps no transaction of a data layer open while a step waits', async () => {
-  await start('injected Drizzle');
-  const ended = inOutage(step);
-  await untilRefused();
-  const open =
-    "SELECT FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'";
-  await eventually('none is open', async () => (await bench.dataSource.query<unknown[]>(open)).length === 0);
-  proxy.speakAgain();
-  expect([await ended, runs]).toEqual(['fine', 1]);
+  it('fails steps once a second has passed since the loss', async () => {
+    await app.locks.run(key, async () => {
+      await reconnectInSilence();
+      skipped += 1_000;
+      expect([await beforeTimer(4_000, outcome(step())), runs]).toEqual(['LOCK_UNAVAILABLE', 0]);
+    });
+  });
+
+  it("fails the user's own extend() at once", async () => {
+    await app.locks.run(key, async (lease) => {
+      await reconnectInSilence();
+      expect(await beforeTimer(500, outcome(lease.extend(2 * LONG)))).toBe('LOCK_UNAVAILABLE');
+    });
+  });
 });

@@ -1,3 +1,4 @@
+import { setTimeout as sleep } from 'node:timers/promises';
 import { isConfirmation } from '../../contracts/confirmation.js';
 import {
   LockBusyError,
@@ -157,8 +158,8 @@ export class RedisCall implements Caller, StrategyLease {
 
   /** One after the other, so that each answer belongs to its request. */
   extend(duration: number): Promise<void> {
-    const wanted = isConfirmation(this.signal, duration) ? 0 : duration;
-    const extended = (this.extending ?? Promise.resolve()).then(() => this.extendNow(wanted));
+    const ask = isConfirmation(this.signal, duration) ? () => this.confirm() : () => this.extendNow(duration);
+    const extended = (this.extending ?? Promise.resolve()).then(ask);
     this.extending = extended.catch(() => undefined);
     return extended;
   }
@@ -212,6 +213,24 @@ export class RedisCall implements Caller, StrategyLease {
     // Otherwise V8 keeps ended calls for a while, and garbage takes up to a third of a free lock's processor time.
     this.alarm = this.resolve = this.reject = undefined;
     if (this.onAborted !== undefined) this.request.signal?.removeEventListener('abort', this.onAborted);
+  }
+
+  /** Like a non-waiting call, a confirmation outlasts one lost connection, and fails if no new one can be made. */
+  private async confirm(): Promise<void> {
+    try {
+      await this.extendNow(0);
+    } catch (error) {
+      if (!this.expectsConnection) throw error;
+      do await sleep(ANSWER_POLL_MS);
+      while (this.expectsConnection);
+      await this.extendNow(0);
+    }
+  }
+
+  /** The time counts from the loss, so that the waits of many steps don't add up. */
+  private get expectsConnection(): boolean {
+    const { clock, reconnectingSince = -Infinity } = this.route;
+    return this.loss === undefined && clock.now() < reconnectingSince + ANSWER_TIMEOUT;
   }
 
   private async extendNow(duration: number): Promise<void> {
