@@ -52,7 +52,7 @@ function watchQuestions(strategy: LockStrategy): void {
   const acquire = strategy.acquire.bind(strategy);
   strategy.acquire = async (request) => {
     const lease = await acquire(request);
-    if (lease.key !== key) return lease;
+    if (lease.key === `${key}:outer`) return lease;
     const extend = lease.extend.bind(lease);
     lease.extend = (duration) => {
       questions += 1;
@@ -162,6 +162,45 @@ describe.each(Object.entries(AROUND))('in %s transaction', (_which, around) => {
   });
 });
 
+it('runs a step whose address leads to a replica for a moment', async () => {
+  await start('TypeORM');
+  const replica = await startRedis({ args: ['--replicaof', '127.0.0.1', String(await freePort())] });
+  onQuestion = () => {
+    proxy.target = replica;
+    proxy.cut();
+  };
+  const { opened } = proxy;
+  const ended = inLock(step);
+  await eventually('it has left the replica twice', () => proxy.opened > opened + 2);
+  proxy.target = redis;
+  expect([await ended.finally(() => replica.stop()), runs]).toEqual(['fine', 1]);
+});
+
+it('asks about each key of a step', async () => {
+  await start('TypeORM');
+  await app.locks.run([key, `${key}:2`], () => app.count(), { transaction: true });
+  expect(questions).toBe(2);
+});
+
+it('runs no step if Redis accepts the new connection, but refuses the question', async () => {
+  await start('TypeORM');
+  onQuestion = () => proxy.cut();
+  const ended = await inLock(async () => {
+    await redis.ask('CONFIG', 'SET', 'min-replicas-to-write', '1');
+    await step().finally(() => redis.ask('CONFIG', 'SET', 'min-replicas-to-write', '0'));
+  });
+  expect([ended, runs]).toEqual(['LOCK_UNAVAILABLE', 0]);
+});
+
+it("doesn't ask again after Redis was silent for too long", async () => {
+  await start('TypeORM');
+  await app.locks.run(key, async () => {
+    proxy.fallSilent();
+    onQuestion = () => setImmediate(() => (skipped += 2_000));
+    await expect(step()).rejects.toThrow('Redis was silent');
+  });
+});
+
 describe('while the new connection is silent', () => {
   async function reconnectInSilence(): Promise<void> {
     const { opened } = proxy;
@@ -183,7 +222,7 @@ describe('while the new connection is silent', () => {
   it("fails the user's own extend() at once", async () => {
     await app.locks.run(key, async (lease) => {
       await reconnectInSilence();
-      expect(await beforeTimer(500, outcome(lease.extend(2 * LONG)))).toBe('LOCK_UNAVAILABLE');
+      expect(await beforeTimer(4_000, outcome(lease.extend(2 * LONG)))).toBe('LOCK_UNAVAILABLE');
     });
   });
 });

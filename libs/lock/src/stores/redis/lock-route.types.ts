@@ -43,6 +43,11 @@ export interface Servers {
 export interface Server {
   readonly connection: ServerConnection | undefined;
   readonly lastError: Error | undefined;
+  /**
+   * When the connection broke, until it is replaced or the server is found down. Not set after a silence, because a paused server
+   * accepts a new connection, and is silent again.
+   */
+  readonly reconnectingSince?: number | undefined;
   /** See `Conversation.server`. */
   recentStart(gracePeriod: number, now: number): string | undefined;
 }

@@ -229,8 +229,8 @@ export class RedisCall implements Caller, StrategyLease {
 
   /** The time counts from the loss, so that the waits of many steps don't add up. */
   private get expectsConnection(): boolean {
-    const { clock, reconnectingSince = -Infinity } = this.route;
-    return this.loss === undefined && clock.now() < reconnectingSince + ANSWER_TIMEOUT;
+    const { clock, server } = this.route;
+    return this.loss === undefined && clock.now() < (server?.reconnectingSince ?? -Infinity) + ANSWER_TIMEOUT;
   }
 
   private async extendNow(duration: number): Promise<void> {

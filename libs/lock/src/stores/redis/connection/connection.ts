@@ -21,6 +21,9 @@ const REPLICATION_TIMEOUT = 500;
  */
 const MAX_PACKET = 32;
 
+/** Ends a connection whose server has not answered in time. */
+export class SilenceError extends Error {}
+
 /** Callbacks of a {@link Connection}. */
 export interface ConnectionOwner {
   ended(reason: Error): void;
@@ -260,7 +263,8 @@ export class Connection implements ServerConnection {
       this.silence = setTimeout(() => this.checkSilence(), Math.min(limit - silence, SUSPECT_SILENCE));
     // This process may have been paused, so it first reads what has arrived.
     else if (!hasRead) setImmediate(() => this.checkSilence(true));
-    else if (silence >= MAX_SILENCE) this.end(new Error(`Redis was silent for ${Math.round(silence)} ms`));
+    else if (silence >= MAX_SILENCE)
+      this.end(new SilenceError(`Redis was silent for ${Math.round(silence)} ms`));
     else {
       this.isOverdue = true;
       this.owner.suspected();

@@ -8,7 +8,7 @@ import { answerTo, CUT_OFF_CAUSES, isCutOff, MissingRights } from '../../redis-s
 import { ServerStart } from '../core/server-start.js';
 import type { LocalClock } from '../local-clock.js';
 import type { Server } from '../lock-route.types.js';
-import { Connection, disconnect } from './connection.js';
+import { Connection, disconnect, SilenceError } from './connection.js';
 import {
   askServer,
   awaitData,
@@ -81,6 +81,7 @@ export class Connector implements Server {
   connection: Connection | undefined;
   /** Why there is no connection. Undefined while there is one, and until the first attempt has ended. */
   lastError: Error | undefined;
+  reconnectingSince: number | undefined;
   /** What the server refused when it was last tried. */
   missingRights: MissingRights | undefined;
   private readonly logger = new Logger('RedisLock');
@@ -293,6 +294,7 @@ export class Connector implements Server {
 
   private opened(connection: Connection): void {
     this.isAttempting = false;
+    this.reconnectingSince = undefined;
     if (this.isClosed) return connection.end(new Error('the lock was closed'));
     const { afterRestart, address } = this.settings;
     const { runId, startedAt, wasReplica, now } = connection.facts;
@@ -328,6 +330,7 @@ export class Connector implements Server {
     this.isReplacement = false;
     if (this.isClosed) return;
     this.lastError = reason;
+    if (!(reason instanceof SilenceError)) this.reconnectingSince = this.settings.localClock.now();
     const wasLoading = this.isLoading;
     this.isLoading = saysLoading(reason.message);
     if (this.isLoading && !wasLoading)
@@ -338,6 +341,8 @@ export class Connector implements Server {
 
   private failed(error: Error): void {
     this.isAttempting = false;
+    // In a planned failover, the address or the slots follow in a moment.
+    if (!(error instanceof ReplicaError)) this.reconnectingSince = undefined;
     // Beside a suspect connection, which stays.
     if (this.isClosed || this.connection !== undefined) return;
     this.lastError = error;
