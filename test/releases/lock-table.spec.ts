@@ -269,6 +269,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
       'ea441c92',
       'e18fa41b',
       '08f79189',
+      'fb96ccaa',
     ),
   )('locks mapped rows with any characters, installed on %s', async (origin) => {
     await restore(origin);
@@ -391,6 +392,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     'ea441c92',
     'e18fa41b',
     '08f79189',
+    'fb96ccaa',
   ])('works as %s has left it, without a migration', async (origin) => {
     await restore(origin);
     await expectIntact(origin, await rowsOf(url));

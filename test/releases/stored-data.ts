@@ -17,6 +17,7 @@ export const RELEASES = [
   'ea441c92',
   'e18fa41b',
   '08f79189',
+  'fb96ccaa',
 ] as const;
 
 export type Release = (typeof RELEASES)[number];
@@ -91,6 +92,13 @@ export const SUPPORT: Readonly<Record<Release, Support>> = {
     jobRecords: 1,
   },
   '08f79189': {
+    databases: ['postgres', 'mariadb', 'mysql'],
+    lockTable: 6,
+    leaseTable: 1,
+    orms: ['mikro-orm', 'sequelize'],
+    jobRecords: 1,
+  },
+  fb96ccaa: {
     databases: ['postgres', 'mariadb', 'mysql'],
     lockTable: 6,
     leaseTable: 1,
