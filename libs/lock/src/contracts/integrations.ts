@@ -1,3 +1,24 @@
+/*
+ * What the patches change for code without a lock. It stores the same rows and gets the same errors as without the library, if it uses
+ * its ORM correctly. If it awaits each operation before the next, it also sends the same SQL. `test/programs/programs-lockless.spec.ts`
+ * tests that with generated programs. The following does change, for ORMs other than TypeORM only with their data layer:
+ *
+ * - While a nested transaction is open, the outer one's other queries and its commit wait. If those queries go on inside it, and its
+ *   rollback undoes their writes, the outer transaction fails.
+ * - If a nested transaction outlives the outer one, its remaining writes fail, so that the partial result is noticed.
+ * - If a query had to wait for a nested transaction, writes that arrive after the outer rollback are refused, or they would be stored.
+ * - A query on the outer manager or `tx` inside a nested transaction runs in the nested one, unless a callback loses the async context.
+ * - With TypeORM, a nested transaction's callback gets its own `EntityManager`. Subscribers still get the outer `event.manager`, and the
+ *   same `queryRunner`.
+ * - With Drizzle, a savepoint gets a new name where Drizzle would repeat one. A query on an ended `tx` runs through the pool, because
+ *   another request may be using the old connection.
+ * - With Prisma 7, parallel nested transactions run one after another, instead of being rejected.
+ * - Inside a Prisma or Drizzle transaction, `outsideLocks(() => query)` sends the query right away, or the caller's `await` would send it
+ *   in the transaction.
+ * - With `@nestjs-cls/transactional`, `Propagation.Nested` creates a savepoint even if the adapter has none, instead of a separate
+ *   transaction and a warning.
+ * - With Sequelize, a nested transaction's `parent` is always the outermost transaction, so that savepoint names don't repeat.
+ */
 import { LockConfigurationError } from './lock-error.js';
 import type { StrategyContext } from './lock-strategy.js';
 

@@ -28,6 +28,21 @@ export interface JobRecord {
  * - `overdue`: no run is recorded, a minute after a cron's tick or the end of an interval's slot. Or a run is still going a
  *   minute after the job's next tick, and the job has no `holdAtMost`.
  * - `fine`: all else, also before its first run.
+ *
+ * Special cases:
+ * - If the server crashes during a run, the job is `interrupted` within one `ttl`.
+ * - If other code holds the lock at the tick, or the chosen server crashes before the run, the job becomes `overdue`.
+ * - If you remove a job, change its key, or change both its schedule and its class or method name at once, the old record becomes
+ *   `overdue`. It expires 30 days after its first missed tick.
+ * - Two jobs with one key and different schedules each have their own record.
+ * - If you stop, delete or disable a cron job, its record is stopped, and doesn't become `overdue`. A bad status stays until the next
+ *   run or `forgetJob`. Exception: after `deleteCronJob()` during the start, the record does become `overdue`.
+ * - If you stop jobs before `onModuleDestroy`, as in a SIGTERM listener, the record may be stopped, so no alert comes if the servers
+ *   stay down. Stop them in that hook or later.
+ * - If only some servers disable the job, the record is stopped for 10 minutes, which allows for a rolling deployment. The first run
+ *   after that makes it active, and later starts don't stop it again. If you then disable the job everywhere, it becomes `overdue`,
+ *   so call `forgetJob`.
+ * - A server without `ScheduleModule` doesn't change the record.
  */
 export type JobStatus = 'failed' | 'interrupted' | 'overdue' | 'fine';
 

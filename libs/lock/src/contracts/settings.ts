@@ -3,7 +3,11 @@
  * `fromText` reads what is unambiguous. It leaves the rest as it is, so that the check of each option refuses it by name.
  *
  * An empty text is unset, as `WAIT_TIME=` in a `.env` file is. Addresses, names, prefixes and passwords have no kind here, because
- * their defaults would lock in another place.
+ * their defaults would lock in another place. So an empty `prefix` or password stays empty, and an empty `transaction`, `batch`,
+ * `strategy` or `url` is an error.
+ *
+ * `true`, `yes`, `on` and `1` mean true, and `false`, `no`, `off` and `0` mean false. Switches and choices are case-insensitive. A data
+ * source with such a name wins as the value of `transaction` if its ORM knows the name. With a custom data layer, the switch wins.
  */
 
 /**

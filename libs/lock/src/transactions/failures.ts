@@ -59,7 +59,18 @@ export function isSocketErrorOfPostgresJs(error: unknown): boolean {
   );
 }
 
-/** Whether `pg` has given up after its `query_timeout`. The statement may still run, and `pg` never sends one that times out behind it. */
+/**
+ * Whether `pg` has given up after its `query_timeout`. The statement may still run, and `pg` never sends one that times out behind it.
+ *
+ * If that was a ROLLBACK, the connection's next user would commit the failed work. The data layers end such a connection, except:
+ * - in a transaction without a lock;
+ * - with TypeORM, on a query runner that the lock can't see, that is released before its ROLLBACK, or after `query('BEGIN')`;
+ * - with nestjs-cls, in a transaction that is begun on the client itself, or with the option `query`;
+ * - with Prisma, if the application wraps `PrismaPg` or its adapter;
+ * - with Kysely and MikroORM 7, which leave that to the package `kysely`. It does so in 0.28 from 0.28.19 on, and in 0.29 from 0.29.8 on.
+ *
+ * With Knex, a query that waits for the pool can fail when another call's BEGIN or ROLLBACK times out.
+ */
 export function isUnanswered(error: unknown): boolean {
   return wrappedErrorsOf(error).some(({ message }) => String(message).endsWith(READ_TIMEOUT));
 }

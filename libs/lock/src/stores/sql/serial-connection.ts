@@ -25,7 +25,10 @@ interface Batch<Item, Result> {
   readonly loginAt: number;
 }
 
-/** One connection, and the jobs that wait for it. They run in order. A broken connection is replaced at the next job. */
+/**
+ * One connection, and the jobs that wait for it. They run in order. A broken connection is replaced at the next job, and each step of
+ * a retry has the whole `timeout`. If a connection is open but silent, its job fails after `timeout`, and it is replaced.
+ */
 export class SerialConnection {
   private connection: SqlConnection | undefined;
   private jobs: Job[] = [];

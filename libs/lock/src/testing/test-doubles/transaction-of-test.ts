@@ -8,6 +8,20 @@
  * A rollback to a savepoint also undoes the writes of other code. So the call has its savepoint, and its turn at the connection, only
  * from its first write until its COMMIT or ROLLBACK. An earlier read has both just while it runs, because on PostgreSQL its failure
  * would abort the test's transaction.
+ *
+ * Limits with `transaction: true`:
+ * - Once a call has written, other calls wait until it ends, whatever their keys. The same holds once it has begun a nested
+ *   transaction, opened a stream, locked rows, run `SET`, called an SQL function or sent ten reads.
+ * - After one second at most, the waiting call warns and continues, but its writes are not undone if it throws.
+ * - A failed call undoes everything written since its own first write, also by unrelated code and `outsideLocks()`. If it leaves all
+ *   its writing to a queue worker that was started earlier, those writes are not undone.
+ * - On PostgreSQL, a query that fails outside a locked call or in `afterTransactionCommit` aborts the test's transaction.
+ * - `SET LOCAL` lasts until the test ends, and `txid_current()` is the same in every call.
+ *
+ * Limits with `typeormLock()`:
+ * - Parallel calls can fail.
+ * - `afterCommit()` callbacks never run, and the locks of nested calls stay held until the test ends.
+ * - `makeLost()` rolls back the test's whole transaction.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { setImmediate } from 'node:timers/promises';

@@ -16,7 +16,14 @@ const loginTimes = new WeakMap<object, number>();
  * The further tries of a call that found its connection dead, or on a former primary, before its method began.
  *
  * The pool is the application's, and its other idle connections are likely stale too. So the call drops one after the other, until it
- * has tried one that was opened after its first failure.
+ * has tried one that was opened after its first failure. It does so even with `waitTime: 0`, and a lock that an earlier try took
+ * doesn't block the next.
+ *
+ * - With `typeormLock()`, all tries share the longer of `connectTimeout` and `waitTime`. If a connection is open but silent, the call
+ *   fails after `connectTimeout` without another try, and the connection leaves the pool.
+ * - A call inside an open transaction gets no further try, because that transaction is lost.
+ * - With `quorumLock()` or `memoryLock()`, a call writes no fence, so it doesn't notice a read-only former primary. Its method fails at
+ *   the first write, and the connection stays in the pool.
  */
 export class Reconnection {
   /** When the call found the first stale connection. */

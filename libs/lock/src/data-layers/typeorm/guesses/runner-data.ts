@@ -8,7 +8,9 @@
  * | separate             | from the begin of its outermost transaction on         | itself          |
  *
  * Nothing tells a repository's runner from the application's before that begin. So the shared `data` is given out as a view, which
- * notes what is set through it. At the begin, those values move to the runner's own `data`.
+ * notes what is set through it. At the begin, those values move to the runner's own `data`, beside those that hooks stored
+ * when the call began. Nested transactions and calls use it, too. The view is a `Proxy`, which `structuredClone()` takes only as
+ * `{ ...runner.data }`.
  *
  * A view or a copy would lack the private fields of a class, so a `data` with a class gets neither. `guesses.ts` decides whether a begin
  * leaves the `data` shared. Read `get`, `makeOwn` and `separateFor` first.

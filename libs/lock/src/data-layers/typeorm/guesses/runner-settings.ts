@@ -7,6 +7,9 @@
  * - The runner gets its own values again for each later query, such as that of a rollback hook, and for its next transaction.
  *
  * Each step runs while the runner has the connection, so that no other query comes between. Together they cost at least four statements.
+ *
+ * While the runner's transaction is open, the method's other queries have the runner's tenant. Deferred triggers and the runner's
+ * `afterTransactionCommit` hooks run at the call's end, so they don't see it.
  */
 import { isDeepStrictEqual, promisify } from 'node:util';
 import {

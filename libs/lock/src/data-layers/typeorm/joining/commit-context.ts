@@ -8,6 +8,9 @@ import { managerContextsOf } from './manager-contexts.js';
 /**
  * Keeps the async context of a runner's commit for its delayed end event, because subscribers may collect events there. Only the
  * application's part of that context comes back. The transactions in it are over by then, and the event counts as an end hook.
+ *
+ * That event is `afterTransactionCommit` if the rows were stored, and `afterTransactionRollback` if they were undone. There is none if
+ * the database never answered the commit. It names the method's runner, now inactive, and comes before the call's own event.
  */
 export function keepCommitContext(record: DataSourceRecord): Placement {
   const context = new AsyncResource('DistributedLockCommit');

@@ -10,7 +10,7 @@ import type { ServerFacts } from './server-facts.js';
 /** How long a server with unanswered commands may be silent (milliseconds). A half-open connection emits no error. */
 const MAX_SILENCE = 2_000;
 
-/** After this silence beyond a round trip, another connection is tried (milliseconds). A non-waiting call has time for both. */
+/** After this silence beyond a round trip, another connection is tried (milliseconds). A non-waiting call has one second for both. */
 const SUSPECT_SILENCE = 250;
 
 /** How long replicas may take to confirm a grant (milliseconds). */
