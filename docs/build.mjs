@@ -26,6 +26,7 @@ for (const page of [
   'CONTRIBUTING.md',
   'SECURITY.md',
   'libs/lock/CHANGELOG.md',
+  'libs/lock/UPGRADING.md',
   'bench/figures.md',
   'bench/targets.md',
   ...pagesIn(root),

@@ -1,34 +1,30 @@
 import { readFileSync } from 'node:fs';
 import { defineConfig, type MarkdownRenderer } from 'vitepress';
 
-/** The pages by kind. `test/docs/links.spec.ts` fails when one is missing. */
-const GROUPS = {
+/** The chapters of the sidebar. `test/docs/links.spec.ts` fails when a page is missing. */
+const CHAPTERS = {
   Start: [
     'README',
-    'docs/README',
     'docs/walk-through',
-    'docs/tutorial',
-    'docs/five-rules',
+    'docs/how-it-works',
     'docs/choosing-a-strategy',
-    'docs/production',
+    'docs/tutorial',
+    'docs/README',
   ],
-  Guides: [
-    'docs/data-layers',
-    'docs/jobs',
-    'docs/leaders',
-    'docs/events',
-    'docs/http',
-    'docs/interceptor',
+  Locking: [
+    'docs/lock-a-method',
+    'docs/configuration',
+    'docs/reference/lock-service',
     'docs/limits',
     'docs/batches',
-    'docs/testing',
-    'docs/observability',
-    'docs/dashboard',
-    'docs/operations',
-    'docs/troubleshooting',
+    'docs/http',
+    'docs/interceptor',
   ],
-  ORMs: [
+  Transactions: [
+    'docs/five-rules',
+    'docs/after-the-commit',
     'docs/fenced-transactions',
+    'docs/data-layers',
     'docs/orms/prisma',
     'docs/orms/drizzle',
     'docs/orms/mikro-orm',
@@ -38,10 +34,25 @@ const GROUPS = {
     'docs/orms/knex',
     'docs/orms/kysely',
   ],
+  'Jobs and events': ['docs/jobs', 'docs/leaders', 'docs/events'],
+  Testing: ['docs/testing'],
+  Production: [
+    'docs/production',
+    'docs/operations',
+    'docs/redis-lock',
+    'docs/cluster-and-sentinel',
+    'docs/sql-lock',
+    'docs/mysql',
+    'docs/managed-services',
+    'docs/observability',
+    'docs/dashboard',
+    'docs/troubleshooting',
+  ],
   Recipes: [
     'docs/recipes/idempotent-orders',
     'docs/recipes/webhook',
     'docs/recipes/double-click',
+    'docs/recipes/reservation',
     'docs/recipes/failed-login',
     'docs/recipes/upload',
     'docs/recipes/deadlock-retry',
@@ -57,48 +68,52 @@ const GROUPS = {
     'docs/recipes/prometheus',
     'docs/recipes/kubernetes',
   ],
-  Stores: [
-    'docs/redis-lock',
-    'docs/cluster-and-sentinel',
-    'docs/sql-lock',
-    'docs/mysql',
-    'docs/managed-services',
-  ],
   Reference: [
     'docs/reference/options',
     'docs/reference/errors',
-    'docs/reference/lock-service',
+    'docs/reference/monitoring',
+    'docs/reference/command',
+    'docs/reference/packages',
+    'docs/reference/glossary',
+    'docs/guarantees',
+    'docs/api/index',
+  ],
+  'Edge cases': [
+    'docs/edge-cases',
     'docs/reference/transactions',
     'docs/reference/nested-calls',
     'docs/reference/own-transactions',
     'docs/reference/fence',
-    'docs/reference/tenants',
     'docs/reference/pools',
+    'docs/reference/tenants',
+    'docs/query-runners',
     'docs/reference/prisma-drizzle',
     'docs/reference/mikro-orm',
     'docs/reference/mongoose',
+    'docs/integrations',
     'docs/reference/jobs',
     'docs/reference/leaders',
     'docs/reference/events',
     'docs/reference/limits-and-batches',
     'docs/reference/testing',
-    'docs/reference/monitoring',
-    'docs/reference/command',
     'docs/reference/shutdown',
-    'docs/reference/packages',
-    'docs/reference/glossary',
-    'docs/api/index',
   ],
-  'In depth': [
-    'docs/guarantees',
-    'docs/integrations',
-    'docs/query-runners',
-    'docs/own-data-layer',
-    'docs/own-strategies',
-    'ARCHITECTURE',
+  'Compare and migrate': ['docs/comparison', 'docs/benchmarks', 'docs/migrating'],
+  Extend: ['docs/own-data-layer', 'docs/own-strategies', 'ARCHITECTURE'],
+  Upgrade: [
+    'libs/lock/UPGRADING',
+    'libs/lock/CHANGELOG',
+    'docs/upgrading',
+    'docs/previews',
+    'docs/prisma-drizzle-knex-kysely',
   ],
-  Adopting: ['docs/comparison', 'docs/benchmarks', 'docs/migrating', 'docs/upgrading'],
 };
+
+/** The chapters that a newcomer needs. The others are folded until one of their pages is open. */
+const UNFOLDED = ['Start', 'Locking', 'Transactions'];
+
+/** The pages whose first heading is the name of the package. */
+const TITLES: Readonly<Record<string, string>> = { README: 'Overview', 'libs/lock/CHANGELOG': 'Changelog' };
 
 const PAGES = new URL('../pages/', import.meta.url);
 
@@ -110,6 +125,7 @@ export default defineConfig({
   rewrites: { 'README.md': 'index.md' },
   markdown: {
     languageAlias: { redis: 'sh' },
+    anchor: { slugify: anchorOf },
     config(markdown) {
       dropSourceLinks(markdown);
       keepDiagrams(markdown);
@@ -120,27 +136,33 @@ export default defineConfig({
       provider: 'local',
       options: {
         miniSearch: {
-          // Guides come before the API reference.
-          searchOptions: { boostDocument: (page: string) => (page.includes('/api/') ? 0.2 : 1) },
+          // Guides come before the API reference, the benchmarks and the release notes.
+          searchOptions: { boostDocument: (page: string) => (/\/(api|bench|libs)\//.test(page) ? 0.2 : 1) },
         },
       },
     },
     outline: [2, 3],
-    sidebar: Object.entries(GROUPS).map(([text, pages]) => ({
+    sidebar: Object.entries(CHAPTERS).map(([text, pages]) => ({
       text,
-      // The theme unfolds the group of the open page.
-      collapsed: text === 'Start' ? undefined : true,
-      items: pages.map((page) =>
-        page === 'README'
-          ? { text: 'Overview', link: '/' }
-          : { text: titleOf(page), link: `/${page.replace(/index$/, '')}` },
-      ),
+      collapsed: !UNFOLDED.includes(text),
+      items: pages.map((page) => ({
+        text: TITLES[page] ?? titleOf(page),
+        link: `/${page.replace(/^README$|index$/, '')}`,
+      })),
     })),
   },
 });
 
 function titleOf(page: string): string {
   return /^# (.+)$/m.exec(readFileSync(new URL(`${page}.md`, PAGES), 'utf8'))?.[1] ?? page;
+}
+
+/** As GitHub makes it, because the pages' links are written for both. */
+function anchorOf(heading: string): string {
+  return heading
+    .toLowerCase()
+    .replace(/[^\p{L}\p{M}\p{N}\s_-]/gu, '')
+    .replace(/\s/g, '-');
 }
 
 /** The site has no source files: their names stay, as text. */

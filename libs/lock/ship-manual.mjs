@@ -11,7 +11,8 @@ import {
 } from 'node:fs';
 import { join, posix, sep } from 'node:path';
 
-const CHANGELOG = 'libs/lock/CHANGELOG.md';
+/** They are shipped unchanged from the library's folder, so they link only to each other. */
+const RELEASE_NOTES = ['libs/lock/CHANGELOG.md', 'libs/lock/UPGRADING.md'];
 /** The folders that `npm run docs` fills. */
 const OF_THE_SITE = ['docs/.vitepress', 'docs/node_modules', 'docs/pages'];
 const DEFINITION = /^\[([\w-]+)\]: (\S+).*\n/gm;
@@ -27,7 +28,7 @@ const CODE_OR_LINK =
 export function shipManual(root, folder) {
   const pages = ['README.md', 'README.ko.md', ...pagesIn(root)];
   const places = new Map(pages.map((page) => [page, page]));
-  places.set(CHANGELOG, folder === root ? CHANGELOG : 'CHANGELOG.md');
+  for (const notes of RELEASE_NOTES) places.set(notes, folder === root ? notes : posix.basename(notes));
   for (const page of pages) mkdirSync(join(folder, posix.dirname(page)), { recursive: true });
   for (const page of pagesIn(folder)) if (!places.has(page)) rmSync(join(folder, page), { force: true });
   for (const page of pages)

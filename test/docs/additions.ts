@@ -13,17 +13,40 @@ export type Additions<Item> = Record<(typeof LISTS)[number], Item[]>;
 
 /** The names that a page adds to each list of the reader's module. */
 export function additionsOf(page: string): Additions<string> {
+  return additionsIn(readFileSync(join(ROOT, page), 'utf8'));
+}
+
+export function additionsIn(markdown: string): Additions<string> {
   const additions: Additions<string> = { imports: [], controllers: [], providers: [] };
-  for (const [, names, list] of readFileSync(join(ROOT, page), 'utf8').matchAll(INSTRUCTION))
+  for (const [, names, list] of markdown.matchAll(INSTRUCTION))
     additions[list as keyof typeof additions].push(...(names.match(/\w+(?=`)/g) ?? []));
   return additions;
 }
 
+/** Puts names at the end of the lists of the starter's `AppModule`, and imports each from the one of `files` that exports it. */
+export function addTo(module: string, additions: Additions<string>, files: readonly string[]): string {
+  let code = module;
+  for (const list of LISTS) {
+    for (const name of additions[list]) {
+      const longer = code.replace(new RegExp(`(${list}: \\[[^]*?),?\\s*\\](?=,?\\n)`), `$1, ${name}]`);
+      if (longer === code) throw new Error(`AppModule has no ${list}.`);
+      code = `import { ${name} } from './${fileAmong(files, name)}.js';\n${longer}`;
+    }
+  }
+  return code;
+}
+
 /** The file of a page that exports a name. */
 export function fileOf(name: string, pages: string | readonly string[]): string | undefined {
+  return fileAmong(
+    [pages].flat().flatMap((page) => [...blocksOf(page, 'ts'), ...blocksOf(page, 'typescript')]),
+    name,
+  );
+}
+
+function fileAmong(files: readonly string[], name: string): string | undefined {
   const exported = new RegExp(`^export (class|const) ${name}\\b`, 'm');
-  const blocks = [pages].flat().flatMap((page) => [...blocksOf(page, 'ts'), ...blocksOf(page, 'typescript')]);
-  return /^\/\/ (\S+)\.ts\n/.exec(blocks.find((code) => exported.test(code)) ?? '')?.[1];
+  return /^\/\/ (\S+)\.ts\n/.exec(files.find((code) => exported.test(code)) ?? '')?.[1];
 }
 
 /** The additions of some pages, as their files export them. `load` is the `loaderOf` those pages. */

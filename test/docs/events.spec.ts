@@ -1,5 +1,6 @@
 import { Logger, Module, type Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
+import { EventEmitter2 } from '@nestjs/event-emitter';
 import { connect } from 'amqplib';
 import { LockModule, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
@@ -53,6 +54,22 @@ describe('the page about events', () => {
     class App {}
     return { App, dataSource, balances };
   }
+
+  it('lets the events of one customer take turns', async () => {
+    const imports = [LockModule.forRoot(), ...metadataOf(PAGE, load).imports];
+    const app = await NestFactory.createApplicationContext(
+      { module: class {}, imports },
+      { abortOnError: false },
+    );
+    const log = jest.spyOn(Logger, 'log');
+    const lease = await app.get(LockService).acquire('total:7');
+    const first = app.get(EventEmitter2).emitAsync('order.paid', { customer: 7 });
+    await app.get(EventEmitter2).emitAsync('order.paid', { customer: 8 });
+    await lease.release();
+    await first;
+    await app.close();
+    expect(log.mock.calls).toEqual([['Your work for 8'], ['Your work for 7']]);
+  });
 
   it('keeps the balance after a lost lock, and with an amount as text', async () => {
     const [redis, postgres] = [await startRedis(), await sharedPostgres()];

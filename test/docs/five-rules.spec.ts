@@ -15,9 +15,9 @@ import { loaderOf } from './page';
 import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
 const PAGE = 'docs/five-rules.md';
-const load = loaderOf([PAGE, WALK_THROUGH]);
+const load = loaderOf([PAGE, 'docs/reference/nested-calls.md', WALK_THROUGH]);
 
-it('sends a lazy query only as rule 3 shows, and logs its error', async () => {
+it('sends a lazy query only as the edge cases show, and logs its error', async () => {
   const { inBackground } = load('./in-background') as {
     inBackground: (query: unknown, log: (error: unknown) => void) => void;
   };
@@ -58,7 +58,7 @@ it('pays a bill once under parallel calls, as rule 5 shows', async () => {
   }
 });
 
-describe("an injected client inside the method's own transaction, as rule 5 says,", () => {
+describe("an injected client inside the method's own transaction, as the edge cases say,", () => {
   const bench = new LockBench();
   beforeAll(() => bench.open(anyPostgres));
   beforeEach(() => createStock(bench));

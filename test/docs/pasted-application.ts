@@ -1,10 +1,12 @@
-import { cpSync, mkdirSync, symlinkSync, writeFileSync } from 'node:fs';
+import { cpSync, mkdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { runTool } from '../../demo/databases/run-tool';
 import { throwawayFolder } from '../../demo/databases/unprivileged-user';
 import { compileProject } from '../support/compiler';
+import { startCollector } from '../support/observe-collector';
 import type { ServerCommand } from '../support/servers/server-process';
 import { ThrowawayServer } from '../support/servers/throwaway-server';
+import { addTo, additionsIn } from './additions';
 import { blocksOf, ROOT } from './page';
 import { type Section, sectionsOf } from './readme-parts';
 
@@ -12,7 +14,10 @@ export const PAGE = 'docs/walk-through.md';
 const MODULES = join(ROOT, 'node_modules');
 const LIBRARY = join(ROOT, 'libs/lock');
 
-/** A new Nest application with the packed library, into which pages are pasted. It begins with the walk-through's first files. */
+/**
+ * A new Nest application with every default and the packed library, into which pages are pasted. It begins with the walk-through's
+ * first files.
+ */
 export class PastedApplication extends ThrowawayServer {
   readonly project = join(this.folder, 'shop');
 
@@ -21,6 +26,9 @@ export class PastedApplication extends ThrowawayServer {
 
   /** The sections with files that are not pasted yet. */
   readonly sections = sectionsOf(PAGE).filter(({ code }) => code.some((block) => block.startsWith('ts')));
+
+  /** Takes the starter's telemetry. */
+  collector?: Awaited<ReturnType<typeof startCollector>>;
 
   constructor(
     private readonly redisUrl: string,
@@ -35,15 +43,29 @@ export class PastedApplication extends ThrowawayServer {
     this.paste(section);
   }
 
+  /** Writes the files of a section, and makes its additions to `AppModule`. */
   paste(section: Section | undefined): void {
-    for (const block of section?.code.filter((code) => !code.startsWith('sh')) ?? []) {
+    const blocks = section?.code.filter((code) => !code.startsWith('sh')) ?? [];
+    for (const block of blocks) {
       const [, code = '', file = ''] = /^\w+\n((?:\/\/|#) (\S+)\n[^]*)/.exec(block) ?? [];
       const own = code
         .replace('redis://localhost:6379', this.redisUrl)
-        .replace(/postgres:\/\/\S+/, this.databaseUrl)
-        .replace(/listen\(.*/, "listen(Number(process.env.PORT), '127.0.0.1'); console.log('Listening');");
-      this.write(file === '.env' ? '../.env' : file, own);
+        .replace(/postgres:\/\/\S+/, this.databaseUrl);
+      this.write(file === '.env' ? '../.env' : file, file === 'main.ts' ? onLoopback(own) : own);
     }
+    const files = blocks.map((block) => block.replace(/^\w+\n/, ''));
+    this.write('app.module.ts', addTo(this.read('app.module.ts'), additionsIn(section?.source ?? ''), files));
+  }
+
+  /** Leaves only the files that Nest's CLI has generated. */
+  reset(): void {
+    rmSync(join(this.project, 'src'), { recursive: true });
+    cpSync(this.starter, join(this.project, 'src'), { recursive: true });
+  }
+
+  override async stop(): Promise<void> {
+    await super.stop();
+    this.collector?.close();
   }
 
   async restart(): Promise<void> {
@@ -53,6 +75,7 @@ export class PastedApplication extends ThrowawayServer {
   }
 
   protected override async prepare(): Promise<void> {
+    this.collector = await startCollector();
     // Found from the project's folder, as if they were installed there.
     symlinkSync(MODULES, join(this.folder, 'node_modules'));
     const [tarball] = await Promise.all([packLibrary(this.folder), this.createProject()]);
@@ -67,7 +90,13 @@ export class PastedApplication extends ThrowawayServer {
       file: process.execPath,
       args: ['dist/main.js'],
       cwd: this.project,
-      env: { PORT: String(port), REDIS_URL: undefined, DATABASE_URL: undefined, NODE_OPTIONS: '' },
+      env: {
+        PORT: String(port),
+        OBSERVE_ENDPOINT: this.collector?.endpoint,
+        REDIS_URL: undefined,
+        DATABASE_URL: undefined,
+        NODE_OPTIONS: '',
+      },
       ready: /Listening/,
     };
   }
@@ -79,13 +108,27 @@ export class PastedApplication extends ThrowawayServer {
       [...command.split(' '), '--skip-install', '--skip-git'],
       this.folder,
     );
+    this.write('main.ts', onLoopback(this.read('main.ts')));
     cpSync(join(this.project, 'src'), this.starter, { recursive: true });
+    const [, hooks] = /call `(.+?)` before `app.listen/.exec(this.sections[0].source) ?? [];
+    this.write('main.ts', this.read('main.ts').replace('await app.listen', `${hooks};\n$&`));
     this.pasteNext('Lock a route');
+  }
+
+  read(file: string): string {
+    return readFileSync(join(this.project, 'src', file), 'utf8');
   }
 
   write(file: string, code: string): void {
     writeFileSync(join(this.project, 'src', file), code);
   }
+}
+
+function onLoopback(main: string): string {
+  return main.replace(
+    /listen\(.*/,
+    "listen(Number(process.env.PORT), '127.0.0.1'); console.log('Listening');",
+  );
 }
 
 /** @returns the path of the tarball */

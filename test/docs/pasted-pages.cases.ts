@@ -12,12 +12,13 @@ import { startPostgres, type PostgresServer } from '../support/servers/postgres-
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import type { ServerCommand } from '../support/servers/server-process';
 import { ThrowawayServer } from '../support/servers/throwaway-server';
-import { additionsOf, fileOf, tablesOf } from './additions';
+import { additionsOf, addTo, tablesOf } from './additions';
 import { pagesIn } from './links';
 import { ROOT, snippetsOf, type Snippet } from './page';
 import { PAGE as WALK_THROUGH, PastedApplication } from './pasted-application';
 
 const GUIDES = [
+  ...['lock-a-method', 'after-the-commit'],
   ...['five-rules', 'fenced-transactions', 'jobs', 'leaders', 'events', 'http', 'limits', 'batches'],
   ...['testing', 'observability', 'dashboard', 'interceptor', 'troubleshooting'],
 ].map((name) => `docs/${name}.md`);
@@ -29,8 +30,8 @@ const STAGES = ['starter', 'lock-a-route', 'add-a-typeorm-transaction'];
 /** How a page names what it is added to. */
 const BASE = /\[(?:an application with [^\]]+|the walk-through's application)\]\(([^)#]+)#?([^)]*)\)/g;
 
-/** Its page says that it needs a provider of the reader. */
-const LEFT_TO_THE_READER = ['TenantInvoices'];
+/** Their pages say that they need a provider, or the authentication, of the reader. */
+const LEFT_TO_THE_READER = ['TenantInvoices', 'FirstLogin'];
 
 /** Packages that another one loads by itself. */
 const LOADED_BY: Readonly<Record<string, string>> = {
@@ -59,19 +60,8 @@ function filesOf(page: string): readonly Snippet[] {
 }
 
 function withAdditions(module: string, pages: readonly string[]): string {
-  const [imports, controllers, providers] = (['imports', 'controllers', 'providers'] as const).map((list) =>
-    pages.flatMap((page) => additionsOf(page)[list]),
-  );
-  const lines = [...imports, ...controllers, ...providers].map(
-    (name) => `import { ${name} } from './${fileOf(name, pages)}.js';\n`,
-  );
-  const LISTS = /imports: \[([^]*?),?\s*\],\s+controllers: \[(.*)\],\s+providers: \[(.*)\]/;
-  const [lists = '', ...before] = LISTS.exec(module) ?? [];
-  const after = Object.entries({ imports, controllers, providers }).map(
-    ([list, added], place) => `${list}: [${[before[place], ...added].filter(Boolean).join()}]`,
-  );
-  expect(lists).not.toBe('');
-  return lines.join('') + module.replace(lists, after.join());
+  const files = pages.flatMap(filesOf).map(({ code }) => code);
+  return pages.reduce((code, page) => addTo(code, additionsOf(page), files), module);
 }
 
 class StartedPage extends ThrowawayServer {
@@ -107,10 +97,8 @@ export function describePastedPages(): void {
       await app.kill();
       const source = join(app.project, 'src');
       const stages = [app.starter, join(app.folder, 'with-locks'), source];
-      cpSync(join(source, 'main.ts'), join(app.starter, 'main.ts'));
       cpSync(source, stages[1], { recursive: true });
       app.pasteNext('Write unit tests');
-      app.pasteNext('Run a job on one server');
       app.pasteNext('Add a TypeORM transaction');
 
       for (const page of PAGES) {
@@ -160,7 +148,7 @@ export function describePastedPages(): void {
 
       it('imports only packages that the reader has installed', () => {
         const manifest = readFileSync(join(app.project, 'package.json'), 'utf8');
-        const ends = ['## Install', '## Write unit tests', '## Leave Redis out'];
+        const ends = ['## Install', '## Write unit tests', '## Run a job on one server'];
         const text = read(WALK_THROUGH).split(ends[stage])[0] + pages.map(read).join('');
         const commands = (text.match(/npm i [^`\n]+/g) ?? []).join(' ').split(' ');
         const imported = code.match(/(?<=from ')(@[\w-]+\/)?\w[\w:-]*/g) ?? [];
@@ -186,7 +174,10 @@ export function describePastedPages(): void {
             .match(/environment variables? [^.]+/g)
             ?.join() ?? '';
         const env = Object.fromEntries(Object.entries(values).filter(([name]) => named.includes(name)));
-        const started = new StartedPage(join(app.project, 'dist/pages', page, 'src/main.js'), env);
+        const started = new StartedPage(join(app.project, 'dist/pages', page, 'src/main.js'), {
+          ...env,
+          OBSERVE_ENDPOINT: String(app.collector?.endpoint),
+        });
         // Only the walk-through's last stage reads this file.
         writeFileSync(join(started.folder, '.env'), `DATABASE_URL=${database}\nREDIS_URL=${redis.url}\n`);
         await started.start();

@@ -34,11 +34,11 @@ it.each(Object.entries(RELEASED))('docs/%s.md has what released messages promise
   expect(promised.filter((text) => !read(`docs/${page}.md`).includes(text))).toEqual([]);
 });
 
-it('has every page that a message, a comment or the changelog names', () => {
+it('has every page that a message, a comment or the release notes name', () => {
   const sources = readdirSync(join(ROOT, 'libs/lock/src'), { recursive: true, encoding: 'utf8' })
     .filter((file) => /\.(ts|lua)$/.test(file))
     .map((file) => `libs/lock/src/${file}`);
-  const named = [...sources, 'libs/lock/CHANGELOG.md'].flatMap(
+  const named = [...sources, 'libs/lock/CHANGELOG.md', 'libs/lock/UPGRADING.md'].flatMap(
     (file) => read(file).match(/\bdocs\/[\w/-]+\.md/g) ?? [],
   );
   expect(named.length).toBeGreaterThan(30);

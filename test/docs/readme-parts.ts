@@ -7,6 +7,8 @@ import { ROOT } from './page';
 export interface Section {
   readonly level: number;
   readonly heading: string;
+  /** The Markdown of its paragraphs. */
+  readonly source: string;
   /** Fenced and indented blocks, with their language. */
   readonly code: readonly string[];
   readonly tables: readonly Table[];
@@ -45,6 +47,7 @@ function sectionOf(tokens: readonly Token[]): Section {
   return {
     level: Number(opening?.tag.slice(1)),
     heading: heading?.content ?? '',
+    source: tokens.flatMap(({ type, content }) => (type === 'inline' ? content : [])).join('\n'),
     code: tokens
       .filter(({ type }) => type === 'fence' || type === 'code_block')
       .map(({ info, content }) => `${info}\n${content}`),

@@ -4,9 +4,12 @@ import { problemsOf } from './compile-snippets';
 import { pagesIn } from './links';
 import { ROOT, snippetsOf, type Snippet } from './page';
 
-/** These three pages are projects of their own, which their own tests compile. */
+/** These pages are projects of their own, or replace a project's files, so their own tests compile them. */
 const DOCUMENTS = pagesIn(ROOT, 'docs').filter(
-  (page) => !['production', 'tutorial', 'walk-through'].map(pageOf).includes(page),
+  (page) =>
+    !['production', 'tutorial', 'walk-through', 'configuration', 'choosing-a-strategy']
+      .map(pageOf)
+      .includes(page),
 );
 
 /** These sections show how to use the library. The others say how it works, and how well. */

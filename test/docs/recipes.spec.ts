@@ -94,6 +94,15 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
     expect(await db.query('SELECT balance FROM wallet WHERE id = 3')).toEqual([{ balance: 150 }]);
   });
 
+  it('keep a wallet below its limit, when payments come together', async () => {
+    await db.query('INSERT INTO wallet VALUES (4, 499700)');
+    const ends = await onBoth(8, (app, index) =>
+      app.get(Payments).receive(`late ${index}`, 4, 100).catch(String),
+    );
+    expect(ends.filter((end) => end === undefined)).toHaveLength(3);
+    expect(await db.query('SELECT balance FROM wallet WHERE id = 4')).toEqual([{ balance: 500_000 }]);
+  });
+
   it('refuse a second import of one tenant, while the first runs', async () => {
     const post = async (app: INestApplication, tenant: string) =>
       (await fetch(`${await app.getUrl()}/tenants/${tenant}/import`, { method: 'POST' })).status;
@@ -159,8 +168,9 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
     const locked = <T>(work: () => Promise<T>) =>
       apps[0].get(LockService).run('prices', work, { transaction: true });
     const prices = () => locked(() => db.query<unknown[]>('SELECT * FROM price ORDER BY cents'));
-    const put = async (body: string, options = { headers }) =>
-      (await fetch(`${await apps[0].getUrl()}/prices`, { method: 'PUT', body, ...options })).status;
+    const upload = async (body: string | Buffer, options = { headers }) =>
+      fetch(`${await apps[0].getUrl()}/prices`, { method: 'PUT', body, ...options });
+    const put = async (...args: Parameters<typeof upload>) => (await upload(...args)).status;
     const LONG = `fig,2${' '.repeat(500_000)}\r\npear,3`;
 
     beforeEach(() => db.query("DELETE FROM price; INSERT INTO price VALUES ('fig', 1)"));
@@ -179,23 +189,47 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
       expect(await prices()).toEqual(OLD);
     });
 
-    it.each(['', '\r\n', 'pear;1,20', '"pear",3'])('keep the old rows after the body %j', async (body) => {
+    it.each(['', '\r\n', ',\n'])('keep the old rows after the empty body %j', async (body) => {
       expect(await put(body)).toBe(400);
       expect(await prices()).toEqual(OLD);
     });
 
-    it('ignore a byte order mark', async () => {
-      await put('\uFEFFpear,3\r\n');
-      expect(await prices()).toEqual([{ sku: 'pear', cents: 3 }]);
+    it.each([
+      ...['pear;1,20', 'pear,1.20', 'pear,-1', 'pear,', ',3', 'pear,3,4', 'pear,99999999999', 'sku,cents'],
+      ...['pe\0ar,3', 'pear,3\0', '\0', 'p\xe9ar,3', 'plum ,5', '"pear,3', '"pe\nar",3', '"pear" x,3'],
+    ])('name the line %j, and keep the old rows', async (line) => {
+      const answer = await upload(Buffer.from(`plum,4\n\n${line}\nkiwi,9\n`, 'latin1'));
+      expect([answer.status, await answer.text()]).toEqual([400, expect.stringContaining('Line 3 ')]);
+      expect(await prices()).toEqual(OLD);
+    });
+
+    it.each([
+      ...[
+        '"red, ripe",3\nscreen 27",4',
+        '\uFEFF"red, ripe",3\r\n"screen 27""","4"\r\n',
+        '"red, ripe";3\rscreen 27";4',
+      ],
+      ...[
+        '"red, ripe"\t3\nscreen 27"\t4',
+        ' "red, ripe" , 3\r\n\nscreen 27" , 4 \n,\n',
+        '"red, ripe ",3,\nscreen 27",4,',
+      ],
+      ...['red, ripe;3\r\nscreen 27";4\r\n', '\uFEFFred, ripe\t3\nscreen 27"\t4'],
+    ])('read %j as a clean file', async (body) => {
+      expect(await put(body)).toBe(200);
+      expect(await prices()).toEqual([
+        { sku: 'red, ripe', cents: 3 },
+        { sku: 'screen 27"', cents: 4 },
+      ]);
     });
 
     it('keep the old rows when the client hangs up', async () => {
       const begun = gate();
       jest.spyOn(apps[0].get(Prices), 'insert').mockImplementationOnce(() => Promise.resolve(begun.open()));
-      const upload = send(`${await apps[0].getUrl()}/prices`, { method: 'PUT', headers });
-      upload.on('error', () => undefined).write('pear,3\nplum,4\n');
+      const request = send(`${await apps[0].getUrl()}/prices`, { method: 'PUT', headers });
+      request.on('error', () => undefined).write('pear,3\nplum,4\n');
       await begun.passed;
-      upload.destroy();
+      request.destroy();
       expect(await prices()).toEqual(OLD);
     });
 
@@ -203,7 +237,7 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
       const [stream, begun] = [new PassThrough(), gate()];
       const call = locked(async () => {
         setImmediate(() => begun.open());
-        await eachChunk(stream, (chunk) => apps[0].get(Prices).insert(String(chunk)));
+        await eachChunk(stream, (chunk) => apps[0].get(Prices).insert(String(chunk).split(','), 1));
         throw new Error(`${(await db.query<unknown[]>('SELECT FROM price')).length} rows`);
       });
       await begun.passed;

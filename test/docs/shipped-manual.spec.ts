@@ -1,12 +1,12 @@
 import { execFileSync } from 'node:child_process';
 import { cpSync, mkdirSync, mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
-import { join, relative } from 'node:path';
+import { basename, join, relative } from 'node:path';
 import { deadLinksOf, linksOf, manualIn, targetOf, tokensOf } from './links';
 import { ROOT } from './page';
 
 const PAGES = manualIn(ROOT);
-const CHANGELOG = 'libs/lock/CHANGELOG.md';
+const RELEASE_NOTES = ['libs/lock/CHANGELOG.md', 'libs/lock/UPGRADING.md'];
 
 let cache: string;
 beforeAll(() => (cache = mkdtempSync(join(tmpdir(), 'shipped-manual-'))));
@@ -17,7 +17,7 @@ describe.each(['the tarball', 'a git install'])('the manual in %s', (kind) => {
 
   beforeAll(() => {
     const root = mkdtempSync(join(cache, 'clone-'));
-    for (const file of [...PAGES, CHANGELOG]) cpSync(join(ROOT, file), join(root, file));
+    for (const file of [...PAGES, ...RELEASE_NOTES]) cpSync(join(ROOT, file), join(root, file));
     folder = kind === 'the tarball' ? join(root, 'libs/lock') : root;
     // npm runs `prepare` twice.
     for (let run = 0; run < 2; run += 1) call('shipManual', root, folder);
@@ -25,6 +25,14 @@ describe.each(['the tarball', 'a git install'])('the manual in %s', (kind) => {
 
   it('has no dead link', () => {
     expect(PAGES.flatMap((page) => deadLinksOf(join(folder, page)))).toEqual([]);
+  });
+
+  it('leads to the steps of an upgrade, which link only to shipped files', () => {
+    const page = join(folder, 'docs/upgrading.md');
+    const { file } = targetOf(page, linksOf(page)[0]);
+    expect(basename(file)).toBe('UPGRADING.md');
+    const notes = RELEASE_NOTES.flatMap((each) => linksOf(join(ROOT, each)));
+    expect(notes.filter((link) => !/^(#|UPGRADING\.md)/.test(link))).toEqual([]);
   });
 
   it('keeps all text and code', () => {

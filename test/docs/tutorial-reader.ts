@@ -28,13 +28,10 @@ class Shop extends ThrowawayServer {
   }
 }
 
-/**
- * Does what the blocks of the tutorial say. It needs no network: packages come from this project, and Jest stands in for the
- * starter's Vitest.
- */
+/** Does what the blocks of the tutorial say. It needs no network, because packages come from this project. */
 export class TutorialReader {
   /** By their ports in the tutorial. */
-  readonly shops = new Map<string, Shop>();
+  private readonly shops = new Map<string, Shop>();
   private readonly folder = throwawayFolder('tutorial');
   private readonly undertaker = new Undertaker(this.folder);
   private cwd = this.folder;
@@ -65,7 +62,6 @@ export class TutorialReader {
       return this.tool('@nestjs/cli/bin/nest.js', ...words.slice(2), '--skip-install', '--skip-git');
     if (line.startsWith('node buyers.mjs '))
       return this.node(...words.slice(1).map((word) => String(this.shops.get(word)?.port ?? word)));
-    if (line === 'npm test') return this.test();
     if (line.startsWith('cd ')) this.cwd = join(this.cwd, words[1]);
     else if (line.startsWith('npm i git+file:')) await this.install(words.slice(3));
     else if (line === 'npm start') await this.restart();
@@ -108,24 +104,6 @@ export class TutorialReader {
   private async stopShops(): Promise<void> {
     await Promise.all([...this.shops.values()].map((shop) => shop.stop()));
     this.shops.clear();
-  }
-
-  private test(): Promise<string> {
-    const { transform } = jest.requireActual<{ transform: object }>(join(ROOT, 'jest.config.js'));
-    const config = {
-      rootDir: join(this.cwd, 'src'),
-      transform,
-      transformIgnorePatterns: ['/node_modules/(?!@nestjs/)'],
-      moduleNameMapper: { '^(\\.{1,2}/.*)\\.js$': '$1' },
-    };
-    // Jest gives its tests a copy of the environment, which `loadEnvFile` doesn't reach.
-    return this.node(
-      '--env-file=.env',
-      join(MODULES, 'jest/bin/jest.js'),
-      '-i',
-      '--config',
-      JSON.stringify(config),
-    );
   }
 
   private fileOf(block: string): string {

@@ -1,6 +1,8 @@
 // The pages are in one file, because each application packs the library in the same folder.
 import { mkdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
+import { createLocks } from 'nestjs-distributed-lock';
+import { redisLock } from 'nestjs-distributed-lock/redis';
 import { Client } from 'pg';
 import { runTool } from '../../demo/databases/run-tool';
 import { compileProject } from '../support/compiler';
@@ -13,6 +15,12 @@ import { describePastedPages } from './pasted-pages.cases';
 import { sectionsOf } from './readme-parts';
 
 jest.setTimeout(600_000);
+
+const CONFIGURATION = 'docs/configuration.md';
+const STRATEGIES = 'docs/choosing-a-strategy.md';
+
+const sectionOf = (page: string, heading: string) =>
+  sectionsOf(page).find((each) => each.heading === heading);
 
 it('has the install line of the README, and a tarball of the current version', () => {
   const [fromGit] = blocksOf('README.md', 'sh');
@@ -42,6 +50,8 @@ describe('the walk-through, pasted into one application,', () => {
   });
 
   const post = (path: string) => fetch(`http://127.0.0.1:${app.port}/${path}`, { method: 'POST' });
+
+  const paste = (page: string, heading: string) => app.paste(sectionOf(page, heading));
 
   async function expectShopAndJob(store: string): Promise<void> {
     expect(await (await post('shop/42')).text()).toBe('Sold 42');
@@ -80,34 +90,59 @@ describe('the walk-through, pasted into one application,', () => {
     expect(output).toContain('1 passed');
   });
 
-  it('runs and records its job', async () => {
-    app.pasteNext('Run a job on one server');
-    const module = readFileSync(join(app.project, 'src/app.module.ts'), 'utf8').replace(
-      '})],',
-      '}), JobsModule],',
-    );
-    app.write('app.module.ts', `import { JobsModule } from './jobs.module.js';\n${module}`);
-    await app.restart();
-    await expectShopAndJob(redis.url);
-  });
-
-  it('sells in a transaction, and keeps its route and job', async () => {
+  it('sells in a transaction, and keeps ObserveModule', async () => {
     app.pasteNext('Add a TypeORM transaction');
     await app.restart();
-    await expectShopAndJob(redis.url);
     await expectLastItemSoldOnce(1);
+    expect(app.read('app.module.ts') + app.read('main.ts')).toMatch(/ObserveModule.forRoot[^]*instrument:/);
   });
 
-  it('does all that without Redis or its client', async () => {
-    app.pasteNext('Leave Redis out');
+  it('runs and records its job', async () => {
+    app.pasteNext('Run a job on one server');
+    await app.restart();
+    await expectShopAndJob(redis.url);
+    expect(app.sections).toEqual([]);
+  });
+
+  it('takes the prefix, default and status of the configuration, with .env', async () => {
+    paste(CONFIGURATION, 'URLs in a `.env` file');
+    app.write('../.env', `${app.read('../.env')}LOCK_WAIT_TIME=100ms\n`);
+    await app.restart();
+    await using locks = await createLocks({ strategy: redisLock({ url: redis.url, prefix: 'shop:' }) });
+    const answer = await locks.run('stock:42', () => post('shop/42'), { waitTime: '1m' });
+    expect([answer.status, await answer.json()]).toMatchObject([409, { code: 'LOCK_BUSY' }]);
+  });
+
+  it('locks with an existing ioredis client', async () => {
+    paste(CONFIGURATION, 'Use an existing ioredis client');
+    const module = app.read('app.module.ts');
+    const client = `{ provide: 'REDIS_CLIENT', useFactory: () => new Redis('${redis.url}', { lazyConnect: true }) }`;
+    app.write(
+      'app.module.ts',
+      `import { Redis } from 'ioredis';\n${module.replace('providers: [', `$&${client}, `)}`,
+    );
+    await app.restart();
+    await expectShopAndJob(redis.url);
+    await expectLastItemSoldOnce(2);
+    app.write('app.module.ts', module);
+  });
+
+  it('does all that with sqlLock(), without Redis or its client', async () => {
+    paste(STRATEGIES, 'Choose a strategy');
     mkdirSync(join(app.project, 'node_modules/ioredis'));
     app.write('../node_modules/ioredis/index.js', "throw new Error('ioredis is not installed.');");
     await redis.stop();
     await app.restart();
     await expectShopAndJob(postgres.url);
-    await expectLastItemSoldOnce(2);
+    await expectLastItemSoldOnce(3);
+  });
+
+  it('does all that with two strategies', async () => {
+    paste(STRATEGIES, 'Several strategies side by side');
+    await app.restart();
+    await expectShopAndJob(postgres.url);
+    await expectLastItemSoldOnce(4);
     expect(app.output).toContain('transactions: in every call of typeormLock()');
-    expect(app.sections).toEqual([]);
   });
 });
 
@@ -117,7 +152,6 @@ describe('a new application', () => {
   const PRODUCTION = 'docs/production.md';
   const SALES = `import { setTimeout as pause } from 'node:timers/promises';
     import { Controller, Module, Post } from '@nestjs/common';
-    import { Redis } from 'ioredis';
     import { DistributedLock } from 'nestjs-distributed-lock';
     import { DataSource } from 'typeorm';
 
@@ -142,17 +176,13 @@ describe('a new application', () => {
       }
     }
 
-    const useFactory = () => new Redis(String(process.env['REDIS_URL']), { lazyConnect: true });
-
-    @Module({ controllers: [Sales], providers: [{ provide: 'REDIS_CLIENT', useFactory }] })
+    @Module({ controllers: [Sales] })
     export class SalesModule {}`;
   let app: PastedApplication;
   let redis: SharedServer;
   let postgres: SharedServer;
 
-  const paste = (heading: string) =>
-    app.paste(sectionsOf(PRODUCTION).find((each) => each.heading === heading));
-  const read = (file: string) => readFileSync(join(app.project, 'src', file), 'utf8');
+  const paste = (heading: string) => app.paste(sectionOf(PRODUCTION, heading));
   const post = async (path: string) =>
     (await fetch(`http://127.0.0.1:${app.port}/${path}`, { method: 'POST' })).text();
   const untilHealth = (status: number) =>
@@ -172,13 +202,12 @@ describe('a new application', () => {
   });
 
   it("runs the README's code", async () => {
-    app.paste(sectionsOf('README.md').find(({ heading }) => heading === 'Example'));
-    const buying = "await app.init(); console.log(await app.get(ShopService).buy('42')); await app.listen";
+    app.reset();
+    app.paste(sectionsOf('README.md')[0]);
+    const buying = "await app.init(); console.log(await app.get(ShopService).buy('42')); $&";
     app.write(
       'main.ts',
-      read('main.ts')
-        .replace('{ AppModule }', '{ AppModule, ShopService }')
-        .replace('await app.listen', buying),
+      `import { ShopService } from './shop.js';\n${app.read('main.ts').replace('await app.listen', buying)}`,
     );
     await app.restart();
     expect(app.output).toContain('Sold 42');
@@ -189,7 +218,7 @@ describe('a new application', () => {
       paste('The application');
       app.write('../.env', `REDIS_URL=${redis.url}\nDATABASE_URL=${postgres.url}\n`);
       app.write('sales.ts', SALES);
-      const module = read('app.module.ts').replace(/\/\/ Add your modules.*/, 'SalesModule,');
+      const module = app.read('app.module.ts').replace(/\/\/ Add your modules.*/, 'SalesModule,');
       app.write('app.module.ts', `import { SalesModule } from './sales.js';\n${module}`);
       await expect(app.restart()).rejects.toThrow('InstallDistributedLock1798156800000');
     });
@@ -216,13 +245,8 @@ describe('a new application', () => {
       expect(await post('last')).toBe('4');
     });
 
-    it('locks with an existing ioredis client', async () => {
-      paste('Use an existing ioredis client');
-      await app.restart();
-      expect(await post('sales')).toBe('5');
-    });
-
     it('is unhealthy while Redis is down, and names its address', async () => {
+      await app.restart();
       await redis.stop();
       await untilHealth(503);
       expect(await (await fetch(`http://127.0.0.1:${app.port}/health`)).text()).toContain(

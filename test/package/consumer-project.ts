@@ -38,7 +38,7 @@ it('plays', () => play(), 60_000);
 `;
 
 /** The files of the walk-through's first example. */
-const EXAMPLE_FILES = ['shop.controller.ts', 'app.module.ts'];
+const EXAMPLE_FILES = ['shop.controller.ts', 'locks.ts'];
 
 /** The addresses of the servers, and what only this scene uses on them. */
 export type SceneEnvironment = Readonly<
@@ -201,9 +201,7 @@ export class ConsumerProject {
     writeFileSync(join(folder, 'play.jest.ts'), JEST);
     for (const { file = '', code } of snippetsOf('docs/walk-through.md').slice(0, EXAMPLE_FILES.length)) {
       if (!this.exampleFiles.includes(file)) continue;
-      // This project lacks the controller and the service of Nest's starter.
-      const own = code.replace(/^.*(app\.controller|AppService).*\n|AppController, /gm, '');
-      writeFileSync(join(folder, file), own.replace("'redis://localhost:6379'", 'process.env.REDIS_URL'));
+      writeFileSync(join(folder, file), code.replace("'redis://localhost:6379'", 'process.env.REDIS_URL'));
     }
   }
 

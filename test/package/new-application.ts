@@ -3,6 +3,7 @@ import assert from 'node:assert/strict';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { Client } from 'pg';
+import { addTo } from '../docs/additions.js';
 import { snippetsOf } from '../docs/page.js';
 import { eventually } from '../support/eventually.js';
 import { startCollector } from '../support/observe-collector.js';
@@ -35,22 +36,21 @@ async function build(folder: string, tarball: string): Promise<string> {
 
 function addSale(src: string): void {
   const snippets = snippetsOf('docs/walk-through.md');
-  for (const name of ['stock.entity.ts', 'stock.controller.ts', 'locks.ts'])
-    writeFileSync(join(src, name), snippets.find(({ file }) => file === name)?.code ?? '');
+  const files = ['stock.entity.ts', 'stock.controller.ts', 'stock.module.ts', 'locks.ts'].map((name) => {
+    const code = snippets.findLast(({ file }) => file === name)?.code ?? '';
+    writeFileSync(join(src, name), code);
+    return code;
+  });
+  const [module, imports] = [join(src, 'app.module.ts'), ['locks', 'StockModule']];
+  writeFileSync(
+    module,
+    addTo(readFileSync(module, 'utf8'), { imports, controllers: [], providers: [] }, files),
+  );
   const replace = (file: string, old: string, by: string): void => {
     const code = readFileSync(join(src, file), 'utf8');
     assert.ok(code.includes(old), `${file} lacks ${old}`);
     writeFileSync(join(src, file), code.replace(old, by));
   };
-  const module = snippets.findLast(({ file }) => file === 'app.module.ts')?.code ?? '';
-  const imports = module.match(/^import \{ (ConfigModule|TypeOrmModule|locks|Stock\w*) .*\n/gm) ?? [];
-  replace('app.module.ts', 'import ', `${imports.join('')}$&`);
-  replace(
-    'app.module.ts',
-    'ObserveModule.forRoot',
-    `${/ConfigModule\.forRoot.* locks,/s.exec(module)?.[0]}\n$&`,
-  );
-  replace('app.module.ts', 'controllers: [', '$&StockController, ');
   replace('main.ts', 'process.env.PORT ?? 3000', "$&, '127.0.0.1'");
   replace(
     'stock.controller.ts',

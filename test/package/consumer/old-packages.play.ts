@@ -11,7 +11,8 @@ import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { LockHealthIndicator } from 'nestjs-distributed-lock/terminus';
 import { InstallDistributedLock1798156800000, typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { AppModule } from './app.module.js';
+import { locks } from './locks.js';
+import { ShopController } from './shop.controller.js';
 
 const QUIET = { logger: false, abortOnError: false } as const;
 
@@ -67,7 +68,7 @@ export async function play(): Promise<void> {
 
 async function sellAnItem(): Promise<void> {
   const application = await NestFactory.create(
-    { module: class {}, imports: [AppModule, HealthModule] },
+    { module: class {}, imports: [locks, HealthModule], controllers: [ShopController] },
     QUIET,
   );
   try {
