@@ -80,6 +80,7 @@ describeOnDatabases('a wait for a lock', (bench, isPostgres) => {
       /all 4 connections of the pool.*Take the lock before the transaction, or enlarge the pool/,
     );
     expect(first).not.toContain('raise waitTime');
+    expect(first).toContain('may be a deadlock');
   });
 
   it('names the pool of Knex, too', async () => {

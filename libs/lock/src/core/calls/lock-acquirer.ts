@@ -4,12 +4,7 @@ import {
   type LockDefaults,
   type ResolvedLockOptions,
 } from '../../contracts/lock-call-options.js';
-import {
-  LockBusyError,
-  LockConfigurationError,
-  LockError,
-  replaceAdvice,
-} from '../../contracts/lock-error.js';
+import { LockBusyError, LockConfigurationError, LockError } from '../../contracts/lock-error.js';
 import { eventOf, type LockEvents, type LockInstrumentation } from '../../contracts/lock-events.js';
 import { resourceOf, withLowerCaseUuids } from '../../contracts/lock-key.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
@@ -33,7 +28,7 @@ import { RunningCalls } from './running-calls.js';
 import { ShutDown } from './shut-down.js';
 import { SlowWaits } from './slow-waits.js';
 import { Throttle } from './throttle.js';
-import { adviceOnManual, adviceOnPool, transactionsAround } from './wait-advice.js';
+import { transactionsAround } from './wait-advice.js';
 
 const SKIP_WARNING_INTERVAL_MS = 60_000;
 
@@ -218,11 +213,6 @@ export class LockAcquirer {
       report.taken(hold);
       return hold;
     } catch (error) {
-      if (error instanceof LockBusyError && facts.request.waitTime > 0)
-        replaceAdvice(
-          error,
-          adviceOnPool(locked.outer, report.running.startedAt) ?? adviceOnManual(facts.strategy, key.key),
-        );
       report.refused(withTypedKey(error, key), locked.options.whenUnavailable === 'run');
       throw error;
     }

@@ -3,7 +3,7 @@ import type { LockEvent, LockEvents } from '../../contracts/lock-events.js';
 import type { Hold, HoldListener } from '../tree/hold.js';
 import type { CallKey } from './call-keys.js';
 import type { RunningCall, RunningCalls } from './running-calls.js';
-import { adviceOnLease } from './wait-advice.js';
+import { adviceOnBusy } from './wait-advice.js';
 
 /** Tells what happens to one lock of one call: by events, and in the list of running calls. */
 export class LockReport implements HoldListener {
@@ -43,8 +43,7 @@ export class LockReport implements HoldListener {
     const { event, events } = this;
     this.calls.refused(this.running, error);
     if (error instanceof LockBusyError) {
-      const advice = adviceOnLease(this.running.facts, this.calls.acquired);
-      replaceAdvice(error, advice && `${advice} Otherwise try again later, or raise waitTime.`);
+      replaceAdvice(error, adviceOnBusy(error, this.running, this.calls.acquired));
       events.emit('busy', { ...event, waited: error.waited });
     }
     if (error instanceof LockUnavailableError)

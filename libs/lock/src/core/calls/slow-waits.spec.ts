@@ -53,6 +53,23 @@ describe('the warning of a slow wait', () => {
     expect(String(warn.mock.calls[0][0]).includes('query')).toBe(transaction);
   });
 
+  it.each([
+    ['batch for a long queue behind a new holder', 20, ['a', 'b'], true, /queue moves.* option batch/],
+    ['no batch for a single waiter behind a new holder', 20, ['a'], true, /calls fail sooner\.$/],
+    ['nothing about the holder of a free lock', undefined, ['a', 'b'], false, /calls fail sooner\.$/],
+    ['no batch behind a holder that may hang', 2_400, ['a', 'b'], true, /sooner\. If the holder hangs/],
+  ])('advises %s', async (_, heldFor, waiters, held, advice) => {
+    waits = new SlowWaits(calls.waiting, calls.holding, { transaction: true });
+    const holders = () => (heldFor ? [{ name: 'server 1', since: new Date(Date.now() - heldFor) }] : []);
+    wait(
+      strategyThat((key) => Promise.resolve({ key, held, holders: holders(), waiters })),
+      5_000,
+    );
+    await jest.advanceTimersByTimeAsync(2_500);
+    expect(warn.mock.calls).toEqual([[expect.stringMatching(advice)]]);
+    expect(String(warn.mock.calls[0][0])).not.toMatch(/batch.*hangs|deadlock/);
+  });
+
   it('names no holder if the call has got the lock before the store answers', async () => {
     const call = wait(
       strategyThat((key) => (calls.taken(call, {} as never), busy.inspect?.(key) as never)),

@@ -1,10 +1,16 @@
 import { Logger } from '@nestjs/common';
 import { LOCK_DEFAULTS, type LockDefaults } from '../../contracts/lock-call-options.js';
 import { LockError } from '../../contracts/lock-error.js';
-import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
+import type { LockInspection, LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
 import type { AcquiredLocks, CallList, RunningCall } from './running-calls.js';
 import { Throttle } from './throttle.js';
-import { adviceOnLease, adviceOnPool, transactionsAround, type PooledStrategy } from './wait-advice.js';
+import {
+  adviceOnLease,
+  adviceOnNesting,
+  adviceOnPool,
+  transactionsAround,
+  type PooledStrategy,
+} from './wait-advice.js';
 
 /** Calls with a shorter `waitTime` are not watched (milliseconds). */
 const MIN_WAIT_TIME = 1_000;
@@ -20,6 +26,9 @@ const LOOK_INTERVAL = 100;
 
 /** Of a longer time between two checks, the rest counts as a blocked event loop (milliseconds). */
 const MAX_LOOK_GAP = 300;
+
+/** A holder that has had the lock for less than this share of the wait is not its cause. */
+const NEW_HOLDER_SHARE = 0.1;
 
 /**
  * Warns when a call has waited half its `waitTime`, with the holder and the length of the queue. And when a holder's transaction has
@@ -84,20 +93,31 @@ export class SlowWaits {
     if (!this.throttle.allows(label)) return;
     const strategy: PooledStrategy = call.strategy;
     const onOwnPool = strategy.adviceOnPool?.();
-    const advice = adviceOnPool(frame, startedAt) ?? onOwnPool ?? this.adviceFor(waiter);
+    const onPool = adviceOnPool(frame, startedAt) ?? onOwnPool;
+    const onNesting = adviceOnNesting(frame);
     const onLease = adviceOnLease(call, this.acquired);
-    const facts = await holderAndQueue(strategy, key).then(
+    let facts: string;
+    try {
+      const state = await strategy.inspect?.(key);
+      const advice = [onNesting, onPool ?? this.adviceFor(waiter, state, waited), onLease];
       // If the call has got the lock meanwhile, the store names that call as the holder.
-      (text) => `${waiter.takenAt === 0 ? text : ''}. ${advice}${onLease === undefined ? '' : ` ${onLease}`}`,
-      (error: unknown) => noAnswer(error, key, template) + (onOwnPool === undefined ? '' : ` ${advice}`),
-    );
+      facts = `${waiter.takenAt === 0 ? holderAndQueue(state) : ''}. ${advice.filter(Boolean).join(' ')}`;
+    } catch (error) {
+      facts = noAnswer(error, key, template) + (onOwnPool === undefined ? '' : ` ${onPool}`);
+    }
     // The template where there is one, because keys can have personal data.
     this.logger.warn(`${label} has waited ${(waited / 1_000).toFixed(1)} s for ${template ?? key}${facts}`);
   }
 
-  /** Mentions queries only if the waiter, or a holder of its key in this process, works in a transaction. */
-  private adviceFor(waiter: RunningCall): string {
+  /** Mentions queries only if the holder may hang, and if the waiter, or a holder of its key in this process, works in a transaction. */
+  private adviceFor(waiter: RunningCall, state: LockInspection | undefined, waited: number): string {
     if (isPatient(waiter)) return EVENT_ADVICE;
+    // A deadlock is the likelier cause, and nested calls are never combined by `batch`.
+    if (adviceOnNesting(waiter.frame) !== undefined || state?.held === false) return USUAL_ADVICE;
+    if (state !== undefined && (heldFor(state) ?? Infinity) < waited * NEW_HOLDER_SHARE) {
+      const mayBatch = state.waiters.length > 1 && waiter.facts.call.batch === undefined;
+      return mayBatch ? BATCH_ADVICE : USUAL_ADVICE;
+    }
     let hasTransaction = this.hasTransaction(waiter);
     this.holding?.forEach((holder) => {
       hasTransaction ||= holder.facts.event.key === waiter.facts.event.key && this.hasTransaction(holder);
@@ -134,6 +154,10 @@ const OWN_ROW =
 const USUAL_ADVICE =
   'If that is usual, make the work shorter, lock less, or lower waitTime so that calls fail sooner.';
 
+const BATCH_ADVICE =
+  'The holder has just got the lock, so the queue moves. If it is often this long, serve many calls in one run with the option batch ' +
+  '(docs/batches.md), or make the work shorter.';
+
 const EVENT_ADVICE =
   'It handles an event, so it waits up to ten minutes. If that is usual, make the work shorter, or fetch fewer events at once.';
 
@@ -150,11 +174,12 @@ function isWorthWatching({ waitTime }: LockRequest): boolean {
   return waitTime >= MIN_WAIT_TIME && waitTime !== Infinity;
 }
 
-async function holderAndQueue(strategy: LockStrategy, key: string): Promise<string> {
-  const state = await strategy.inspect?.(key);
+function holderAndQueue(state: LockInspection | undefined): string {
   if (state === undefined) return '';
   const [oldest, ...others] = state.holders;
-  const holder = oldest === undefined ? '' : `, held by ${oldest.name}${heldFor(oldest.since)}`;
+  const time = heldFor(state);
+  const duration = time === undefined ? '' : ` for ${(time / 1_000).toFixed(1)} s`;
+  const holder = oldest === undefined ? '' : `, held by ${oldest.name}${duration}`;
   const more = others.length === 0 ? '' : ` and ${others.length} more`;
   return `, ${state.waiters.length} in the queue${holder}${more}`;
 }
@@ -165,9 +190,8 @@ function noAnswer(error: unknown, key: string, template = key): string {
   return `. The lock store can't say who has the lock: it may be down.${reason}`;
 }
 
-/** Compares the store's clock with ours: exact enough for people. */
-function heldFor(since: Date | undefined): string {
-  return since === undefined
-    ? ''
-    : ` for ${(Math.max(0, Date.now() - since.getTime()) / 1_000).toFixed(1)} s`;
+/** Milliseconds for which the oldest holder has had the lock. It compares the store's clock with ours: exact enough for people. */
+function heldFor({ holders }: LockInspection): number | undefined {
+  const since = holders.at(0)?.since;
+  return since && Math.max(0, Date.now() - since.getTime());
 }

@@ -1,17 +1,46 @@
-/** Finds the causes of a long wait that lie in this process, and for which a longer `waitTime` is no remedy. */
+/** Finds the possible causes of a long wait that this process can see, and for which a longer `waitTime` is no remedy. */
 import { mayMeanSeconds, type LockDefaults } from '../../contracts/lock-call-options.js';
+import { ONE_ORDER, type LockBusyError } from '../../contracts/lock-error.js';
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
-import type { Frame } from '../tree/frames.js';
+import { holderAround, type Frame } from '../tree/frames.js';
 import { isKeptByManual, marksAround } from '../tree/manual-transactions.js';
 import { scopeAround, type TransactionScope } from '../tree/transaction-scope.js';
 import type { CallFacts, LockCall } from './lock-call.js';
-import type { AcquiredLocks } from './running-calls.js';
+import type { AcquiredLocks, RunningCall } from './running-calls.js';
 
 /** The transactions whose connections a call keeps while it waits at a frame. */
 export function transactionsAround(frame: Frame | undefined): readonly TransactionScope[] {
   const scope = frame && scopeAround(frame)?.transaction;
   const manual = marksAround(frame).map(({ transaction }) => transaction);
   return scope === undefined ? manual : [scope, ...manual];
+}
+
+/** What the error of a refused call says in place of the advice to wait longer. Undefined if no other cause is in sight. */
+export function adviceOnBusy(
+  { isGracePeriod }: LockBusyError,
+  { facts, frame, startedAt }: RunningCall,
+  acquired: AcquiredLocks,
+): string | undefined {
+  const { request, strategy } = facts;
+  const hasWaited = request.waitTime > 0;
+  const onLease = adviceOnLease(facts, acquired);
+  const onTransaction = hasWaited
+    ? (adviceOnPool(frame, startedAt) ?? adviceOnManual(strategy, request.key))
+    : undefined;
+  const advice = onTransaction ?? (onLease && `${onLease} ${OTHERWISE}`);
+  const onNesting = hasWaited && isGracePeriod !== true ? adviceOnNesting(frame) : undefined;
+  return onNesting === undefined ? advice : `${onNesting} ${advice ?? OTHERWISE}`;
+}
+
+const OTHERWISE = 'Otherwise try again later, or raise waitTime.';
+
+/** A transaction also keeps the locks of its finished calls, so a loop takes them in the order of its input. */
+export function adviceOnNesting(frame: Frame | undefined): string | undefined {
+  if (holderAround(frame) === undefined && transactionsAround(frame).length === 0) return undefined;
+  return (
+    'The call is inside another lock or a transaction, so this may be a deadlock, which no waitTime cures. ' +
+    `If calls take their keys in opposite orders, ${ONE_ORDER}.`
+  );
 }
 
 /** @param since - when the wait began, by `performance.now()` */
@@ -27,11 +56,11 @@ export interface PooledStrategy extends LockStrategy {
   adviceOnPool?(): string | undefined;
 }
 
-export function adviceOnManual(strategy: LockStrategy, key: string): string | undefined {
+function adviceOnManual(strategy: LockStrategy, key: string): string | undefined {
   if (!isKeptByManual(strategy, key)) return undefined;
   return (
     'A transaction that this process has begun by hand keeps it until its end. If this call belongs to that transaction, pass its ' +
-    'query runner or manager as an argument of the locked method. Otherwise try again later, or raise waitTime.'
+    `query runner or manager as an argument of the locked method. ${OTHERWISE}`
   );
 }
 
