@@ -6,11 +6,11 @@ import {
 } from '../../contracts/lock-call-options.js';
 import { LockBusyError, LockConfigurationError, LockError } from '../../contracts/lock-error.js';
 import { eventOf, type LockEvents, type LockInstrumentation } from '../../contracts/lock-events.js';
-import { resourceOf, withLowerCaseUuids } from '../../contracts/lock-key.js';
+import { withLowerCaseUuids } from '../../contracts/lock-key.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
 import { FollowUps } from '../tree/follow-ups.js';
-import { heldKeys, runAt, runInside, type Frame } from '../tree/frames.js';
+import { runAt, runInside, type Frame } from '../tree/frames.js';
 import { Hold, type Granted } from '../tree/hold.js';
 import { lenderOf, obtain } from '../tree/lending.js';
 import { scopeAround } from '../tree/transaction-scope.js';
@@ -213,6 +213,7 @@ export class LockAcquirer {
       report.taken(hold);
       return hold;
     } catch (error) {
+      this.app.order?.forget(locked.outer, key.key);
       report.refused(withTypedKey(error, key), locked.options.whenUnavailable === 'run');
       throw error;
     }
@@ -247,9 +248,7 @@ export class LockAcquirer {
     const { event, request, strategy } = facts;
     const { key, waitTime, signal, limit } = request;
     const { order, events } = this.app;
-    if (order !== undefined && report !== undefined) {
-      for (const held of heldKeys(locked.outer)) order.note(resourceOf(held), resourceOf(key), event.label);
-    }
+    if (report !== undefined) order?.note(locked.outer, strategy, request, event.label);
     const askedAt = performance.now();
     return obtain(locked.outer, {
       call: locked,

@@ -229,6 +229,12 @@ const keptLocks = sharedByCopies(
   () => new WeakMap<TransactionScope, Map<LockStrategy, Map<string, KeptLock>>>(),
 );
 
+/** Whether a transaction keeps a key until its end, or a call has asked for it on the transaction's behalf. */
+export function isKeptBy(transaction: TransactionScope, strategy: LockStrategy, key: string): boolean {
+  if (keptLocks.get(transaction)?.get(strategy)?.has(key) === true) return true;
+  return markOf(transaction)?.sharedKey(strategy, key).keeping !== undefined;
+}
+
 function keptLockOf(transaction: TransactionScope, { strategy, turn: { key } }: KeyWish): KeptLock {
   const ofTransaction = keptLocks.get(transaction) ?? new Map<LockStrategy, Map<string, KeptLock>>();
   const ofStrategy = ofTransaction.get(strategy) ?? new Map<string, KeptLock>();
