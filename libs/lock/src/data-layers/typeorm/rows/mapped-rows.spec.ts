@@ -1,5 +1,5 @@
-import { Column, DataSource, Entity, PrimaryColumn } from 'typeorm';
-import { columnValueReader } from './mapped-rows.js';
+import { Column, DataSource, Entity, EntitySchema, PrimaryColumn } from 'typeorm';
+import { columnValueReader, MappedRows } from './mapped-rows.js';
 
 @Entity()
 class Sample {
@@ -63,5 +63,52 @@ describe('a segment of a key as the value of a column', () => {
     ['at', '2026-01-01', 'no reader'],
   ])('%s = %j is %j', (property, text, expected) => {
     expect(read(property, text)).toBe(expected);
+  });
+});
+
+describe('a key for an id with a transformer', () => {
+  async function lock(key: string, type: 'int' | 'varchar', to?: (id: never) => unknown): Promise<unknown> {
+    const transformer = to && { to, from: String };
+    const entity = new EntitySchema({
+      name: 'Account',
+      columns: { id: { type, primary: true, transformer } },
+    });
+    const dataSource = new DataSource({ type: 'postgres', entities: [entity] });
+    await (dataSource as unknown as { buildMetadatas(): Promise<void> }).buildMetadatas();
+    return new MappedRows('default', dataSource, { account: { entity } }).targetOf(key)?.name;
+  }
+
+  const refusal = {
+    code: 'LOCK_KEY',
+    message: expect.stringContaining('Account.id has a transformer') as string,
+  };
+
+  it('names the transformer if that gives no value', async () => {
+    await expect(lock('account:a', 'varchar', (id: { value: string }) => id.value)).rejects.toMatchObject(
+      refusal,
+    );
+    await expect(lock('account:acc_7', 'int', (id: string) => id.slice(4))).rejects.toMatchObject(refusal);
+  });
+
+  it('names the transformer if that fails on text', async () => {
+    await expect(lock('account:a', 'varchar', (id: { text(): string }) => id.text())).rejects.toMatchObject({
+      ...refusal,
+      cause: { name: 'TypeError' },
+    });
+  });
+
+  it("passes on the transformer's own validation error", async () => {
+    const invalid = new Error('no such id');
+    const validate = (): never => {
+      throw invalid;
+    };
+    await expect(lock('account:a', 'varchar', validate)).rejects.toBe(invalid);
+  });
+
+  it('blames no transformer for a wrong key or a plain column', async () => {
+    await expect(lock('account:a:b', 'varchar', String)).rejects.toThrow(
+      /Check the value before it is locked\.$/,
+    );
+    await expect(lock('account:a', 'int')).rejects.toThrow(/Check the value before it is locked\.$/);
   });
 });

@@ -37,19 +37,39 @@ export class MappedRows {
    * The row that a key stands for, with one name for it however its value was written: `stock:042` is `stock:42`. Undefined
    * if the resource isn't mapped.
    *
-   * @throws {LockKeyError} the key has not exactly one segment after the resource, or one that the column can't hold.
+   * @throws {LockKeyError} the key has not exactly one segment after the resource, or one that the column or its transformer can't take.
    */
   targetOf(key: string): { readonly row: MappedRow; readonly name: string } | undefined {
     const resource = resourceOf(key);
     const source = this.sources.get(resource);
     if (source === undefined) return undefined;
     const segment = key.slice(resource.length + 1);
-    const value = segment === '' || segment.includes(':') ? undefined : source.read(unescapeSegment(segment));
+    const value = segment === '' || segment.includes(':') ? undefined : this.valueIn(key, source, segment);
     if (value !== undefined) return { row: rowOf(source, value), name: `${resource}:${value}` };
     throw new LockKeyError(
       `The key "${key}" can't be locked: it must be "${resource}:<${source.property}>", with a value that the column can ` +
         'have. Check the value before it is locked.',
       { key, strategy: this.strategy },
+    );
+  }
+
+  private valueIn(key: string, source: RowSource, segment: string): string | undefined {
+    const text = unescapeSegment(segment);
+    if (!source.hasTransformer) return source.read(text);
+    let cause: unknown;
+    try {
+      const value = source.read(text);
+      if (value !== undefined) return value;
+    } catch (error) {
+      // A transformer that expects an object fails on text with a TypeError. Other errors may be the application's own validation.
+      if ((error as Error | undefined)?.name !== 'TypeError') throw error;
+      cause = error;
+    }
+    throw new LockKeyError(
+      `The key "${key}" can't be locked: ${source.reader.metadata.name}.${source.property} has a transformer, and typeormLock() got no ` +
+        "value through it. The key must have a value that the column can have, and the transformer's to() must turn that text into a " +
+        'string or number. If the id has another form, such as an object or a prefix, leave the entity out of resources.',
+      { key, strategy: this.strategy, cause },
     );
   }
 }
@@ -60,7 +80,7 @@ export interface MappedRow extends LockedRow {
   readonly reader: RowReader;
 }
 
-type RowSource = Omit<MappedRow, 'value'>;
+type RowSource = Omit<MappedRow, 'value'> & { readonly hasTransformer: boolean };
 
 /** Member by member, because every call comes here, and a spread is slower. */
 function rowOf(
@@ -95,6 +115,7 @@ function sourceOf(dataSource: DataSource, mapping: RowMapping): RowSource | stri
     blocksReferences,
     read,
     reader: new RowReader(dataSource, metadata),
+    hasTransformer: column.transformer !== undefined,
   };
 }
 
