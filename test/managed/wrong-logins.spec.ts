@@ -121,6 +121,31 @@ describeOnDatabases('sqlLock', (bench, isPostgres) => {
   });
 });
 
+it('names the right that forceRelease lacks if the login takes a role', async () => {
+  const bench = await LockBench.open(startPostgres);
+  try {
+    await bench.dataSource.query(
+      `CREATE ROLE shop IN ROLE pg_read_all_data, pg_write_all_data; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO shop;
+       CREATE USER visitor PASSWORD 'right' IN ROLE shop; ALTER ROLE visitor SET role = shop`,
+    );
+    const url = Object.assign(new URL(bench.server.url), { username: 'visitor', password: 'right' }).href;
+    const strategy = bench.strategy({}, await bench.openDataSource({ more: { url } }));
+    const request = wish();
+    const lease = await strategy.acquire(request);
+    await expect(strategy.forceRelease?.(request.key)).rejects.toMatchObject({
+      code: 'LOCK_CONFIGURATION',
+      message: expect.stringMatching(
+        /^PostgreSQL doesn't let this role end .* Grant it pg_signal_backend/,
+      ) as string,
+    });
+    await bench.dataSource.query('GRANT pg_signal_backend TO shop');
+    expect(await strategy.forceRelease?.(request.key)).toBe(true);
+    await lease.release();
+  } finally {
+    await bench.close();
+  }
+});
+
 describe('a server that answers', () => {
   const servers: { stop(): Promise<unknown> }[] = [];
   afterEach(async () => {
