@@ -161,7 +161,7 @@ describeOnDatabases('a wait for a lock', (bench, isPostgres) => {
     const holder = app.locks.run('stock:1', hang, { transaction: true });
     try {
       await eventually('the holder is named', () =>
-        warnings.some((each) => /holds stock:1.*row which its own caller/.test(each)),
+        warnings.some((each) => /holds stock:1.*row which its own caller.*outsideLocks/.test(each)),
       );
       await outcome(app.locks.run('stock:1', () => undefined, { waitTime: 4_000 }));
       await eventually('the waiter names it', () =>

@@ -143,7 +143,8 @@ export class SlowWaits {
     this.stalledMethods.add(event.label);
     this.logger.warn(
       `${event.label} holds ${event.template ?? event.key}, and its transaction has had no query for ` +
-        `${(stalledFor / 1_000).toFixed(1)} s. If it hangs, ${OWN_ROW}. Send that query through ${handle}.`,
+        `${(stalledFor / 1_000).toFixed(1)} s. If it hangs, ${OWN_ROW}. Send that query through ${handle}. ` +
+        "If it is in outsideLocks(), send it from the method's caller, after the call, or don't await it.",
     );
   }
 }
