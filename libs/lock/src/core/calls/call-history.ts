@@ -245,7 +245,8 @@ export function limitOf({ limit = 1 }: Pick<LockRequest, 'limit'>): number {
 export class ContendedKey extends Activity {
   readonly template: string;
   readonly turnedAway = new Ring<PastCall>(MAX_TURNED_AWAY);
-  private servedAt = -Infinity;
+  /** When a call of this process last released it. */
+  servedAt = -Infinity;
   /** The refusals since a call was served. A minute without any ends them, because the lock may have been free meanwhile. */
   private refusals: { readonly from: number; to: number } | undefined;
 

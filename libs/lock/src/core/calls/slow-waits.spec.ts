@@ -70,6 +70,19 @@ describe('the warning of a slow wait', () => {
     expect(String(warn.mock.calls[0][0])).not.toMatch(/batch.*hangs|deadlock/);
   });
 
+  it('advises batch if the store takes the calls of this process for one holder', async () => {
+    const holders = [{ name: 'server 1', since: new Date() }];
+    const shared = strategyThat((key) => Promise.resolve({ key, held: true, holders, waiters: [] }));
+    const [served] = [1, 2, 3].map(() => wait(shared, 5_000));
+    await jest.advanceTimersByTimeAsync(2_400);
+    calls.taken(served, {} as never);
+    calls.ended(served, false);
+    await jest.advanceTimersByTimeAsync(100);
+    expect(warn).toHaveBeenCalledWith(
+      expect.stringMatching(/2 in the queue, .* for 0\.1 s\. .* option batch/),
+    );
+  });
+
   it('names no holder if the call has got the lock before the store answers', async () => {
     const call = wait(
       strategyThat((key) => (calls.taken(call, {} as never), busy.inspect?.(key) as never)),

@@ -1,7 +1,7 @@
 import { Logger } from '@nestjs/common';
 import { LOCK_DEFAULTS, type LockDefaults } from '../../contracts/lock-call-options.js';
 import { LockError } from '../../contracts/lock-error.js';
-import type { LockInspection, LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
+import type { LockInspection, LockRequest } from '../../contracts/lock-strategy.js';
 import type { AcquiredLocks, CallList, RunningCall } from './running-calls.js';
 import { Throttle } from './throttle.js';
 import {
@@ -29,6 +29,14 @@ const MAX_LOOK_GAP = 300;
 
 /** A holder that has had the lock for less than this share of the wait is not its cause. */
 const NEW_HOLDER_SHARE = 0.1;
+
+interface Contention {
+  /** Undefined if the strategy can't be asked. */
+  readonly state: LockInspection | undefined;
+  readonly queueLength: number;
+  /** The most milliseconds for which the oldest holder has had the lock. Infinity if that is unknown. */
+  readonly heldFor: number;
+}
 
 /**
  * Warns when a call has waited half its `waitTime`, with the holder and the length of the queue. And when a holder's transaction has
@@ -98,10 +106,10 @@ export class SlowWaits {
     const onLease = adviceOnLease(call, this.acquired);
     let facts: string;
     try {
-      const state = await strategy.inspect?.(key);
-      const advice = [onNesting, onPool ?? this.adviceFor(waiter, state, waited), onLease];
+      const contention = this.contentionOf(waiter, await strategy.inspect?.(key));
+      const advice = [onNesting, onPool ?? this.adviceFor(waiter, contention, waited), onLease];
       // If the call has got the lock meanwhile, the store names that call as the holder.
-      facts = `${waiter.takenAt === 0 ? holderAndQueue(state) : ''}. ${advice.filter(Boolean).join(' ')}`;
+      facts = `${waiter.takenAt === 0 ? holderAndQueue(contention) : ''}. ${advice.filter(Boolean).join(' ')}`;
     } catch (error) {
       facts = noAnswer(error, key, template) + (onOwnPool === undefined ? '' : ` ${onPool}`);
     }
@@ -109,15 +117,35 @@ export class SlowWaits {
     this.logger.warn(`${label} has waited ${(waited / 1_000).toFixed(1)} s for ${template ?? key}${facts}`);
   }
 
+  /** Adds what this process knows. Redis counts the calls that share a grant as one holder, and MariaDB doesn't say since when. */
+  private contentionOf({ facts, history }: RunningCall, state: LockInspection | undefined): Contention {
+    const { key, limit } = facts.request;
+    let ownWaiters = 0;
+    this.waiting.forEach((other) => {
+      if (other.facts.request.key === key && other.facts.strategy === facts.strategy) ownWaiters += 1;
+    });
+    const since = state?.holders.at(0)?.since?.getTime() ?? -Infinity;
+    const servedAt = (limit === undefined ? history.contended.get(key)?.servedAt : undefined) ?? -Infinity;
+    return {
+      state,
+      queueLength: Math.max(state?.waiters.length ?? 0, ownWaiters),
+      // This compares the store's clock with ours: exact enough for people.
+      heldFor: Math.max(0, Math.min(Date.now() - since, performance.now() - servedAt)),
+    };
+  }
+
   /** Mentions queries only if the holder may hang, and if the waiter, or a holder of its key in this process, works in a transaction. */
-  private adviceFor(waiter: RunningCall, state: LockInspection | undefined, waited: number): string {
+  private adviceFor(
+    waiter: RunningCall,
+    { state, queueLength, heldFor }: Contention,
+    waited: number,
+  ): string {
     if (isPatient(waiter)) return EVENT_ADVICE;
     // A deadlock is the likelier cause, and nested calls are never combined by `batch`.
-    if (adviceOnNesting(waiter.frame) !== undefined || state?.held === false) return USUAL_ADVICE;
-    if (state !== undefined && (heldFor(state) ?? Infinity) < waited * NEW_HOLDER_SHARE) {
-      const mayBatch = state.waiters.length > 1 && waiter.facts.call.batch === undefined;
-      return mayBatch ? BATCH_ADVICE : USUAL_ADVICE;
-    }
+    if (adviceOnNesting(waiter.frame) !== undefined) return USUAL_ADVICE;
+    if (heldFor < waited * NEW_HOLDER_SHARE)
+      return queueLength > 1 && waiter.facts.call.batch === undefined ? BATCH_ADVICE : USUAL_ADVICE;
+    if (state?.held === false) return USUAL_ADVICE;
     let hasTransaction = this.hasTransaction(waiter);
     this.holding?.forEach((holder) => {
       hasTransaction ||= holder.facts.event.key === waiter.facts.event.key && this.hasTransaction(holder);
@@ -156,7 +184,7 @@ const USUAL_ADVICE =
   'If that is usual, make the work shorter, lock less, or lower waitTime so that calls fail sooner.';
 
 const BATCH_ADVICE =
-  'The holder has just got the lock, so the queue moves. If it is often this long, serve many calls in one run with the option batch ' +
+  'The lock has just changed hands, so the queue moves. If it is often this long, serve many calls in one run with the option batch ' +
   '(docs/batches.md), or make the work shorter.';
 
 const EVENT_ADVICE =
@@ -175,24 +203,17 @@ function isWorthWatching({ waitTime }: LockRequest): boolean {
   return waitTime >= MIN_WAIT_TIME && waitTime !== Infinity;
 }
 
-function holderAndQueue(state: LockInspection | undefined): string {
+function holderAndQueue({ state, queueLength, heldFor }: Contention): string {
   if (state === undefined) return '';
   const [oldest, ...others] = state.holders;
-  const time = heldFor(state);
-  const duration = time === undefined ? '' : ` for ${(time / 1_000).toFixed(1)} s`;
+  const duration = oldest?.since === undefined ? '' : ` for ${(heldFor / 1_000).toFixed(1)} s`;
   const holder = oldest === undefined ? '' : `, held by ${oldest.name}${duration}`;
   const more = others.length === 0 ? '' : ` and ${others.length} more`;
-  return `, ${state.waiters.length} in the queue${holder}${more}`;
+  return `, ${queueLength} in the queue${holder}${more}`;
 }
 
 /** With the reason, such as a wrong password, because the call may fail only minutes later. Other errors than the library's may have secrets. */
 function noAnswer(error: unknown, key: string, template = key): string {
   const reason = error instanceof LockError ? ` ${error.message.replace(`"${key}"`, () => template)}` : '';
   return `. The lock store can't say who has the lock: it may be down.${reason}`;
-}
-
-/** Milliseconds for which the oldest holder has had the lock. It compares the store's clock with ours: exact enough for people. */
-function heldFor({ holders }: LockInspection): number | undefined {
-  const since = holders.at(0)?.since;
-  return since && Math.max(0, Date.now() - since.getTime());
 }
