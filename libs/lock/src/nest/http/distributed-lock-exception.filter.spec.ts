@@ -88,8 +88,15 @@ class Stock {
 class Log implements LoggerService {
   readonly lines: string[] = [];
   log = (): void => undefined;
-  warn = (message: unknown): void => void this.lines.push(`warn ${String(message)}`);
-  error = (message: unknown): void => void this.lines.push(`error ${String(message)}`);
+  /** What was logged as an error object, which has a stack. */
+  readonly errors: string[] = [];
+  warn = (message: unknown): void => this.note('warn', message);
+  error = (message: unknown): void => this.note('error', message);
+
+  private note(level: string, message: unknown): void {
+    this.lines.push(`${level} ${String(message)}`);
+    if (message instanceof Error) this.errors.push(message.name);
+  }
 }
 
 const ADAPTERS = { Express: () => new ExpressAdapter(), Fastify: () => new FastifyAdapter() };
@@ -196,6 +203,42 @@ describe('the log of the server', () => {
       expect.stringMatching(/^warn LockLostError: .*server-7 has it/),
       expect.stringMatching(/^warn LockShutdownError: server-7 closes/),
     ]);
+  });
+
+  it('has a line without a stack for each refusal by the shut-down', async () => {
+    const app = await start();
+    for (const kind of ['shutdown', 'shutdown']) await get(app, `/fails/${kind}`);
+    expect(log).toMatchObject({
+      lines: Array(2).fill('warn LockShutdownError: server-7 closes'),
+      errors: [],
+    });
+  });
+
+  it('has a line for each request of an outage, and one stack per minute', async () => {
+    const app = await start();
+    const now = jest.spyOn(performance, 'now');
+    try {
+      for (const [time, stacks] of [
+        [0, 1],
+        [1, 1],
+        [59_000, 1],
+        [61_000, 2],
+        [62_000, 2],
+      ] as const) {
+        now.mockReturnValue(time);
+        await get(app, '/fails/unavailable');
+        expect(log.errors).toHaveLength(stacks);
+      }
+    } finally {
+      now.mockRestore();
+    }
+    expect(log.lines).toEqual(Array(5).fill(`error ${String(ERRORS['unavailable']?.())}`));
+  });
+
+  it('has the stack of each other failure', async () => {
+    const app = await start();
+    for (const kind of ['program', 'program', 'lost', 'lost']) await get(app, `/fails/${kind}`);
+    expect(log.errors).toHaveLength(4);
   });
 
   it('stays silent about a busy lock', async () => {

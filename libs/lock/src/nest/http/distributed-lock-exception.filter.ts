@@ -2,11 +2,14 @@ import { Catch, Inject, Logger, Optional, type ArgumentsHost, type ExceptionFilt
 import { HttpAdapterHost } from '@nestjs/core';
 import { throwError } from 'rxjs';
 import { LockError } from '../../contracts/lock-error.js';
+import { Throttle } from '../../core/calls/throttle.js';
 import { nodeResponse, type HttpResponse } from './http-response.js';
 import { answerTo, type LockHttpAnswer, type LockHttpOptions, type LogLevel } from './lock-http-answers.js';
 
 /** The injection token of the `http` options. */
 export const LOCK_HTTP_OPTIONS = Symbol.for('nestjs-distributed-lock:http-options');
+
+const OUTAGE_STACK_INTERVAL_MS = 60_000;
 
 /**
  * Answers errors of locks with a status, `Retry-After`, the error's `code` and a fixed sentence. The details go to the server's
@@ -31,6 +34,7 @@ export const LOCK_HTTP_OPTIONS = Symbol.for('nestjs-distributed-lock:http-option
 @Catch(LockError)
 export class DistributedLockExceptionFilter implements ExceptionFilter<LockError> {
   private readonly logger = new Logger('DistributedLock');
+  private readonly outageStacks = new Throttle(OUTAGE_STACK_INTERVAL_MS);
 
   constructor(
     @Optional() @Inject(LOCK_HTTP_OPTIONS) private readonly options: LockHttpOptions = {},
@@ -78,8 +82,13 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
     else raw.writeHead(status, { 'Content-Type': 'application/json' }).end(JSON.stringify(body));
   }
 
+  /** A shut-down or an outage refuses many requests for one reason, so each of them gets only one line. */
   private log(error: LockError, level: LogLevel | undefined): void {
-    if (level !== undefined) this.logger[level](error);
+    if (level === undefined) return;
+    const { code, strategy = '' } = error;
+    const hasStack =
+      code === 'LOCK_UNAVAILABLE' ? this.outageStacks.allows(strategy) : code !== 'LOCK_SHUTDOWN';
+    this.logger[level](hasStack ? error : String(error).replaceAll('\n', ' '));
   }
 }
 
