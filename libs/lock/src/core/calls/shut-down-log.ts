@@ -16,7 +16,7 @@ export function warnOfWaiters(waiting: CallList, until: number): void {
   for (const [label, keys] of keysByLabel) {
     new Logger('DistributedLock').warn(
       `The shut-down refuses ${keys.length} waiting call${keys.length === 1 ? '' : 's'} of ${label}, for ${keyList(new Set(keys))}. ` +
-        'Such a call is lost unless its caller tries again: see docs/events.md.',
+        (keys.length === 1 ? 'Its method has not run.' : 'Their methods have not run.'),
     );
   }
 }

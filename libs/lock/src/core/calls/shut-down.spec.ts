@@ -54,7 +54,9 @@ describe('the shut-down', () => {
     const waiters = [run('stock:1'), run('stock:1'), run('stock:2')];
     void executor.shutDown.advanceTo('draining');
     await Promise.all(waiters);
-    expect(printed()).toContain('refuses 3 waiting calls of Test.run, for "stock:1", "stock:2"');
+    expect(printed()).toContain(
+      'refuses 3 waiting calls of Test.run, for "stock:1", "stock:2". Their methods have not run.\n',
+    );
   });
 
   it('gives later calls free locks, and lets them wait for a second', async () => {
