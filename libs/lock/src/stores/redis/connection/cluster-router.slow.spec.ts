@@ -1,6 +1,7 @@
-import { Cluster, Command } from 'ioredis';
+import { Cluster, Command, type ClusterNode, type ClusterOptions } from 'ioredis';
 import { LockUnavailableError, type LockRequest, type LockStrategy } from 'nestjs-distributed-lock';
 import { eventually } from 'test/support/eventually';
+import { printed } from 'test/support/printed';
 import { startRedisCluster, type RedisCluster } from 'test/support/servers/redis-cluster';
 import { redisLock } from '../redis-lock.js';
 
@@ -83,5 +84,43 @@ describe('a Cluster that is not whole', () => {
       (await replica.ask('INFO', 'replication')).includes('role:master'),
     );
     await expect(held.release()).rejects.toBeInstanceOf(LockUnavailableError);
+  });
+});
+
+describe('a Cluster with a replica', () => {
+  let servers: RedisCluster;
+  let replica: Awaited<ReturnType<RedisCluster['addReplica']>>;
+  let strategy: LockStrategy;
+
+  beforeAll(async () => {
+    servers = await startRedisCluster();
+    replica = await servers.addReplica(SLOT);
+  });
+  afterAll(() => servers.stop());
+  afterEach(() => strategy.close?.());
+
+  async function connect(seeds: readonly ClusterNode[], options?: ClusterOptions): Promise<void> {
+    const client = new Cluster([...seeds], { ...options, lazyConnect: true });
+    strategy = redisLock({ client })({ strategy: 'redis', get: () => undefined as never });
+    await strategy.connect?.();
+  }
+
+  it('causes no warning if the replica is among the seeds', async () => {
+    await connect([{ host: replica.host, port: replica.port }, ...servers.nodes]);
+    await (
+      await strategy.acquire({ key: 'stock:1', waitTime: 20_000, ttl: 20_000, holdAtLeast: 0 })
+    ).release();
+    expect(printed()).toBe('');
+  });
+
+  it('causes a warning if the address of a master leads to the replica', async () => {
+    const { host, port } = replica;
+    const master = await servers.serverOf(SLOT);
+    const natMap = {
+      [`${master.host}:${master.port}`]: { host, port },
+      [`${host}:${port}`]: { host, port: master.port },
+    };
+    await connect([{ host, port }], { natMap });
+    await eventually('it warns', () => printed().includes(`Redis (${host}:${port}) can't be reached`));
   });
 });

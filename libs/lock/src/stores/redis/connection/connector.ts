@@ -58,6 +58,8 @@ export interface ConnectorSettings extends SharedSettings {
   /** The inbox of this process, where one serves all locks. */
   readonly inbox: string | undefined;
   readonly isCluster: boolean;
+  /** Whether the Cluster's slots name the server as a master. Until they are read, ioredis takes every seed for one. */
+  isMaster?(): boolean;
   /** Chooses the keys on which the server is tried. */
   chooseKeys(candidates: readonly string[]): Promise<readonly string[]>;
 }
@@ -348,7 +350,10 @@ export class Connector implements Server {
     this.lastError = error;
     this.failures += 1;
     // The start of the application fails with the reason.
-    if (this.failures === 1 && !(error instanceof LockConfigurationError) && error !== this.missingRights) {
+    const isToldElsewhere = error instanceof LockConfigurationError || error === this.missingRights;
+    // No call waits for a replica of a Cluster.
+    const isUnneeded = error instanceof ReplicaError && this.settings.isMaster?.() === false;
+    if (this.failures === 1 && !isToldElsewhere && !isUnneeded) {
       const { address } = this.settings;
       const reason =
         error.message.replace(/\.$/, '') + (isCutOff(error.message) ? ` (it ${CUT_OFF_CAUSES})` : '');
