@@ -142,6 +142,8 @@ export interface LockedMethod {
   readonly resources: readonly string[];
   /** Its keys as written. Undefined for a function. */
   readonly template?: string | undefined;
+  /** The function that makes its keys. Undefined for templates. */
+  readonly keyFunction?: object | undefined;
   readonly options: Omit<LockOptions, 'whenBusy'>;
   /** The options as the user wrote them, with or without units. */
   readonly settings?: object;
