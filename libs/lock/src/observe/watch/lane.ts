@@ -263,7 +263,7 @@ export function withHost(calls: readonly AgedCall[], { host, name } = UNNAMED): 
 }
 
 function stepsOf(past: readonly AgedCall[]): Steps {
-  const taken = new Array<number>(STEPS).fill(0);
+  const taken = new Array<number>(past.length === 0 ? 0 : STEPS).fill(0);
   for (const { from } of past) {
     const step = STEPS - 1 - Math.floor(from / STEP);
     if (step >= 0) increase(taken, step, 1);

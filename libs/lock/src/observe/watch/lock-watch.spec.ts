@@ -299,6 +299,87 @@ describe('the watch over all locks', () => {
     await Promise.all(leading);
   });
 
+  describe('with locks that are held for over 30 seconds', () => {
+    const LONG = { ttl: 600_000 };
+    /** Moves the clock of all processes on, but not their timers. */
+    const pass = (time: number): void => {
+      const now = performance.now.bind(performance);
+      skipped += time;
+      if (!jest.isMockFunction(performance.now))
+        jest.spyOn(performance, 'now').mockImplementation(() => now() + skipped);
+    };
+    let skipped = 0;
+    afterEach(() => {
+      jest.restoreAllMocks();
+      skipped = 0;
+    });
+
+    it('lists the 20 oldest of all processes, and calls none a problem', async () => {
+      const keys = Array.from({ length: 90 }, (_, number) => `import:${number}`);
+      for (const [number, key] of keys.entries()) {
+        await locks(Math.min(number % 9, 1)).acquire(key, LONG);
+        pass(100);
+      }
+      pass(31_000);
+      const { held = [], ...overview } = await watch(2).overview();
+      expect(held.map(({ key }) => key).sort()).toEqual(keys.slice(0, 20).sort());
+      expect(held[0]).toMatchObject({ key: 'import:0', holders: [{ label: 'LockService.acquire' }] });
+      expect(overview).toMatchObject({ troubled: [], moreHeld: 70, heldOver: 30_000 });
+    });
+
+    it('leaves out younger holds, leaders and holdAtLeast, and lists a stuck lock once', async () => {
+      const ending = new AbortController();
+      const { signal } = ending;
+      const leading = locks(0).lead('feed', async () => void (await once(signal, 'abort')), {
+        ...LONG,
+        signal,
+      });
+      await eventually('one leads', async () => (await locks(0).inspect('feed')).held);
+      await locks(0).run('mail', () => undefined, { holdAtLeast: 600_000 });
+      const stuck = await locks(0).acquire('stuck', LONG);
+      await locks(0).acquire('import', LONG);
+      const waiting = locks(1).run('stuck', () => undefined, { ...LONG, waitTime: 600_000 });
+      await eventually('one waits', async () => (await locks(0).inspect('stuck')).waiters.length === 1);
+      pass(31_000);
+      await locks(0).acquire('young', LONG);
+      expect(await watch(2).overview()).toMatchObject({
+        troubled: [{ key: 'stuck' }],
+        held: [{ key: 'import' }],
+        moreHeld: 0,
+      });
+      ending.abort();
+      await Promise.all([stuck.release(), waiting, leading]);
+    });
+
+    it('counts a lock once, however many calls share it', async () => {
+      await locks(0).run('report:1', () => undefined);
+      for (let number = 0; number < 50; number += 1)
+        await locks(number < 45 ? 0 : 1).acquire('report:1', { ...LONG, shared: true });
+      pass(100);
+      await locks(0).acquire('import', LONG);
+      pass(31_000);
+      expect(await watch(2).overview()).toMatchObject({
+        held: [{ key: 'report:1' }, { key: 'import' }],
+        moreHeld: 0,
+      });
+    });
+
+    it('lists one in memory, also beside more waiting calls than are checked', async () => {
+      const alone = await Test.createTestingModule({ imports: [LockModule.forRoot()] }).compile();
+      const service = alone.get(LockService);
+      const importing = await service.acquire('import', LONG);
+      pass(31_000);
+      const keys = Array.from({ length: 45 }, (_, number) => `stock:${number}`);
+      const held = await service.acquire(keys, LONG);
+      const waiting = keys.map((key) => service.run(key, () => undefined, { waitTime: 600_000 }));
+      await eventually('all wait', async () => (await service.inspect('stock:44')).waiters.length === 1);
+      pass(2_000);
+      expect(await alone.get(LockWatch).overview()).toMatchObject({ held: [{ key: 'import' }], moreHeld: 0 });
+      await Promise.all([importing.release(), held.release(), ...waiting]);
+      await alone.close();
+    });
+  });
+
   it('keeps the calls of several strategies apart, also for one key', async () => {
     const strategies = { default: memoryLock(), other: memoryLock() };
     const alone = await Test.createTestingModule({ imports: [LockModule.forRoot({ strategies })] }).compile();

@@ -27,7 +27,7 @@ import { answerTo } from './process-report.js';
 import type { Question } from './question.js';
 import { RecordReader, type Records } from './record-reader.js';
 import { allJobs, jobsOfLock, withOwnJobs, withRuns, type ListedJob } from './recorded-jobs.js';
-import { troubled } from './trouble.js';
+import { MIN_STUCK, troubled } from './trouble.js';
 import { surveyOf, type Survey, type SurveyRequest } from './survey.js';
 
 const MAX_TROUBLED = 20;
@@ -185,7 +185,7 @@ export class LockWatch {
   private async draw(search: string): Promise<Overview> {
     const { names } = this.parts.strategies;
     const [surveys, found, stored] = await Promise.all([
-      this.surveys(names, { which: 'troubled', limit: MAX_CANDIDATES }),
+      this.surveys(names, { which: 'troubled', limit: MAX_CANDIDATES, oldest: MAX_HELD }),
       search === '' ? undefined : this.surveys(names, { which: 'used', search, limit: MAX_FOUND }),
       this.listedJobs(names),
     ]);
@@ -207,7 +207,9 @@ export class LockWatch {
       moreTroubled: Math.max(0, worst.length - MAX_TROUBLED),
       held: held.slice(0, MAX_HELD).map(pictureOf),
       moreHeld:
-        Math.max(0, held.length - MAX_HELD) + sum(surveys.map(({ isAlone, more }) => (isAlone ? more : 0))),
+        Math.max(0, held.length - MAX_HELD) +
+        sum(surveys.map(({ isAlone, more, moreLongHolds }) => (isAlone ? more : moreLongHolds))),
+      heldOver: surveys.some(({ isAlone }) => isAlone) ? undefined : MIN_STUCK,
       templates: rows.slice(0, MAX_TEMPLATES).sort(byTemplate),
       moreTemplates: Math.max(0, rows.length - MAX_TEMPLATES),
       jobs: allJobs(surveys, stored.jobs).toSorted(byTemplate),
@@ -262,12 +264,19 @@ function lanesOf(surveys: readonly Survey[]): readonly Lane[] {
   return [...worst, ...others.sort((one, other) => other.waiting - one.waiting)];
 }
 
-/** Held locks without trouble, where the templates have only the calls of this process. */
+/** Held locks without trouble: those that are held for long, and all where the templates have only the calls of this process. */
 function heldIn(surveys: readonly Survey[], worst: readonly Lane[]): readonly Lane[] {
   const isHeld = ({ key, strategy, holders }: Lane): boolean =>
     holders.some(({ label }) => label !== HELD_AT_LEAST) &&
     !worst.some((lane) => lane.key === key && lane.strategy === strategy);
-  return surveys.flatMap(({ isAlone, lanes }) => (isAlone ? [...lanes.values()].filter(isHeld) : []));
+  const ageOf = ({ holders }: Lane): number => Math.max(...holders.map(({ held = 0 }) => held));
+  const long = surveys
+    .flatMap(({ isAlone, lanes, longHolds }) => (isAlone ? [] : [...lanes.values(), ...longHolds]))
+    .filter((lane) => lane.isLed !== true && ageOf(lane) > MIN_STUCK)
+    .sort((one, other) => ageOf(other) - ageOf(one));
+  return [...long, ...surveys.flatMap(({ isAlone, lanes }) => (isAlone ? [...lanes.values()] : []))].filter(
+    isHeld,
+  );
 }
 
 function pictureOf({

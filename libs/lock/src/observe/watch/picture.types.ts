@@ -29,9 +29,11 @@ export interface Overview {
   readonly troubled: readonly LockLane[];
   /** How many more are in trouble. Only the locks with the longest waits are checked. */
   readonly moreTroubled: number;
-  /** Other locks that are held now, at most 20, where processes can't ask each other. */
+  /** Other locks that are held now, at most 20. Where processes can ask each other, only the oldest of the long holds. */
   readonly held?: readonly LockLane[];
   readonly moreHeld?: number;
+  /** Present if `held` has only locks that are held for longer than this. */
+  readonly heldOver?: number;
   /** A row for each key template, in alphabetical order. */
   readonly templates: readonly TemplateRow[];
   readonly moreTemplates: number;

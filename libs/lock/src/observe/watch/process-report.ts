@@ -18,6 +18,7 @@ import { MAX_HOLDS, sum } from './lane.js';
 import type {
   AgedCall,
   Answer,
+  HolderReport,
   KeyReport,
   KeysAnswer,
   KeysQuestion,
@@ -28,7 +29,7 @@ import type {
   TemplateSummary,
   WaiterReport,
 } from './question.js';
-import { MIN_CROWDED } from './trouble.js';
+import { MIN_CROWDED, MIN_STUCK } from './trouble.js';
 import { withPid } from './words.js';
 
 const MAX_CALLS = 100;
@@ -72,7 +73,7 @@ class ProcessReport {
     this.process = { host: hostname(), pid: process.pid, application: calls.application };
   }
 
-  summary({ which, search, limit, withHeld = false }: SummaryQuestion): Summary {
+  summary({ which, search, limit, withHeld = false, oldest }: SummaryQuestion): Summary {
     const { now, calls, history } = this;
     const weights = new Map<string, number>();
     const weigh = (key: string, weight: number): void =>
@@ -88,6 +89,7 @@ class ProcessReport {
         weigh(facts.event.key, waited);
       }
     });
+    const long: RunningCall[] = [];
     this.each(calls.holding, (call) => {
       const { template } = call;
       if (template.isJob || template.isLed) addTo(running, template, call);
@@ -96,7 +98,7 @@ class ProcessReport {
         weigh(call.facts.event.key, 0);
       } else if (which === 'troubled' && withHeld && !template.isLed && now - call.takenAt > MIN_CROWDED) {
         weigh(call.facts.event.key, weightOfHold(now - call.takenAt));
-      }
+      } else if (!template.isLed && now - call.takenAt > MIN_STUCK) long.push(call);
     });
     const templates = [...history.templates];
     if (which === 'used') {
@@ -116,6 +118,7 @@ class ProcessReport {
       failures: history.failures,
       keys: keys.slice(0, limit),
       moreKeys: Math.max(0, keys.length - limit),
+      ...(oldest === undefined ? {} : this.longHolds(long, oldest)),
       templates: templates.map(([name, template]) => {
         const summary = this.template(name, template, waiting.get(template), running.get(template));
         // Only the overview draws them, and they are most of the answer.
@@ -170,10 +173,7 @@ class ProcessReport {
       ...this.key(key, group, siblings),
       awaited: [...(awaited.get(key) ?? [])].slice(0, MAX_AWAITED),
       holders: group.holding.slice(0, MAX_CALLS).map((call) => ({
-        ...factsOf(call),
-        held: this.ageOf(call.takenAt),
-        isLost: call.isLost,
-        token: call.lease?.token,
+        ...this.holder(call),
         waitsFor: [...(awaited.get(key) ?? [])].find(([, age]) => age === 0)?.[0],
       })),
       waiters: group.waiting.slice(0, MAX_CALLS).map((call) => ({
@@ -183,6 +183,35 @@ class ProcessReport {
       })),
     }));
     return { ...this.process, keys: reports };
+  }
+
+  /** They come with the summary, because a second question and a look into the store would double the cost of the page. */
+  private longHolds(
+    holders: readonly RunningCall[],
+    limit: number,
+  ): Pick<Summary, 'longHolds' | 'moreLongHolds'> {
+    const seen = new Set<string>();
+    // Only a shared or limited lock has several holders, and a set of 10,000 keys would take milliseconds.
+    const first = holders.filter(
+      ({ facts: { request } }) => (request.limit ?? 1) === 1 || seen.size < seen.add(request.key).size,
+    );
+    return {
+      longHolds: first.slice(0, limit).map((call) => ({
+        ...this.key(call.facts.event.key, { holding: [call], waiting: [] }, false),
+        holders: [this.holder(call)],
+        waiters: [],
+      })),
+      moreLongHolds: Math.max(0, first.length - limit),
+    };
+  }
+
+  private holder(call: RunningCall): HolderReport {
+    return {
+      ...factsOf(call),
+      held: this.ageOf(call.takenAt),
+      isLost: call.isLost,
+      token: call.lease?.token,
+    };
   }
 
   private template(

@@ -19,6 +19,8 @@ export interface SummaryQuestion {
   readonly limit: number;
   /** `troubled`: whether long holds matter, too, because only the store knows whether other processes wait for them. */
   readonly withHeld?: boolean;
+  /** How many of its oldest long holds a process reports, whether or not calls wait for them. */
+  readonly oldest?: number;
 }
 
 export interface KeysQuestion {
@@ -44,6 +46,9 @@ export interface Summary extends Answer {
   /** Keys and how much they matter, the worst first. */
   readonly keys: readonly (readonly [key: string, weight: number])[];
   readonly moreKeys: number;
+  /** Keys that are held for over 30 seconds, each with its oldest holder and without waiters. Only if the question has `oldest`. */
+  readonly longHolds?: readonly KeyReport[];
+  readonly moreLongHolds?: number;
   readonly templates: readonly TemplateSummary[];
 }
 

@@ -47,11 +47,16 @@ export interface Survey {
   readonly lanes: ReadonlyMap<string, Lane>;
   /** How many keys were left out, though they matter. */
   readonly more: number;
+  /** The oldest other locks that are held for over 30 seconds, as their holders report them. */
+  readonly longHolds: readonly Lane[];
+  readonly moreLongHolds: number;
 }
 
 export interface SurveyRequest extends Omit<SummaryQuestion, 'about'> {
   /** A key that is reported even if it doesn't matter, with other keys of its template. */
   readonly key?: string;
+  /** How many `longHolds` the survey has at most. */
+  readonly oldest?: number;
 }
 
 /** Keys that the store is asked about at one time. */
@@ -72,7 +77,7 @@ export async function surveyOf(
   name: string,
   strategy: LockStrategy,
   calls: RunningCalls | undefined,
-  { key, ...request }: SurveyRequest,
+  { key, oldest = 0, ...request }: SurveyRequest,
 ): Promise<Survey> {
   const { peers } = strategy;
   const isAlone = peers === undefined && strategy.traits.scope === 'shared';
@@ -99,8 +104,10 @@ export async function surveyOf(
     return answers;
   };
 
+  // Processes report twice as many, because some of them will be in trouble.
+  const holds = isAlone ? { withHeld: true } : { oldest: 2 * oldest || undefined };
   const [summaries, listed] = await Promise.all([
-    ask({ about: 'summary', ...request, withHeld: isAlone || undefined }, SUMMARY),
+    ask({ about: 'summary', ...request, ...holds }, SUMMARY),
     listOf(strategy, key === undefined ? (request.search ?? '') : undefined).catch((error: Error) => {
       failure = error;
       return new Map<string, LockState>();
@@ -153,6 +160,7 @@ export async function surveyOf(
     ...queue.flatMap(({ holds }) => holds.map((held) => held.key)),
   ]);
   await look([...new Set(related)].filter((each) => !lanes.has(each)).slice(0, MAX_INSPECTED));
+  const longHolds = [...longHoldsOf(summaries)].filter(([each]) => !lanes.has(each));
   return {
     strategy: name,
     failure,
@@ -175,7 +183,30 @@ export async function surveyOf(
     more:
       Math.max(0, ranked.length - request.limit) +
       sum([...summaries.values()].map(({ moreKeys }) => moreKeys)),
+    longHolds: longHolds
+      .slice(0, oldest)
+      .map(([each, reports]) =>
+        laneOf({ key: each, strategy: name, reports, processes, templates, hasPeers: peers !== undefined }),
+      ),
+    moreLongHolds:
+      Math.max(0, longHolds.length - oldest) +
+      sum([...summaries.values()].map(({ moreLongHolds = 0 }) => moreLongHolds)),
   };
+}
+
+/** The reports of long holds by key and process, the oldest first. A process with an earlier version sends none. */
+function longHoldsOf(
+  summaries: ReadonlyMap<string, Summary>,
+): ReadonlyMap<string, ReadonlyMap<string, KeyReport>> {
+  const all = [...summaries].flatMap(([process, { longHolds }]) =>
+    isLike(longHolds, KEYS_ANSWER.keys)
+      ? longHolds.map((report) => ({ process, report, held: report.holders[0]?.held ?? 0 }))
+      : [],
+  );
+  const byKey = new Map<string, Map<string, KeyReport>>();
+  for (const { process, report } of all.sort((one, other) => other.held - one.held))
+    byKey.set(report.key, (byKey.get(report.key) ?? new Map<string, KeyReport>()).set(process, report));
+  return byKey;
 }
 
 /**

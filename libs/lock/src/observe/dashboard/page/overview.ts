@@ -22,14 +22,15 @@ import { jobRow, jobsHeading } from './jobs.js';
 import { lockAddress, searchAddress } from './state.js';
 
 /*
- * All locks. "As usual" has one row per template of the healthy locks. Except with `redisLock()`, "Held now" lists the healthy locks
- * that are held. With `typeormLock()` and `quorumLock()`, they appear after a second.
+ * All locks. "As usual" has one row per template of the healthy locks. "Held now" lists the healthy locks that are held.
+ * With `typeormLock()` and `quorumLock()`, they appear after a second. With `redisLock()` and in memory, they appear after 30 seconds.
  */
 
 /** The table of all locks: those in trouble, those as usual, and the jobs. */
 export function overviewCard(overview: Overview, lanes: readonly LockLane[], now: number): TemplateResult {
-  const { moreTroubled, templates, moreTemplates, jobs, found, moreFound = 0 } = overview;
+  const { moreTroubled, templates, moreTemplates, jobs, found, moreFound = 0, heldOver } = overview;
   const { held = [], moreHeld = 0 } = found === undefined ? overview : {};
+  const heldTitle = heldOver === undefined ? 'Held now' : `Held for over ${duration(heldOver)}`;
   const isSearch = found !== undefined;
   const troubledJobs = jobs.filter(({ trouble }) => trouble !== undefined);
   const otherJobs = jobs.filter(({ trouble }) => trouble === undefined);
@@ -52,7 +53,7 @@ export function overviewCard(overview: Overview, lanes: readonly LockLane[], now
     )}
     ${more(isSearch ? moreFound : moreTroubled)} ${jobRows('Jobs in trouble', troubledJobs)}
     ${isSearch && lanes.length + jobs.length === 0 ? html`<p class="row head"><span class="name">No lock matches.</span></p>` : nothing}
-    ${held.length > 0 ? [heading('Held now'), held.map(laneRow), more(moreHeld)] : nothing}
+    ${held.length > 0 ? [heading(heldTitle), held.map(laneRow), more(moreHeld)] : nothing}
     ${(hasTrouble || held.length > 0) && templates.length > 0 ? heading('As usual') : nothing}
     ${repeat(templates, nameOf, templateRow)} ${more(moreTemplates)} ${jobRows('Jobs', otherJobs)}
   </section>`;
