@@ -20,6 +20,7 @@ import {
   DistributedLockInterceptor,
   ExclusiveJob,
   Leader,
+  LockEvents,
   LockModule,
   LockService,
   LockStrategyProvider,
@@ -405,4 +406,54 @@ it('sees two strategies for one resource, if an instrument passes its proxy on a
     abortOnError: false,
   });
   await expect(starting).rejects.toThrow('locked by two strategies');
+});
+
+describe('the wrappers of providers', () => {
+  /** As in the manual. */
+  const skipInstrumentation = (it: unknown): boolean =>
+    /^(Lock(Host|Executor|StrategyProvider|Events)|LazyTransactions)$/.test(it?.constructor.name ?? '');
+
+  class Shop {
+    @DistributedLock(['stock:1', 'stock:2', 'stock:3'], { transaction: true })
+    async sell() {}
+  }
+
+  /** The methods of providers that a locked call calls through an instrument, which traces each of them. */
+  async function callsThrough(isSkipped: (it: unknown) => boolean): Promise<string[]> {
+    const calls: string[] = [];
+    const get = (target: object, name: PropertyKey): unknown => {
+      const value: unknown = Reflect.get(target, name);
+      if (typeof value !== 'function' || name === 'constructor') return value;
+      return function (this: unknown, ...args: unknown[]): unknown {
+        calls.push(`${target.constructor.name}.${String(name)}`);
+        return Reflect.apply(value, this, args);
+      };
+    };
+    const instanceDecorator = (it: unknown) =>
+      it instanceof Object && !(it instanceof Map) && !isSkipped(it) ? new Proxy(it, { get }) : it;
+    const transactions = () =>
+      ({ isActive: () => false, run: (_: unknown, work: () => unknown) => work() }) as never;
+    @Module({ imports: [LockModule.forRoot({ strategy: onRedis(), transactions })], providers: [Shop] })
+    class Root {}
+    const app = await NestFactory.createApplicationContext(Root, {
+      instrument: { instanceDecorator },
+      abortOnError: false,
+    });
+    const shop = app.get(Shop);
+    calls.length = 0;
+    await shop.sell();
+    const ofSale = [...calls];
+    await app.close();
+    return ofSale;
+  }
+
+  it('see the choice of each strategy, and each event', async () => {
+    expect(await callsThrough(() => false)).toEqual(
+      expect.arrayContaining([`${LockStrategyProvider.name}.nameFor`, `${LockEvents.name}.emit`]),
+    );
+  });
+
+  it('see nothing of the library with skipInstrumentation for its classes', async () => {
+    expect(await callsThrough(skipInstrumentation)).toEqual(['Shop.sell']);
+  });
 });
