@@ -190,19 +190,19 @@ class ProcessReport {
     holders: readonly RunningCall[],
     limit: number,
   ): Pick<Summary, 'longHolds' | 'moreLongHolds'> {
-    const seen = new Set<string>();
-    // Only a shared or limited lock has several holders, and a set of 10,000 keys would take milliseconds.
-    const first = holders.filter(
-      ({ facts: { request } }) => (request.limit ?? 1) === 1 || seen.size < seen.add(request.key).size,
-    );
-    return {
-      longHolds: first.slice(0, limit).map((call) => ({
-        ...this.key(call.facts.event.key, { holding: [call], waiting: [] }, false),
-        holders: [this.holder(call)],
-        waiters: [],
-      })),
-      moreLongHolds: Math.max(0, first.length - limit),
-    };
+    const reports = new Map<string, KeyReport>();
+    let passed = 0;
+    for (const call of holders) {
+      const { key } = call.facts.event;
+      if (!reports.has(key)) {
+        if (reports.size === limit) break;
+        const report = this.key(key, { holding: [call], waiting: [] }, false);
+        reports.set(key, { ...report, holders: [this.holder(call)], waiters: [] });
+      }
+      passed += 1;
+    }
+    // The rest is counted by holders, because reading 10,000 keys would take milliseconds.
+    return { longHolds: [...reports.values()], moreLongHolds: holders.length - passed };
   }
 
   private holder(call: RunningCall): HolderReport {
