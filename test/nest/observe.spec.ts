@@ -35,6 +35,7 @@ import { replaceLocks, TestLocks } from 'nestjs-distributed-lock/testing';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager, type QueryRunner, type Repository } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { blocksOf } from '../docs/page';
 import { eventually } from '../support/eventually';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { anyPostgres, LockBench, outcome, wish } from '../support/typeorm/lock-bench';
@@ -409,9 +410,8 @@ it('sees two strategies for one resource, if an instrument passes its proxy on a
 });
 
 describe('the wrappers of providers', () => {
-  /** As in the manual. */
-  const skipInstrumentation = (it: unknown): boolean =>
-    /^(Lock(Host|Executor|StrategyProvider|Events)|LazyTransactions)$/.test(it?.constructor.name ?? '');
+  const [, classes = ''] = /LOCK_CLASSES = \/(.+)\/;/.exec(blocksOf('docs/integrations.md', 'ts')[0]) ?? [];
+  const skipInstrumentation = (it: unknown): boolean => new RegExp(classes).test(it?.constructor.name ?? '');
 
   class Shop {
     @DistributedLock(['stock:1', 'stock:2', 'stock:3'], { transaction: true })
