@@ -7,8 +7,10 @@ import { Client } from 'pg';
 import { runTool } from '../../demo/databases/run-tool';
 import { compileProject } from '../support/compiler';
 import { eventually } from '../support/eventually';
+import { startPostgres } from '../support/servers/postgres-server';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
+import { TcpProxy } from '../support/tcp-proxy';
 import { blocksOf, ROOT } from './page';
 import { PAGE, PastedApplication, run, runNode } from './pasted-application';
 import { describePastedPages } from './pasted-pages.cases';
@@ -181,6 +183,7 @@ describe('a new application', () => {
   let app: PastedApplication;
   let redis: SharedServer;
   let postgres: SharedServer;
+  let relay: TcpProxy;
 
   const paste = (heading: string) => app.paste(sectionOf(PRODUCTION, heading));
   const post = async (path: string) =>
@@ -192,12 +195,15 @@ describe('a new application', () => {
     );
 
   beforeAll(async () => {
-    [redis, postgres] = [await startRedis(), await sharedPostgres()];
+    [redis, postgres] = [await startRedis(), await startPostgres()];
+    const { hostname: host, port } = new URL(postgres.url);
+    relay = await TcpProxy.open({ host, port: Number(port) });
     app = new PastedApplication(redis.url, postgres.url);
     await app.start();
   });
   afterAll(async () => {
     await app.stop();
+    await relay.close();
     await postgres.stop();
   });
 
@@ -216,7 +222,8 @@ describe('a new application', () => {
   describe('with the production set-up', () => {
     it("doesn't start without the lock table", async () => {
       paste('The application');
-      app.write('../.env', `REDIS_URL=${redis.url}\nDATABASE_URL=${postgres.url}\n`);
+      const relayed = Object.assign(new URL(postgres.url), { port: relay.port }).href;
+      app.write('../.env', `REDIS_URL=${redis.url}\nDATABASE_URL=${relayed}\n`);
       app.write('sales.ts', SALES);
       const module = app.read('app.module.ts').replace(/\/\/ Add your modules.*/, 'SalesModule,');
       app.write('app.module.ts', `import { SalesModule } from './sales.js';\n${module}`);
@@ -239,6 +246,30 @@ describe('a new application', () => {
       await app.restart();
       await untilHealth(200);
       expect((await Promise.all([1, 2, 3].map(() => post('sales')))).sort()).toEqual(['1', '2', '3']);
+    });
+
+    it('is unhealthy while only the database is silent', async () => {
+      relay.fallSilent();
+      await eventually('the health check blames only the database', async () => {
+        const answer = await fetch(`http://127.0.0.1:${app.port}/health`);
+        const { error } = (await answer.json()) as { error: object };
+        return answer.status === 503 && Object.keys(error).join() === 'database';
+      });
+      relay.speakAgain();
+      await untilHealth(200);
+    });
+
+    it("gives the role's new sessions keep-alives", async () => {
+      const send = async (sql: string) => {
+        const client = new Client(postgres.url);
+        await client.connect();
+        return client.query(sql).finally(() => client.end());
+      };
+      await send(blocksOf(PRODUCTION, 'sql')[0].replaceAll('ROLE shop', 'ROLE CURRENT_USER'));
+      const { rows } = await send(
+        "SELECT current_setting('tcp_keepalives_idle') AS idle, current_setting('tcp_keepalives_interval') AS every",
+      );
+      expect(rows).toEqual([{ idle: '2', every: '1' }]);
     });
 
     it('finishes a running sale after SIGTERM', async () => {

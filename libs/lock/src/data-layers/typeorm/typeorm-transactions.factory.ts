@@ -18,6 +18,7 @@ export interface TypeormTransactionsOptions extends DeprecatedTransactionsOption
   readonly dataSource?: string;
   /**
    * How long the server keeps the transaction of a crashed, paused or disconnected process. Renewed while the method runs.
+   * It counts from the end of a running query.
    *
    * @defaultValue 10000
    */
