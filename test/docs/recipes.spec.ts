@@ -97,7 +97,10 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
   it('keep a wallet below its limit, when payments come together', async () => {
     await db.query('INSERT INTO wallet VALUES (4, 499700)');
     const ends = await onBoth(8, (app, index) =>
-      app.get(Payments).receive(`late ${index}`, 4, 100).catch(String),
+      app
+        .get(Payments)
+        .receive(`late ${index}`, '0'.repeat(index) + '4', 100)
+        .catch(String),
     );
     expect(ends.filter((end) => end === undefined)).toHaveLength(3);
     expect(await db.query('SELECT balance FROM wallet WHERE id = 4')).toEqual([{ balance: 500_000 }]);
@@ -196,7 +199,17 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
 
     it.each([
       ...['pear;1,20', 'pear,1.20', 'pear,-1', 'pear,', ',3', 'pear,3,4', 'pear,99999999999', 'sku,cents'],
-      ...['pe\0ar,3', 'pear,3\0', '\0', 'p\xe9ar,3', 'plum ,5', '"pear,3', '"pe\nar",3', '"pear" x,3'],
+      ...[
+        'pe\0ar,3',
+        'pear,3\0',
+        '\0',
+        'p\xe9ar,3',
+        'plum ,5',
+        '"pear,3',
+        '"pe\nar",3',
+        '"pear" x,3',
+        '"a;b",3,note',
+      ],
     ])('name the line %j, and keep the old rows', async (line) => {
       const answer = await upload(Buffer.from(`plum,4\n\n${line}\nkiwi,9\n`, 'latin1'));
       expect([answer.status, await answer.text()]).toEqual([400, expect.stringContaining('Line 3 ')]);
@@ -215,12 +228,18 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
         '"red, ripe ",3,\nscreen 27",4,',
       ],
       ...['red, ripe;3\r\nscreen 27";4\r\n', '\uFEFFred, ripe\t3\nscreen 27"\t4'],
+      ...['"red, ripe",\t3\t\n\tscreen 27",4'],
     ])('read %j as a clean file', async (body) => {
       expect(await put(body)).toBe(200);
       expect(await prices()).toEqual([
         { sku: 'red, ripe', cents: 3 },
         { sku: 'screen 27"', cents: 4 },
       ]);
+    });
+
+    it.each([';', '\t'])('take no comma for a separator in a file with %j', async (separator) => {
+      const answer = await upload(`milk 1,5${separator}120\nmilk 3,5\n`);
+      expect([answer.status, await answer.text()]).toEqual([400, expect.stringContaining('Line 2 ')]);
     });
 
     it('keep the old rows when the client hangs up', async () => {

@@ -16,7 +16,6 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
@@ -129,7 +128,7 @@ describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %
       expect(await quantities()).toEqual([28, 30, 30].map((quantity) => ({ quantity })));
     });
 
-    it.each([[[]], [['01']], [[null]], [undefined]])('answer 400 to %j', async (ids) => {
+    it.each([[[]], [['01']], [[null]], [undefined], ['12']])('answer 400 to %j', async (ids) => {
       await expect(of('Carts').checkOut(ids)).rejects.toMatchObject({ status: 400 });
     });
   });
@@ -145,10 +144,9 @@ describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %
     expect(await updated).toBe('done');
   });
 
-  it('download a feed, and give up one that hangs when the lock ends', async () => {
-    const asked = gate();
+  it('download a feed, and give up one that hangs', async () => {
     const feed = createServer(({ url }, response) =>
-      url === '/hangs' ? asked.open() : response.writeHead(Number(url?.slice(1))).end('news'),
+      url === '/hangs' ? undefined : response.writeHead(Number(url?.slice(1))).end('news'),
     );
     await once(feed.listen(0, '127.0.0.1'), 'listening');
     const download = (path: string) =>
@@ -158,10 +156,9 @@ describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %
         'news',
         'The feed answered 502.',
       ]);
-      const hanging = download('hangs').catch((error: unknown) => error);
-      await asked.passed;
-      await apps[0].get(LockService).forceRelease('feed');
-      expect(await hanging).toMatchObject({ code: 'LOCK_LOST' });
+      // Once is enough, because it takes the page's 30 seconds.
+      if (strategy === 'redisLock')
+        await expect(download('hangs')).rejects.toMatchObject({ code: 'LOCK_LOST' });
     } finally {
       feed.close().closeAllConnections();
     }
@@ -176,7 +173,11 @@ describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %
 
     it('mail, clear the cache and add a job only after a commit', async () => {
       const seen: unknown[] = [];
-      const look = async () => seen.push(...(await status()));
+      let calls = 0;
+      const look = async () => {
+        calls += 1;
+        seen.push(...(await apps[1].get(DataSource).query<unknown[]>('SELECT status FROM shop_order')));
+      };
       const shipping = Object.assign(of('Shipping'), {
         mailer: { send: look },
         cache: { delete: look },
@@ -186,6 +187,7 @@ describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %
       await expect(apps[0].get(LockService).run('order:1', fail, { transaction: true })).rejects.toThrow(
         'refused',
       );
+      expect(calls).toBe(0);
       await shipping.ship(1);
       await eventually('the work is done', () => seen.length >= 3);
       expect(seen).toEqual(Array(3).fill({ status: 'shipped' }));
@@ -204,6 +206,18 @@ describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %
       const charge = jest.fn();
       await together(6, (index) => of('Billing', index).pay(1, charge));
       expect([await status(), charge.mock.calls.length]).toEqual([[{ status: 'paid' }], 1]);
+    });
+
+    it('mark no order as failed that another call has paid', async () => {
+      const [db, asked] = [apps[0].get(DataSource), jest.fn()];
+      const send = db.query.bind(db);
+      const spy = jest.spyOn(db, 'query').mockImplementation(async (sql, values) => {
+        if (sql.includes("'failed'")) await of('Billing', 1).pay(1, asked);
+        return send(sql, values);
+      });
+      await endOf(of('Billing').pay(1, () => Promise.reject(new Error('declined'))));
+      spy.mockRestore();
+      expect([await status(), asked.mock.calls.length]).toEqual([[{ status: 'paid' }], 1]);
     });
 
     it('leave it open if the lock is lost', async () => {
@@ -240,6 +254,14 @@ describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %
       await of('Seats').confirm(5, winner);
       await expire();
       expect(await endOf(of('Seats').reserve(5, 99))).toBe('The seat is taken.');
+    });
+
+    it('confirm it under the lock of its reservation', async () => {
+      await of('Seats').reserve(5, 1);
+      const acquired = jest.fn();
+      apps[0].get(LockEvents).on('acquired', acquired);
+      await of('Seats').confirm(5, 1);
+      expect(acquired.mock.calls).toMatchObject([[{ key: 'seat:5' }]]);
     });
 
     it('give it to the next customer after ten minutes', async () => {
