@@ -84,6 +84,12 @@ describe('the warning of opposite orders', () => {
     expect(warnings()).toEqual(['"c" and "b" are locked in opposite orders', OF_KEYS]);
   });
 
+  it('compares no keys from the middle of a long loop, which keeps that loop linear', async () => {
+    const loop = Array.from({ length: 50 }, (_, id) => `a:${id}`).join(' ');
+    await checkOut([loop, 'a:49 a:25']);
+    expect(warnings()).toEqual([]);
+  });
+
   it.each<[string, LockOptions]>([
     ['non-waiting calls', { waitTime: 0 }],
     ['locks that the transaction does not keep', { limit: 2 }],

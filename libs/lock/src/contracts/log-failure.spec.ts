@@ -1,3 +1,4 @@
+import { runInNewContext } from 'node:vm';
 import { ConsoleLogger, Logger, type LoggerService } from '@nestjs/common';
 import { printed } from 'test/support/printed';
 import { logFailure } from './log-failure.js';
@@ -41,6 +42,11 @@ describe.each<[string, LoggerService]>([
     expect(printed()).toContain('duplicate key');
   });
 
+  it('has the message of an error from another realm', () => {
+    log(runInNewContext("new Error('no template')"));
+    expect(printed()).toContain('no template');
+  });
+
   it('has its stack once if Nest has buffered it', () => {
     Logger.attachBuffer();
     log(sendMail());
@@ -65,6 +71,17 @@ describe('a failure in another logger', () => {
     Logger.overrideLogger({ log: note, warn: note, error: note });
     Logger.flush();
     expect(calls).toEqual(expected);
+  });
+
+  it('has its stacks in the text if a subclass makes its own JSON', () => {
+    class Terse extends ConsoleLogger {
+      protected override getJsonLogObject(message: unknown) {
+        return { message } as never;
+      }
+    }
+    Logger.overrideLogger(new Terse({ json: true }));
+    log(error);
+    expect(printed()).toMatch(/at sendMail.*disk quota/);
   });
 
   it("has its stacks in the text if a subclass of Nest's logger passes errors on", () => {

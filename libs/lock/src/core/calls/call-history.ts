@@ -107,7 +107,7 @@ export class CallHistory {
     const closedUntil = takenAt + facts.request.holdAtLeast;
     const now = performance.now();
     template.holding -= 1;
-    this.contended.get(key)?.served(now);
+    this.contended.get(key)?.served(now, facts.request.limit === undefined);
     if (isLost) this.losses.push({ key, label, from: takenAt, to: now, isForced });
     else template.holds.add(now - takenAt);
     const outcome = template.isJob ? outcomeOf(call, isLost) : undefined;
@@ -245,8 +245,9 @@ export function limitOf({ limit = 1 }: Pick<LockRequest, 'limit'>): number {
 export class ContendedKey extends Activity {
   readonly template: string;
   readonly turnedAway = new Ring<PastCall>(MAX_TURNED_AWAY);
-  /** When a call of this process last released it. */
-  servedAt = -Infinity;
+  /** When a call of this process last released it as its only holder. Each present holder has come since. */
+  freedAt = -Infinity;
+  private servedAt = -Infinity;
   /** The refusals since a call was served. A minute without any ends them, because the lock may have been free meanwhile. */
   private refusals: { readonly from: number; to: number } | undefined;
 
@@ -255,7 +256,8 @@ export class ContendedKey extends Activity {
     this.template = templateOf(event);
   }
 
-  served(now: number): void {
+  served(now: number, wasExclusive: boolean): void {
+    if (wasExclusive) this.freedAt = now;
     this.servedAt = now;
     this.refusals = undefined;
   }

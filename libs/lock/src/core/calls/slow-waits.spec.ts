@@ -19,9 +19,13 @@ describe('the warning of a slow wait', () => {
 
   let calls: RunningCalls;
   let waits: SlowWaits;
-  const wait = (strategy: LockStrategy, waitTime: number): RunningCall => {
-    const request = { key: event.key, waitTime, ttl: 10_000, holdAtLeast: 0 };
-    const call = { keys: [event.key], label: event.label, options: {} };
+  const wait = (
+    strategy: LockStrategy,
+    waitTime: number,
+    { limit, isMethod = true }: { limit?: number; isMethod?: boolean } = {},
+  ): RunningCall => {
+    const request = { key: event.key, waitTime, limit, ttl: 10_000, holdAtLeast: 0 };
+    const call = { keys: [event.key], label: event.label, options: {}, args: isMethod ? [] : undefined };
     const waiting = calls.began({ call, event, request, strategy, trace: undefined });
     waits.watch(waiting);
     return waiting;
@@ -81,6 +85,27 @@ describe('the warning of a slow wait', () => {
     expect(warn).toHaveBeenCalledWith(
       expect.stringMatching(/2 in the queue, .* for 0\.1 s\. .* option batch/),
     );
+  });
+
+  it('advises no batch to a call of LockService', async () => {
+    const holders = () => [{ name: 'server 1', since: new Date() }];
+    wait(
+      strategyThat((key) => Promise.resolve({ key, held: true, holders: holders(), waiters: ['a', 'b'] })),
+      5_000,
+      { isMethod: false },
+    );
+    await jest.advanceTimersByTimeAsync(2_500);
+    expect(warn.mock.calls).toEqual([[expect.stringMatching(/calls fail sooner\.$/)]]);
+  });
+
+  it("keeps a reader's age after another reader has left", async () => {
+    const reader = wait(busy, 500, { limit: Infinity });
+    wait(busy, 5_000);
+    await jest.advanceTimersByTimeAsync(2_400);
+    calls.taken(reader, {} as never);
+    calls.ended(reader, false);
+    await jest.advanceTimersByTimeAsync(100);
+    expect(warn.mock.calls).toEqual([[expect.stringContaining('for 2.4 s. If that is usual')]]);
   });
 
   it('names no holder if the call has got the lock before the store answers', async () => {

@@ -119,18 +119,18 @@ export class SlowWaits {
 
   /** Adds what this process knows. Redis counts the calls that share a grant as one holder, and MariaDB doesn't say since when. */
   private contentionOf({ facts, history }: RunningCall, state: LockInspection | undefined): Contention {
-    const { key, limit } = facts.request;
+    const { key } = facts.request;
     let ownWaiters = 0;
     this.waiting.forEach((other) => {
       if (other.facts.request.key === key && other.facts.strategy === facts.strategy) ownWaiters += 1;
     });
     const since = state?.holders.at(0)?.since?.getTime() ?? -Infinity;
-    const servedAt = (limit === undefined ? history.contended.get(key)?.servedAt : undefined) ?? -Infinity;
+    const freedAt = history.contended.get(key)?.freedAt ?? -Infinity;
     return {
       state,
       queueLength: Math.max(state?.waiters.length ?? 0, ownWaiters),
       // This compares the store's clock with ours: exact enough for people.
-      heldFor: Math.max(0, Math.min(Date.now() - since, performance.now() - servedAt)),
+      heldFor: Math.max(0, Math.min(Date.now() - since, performance.now() - freedAt)),
     };
   }
 
@@ -143,8 +143,10 @@ export class SlowWaits {
     if (isPatient(waiter)) return EVENT_ADVICE;
     // A deadlock is the likelier cause, and nested calls are never combined by `batch`.
     if (adviceOnNesting(waiter.frame) !== undefined) return USUAL_ADVICE;
+    // Only a decorated method has arguments, and the option `batch`.
+    const { args, batch } = waiter.facts.call;
     if (heldFor < waited * NEW_HOLDER_SHARE)
-      return queueLength > 1 && waiter.facts.call.batch === undefined ? BATCH_ADVICE : USUAL_ADVICE;
+      return queueLength > 1 && args !== undefined && batch === undefined ? BATCH_ADVICE : USUAL_ADVICE;
     if (state?.held === false) return USUAL_ADVICE;
     let hasTransaction = this.hasTransaction(waiter);
     this.holding?.forEach((holder) => {

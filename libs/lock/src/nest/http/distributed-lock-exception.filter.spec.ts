@@ -46,6 +46,7 @@ const ERRORS: Record<string, () => Error> = {
   stale: () => new StaleLockError('server-7 wrote', context),
   missing: () => new LockTargetNotFoundError('no row of stock', context),
   unavailable: () => new LockUnavailableError('redis://secret:6379 is down', context),
+  search: () => new LockUnavailableError('down', { key: 'search:50%sale', strategy: 'other' }),
   shutdown: () => new LockShutdownError('server-7 closes', context),
   program: () => new LockConfigurationError('wrong secret', context),
 };
@@ -233,6 +234,12 @@ describe('the log of the server', () => {
       now.mockRestore();
     }
     expect(log.lines).toEqual(Array(5).fill(`error ${String(ERRORS['unavailable']?.())}`));
+  });
+
+  it("has a stack per strategy, and no placeholder for pino in a key's line", async () => {
+    const app = await start();
+    for (const kind of ['unavailable', 'search', 'search']) await get(app, `/fails/${kind}`);
+    expect([log.errors.length, log.lines.at(-1)]).toEqual([2, expect.stringContaining('search:50%%sale')]);
   });
 
   it('has the stack of each other failure', async () => {

@@ -2,6 +2,7 @@ import { Catch, Inject, Logger, Optional, type ArgumentsHost, type ExceptionFilt
 import { HttpAdapterHost } from '@nestjs/core';
 import { throwError } from 'rxjs';
 import { LockError } from '../../contracts/lock-error.js';
+import { logError } from '../../contracts/log-failure.js';
 import { Throttle } from '../../core/calls/throttle.js';
 import { nodeResponse, type HttpResponse } from './http-response.js';
 import { answerTo, type LockHttpAnswer, type LockHttpOptions, type LogLevel } from './lock-http-answers.js';
@@ -88,7 +89,10 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
     const { code, strategy = '' } = error;
     const hasStack =
       code === 'LOCK_UNAVAILABLE' ? this.outageStacks.allows(strategy) : code !== 'LOCK_SHUTDOWN';
-    this.logger[level](hasStack ? error : String(error).replaceAll('\n', ' '));
+    const line = String(error).replaceAll('\n', ' ');
+    if (hasStack) this.logger[level](error);
+    else if (level === 'error') logError(this.logger, line);
+    else this.logger[level](line);
   }
 }
 

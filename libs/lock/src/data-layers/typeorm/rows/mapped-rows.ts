@@ -66,9 +66,9 @@ export class MappedRows {
       cause = error;
     }
     throw new LockKeyError(
-      `The key "${key}" can't be locked: ${source.reader.metadata.name}.${source.property} has a transformer, and typeormLock() got no ` +
-        "value through it. The key must have a value that the column can have, and the transformer's to() must turn that text into a " +
-        'string or number. If the id has another form, such as an object or a prefix, leave the entity out of resources.',
+      `The key "${key}" can't be locked: its value must be one that the column can have, so check it before it is locked. If it is ` +
+        `valid: ${source.reader.metadata.name}.${source.property} has a transformer, whose to() must turn that text into a string or ` +
+        'number. If the id has another form, such as an object or a prefix, leave the entity out of resources.',
       { key, strategy: this.strategy, cause },
     );
   }
