@@ -119,17 +119,6 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
     ['typeorm/data-source-record', 'nextRequestOf(dataSource)', 'dataSource'],
     test('typeorm/tenants/full-pools.slow', 'keep the tenant of a hook that waits in', 'beside other code'),
   ),
-  {
-    name: 'layer: takes locks while its database is silent',
-    edits: [
-      {
-        file: 'libs/lock/src/transactions/outage-watch.ts',
-        find: 'return this.silence && this;',
-        replace: 'return undefined;',
-      },
-    ],
-    caughtBy: test('transactions/silent-database.slow', 'takes no further lock', 'with TypeORM'),
-  },
   pastTheGate('Prisma', 'clients/prisma', 'gate.query('),
   pastTheGate('Drizzle', 'clients/drizzle', '=>\n        gate.query('),
   pastTheGate('Knex', 'clients/knex', '=>\n    gate.query('),

@@ -1,6 +1,5 @@
 import type { DeprecatedName } from './old-members.js';
 import type { StrategyContext } from './lock-strategy.js';
-import type { Outage } from './outage.js';
 
 /** The next step in errors about missing transactions. */
 export const ADD_TRANSACTIONS =
@@ -77,12 +76,6 @@ export abstract class LockTransactions {
         query(sql: string): Promise<unknown>;
       }
     | undefined;
-
-  /** @internal Undefined unless a begin has found this data source silent, and it has not answered since. */
-  outageOf?(dataSource?: string): Outage | undefined;
-
-  /** @internal The library's own replacement of `run`, if it has one. */
-  ownRun?: unknown;
 
   /** @internal Why the application has no such data source. Undefined if it has it, or if that is uncertain. */
   whyMissing?(dataSource?: string): string | undefined;

@@ -95,7 +95,7 @@ export function typeormTransactions(
 /** A program of release 098ebc2 may call `run` itself, with fences of that release. */
 function acceptOldFences(transactions: LockTransactions): LockTransactions {
   const run = transactions.run.bind(transactions);
-  transactions.ownRun = transactions.run = (request, work) =>
+  transactions.run = (request, work) =>
     run(request.fences.some(isOldFence) ? withCurrentFences(request) : request, work);
   return transactions;
 }

@@ -1,5 +1,4 @@
 import type { LockTransactions } from '../contracts/lock-transactions.js';
-import type { Outage } from '../contracts/outage.js';
 import type { HoldingCall } from '../core/calls/calls-around.js';
 import type { CallTransactions, Coordinator } from '../core/calls/coordinator.js';
 import type { LockCall } from '../core/calls/lock-call.js';
@@ -7,7 +6,6 @@ import { currentFrame, runAt } from '../core/tree/frames.js';
 import { foreignPlacement } from '../core/tree/ways-out.js';
 import { carriedBy, levelOf, type Carried } from './carriers.js';
 import { carriedInside } from './context-arguments.js';
-import { OutageWatch } from './outage-watch.js';
 import { isLevelFrame } from './transaction.js';
 import { TransactionsOfCall } from './transactions-of-call.js';
 
@@ -32,12 +30,6 @@ export class TransactionCoordinator implements Coordinator {
     const placement = foreignPlacement(call.args);
     const placed = placement === undefined ? start : (): Promise<T> => placement(start);
     return enterAll(givenTo(call, isTransactional), placed);
-  }
-
-  outageOf(dataSource?: string): Outage | undefined {
-    const outage = this.configured?.outageOf?.(dataSource);
-    // A mock may answer every method.
-    return outage instanceof OutageWatch ? outage : undefined;
   }
 
   transactionsOf(call: HoldingCall): CallTransactions {

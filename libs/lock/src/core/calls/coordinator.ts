@@ -10,7 +10,6 @@
  * outer one. Read `runFenced` for the first way, and `runInLock`, `settle` and `commit` for the second.
  */
 import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
-import type { Outage } from '../../contracts/outage.js';
 import type { Hold } from '../tree/hold.js';
 import type { HoldingCall } from './calls-around.js';
 import type { LockCall } from './lock-call.js';
@@ -31,8 +30,6 @@ export interface Coordinator {
    *   call joins that one.
    */
   place<T>(call: LockCall, start: () => Promise<T>, isTransactional: (call: LockCall) => boolean): Promise<T>;
-  /** Undefined unless this data source has stopped answering. */
-  outageOf(dataSource?: string): Outage | undefined;
   transactionsOf(call: HoldingCall): CallTransactions;
 }
 

@@ -17,7 +17,6 @@ import { scopeAround } from '../tree/transaction-scope.js';
 import { noteWait } from '../tree/waits.js';
 import { keysToTake, namesRowIn, typedKeys, type CallKey } from './call-keys.js';
 import { dataSourceOf, type Coordinator } from './coordinator.js';
-import { askAfterDatabase } from './database-first.js';
 import { EventWaits } from './events/event-waits.js';
 import { HiddenLosses } from './hidden-losses.js';
 import type { CallFacts, LockCall } from './lock-call.js';
@@ -144,15 +143,14 @@ export class LockAcquirer {
       if (locked.outer !== undefined || keys.length > 1) for (const key of keys) this.check(locked, key);
       let { waitTime } = options;
       for (const key of keys) {
-        const askedAt = keys.length === 1 ? 0 : performance.now() - locked.waitedForDatabase;
+        const askedAt = keys.length === 1 ? 0 : performance.now();
         let facts = this.factsOf(call, options, key, waitTime, signal);
         if (facts.wait !== undefined && locked.transactionHolds.length > 0) facts = asOrdinary(facts);
         const hold = await inTransactionsOf(locked.transactionHolds, () =>
           isReported ? this.takeOne(locked, key, facts) : this.takeOneUnreported(locked, key, facts),
         );
         locked.add(hold);
-        if (keys.length > 1)
-          waitTime = Math.max(0, waitTime - (performance.now() - locked.waitedForDatabase - askedAt));
+        if (keys.length > 1) waitTime = Math.max(0, waitTime - (performance.now() - askedAt));
         if (key.normal !== undefined) tie(hold, locked.holdOf(key.typed));
         if (around?.isOpen === true) {
           hasPutOffTurn ||= hold.needsTurn;
@@ -209,7 +207,7 @@ export class LockAcquirer {
       const isInUnknownTransaction = this.app.coordinator.isActive() && scopeAround() === undefined;
       const hold =
         locked.outer === undefined
-          ? new Hold(grantedOf(facts, await this.askStore(locked, facts, report)), locked)
+          ? new Hold(grantedOf(facts, await this.askStore(facts, report)), locked)
           : await this.askTree(locked, facts, report);
       if (isInUnknownTransaction) this.warnOfCommit(hold.granted.lease, locked.label);
       report.taken(hold);
@@ -223,7 +221,7 @@ export class LockAcquirer {
 
   private async takeOneUnreported(locked: LockedCall, key: CallKey, facts: CallFacts): Promise<Hold> {
     try {
-      const lease = await this.ask(locked, facts, (request) => facts.strategy.acquire(request));
+      const lease = await this.ask(facts, (request) => facts.strategy.acquire(request));
       return new Hold(grantedOf(facts, lease), locked);
     } catch (error) {
       throw withTypedKey(error, key);
@@ -279,11 +277,7 @@ export class LockAcquirer {
             ? undefined
             : noteWait(locked.outer, { blockers: () => [], atStore: { key, askedAt, waitTime } });
         try {
-          const lease = await this.askStore(
-            locked,
-            { ...facts, request: { ...request, waitTime: left } },
-            report,
-          );
+          const lease = await this.askStore({ ...facts, request: { ...request, waitTime: left } }, report);
           return grantedOf(facts, lease);
         } finally {
           forget?.();
@@ -292,13 +286,9 @@ export class LockAcquirer {
     });
   }
 
-  private askStore(
-    locked: LockedCall,
-    facts: CallFacts,
-    report: LockReport | undefined,
-  ): Promise<StrategyLease> {
+  private askStore(facts: CallFacts, report: LockReport | undefined): Promise<StrategyLease> {
     const { instrumentation } = this.app;
-    return this.ask(locked, facts, (request) =>
+    return this.ask(facts, (request) =>
       instrumentation === undefined
         ? facts.strategy.acquire(request)
         : instrumentation.wait(report?.event ?? facts.event, () => facts.strategy.acquire(request)),
@@ -306,20 +296,15 @@ export class LockAcquirer {
   }
 
   private ask(
-    locked: LockedCall,
     facts: CallFacts,
     ask: (request: LockRequest) => Promise<StrategyLease>,
   ): Promise<StrategyLease> {
-    const askInTurn = (request: LockRequest): Promise<StrategyLease> =>
-      askAfterDatabase(this.app.coordinator, locked, facts, request, ask);
-    if (facts.wait !== undefined) return this.eventWaits.ask(facts.wait, facts, askInTurn);
-    const asking = this.shutDown.signal.aborted
-      ? this.shutDown.askLate(facts, ask)
-      : askInTurn(facts.request);
+    if (facts.wait !== undefined) return this.eventWaits.ask(facts.wait, facts, ask);
+    const asking = this.shutDown.signal.aborted ? this.shutDown.askLate(facts, ask) : ask(facts.request);
     const { asksAgain } = facts.call;
     if (asksAgain === undefined) return asking;
     return asking.catch(async (refusal: unknown) => {
-      if (await asksAgain(refusal)) return this.ask(locked, facts, ask);
+      if (await asksAgain(refusal)) return this.ask(facts, ask);
       throw refusal;
     });
   }

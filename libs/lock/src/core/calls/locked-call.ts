@@ -48,8 +48,6 @@ export class LockedCall implements Lender, LeasedCall {
   readonly holds: Hold[] = [];
   activeAt: number | undefined;
   runningSteps: number | undefined;
-  /** Milliseconds that it has waited for a silent database. They don't count towards the `waitTime` of its further keys. */
-  waitedForDatabase = 0;
   /** One hold per database transaction that this call must enter. `typeormLock()` puts several keys into one. */
   transactionHolds: readonly Hold[] = NO_HOLDS;
   /** Its holds by key. Undefined with one key, which needs no map. */

@@ -11,7 +11,6 @@
  * | `transactionDepth` of a query runner                            | keep TypeORM's names and depths of savepoints             |
  * | `master`, `slaves`, `pool`, `mysql`, `createConnectionOptions` of drivers | open one connection beside the pool, and listen to pools |
  * | `ending`, `_clients`, `_closed`, `_allConnections` of pools, and their log-in state | end log-ins that keep a pool from closing |
- * | the name `obtainMasterConnection` of a driver | tell that the application chooses a pool per tenant |
  * | `broadcaster` of a query runner                                 | tell subscribers of the transactions that locks begin     |
  * | the constructor of a query runner, and that it calls `connect()` at once in `query()` | make joined runners                 |
  * | the read-only `queryRunner` of a manager                        | give one `save()` a joined runner, on a copy of the manager |
@@ -288,11 +287,6 @@ export function newClientOf(source: Source): DriverClient {
   return driver.mysql.createConnection(
     driver.createConnectionOptions(options, options.replication?.master ?? options),
   );
-}
-
-/** Whether all connections come from its driver's own pool. A proxy, or a driver with a replaced method, may choose one per tenant. */
-export function hasOnePool(source: Source): boolean {
-  return sourceOf(source.driver) === source && !Object.hasOwn(source.driver, 'obtainMasterConnection');
 }
 
 /** What {@link newClientOf} lacks. Call it when the data source is initialised. */

@@ -8,7 +8,6 @@ import {
   type LockTransactionsFactory,
   type TransactionRequest,
 } from '../../contracts/lock-transactions.js';
-import type { Outage } from '../../contracts/outage.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
 import { missingUnits, warnOfSlips } from '../../contracts/setting-slips.js';
 import type { DatabaseUser } from '../../sql/databases.js';
@@ -127,10 +126,6 @@ export class LayerTransactions extends LockTransactions {
       const { message } = error as Error;
       return message.includes(this.user) ? message : `${this.user} has no data source. ${message}`;
     }
-  }
-
-  override outageOf(dataSource?: string): Outage | undefined {
-    return this.layers.get(dataSource)?.outages.outage;
   }
 
   override isActive(dataSource?: string): boolean {

@@ -1,6 +1,6 @@
 import { play, type ScriptSession, type StatementResult, type Statements } from '../../../sql/script.js';
 import type { Driver, DriverConnection } from '../drivers/driver.js';
-import { WaitLimit } from './wait-limit.js';
+import { within } from './wait-limit.js';
 import { newClientOf, type DriverClient, type Source } from '../private-members.js';
 
 /** One connection beside the pool, for the lock's questions while long queries fill that. It is open only while it is used. */
@@ -17,11 +17,7 @@ export class SpareConnection {
   ) {}
 
   /** @param limit - milliseconds for the connection and the answer */
-  async run(
-    statements: Statements,
-    limit: number,
-    wait = new WaitLimit(),
-  ): Promise<readonly StatementResult[]> {
+  async run(statements: Statements, limit: number): Promise<readonly StatementResult[]> {
     const opened = (this.opened ??= this.open());
     const run = async (text: string): Promise<readonly StatementResult[]> => (await opened.ready).run(text);
     const session: ScriptSession = { run, runAside: (more) => play(more, session) };
@@ -29,7 +25,7 @@ export class SpareConnection {
     this.last = answer.catch(() => undefined);
     this.users += 1;
     try {
-      return await wait.until(answer, limit);
+      return await within(answer, limit);
     } catch (error) {
       void this.driver.wrap(opened.client).destroy();
       if (this.opened === opened) [this.opened, this.last] = [undefined, Promise.resolve()];
