@@ -62,7 +62,7 @@ export class RunningCall {
 /** Calls, the oldest first. Linked, because a `Set` costs a free lock ten times as much. */
 export class CallList {
   first: RunningCall | undefined;
-  private last: RunningCall | undefined;
+  last: RunningCall | undefined;
 
   add(call: RunningCall): void {
     call.previous = this.last;

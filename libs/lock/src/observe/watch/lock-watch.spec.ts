@@ -321,6 +321,7 @@ describe('the watch over all locks', () => {
         pass(100);
       }
       pass(31_000);
+      await locks(1).acquire(['young:1', 'young:2'], LONG);
       const { held = [], ...overview } = await watch(2).overview();
       expect(held.map(({ key }) => key).sort()).toEqual(keys.slice(0, 20).sort());
       expect(held[0]).toMatchObject({ key: 'import:0', holders: [{ label: 'LockService.acquire' }] });

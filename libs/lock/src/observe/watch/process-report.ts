@@ -22,6 +22,7 @@ import type {
   KeyReport,
   KeysAnswer,
   KeysQuestion,
+  LongHold,
   Question,
   Steps,
   Summary,
@@ -89,7 +90,6 @@ class ProcessReport {
         weigh(facts.event.key, waited);
       }
     });
-    const long: RunningCall[] = [];
     this.each(calls.holding, (call) => {
       const { template } = call;
       if (template.isJob || template.isLed) addTo(running, template, call);
@@ -98,7 +98,7 @@ class ProcessReport {
         weigh(call.facts.event.key, 0);
       } else if (which === 'troubled' && withHeld && !template.isLed && now - call.takenAt > MIN_CROWDED) {
         weigh(call.facts.event.key, weightOfHold(now - call.takenAt));
-      } else if (!template.isLed && now - call.takenAt > MIN_STUCK) long.push(call);
+      }
     });
     const templates = [...history.templates];
     if (which === 'used') {
@@ -118,7 +118,7 @@ class ProcessReport {
       failures: history.failures,
       keys: keys.slice(0, limit),
       moreKeys: Math.max(0, keys.length - limit),
-      ...(oldest === undefined ? {} : this.longHolds(long, oldest)),
+      ...(oldest === undefined ? {} : this.longHolds(oldest)),
       templates: templates.map(([name, template]) => {
         const summary = this.template(name, template, waiting.get(template), running.get(template));
         // Only the overview draws them, and they are most of the answer.
@@ -186,23 +186,29 @@ class ProcessReport {
   }
 
   /** They come with the summary, because a second question and a look into the store would double the cost of the page. */
-  private longHolds(
-    holders: readonly RunningCall[],
-    limit: number,
-  ): Pick<Summary, 'longHolds' | 'moreLongHolds'> {
-    const reports = new Map<string, KeyReport>();
-    let passed = 0;
-    for (const call of holders) {
-      const { key } = call.facts.event;
-      if (!reports.has(key)) {
-        if (reports.size === limit) break;
-        const report = this.key(key, { holding: [call], waiting: [] }, false);
-        reports.set(key, { ...report, holders: [this.holder(call)], waiters: [] });
-      }
-      passed += 1;
+  private longHolds(limit: number): Pick<Summary, 'longHolds' | 'moreLongHolds'> {
+    const { calls, history } = this;
+    const before = this.now - MIN_STUCK;
+    const counts = (call: RunningCall): boolean => call.history === history && !call.template.isLed;
+    const holds = new Map<string, LongHold>();
+    let rest = sum([...history.templates.values()].map(({ isLed, holding }) => (isLed ? 0 : holding)));
+    // The list is in the order of taking. Only its two ends are read, because a walk through 10,000 long holds takes milliseconds.
+    for (let call = calls.holding.first; holds.size < limit; call = call.next) {
+      if (call === undefined || call.takenAt >= before)
+        return { longHolds: [...holds.values()], moreLongHolds: 0 };
+      if (!counts(call)) continue;
+      rest -= 1;
+      if (!holds.has(call.facts.event.key)) holds.set(call.facts.event.key, this.longHold(call));
     }
-    // The rest is counted by holders, because reading 10,000 keys would take milliseconds.
-    return { longHolds: [...reports.values()], moreLongHolds: holders.length - passed };
+    for (let call = calls.holding.last; call !== undefined && call.takenAt >= before; call = call.previous) {
+      if (counts(call)) rest -= 1;
+    }
+    return { longHolds: [...holds.values()], moreLongHolds: rest };
+  }
+
+  private longHold(call: RunningCall): LongHold {
+    const { event } = call.facts;
+    return { key: event.key, template: templateOf(event), holder: this.holder(call) };
   }
 
   private holder(call: RunningCall): HolderReport {

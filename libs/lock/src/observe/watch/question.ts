@@ -46,10 +46,17 @@ export interface Summary extends Answer {
   /** Keys and how much they matter, the worst first. */
   readonly keys: readonly (readonly [key: string, weight: number])[];
   readonly moreKeys: number;
-  /** Keys that are held for over 30 seconds, each with its oldest holder and without waiters. Only if the question has `oldest`. */
-  readonly longHolds?: readonly KeyReport[];
+  /** Only if the question has `oldest`. */
+  readonly longHolds?: readonly LongHold[];
   readonly moreLongHolds?: number;
   readonly templates: readonly TemplateSummary[];
+}
+
+/** A key that is held for over 30 seconds, with its oldest holder. */
+export interface LongHold {
+  readonly key: string;
+  readonly template: string;
+  readonly holder: HolderReport;
 }
 
 export interface TemplateSummary {
@@ -177,6 +184,8 @@ export const KEYS_ANSWER: KeysAnswer = {
     },
   ],
 };
+
+export const LONG_HOLD: LongHold = { key: '', template: '', holder: { label: '', held: 0, isLost: false } };
 
 /** Whether an answer has the fields of its example. A process with another version of the library may send others. */
 export function isLike<Example>(answer: unknown, example: Example): answer is Example {

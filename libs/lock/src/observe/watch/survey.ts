@@ -17,9 +17,11 @@ import {
   ANSWER,
   isLike,
   KEYS_ANSWER,
+  LONG_HOLD,
   SUMMARY,
   type Answer,
   type KeyReport,
+  type LongHold,
   type Question,
   type Summary,
   type SummaryQuestion,
@@ -183,30 +185,53 @@ export async function surveyOf(
     more:
       Math.max(0, ranked.length - request.limit) +
       sum([...summaries.values()].map(({ moreKeys }) => moreKeys)),
-    longHolds: longHolds
-      .slice(0, oldest)
-      .map(([each, reports]) =>
-        laneOf({ key: each, strategy: name, reports, processes, templates, hasPeers: peers !== undefined }),
-      ),
+    longHolds: longHolds.slice(0, oldest).map(([each, holds]) =>
+      laneOf({
+        key: each,
+        strategy: name,
+        reports: new Map(holds.map(reportOf)),
+        processes,
+        templates,
+        hasPeers: peers !== undefined,
+      }),
+    ),
     moreLongHolds:
       Math.max(0, longHolds.length - oldest) +
       sum([...summaries.values()].map(({ moreLongHolds = 0 }) => moreLongHolds)),
   };
 }
 
-/** The reports of long holds by key and process, the oldest first. A process with an earlier version sends none. */
-function longHoldsOf(
-  summaries: ReadonlyMap<string, Summary>,
-): ReadonlyMap<string, ReadonlyMap<string, KeyReport>> {
-  const all = [...summaries].flatMap(([process, { longHolds }]) =>
-    isLike(longHolds, KEYS_ANSWER.keys)
-      ? longHolds.map((report) => ({ process, report, held: report.holders[0]?.held ?? 0 }))
-      : [],
-  );
-  const byKey = new Map<string, Map<string, KeyReport>>();
-  for (const { process, report } of all.sort((one, other) => other.held - one.held))
-    byKey.set(report.key, (byKey.get(report.key) ?? new Map<string, KeyReport>()).set(process, report));
+/** The long holds by key, the oldest first, each with its process. A process with an earlier version sends none. */
+function longHoldsOf(summaries: ReadonlyMap<string, Summary>): ReadonlyMap<string, readonly HoldOfProcess[]> {
+  const all: HoldOfProcess[] = [];
+  for (const [process, { longHolds }] of summaries) {
+    if (isLike(longHolds, [LONG_HOLD])) for (const hold of longHolds) all.push([process, hold]);
+  }
+  const byKey = new Map<string, HoldOfProcess[]>();
+  for (const each of all.sort((one, other) => other[1].holder.held - one[1].holder.held)) {
+    if (byKey.get(each[1].key)?.push(each) === undefined) byKey.set(each[1].key, [each]);
+  }
   return byKey;
+}
+
+type HoldOfProcess = readonly [process: string, hold: LongHold];
+
+/** Its timeline has only the present hold. */
+function reportOf([process, { key, template, holder }]: HoldOfProcess): readonly [string, KeyReport] {
+  return [
+    process,
+    {
+      key,
+      template,
+      holders: [holder],
+      waiting: 0,
+      waiters: [],
+      past: [],
+      isComplete: true,
+      turnedAway: [],
+      siblings: [],
+    },
+  ];
 }
 
 /**
