@@ -112,10 +112,10 @@ function pairOf(outer: string, inner: string): string {
 /** Each has a stack in memory, and the first segments of keys may vary without end. */
 const MAX_PAIRS = 1_000;
 
-/** At least so many of the latest pairs of keys are remembered, and at most twice as many. */
+/** The size of each of the two maps with the latest pairs of keys. */
 const MAX_KEY_PAIRS = 5_000;
 
-/** A key is compared with at most so many keys of its callers, and of each transaction, so that a long loop stays linear. */
+/** Maximum number of keys of its callers, and of each transaction, that a key is compared with. It keeps a long loop linear. */
 const MAX_COMPARED = 16;
 
 /** Enough to show the caller, because this library has a dozen frames per lock. */
