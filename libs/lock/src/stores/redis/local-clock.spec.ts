@@ -1,3 +1,4 @@
+import { eventually } from 'test/support/eventually';
 import { LocalClock } from './local-clock.js';
 import type { Sleeper } from './lock-route.types.js';
 import { RedisClock } from './core/redis-clock.js';
@@ -48,7 +49,7 @@ describe('the local clock', () => {
     const time = realClock.now() + 20;
     for (const lock of [sleeper('first'), released, sleeper('second')]) realClock.wake(lock, time);
     realClock.letSleep(released, time);
-    await new Promise<void>((resolve) => realClock.at(time + 5, resolve));
+    await eventually('the turn has ended', () => steps.includes('turn ends'));
     expect(steps).toEqual(['first', 'second', 'turn ends', 'turn ends']);
   });
 });
