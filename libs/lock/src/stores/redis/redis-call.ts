@@ -14,10 +14,16 @@ import { describeInstance } from './instance-id.js';
 import type { LockRoute } from './lock-route.js';
 import type { Alarm } from './lock-route.types.js';
 
-/** How long a non-waiting call gives Redis to answer (milliseconds). That includes a second try on a new connection. */
+/**
+ * How long a non-waiting call gives Redis to answer (milliseconds). That includes a second try on a new connection.
+ * It is also how long a confirmation waits for a new connection, counted from the loss of the old one.
+ */
 const ANSWER_TIMEOUT = 1_000;
 
-/** How often a call whose wait is over looks for a late answer. It ignores shorter blocks of the event loop. */
+/**
+ * How often a call whose wait is over looks for a late answer. It ignores shorter blocks of the event loop.
+ * It is also how often a confirmation looks for its new connection.
+ */
 const ANSWER_POLL_MS = 10;
 
 /** Gets an error if Redis did not do it. */
@@ -220,17 +226,22 @@ export class RedisCall implements Caller, StrategyLease {
     try {
       await this.extendNow(0);
     } catch (error) {
-      if (!this.expectsConnection) throw error;
+      // Read once, because connections that open and break between two polls would move it for ever.
+      const deadline = this.connectionDeadline;
+      if (!this.expectsConnection(deadline)) throw error;
       do await sleep(ANSWER_POLL_MS);
-      while (this.expectsConnection);
+      while (this.expectsConnection(deadline));
       await this.extendNow(0);
     }
   }
 
-  /** The time counts from the loss, so that the waits of many steps don't add up. */
-  private get expectsConnection(): boolean {
-    const { clock, server } = this.route;
-    return this.loss === undefined && clock.now() < (server?.reconnectingSince ?? -Infinity) + ANSWER_TIMEOUT;
+  /** Counts from the loss, so that the waits of many steps don't add up. It is in the past unless a connection is being replaced. */
+  private get connectionDeadline(): number {
+    return (this.route.server?.reconnectingSince ?? -Infinity) + ANSWER_TIMEOUT;
+  }
+
+  private expectsConnection(deadline: number): boolean {
+    return this.loss === undefined && this.route.clock.now() < Math.min(deadline, this.connectionDeadline);
   }
 
   private async extendNow(duration: number): Promise<void> {
