@@ -89,9 +89,9 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
     const { code, strategy = '' } = error;
     const hasStack =
       code === 'LOCK_UNAVAILABLE' ? this.outageStacks.allows(strategy) : code !== 'LOCK_SHUTDOWN';
+    if (hasStack) return this.logger[level](error);
     const line = String(error).replaceAll('\n', ' ');
-    if (hasStack) this.logger[level](error);
-    else if (level === 'error') logError(this.logger, line);
+    if (level === 'error') logError(this.logger, line);
     else this.logger[level](line);
   }
 }

@@ -13,7 +13,7 @@ import {
   type Type,
 } from '@nestjs/common';
 import { ModulesContainer } from '@nestjs/core';
-import type { Observable } from 'rxjs';
+import { onEachServer } from './patches.js';
 
 /** Each step must do nothing the second time. */
 export interface FirstHooks {
@@ -36,9 +36,8 @@ const bootstrapping = new WeakSet<ModulesContainer>();
 
 export function setFirstHooks(modules: ModulesContainer, hooks: FirstHooks): void {
   applications.set(modules, hooks);
-  // The consumers of a hybrid application can start before all hooks. An older Nest doesn't list its servers.
-  const registry = modules as { getRpcTargetRegistry?(): Observable<unknown> };
-  registry.getRpcTargetRegistry?.().subscribe(() => hooks.beforeInit());
+  // The consumers of a hybrid application can start before all hooks.
+  onEachServer(modules, () => hooks.beforeInit());
 }
 
 function moduleAt(distance: number): Type {

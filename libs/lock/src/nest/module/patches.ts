@@ -14,6 +14,12 @@ import { guardedMethods, methodsOf, wrappersOf } from './locked-methods.js';
 
 type Method = (this: unknown, ...args: unknown[]) => unknown;
 
+/** Calls a listener with the server of each microservice, also of later ones. An older Nest doesn't list its servers. */
+export function onEachServer(modules: ModulesContainer, listener: (server: { close: Method }) => void): void {
+  const registry = modules as { getRpcTargetRegistry?(): Observable<{ close: Method }> };
+  registry.getRpcTargetRegistry?.().subscribe(listener);
+}
+
 /** Tells the shut-down whether the application still fetches the events of a broker. */
 export class Consumers {
   private readonly isOpen = new Map<object, boolean>();
@@ -33,8 +39,7 @@ export class Consumers {
         scanner.getAllMethodNames(prototype).some((name) => eventSourceOf(prototype, name) === 'broker'),
       );
     if (!this.hasHandler) return;
-    const registry = modules as { getRpcTargetRegistry?(): Observable<{ close: Method }> };
-    registry.getRpcTargetRegistry?.().subscribe((server) => {
+    onEachServer(modules, (server) => {
       const { close } = server;
       this.isOpen.set(server, true);
       server.close = (...args) => {

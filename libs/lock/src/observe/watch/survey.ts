@@ -208,9 +208,8 @@ function longHoldsOf(summaries: ReadonlyMap<string, Summary>): ReadonlyMap<strin
     if (isLike(longHolds, [LONG_HOLD])) for (const hold of longHolds) all.push([process, hold]);
   }
   const byKey = new Map<string, HoldOfProcess[]>();
-  for (const each of all.sort((one, other) => other[1].holder.held - one[1].holder.held)) {
-    if (byKey.get(each[1].key)?.push(each) === undefined) byKey.set(each[1].key, [each]);
-  }
+  all.sort((one, other) => other[1].holder.held - one[1].holder.held);
+  for (const each of all) addTo(byKey, each[1].key, each);
   return byKey;
 }
 
