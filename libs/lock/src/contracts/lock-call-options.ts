@@ -224,26 +224,15 @@ export function checkLockOptions(
   listed: OptionList = LOCK_OPTIONS,
 ): void {
   checkKnown(options, where, LOCK_OPTIONS, listed);
-  for (const [name, limits] of DURATIONS) {
-    if (options[name] !== undefined) checkDuration(where, name, options[name], limits);
+  for (const [name, check] of CHECK_LIST) {
+    const value = options[name];
+    if (value !== undefined) check(where, name, value);
   }
-  for (const [name, choices] of CHOICES) checkChoice(where, name, options[name], choices);
-  checkWhenBusy(options.whenBusy, where);
-  if (options.strategy !== undefined && (typeof options.strategy !== 'string' || options.strategy === '')) {
-    refuse(
-      where,
-      'strategy',
-      options.strategy,
-      'must be the name of a strategy in LockModule.forRoot({ strategies })',
+  if (options.limit !== undefined && options.shared === true) {
+    throw new LockConfigurationError(
+      `${where}: limit and shared contradict each other, because shared: true allows any number of calls. Drop one of them.`,
     );
   }
-  if (options.transaction !== undefined && !isTransaction(options.transaction)) {
-    refuse(where, 'transaction', options.transaction, 'must be true, false or the name of a data source');
-  }
-  if (options.normalize !== undefined && typeof options.normalize !== 'boolean') {
-    refuse(where, 'normalize', options.normalize, 'must be true or false');
-  }
-  checkLimit(options, where);
   const transaction = transactionOf(options.transaction);
   checkCombinations(transaction === options.transaction ? options : { ...options, transaction }, where);
 }
@@ -306,13 +295,11 @@ export const LOCK_OPTIONS: OptionNames<LockOptions> = {
 /** The {@link OptionNames} of any place. */
 export type OptionList = Readonly<Record<string, true>>;
 
-const CHOICES = new Map<'whenLost' | 'whenUnavailable', readonly string[]>([
-  ['whenLost', ['throw', 'ignore']],
-  ['whenUnavailable', ['throw', 'run']],
-]);
+const CHOICES = { whenLost: ['throw', 'ignore'], whenUnavailable: ['throw', 'run'] } as const;
 
-const KINDS: SettingKinds<LockOptions> = {
-  ...Object.fromEntries(CHOICES),
+/** How the text of each option is read. A `strategy` stays text, and {@link readTransaction} reads a `transaction`. */
+const KINDS: Required<SettingKinds<Omit<LockOptions, 'strategy' | 'transaction'>>> = {
+  ...CHOICES,
   whenBusy: ['throw', 'skip'],
   waitTime: 'duration',
   ttl: 'duration',
@@ -323,17 +310,29 @@ const KINDS: SettingKinds<LockOptions> = {
   normalize: 'boolean',
 };
 
-type Duration = 'waitTime' | 'ttl' | 'holdAtMost' | 'holdAtLeast';
-
 /** The longest delay that a Node timer takes, about 24 days. */
 export const LONGEST_TIMER = 2 ** 31 - 1;
 
-const DURATIONS = new Map<Duration, DurationLimits>([
-  ['waitTime', { infinite: true }],
-  ['ttl', { least: 100, most: 86_400_000 }],
-  ['holdAtMost', { least: 1 }],
-  ['holdAtLeast', {}],
-]);
+/** Throws if the value of an option is wrong. It gets only options that are set. */
+type Check = (where: string, name: string, value: unknown) => void;
+
+/** The check of each option. Of several wrong options, the error names the first in this order. */
+const CHECKS: Readonly<Record<keyof LockOptions, Check>> = {
+  waitTime: durationIn({ infinite: true }),
+  ttl: durationIn({ least: 100, most: 86_400_000 }),
+  holdAtMost: durationIn({ least: 1 }),
+  holdAtLeast: durationIn({}),
+  whenLost: oneOf(CHOICES.whenLost),
+  whenUnavailable: oneOf(CHOICES.whenUnavailable),
+  whenBusy: checkWhenBusy,
+  strategy: checkStrategy,
+  transaction: checkTransaction,
+  normalize: checkSwitch,
+  limit: checkLimit,
+  shared: checkSwitch,
+};
+
+const CHECK_LIST = Object.entries(CHECKS) as readonly [keyof LockOptions, Check][];
 
 /** The names of these options in other libraries. */
 const ELSEWHERE = new Map([
@@ -410,32 +409,40 @@ export function readOptionalDuration(
   return isUnset(typed) ? undefined : readDuration(where, name, typed as number | string);
 }
 
-function checkChoice(where: string, name: string, value: unknown, choices: readonly string[]): void {
-  if (value === undefined || choices.includes(value as string)) return;
-  refuse(where, name, value, `must be ${choices.map((choice) => `'${choice}'`).join(' or ')}`);
+function durationIn(limits: DurationLimits): Check {
+  return (where, name, value) => checkDuration(where, name, value, limits);
 }
 
-function checkWhenBusy(value: unknown, where: string): void {
-  if (value === undefined || value === 'throw' || value === 'skip' || typeof value === 'function') return;
-  refuse(where, 'whenBusy', value, "must be 'throw', 'skip' or a function that answers instead");
+function oneOf(choices: readonly string[]): Check {
+  return (where, name, value) => {
+    if (choices.includes(value as string)) return;
+    refuse(where, name, value, `must be ${choices.map((choice) => `'${choice}'`).join(' or ')}`);
+  };
 }
 
-function checkLimit({ limit, shared }: LockOptions, where: string): void {
-  if (limit !== undefined && !(Number.isSafeInteger(limit) && limit >= 1)) {
-    const hint = (limit as unknown) === Infinity ? ' (shared: true is for any number)' : '';
-    refuse(where, 'limit', limit, `must be a whole number from 1${hint}`);
-  }
-  if (shared !== undefined && typeof shared !== 'boolean')
-    refuse(where, 'shared', shared, 'must be true or false');
-  if (limit !== undefined && shared === true) {
-    throw new LockConfigurationError(
-      `${where}: limit and shared contradict each other, because shared: true allows any number of calls. Drop one of them.`,
-    );
-  }
+function checkWhenBusy(where: string, name: string, value: unknown): void {
+  if (value === 'throw' || value === 'skip' || typeof value === 'function') return;
+  refuse(where, name, value, "must be 'throw', 'skip' or a function that answers instead");
 }
 
-function isTransaction(value: unknown): boolean {
-  return typeof value === 'boolean' || (typeof value === 'string' && value !== '');
+function checkStrategy(where: string, name: string, value: unknown): void {
+  if (typeof value === 'string' && value !== '') return;
+  refuse(where, name, value, 'must be the name of a strategy in LockModule.forRoot({ strategies })');
+}
+
+function checkTransaction(where: string, name: string, value: unknown): void {
+  if (typeof value === 'boolean' || (typeof value === 'string' && value !== '')) return;
+  refuse(where, name, value, 'must be true, false or the name of a data source');
+}
+
+function checkSwitch(where: string, name: string, value: unknown): void {
+  if (typeof value !== 'boolean') refuse(where, name, value, 'must be true or false');
+}
+
+function checkLimit(where: string, name: string, value: unknown): void {
+  if (Number.isSafeInteger(value) && (value as number) >= 1) return;
+  const hint = value === Infinity ? ' (shared: true is for any number)' : '';
+  refuse(where, name, value, `must be a whole number from 1${hint}`);
 }
 
 function refuse(where: string, option: string, value: unknown, rule: string): never {
