@@ -25,15 +25,15 @@ function ofReserve(title: string): NamedTest {
 }
 
 /** Its queries reach the database without asking the gate. */
-function pastTheGate(orm: string, file: string, find: string, client = orm): Mutant {
+function pastTheGate(orm: string, file: string, find: string, testFile: string): Mutant {
   const direct = '((sql, inside) => inside(sql))(';
   return layerThat(
     `sends the queries of ${orm} past the gate`,
     [file, find, find.replace('gate.query(', direct)],
     test(
-      'contract/transactions/postgres',
+      `contract/transactions/postgres/${testFile}`,
       'a statement that would commit is refused',
-      `with redisLock and ${client}`,
+      `with redisLock and ${orm}`,
     ),
   );
 }
@@ -119,16 +119,16 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
     ['typeorm/data-source-record', 'nextRequestOf(dataSource)', 'dataSource'],
     test('typeorm/tenants/full-pools.slow', 'keep the tenant of a hook that waits in', 'beside other code'),
   ),
-  pastTheGate('Prisma', 'clients/prisma', 'gate.query('),
-  pastTheGate('Drizzle', 'clients/drizzle', '=>\n        gate.query('),
-  pastTheGate('Knex', 'clients/knex', '=>\n    gate.query('),
-  pastTheGate('Kysely', 'clients/kysely', '=>\n    gate.query('),
-  pastTheGate('Sequelize', 'sequelize/sequelize-layer', 'gate.query('),
+  pastTheGate('Prisma', 'clients/prisma', 'gate.query(', 'prisma'),
+  pastTheGate('Drizzle', 'clients/drizzle', '=>\n        gate.query(', 'drizzle'),
+  pastTheGate('Knex', 'clients/knex', '=>\n    gate.query(', 'query-builders'),
+  pastTheGate('Kysely', 'clients/kysely', '=>\n    gate.query(', 'query-builders'),
+  pastTheGate('Sequelize', 'sequelize/sequelize-layer', 'gate.query(', 'other-clients'),
   layerThat(
     'sends the queries of MikroORM past the gate',
     ['mikro-orm/route-knex', '\n  route(tx, gate);', ''],
     test(
-      'contract/transactions/postgres',
+      'contract/transactions/postgres/other-clients',
       'a statement that would commit is refused',
       'with redisLock and MikroORM',
     ),

@@ -16,7 +16,7 @@ function without(
       replace,
     })),
     caughtBy: {
-      file: 'test/contract/transactions/postgres.spec.ts',
+      file: 'test/contract/transactions/postgres/typeorm.spec.ts',
       within: 'PostgreSQL with redisLock and TypeORM',
       title,
       because,

@@ -1,0 +1,3 @@
+import { clientCases } from './clients.cases';
+
+clientCases('other-clients');
