@@ -222,6 +222,16 @@ async function checkInOneProcess(
         ]);
       });
     }
+    for (const sharing of ['decorator', 'data layer', 'application'] as const) {
+      await check(`the transactions of ${title}, with a second copy's ${sharing}`, async () => {
+        const [worker, database] = [await caller.start(), await databases.postgres()];
+        assert.deepEqual(await worker.ask('shareTransactions', copy.project, sharing, redis, database), {
+          outcomes: ['RangeError: declined', 'succeeds'],
+          rows: [20, 21],
+          followed: [21],
+        });
+      });
+    }
   }
 }
 

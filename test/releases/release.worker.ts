@@ -6,7 +6,7 @@ import os from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { MikroORM } from '@mikro-orm/core';
-import type { DynamicModule, INestApplicationContext } from '@nestjs/common';
+import type { DynamicModule, INestApplicationContext, Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { Cron, ScheduleModule } from '@nestjs/schedule';
 import { TypeOrmModule } from '@nestjs/typeorm';
@@ -38,6 +38,20 @@ export interface Store {
   /** Schedules all methods of `Jobs` for a time that is half a day away, or `settle` for every second. */
   readonly jobs?: 'daily' | 'every second';
 }
+
+/** What a second copy brings beside its decorator: nothing, the data layer, or an application on the same data source. */
+export type Sharing = 'decorator' | 'data layer' | 'application';
+
+interface Shared {
+  readonly outcomes: readonly string[];
+  readonly rows: readonly number[];
+  /** The rows whose `afterCommit()` has run. */
+  readonly followed: readonly number[];
+}
+
+type Copy = typeof import('nestjs-distributed-lock') &
+  typeof import('nestjs-distributed-lock/redis') &
+  typeof typeorm;
 
 type Migration = Extract<keyof typeof typeorm, `${'Create' | 'Install' | 'Finish' | 'SpeedUp'}${string}`>;
 
@@ -74,11 +88,21 @@ function scheduleJobs(isDaily: boolean): DynamicModule {
   const time = isDaily ? `0 ${(new Date().getUTCHours() + 12) % 24} * * *` : '* * * * * *';
   for (const method of isDaily ? ['export', 'invoice', 'report', 'settle'] : ['settle']) {
     const job = ExclusiveJob(`${method}:서울's`, { oncePerTick: true, ttl: 5_000 }) as MethodDecorator;
-    const plain = Object.getOwnPropertyDescriptor(Jobs.prototype, method);
-    const decorated = Reflect.decorate([Cron(time, { timeZone: 'UTC' }), job], Jobs.prototype, method, plain);
-    Object.defineProperty(Jobs.prototype, method, decorated);
+    decorate(Jobs.prototype, method, [Cron(time, { timeZone: 'UTC' }), job]);
   }
   return { module: class Scheduled {}, imports: [ScheduleModule.forRoot()], providers: [Jobs] };
+}
+
+function decorate(prototype: object, method: string, decorators: MethodDecorator[]): void {
+  const plain = Object.getOwnPropertyDescriptor(prototype, method);
+  Object.defineProperty(prototype, method, Reflect.decorate(decorators, prototype, method, plain));
+}
+
+function copyAt(loader: NodeJS.Require): Copy {
+  return Object.assign(
+    {},
+    ...['', '/redis', '/typeorm'].map((entry) => loader(`nestjs-distributed-lock${entry}`) as object),
+  ) as Copy;
 }
 
 const actions = {
@@ -165,6 +189,53 @@ const actions = {
     await call('succeeds');
     await followed;
     return seen;
+  },
+
+  /**
+   * Loads the release of another project as a second copy. A method with that copy's decorator writes inside a call that fails, and
+   * inside one that succeeds.
+   */
+  async shareTransactions(project: string, sharing: Sharing, redis: string, url: string): Promise<Shared> {
+    const [own, other] = [copyAt(load), copyAt(createRequire(join(project, 'worker.cjs')))];
+    if (other.LockService === LockService) throw new Error('That is no second copy.');
+    const migrations = [own.InstallDistributedLock1798156800000];
+    const source = new DataSource({ type: 'postgres', url, migrations, migrationsRun: true });
+    await (await source.initialize()).query('CREATE TABLE written (id int)');
+    const write = (id: number): Promise<unknown> => source.query('INSERT INTO written VALUES ($1)', [id]);
+    const options = { transaction: true, waitTime: 60_000 };
+    const followed: number[] = [];
+    class Inner {
+      async work(id: number): Promise<void> {
+        await write(id);
+        other.afterCommit(() => followed.push(id));
+      }
+    }
+    decorate(Inner.prototype, 'work', [other.DistributedLock('inner', options) as MethodDecorator]);
+    const start = (copy: Copy, layer: Copy, providers: Type[]): Promise<INestApplicationContext> => {
+      const strategy = copy.redisLock({ url: redis });
+      const root = {
+        module: class Root {},
+        imports: [copy.LockModule.forRoot({ strategy, transactions: layer.typeormTransactions() })],
+        providers: [{ provide: DataSource, useValue: source }, ...providers],
+      };
+      return NestFactory.createApplicationContext(root, { logger: false, abortOnError: false });
+    };
+    const isApart = sharing === 'application';
+    const outer = await start(own, sharing === 'data layer' ? other : own, isApart ? [] : [Inner]);
+    const inner = isApart ? await start(other, other, [Inner]) : outer;
+    const call = async (id: number, outcome: 'fails' | 'succeeds'): Promise<string> => {
+      const work = async (): Promise<string> => {
+        await write(id);
+        await inner.get(Inner).work(id + 1);
+        if (outcome === 'fails') throw new RangeError('declined');
+        return outcome;
+      };
+      return outer.get(LockService).run('outer', work, options).catch(String);
+    };
+    const outcomes = [await call(10, 'fails'), await call(20, 'succeeds')];
+    for (let turn = 0; turn < 600 && !followed.includes(21); turn += 1) await sleep(50);
+    const rows = await source.query<{ id: number }[]>('SELECT id FROM written ORDER BY id');
+    return { outcomes, rows: rows.map(({ id }) => id), followed };
   },
 
   /** Each call makes a folder, which fails beside another holder, and notes its process and token. */
