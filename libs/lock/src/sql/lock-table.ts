@@ -39,7 +39,7 @@ export const LOCK_COLUMNS = `id varchar(64) NOT NULL PRIMARY KEY, name varchar(1
   fenced_by varchar(16) NOT NULL, taken_at bigint NOT NULL, held_until bigint NOT NULL DEFAULT 0,
   caller bigint NOT NULL DEFAULT 0`;
 
-/** A lock's names in the database. */
+/** A lock's names in the database. Its member names are frozen: see `shared-by-copies.ts`. */
 export interface LockIdentity {
   readonly name: string;
   /** SHA-256 of the name, in hexadecimal digits: the primary key of the lock table. */

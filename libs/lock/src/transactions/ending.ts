@@ -66,7 +66,7 @@ interface Owner {
   refusal(): Error;
 }
 
-/** What a link knows of a failed statement, beside its error. */
+/** What a link knows of a failed statement, beside its error. Its member names are frozen: see `shared-by-copies.ts`. */
 interface FailureFacts {
   /** Whether a savepoint may be open, whose rollback would let the transaction go on. */
   readonly mayBeInSavepoint: boolean;

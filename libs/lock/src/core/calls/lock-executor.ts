@@ -83,7 +83,7 @@ export class LockExecutor {
     });
   }
 
-  /** What the calls of this process wait for, hold, and did lately. */
+  /** What the calls of this process wait for, hold, and did lately. Its name is frozen: see `shared-by-copies.ts`. */
   get calls(): RunningCalls {
     return this.acquirer.calls;
   }

@@ -2,7 +2,10 @@ import { createHash } from 'node:crypto';
 import { MAX_KEY_BYTES } from '../../contracts/lock-key.js';
 import { HELD_AT_LEAST, type LockStrategy } from '../../contracts/lock-strategy.js';
 
-/** One moment of a schedule, which is the same on all servers. Both are milliseconds since 1970, and part of the claim's key. */
+/**
+ * One moment of a schedule, which is the same on all servers. Both are milliseconds since 1970, and part of the claim's key.
+ * Its member names are frozen: see `shared-by-copies.ts`.
+ */
 export interface Tick {
   readonly at: number;
   /** When the scheduler fires next. The same as `at` for a job that runs once. */

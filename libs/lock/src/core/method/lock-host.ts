@@ -133,7 +133,7 @@ export function hostOf(instance: object | undefined, label: string): Host {
   );
 }
 
-/** A locked method, for the checks when the application starts. */
+/** A locked method, for the checks when the application starts. Its member names are frozen: see `shared-by-copies.ts`. */
 export interface LockedMethod {
   /** For example `StockService.decrease`. */
   readonly label: string;

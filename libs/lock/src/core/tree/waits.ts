@@ -41,7 +41,10 @@ export function standstillOf(wait: Wait, since: number): number {
   return now - Math.max(since, ...times);
 }
 
-/** A value that is set once. Its promise is made on demand, because most calls need none. */
+/**
+ * A value that is set once. Its promise is made on demand, because most calls need none.
+ * Its member names are frozen: see `shared-by-copies.ts`.
+ */
 export class Latch<T> {
   private isSet = false;
   private value: T | undefined;

@@ -23,7 +23,7 @@ export type TickNow = (modules: ModulesContainer) => Promise<Tick | 'manual' | '
 /** Makes the scheduler's `call` of a method, if this process gets the tick. `args` are the arguments of that call. */
 export type TickFilter = (tickNow: TickNow, args: readonly unknown[], call: () => unknown) => Promise<void>;
 
-/** What the scheduler does with a method at present. */
+/** What the scheduler does with a method at present. Its member names are frozen: see `shared-by-copies.ts`. */
 export interface Schedule {
   readonly timetable: Timetable;
   /** False if the job is disabled, stopped or deleted. */

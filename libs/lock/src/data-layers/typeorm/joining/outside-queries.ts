@@ -16,7 +16,7 @@ import { levelAround, type Transaction } from '../../../transactions/transaction
 import { waitsForPool } from '../pools.js';
 import type { Runner } from '../private-members.js';
 
-/** The locked call whose transaction the running code has left. */
+/** The locked call whose transaction the running code has left. Its member names are frozen: see `shared-by-copies.ts`. */
 interface LeftCall {
   readonly label: string;
   /** Weak, because work such as a timer may outlive it by days. */

@@ -11,7 +11,7 @@ export interface ReadAhead {
   readonly uses: number;
 }
 
-/** The row of an entity while a lease holds it. */
+/** The row of an entity while a lease holds it. Its member names are frozen: see `shared-by-copies.ts`. */
 export class HeldRow {
   constructor(
     private readonly key: string,
