@@ -7,6 +7,7 @@ import {
   ExclusiveJob,
   LockModule,
   LockService,
+  LockUnavailableError,
   memoryLock,
   type LockStrategyFactory,
 } from 'nestjs-distributed-lock';
@@ -68,4 +69,29 @@ it.each<[key: string, ofJob: object, ofLower: object, store: string | undefined]
   if (store === undefined) return;
   const records = () => apps[0].get(LockService).jobs({ strategy: store });
   await eventually('that store has the record', async () => (await records()).length === 1);
+});
+
+it("runs a job with whenUnavailable: 'run' in an outage, above a lock in memory", async () => {
+  let runs = 0;
+  @Injectable()
+  class Reports {
+    @Cron('0 2 1 7 *')
+    @ExclusiveJob('report', { oncePerTick: true, strategy: 'down', whenUnavailable: 'run' })
+    @DistributedLock('browser')
+    async send(): Promise<void> {
+      runs += 1;
+    }
+  }
+  const down: LockStrategyFactory = (context) => ({
+    traits: { ...memoryLock()(context).traits, scope: 'shared' },
+    acquire: () => Promise.reject(new LockUnavailableError('it is down')),
+  });
+  const imports = [
+    ScheduleModule.forRoot(),
+    LockModule.forRoot({ strategy: memoryLock(), strategies: { down } }),
+  ];
+  const app = await Test.createTestingModule({ imports, providers: [Reports] }).compile();
+  apps.push(await app.init());
+  await fireTick([app], Reports, 'send');
+  expect(runs).toBe(1);
 });

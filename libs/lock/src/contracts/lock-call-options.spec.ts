@@ -81,3 +81,15 @@ describe('the options of a lock', () => {
     expect(resolveLockOptions({ whenBusy: 'skip', waitTime: 50 }).waitTime).toBe(50);
   });
 });
+
+it('names the first of several wrong options', () => {
+  const names =
+    'waitTime ttl holdAtMost holdAtLeast whenLost whenUnavailable whenBusy strategy transaction normalize limit shared'.split(
+      ' ',
+    );
+  for (const [place, name] of names.entries()) {
+    const rest = names.slice(place).reverse();
+    const wrong = Object.fromEntries(rest.map((each) => [each, -1] as const));
+    expect(() => checkLockOptions(wrong, 'Shop.sell')).toThrow(`Shop.sell: ${name} must`);
+  }
+});

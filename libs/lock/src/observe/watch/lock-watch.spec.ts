@@ -328,6 +328,17 @@ describe('the watch over all locks', () => {
       expect(overview).toMatchObject({ troubled: [], moreHeld: 70, heldOver: 30_000 });
     });
 
+    it('lists a hold only under its own strategy', async () => {
+      const strategies = { default: memoryLock(), other: memoryLock() };
+      const app = await Test.createTestingModule({ imports: [LockModule.forRoot({ strategies })] }).compile();
+      const lease = await app.get(LockService).acquire('import', { ...LONG, strategy: 'other' });
+      pass(31_000);
+      const { held } = await app.get(LockWatch).overview();
+      await lease.release();
+      await app.close();
+      expect(held).toMatchObject([{ key: 'import', strategy: 'other' }]);
+    });
+
     it('leaves out younger holds, leaders and holdAtLeast, and lists a stuck lock once', async () => {
       const ending = new AbortController();
       const { signal } = ending;
