@@ -4,6 +4,7 @@ import { hash } from 'node:crypto';
 export interface LockTable {
   /** Not quoted. The connection's own when absent. */
   readonly schema?: string;
+  /** Its name is frozen: see `shared-by-copies.ts`. */
   readonly path: string;
   /** The sequence of fencing tokens. On MySQL it is an empty table. */
   readonly sequence: string;

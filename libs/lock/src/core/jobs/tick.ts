@@ -12,7 +12,7 @@ export interface Tick {
   readonly until: number;
 }
 
-/** A tick, and when a server fires it. For a cron that is `tick.at`. */
+/** A tick, and when a server fires it. For a cron that is `tick.at`. Its member names are frozen: see `shared-by-copies.ts`. */
 export interface Due {
   readonly at: number;
   readonly tick: Tick;
