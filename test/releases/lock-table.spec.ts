@@ -270,6 +270,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
       'e18fa41b',
       '08f79189',
       'fb96ccaa',
+      '6471fb06',
     ),
   )('locks mapped rows with any characters, installed on %s', async (origin) => {
     await restore(origin);
@@ -393,6 +394,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     'e18fa41b',
     '08f79189',
     'fb96ccaa',
+    '6471fb06',
   ])('works as %s has left it, without a migration', async (origin) => {
     await restore(origin);
     await expectIntact(origin, await rowsOf(url));

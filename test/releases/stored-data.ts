@@ -18,6 +18,7 @@ export const RELEASES = [
   'e18fa41b',
   '08f79189',
   'fb96ccaa',
+  '6471fb06',
 ] as const;
 
 export type Release = (typeof RELEASES)[number];
@@ -99,6 +100,13 @@ export const SUPPORT: Readonly<Record<Release, Support>> = {
     jobRecords: 1,
   },
   fb96ccaa: {
+    databases: ['postgres', 'mariadb', 'mysql'],
+    lockTable: 6,
+    leaseTable: 1,
+    orms: ['mikro-orm', 'sequelize'],
+    jobRecords: 1,
+  },
+  '6471fb06': {
     databases: ['postgres', 'mariadb', 'mysql'],
     lockTable: 6,
     leaseTable: 1,
