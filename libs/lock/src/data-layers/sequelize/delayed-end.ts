@@ -1,41 +1,41 @@
 import type { QueryGate } from '../../contracts/data-layer.js';
+import { runAt } from '../../core/tree/frames.js';
 import { hasConnection } from '../../transactions/handle-gate.js';
 import type { Transaction } from './sequelize-context.js';
 
-/** The transactions that show the application their end, but have not told Sequelize yet. */
-const ending = new WeakSet<Transaction>();
-
-/** The options of a query in a transaction. They let it pass Sequelize's check of `finished` if the end waits for it. */
-export function sendingIn(tx: Transaction): {
-  readonly transaction: Transaction;
-  readonly completesTransaction?: true;
-} {
-  const isAwaited = !tx.parent && (!tx.finished || ending.has(tx)) && hasConnection();
-  return isAwaited ? { transaction: tx, completesTransaction: true } : { transaction: tx };
-}
-
 /**
  * Makes `commit()` and `rollback()` wait at the gate, because Sequelize refuses queries from their start on, also those that wait for
- * the connection. `finished` is still set at once.
+ * the connection.
+ *
+ * The application sees `finished` at once. A query that the end waits for sees it only when Sequelize itself sets it, as after a
+ * deadlock. Sequelize then refuses to repeat that query by its option `retry`, which would store the write without a transaction.
  */
 export function delayEnd(tx: Transaction, gate: QueryGate<Transaction>): void {
   const [commit, rollback] = [tx.commit.bind(tx), tx.rollback.bind(tx)];
+  /** The end that the application has asked for, until Sequelize is told of it, or has rolled back by itself. */
+  let delayed: 'commit' | 'rollback' | undefined;
+  const set = (value: string | undefined): void => {
+    delayed = undefined;
+    Object.defineProperty(tx, 'finished', { value, writable: true });
+  };
+  const delay = (end: typeof delayed): void => {
+    delayed = end;
+    const get = (): string | undefined => (hasConnection() ? undefined : end);
+    Object.defineProperty(tx, 'finished', { get, set, configurable: true, enumerable: true });
+  };
   const now = (end: () => Promise<unknown>) => (): Promise<unknown> => {
-    ending.delete(tx);
-    tx.finished = undefined;
+    set(undefined);
     return end();
   };
   const undo = (): Promise<unknown> => {
-    ending.add(tx);
-    tx.finished = 'rollback';
+    delay('rollback');
     return gate.query('ROLLBACK', now(rollback), now(rollback));
   };
   const keep = async (): Promise<unknown> => {
-    ending.add(tx);
-    tx.finished = 'commit';
+    delay('commit');
     try {
       await gate.beforeCommit();
-      if (tx.finished !== 'commit')
+      if (delayed !== 'commit')
         throw new Error('The transaction could not be committed: a deadlock has rolled it back.');
     } catch (error) {
       await undo().catch(() => undefined);
@@ -43,12 +43,15 @@ export function delayEnd(tx: Transaction, gate: QueryGate<Transaction>): void {
     }
     return now(commit)();
   };
+  /** Sequelize rejects a second end. It must see `finished` for that, also if a query asks for that end. */
+  const once = (first: () => Promise<unknown>, native: () => Promise<unknown>) => (): Promise<unknown> =>
+    (delayed ?? tx.finished) ? runAt(undefined, native) : first();
   // A copy of the handle must show the end too, or Sequelize would send its later queries on a released connection.
   const shown = (end: () => Promise<unknown>) =>
     function (this: Transaction | undefined): Promise<unknown> {
       const isCopy = this !== tx && this?.sequelize === tx.sequelize;
       return isCopy ? end().finally(() => (this.finished = tx.finished)) : end();
     };
-  tx.commit = shown(() => (tx.finished ? commit() : keep()));
-  tx.rollback = shown(() => (tx.finished ? rollback() : undo()));
+  tx.commit = shown(once(keep, commit));
+  tx.rollback = shown(once(undo, rollback));
 }
