@@ -1,3 +1,4 @@
+import { ownValue } from '../../../contracts/proxied-providers.js';
 import { carriers, levelOf, runCarried, type Carried } from '../../../transactions/carriers.js';
 import type { Manager } from '../private-members.js';
 
@@ -11,11 +12,13 @@ import type { Manager } from '../private-members.js';
  */
 export function savepointManager(manager: Manager, carried: Carried): Manager {
   const proxies = new WeakMap<object, object>();
-  /** Managers and query builders have the query runner. Repositories have the manager. */
-  const isHandle = (value: unknown): value is object =>
-    typeof value === 'object' &&
-    value !== null &&
-    (Reflect.get(value, 'queryRunner') === manager.queryRunner || Reflect.get(value, 'manager') === manager);
+  /** Managers and query builders have the query runner. Repositories and query runners have the manager. */
+  const isHandle = (value: unknown): value is object => {
+    if (typeof value !== 'object' || value === null) return false;
+    // `create()` and `merge()` return entities, whose getters must not run. That of a lazy relation changes what `save()` stores.
+    const read = 'createQueryBuilder' in value || 'startTransaction' in value ? Reflect.get : ownValue;
+    return read(value, 'queryRunner') === manager.queryRunner || read(value, 'manager') === manager;
+  };
   const proxyOf = (target: object): object => {
     const proxy = proxies.get(target) ?? new Proxy(target, { get });
     proxies.set(target, proxy);
