@@ -8,6 +8,8 @@ export interface Route {
   readonly gate: QueryGate<Transaction>;
   /** The handle that the library knows in its place. */
   readonly known: Transaction;
+  /** Whether it stands in for a transaction that would have had its own connection without the lock. */
+  readonly isJoined?: boolean;
 }
 
 /** A call of `sequelize.transaction()` inside another transaction. */
@@ -41,7 +43,8 @@ export class NestedTransactions {
   async byHand(nesting: Nesting): Promise<unknown> {
     const { parent, options, isLocked } = nesting;
     if (!isLocked) return this.routedLike(parent, await this.beginOn(parent.known, options));
-    if ('where' in options) return this.routedLike(parent, standInFor(parent.known));
+    if ('where' in options)
+      return this.routedLike({ ...parent, isJoined: !options.transaction }, standInFor(parent.known));
     const { begin, kept } = this.savepointOf(nesting);
     const open = await openSavepoint(parent.gate, { tx: parent.known, begin, isManual: true });
     if (open === undefined) return nesting.afresh();

@@ -2,11 +2,14 @@ import type { DataLayerTraits, Statement } from '../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { currentFrame, nodesOf, runAt } from '../../core/tree/frames.js';
 import { ASK_VERSION } from '../../sql/databases.js';
+import { hasCode } from '../../sql/failures.js';
+import { IN_FAILED_TRANSACTION } from '../../sql/postgres/postgres.js';
 import { rowsOf } from '../../sql/rows.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import { carriers } from '../carriers.js';
 import { DEADLOCKED, endsSession, isSocketErrorOfPostgresJs, isUnanswered } from '../failures.js';
 import { ASK_ISOLATION, keepsSnapshot, warnOfSnapshot } from '../isolation.js';
+import { JoinedFailures } from '../joined-failures.js';
 import type { Level, SavepointMaker } from '../level.js';
 import type { Link } from '../link.js';
 import {
@@ -35,6 +38,8 @@ export class LayerLink implements HandleLink {
   readonly begunBy: Link['begunBy'];
   readonly transaction: Transaction;
   readonly snapshot: Snapshot;
+  /** Only in an application's transaction on PostgreSQL. */
+  readonly joinedFailures?: JoinedFailures;
   readonly gate: QueueingGate<Handle> = new QueueingGate(this);
   readonly rootGate: HandleGate = new HandleGate(this);
   lockedIn: SqlFamily | undefined;
@@ -83,6 +88,8 @@ export class LayerLink implements HandleLink {
       this.traits.ignoresGivenText !== true,
       source.refusesUnfencedReads,
     );
+    if (key === undefined && this.traits.isMysql !== true)
+      this.joinedFailures = new JoinedFailures(this.transaction);
   }
 
   private get traits(): DataLayerTraits {
@@ -197,7 +204,9 @@ export class LayerLink implements HandleLink {
 
   watch<T>(statement: Statement, send: () => Promise<T>): Promise<T> {
     this.hasRawSavepoints ||= /\bSAVEPOINT\b/i.test(textOf(statement));
+    this.joinedFailures?.noteStatement(statement);
     return send().catch(async (error: unknown) => {
+      this.joinedFailures?.noteFailure(error);
       await this.judge(error);
       throw this.transaction.ending.errorFor(error);
     });
@@ -227,12 +236,18 @@ export class LayerLink implements HandleLink {
 
   /**
    * Without {@link checkOpen}, it asks only after a failed query. `afterCommit` must know whether PostgreSQL will answer the COMMIT with a
-   * rollback. And a COMMIT behind an unanswered query could time out unsent, which leaves the transaction open in the pool.
+   * rollback. And a COMMIT behind an unanswered query could time out unsent, which leaves the transaction open in the pool. A
+   * question that only serves the log of {@link joinedFailures} changes no outcome.
    */
   checkBeforeCommit(): Promise<unknown> | undefined {
+    if (this.checkOpen !== undefined) return this.checkOpen();
     const { root, isUnderLock } = this.transaction;
     const mustAsk = (this.hasFailedQuery && root.ended.isAwaited) || (this.hasUnansweredQuery && isUnderLock);
-    return this.checkOpen?.() ?? (mustAsk ? this.send('SELECT 1') : undefined);
+    if (!mustAsk && this.joinedFailures?.mayLoseWrites !== true) return undefined;
+    return this.send('SELECT 1').catch((answer: unknown) => {
+      if (hasCode(answer, IN_FAILED_TRANSACTION)) this.joinedFailures?.tellRollback();
+      if (mustAsk || isUnanswered(answer)) throw answer;
+    });
   }
 
   /** Rejects if the COMMIT must not be sent. */

@@ -140,9 +140,11 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
     return Promise.reject(readsNowhere(around.transaction.firstKey));
   if (mayRead) lockedWrites?.noteJoinedRead(sql, around.laterKeys, around.snapshot.isOld);
   if (!reads) noteJoinedWrite(around, own);
-  return around.query(sql, sendOn(around.runner), (readOnly) =>
-    readOnly === undefined ? send() : sendOn(readOnly)(sql),
-  );
+  const inside = (text: string): Promise<T> => {
+    const answer = sendOn(around.runner)(text);
+    return around.joinedFailures?.watch(sql, answer) ?? answer;
+  };
+  return around.query(sql, inside, (readOnly) => (readOnly === undefined ? send() : sendOn(readOnly)(sql)));
 }
 
 /** The levels of other transactions with locks around the running code. */
