@@ -1,6 +1,17 @@
 /** What `clsTransactions()` needs of Prisma, Kysely, Knex and Drizzle to make a `DataLayer`. Each has a file in `data-layers/clients/`. */
 import type { NestedTransaction, QueryGate, Statement } from './data-layer.js';
 
+/** A transaction or savepoint. */
+export interface Undoable {
+  /** Whether it was rolled back, alone or with one around it. */
+  readonly isUndone: boolean;
+}
+
+/** A gate that may show where the running code's queries go. Every {@link QueryGate} is one. */
+export interface LevelGate<Tx> extends QueryGate<Tx> {
+  readonly level?: Undoable;
+}
+
 /** The gate as the library's own clients see it. Kysely and MikroORM 6 need these members, because they send some statements past it. */
 export interface ClientGate<Tx> extends QueryGate<Tx> {
   /** Throws if this statement would end a transaction with a lock. */

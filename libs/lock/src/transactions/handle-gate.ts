@@ -224,7 +224,7 @@ export class HandleGate implements ClientGate<Handle> {
     return outer === this.savepoint ? asked : (outer?.handle ?? this.link.rootHandle);
   }
 
-  private get level(): Level {
+  get level(): Level {
     return levelOf({ transaction: this.link.transaction, savepoint: this.innermost });
   }
 

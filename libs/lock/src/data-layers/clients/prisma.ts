@@ -1,6 +1,7 @@
-import type { Effects, QueryGate, Statement } from '../../contracts/data-layer.js';
-import type { KnownClient } from '../../contracts/database-client.js';
+import type { Effects, Statement } from '../../contracts/data-layer.js';
+import type { KnownClient, LevelGate, Undoable } from '../../contracts/database-client.js';
 import { guardRollbacks } from './prisma-rollback.js';
+import { QueryRuns, type Run } from './prisma-runs.js';
 
 export const PRISMA: KnownClient = {
   name: 'Prisma',
@@ -34,47 +35,50 @@ const DEFAULT_POOL_SIZE = 10;
 type Members = Record<string | symbol, unknown>;
 type Work = (tx: Members) => Promise<unknown>;
 
-/** Per operation of Prisma: runs it on another `tx` instead, unless it has run. */
-const starts = new WeakMap<object, Work>();
+/** Per operation of Prisma: its answer in a batch, which has another `tx`. */
+const starts = new WeakMap<object, (on: Members, batch: Undoable) => Promise<unknown>>();
 
 /** Returns a proxy, and changes nothing in Prisma's own objects. Prisma shows no SQL for a model, so the gate gets the effects. */
-function routePrisma(tx: Members, client: Members, gate: QueryGate<Members>): Members {
+function routePrisma(tx: Members, client: Members, gate: LevelGate<Members>): Members {
   /** An operation runs when it is awaited. Until then, calls such as `.author()` can refine it. */
   const lazy = (statement: Statement, operation: (on: Members) => unknown): unknown => {
     const own = operation(tx);
     if (!isOperation(own) || starts.has(own)) return own;
-    let running: Promise<unknown> | undefined;
-    const run = (): Promise<unknown> =>
-      (running ??= gate.query(
-        statement,
-        () => Promise.resolve(own),
-        (readOnly = client) => Promise.resolve(operation(readOnly)),
-      ));
+    const runs = new QueryRuns();
+    let hasSentOwn = false;
+    // Prisma's own object would repeat its first answer.
+    const send = (): Promise<unknown> => {
+      const query = hasSentOwn ? operation(tx) : own;
+      hasSentOwn = true;
+      return Promise.resolve(query);
+    };
+    const run = (): Run => ({
+      level: gate.level,
+      answer: gate.query(statement, send, (readOnly = client) => Promise.resolve(operation(readOnly))),
+    });
     const wrapped = wrapMethods(own, (name, args) =>
       name === 'then' || name === 'catch' || name === 'finally'
-        ? call(run(), name, args)
+        ? call(runs.awaited(run), name, args)
         : lazy(statement, (on) => call(operation(on), name, args)),
     );
-    starts.set(wrapped, (on) => (running ??= Promise.resolve(operation(on))));
+    starts.set(wrapped, (on, batch) => runs.inBatch(batch, () => Promise.resolve(operation(on))));
     return wrapped;
-  };
-  const inOrder = async (operations: readonly object[], on: Members): Promise<unknown> => {
-    const results: unknown[] = [];
-    for (const operation of operations)
-      results.push(await (starts.get(operation)?.(on) ?? Promise.resolve(operation)));
-    return results;
   };
   const nest = ([given, ...more]: unknown[]): Promise<unknown> => {
     const strays = Array.isArray(given) ? given.filter((each) => !isOperation(each)) : [];
     // Prisma answers with its own error.
     if (strays.length > 0) return call(tx, '$transaction', [strays]) as Promise<unknown>;
-    const work: Work = Array.isArray(given) ? (on) => inOrder(given as object[], on) : (given as Work);
+    // The caller may change its array before the savepoint has begun.
+    const batch = Array.isArray(given) ? [...(given as object[])] : undefined;
+    const work = (on: Members, level?: Undoable): Promise<unknown> =>
+      batch === undefined ? (given as Work)(on) : inOrder(batch, on, level);
     const begin = (on: Members, inner: Work): Promise<unknown> =>
       call(on, '$transaction', [inner, ...more]) as Promise<unknown>;
     return gate.nested({
       tx,
       begin,
-      work: (inner, innerGate) => work(routePrisma(inner, client, innerGate)),
+      work: (inner, innerGate: LevelGate<Members>) =>
+        work(routePrisma(inner, client, innerGate), innerGate.level),
       outside: () => begin(client, work),
     });
   };
@@ -104,6 +108,20 @@ function routePrisma(tx: Members, client: Members, gate: QueryGate<Members>): Me
     },
   });
   return routed;
+}
+
+/** @param level - the batch's savepoint. A batch without one is rolled back only by its own error. */
+async function inOrder(operations: readonly object[], on: Members, level?: Undoable): Promise<unknown> {
+  const own = { isUndone: false };
+  const results: unknown[] = [];
+  try {
+    for (const operation of operations)
+      results.push(await (starts.get(operation)?.(on, level ?? own) ?? Promise.resolve(operation)));
+  } catch (error) {
+    own.isUndone = true;
+    throw error;
+  }
+  return results;
 }
 
 export function isOperation(value: unknown): value is Members {

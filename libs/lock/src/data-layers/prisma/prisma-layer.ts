@@ -8,6 +8,7 @@ import { savepointBySql } from '../../transactions/savepoint.js';
 import { effectsOf, isOperation, PRISMA } from '../clients/prisma.js';
 import { InjectedLayer, linkOf } from '../injected/injected-layer.js';
 import { asClientQuery } from '../injected/settings-gate.js';
+import { BatchedQueries, sendIn } from './batched-queries.js';
 import { patchPrisma, type Patches } from './patches.js';
 import {
   handleOf,
@@ -31,6 +32,7 @@ export class PrismaLayer extends InjectedLayer<Handle> {
   /** The `tx` of each transaction and savepoint that Prisma itself has begun. */
   private readonly nativeTxs = new WeakMap<Handle, Client>();
   private readonly tenants = new TenantWatch();
+  private readonly batches = new BatchedQueries(() => this.joined());
   /** The open transactions of locked calls. */
   private readonly running = new Set<Promise<unknown>>();
   /** Set while `$disconnect()` waits for those. */
@@ -53,8 +55,8 @@ export class PrismaLayer extends InjectedLayer<Handle> {
     );
     PRISMA.guardRollbacks?.(root as never);
     this.native = patchPrisma(root, {
-      _request: (self, request) => this.chooseTransaction(self, request),
-      _executeRequest: (self, request) => this.passGate(self, request),
+      _request: (self, request) => this.chooseTransaction(self, this.batches.receive(request)),
+      _executeRequest: (self, request) => this.passGate(self, this.batches.receive(request)),
       _transactionWithCallback: (self, transaction) => this.runInteractive(self, transaction),
       _transactionWithArray: (self, batch) => this.runBatch(self, batch),
       $disconnect: (self) => this.disconnect(self),
@@ -95,9 +97,11 @@ export class PrismaLayer extends InjectedLayer<Handle> {
 
   private chooseTransaction(self: Client, request: Request): Promise<unknown> {
     const transaction = request.transaction === undefined ? this.joined() : undefined;
-    if (transaction === undefined) return this.native._request.call(self, request);
+    if (transaction === undefined)
+      return this.batches.noteAnswer(request.transaction, this.native._request.call(self, request));
     const joined = { ...request, transaction, isJoined: true };
-    return this.native._request.call(...this.tenants.observe(linkOf(transaction), self, joined));
+    const answer = this.native._request.call(...this.tenants.observe(linkOf(transaction), self, joined));
+    return this.batches.noteAnswer(transaction, answer);
   }
 
   private passGate(self: Client, request: Request): Promise<unknown> {
@@ -148,7 +152,10 @@ export class PrismaLayer extends InjectedLayer<Handle> {
     if (outer === undefined) return natively();
     const strays = batch.promises.filter((each) => !isOperation(each));
     // Prisma answers with its own error.
-    return strays.length > 0 ? natively(strays) : this.nestBatch(outer, batch, natively);
+    if (strays.length > 0) return natively(strays);
+    // The caller may change its array before the savepoint has begun.
+    const promises = [...batch.promises];
+    return this.nestBatch(outer, { ...batch, promises }, () => natively(promises));
   }
 
   private async nestBatch(
@@ -156,11 +163,7 @@ export class PrismaLayer extends InjectedLayer<Handle> {
     { promises, options }: Batch,
     outside: () => Promise<unknown>,
   ): Promise<unknown> {
-    const inOrder: Work = async (handle) => {
-      const results: unknown[] = [];
-      for (const query of promises) results.push(await sendIn(handle, query));
-      return results;
-    };
+    const inOrder: Work = (handle) => this.batches.send(promises, handle);
     return this.nest(outer, this.asSavepoint(outer, inOrder, options?.isolationLevel), outside);
   }
 
@@ -210,10 +213,6 @@ export class PrismaLayer extends InjectedLayer<Handle> {
     this.disconnecting = Promise.allSettled([ended]).then(() => (this.disconnecting = undefined));
     return ended;
   }
-}
-
-function sendIn(handle: Handle, query: LazyQuery): PromiseLike<unknown> {
-  return query.requestTransaction?.(handle) ?? query;
 }
 
 /** Lets a locked method that gets this `tx` as an argument find its transaction. */

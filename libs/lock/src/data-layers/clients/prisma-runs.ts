@@ -1,0 +1,41 @@
+/**
+ * When a lazy query of Prisma runs again. Prisma runs it once for all `await`s, and once more in each **batch**, which is a
+ * `$transaction([...])`. Under a lock, a batch is a savepoint, and shares one run with the `await`s:
+ *
+ * | its last run                                 | an `await`       | a batch          |
+ * | -------------------------------------------- | ---------------- | ---------------- |
+ * | was only awaited                             | gets that answer | gets that answer |
+ * | was only awaited, and then rolled back       | gets that answer | runs it again    |
+ * | has served a batch                           | gets that answer | runs it again    |
+ * | has served a batch, and was then rolled back | runs it again    | runs it again    |
+ */
+import type { Undoable } from '../../contracts/database-client.js';
+
+export interface Run {
+  readonly answer: Promise<unknown>;
+  /** The transaction or savepoint in which it has run. Undefined if the library knows of none. */
+  readonly level: Undoable | undefined;
+}
+
+/** The runs of one query. */
+export class QueryRuns {
+  /** The savepoint of the newest batch that the last run has served. */
+  private batch: Undoable | undefined;
+
+  constructor(private last?: Run) {}
+
+  awaited(run: () => Run): Promise<unknown> {
+    if (this.last === undefined || (this.batch !== undefined && this.last.level?.isUndone === true)) {
+      this.last = run();
+      this.batch = undefined;
+    }
+    return this.last.answer;
+  }
+
+  inBatch(batch: Undoable, send: () => PromiseLike<unknown>): Promise<unknown> {
+    if (this.last === undefined || this.last.level?.isUndone === true || this.batch?.isUndone === false)
+      this.last = { answer: Promise.resolve(send()), level: batch };
+    this.batch = batch;
+    return this.last.answer;
+  }
+}

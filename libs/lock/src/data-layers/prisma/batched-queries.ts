@@ -1,0 +1,99 @@
+/**
+ * Sends the queries of a `$transaction([...])` that has become a savepoint, by the rules of `../clients/prisma-runs.ts`.
+ *
+ * A query remembers its first answer, also after a rollback. Prisma sends it again only for a handle of the kind `batch`. So a repeat
+ * gets a {@link Repeat} as its handle, and the layer replaces that before Prisma or an extension reads it.
+ */
+import { carriers, levelOf } from '../../transactions/carriers.js';
+import type { Level } from '../../transactions/level.js';
+import { QueryRuns, type Run } from '../clients/prisma-runs.js';
+import type { Handle, LazyQuery, Request } from './private-members.js';
+
+interface Repeat extends Handle {
+  /** Prisma calls its `then` when an extension moves the query on. */
+  readonly lock: Promise<void>;
+  /** Undefined outside a transaction. */
+  readonly standsFor: Handle | undefined;
+  readonly isJoined: boolean;
+}
+
+export class BatchedQueries {
+  private readonly runs = new WeakMap<LazyQuery, QueryRuns>();
+  /** Where each request under a lock has run, by its answer. Its query may come into a batch later. */
+  private readonly levels = new WeakMap<PromiseLike<unknown>, Level>();
+  /** The savepoints that have asked for a query, and have not got a request for it. */
+  private readonly unused = new WeakSet<Handle>();
+
+  /** @param joined - gives the handle of the transaction that the running code joins */
+  constructor(private readonly joined: () => Handle | undefined) {}
+
+  /** Takes each request, and returns it with its real handle. */
+  receive(request: Request): Request {
+    const handle = request.transaction;
+    if (handle === undefined) return request;
+    this.unused.delete(handle);
+    return isRepeat(handle)
+      ? { ...request, transaction: handle.standsFor, isJoined: handle.isJoined }
+      : request;
+  }
+
+  /** Passes the answer on. */
+  noteAnswer(handle: Handle | undefined, answer: Promise<unknown>): Promise<unknown> {
+    const level = levelIn(handle);
+    if (level !== undefined) this.levels.set(answer, level);
+    return answer;
+  }
+
+  async send(queries: readonly LazyQuery[], savepoint: Handle): Promise<unknown[]> {
+    const level = carriers.get(savepoint)?.savepoint ?? { isUndone: false };
+    const results: unknown[] = [];
+    for (const query of queries) {
+      const runs = this.runs.get(query) ?? this.adopt(query, await this.firstRun(query, savepoint));
+      results.push(await runs.inBatch(level, () => repeat(query, savepoint, false)));
+    }
+    return results;
+  }
+
+  /** If the query was awaited before, Prisma answers without a request. */
+  private async firstRun(query: LazyQuery, savepoint: Handle): Promise<Run> {
+    this.unused.add(savepoint);
+    const answer = Promise.resolve(sendIn(savepoint, query));
+    await Promise.allSettled([answer]);
+    const wasAwaited = this.unused.has(savepoint);
+    return { answer, level: wasAwaited ? this.levels.get(answer) : carriers.get(savepoint)?.savepoint };
+  }
+
+  /** Makes later `await`s of the query follow the rules, too. */
+  private adopt(query: LazyQuery, first: Run): QueryRuns {
+    const runs = new QueryRuns(first);
+    // Without that method it is an application's wrapper, whose repeat would await itself.
+    if (query.requestTransaction === undefined) return runs;
+    const runAlone = (): Run => {
+      const handle = this.joined();
+      return { level: levelIn(handle), answer: Promise.resolve(repeat(query, handle, true)) };
+    };
+    for (const name of ['then', 'catch', 'finally'] as 'then'[])
+      Reflect.set(query, name, (...listeners: []) => runs.awaited(runAlone)[name](...listeners));
+    this.runs.set(query, runs);
+    return runs;
+  }
+}
+
+export function sendIn(handle: Handle, query: LazyQuery): PromiseLike<unknown> {
+  return query.requestTransaction?.(handle) ?? query;
+}
+
+function repeat(query: LazyQuery, standsFor: Handle | undefined, isJoined: boolean): PromiseLike<unknown> {
+  const handle: Repeat = { kind: 'batch', lock: Promise.resolve(), standsFor, isJoined };
+  return sendIn(handle, query);
+}
+
+function isRepeat(handle: Handle): handle is Repeat {
+  return 'standsFor' in handle;
+}
+
+/** The level of the running code in a transaction with locks. */
+function levelIn(handle: Handle | undefined): Level | undefined {
+  const carried = handle && carriers.get(handle);
+  return carried?.transaction.hasLocks === true ? levelOf(carried) : undefined;
+}
