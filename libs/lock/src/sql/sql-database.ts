@@ -26,8 +26,12 @@ export interface SqlDatabase {
   readonly now: string;
   /** One statement that deletes the rows with a condition on their ids, except those that are locked. */
   deleteUnlocked(table: LockTable, condition: string): string;
-  /** Ends the running query of the session whose {@link fence} has answered this row. On another server it ends nothing, and may fail. */
-  cancelQuery(fenceRow: Readonly<Record<string, unknown>>): string;
+  /**
+   * Ends the running query of the session whose {@link fence} has answered this row. On another server it ends nothing, and may fail.
+   *
+   * @param deadline - by {@link now}. After it, the statement must not end a query outside the fence's transaction.
+   */
+  cancelQuery(fenceRow: Readonly<Record<string, unknown>>, deadline: number): string;
   /** Quotes an identifier. */
   quote(name: string): string;
   /**

@@ -58,8 +58,11 @@ const SERVER = "CRC32(CONCAT_WS(' ', @@hostname, @@port, @@server_id))";
 /** The columns that {@link cancelQuery} reads. */
 export const OWN_SESSION = `CONNECTION_ID() AS session, ${SERVER} AS server`;
 
-export function cancelQuery({ session, server }: Readonly<Record<string, unknown>>): string {
-  return `KILL QUERY IF(${SERVER} = ${Number(server)}, ${Number(session)}, 0)`;
+export function cancelQuery(
+  { session, server }: Readonly<Record<string, unknown>>,
+  deadline: number,
+): string {
+  return `KILL QUERY IF(${SERVER} = ${Number(server)} AND ${NOW} <= ${deadline}, ${Number(session)}, 0)`;
 }
 
 /** Stores a token unless a higher one is stored. */
