@@ -119,6 +119,19 @@ export class SavepointStack {
     );
   }
 
+  /** The commit has waited in vain for the newest savepoint, which has only read. */
+  warnOfOpenSavepoint(): void {
+    const { link, wording } = this.owner;
+    const { call, isManual } = this.queue.top;
+    if (call === undefined) return;
+    const [what, cure] = isManual
+      ? [wording.manual, `Look for a return that skips its commit or rollback. ${wording.useCallback}`]
+      : ['a nested transaction', 'Await it, or start it with outsideLocks() or afterCommit()'];
+    link.source?.warnOnce(
+      `${call.label} has left ${what} open, so the commit has waited for seconds, and then rolled back its savepoint. ${cure}.`,
+    );
+  }
+
   private nextMaker(): SavepointMaker {
     const { link } = this.owner;
     const bySql: SavepointMaker = () =>
