@@ -1,0 +1,38 @@
+import { statementsOf } from '../../../sql/statements.js';
+
+const MAY_NAME_ONE = /\b(?:SAVEPOINT|RELEASE|ROLLBACK)\b/i;
+
+/** A name in quotes has become spaces, and counts as empty. */
+const STATEMENT = /^(SAVEPOINT|RELEASE|ROLLBACK)\b(?:\s+(?:WORK|TRANSACTION|TO|SAVEPOINT)\b)*\s*(\S*)$/i;
+
+/**
+ * The savepoints that the application has begun by SQL on PostgreSQL, outside all levels, and after the newest lock in the database.
+ * While one is open, a failed query frees no lock, and the transaction can go on after a ROLLBACK TO.
+ *
+ * Its member names are frozen: see `shared-by-copies.ts`.
+ */
+export class RawSavepoints {
+  /** Whether a query has failed in the newest one. */
+  awaitsRollback = false;
+  private readonly names: string[] = [];
+
+  static mayBeIn(sql: string): boolean {
+    return MAY_NAME_ONE.test(sql);
+  }
+
+  get isOpen(): boolean {
+    return this.names.length > 0;
+  }
+
+  /** Takes a text that has succeeded. */
+  note(sql: string): void {
+    const { names } = this;
+    this.awaitsRollback = false;
+    for (const statement of statementsOf(sql, 'postgres')) {
+      const [, word, name = ''] = STATEMENT.exec(statement.toUpperCase()) ?? [];
+      if (word === 'SAVEPOINT') names.push(name);
+      if (word === 'RELEASE') names.length = Math.max(0, names.lastIndexOf(name));
+      if (word === 'ROLLBACK') names.length = names.lastIndexOf(name) + 1;
+    }
+  }
+}
