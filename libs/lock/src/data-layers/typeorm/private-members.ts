@@ -35,7 +35,7 @@ import type { SqlFamily } from '../../sql/statements.js';
 /** A `DataSource`. */
 export interface Source {
   readonly options: { readonly type: string; readonly isolationLevel?: string };
-  readonly driver: OfSource & { createQueryRunner(mode: 'master'): Runner };
+  readonly driver: OfSource & { readonly database?: string; createQueryRunner(mode: 'master'): Runner };
   readonly manager: Manager;
   readonly entityMetadatas: readonly Entity[];
   readonly subscribers: readonly Readonly<Record<string, unknown>>[];

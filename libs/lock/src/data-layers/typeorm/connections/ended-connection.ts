@@ -9,7 +9,7 @@ export class EndedConnection {
   /** The queries and transactions of subscribers that are using it. */
   private loans = 0;
   private areHooksOver = false;
-  private hasFailed = false;
+  private isUnclean = false;
 
   /** @param onRelease - called just before the connection goes back to the pool */
   constructor(
@@ -52,13 +52,13 @@ export class EndedConnection {
     return true;
   }
 
-  /** Called when the hooks are over. If one has failed, the connection is ended, because it may still have its tenant. */
-  release(hasFailed = false): Promise<void> | undefined {
+  /** Called when the hooks are over. An unclean connection is ended, because it may still have a tenant or another setting. */
+  release(isUnclean = false): Promise<void> | undefined {
     this.areHooksOver = true;
-    this.hasFailed ||= hasFailed;
+    this.isUnclean ||= isUnclean;
     if (this.loans > 0) return undefined;
     this.onRelease();
-    if (this.hasFailed) this.connection.destroy('an end hook has failed');
+    if (this.isUnclean) this.connection.destroy('its session was not reset');
     return this.connection.giveBack();
   }
 }
