@@ -1,6 +1,7 @@
 import type { QueryGate } from '../../contracts/data-layer.js';
 import { withText, type KnownClient, type ParameterGate } from '../../contracts/database-client.js';
 import { rowsToEnd, type Connection } from './drizzle-rows.js';
+import { copyOfValues } from './query-values.js';
 
 export const DRIZZLE: KnownClient = {
   name: 'Drizzle',
@@ -168,14 +169,16 @@ function routePrepare(name: string, tx: Drizzle, client: Drizzle, gate: Paramete
       Object.assign(prepareOn(on, sql), { joinsNotNullableMap: prepared.joinsNotNullableMap });
     for (const method of SENDING.filter((each) => each in prepared)) {
       const native = prepared[method].bind(prepared);
-      prepared[method] = (values) =>
-        gate.query(
+      prepared[method] = (given) => {
+        const values = copyOfValues(given);
+        return gate.query(
           query.sql,
           (sql, newest = tx) =>
             sql === query.sql && newest === tx ? native(values) : again(newest, sql)[method](values),
           (readOnly = client) => again(readOnly, query.sql)[method](values),
           () => parametersOf(query, values),
         );
+      };
     }
     if (prepared.iterator !== undefined) {
       prepared.iterator = async function* (values) {

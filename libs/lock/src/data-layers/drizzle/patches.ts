@@ -16,6 +16,7 @@ import type { ParameterGate } from '../../contracts/database-client.js';
 import { rowsToEnd } from '../clients/drizzle-rows.js';
 import { parametersOf, PREPARING, SENDING, type Prepared } from '../clients/drizzle.js';
 import { override } from '../clients/override.js';
+import { copyOfValues } from '../clients/query-values.js';
 import { asClientQuery } from '../injected/settings-gate.js';
 import {
   movedTo,
@@ -102,6 +103,7 @@ function patchEarlyStatements(session: Session, layer: Joining): void {
     prototype[method] = function (this: OpenStatement, ...args) {
       const joined = joinedBy(this);
       if (joined === undefined) return native.apply(this, args);
+      args[0] = copyOfValues(args[0]);
       return asClientQuery(() =>
         joined.gate.query(
           this.query.sql,

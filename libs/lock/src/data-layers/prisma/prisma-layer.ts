@@ -6,6 +6,7 @@ import { runAt } from '../../core/tree/frames.js';
 import { carriers } from '../../transactions/carriers.js';
 import { savepointBySql } from '../../transactions/savepoint.js';
 import { effectsOf, isOperation, PRISMA } from '../clients/prisma.js';
+import { copyOfValues } from '../clients/query-values.js';
 import { InjectedLayer, linkOf } from '../injected/injected-layer.js';
 import { asClientQuery } from '../injected/settings-gate.js';
 import { BatchedQueries, sendIn } from './batched-queries.js';
@@ -104,10 +105,11 @@ export class PrismaLayer extends InjectedLayer<Handle> {
     return this.batches.noteAnswer(transaction, answer);
   }
 
-  private passGate(self: Client, request: Request): Promise<unknown> {
+  private passGate(self: Client, given: Request): Promise<unknown> {
     const { _executeRequest: execute } = this.native;
-    const gate = request.transaction && this.gates.get(request.transaction);
-    if (gate === undefined) return execute.call(self, request);
+    const gate = given.transaction && this.gates.get(given.transaction);
+    if (gate === undefined) return execute.call(self, given);
+    const request = { ...given, args: copyOfValues(given.args) };
     const { model, action } = request;
     const send = (): Promise<unknown> => execute.call(self, request);
     const ask = (): Promise<unknown> =>
