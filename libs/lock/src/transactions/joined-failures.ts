@@ -11,22 +11,28 @@ import { logError } from '../contracts/log-failure.js';
 import { currentFrame, holderAround } from '../core/tree/frames.js';
 import { SETTINGS } from '../sql/connection-settings.js';
 import { errorText, hasCode } from '../sql/failures.js';
+import { askFunctions, mayCall, mayCallAny } from '../sql/functions.js';
 import { IN_FAILED_TRANSACTION } from '../sql/postgres/postgres.js';
 import { isRead, isSavepointStatement, statementsOf } from '../sql/statements.js';
 import { onlyReads } from './effects.js';
 import { damageOf, databaseTextOf } from './failures.js';
 import type { Transaction } from './transaction.js';
 
+/** Limits the memory of a transaction that only reads. */
+const MAX_READS = 1_000;
+
 interface Failure {
   readonly error: unknown;
   /** Undefined for a query of the transaction's own handle. */
-  readonly joined?: { readonly label: string; readonly isWrite: boolean };
+  readonly joined?: { readonly label: string; readonly statement: Statement };
 }
 
 /** Of one application's transaction on PostgreSQL. Its member names are frozen: see `shared-by-copies.ts`. */
 export class JoinedFailures {
   /** The writes that were sent, up to two, because the failed query may be one of them. */
   private writes = 0;
+  /** The reads that have written if they call a function that does. */
+  private readonly doubtfulReads: string[] = [];
   /** The last one that may have aborted the transaction. */
   private failure: Failure | undefined;
   private readonly outerCall = holderAround(currentFrame());
@@ -36,21 +42,40 @@ export class JoinedFailures {
   /** Whether a joined query is to blame for lost writes, if PostgreSQL has aborted the transaction. */
   get mayLoseWrites(): boolean {
     const joined = this.failure?.joined;
-    return joined !== undefined && this.writes > Number(joined.isWrite);
+    if (joined === undefined) return false;
+    const functions = this.transaction.link.source?.functions ?? [];
+    const calls = (statement: Statement): boolean =>
+      typeof statement === 'string' && mayCall(statement, functions);
+    const writes = this.writes + this.doubtfulReads.filter(calls).length;
+    return writes > Number(isWrite(joined.statement) || calls(joined.statement));
   }
 
   noteStatement(statement: Statement): void {
-    if (this.writes < 2 && isWrite(statement)) this.writes += 1;
+    if (this.writes > 1) return;
+    if (isWrite(statement)) this.writes += 1;
+    else if (typeof statement === 'string' && mayCallAny(statement) && this.doubtfulReads.length < MAX_READS)
+      this.doubtfulReads.push(statement);
   }
 
-  /** Passes on the answer to a query that has joined from the injected client. */
-  watch<T>(statement: Statement, answer: Promise<T>): Promise<T> {
+  /** Sends a query that has joined from the injected client. Its caller has the connection. */
+  async watch<T>(statement: Statement, send: () => Promise<T>): Promise<T> {
+    const { link, firstLabel = 'a locked call' } = this.transaction;
     const call = holderAround(currentFrame());
-    const label = (call === this.outerCall ? undefined : call?.label) ?? this.transaction.firstLabel;
-    return answer.catch((error: unknown) => {
-      this.noteFailure(error, { label: label ?? 'a locked call', isWrite: isWrite(statement) });
+    const hasDoubts = this.writes <= 1 && this.doubtfulReads.some((sql) => sql !== statement);
+    // After a failure, the transaction can't ask any more.
+    if (hasDoubts && link.source !== undefined)
+      link.source.functions ??= await askFunctions('postgres', async (sql) => link.send?.(sql)).catch(
+        () => undefined,
+      );
+    try {
+      return await send();
+    } catch (error) {
+      this.noteFailure(error, {
+        statement,
+        label: call && call !== this.outerCall ? call.label : firstLabel,
+      });
       throw error;
-    });
+    }
   }
 
   noteFailure(error: unknown, joined?: Failure['joined']): void {

@@ -83,9 +83,13 @@ export class SettingsGate<Tx> implements ParameterGate<Tx> {
       );
       return this.sendIn(own, open, localSettingsOf(sql, parameters?.() ?? []), () => inside(sql, newest));
     };
-    const failures = isOfClient ? this.link().joinedFailures : undefined;
+    const failures = isOfClient && ownFrame() === undefined ? this.link().joinedFailures : undefined;
     if (failures === undefined) return this.gate.query(statement, send, outside);
-    return this.gate.query(statement, (sql, newest) => failures.watch(statement, send(sql, newest)), outside);
+    return this.gate.query(
+      statement,
+      (sql, newest) => failures.watch(statement, () => send(sql, newest)),
+      outside,
+    );
   }
 
   nested<T>(nested: NestedTransaction<Tx, T>): Promise<T> {

@@ -141,8 +141,8 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   if (mayRead) lockedWrites?.noteJoinedRead(sql, around.laterKeys, around.snapshot.isOld);
   if (!reads) noteJoinedWrite(around, own);
   const inside = (text: string): Promise<T> => {
-    const answer = sendOn(around.runner)(text);
-    return around.joinedFailures?.watch(sql, answer) ?? answer;
+    const sendJoined = (): Promise<T> => sendOn(around.runner)(text);
+    return around.joinedFailures?.watch(sql, sendJoined) ?? sendJoined();
   };
   return around.query(sql, inside, (readOnly) => (readOnly === undefined ? send() : sendOn(readOnly)(sql)));
 }
