@@ -47,7 +47,7 @@ const EVENTS = test(
 export const LAYER_MUTANTS: readonly Mutant[] = [
   layerThat(
     'reuses a connection after a failed end hook',
-    ['typeorm/connections/ended-connection', 'if (this.hasFailed) this', 'if (false) this'],
+    ['typeorm/connections/ended-connection', 'if (this.isUnclean) this', 'if (false) this'],
     test('typeorm/tenants/clean-up.slow', 'is not reused after a failed'),
   ),
   layerThat(
@@ -120,7 +120,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
     test('typeorm/tenants/full-pools.slow', 'keep the tenant of a hook that waits in', 'beside other code'),
   ),
   pastTheGate('Prisma', 'clients/prisma', 'gate.query(', 'prisma'),
-  pastTheGate('Drizzle', 'clients/drizzle', '=>\n        gate.query(', 'drizzle'),
+  pastTheGate('Drizzle', 'clients/drizzle', 'return gate.query(\n          query.sql', 'drizzle'),
   pastTheGate('Knex', 'clients/knex', '=>\n    gate.query(', 'query-builders'),
   pastTheGate('Kysely', 'clients/kysely', '=>\n    gate.query(', 'query-builders'),
   pastTheGate('Sequelize', 'sequelize/sequelize-layer', 'gate.query(', 'other-clients'),

@@ -4,6 +4,7 @@ import { ENDING_MUTANTS } from './ending-mutants';
 import { LAYER_MUTANTS } from './layer-mutants';
 import { LEASE_MUTANTS } from './lease-mutants';
 import { INJECTED_MUTANTS } from './injected-mutants';
+import { LOST_WRITE_MUTANTS } from './lost-write-mutants';
 import { type Mutant, MUTANTS, type NamedTest } from './mutants';
 import { TREE_MUTANTS } from './tree-mutants';
 import { type Verdict, Workshop } from './workshop';
@@ -64,6 +65,7 @@ function chosenMutants(): readonly Mutant[] {
     ...ENDING_MUTANTS,
     ...LAYER_MUTANTS,
     ...INJECTED_MUTANTS,
+    ...LOST_WRITE_MUTANTS,
     ...LEASE_MUTANTS,
   ];
   const mutants = all.filter(({ name }) => name.includes(values.only));

@@ -1,0 +1,71 @@
+import type { Mutant } from './mutants';
+
+/** Makes a data layer lose a write, or keep a failed one, without an error. */
+function mutant(
+  name: string,
+  [file, find, replace]: readonly [string, string, string],
+  [spec, within]: readonly [string, string],
+  title: string,
+): Mutant {
+  return {
+    name: `lost write: ${name}`,
+    edits: [{ file: `libs/lock/src/${file}.ts`, find, replace }],
+    caughtBy: { file: `test/${spec}.spec.ts`, within, title, because: /equality/ },
+  };
+}
+
+const TYPEORM = ['typeorm/ordinary-programs.slow', 'MariaDB'] as const;
+const BATCHES = ['orms/prisma-batches', 'the injected client'] as const;
+
+export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
+  mutant(
+    'lets Sequelize repeat a query after a deadlock',
+    [
+      'data-layers/sequelize/sequelize-layer',
+      'const asked = { ...options };',
+      'const asked = { ...options, completesTransaction: true };',
+    ],
+    ['orms/sequelize-options', 'MariaDB with retry, without a lock'],
+    'stores no credit that meets a deadlock during its work',
+  ),
+  mutant(
+    "runs an entity's getter",
+    ['data-layers/typeorm/joining/savepoint-manager', 'Reflect.get : ownValue', 'Reflect.get : Reflect.get'],
+    TYPEORM,
+    'keeps the column of a lazy relation named manager',
+  ),
+  mutant(
+    'keeps a failed start open',
+    [
+      'data-layers/typeorm/joining/application-link',
+      'if (this.runner.isTransactionActive) throw error;',
+      'throw error;',
+    ],
+    TYPEORM,
+    "undoes a runner's next transaction after its start hook has thrown",
+  ),
+  mutant(
+    "hides TypeORM's rollback",
+    ['data-layers/typeorm/joining/application-link', 'this.joinedFailures?.tellRollback()', 'void 0'],
+    ['transactions/joined-failures', 'with TypeORM'],
+    'logs each rollback with the locked method and the cure',
+  ),
+  mutant(
+    "hides a data layer's rollback",
+    ['transactions/layers/layer-link', ' && this.joinedFailures?.mayLoseWrites !== true', ''],
+    ['transactions/joined-failures', 'with Sequelize'],
+    'logs each rollback with the locked method and the cure',
+  ),
+  mutant(
+    "repeats a query's answer after its rollback",
+    ['data-layers/clients/prisma-runs', '|| this.last.level?.isUndone === true ', ''],
+    BATCHES,
+    'stores the same queries when the whole call is retried',
+  ),
+  mutant(
+    "reads a batch's array late",
+    ['data-layers/prisma/prisma-layer', '[...batch.promises]', 'batch.promises'],
+    BATCHES,
+    'stores a batch whose array is emptied at once',
+  ),
+];

@@ -1,0 +1,110 @@
+/** A caught error of a query that has joined the application's transaction only because of a lock. */
+import { Logger } from '@nestjs/common';
+import type { EntityManager } from 'typeorm';
+import { later } from '../contract/transactions/application-bench';
+import { MethodsWithManager, startApplication, type Application } from '../programs/applications';
+import { createStock } from '../support/orms/orm-application';
+import { anyPostgres, LockBench, outcome } from '../support/typeorm/lock-bench';
+
+const bench = new LockBench();
+
+beforeAll(async () => {
+  await bench.open(anyPostgres);
+  await createStock(bench);
+  await bench.dataSource.query(
+    `CREATE FUNCTION restock(n int) RETURNS int AS 'INSERT INTO "Stock" VALUES (n, 0) RETURNING id' LANGUAGE sql`,
+  );
+});
+afterAll(() => bench.close());
+
+describe.each(['TypeORM', 'injected Prisma', 'injected Drizzle', 'Sequelize'] as const)(
+  'with %s',
+  (client) => {
+    let app: Application;
+    let errors: string[];
+
+    beforeAll(async () => {
+      app = await startApplication(
+        { strategy: 'memoryLock', client },
+        { database: bench.server.url, redis: '' },
+      );
+    });
+    beforeEach(async () => {
+      await createStock(bench);
+      errors = [];
+      jest.spyOn(Logger.prototype, 'error').mockImplementation((line: string) => void errors.push(line));
+    });
+    afterEach(() => jest.restoreAllMocks());
+    afterAll(() => app.close());
+
+    const add = (id: number, tx?: EntityManager) => app.query(`INSERT INTO "Stock" VALUES (${id}, 0)`, tx);
+    const duplicate = (tx?: EntityManager) => add(1, tx).catch(() => undefined);
+    const locked = (work: () => Promise<unknown>) =>
+      app.module.get(MethodsWithManager).plain('stock', undefined as never, work);
+    const ids = async () => (await app.rows('SELECT id FROM "Stock" ORDER BY id')).map(({ id }) => id);
+
+    it('logs each rollback with the locked method and the cure', async () => {
+      await app.transaction((tx) => locked(() => add(2, tx).then(() => duplicate())));
+      await app.transaction((tx) => locked(() => add(2, tx)).then(() => duplicate()));
+      const line: unknown = expect.stringMatching(
+        /MethodsWithManager.plain was rolled back .*duplicate key.*rule 5/,
+      );
+      expect([await ids(), errors]).toEqual([[1], [line, line]]);
+    });
+
+    it('logs it although the refusal of a later query is caught too', async () => {
+      await app.transaction(async (tx) => {
+        await locked(() => add(2, tx).then(() => duplicate()));
+        await add(3, tx).catch(() => undefined);
+      });
+      expect([await ids(), errors.length]).toEqual([[1], 1]);
+    });
+
+    it('logs it if the only lost write is that of a function', async () => {
+      await app.transaction(async (tx) => {
+        await locked(() => app.query('SELECT restock(id + 1) FROM "Stock"', tx));
+        await locked(() => outcome(app.query('SELECT 1 / quantity FROM "Stock"')));
+      });
+      expect([await ids(), errors.length]).toEqual([[1], 1]);
+    });
+
+    it('logs nothing if the transaction has only read and set a tenant', async () => {
+      await app.transaction(async (tx) => {
+        await app.query("SET LOCAL app.tenant = 'a'", tx);
+        await app.query("SELECT set_config('app.tenant', 'a', true)", tx);
+        await app.query('SELECT count(*) FROM "Stock"', tx);
+        await app.query('SELECT id FROM "Stock" FOR UPDATE', tx);
+        await locked(() => duplicate());
+      });
+      expect(errors).toEqual([]);
+    });
+
+    it("logs nothing if the transaction's own handle has aborted it", async () => {
+      await app.transaction(async (tx) => {
+        await locked(() => add(2, tx));
+        await app.transaction(() => add(1), tx).catch(() => undefined);
+        await locked(() => duplicate(tx).then(() => duplicate()));
+      });
+      expect([await ids(), errors]).toEqual([[1], []]);
+    });
+
+    it('stores the writes and logs nothing with either cure', async () => {
+      await locked(() => app.transaction((tx) => add(2, tx).then(() => duplicate())));
+      await app.transaction(async (tx) => {
+        await locked(() => add(3, tx));
+        await locked(() => app.transaction((inner) => add(1, inner), tx).catch(() => undefined));
+        await locked(() => app.transaction(() => add(1), tx).catch(() => undefined));
+      });
+      expect([await ids(), errors]).toEqual([[1, 2, 3], []]);
+    });
+
+    if (client !== 'TypeORM')
+      it('still stores un-awaited work that comes after the rollback', async () => {
+        const write = await app.transaction(async (tx) => {
+          await locked(() => add(2, tx).then(() => duplicate()));
+          return later(() => add(3));
+        });
+        expect([await write(), await ids()]).toEqual(['fine', [1, 3]]);
+      });
+  },
+);
