@@ -45,7 +45,12 @@ describeOnDatabases('TypeORM', (bench, isPostgres) => {
   it('keeps the column of a lazy relation named manager', async () => {
     await add(1);
     await db.transaction((outer) =>
-      outer.transaction((inner) => inner.save(Employee, inner.create(Employee, { id: 2, managerId: 1 }))),
+      outer.transaction(async (inner) => {
+        const employee = inner.create(Employee, { id: 2, managerId: 1 });
+        // TypeORM would keep a load of the relation in a further property.
+        expect(Object.keys(employee)).toEqual(['id', 'managerId']);
+        await inner.save(employee);
+      }),
     );
     expect((await db.manager.findOneByOrFail(Employee, { id: 2 })).managerId).toBe(1);
   });
