@@ -46,9 +46,11 @@ describeOnDatabases('TypeORM', (bench, isPostgres) => {
     await add(1);
     await db.transaction((outer) =>
       outer.transaction(async (inner) => {
-        const employee = inner.create(Employee, { id: 2, managerId: 1 });
-        // TypeORM would keep a load of the relation in a further property.
-        expect(Object.keys(employee)).toEqual(['id', 'managerId']);
+        await inner.insert(Employee, { id: 2, managerId: 2 });
+        const employee = await inner.findOneByOrFail(Employee, { id: 2 });
+        inner.merge(Employee, employee, { managerId: 1 });
+        // TypeORM keeps a running load of the relation in a property.
+        await Promise.all(Object.values(employee));
         await inner.save(employee);
       }),
     );
