@@ -22,6 +22,22 @@ function describeNames(target: object, member: string | symbol): unknown {
 }
 
 describe('the names of parameters', () => {
+  it('of all methods come from one reading of their class', () => {
+    const owner = runInThisContext('(class { sell(id) {} refund(order) {} static sell(sku) {} })') as {
+      readonly prototype: object;
+    };
+    const read = jest.spyOn(Function.prototype, 'toString');
+    const names = [
+      describeNames(owner.prototype, 'sell'),
+      describeNames(owner.prototype, 'refund'),
+      describeNames(owner, 'sell'),
+    ];
+    const readings = read.mock.contexts.filter((each) => each === owner).length;
+    read.mockRestore();
+    expect(names).toEqual([['id 0'], ['order 0'], ['sku 0']]);
+    expect(readings).toBe(1);
+  });
+
   it('are read with defaults, destructuring and rest', () => {
     const source = `class {
       async method(id = 1, { item: { sku }, 'a b': odd, quantity: amount = 2, ...others }, [first, , [third]], ...rest) {}

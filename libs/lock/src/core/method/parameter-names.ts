@@ -47,13 +47,29 @@ export function parametersInClass(
   return findInClass(owner, propertyKey, false)?.params;
 }
 
-function findInClass(owner: object, name: string, isStatic: boolean): FunctionNode | undefined {
+/** A method without its body, which would take much memory. */
+interface Signature {
+  readonly name: string | undefined;
+  readonly isStatic: boolean;
+  readonly params: readonly Pattern[];
+}
+
+/** By class, because each placeholder asks, and parsing 1,600 lines takes over 10 ms. */
+const signatures = new WeakMap<object, readonly Signature[]>();
+
+function findInClass(owner: object, name: string, isStatic: boolean): Signature | undefined {
+  const methods = signatures.get(owner) ?? parseSignatures(owner);
+  signatures.set(owner, methods);
+  return methods.findLast((method) => method.isStatic === isStatic && method.name === name);
+}
+
+function parseSignatures(owner: object): readonly Signature[] {
   const expression = parseExpression(sourceOf(owner));
-  if (expression?.type !== 'ClassExpression') return undefined;
+  if (expression?.type !== 'ClassExpression') return [];
   return expression.body.body
     .filter((member) => member.type === 'MethodDefinition')
-    .findLast((member) => member.static === isStatic && member.kind === 'method' && nameOf(member) === name)
-    ?.value;
+    .filter(({ kind }) => kind === 'method')
+    .map((method) => ({ name: nameOf(method), isStatic: method.static, params: method.value.params }));
 }
 
 function nameOf({ key, computed }: MethodDefinition): string | undefined {
