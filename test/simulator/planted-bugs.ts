@@ -218,7 +218,12 @@ export const PLANTED_BUGS: readonly PlantedBug[] = [
   },
   {
     name: 'does not sweep while the process has a grant',
-    edits: [core('if (longest === 0) return', 'if (longest === 0 || this.inHand > 0) return')],
+    edits: [
+      core(
+        'if (this.waitingEntries === 0) return',
+        'if (this.waitingEntries === 0 || this.inHand > 0) return',
+      ),
+    ],
   },
   // Many holders.
   {

@@ -95,6 +95,24 @@ class Scene {
 }
 
 describe('the core of a lock', () => {
+  it.each([0, 8])('takes linear work for a burst of non-waiting calls, with bypass %i', (bypass) => {
+    const scene = new Scene({ bypass });
+    const entries = scene.core['entries'];
+    let visits = 0;
+    jest.spyOn(entries, 'values').mockImplementation(function* () {
+      for (const [, entry] of entries) {
+        visits += 1;
+        yield entry;
+      }
+      return undefined;
+    });
+    const names = Array.from({ length: 200 }, (_, index) => `call ${index}`);
+    for (const name of names) scene.acquire(name, { waits: false });
+    while (scene.sent.length > 0) scene.reply(scene.queued(''));
+    expect(scene.heard).toEqual(names.map((name) => `${name}: busy`));
+    expect(visits).toBeLessThanOrEqual(names.length);
+  });
+
   it('serves a single call with two commands', () => {
     const scene = new Scene();
     scene.acquire('a');
