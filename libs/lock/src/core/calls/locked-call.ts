@@ -338,11 +338,16 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   private limitTime(holdAtMost: number): void {
-    const reason = new LockLostError(`it was held for holdAtMost, which is ${holdAtMost} ms`, {
-      key: this.key,
-      strategy: this.holds[0]?.granted.strategyName,
-    });
-    const limit = new TimeLimit(holdAtMost, reason, () => {
+    const makeReason = (): Error => {
+      const reason = new LockLostError(`it was held for holdAtMost, which is ${holdAtMost} ms`, {
+        key: this.key,
+        strategy: this.holds[0]?.granted.strategyName,
+      });
+      // The stack of a timer doesn't show which method took too long.
+      reason.stack = `${String(reason)}\n    at ${this.label} (<anonymous>)`;
+      return reason;
+    };
+    const limit = new TimeLimit(holdAtMost, makeReason, (reason) => {
       for (const hold of this.holds) {
         // A transaction around the call would keep the lock for as long as the method hangs.
         const isKept = hold.lender !== undefined || hold.granted.lease.transaction?.isForeign === true;

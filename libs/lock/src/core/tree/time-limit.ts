@@ -4,10 +4,11 @@ export class TimeLimit {
   private timer: NodeJS.Timeout | undefined;
   private endsAt = Infinity;
 
+  /** @param makeReason - called when the time is over, because an error is expensive and most calls end sooner */
   constructor(
     private readonly holdAtMost: number,
-    private readonly reason: Error,
-    private readonly onEnd: () => void,
+    private readonly makeReason: () => Error,
+    private readonly onEnd: (reason: Error) => void,
   ) {}
 
   get signal(): AbortSignal {
@@ -33,8 +34,8 @@ export class TimeLimit {
 
   private endIn(duration: number): void {
     const end = (): void => {
-      this.controller.abort(this.reason);
-      this.onEnd();
+      this.controller.abort(this.makeReason());
+      this.onEnd(this.signal.reason as Error);
     };
     this.stop();
     this.endsAt = performance.now() + duration;
