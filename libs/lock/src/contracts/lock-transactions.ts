@@ -77,6 +77,9 @@ export abstract class LockTransactions {
       }
     | undefined;
 
+  /** @internal The place that a call would get in the pool's queue if it asked for a connection now. */
+  placeInPool?(dataSource?: string): object | undefined;
+
   /** @internal Why the application has no such data source. Undefined if it has it, or if that is uncertain. */
   whyMissing?(dataSource?: string): string | undefined;
 

@@ -32,6 +32,10 @@ export class TransactionCoordinator implements Coordinator {
     return enterAll(givenTo(call, isTransactional), placed);
   }
 
+  placeInPool(dataSource?: string): object | undefined {
+    return this.configured?.placeInPool?.(dataSource);
+  }
+
   transactionsOf(call: HoldingCall): CallTransactions {
     return new TransactionsOfCall(call, this.configured);
   }

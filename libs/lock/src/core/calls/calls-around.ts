@@ -10,6 +10,8 @@ export interface HoldingCall extends CallNode {
   /** Aborts when one of its locks is lost. */
   readonly signal: AbortSignal;
   readonly isLost: boolean;
+  /** Its place in the pool's queue from before its wait for the locks. Only the data layer that made it can read it. */
+  readonly placeInPool?: object | undefined;
   /** @throws a lock was lost or released. */
   assertHeld(): void;
   /** Keeps its locks until the returned function is called, and for one `ttl` after the call at most. */

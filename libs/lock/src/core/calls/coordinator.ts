@@ -30,6 +30,8 @@ export interface Coordinator {
    *   call joins that one.
    */
   place<T>(call: LockCall, start: () => Promise<T>, isTransactional: (call: LockCall) => boolean): Promise<T>;
+  /** Asked before a call waits for its locks, so that this wait also counts as its wait for a connection. */
+  placeInPool(dataSource?: string): object | undefined;
   transactionsOf(call: HoldingCall): CallTransactions;
 }
 

@@ -73,13 +73,16 @@ export class LockAcquirer {
   take(call: LockCall, options: ResolvedLockOptions, isReleasedByCaller: boolean): Promise<LockedCall> {
     const locked = this.lockedCallOf(call, options, isReleasedByCaller);
     const signal = waitSignalOf(call);
+    if (options.transaction !== false)
+      locked.placeInPool = this.app.coordinator.placeInPool(dataSourceOf(options));
     if (locked.outer === undefined) return this.takeAll(call, locked, signal, true);
     return runInside(locked, () => this.takeAll(call, locked, signal, true));
   }
 
   /**
    * Takes the locks for the waiting calls of a `batch`, outside any other call. It emits no events, because each of those calls has
-   * its own {@link report}. The caller calls `hold()` once it has chosen them.
+   * its own {@link report}. The caller calls `hold()` once it has chosen them. The run keeps no place in the pool's queue, because
+   * its later members would overtake queries that came before them.
    */
   takeUnreported(call: LockCall, options: ResolvedLockOptions, signal: AbortSignal): Promise<LockedCall> {
     return this.takeAll(call, this.lockedCallOf(call, options, false), signal, false);

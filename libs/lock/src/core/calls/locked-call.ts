@@ -46,6 +46,7 @@ export class LockedCall implements Lender, LeasedCall {
   /** The frame of its caller. Cleared when it is done, for the garbage collector. */
   outer: Frame | undefined = livingFrame();
   readonly holds: Hold[] = [];
+  placeInPool: object | undefined;
   activeAt: number | undefined;
   runningSteps: number | undefined;
   /** One hold per database transaction that this call must enter. `typeormLock()` puts several keys into one. */
@@ -304,7 +305,7 @@ export class LockedCall implements Lender, LeasedCall {
 
   private becomeDone(): void {
     this.isDone = true;
-    this.outer = undefined;
+    this.outer = this.placeInPool = undefined;
     this.whenDone?.set();
   }
 

@@ -80,7 +80,9 @@ export class Checkouts {
    */
   async forCall(wait: WaitLimit, key: string, admission?: Admission): Promise<PooledConnection> {
     const { record, reserve } = this;
-    const { place = new PoolPlace(record.dataSource), seat } = admission ?? {};
+    const { place: onArrival = PoolPlace.ofRunningCall(record.dataSource), seat } = admission ?? {};
+    const keepsPlace = onArrival !== undefined && (seat !== undefined || this.mayOvertake);
+    const place = keepsPlace ? onArrival : PoolPlace.last(record.dataSource);
     let isCounted = false;
     const admitNext = (): void => {
       if (isCounted) reserve.leave();
@@ -105,6 +107,14 @@ export class Checkouts {
     connection.call = { context, seat, hasOtherRunners: runner !== offered };
     seat?.noteConnection();
     return connection;
+  }
+
+  /** Holders of another store's locks overtake for half of the pool at most, so that a backlog of hot keys can't starve later queries. */
+  private get mayOvertake(): boolean {
+    if (this.used.size > MAX_OVERTAKING_CALLS) return false;
+    let connections = 1;
+    for (const connection of this.used.values()) if (connection !== undefined) connections += 1;
+    return connections <= poolSizeOf(this.record.dataSource) / 2;
   }
 
   /** A call may hold a lock of another store already, whose `holdAtMost` runs while the call waits. */
@@ -200,6 +210,9 @@ export class Checkouts {
 const POOL_WATCH_MS = 200;
 
 const MAX_SHARE_OF_HOLD = 0.1;
+
+/** Each call that overtakes rebuilds the pool's queue, which would take quadratic time in a flood of calls. */
+const MAX_OVERTAKING_CALLS = 500;
 
 /** A wrapper may answer with a runner that the call must not commit, such as the one that a test rolls back at its end. */
 function isNewRunnerOf(source: Source, runner: Runner): boolean {

@@ -1,8 +1,12 @@
+import { callsAround } from '../../../core/calls/calls-around.js';
 import { hasIdleConnection, poolQueueOf, type PoolQueue } from '../pools.js';
 import type { Source } from '../private-members.js';
 
 /** The requests that were moved. Later ones queue behind them. */
 const moved = new WeakSet<object>();
+
+/** The requests that have let a call go just before them. */
+const passed = new WeakSet<object>();
 
 /**
  * The place that a call would have had in the pool's queue if it had asked for a connection on arrival, as a transaction by hand does.
@@ -13,10 +17,41 @@ const moved = new WeakSet<object>();
  */
 export class PoolPlace {
   /** The last request that was waiting on arrival. */
-  private readonly predecessor: object | undefined;
+  private predecessor: object | undefined;
+  private isNoted = false;
 
-  constructor(private readonly source: Source) {
-    this.predecessor = lastOf(poolQueueOf(source));
+  /** @param alternates - whether each other request lets only one call go before it */
+  private constructor(
+    private readonly source: Source,
+    private readonly alternates: boolean,
+  ) {}
+
+  /** The present end of the queue. */
+  static last(source: Source): PoolPlace {
+    return new PoolPlace(source, false).note();
+  }
+
+  /**
+   * For a call that is about to wait for its lock in another store. No `maxConnections` limits such calls, so they alternate with
+   * other requests. The place is noted after all pending microtasks, which an un-awaited `update()` needs to reach the pool.
+   */
+  static beforeOtherStore(source: Source): PoolPlace {
+    const place = new PoolPlace(source, true);
+    // A tick alone could run before the microtasks.
+    queueMicrotask(() => process.nextTick(() => place.note()));
+    return place;
+  }
+
+  /** The place that the running call has got from {@link beforeOtherStore}. */
+  static ofRunningCall(source: Source): PoolPlace | undefined {
+    const place = callsAround().at(0)?.placeInPool;
+    return place instanceof PoolPlace && place.source === source && place.isNoted ? place : undefined;
+  }
+
+  private note(): this {
+    this.predecessor = lastOf(poolQueueOf(this.source));
+    this.isNoted = true;
+    return this;
   }
 
   /** Moves the request that `connect` makes to this place. */
@@ -34,7 +69,10 @@ export class PoolPlace {
     }
     const requests = Array.from({ length: others }, () => queue.pop() as object).reverse();
     let place = requests.findIndex((request) => request === this.predecessor) + 1;
-    while (place < others && moved.has(requests[place])) place += 1;
+    const staysAhead = (request: object): boolean =>
+      moved.has(request) || (this.alternates && passed.has(request));
+    while (place < others && staysAhead(requests[place])) place += 1;
+    if (place < others) passed.add(requests[place]);
     for (const request of requests.toSpliced(place, 0, own)) queue.push(request);
     return connecting;
   }
