@@ -91,7 +91,7 @@ export class Checkouts {
     };
     let offered: Runner, runner: Runner;
     try {
-      if (!reserve.tryEnter()) await reserve.enter(wait, this.limitOfReserve(wait));
+      if (!reserve.tryEnter()) await reserve.enter(wait, this.limitOfReserve(wait), onArrival?.arrivedAt);
       isCounted = true;
       offered = record.createOwnRunner();
       runner = isNewRunnerOf(record.dataSource, offered) ? offered : record.createLibraryRunner();

@@ -16,6 +16,7 @@ const passed = new WeakSet<object>();
  * can't be found, the call just waits longer.
  */
 export class PoolPlace {
+  readonly arrivedAt = performance.now();
   /** The last request that was waiting on arrival. */
   private predecessor: object | undefined;
   private isNoted = false;

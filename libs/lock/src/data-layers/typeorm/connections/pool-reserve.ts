@@ -1,3 +1,4 @@
+import { Admissions } from './admissions.js';
 import { LimitOver, type WaitLimit } from './wait-limit.js';
 
 /**
@@ -15,7 +16,7 @@ import { LimitOver, type WaitLimit } from './wait-limit.js';
  * `redisLock()` or `sqlLock()` it already holds its lock.
  */
 export class PoolReserve {
-  private readonly waiters = new Set<() => void>();
+  private readonly waiters = new Admissions();
   private calls = 0;
   /** When a call last ended, by `performance.now()`. */
   private leftAt = -Infinity;
@@ -33,15 +34,16 @@ export class PoolReserve {
   /**
    * Counts a call, after `limit` milliseconds at the latest.
    *
+   * @param arrivedAt - when the call began to wait for its lock
    * @throws the wait was aborted. The call is not counted then.
    */
-  async enter(wait: WaitLimit, limit: number): Promise<void> {
+  async enter(wait: WaitLimit, limit: number, arrivedAt = performance.now()): Promise<void> {
     const since = performance.now();
     const standstill = Math.min(MAX_STANDSTILL_MS, wait.leftToReach / 3);
     const left = (): number =>
       Math.min(since + limit, Math.max(since, this.leftAt) + standstill) - performance.now();
     let admit: () => void = () => undefined;
-    const admitted = new Promise<void>((resolve) => this.waiters.add((admit = resolve)));
+    const admitted = new Promise<void>((resolve) => this.waiters.add((admit = resolve), arrivedAt));
     while (this.waiters.has(admit) && left() > 0) {
       await wait.until(admitted, left()).catch((error: unknown) => {
         if (error instanceof LimitOver) return;
@@ -57,10 +59,7 @@ export class PoolReserve {
     this.calls -= 1;
     if (this.waiters.size === 0) return;
     this.leftAt = performance.now();
-    if (!this.tryEnter()) return;
-    const [admit] = this.waiters;
-    this.waiters.delete(admit);
-    admit();
+    if (this.tryEnter()) this.waiters.admitNext();
   }
 }
 

@@ -1,0 +1,95 @@
+/** Lets a waiting call in. */
+type Admit = () => void;
+
+interface Waiter {
+  readonly admit: Admit;
+  /** When the call began to wait for its lock, by `performance.now()`. */
+  readonly arrivedAt: number;
+  /** Its position in the heap. */
+  index: number;
+}
+
+/**
+ * Calls that wait for room in the pool.
+ *
+ * The calls of one key come here one after another. If each had to pass the whole queue, they would run out of time. So every second
+ * admission goes to the call that began to wait for its lock first. The others go to the head of the queue, so that a backlog of hot
+ * keys starves no other key.
+ */
+export class Admissions {
+  private readonly waiters = new Map<Admit, Waiter>();
+  /** Goes on from the last head of the queue. A new iterator would have to skip all deleted entries. */
+  private heads: Iterator<Waiter> | undefined;
+  /** A binary heap with the oldest call first, because thousands of keys may wait. */
+  private readonly heap: Waiter[] = [];
+  private isTurnOfOldest = false;
+
+  get size(): number {
+    return this.waiters.size;
+  }
+
+  has(admit: Admit): boolean {
+    return this.waiters.has(admit);
+  }
+
+  add(admit: Admit, arrivedAt: number): void {
+    const waiter = { admit, arrivedAt, index: this.heap.length };
+    this.waiters.set(admit, waiter);
+    this.heap.push(waiter);
+    this.settle(waiter);
+  }
+
+  /** Takes out a call that gives up. Returns whether it was still waiting. */
+  delete(admit: Admit): boolean {
+    const waiter = this.waiters.get(admit);
+    if (waiter === undefined) return false;
+    this.remove(waiter);
+    // An iterator that stands still keeps the map's former tables in memory.
+    this.heads = undefined;
+    return true;
+  }
+
+  /** At least one call must be waiting. */
+  admitNext(): void {
+    this.isTurnOfOldest = !this.isTurnOfOldest;
+    const next = this.isTurnOfOldest
+      ? this.heap[0]
+      : ((this.heads ??= this.waiters.values()).next().value as Waiter);
+    this.remove(next);
+    next.admit();
+  }
+
+  private remove(waiter: Waiter): void {
+    const last = this.heap[this.heap.length - 1];
+    this.swap(waiter, last);
+    this.heap.pop();
+    if (last !== waiter) this.settle(last);
+    this.waiters.delete(waiter.admit);
+  }
+
+  /** Moves a waiter up or down to its position in the heap. */
+  private settle(waiter: Waiter): void {
+    const { heap } = this;
+    while (waiter.index > 0) {
+      const parent = heap[(waiter.index - 1) >> 1];
+      if (parent.arrivedAt <= waiter.arrivedAt) break;
+      this.swap(waiter, parent);
+    }
+    for (let left = 2 * waiter.index + 1; left < heap.length; left = 2 * waiter.index + 1) {
+      const child =
+        left + 1 < heap.length && heap[left + 1].arrivedAt < heap[left].arrivedAt
+          ? heap[left + 1]
+          : heap[left];
+      if (waiter.arrivedAt <= child.arrivedAt) break;
+      this.swap(waiter, child);
+    }
+  }
+
+  private swap(one: Waiter, other: Waiter): void {
+    const { index } = one;
+    one.index = other.index;
+    other.index = index;
+    this.heap[one.index] = one;
+    this.heap[other.index] = other;
+  }
+}
