@@ -8,7 +8,12 @@ import { LockBusyError, LockConfigurationError, LockError } from '../../contract
 import { eventOf, type LockEvents, type LockInstrumentation } from '../../contracts/lock-events.js';
 import { withLowerCaseUuids } from '../../contracts/lock-key.js';
 import type { LockStrategyProvider } from '../lock-strategy.provider.js';
-import type { LockRequest, LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
+import {
+  LATE_ANSWER_MS,
+  type LockRequest,
+  type LockStrategy,
+  type StrategyLease,
+} from '../../contracts/lock-strategy.js';
 import { FollowUps } from '../tree/follow-ups.js';
 import { runAt, runInside, type Frame } from '../tree/frames.js';
 import { Hold, type Granted } from '../tree/hold.js';
@@ -148,6 +153,7 @@ export class LockAcquirer {
       for (const key of keys) {
         const askedAt = keys.length === 1 ? 0 : performance.now();
         let facts = this.factsOf(call, options, key, waitTime, signal);
+        if (waitTime < options.waitTime) facts = asRestOfWait(facts);
         if (facts.wait !== undefined && locked.transactionHolds.length > 0) facts = asOrdinary(facts);
         const hold = await inTransactionsOf(locked.transactionHolds, () =>
           isReported ? this.takeOne(locked, key, facts) : this.takeOneUnreported(locked, key, facts),
@@ -253,7 +259,9 @@ export class LockAcquirer {
     const { order, events } = this.app;
     if (report !== undefined) order?.note(locked.outer, strategy, request, event.label);
     const askedAt = performance.now();
-    return obtain(locked.outer, {
+    // The tree asks the store at once, unless a parallel call is asking for the same key.
+    let isDelayed = false;
+    const obtaining = obtain(locked.outer, {
       call: locked,
       strategy,
       limit,
@@ -280,13 +288,16 @@ export class LockAcquirer {
             ? undefined
             : noteWait(locked.outer, { blockers: () => [], atStore: { key, askedAt, waitTime } });
         try {
-          const lease = await this.askStore({ ...facts, request: { ...request, waitTime: left } }, report);
+          const rest = { ...facts, request: { ...request, waitTime: left } };
+          const lease = await this.askStore(isDelayed && left < waitTime ? asRestOfWait(rest) : rest, report);
           return grantedOf(facts, lease);
         } finally {
           forget?.();
         }
       },
     });
+    isDelayed = true;
+    return obtaining;
   }
 
   private askStore(facts: CallFacts, report: LockReport | undefined): Promise<StrategyLease> {
@@ -374,6 +385,13 @@ function asOrdinary(facts: CallFacts): CallFacts {
   const waitTime =
     wait?.isPatient === true ? Math.min(request.waitTime, LOCK_DEFAULTS.waitTime) : request.waitTime;
   return { ...facts, request: { ...request, waitTime }, wait: undefined };
+}
+
+function asRestOfWait(facts: CallFacts): CallFacts {
+  const { request } = facts;
+  return request.waitTime < LATE_ANSWER_MS
+    ? { ...facts, request: { ...request, isRestOfWait: true } }
+    : facts;
 }
 
 function withTypedKey(error: unknown, { key, typed }: CallKey): unknown {

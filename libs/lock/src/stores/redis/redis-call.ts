@@ -7,7 +7,7 @@ import {
   LockUnavailableError,
   type LockErrorContext,
 } from '../../contracts/lock-error.js';
-import type { LockRequest, StrategyLease } from '../../contracts/lock-strategy.js';
+import { LATE_ANSWER_MS, type LockRequest, type StrategyLease } from '../../contracts/lock-strategy.js';
 import type { Caller, Refusal } from './core/lock-core.types.js';
 import { AWAIT_REDIS } from './explain-failure.js';
 import { describeInstance } from './instance-id.js';
@@ -118,6 +118,7 @@ export class RedisCall implements Caller, StrategyLease {
   /**
    * A blocked event loop can use up the wait before a healthy Redis could answer. "Unavailable" would then let
    * `whenUnavailable: 'run'` run beside a holder. So a call without an answer gets the blocked time back, once.
+   * For the same reason, a remainder of a wait has {@link LATE_ANSWER_MS} for its answer.
    *
    * @param answerBy - the end of that extra time
    */
@@ -127,7 +128,9 @@ export class RedisCall implements Caller, StrategyLease {
     const timeOut = (): void => {
       if (this.reject === undefined) return;
       const now = route.clock.now();
-      const endsAt = answerBy ?? now + Math.min(this.unsentFor + now - time, ANSWER_TIMEOUT);
+      const earliest = this.request.isRestOfWait === true ? this.startedAt + LATE_ANSWER_MS : now;
+      const endsAt =
+        answerBy ?? Math.max(earliest, now + Math.min(this.unsentFor + now - time, ANSWER_TIMEOUT));
       if (now + ANSWER_POLL_MS > endsAt || route.isBusyFor(this)) this.refused(route.giveUp(this));
       else this.waitUntil(now + ANSWER_POLL_MS, endsAt);
     };

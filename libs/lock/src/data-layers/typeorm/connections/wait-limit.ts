@@ -1,4 +1,5 @@
 import { LONGEST_TIMER } from '../../../contracts/lock-call-options.js';
+import { LATE_ANSWER_MS } from '../../../contracts/lock-strategy.js';
 
 /**
  * How long one call may still wait, and what ends its waiting: its signal, or the strategy's shutdown.
@@ -14,6 +15,8 @@ export class WaitLimit {
   private startedAt = performance.now();
   /** After how many milliseconds the call began to reach the database. */
   private reachesFrom = 0;
+  /** After how many milliseconds the time of {@link allowLateAnswer} ends. */
+  private lateUntil = 0;
   private readonly onSignal = (): void => this.abort(this.signal?.reason as Error);
   /** Ends the current wait. A call waits for one thing at a time. */
   private giveUp: ((reason: Error) => void) | undefined;
@@ -39,7 +42,10 @@ export class WaitLimit {
 
   /** Milliseconds that are left to reach the database. */
   get leftToReach(): number {
-    return Math.max(0, Math.max(this.waitTime, this.reachesFrom + this.connectTimeout) - this.waited);
+    return Math.max(
+      0,
+      Math.max(this.waitTime, this.reachesFrom + this.connectTimeout, this.lateUntil) - this.waited,
+    );
   }
 
   /** Doesn't count this many milliseconds as waiting. */
@@ -52,9 +58,19 @@ export class WaitLimit {
     this.reachesFrom = this.waited;
   }
 
+  /** For a call that has only a remainder of its wait. However often this is called, it adds {@link LATE_ANSWER_MS} at most. */
+  allowLateAnswer(): void {
+    this.lateUntil = Math.min(this.waited, this.waitTime) + LATE_ANSWER_MS;
+  }
+
+  /** Milliseconds after which the answer to a statement is overdue, if that waits for this long in the database. */
+  answerLimitFor(waitTime: number): number {
+    return Math.max(waitTime + this.connectTimeout, this.lateUntil - this.waited);
+  }
+
   /** Milliseconds after which an answer to a statement that waits for the lock is overdue. */
   get answerLimit(): number {
-    return this.left + this.connectTimeout;
+    return this.answerLimitFor(this.left);
   }
 
   abort(reason: Error): void {
