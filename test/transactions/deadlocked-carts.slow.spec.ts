@@ -75,6 +75,34 @@ describeOnDatabases('opposite carts', (bench, isPostgres) => {
     expect(printed()).not.toContain('a query outside');
   });
 
+  it.each([
+    ['are not suspected if the queue moves', 40, false],
+    ['are suspected if the queue has stopped moving', 2, true],
+  ])('%s', async (_, sales, isSuspected) => {
+    const { locks } = await start();
+    const end = gate();
+    jest.useFakeTimers();
+    try {
+      const sell = (index: number) =>
+        index < sales ? new Promise((done) => setTimeout(done, 100)) : end.passed;
+      const ahead = Array.from({ length: sales + 1 }, (_, index) =>
+        locks.run('stock:1', () => sell(index), { waitTime: Infinity }),
+      );
+      const cart = messageOf(locks.run('cart:1', () => locks.run('stock:1', nothing, { waitTime: 3_000 })));
+      await jest.advanceTimersByTimeAsync(5_000);
+      end.open();
+      await Promise.all(ahead);
+      expect(await cart).toContain('raise waitTime');
+      expect(printed()).toContain('has waited');
+      expect([await cart, printed()].map((text) => text.includes('deadlock'))).toEqual([
+        isSuspected,
+        isSuspected,
+      ]);
+    } finally {
+      jest.useRealTimers();
+    }
+  });
+
   it('are named inside a lock, but not outside one or without a wait', async () => {
     const { locks } = await start();
     await using held = await locks.acquire('stock:1');

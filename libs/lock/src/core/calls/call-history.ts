@@ -247,7 +247,8 @@ export class ContendedKey extends Activity {
   readonly turnedAway = new Ring<PastCall>(MAX_TURNED_AWAY);
   /** When a call of this process last released it as its only holder. Each present holder has come since. */
   freedAt = -Infinity;
-  private servedAt = -Infinity;
+  /** When a call of this process last released it. */
+  servedAt = -Infinity;
   /** The refusals since a call was served. A minute without any ends them, because the lock may have been free meanwhile. */
   private refusals: { readonly from: number; to: number } | undefined;
 

@@ -8,6 +8,7 @@ import {
   adviceOnLease,
   adviceOnNesting,
   adviceOnPool,
+  isNested,
   transactionsAround,
   type PooledStrategy,
 } from './wait-advice.js';
@@ -102,11 +103,11 @@ export class SlowWaits {
     const strategy: PooledStrategy = call.strategy;
     const onOwnPool = strategy.adviceOnPool?.();
     const onPool = adviceOnPool(frame, startedAt) ?? onOwnPool;
-    const onNesting = adviceOnNesting(frame);
     const onLease = adviceOnLease(call, this.acquired);
     let facts: string;
     try {
       const contention = this.contentionOf(waiter, await strategy.inspect?.(key));
+      const onNesting = adviceOnNesting(waiter, contention.heldFor);
       const advice = [onNesting, onPool ?? this.adviceFor(waiter, contention, waited), onLease];
       // If the call has got the lock meanwhile, the store names that call as the holder.
       facts = `${waiter.takenAt === 0 ? holderAndQueue(contention) : ''}. ${advice.filter(Boolean).join(' ')}`;
@@ -141,8 +142,8 @@ export class SlowWaits {
     waited: number,
   ): string {
     if (isPatient(waiter)) return EVENT_ADVICE;
-    // A deadlock is the likelier cause, and nested calls are never combined by `batch`.
-    if (adviceOnNesting(waiter.frame) !== undefined) return USUAL_ADVICE;
+    // Nested calls are never combined by `batch`. If their holder hangs, a deadlock is the likelier cause.
+    if (isNested(waiter)) return USUAL_ADVICE;
     // Only a decorated method has arguments, and the option `batch`.
     const { args, batch } = waiter.facts.call;
     if (heldFor < waited * NEW_HOLDER_SHARE)

@@ -18,9 +18,10 @@ export function transactionsAround(frame: Frame | undefined): readonly Transacti
 /** What the error of a refused call says in place of the advice to wait longer. Undefined if no other cause is in sight. */
 export function adviceOnBusy(
   { isGracePeriod }: LockBusyError,
-  { facts, frame, startedAt }: RunningCall,
+  waiter: RunningCall,
   acquired: AcquiredLocks,
 ): string | undefined {
+  const { facts, frame, startedAt } = waiter;
   const { request, strategy } = facts;
   const hasWaited = request.waitTime > 0;
   const onLease = adviceOnLease(facts, acquired);
@@ -28,15 +29,29 @@ export function adviceOnBusy(
     ? (adviceOnPool(frame, startedAt) ?? adviceOnManual(strategy, request.key))
     : undefined;
   const advice = onTransaction ?? (onLease && `${onLease} ${OTHERWISE}`);
-  const onNesting = hasWaited && isGracePeriod !== true ? adviceOnNesting(frame) : undefined;
+  const onNesting = hasWaited && isGracePeriod !== true ? adviceOnNesting(waiter) : undefined;
   return onNesting === undefined ? advice : `${onNesting} ${advice ?? OTHERWISE}`;
 }
 
 const OTHERWISE = 'Otherwise try again later, or raise waitTime.';
 
-/** A transaction also keeps the locks of its finished calls, so a loop takes them in the order of its input. */
-export function adviceOnNesting(frame: Frame | undefined): string | undefined {
-  if (holderAround(frame) === undefined && transactionsAround(frame).length === 0) return undefined;
+/** Whether a call waits inside another lock or a transaction. */
+export function isNested({ frame }: RunningCall): boolean {
+  return holderAround(frame) !== undefined || transactionsAround(frame).length > 0;
+}
+
+/**
+ * A transaction also keeps the locks of its finished calls, so a loop takes them in the order of its input. If the lock has changed hands
+ * in the second half of the wait, its queue is merely long. An earlier change may have led into the deadlock.
+ *
+ * @param heldFor - milliseconds for which the holder has had the lock, if the store was asked
+ */
+export function adviceOnNesting(waiter: RunningCall, heldFor = Infinity): string | undefined {
+  const { facts, history, startedAt } = waiter;
+  const now = performance.now();
+  const servedAt = history.contended.get(facts.request.key)?.servedAt ?? -Infinity;
+  const isMoving = Math.min(heldFor, now - servedAt) < (now - startedAt) / 2;
+  if (isMoving || !isNested(waiter)) return undefined;
   return (
     'The call is inside another lock or a transaction, so this may be a deadlock, which no waitTime cures. ' +
     `If calls take their keys in opposite orders, ${ONE_ORDER}.`
