@@ -6,6 +6,7 @@ import type { JobOutcome } from '../../contracts/job-record.js';
 import type { LockEvent } from '../../contracts/lock-events.js';
 import { OTHER_KEYS, resourceOf } from '../../contracts/lock-key.js';
 import type { LockRequest } from '../../contracts/lock-strategy.js';
+import type { PoolWait } from './calls-around.js';
 import type { CallFacts } from './lock-call.js';
 
 /** Milliseconds of one step of {@link Activity}. */
@@ -43,6 +44,7 @@ export interface PastCall {
   readonly to: number;
   /** The end of its `holdAtLeast`. */
   readonly closedUntil?: number;
+  readonly poolWait?: PoolWait | undefined;
   /** Of a loss: whether the lock was released by force. */
   readonly isForced?: boolean;
   /** Of a job whose method ran. */
@@ -58,7 +60,7 @@ interface TimedCall {
   readonly startedAt: number;
   readonly takenAt: number;
   readonly held?: readonly string[];
-  readonly work?: { readonly hasFailed?: boolean };
+  readonly work?: { readonly hasFailed?: boolean; readonly poolWait?: PoolWait | undefined };
 }
 
 /** What a template takes from its first call. */
@@ -111,7 +113,7 @@ export class CallHistory {
     if (isLost) this.losses.push({ key, label, from: takenAt, to: now, isForced });
     else template.holds.add(now - takenAt);
     const outcome = template.isJob ? outcomeOf(call, isLost) : undefined;
-    const run = { key, label, from: takenAt, to: now, closedUntil, outcome };
+    const run = { key, label, from: takenAt, to: now, closedUntil, outcome, poolWait: call.work?.poolWait };
     template.past.push(run);
     if (outcome === 'succeeded') template.lastSuccess = run;
     else if (outcome !== undefined) template.failedRuns.push(run);

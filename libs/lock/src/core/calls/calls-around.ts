@@ -12,10 +12,19 @@ export interface HoldingCall extends CallNode {
   readonly isLost: boolean;
   /** Its place in the pool's queue from before its wait for the locks. Only the data layer that made it can read it. */
   readonly placeInPool?: object | undefined;
+  /** Set by a data layer that can tell the wait for a connection from the begin of the transaction. */
+  poolWait?: PoolWait | undefined;
   /** @throws a lock was lost or released. */
   assertHeld(): void;
   /** Keeps its locks until the returned function is called, and for one `ttl` after the call at most. */
   beginWrite(): () => void;
+}
+
+/** When a holder waited for its connection, by `performance.now()`. Its member names are frozen: see `shared-by-copies.ts`. */
+export interface PoolWait {
+  readonly from: number;
+  /** Infinity while it waits. */
+  to: number;
 }
 
 const NONE: readonly HoldingCall[] = [];

@@ -10,6 +10,7 @@ import { TimeLimit } from '../tree/time-limit.js';
 import { scopeAround } from '../tree/transaction-scope.js';
 import { Latch } from '../tree/waits.js';
 import type { CallKey } from './call-keys.js';
+import type { PoolWait } from './calls-around.js';
 import type { CallTransactions, Coordinator } from './coordinator.js';
 import type { HiddenLosses } from './hidden-losses.js';
 import { Lease, type LeasedCall } from './lease.js';
@@ -47,6 +48,7 @@ export class LockedCall implements Lender, LeasedCall {
   outer: Frame | undefined = livingFrame();
   readonly holds: Hold[] = [];
   placeInPool: object | undefined;
+  poolWait: PoolWait | undefined;
   activeAt: number | undefined;
   runningSteps: number | undefined;
   /** One hold per database transaction that this call must enter. `typeormLock()` puts several keys into one. */

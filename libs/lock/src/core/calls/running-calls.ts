@@ -7,9 +7,10 @@ import {
 } from '../../contracts/lock-error.js';
 import type { LockEvent } from '../../contracts/lock-events.js';
 import { isLost, type StrategyLease } from '../../contracts/lock-strategy.js';
-import { heldKeys, type Frame, type TreeNode } from '../tree/frames.js';
+import { heldKeys, type Frame } from '../tree/frames.js';
 import type { Hold } from '../tree/hold.js';
 import { CallHistory, type TemplateHistory } from './call-history.js';
+import type { HoldingCall } from './calls-around.js';
 import type { CallFacts } from './lock-call.js';
 
 /** One call and one lock. The call waits for the lock, then holds it. Times are of `performance.now()`. */
@@ -26,7 +27,7 @@ export class RunningCall {
   lease: StrategyLease | undefined;
   hold: Hold | undefined;
   /** Knows whether the method threw. Undefined until the call has all its locks. */
-  work: Pick<TreeNode, 'hasFailed'> | undefined;
+  work: Pick<HoldingCall, 'hasFailed' | 'poolWait'> | undefined;
   next: RunningCall | undefined;
   previous: RunningCall | undefined;
 

@@ -101,8 +101,8 @@ export class SlowWaits {
     const { label, key, template } = call.event;
     if (!this.throttle.allows(label)) return;
     const strategy: PooledStrategy = call.strategy;
-    const onOwnPool = strategy.adviceOnPool?.();
-    const onPool = adviceOnPool(frame, startedAt) ?? onOwnPool;
+    const onOwnPool = strategy.adviceOnPool?.(key);
+    const onPool = adviceOnPool(frame, startedAt) ?? onOwnPool ?? this.adviceOnHolders(waiter);
     const onLease = adviceOnLease(call, this.acquired);
     let facts: string;
     try {
@@ -116,6 +116,22 @@ export class SlowWaits {
     }
     // The template where there is one, because keys can have personal data.
     this.logger.warn(`${label} has waited ${(waited / 1_000).toFixed(1)} s for ${template ?? key}${facts}`);
+  }
+
+  /** Names the pool if, during this wait, the key's holders in this process have spent most of their time waiting for a connection. */
+  private adviceOnHolders(waiter: RunningCall): string | undefined {
+    const { key, label } = waiter.facts.event;
+    const holds = waiter.template.past.all().filter((past) => past.key === key && past.to > waiter.startedAt);
+    this.holding?.forEach(({ facts, takenAt, work }) => {
+      if (facts.event.key === key && facts.strategy === waiter.facts.strategy)
+        holds.push({ key, label, from: takenAt, to: performance.now(), poolWait: work?.poolWait });
+    });
+    let [held, waited] = [0, 0];
+    for (const { from, to, poolWait } of holds) {
+      held += to - from;
+      if (poolWait !== undefined) waited += Math.min(to, poolWait.to) - poolWait.from;
+    }
+    return waited > held / 2 ? POOL_ADVICE : undefined;
   }
 
   /** Adds what this process knows. Redis counts the calls that share a grant as one holder, and MariaDB doesn't say since when. */
@@ -189,6 +205,9 @@ const USUAL_ADVICE =
 const BATCH_ADVICE =
   'The lock has just changed hands, so the queue moves. If it is often this long, serve many calls in one run with the option batch ' +
   '(docs/batches.md), or make the work shorter.';
+
+const POOL_ADVICE =
+  'Its holders spend most of their time waiting for a connection of the pool. Shorten the work that keeps the connections, or enlarge the pool.';
 
 const EVENT_ADVICE =
   'It handles an event, so it waits up to ten minutes. If that is usual, make the work shorter, or fetch fewer events at once.';

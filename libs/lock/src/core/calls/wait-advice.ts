@@ -68,7 +68,7 @@ export function adviceOnPool(frame: Frame | undefined, since: number): string | 
 /** A strategy of the library that shares the application's pool. */
 export interface PooledStrategy extends LockStrategy {
   /** Cause and remedy of a long wait, if requests wait for that pool now. Its name is frozen: see `shared-by-copies.ts`. */
-  adviceOnPool?(): string | undefined;
+  adviceOnPool?(key?: string): string | undefined;
 }
 
 function adviceOnManual(strategy: LockStrategy, key: string): string | undefined {
