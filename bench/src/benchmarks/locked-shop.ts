@@ -18,6 +18,7 @@ import {
 export type LockedWay = 'redisLock' | 'typeormLock' | 'mapped row' | 'lockedRow';
 
 export interface LockedShop {
+  readonly dataSource: DataSource;
   sell(id: number, buyer: string): Promise<string | undefined>;
   sellAll(id: number, buyers: string[]): Promise<(string | undefined)[]>;
 }
@@ -29,6 +30,7 @@ export async function openLockedShop(
   way: LockedWay,
   { database, redis }: Stores,
   pause?: () => Promise<void>,
+  waitTime = WAIT_TIME,
 ): Promise<LockedShop> {
   const dataSource = await openDataSource(database);
   const { manager } = dataSource;
@@ -37,14 +39,16 @@ export async function openLockedShop(
 
   @Injectable()
   class Shop implements LockedShop {
-    @DistributedLock('stock:<id>', { transaction: true, waitTime: WAIT_TIME })
+    readonly dataSource = dataSource;
+
+    @DistributedLock('stock:<id>', { transaction: true, waitTime })
     async sell(id: number, buyer: string): Promise<string | undefined> {
       const stock = await read(id);
       if (pause !== undefined) await pause();
       return (await sellFrom(manager, stock, [buyer]))[0];
     }
 
-    @DistributedLock('stock:<id>', { transaction: true, waitTime: WAIT_TIME, batch: BATCH })
+    @DistributedLock('stock:<id>', { transaction: true, waitTime, batch: BATCH })
     async sellAll(id: number, buyers: string[]): Promise<(string | undefined)[]> {
       return sellFrom(manager, await read(id), buyers);
     }

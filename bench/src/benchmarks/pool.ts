@@ -4,6 +4,7 @@ import { median } from '../measuring/statistics';
 import { digits, percent, times } from '../report/tables';
 import { Worker } from '../workers/team';
 import type { OpenInput, StormInput, StormResult, Way } from './database.worker';
+import { rush } from './rush';
 
 const CALLERS = 500;
 const POOL_SIZE = 10;
@@ -13,7 +14,8 @@ const INSIDE = 5;
 
 export const pool: Benchmark = {
   name: 'pool',
-  subject: 'an unrelated query each 10 ms while 500 callers want one row, PostgreSQL, a pool of 10',
+  subject:
+    'an unrelated query each 10 ms while 500 callers want one row, and a rush on a full pool, PostgreSQL, a pool of 10',
   seconds: 36,
   run,
 };
@@ -30,7 +32,16 @@ function labelOf(way: Way, inside: number): string {
   return `${way === 'by hand' ? 'hand-written lock' : 'typeormLock()'}, held for ${inside} ms`;
 }
 
-async function run({ seconds, progress }: Settings): Promise<Report> {
+async function run(settings: Settings): Promise<Report> {
+  const parts = [await storm(settings), await rush(settings)];
+  return {
+    tables: parts.flatMap(({ tables }) => tables),
+    targets: parts.flatMap(({ targets }) => targets),
+    plots: [],
+  };
+}
+
+async function storm({ seconds, progress }: Settings): Promise<Report> {
   const storms = ([0, INSIDE] as const).flatMap((inside) =>
     (['typeorm', 'by hand'] as const).map((way) => ({
       name: labelOf(way, inside),
