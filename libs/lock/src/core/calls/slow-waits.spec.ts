@@ -87,6 +87,20 @@ describe('the warning of a slow wait', () => {
     );
   });
 
+  it.each([
+    ['the pool', 80, /waiting for a connection of the pool/],
+    ['batch', 20, /option batch/],
+  ])('names %s if the last holder waited %i of 100 ms for a connection', async (_, waited, advice) => {
+    const [served] = [1, 2, 3].map(() => wait(busy, 5_000));
+    await jest.advanceTimersByTimeAsync(2_300);
+    calls.taken(served, {} as never);
+    served.work = { hasFailed: false, poolWait: { from: served.takenAt, to: served.takenAt + waited } };
+    await jest.advanceTimersByTimeAsync(100);
+    calls.ended(served, false);
+    await jest.advanceTimersByTimeAsync(100);
+    expect(warn.mock.calls).toEqual([[expect.stringMatching(advice)]]);
+  });
+
   it('advises no batch to a call of LockService', async () => {
     const holders = () => [{ name: 'server 1', since: new Date() }];
     wait(
