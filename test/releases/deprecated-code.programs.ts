@@ -58,7 +58,7 @@ export const PROGRAMS: Scenes = {
       redisLock({ url: redis[0], bypass: 64 }),
       quorumLock({ nodes: redis }),
       sqlLock({ url }),
-      typeormLock({ resources: { shelf: Shelf } }),
+      typeormLock({ resources: { shelf: Shelf, rack: { entity: Shelf, by: 'id' } } }),
       ownLock,
     ]) {
       await lockIn([

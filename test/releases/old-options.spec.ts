@@ -61,7 +61,6 @@ it.each([
   ['retryJitter', () => quorumLock({ nodes: ['a', 'b', 'c'], retryJitter: NaN })],
   ['purgeAfter', () => typeormLock({ purgeAfter: 1 })],
   ['deadlockRetries', () => typeormLock({ deadlockRetries: 0.5 })],
-  ['mode', () => typeormLock({ resources: { stock: { entity: Stock, mode: 'shared' as never } } })],
   ['isolationLevel', () => typeormTransactions({ isolationLevel: 'SERIALIZABLE' as never })],
 ])('refuses a wrong %s', (option, use) => {
   expect(use).toThrow(option);
@@ -108,15 +107,6 @@ describeOnDatabases('old options of TypeORM', (bench) => {
       );
     expect(await outcome(inTransaction(() => fence(9).then(() => fence(8))))).toBe('LOCK_STALE');
     expect(await outcome(fence(8))).toBe('fine'); // 9 was rolled back
-  });
-
-  it.each([
-    ['quantity', 'is not unique'],
-    ['colour', 'has no property'],
-  ])('refuses to lock by %s', async (by, reason) => {
-    await expect(bench.strategy({ resources: { stock: { entity: Stock, by } } }).connect?.()).rejects.toThrow(
-      reason,
-    );
   });
 
   it('keeps rows for purgeAfter', async () => {

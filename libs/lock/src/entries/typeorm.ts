@@ -11,7 +11,6 @@ import {
   type TypeormLockOptions,
   type TypeormLockSettings,
 } from '../data-layers/typeorm/lock/typeorm-lock.js';
-import { isMappedResource } from '../data-layers/typeorm/old-options.js';
 import {
   typeormTransactions as currentTypeormTransactions,
   type TypeormTransactionsOptions,
@@ -34,6 +33,7 @@ export {
 } from '../data-layers/typeorm/table/migrations.js';
 export { lockedRow, withLockedRows } from '../data-layers/typeorm/rows/locked-row.js';
 export type { RowId } from '../data-layers/typeorm/rows/locked-row.js';
+export type { MappedResource, RowLockMode } from '../data-layers/typeorm/rows/mapped-resource.js';
 export type {
   MappedResources,
   TypeormLockOptions,
@@ -63,10 +63,9 @@ export function typeormLock(settings?: TypeormLockSettings): LockStrategyFactory
 /** The same, but numbers and switches must not be strings. It is last because `Parameters<…>` reads the last signature. */
 export function typeormLock(options?: TypeormLockOptions): LockStrategyFactory;
 export function typeormLock(settings: TypeormLockSettings = {}): LockStrategyFactory {
-  const isOld =
-    hasOldOption(settings, OLD_TYPEORM_OPTIONS) ||
-    Object.values(settings?.resources ?? {}).some(isMappedResource);
-  return isOld ? oldTypeormLock(settings) : currentTypeormLock(settings);
+  return hasOldOption(settings, OLD_TYPEORM_OPTIONS)
+    ? oldTypeormLock(settings)
+    : currentTypeormLock(settings);
 }
 
 /**

@@ -2,7 +2,6 @@ import * as typeorm from 'typeorm';
 import { exportOf } from '../../contracts/optional-packages.js';
 
 export { currentEntityManager } from './managers.js';
-export type { MappedResource, RowLockMode } from '../../data-layers/typeorm/old-options.js';
 
 const { Column, Entity, PrimaryColumn } = typeorm;
 

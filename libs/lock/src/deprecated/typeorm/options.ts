@@ -1,21 +1,14 @@
-import type { EntityTarget, ObjectLiteral } from 'typeorm';
 import { factsOf, withFacts } from '../../contracts/factory-facts.js';
-import { checkKnownOptions } from '../../contracts/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import {
   type DatabaseTuning,
   DEFAULT_TUNING,
 } from '../../data-layers/typeorm/connections/database-tuning.js';
-import type { RowMapping } from '../../data-layers/typeorm/rows/mapped-rows.js';
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
 import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
 import { typeormLock, type TypeormLockSettings } from '../../data-layers/typeorm/lock/typeorm-lock.js';
-import {
-  type DeprecatedTypeormOptions,
-  isMappedResource,
-  type MappedResource,
-} from '../../data-layers/typeorm/old-options.js';
+import type { DeprecatedTypeormOptions } from '../../data-layers/typeorm/old-options.js';
 import {
   typeormTransactions,
   type TypeormTransactionsOptions,
@@ -31,18 +24,14 @@ export const OLD_TYPEORM_OPTIONS = [
   'shutdownTimeout',
 ] as const;
 
-/** `typeormLock()` with an old option, or with `{ entity }` in `resources`. */
+/** `typeormLock()` with an old option. */
 export function oldTypeormLock(settings: TypeormLockSettings): LockStrategyFactory {
   const old = fromText<DeprecatedTypeormOptions>(settings, {
     deadlockRetries: 'number',
     purgeAfter: 'duration',
     isolationLevel: ['READ COMMITTED'],
   });
-  const build = typeormLock(
-    without(settings, OLD_TYPEORM_OPTIONS),
-    tuningOf('typeormLock', old),
-    rowMappingOf,
-  );
+  const build = typeormLock(without(settings, OLD_TYPEORM_OPTIONS), tuningOf('typeormLock', old));
   const adapted = withFacts(factsOf(build), (nest) => adaptTypeormLock(build(nest), old.currentManager));
   return withShutdownTimeout('typeormLock', settings, adapted);
 }
@@ -87,19 +76,4 @@ export function tuningOf(where: string, options: DeprecatedTypeormOptions): Data
     maxDeadlockRetries: deadlockRetries,
     overridesIsolation: isolationLevel !== undefined,
   };
-}
-
-const MODES = ['pessimistic_write', 'for_no_key_update'];
-
-function rowMappingOf(mapped: EntityTarget<ObjectLiteral> | MappedResource, resource: string): RowMapping {
-  if (!isMappedResource(mapped)) return { entity: mapped };
-  const where = `typeormLock: resources.${resource}`;
-  checkKnownOptions(where, mapped, { entity: true, by: true, mode: true }, '');
-  const { entity, by, mode = 'pessimistic_write' } = fromText<MappedResource>(mapped, { mode: MODES });
-  if (!MODES.includes(mode)) {
-    throw new LockConfigurationError(
-      `${where}: mode must be 'pessimistic_write' or 'for_no_key_update', got ${mode}.`,
-    );
-  }
-  return { entity, property: by, blocksReferences: mode === 'pessimistic_write' };
 }

@@ -12,20 +12,15 @@ import { addOldMembers } from '../../../contracts/old-aliases.js';
 import { fromText, type SettingKinds, type Settings } from '../../../contracts/settings.js';
 import { missingUnits, warnOfSlips } from '../../../contracts/setting-slips.js';
 import { type DatabaseTuning, DEFAULT_TUNING } from '../connections/database-tuning.js';
-import type { DeprecatedTypeormOptions, MappedResource } from '../old-options.js';
-import type { RowMapping } from '../rows/mapped-rows.js';
+import type { DeprecatedTypeormOptions } from '../old-options.js';
+import { type MappedResource, rowMappingOf } from '../rows/mapped-resource.js';
 import { LocklessTransactions } from './lockless-transactions.js';
 import { TypeormLockStrategy } from './typeorm-lock.strategy.js';
 
-/**
- * The factory behind the public `typeormLock()`, which is in `entries/typeorm.ts`. It takes today's options only.
- *
- * @param mappingOf - says which row a value of `resources` locks
- */
+/** The factory behind the public `typeormLock()`, which is in `entries/typeorm.ts`. It takes today's options only. */
 export function typeormLock(
   settings: TypeormLockSettings = {},
   tuning: DatabaseTuning = DEFAULT_TUNING,
-  mappingOf: (entity: EntityTarget<ObjectLiteral>, resource: string) => RowMapping = (entity) => ({ entity }),
 ): LockStrategyFactory {
   checkTypeorm('typeormLock()');
   const options = fromText(settings as Settings<TypeormLockOptions>, KINDS);
@@ -40,7 +35,7 @@ export function typeormLock(
   checkDuration('typeormLock', 'connectionWaitTime', connectionWaitTime, { infinite: true });
   checkResources(resources);
   const mappings = Object.entries(resources).map(
-    ([name, mapped]) => [name, mappingOf(mapped, name)] as const,
+    ([name, mapped]) => [name, rowMappingOf(mapped, name)] as const,
   );
   const resolved = {
     ...options,
@@ -127,6 +122,7 @@ export interface TypeormLockOptions extends DeprecatedTypeormOptions {
 
 /** {@link TypeormLockOptions} as they may be typed. */
 export interface TypeormLockSettings extends Settings<Omit<TypeormLockOptions, 'resources'>> {
+  /** Which keys lock the row of an entity: `{ stock: Stock }`, or with a {@link MappedResource} in place of the entity. */
   readonly resources?: Readonly<Record<string, EntityTarget<ObjectLiteral> | MappedResource>>;
 }
 
