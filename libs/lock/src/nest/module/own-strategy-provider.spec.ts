@@ -1,0 +1,76 @@
+import { Injectable, Logger, type Provider } from '@nestjs/common';
+import { Test } from '@nestjs/testing';
+import {
+  DistributedLock,
+  LockEvents,
+  LockModule,
+  LockStrategyProvider,
+  memoryLock,
+} from 'nestjs-distributed-lock';
+
+@Injectable()
+class Stocks {
+  @DistributedLock('stock:<0>')
+  async take(_tenant: string): Promise<void> {}
+
+  @DistributedLock('stock:acme', { strategy: 'eu' })
+  async audit(): Promise<void> {}
+}
+
+const HOMES: Readonly<Record<string, string>> = { acme: 'eu', initech: 'default' };
+const homeOf = (key: string): string | undefined => HOMES[key.split(':')[1]];
+
+class Lenient extends LockStrategyProvider {
+  override nameFor(key: string, requested?: string): string {
+    return homeOf(key) ?? super.nameFor(key, requested);
+  }
+}
+
+class Strict extends LockStrategyProvider {
+  override nameFor(key: string): string {
+    const home = homeOf(key);
+    if (home === undefined) throw new Error(`"${key}" has no tenant.`);
+    return home;
+  }
+}
+
+const provide = LockStrategyProvider;
+
+let warn: jest.SpyInstance;
+beforeEach(() => (warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation()));
+afterEach(() => warn.mockRestore());
+
+async function start(extraProviders: Provider[], providers: Provider[]) {
+  const locks = LockModule.forRoot({
+    strategy: memoryLock(),
+    strategies: { eu: memoryLock() },
+    extraProviders,
+  });
+  return (await Test.createTestingModule({ imports: [locks], providers }).compile()).init();
+}
+
+it.each([
+  ['a subclass with a fallback', { useClass: Lenient }],
+  ['a subclass that refuses other keys', { useClass: Strict }],
+  ['a plain object', { useValue: { nameFor: (key: string) => homeOf(key) ?? 'nowhere' } }],
+])('chooses the strategy per tenant with %s', async (_form, provider) => {
+  const app = await start([{ provide, ...provider }], [Stocks]);
+  const used: unknown[] = [];
+  app.get(LockEvents).on('acquired', ({ strategy }) => used.push(strategy));
+  for (const tenant of Object.keys(HOMES)) await app.get(Stocks).take(tenant);
+  await app.close();
+  expect([used, warn.mock.calls]).toEqual([['eu', 'default'], []]);
+});
+
+it.each([
+  ['its token', { provide, useClass: Lenient }],
+  ['its class', Lenient],
+])('warns of a provider that another module lists under %s', async (_form, provider) => {
+  await (await start([], [provider])).close();
+  expect(warn.mock.calls).toEqual([[expect.stringMatching(/which no lock uses.*extraProviders/)]]);
+});
+
+it('does not warn if LockModule has the provider too', async () => {
+  await (await start([{ provide, useClass: Lenient }], [Lenient])).close();
+  expect(warn).not.toHaveBeenCalled();
+});
