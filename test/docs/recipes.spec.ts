@@ -186,6 +186,11 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
       ]);
     });
 
+    it('keep the old rows after a body of over 1 MB', async () => {
+      expect(await put(`fig,2${' '.repeat(1e6)}`)).toBe(400);
+      expect(await prices()).toEqual(OLD);
+    });
+
     it('keep the old rows after a wrong line or content type', async () => {
       expect(await put('{}', { headers: { 'content-type': 'application/json' } })).toBe(400);
       expect(await put(`${LONG}\nplum\n`)).toBe(400);
@@ -199,6 +204,7 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
 
     it.each([
       ...['pear;1,20', 'pear,1.20', 'pear,-1', 'pear,', ',3', 'pear,3,4', 'pear,99999999999', 'sku,cents'],
+      ...['pear,,7', ';80;5'],
       ...[
         'pe\0ar,3',
         'pear,3\0',
@@ -244,7 +250,7 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
 
     it('keep the old rows when the client hangs up', async () => {
       const begun = gate();
-      jest.spyOn(apps[0].get(Prices), 'insert').mockImplementationOnce(() => Promise.resolve(begun.open()));
+      apps[0].get(LockEvents).on('acquired', () => begun.open());
       const request = send(`${await apps[0].getUrl()}/prices`, { method: 'PUT', headers });
       request.on('error', () => undefined).write('pear,3\nplum,4\n');
       await begun.passed;
