@@ -13,6 +13,7 @@ const CHAPTERS = {
   ],
   Locking: [
     'docs/lock-a-method',
+    'docs/lock-a-row',
     'docs/configuration',
     'docs/reference/lock-service',
     'docs/limits',

@@ -1,14 +1,12 @@
 import type { DynamicModule, INestApplicationContext, Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { LockService } from 'nestjs-distributed-lock';
-import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { metadataOf, tablesOf } from './additions';
 import { withUrlsInEnvFile } from './env-file';
 import { blocksOf, loaderOf } from './page';
-import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
 const PAGE = 'docs/fenced-transactions.md';
 
@@ -22,7 +20,7 @@ describe('the page about fenced transactions', () => {
   let apps: readonly INestApplicationContext[] = [];
   let transfers: readonly Transfers[];
   let database: DataSource;
-  const load = loaderOf([PAGE, WALK_THROUGH]);
+  const load = loaderOf(PAGE);
   const environment = { ...process.env };
 
   beforeAll(async () => {
@@ -89,30 +87,6 @@ describe('the page about fenced transactions', () => {
     await database.query(shown, ['of tonight', later]);
     await database.query(shown, ['late', earlier]);
     expect(await database.query('SELECT body FROM report')).toEqual([{ body: 'of tonight' }]);
-  });
-
-  it("shows deposits on the locked row, in the walk-through's application", async () => {
-    const { Account, DatabaseModule, Deposits } = {
-      ...load('./accounts'),
-      ...load('./database.module'),
-      ...load('./deposits'),
-    } as Record<string, Type>;
-    const own = await sharedPostgres();
-    const module = addedToWalkThrough(PAGE, load, own.url, {
-      strategy: typeormLock({ resources: { account: Account } }),
-    });
-    const imports = module.imports?.filter((each) => each !== DatabaseModule);
-    const app = await serverOf({ module: class {}, ...module, imports });
-    try {
-      const db = app.get(DataSource);
-      for (const sql of [...tablesOf(PAGE), 'INSERT INTO account VALUES (7, 0)']) await db.query(sql);
-      const deposits = app.get<{ deposit(id: number, amount: number): Promise<void> }>(Deposits);
-      await Promise.all([1, 2, 3, 4].map((amount) => deposits.deposit(7, amount)));
-      await expect(deposits.deposit(7, '5' as never)).rejects.toThrow('an amount');
-      expect(await db.query('SELECT balance FROM account')).toEqual([{ balance: 10 }]);
-    } finally {
-      await app.close().finally(() => own.stop());
-    }
   });
 });
 

@@ -50,7 +50,7 @@ export class PastedApplication extends ThrowawayServer {
       const [, code = '', file = ''] = /^\w+\n((?:\/\/|#) (\S+)\n[^]*)/.exec(block) ?? [];
       const own = code
         .replace('redis://localhost:6379', this.redisUrl)
-        .replace(/postgres:\/\/\S+/, this.databaseUrl);
+        .replace(/postgres:\/\/[^\s']+/, this.databaseUrl);
       this.write(file === '.env' ? '../.env' : file, file === 'main.ts' ? onLoopback(own) : own);
     }
     const files = blocks.map((block) => block.replace(/^\w+\n/, ''));

@@ -18,7 +18,7 @@ import { ROOT, snippetsOf, type Snippet } from './page';
 import { PAGE as WALK_THROUGH, PastedApplication } from './pasted-application';
 
 const GUIDES = [
-  ...['lock-a-method', 'after-the-commit'],
+  ...['lock-a-method', 'lock-a-row', 'after-the-commit'],
   ...['five-rules', 'fenced-transactions', 'jobs', 'leaders', 'events', 'http', 'limits', 'batches'],
   ...['testing', 'observability', 'dashboard', 'interceptor', 'troubleshooting'],
 ].map((name) => `docs/${name}.md`);
@@ -64,7 +64,7 @@ function withAdditions(module: string, pages: readonly string[]): string {
   return pages.reduce((code, page) => addTo(code, additionsOf(page), files), module);
 }
 
-class StartedPage extends ThrowawayServer {
+export class StartedPage extends ThrowawayServer {
   constructor(
     private readonly main: string,
     private readonly env: Readonly<Record<string, string>>,

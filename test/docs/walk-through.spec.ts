@@ -13,7 +13,7 @@ import { sharedPostgres, type SharedServer } from '../support/servers/shared-ser
 import { TcpProxy } from '../support/tcp-proxy';
 import { blocksOf, ROOT } from './page';
 import { PAGE, PastedApplication, run, runNode } from './pasted-application';
-import { describePastedPages } from './pasted-pages.cases';
+import { describePastedPages, StartedPage } from './pasted-pages.cases';
 import { sectionsOf } from './readme-parts';
 
 jest.setTimeout(600_000);
@@ -106,9 +106,9 @@ describe('the walk-through, pasted into one application,', () => {
     expect(app.sections).toEqual([]);
   });
 
-  it('takes the prefix, default and status of the configuration, with .env', async () => {
+  it('takes the prefix and status of the configuration, with .env', async () => {
     paste(CONFIGURATION, 'URLs in a `.env` file');
-    app.write('../.env', `${app.read('../.env')}LOCK_WAIT_TIME=100ms\n`);
+    app.write('../.env', `${app.read('../.env')}LOCK_TTL=10m\n`);
     await app.restart();
     await using locks = await createLocks({ strategy: redisLock({ url: redis.url, prefix: 'shop:' }) });
     const answer = await locks.run('stock:42', () => post('shop/42'), { waitTime: '1m' });
@@ -127,6 +127,29 @@ describe('the walk-through, pasted into one application,', () => {
     await expectShopAndJob(redis.url);
     await expectLastItemSoldOnce(2);
     app.write('app.module.ts', module);
+  });
+
+  it("locks in the tenant's Redis with its own provider, and still needs the lock table", async () => {
+    const [eu, empty] = [await startRedis(), await sharedPostgres()];
+    const [env, module] = [`${app.read('../.env')}EU_REDIS_URL=${eu.url}\n`, app.read('stock.module.ts')];
+    try {
+      paste(STRATEGIES, 'Your own strategy provider');
+      app.write('../.env', env);
+      await app.restart();
+      await expectShopAndJob(redis.url);
+      await using locks = await createLocks({ strategy: redisLock({ url: eu.url }) });
+      const buy = () => Promise.all([post('shop/acme'), post('shop/initech')]);
+      const answers = await locks.run(['stock:acme', 'stock:initech'], buy, { waitTime: '1m' });
+      expect(answers.map(({ status }) => status)).toEqual([423, 201]);
+
+      app.write('../.env', env.replace(postgres.url, empty.url));
+      app.write('stock.module.ts', module.replace('synchronize: true', 'synchronize: false'));
+      await expect(app.restart()).rejects.toThrow('InstallDistributedLock1798156800000');
+    } finally {
+      app.write('../.env', env);
+      app.write('stock.module.ts', module);
+      await Promise.all([eu.stop(), empty.stop()]);
+    }
   });
 
   it('does all that with sqlLock(), without Redis or its client', async () => {
@@ -168,6 +191,15 @@ describe('a new application', () => {
         await pause(20);
         await this.source.query('UPDATE sales SET sold = $1', [sold + 1]);
         return sold + 1;
+      }
+
+      @Post('fill')
+      async fillPool(): Promise<number> {
+        const runners = Array.from({ length: 20 }, () => this.source.createQueryRunner());
+        await Promise.all(runners.map((runner) => runner.connect()));
+        const { status } = await fetch('http://127.0.0.1:' + process.env.PORT + '/health');
+        await Promise.all(runners.map((runner) => runner.release()));
+        return status;
       }
 
       @Post('last')
@@ -219,6 +251,41 @@ describe('a new application', () => {
     expect(app.output).toContain('Sold 42');
   });
 
+  it("sells exactly on two processes with the README's row lock", async () => {
+    const database = await sharedPostgres();
+    const client = new Client(database.url);
+    const second = new StartedPage(join(app.project, 'dist/main.js'), {
+      OBSERVE_ENDPOINT: String(app.collector?.endpoint),
+    });
+    app.reset();
+    app.paste(sectionOf('README.md', 'A Redis lock or a row lock'));
+    app.write('sales.ts', app.read('sales.ts').replace(postgres.url, database.url));
+    const route = `app.use('/sell', (_: unknown, response: { end(text: string): void }) =>
+      app.get(Sales).sell(1).then(() => 'Sold', (error) => error.message).then((text) => response.end(text))); $&`;
+    app.write(
+      'main.ts',
+      `import { Sales } from './sales.js';\n${app.read('main.ts').replace('await app.listen', route)}`,
+    );
+    try {
+      await app.restart();
+      await Promise.all([second.start(), client.connect()]);
+      await client.query('INSERT INTO stock VALUES (1, 30)');
+      const answers: string[] = [];
+      const sell = async ({ port }: { port: number }) =>
+        (await fetch(`http://127.0.0.1:${port}/sell`)).text();
+      while (answers.length < 40) answers.push(...(await Promise.all([app, second, app, second].map(sell))));
+      expect(answers.sort()).toEqual([
+        ...Array<string>(30).fill('Sold'),
+        ...Array<string>(10).fill('Sold out'),
+      ]);
+      expect((await client.query('SELECT quantity FROM stock')).rows).toEqual([{ quantity: 0 }]);
+      expect(app.output + second.output).not.toMatch(/WARN|ERROR/);
+    } finally {
+      await Promise.all([app.kill(), second.stop(), client.end()]);
+      await database.stop();
+    }
+  });
+
   describe('with the production set-up', () => {
     it("doesn't start without the lock table", async () => {
       paste('The application');
@@ -248,12 +315,15 @@ describe('a new application', () => {
       expect((await Promise.all([1, 2, 3].map(() => post('sales')))).sort()).toEqual(['1', '2', '3']);
     });
 
+    it('stays healthy while its pool is full', async () => {
+      await eventually('the health check answers 200', async () => (await post('fill')) === '200');
+    });
+
     it('is unhealthy while only the database is silent', async () => {
       relay.fallSilent();
-      await eventually('the health check blames only the database', async () => {
+      await eventually('the health check blames the database', async () => {
         const answer = await fetch(`http://127.0.0.1:${app.port}/health`);
-        const { error } = (await answer.json()) as { error: object };
-        return answer.status === 503 && Object.keys(error).join() === 'database';
+        return answer.status === 503 && (await answer.text()).includes('Database: ');
       });
       relay.speakAgain();
       await untilHealth(200);
@@ -267,9 +337,9 @@ describe('a new application', () => {
       };
       await send(blocksOf(PRODUCTION, 'sql')[0].replaceAll('ROLE shop', 'ROLE CURRENT_USER'));
       const { rows } = await send(
-        "SELECT current_setting('tcp_keepalives_idle') AS idle, current_setting('tcp_keepalives_interval') AS every",
+        "SELECT current_setting('tcp_keepalives_idle') AS idle, current_setting('tcp_keepalives_interval') AS every, current_setting('tcp_keepalives_count') AS count",
       );
-      expect(rows).toEqual([{ idle: '2', every: '1' }]);
+      expect(rows).toEqual([{ idle: '2', every: '1', count: '120' }]);
     });
 
     it('finishes a running sale after SIGTERM', async () => {
