@@ -110,7 +110,7 @@ export class LockBusyError extends LockError {
 const USUAL_ADVICE = 'Try again later, raise waitTime, or say with whenBusy what to do instead.';
 
 /** The cure for calls that take their keys in opposite orders. */
-export const ONE_ORDER = 'lock all keys in the outer call, as an array, or sort the ids';
+export const ONE_ORDER = 'lock all keys in the outer call, as an array, or sort the ids as text';
 
 /** Replaces the advice to wait longer. The strategy that made the error doesn't know where the call has waited. */
 export function replaceAdvice(error: LockBusyError, advice: string | undefined): void {

@@ -93,7 +93,7 @@ export class LockOrderCheck {
     if (other === undefined || !this.isFirstWarning(one, two)) return;
     this.logger.warn(
       `Two keys of "${one}"${one === two ? '' : ` and "${two}"`} are locked in opposite orders, so two calls can deadlock until they time ` +
-        'out. Lock all keys in the outer call, as an array, or sort the ids.\n' +
+        'out. Lock all keys in the outer call, as an array, or sort the ids as text.\n' +
         `One order: ${other}\nThe other: ${here(label)}`,
     );
   }
