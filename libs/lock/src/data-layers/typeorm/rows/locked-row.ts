@@ -1,6 +1,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import type { EntityTarget, ObjectLiteral } from 'typeorm';
 import { callsAround, type HoldingCall } from '../../../core/calls/calls-around.js';
+import { strategyNameOf } from '../../../contracts/factory-facts.js';
 import { LockConfigurationError, LockKeyError, LockNotOwnedError } from '../../../contracts/lock-error.js';
 import { sharedByCopies } from '../../../contracts/shared-by-copies.js';
 import type { Hold } from '../../../core/tree/hold.js';
@@ -100,14 +101,19 @@ function notHeld(
   calls: readonly HoldingCall[],
 ): LockNotOwnedError {
   const name = nameOf(entity);
-  const held = calls
+  const grants = calls
     .flatMap(({ holds, isHolding }) => (isHolding ? holds : []))
-    .map(({ granted }) => `"${granted.key}" of the strategy "${granted.strategyName}"`);
+    .map(({ granted }) => granted);
+  const held = grants.map(({ key, strategyName }) => `"${key}" of the strategy "${strategyName}"`);
+  const advice = grants.some(({ strategy }) => strategyNameOf(strategy) === 'TestLocks')
+    ? 'Under replaceLocks() and LockTestingModule, locks are in memory, and read no row. Test with the real typeormLock(), or read ' +
+      "the row with findOneByOrFail(). withLockedRows() from 'nestjs-distributed-lock/typeorm' supplies a row to a direct call, " +
+      'but not to an HTTP request.'
+    : `Await it in a method whose key names the row, with typeormLock({ resources: { …: ${name} } }). With other strategies, use ` +
+      "findOne. In a test without a database, use withLockedRows() from 'nestjs-distributed-lock/typeorm'.";
   return new LockNotOwnedError(
     `lockedRow(${name}${id === undefined ? '' : `, ${id}`}) found no such locked row: the running code holds ` +
-      `${held.slice(0, MAX_NAMED_KEYS).join(', ') || 'no lock'}. Await it in a method whose key names the row, with ` +
-      `typeormLock({ resources: { …: ${name} } }). With other strategies, use findOne. In a test without a database, ` +
-      "use withLockedRows() from 'nestjs-distributed-lock/typeorm'.",
+      `${held.slice(0, MAX_NAMED_KEYS).join(', ') || 'no lock'}. ${advice}`,
   );
 }
 

@@ -53,6 +53,18 @@ export class MappedRows {
     );
   }
 
+  /** Why no key of a template names a row. Undefined if one may, or if the resource isn't mapped. */
+  whyNeverLocked(template: string): string | undefined {
+    const resource = resourceOf(template);
+    const source = this.sources.get(resource);
+    if (source === undefined || mayBeValue(template.slice(resource.length + 1), source.type))
+      return undefined;
+    return (
+      `typeormLock() maps "${resource}" to rows of ${source.reader.metadata.name}, so the key must be "${resource}:<${source.property}>". ` +
+      'For a lock without that row, begin the key with another word.'
+    );
+  }
+
   private valueIn(key: string, source: RowSource, segment: string): string | undefined {
     const text = unescapeSegment(segment);
     if (!source.hasTransformer) return source.read(text);
@@ -80,7 +92,15 @@ export interface MappedRow extends LockedRow {
   readonly reader: RowReader;
 }
 
-type RowSource = Omit<MappedRow, 'value'> & { readonly hasTransformer: boolean };
+type RowSource = Omit<MappedRow, 'value'> & { readonly type: string; readonly hasTransformer: boolean };
+
+/** Whether the part of a template behind its resource can become a value of a column's type. */
+function mayBeValue(part: string, type: string): boolean {
+  const fixed = part.replace(/<[^>]*>/g, '');
+  if (part === '' || fixed.includes(':')) return false;
+  if (fixed === part) return readerOf(type)?.(unescapeSegment(part)) !== undefined;
+  return TEXTS.has(type) || (type === 'uuid' ? /^[-\da-f]*$/i : /^[-\d.]*$/).test(fixed);
+}
 
 /** Member by member, because every call comes here, and a spread is slower. */
 function rowOf(
@@ -115,6 +135,7 @@ function sourceOf(dataSource: DataSource, mapping: RowMapping): RowSource | stri
     blocksReferences,
     read,
     reader: new RowReader(dataSource, metadata),
+    type: typeName(column),
     hasTransformer: column.transformer !== undefined,
   };
 }
