@@ -139,6 +139,19 @@ describeOnDatabases('a transaction without a lock', (bench, isPostgres) => {
       expect(await notes()).toEqual([]);
     });
 
+    it('rolls back a savepoint while one inside it still runs', async () => {
+      const [written, ended] = [gate(), gate()];
+      const slow = (inner: Knex) => inner.raw(insert(1)).then(() => (written.open(), ended.passed));
+      await app.transaction(async () => {
+        await outcome(
+          tx().transaction((outer) => Promise.all([outer.transaction(slow), written.passed.then(fails)])),
+        );
+        await app.query(insert(2));
+      });
+      ended.open();
+      expect(await notes()).toEqual([2]);
+    });
+
     it('goes on after a TRUNCATE that has ended a savepoint', async () => {
       await app.transaction(async () => {
         await tx().transaction((inner) => inner.raw('TRUNCATE entries'));

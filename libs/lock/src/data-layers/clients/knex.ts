@@ -136,7 +136,8 @@ function routeKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
       .nested({
         tx,
         isManual,
-        begin: (on, callback) => nativesOf(on).transaction(callback, ...more),
+        begin: (on, callback) =>
+          nativesOf(on).transaction((inner) => restoringEnds(inner, () => callback(inner)), ...more),
         work: (inner, innerGate) => untilEnded(routeKnex(inner, knex, innerGate), work, () => ended),
         outside: () => knex.context.transaction(work, ...more),
       })
@@ -155,17 +156,25 @@ function routeKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
  * ends the savepoint with its own two methods.
  */
 function untilEnded(inner: Knex, work: Work, ended: () => Promise<unknown>): Promise<unknown> {
+  return restoringEnds(
+    inner,
+    () =>
+      new Promise((resolve, reject) => {
+        const ask = (settle: (value: unknown) => void) => async (value: unknown) => {
+          settle(value);
+          await ended().catch(() => undefined);
+        };
+        Object.assign(inner, { commit: ask(resolve), rollback: ask(reject) });
+        const result = work(inner) as Partial<PromiseLike<unknown>> | undefined;
+        if (typeof result?.then === 'function') result.then(resolve, reject);
+      }),
+  );
+}
+
+/** Knex ends a savepoint through its handle. That may come before the work has ended, if the savepoint is undone from further out. */
+function restoringEnds(inner: Knex, run: () => Promise<unknown>): Promise<unknown> {
   const { commit, rollback } = inner;
-  const asked = new Promise((resolve, reject) => {
-    const ask = (settle: (value: unknown) => void) => async (value: unknown) => {
-      settle(value);
-      await ended().catch(() => undefined);
-    };
-    Object.assign(inner, { commit: ask(resolve), rollback: ask(reject) });
-    const result = work(inner) as Partial<PromiseLike<unknown>> | undefined;
-    if (typeof result?.then === 'function') result.then(resolve, reject);
-  });
-  return asked.finally(() => Object.assign(inner, { commit, rollback }));
+  return run().finally(() => Object.assign(inner, { commit, rollback }));
 }
 
 /** A `rollback()` without an error doesn't reject, also if the savepoint was undone from further out. */
