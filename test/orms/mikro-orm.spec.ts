@@ -74,6 +74,7 @@ const schemas = () => [
   new EntitySchema({
     class: Seat,
     tableName: 'seats',
+    filters: { mine: { name: 'mine', cond: ({ user }) => ({ id: (user as { seat: number }).seat }) } },
     properties: { id: ID, show: { kind: 'm:1', entity: () => Show } },
   }),
 ];
@@ -156,6 +157,15 @@ describeOnDatabases(`mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench
       expect(await sold()).toBe(10);
     },
   );
+
+  it('loads a relation with a filter whose arguments are circular', () =>
+    request(async () => {
+      await sql('INSERT INTO seats VALUES (1, 1), (2, 1)');
+      const user = { seat: 2, friends: [] as object[] };
+      user.friends.push(user);
+      const show = await em.findOneOrFail(Show, 1, { populate: ['seats'], filters: { mine: { user } } });
+      expect(await locked(() => show.seats.getIdentifiers())).toEqual([2]);
+    }));
 
   it('refuses a new request context below the lock, which it would not flush', () =>
     expect(app.module.get(Office).aroundContext()).rejects.toThrow('Put @CreateRequestContext() above'));

@@ -142,13 +142,17 @@ export function isBlank(condition: unknown): boolean {
 }
 
 /** Both the application and MikroORM may change a condition in place. Its values, such as entities, stay the same objects. */
-export function copyOf<T>(value: T, onKey?: (key: string) => unknown): T {
-  if (Array.isArray(value)) return value.map((each: unknown) => copyOf(each, onKey)) as T;
-  if (!Utils.isPlainObject(value)) return value;
-  const copies = Object.entries(value).map(
-    ([key, each]): [string, unknown] => (onKey?.(key), [key, copyOf(each, onKey)]),
-  );
-  return { ...value, ...Object.fromEntries(copies) };
+export function copyOf<T>(value: T, onKey?: (key: string) => unknown, seen?: Map<unknown, unknown>): T {
+  if (!Array.isArray(value) && !Utils.isPlainObject(value)) return value;
+  // The arguments of a filter may be circular.
+  if (seen?.has(value) === true) return seen.get(value) as T;
+  const copy: object = Array.isArray(value) ? [...(value as unknown[])] : { ...value };
+  const copies = (seen ?? new Map<unknown, unknown>()).set(value, copy);
+  for (const [key, each] of Object.entries(copy)) {
+    onKey?.(key);
+    Reflect.set(copy, key, copyOf(each, onKey, copies));
+  }
+  return copy as T;
 }
 
 export function notePopulate(
