@@ -101,7 +101,7 @@ export function nativesOf(tx: Knex): NonNullable<ReturnType<typeof natives.get>>
 }
 
 /** Wraps the client of this one transaction or savepoint. */
-export function routeKnexQueries(tx: Knex, knex: Knex, gate: QueryGate<Knex>): void {
+function routeKnexQueries(tx: Knex, knex: Knex, gate: QueryGate<Knex>): void {
   const { client } = tx;
   // Before they are wrapped.
   nativesOf(tx);
@@ -129,7 +129,7 @@ export function routeKnexQueries(tx: Knex, knex: Knex, gate: QueryGate<Knex>): v
 }
 
 /** Wraps its `transaction()`, too. */
-function routeKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
+export function routeKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
   routeKnexQueries(tx, knex, gate);
   const nest = (work: Work, more: unknown[], isManual: boolean): Promise<unknown> => {
     const ended: Promise<unknown> = gate

@@ -1,8 +1,8 @@
 /** The transactions of MikroORM 6. It begins and ends those of Knex by hand, and awaits their `executionPromise`. */
 import type { QueryGate } from '../../contracts/data-layer.js';
 import type { ClientGate } from '../../contracts/database-client.js';
-import { nativesOf, routeKnexQueries, type Knex } from '../clients/knex.js';
-import { endAfter, openSavepoint } from '../clients/open-savepoint.js';
+import { nativesOf, routeKnex, type Knex } from '../clients/knex.js';
+import { endAfter, openSavepoint, type OpenSavepoint } from '../clients/open-savepoint.js';
 
 export interface KnexTx extends Knex {
   executionPromise: Promise<unknown>;
@@ -17,12 +17,14 @@ export function routeKnexTx(
 ): void {
   const { keep, undo } = endsOf(tx);
   const route = (on: Knex, onGate: QueryGate<Knex>): void => {
-    routeKnexQueries(on, knex, onGate);
-    on.context.transaction = async () => {
+    const withCallback = routeKnex(on, knex, onGate).context.transaction;
+    on.context.transaction = async (work, ...more) => {
+      // MikroORM passes none, but the application and Knex's `batchInsert()` do.
+      if (typeof work === 'function') return withCallback(work, ...more);
       const open = await openSavepoint(onGate, { tx: on, begin: nest });
       if (open === undefined) return afresh();
       route(open.tx, open.gate);
-      return endWith(open.tx as KnexTx, open.keep, open.undo);
+      return handleOf(open);
     };
   };
   route(tx, gate);
@@ -45,7 +47,19 @@ export function routeKnexTx(
   // After a refused commit, only the rollback gives the connection back.
   const commit = (): Promise<unknown> =>
     end('commit', keep).catch((error: unknown) => end('rollback', undo).finally(() => Promise.reject(error)));
-  endWith(tx, commit, () => end('rollback', undo));
+  endWith(tx, commit, (error) => end('rollback', () => undo(error)));
+}
+
+/** MikroORM also commits a savepoint that the application has rolled back. Knex then rejects only if `rollback()` got an error. */
+function handleOf({ tx, keep, undo }: OpenSavepoint<Knex>): KnexTx {
+  return endWith(tx as KnexTx, keep, (error) => {
+    endWith(
+      tx as KnexTx,
+      () => undo().then(() => (error === undefined ? undefined : Promise.reject(error as Error))),
+      undo,
+    );
+    return undo();
+  });
 }
 
 async function nest(on: Knex, callback: (inner: Knex) => Promise<unknown>): Promise<unknown> {
@@ -58,11 +72,11 @@ function endsOf({
   commit,
   rollback,
   executionPromise,
-}: KnexTx): Record<'keep' | 'undo', () => Promise<unknown>> {
-  return { keep: () => commit(undefined).then(() => executionPromise), undo: () => rollback(undefined) };
+}: KnexTx): Record<'keep' | 'undo', (error?: unknown) => Promise<unknown>> {
+  return { keep: () => commit(undefined).then(() => executionPromise), undo: rollback };
 }
 
-function endWith(tx: KnexTx, keep: () => Promise<unknown>, undo: () => Promise<unknown>): KnexTx {
+function endWith(tx: KnexTx, keep: () => Promise<unknown>, undo: Knex['rollback']): KnexTx {
   tx.commit = () => (tx.executionPromise = keep()).catch(() => undefined);
   tx.rollback = undo;
   return tx;

@@ -1,8 +1,9 @@
 /** The transactions of MikroORM 7. It begins and ends those of Kysely by hand, and names savepoints by their depth. */
 import type { QueryGate } from '../../contracts/data-layer.js';
 import type { ClientGate } from '../../contracts/database-client.js';
+import { carriers } from '../../transactions/carriers.js';
 import { routeKysely, type Kysely } from '../clients/kysely.js';
-import { endAfter, openSavepoint } from '../clients/open-savepoint.js';
+import { endAfter, openSavepoint, type OpenSavepoint } from '../clients/open-savepoint.js';
 
 export type KyselyTx = Required<Kysely>;
 
@@ -10,6 +11,14 @@ export type KyselyTx = Required<Kysely>;
 const makers = new WeakMap<KyselyTx, KyselyTx['savepoint']>();
 
 let savepoints = 0;
+
+interface Savepoint {
+  /** What MikroORM or the application calls it. Parallel ones may have the same name. */
+  readonly name: string | undefined;
+  readonly sentName: string;
+  /** The answer to its first ROLLBACK TO, once that is sent. */
+  rollback?: Promise<unknown>;
+}
 
 /** @param afresh - begins a transaction in place of a savepoint that comes after the commit */
 export function routeKyselyTx(
@@ -19,8 +28,12 @@ export function routeKyselyTx(
   afresh: () => Promise<unknown>,
 ): void {
   const route = (on: KyselyTx, onGate: QueryGate<KyselyTx>): void => {
-    const execute = async (): Promise<KyselyTx> => {
-      const open = await openSavepoint(onGate, { tx: on, begin: nest });
+    const execute = async (name?: string): Promise<KyselyTx> => {
+      const savepoint: Savepoint = { name, sentName: `lock_nested_${(savepoints += 1)}` };
+      const open = await openSavepoint(onGate, {
+        tx: on,
+        begin: (newest, callback) => nest(newest, callback, savepoint),
+      });
       if (open === undefined) {
         const own = (await afresh()) as KyselyTx;
         return endWith(
@@ -30,28 +43,63 @@ export function routeKyselyTx(
         );
       }
       route(open.tx, open.gate);
-      return endWith(open.tx, open.keep, open.undo);
+      return handleOf(open, on, savepoint);
     };
     makers.set(on, on.savepoint);
-    on.savepoint = () => ({ execute });
+    on.savepoint = (name) => ({ execute: () => execute(name) });
   };
   routeKysely(tx, kysely, gate as unknown as ClientGate<Kysely>);
   route(tx, gate);
 }
 
 /** `routeKysely` routes the new handle through the gate of its savepoint. */
-async function nest(on: KyselyTx, callback: (inner: KyselyTx) => Promise<unknown>): Promise<unknown> {
-  const name = `lock_nested_${(savepoints += 1)}`;
-  const inner = (await (makers.get(on) ?? on.savepoint)(name).execute()) as KyselyTx;
+async function nest(
+  on: KyselyTx,
+  callback: (inner: KyselyTx) => Promise<unknown>,
+  savepoint: Savepoint,
+): Promise<unknown> {
+  const { sentName } = savepoint;
+  const inner = (await (makers.get(on) ?? on.savepoint)(sentName).execute()) as KyselyTx;
   const { releaseSavepoint, rollbackToSavepoint } = inner;
-  return endAfter(() => callback(inner), {
-    keep: () => releaseSavepoint(name).execute(),
-    undo: () => rollbackToSavepoint(name).execute(),
-  });
+  const undo = (): Promise<unknown> => (savepoint.rollback = rollbackToSavepoint(sentName).execute());
+  // PostgreSQL refuses the release after a caught error, and only a rollback lets the transaction go on.
+  const keep = (): Promise<unknown> =>
+    releaseSavepoint(sentName)
+      .execute()
+      .catch((error: unknown) => undo().finally(() => Promise.reject(error)));
+  return endAfter(() => callback(inner), { keep, undo });
 }
 
-function endWith(tx: KyselyTx, keep: () => Promise<unknown>, undo: () => Promise<unknown>): KyselyTx {
-  tx.releaseSavepoint = () => ({ execute: keep });
-  tx.rollbackToSavepoint = () => ({ execute: undo });
+/** Kysely lets a handle end each savepoint around its own, too, so another name goes to the `outer` handle. */
+function handleOf(
+  { tx, keep, undo }: OpenSavepoint<KyselyTx>,
+  outer: KyselyTx,
+  savepoint: Savepoint,
+): KyselyTx {
+  const { releaseSavepoint, rollbackToSavepoint } = tx;
+  // A savepoint outlives its rollback. Without a lock, the application may write in it, and end it again.
+  let isRolledBack = false;
+  const isLeftToKysely = (): boolean => isRolledBack && carriers.get(tx)?.transaction.isUnderLock === false;
+  return endWith(
+    tx,
+    async (name) => {
+      await (isLeftToKysely() ? releaseSavepoint(savepoint.sentName).execute() : keep());
+      if (name !== savepoint.name) await outer.releaseSavepoint(name).execute();
+    },
+    async (name) => {
+      await (isLeftToKysely() ? rollbackToSavepoint(savepoint.sentName).execute() : undo());
+      isRolledBack = true;
+      // After a deadlock, only the failure of this statement keeps MikroORM from reporting a commit.
+      if (isLeftToKysely()) await savepoint.rollback;
+      if (name !== savepoint.name) await outer.rollbackToSavepoint(name).execute();
+    },
+  );
+}
+
+type End = (name?: string) => Promise<unknown>;
+
+function endWith(tx: KyselyTx, keep: End, undo: End): KyselyTx {
+  tx.releaseSavepoint = (name) => ({ execute: () => keep(name) });
+  tx.rollbackToSavepoint = (name) => ({ execute: () => undo(name) });
   return tx;
 }

@@ -18,6 +18,7 @@ import {
   type FlushEventArgs,
 } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import type { JoinedFailures } from '../../../transactions/joined-failures.js';
 import type { Transaction } from '../../../transactions/transaction.js';
 import { metaOf, slotOf } from '../private-members.js';
 import { reportUses } from './accessors.js';
@@ -53,6 +54,7 @@ export interface Joined {
   readonly transaction: Transaction;
   /** Whether each read of a locked call locks its rows. */
   readonly locksReads: boolean;
+  readonly failures: JoinedFailures | undefined;
 }
 
 /** One use of a property by code that may have changed it since. */
@@ -98,7 +100,7 @@ export class SharedEntities implements CallSurroundings {
       const result = await this.calls.run(call, async () => {
         // The call must see what its caller has changed in the same transaction.
         if (joined !== undefined && this.holderOf(membersOf(caller), call) === undefined)
-          await caller.flush();
+          await flushBefore(call, joined);
         this.begin(call, caller);
         return work(call);
       });
@@ -294,6 +296,15 @@ export class SharedEntities implements CallSurroundings {
     this.uses.clear();
     this.usesBy = undefined;
   }
+}
+
+/** This flush precedes the call's savepoint. So on PostgreSQL its failure aborts the transaction, also if the call's error is caught. */
+function flushBefore({ caller, node }: CallEntities, { failures }: Joined): Promise<void> {
+  return caller.flush().catch((error: unknown) => {
+    const label = node?.label ?? 'a locked call';
+    failures?.noteFailure(error, { label, statement: { reads: [], writes: 'unknown' } });
+    throw error;
+  });
 }
 
 /** Whether a call runs, and is not around the other call. */
