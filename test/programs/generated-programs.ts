@@ -2,9 +2,9 @@ import fc from 'fast-check';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 import { CREATE_ENTRIES, allSetupsOn, startApplication } from './applications';
-import { programsOf, RARE_PROGRAMS, RARE_TYPEORM_PROGRAMS } from './program';
+import { programsOf, RARE_DUPLICATE_PROGRAMS, RARE_PROGRAMS, RARE_TYPEORM_PROGRAMS } from './program';
 import { ProgramRun } from './program-run';
-import { createSpellings, SPELLINGS, statementsOf } from './spellings';
+import { createSpellings, SPELLINGS, statementsOf, TAKEN_ENTRY } from './spellings';
 
 /** `npm run test:programs` sets them. */
 export const numRuns = Number(process.env.PROGRAMS_PER_SETUP ?? 20);
@@ -27,19 +27,27 @@ export function describePrograms(title: string, isBlind: boolean): void {
     beforeAll(async () => {
       for (const sql of [...CREATE_ENTRIES, ...createSpellings(isPostgres)])
         await bench.dataSource.query(sql);
+      for (const spelling of ['plain', 'odd names'] as const)
+        await bench.dataSource.query(statementsOf(spelling, isPostgres).addEntry(...TAKEN_ENTRY));
     });
 
-    it.each(setups)(
-      'lose nothing with $strategy and $client',
-      async (setup) => {
+    const samples = (isBlind ? [false] : [false, true]).flatMap((hasDuplicates) =>
+      setups.map((setup) => ({ setup, hasDuplicates, when: hasDuplicates ? ' after refused queries' : '' })),
+    );
+
+    it.each(samples)(
+      'lose nothing$when with $setup.strategy and $setup.client',
+      async ({ setup, hasDuplicates }) => {
         const start = () => startApplication(setup, { database: bench.server.url, redis: redis.url });
         const one = await start();
         const other = setup.strategy === 'memoryLock' ? one : await start();
         const hasTypeorm = setup.client === 'TypeORM';
-        const rare = [...RARE_PROGRAMS, ...(hasTypeorm ? RARE_TYPEORM_PROGRAMS : [])];
+        const rare = hasDuplicates
+          ? RARE_DUPLICATE_PROGRAMS
+          : [...RARE_PROGRAMS, ...(hasTypeorm ? RARE_TYPEORM_PROGRAMS : [])];
         const spellings = fc.constantFrom('plain' as const, ...SPELLINGS);
         const keepsPromise = fc.asyncProperty(
-          programsOf(hasTypeorm),
+          programsOf(hasTypeorm, hasDuplicates),
           spellings,
           async (program, spelling) => {
             const mayRefuse = isBlind || spelling !== 'plain';
@@ -54,7 +62,8 @@ export function describePrograms(title: string, isBlind: boolean): void {
         );
         try {
           await fc.assert(keepsPromise, {
-            numRuns: numRuns + rare.length,
+            // On MySQL and MariaDB, a duplicate leaves its transaction usable, so fewer programs suffice.
+            numRuns: (hasDuplicates && !isPostgres ? Math.ceil(numRuns / 4) : numRuns) + rare.length,
             examples: rare.map((program) => [program, isBlind ? 'functions' : 'plain']),
             seed: seed * 100 + setups.indexOf(setup) * 2 + Number(isPostgres) + 50 * Number(isBlind),
             timeout: 90_000,

@@ -4,10 +4,12 @@ import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promi
 import { afterCommit, currentLease, outsideLocks, type Lease } from 'nestjs-distributed-lock';
 import { DataSource, type EntityManager } from 'typeorm';
 import { eventually } from '../support/eventually';
+import { printed } from '../support/printed';
+import { isInjected } from '../support/orms/injected-clients';
 import { BatchedMethods, byHand, MethodsWithManager, type Application } from './applications';
 import { newNote } from './entities';
 import type { Body, Key, Program, Step } from './program';
-import type { Statements } from './spellings';
+import { TAKEN_ENTRY, type Statements } from './spellings';
 
 /** A call or transaction, and what its caller saw. */
 interface Scope {
@@ -19,6 +21,12 @@ interface Scope {
   hasLock?: boolean;
   /** Whether its caller has seen its end. */
   isOver?: boolean;
+  /** Whether it is a transaction that the application has begun, and no savepoint. */
+  readonly isOwnTransaction: boolean;
+  /** Whether the work of a transaction has thrown. */
+  hasThrown?: boolean;
+  /** Whether PostgreSQL may have answered its COMMIT with a rollback. */
+  mayBeAborted?: boolean;
 }
 
 /** Where a step runs. */
@@ -29,6 +37,8 @@ interface Place {
   readonly isByHand?: boolean;
   /** Whether it is inside code that is not awaited, or that has siblings. A scope around it may end first. */
   readonly isParallel?: boolean;
+  /** Whether it is in the second attempt of a `retry`. */
+  readonly isRetried?: boolean;
   /** All scopes around it. */
   readonly around: readonly Scope[];
   /** Those whose failure must undo its writes. */
@@ -51,6 +61,29 @@ function boundNow({ bound }: Place): readonly Scope[] {
 
 function isInTransactionalCall(scopes: readonly Scope[]): boolean {
   return scopes.some(({ kind }) => kind === 'transactional call');
+}
+
+function isUndone(scopes: readonly Scope[]): boolean {
+  return scopes.some(({ kind, hasFailed }) => hasFailed && kind !== 'plain call');
+}
+
+/** Whether its queries are in the transaction around it without any lock, too. MikroORM and nestjs-cls find that by the async context. */
+function usesHandle({ application: { setup }, manager }: Place): boolean {
+  return (
+    manager !== undefined || !(['TypeORM', 'Sequelize'].includes(setup.client) || isInjected(setup.client))
+  );
+}
+
+/** After the commit of a transaction without a lock, its client refuses un-awaited queries, as it does without the library. */
+function isLateForClient(error: unknown, { around }: Place): boolean {
+  return (
+    /Transaction (is |query )?already/.test(String(error)) &&
+    around.some(({ isOwnTransaction, hasEnded, hasLock }) => isOwnTransaction && hasEnded && !hasLock)
+  );
+}
+
+function countLoggedRollbacks(): number {
+  return printed().match(/ERROR.*was rolled back at its COMMIT/g)?.length ?? 0;
 }
 
 function managerOf({ application, manager }: Place): EntityManager {
@@ -87,6 +120,7 @@ class Thrown extends Error {}
 export class ProgramRun {
   private readonly book = randomUUID();
   private readonly writes: Write[] = [];
+  private readonly duplicates: Place[] = [];
   private readonly runners: Scope[] = [];
   private readonly hooks: { readonly place: Place; runs: number }[] = [];
   private readonly holders = new Map<Key, Lease | undefined>();
@@ -102,12 +136,15 @@ export class ProgramRun {
 
   /** Resolves to the broken promises. */
   async run(program: Program): Promise<readonly string[]> {
+    const loggedBefore = countLoggedRollbacks();
     program.forEach((step, index) => {
       const application = this.applications[index % 2 === 0 ? 0 : 1];
       void this.branch([step], { application, around: [], bound: [], request: { hasThrown: false } });
     });
     await this.ended();
-    const isDue = ({ place }: { place: Place }) => !place.around.some(({ hasFailed }) => hasFailed);
+    await this.checkAborts(countLoggedRollbacks() - loggedBefore);
+    const isDue = ({ place }: { place: Place }) =>
+      !place.around.some(({ hasFailed, mayBeAborted }) => hasFailed || mayBeAborted);
     await eventually('afterCommit has run', () => this.hooks.filter(isDue).every(({ runs }) => runs > 0));
     await this.ended();
     await this.check();
@@ -135,7 +172,8 @@ export class ProgramRun {
       if (
         /Deadlock found|a transaction around this one/.test(
           `${String(error)} ${String((error as Error).cause)}`,
-        )
+        ) ||
+        isLateForClient(error, place)
       )
         place.request.hasThrown = true;
       else if (
@@ -158,6 +196,17 @@ export class ProgramRun {
         return this.write(place, (id) => this.sql.addNote(this.book, id));
       case 'read':
         return application.rows(`SELECT id FROM ${this.sql.notes} WHERE book = ''`, manager);
+      case 'duplicate':
+        return place.isRetried === true ? undefined : this.duplicate(step, place);
+      case 'retry':
+        return this.body([step.step], place).catch(() =>
+          // Nothing of the first attempt may make the second fail, unless they share a transaction.
+          this.body([step.step], {
+            ...place,
+            isRetried: true,
+            ...(place.around.length === 0 && { request: { hasThrown: false } }),
+          }),
+        );
       case 'save':
         return this.save(place, step.fails);
       case 'stream':
@@ -208,8 +257,7 @@ export class ProgramRun {
       case 'transaction':
         return this.scope('transaction', place, (inner, scope) =>
           application.transaction(
-            (own) =>
-              this.branch(step.body, { ...inner, manager: own }).finally(() => (scope.hasEnded = true)),
+            (own) => this.workOf(scope, step.body, { ...inner, manager: own }),
             manager,
           ),
         );
@@ -242,6 +290,32 @@ export class ProgramRun {
     }
   }
 
+  private async workOf(transaction: Scope, body: Body, place: Place): Promise<void> {
+    try {
+      await this.branch(body, place);
+    } catch (error) {
+      transaction.hasThrown = true;
+      throw error;
+    } finally {
+      transaction.hasEnded = true;
+    }
+  }
+
+  private async duplicate(
+    { through, isCaught }: Extract<Step, { do: 'duplicate' }>,
+    place: Place,
+  ): Promise<void> {
+    const manager = through === 'handle' ? place.manager : undefined;
+    place.request.hasThrown = true;
+    this.duplicates.push({ ...place, manager });
+    try {
+      await place.application.query(this.sql.addEntry(...TAKEN_ENTRY), manager);
+      this.faults.push('a duplicate got no error');
+    } catch (error) {
+      if (!isCaught) throw error;
+    }
+  }
+
   private lock(
     { application, manager, isByHand }: Place,
     keys: readonly string[],
@@ -263,7 +337,7 @@ export class ProgramRun {
     return this.scope('runner', { ...place, bound }, (inner, scope) => {
       this.runners.push(scope);
       return byHand(place.application.module.get(DataSource), (manager) =>
-        this.branch(body, { ...inner, manager, isByHand: true }).finally(() => (scope.hasEnded = true)),
+        this.workOf(scope, body, { ...inner, manager, isByHand: true }),
       );
     });
   }
@@ -317,7 +391,8 @@ export class ProgramRun {
       const lease = currentLease();
       // A refusal ends the transaction at once, and with it a lock of `typeormLock()`. The method then only runs to its end.
       const isHeld = (key: Key) =>
-        this.holders.has(key) && !(this.mayRefuse && this.holders.get(key)?.isLost === true);
+        this.holders.has(key) &&
+        !((this.mayRefuse || this.duplicates.length > 0) && this.holders.get(key)?.isLost === true);
       if (outermost.some(isHeld)) this.faults.push('two holders ran side by side');
       for (const key of outermost) this.holders.set(key, lease);
       for (const scope of boundNow(place)) scope.hasLock = true;
@@ -328,7 +403,15 @@ export class ProgramRun {
         for (const key of outermost) if (this.holders.get(key) === lease) this.holders.delete(key);
       }
     };
-    return this.scope(isTransactional ? 'transactional call' : 'plain call', place, (inner) =>
+    // A limit of the manual: a transactional call commits by itself if it gets a query runner whose transaction is lost.
+    const [root] = place.bound;
+    const mayBeLost =
+      this.sql.isPostgres &&
+      root?.kind === 'runner' &&
+      this.duplicates.some(({ around }) => around.includes(root));
+    const from =
+      isTransactional && mayBeLost && !isInTransactionalCall(place.bound) ? { ...place, bound: [] } : place;
+    return this.scope(isTransactional ? 'transactional call' : 'plain call', from, (inner) =>
       locked(
         { place: isTransactional ? { ...inner, manager: undefined } : inner, body, run },
         keys.map((key) => `${key}:${this.book}`),
@@ -341,8 +424,12 @@ export class ProgramRun {
     place: Place,
     run: (inner: Place, scope: Scope) => Promise<void>,
   ): Promise<void> {
-    const scope: Scope = { kind, hasFailed: false };
     const outer = boundNow(place);
+    const scope: Scope = {
+      kind,
+      hasFailed: false,
+      isOwnTransaction: !kind.endsWith('call') && outer.length === 0,
+    };
     const bound = kind === 'plain call' ? outer : [...outer, scope];
     await run({ ...place, around: [...place.around, scope], bound }, scope)
       .catch((error: unknown) => {
@@ -371,24 +458,57 @@ export class ProgramRun {
     return write;
   }
 
-  private async check(): Promise<void> {
-    const { book, faults } = this;
-    // A hook of a call that has failed after its commit may still come.
-    const writes = this.writes.filter(({ isUnchecked }) => isUnchecked !== true);
-    const rows = await this.applications[0].rows(
+  private storedRows(): ReturnType<Application['rows']> {
+    const { book } = this;
+    return this.applications[0].rows(
       `SELECT book, id, number FROM ${this.sql.entries} WHERE book IN ('a:${book}', 'b:${book}')
        UNION ALL SELECT book, id, 0 FROM note_lines WHERE book = '${book}'
        UNION ALL SELECT book, id, 0 FROM ${this.sql.notes} WHERE book = '${book}'
        UNION ALL SELECT book, id, 0 FROM notes WHERE book = '${book}' ORDER BY number`,
     );
+  }
+
+  /**
+   * After a refused query, PostgreSQL answers a COMMIT with a rollback, and the application's own transaction resolves. Such a
+   * transaction counts as failed from here on. The log must tell of it, unless the same would happen without the library.
+   */
+  private async checkAborts(logged: number): Promise<void> {
+    const suspects = new Set(
+      this.duplicates
+        .flatMap(({ around }) => around)
+        .filter(({ isOwnTransaction, hasThrown }) => this.sql.isPostgres && isOwnTransaction && !hasThrown),
+    );
+    const stored = suspects.size === 0 ? [] : (await this.storedRows()).map((row) => Number(row['id']));
+    let [mayLog, mustLog] = [0, 0];
+    for (const scope of suspects) {
+      const writes = this.writes.filter(({ place, hasFailed }) => !hasFailed && place.around.includes(scope));
+      if (writes.some(({ id, place }) => place.bound.includes(scope) && stored.includes(id))) continue;
+      const duplicates = this.duplicates.filter(({ around }) => around.includes(scope));
+      if (writes.length > 0 && !duplicates.every(usesHandle)) mayLog += 1;
+      // Some clients reject, such as postgres.js.
+      if (scope.hasFailed) continue;
+      const isOwnFault = duplicates.some(
+        (place) => usesHandle(place) && (place.isParallel === true || place.bound.at(-1)?.hasThrown !== true),
+      );
+      scope.mayBeAborted = true;
+      scope.hasFailed = writes.some(({ id, place }) => !stored.includes(id) && !isUndone(place.around));
+      if (scope.hasFailed && !isOwnFault) mustLog += 1;
+    }
+    if (logged < mustLog) this.faults.push('a transaction has resolved, and was rolled back in silence');
+    if (logged > mayLog) this.faults.push('a rollback was logged without cause');
+  }
+
+  private async check(): Promise<void> {
+    const { book, faults } = this;
+    // A hook of a call that has failed after its commit may still come.
+    const writes = this.writes.filter(({ isUnchecked }) => isUnchecked !== true);
+    const rows = await this.storedRows();
     for (const key of ['a', 'b']) {
       const numbers = rows
         .filter((row) => row['book'] === `${key}:${book}`)
         .map((row) => Number(row['number']));
       if (numbers.some((number, index) => number !== index)) faults.push(`${key} counted ${numbers.join()}`);
     }
-    const isUndone = (scopes: readonly Scope[]) =>
-      scopes.some(({ kind, hasFailed }) => hasFailed && kind !== 'plain call');
     writes.forEach(({ id, place, hasFailed, mayStay }) => {
       const isStored = rows.some((row) => Number(row['id']) === id);
       if (isStored && ((hasFailed && mayStay !== true) || isUndone(place.bound)))

@@ -14,6 +14,10 @@ interface Lock {
 export type Step =
   | { readonly do: 'write' | 'read' | 'throw' | 'afterCommit' | 'outsideLocks' }
   | { readonly do: 'pause'; readonly ms: number }
+  /** An insert that the database refuses. It uses the handle of the transaction around it, if it has one, or the injected client. */
+  | { readonly do: 'duplicate'; readonly through: 'handle' | 'client'; readonly isCaught: boolean }
+  /** If the call or transaction fails, it runs once more, without its duplicates. */
+  | { readonly do: 'retry'; readonly step: Step }
   /** Each locked call first counts the rows of its keys, and adds one with that number. */
   | (Lock & { readonly do: 'call'; readonly body: Body })
   /** Calls of a method with `batch: 2`, all at once. A run counts for each of its calls, then runs their bodies. */
@@ -57,9 +61,22 @@ const TYPEORM_LEAVES: fc.WeightedArbitrary<Step>[] = [
   { weight: 1, arbitrary: fc.record({ do: fc.constant('stream') }) },
 ];
 
-/** @param hasTypeorm - whether the programs also use `save()`, streams and query runners */
-export function programsOf(hasTypeorm: boolean): fc.Arbitrary<Program> {
-  const leaf = fc.oneof(...LEAVES, ...(hasTypeorm ? TYPEORM_LEAVES : []));
+const DUPLICATE: fc.Arbitrary<Step> = fc.record({
+  do: fc.constant('duplicate'),
+  through: fc.constantFrom('client', 'client', 'handle'),
+  isCaught: fc.constantFrom(true, true, false),
+});
+
+/**
+ * @param hasTypeorm - whether the programs also use `save()`, streams and query runners
+ * @param hasDuplicates - whether they also have refused queries and retries
+ */
+export function programsOf(hasTypeorm: boolean, hasDuplicates: boolean): fc.Arbitrary<Program> {
+  const leaf = fc.oneof(
+    ...LEAVES,
+    ...(hasTypeorm ? TYPEORM_LEAVES : []),
+    ...(hasDuplicates ? [{ weight: 8, arbitrary: DUPLICATE }] : []),
+  );
   const bodies = new Map<string, fc.Arbitrary<Body>>();
 
   function call(depth: number, choice: Choice): fc.Arbitrary<Step> {
@@ -110,7 +127,25 @@ export function programsOf(hasTypeorm: boolean): fc.Arbitrary<Program> {
           branches: fc.array(inner, { minLength: 2, maxLength: 3 }),
         }),
       },
+      ...(hasDuplicates ? [{ weight: 2, arbitrary: retry(depth, choice) }] : []),
     );
+  }
+
+  function retry(depth: number, choice: Choice): fc.Arbitrary<Step> {
+    return fc.record({
+      do: fc.constant('retry'),
+      step: fc.oneof(call(depth, choice), transaction(depth, choice)),
+    });
+  }
+
+  if (hasDuplicates) {
+    // PostgreSQL rolls back in silence only if no query follows the refused one, which is rare by chance.
+    const lastIsRefused: fc.Arbitrary<Step> = fc.record({
+      do: fc.constant('transaction'),
+      body: fc.tuple(call(1, 'any'), DUPLICATE),
+    });
+    const request = fc.oneof(call(3, 'any'), transaction(3, 'any'), retry(3, 'any'), lastIsRefused);
+    return fc.array(request, { minLength: 1, maxLength: 3 });
   }
 
   return fc.array(
@@ -169,6 +204,33 @@ export const RARE_PROGRAMS: readonly Program[] = [
       'transaction',
       lock(['a'], false, WRITE),
       nest('forget', nest('transaction', WRITE, { do: 'pause', ms: 20 }, THROW)),
+    ),
+  ],
+];
+
+const duplicate = (through: 'handle' | 'client', isCaught: boolean): Step => ({
+  do: 'duplicate',
+  through,
+  isCaught,
+});
+
+/** The same for refused queries. */
+export const RARE_DUPLICATE_PROGRAMS: readonly Program[] = [
+  // A query joins a transaction only because of a lock, and its error is caught.
+  [nest('transaction', WRITE, lock(['a'], false, duplicate('client', true)))],
+  // The same, after a savepoint has undone an error of the transaction's own handle.
+  [
+    nest(
+      'transaction',
+      nest('catch', nest('transaction', duplicate('handle', false))),
+      lock(['a'], false, duplicate('client', true)),
+    ),
+  ],
+  // A savepoint undoes the error of a query that has joined, so the transaction commits.
+  [
+    nest(
+      'transaction',
+      lock(['a'], false, { do: 'retry', step: nest('transaction', WRITE, duplicate('client', false)) }),
     ),
   ],
 ];

@@ -3,7 +3,11 @@ export const SPELLINGS = ['plain', 'odd names', 'functions'] as const;
 
 export type Spelling = (typeof SPELLINGS)[number];
 
+/** The entry that each `duplicate` collides with. It is the first of its index, so a lock on the gap before it blocks no write. */
+export const TAKEN_ENTRY = ['', 0, 0] as const;
+
 export interface Statements {
+  readonly isPostgres: boolean;
   readonly entries: string;
   readonly notes: string;
   addEntry(book: string, id: number, number: number): string;
@@ -16,6 +20,7 @@ export function statementsOf(spelling: Spelling, isPostgres: boolean): Statement
     spelling === 'odd names' ? [quote('재고'), quote('order-items')] : ['entries', 'notes'];
   if (spelling === 'functions') {
     return {
+      isPostgres,
       entries,
       notes,
       addEntry: (book, id, number) =>
@@ -24,6 +29,7 @@ export function statementsOf(spelling: Spelling, isPostgres: boolean): Statement
     };
   }
   return {
+    isPostgres,
     entries,
     notes,
     addEntry: (book, id, number) => `INSERT INTO ${entries} VALUES ('${book}', ${id}, ${number})`,
