@@ -63,6 +63,25 @@ it.each([
 });
 
 it.each([
+  ['stock:<0>', 'eu', 'locked by two strategies'],
+  ['stock:initech', 'eu', 'locked by two strategies'],
+  ['stock:acme', 'default', 'locked by two strategies'],
+  ['stock:initech', 'default', 'starts'],
+])('checks a method that gives %s to "%s": %s', async (key, strategy, expected) => {
+  class Obedient extends Lenient {
+    override nameFor(key: string, requested?: string): string {
+      return requested ?? super.nameFor(key);
+    }
+  }
+  class Deliveries {
+    @DistributedLock(key, { strategy })
+    async add(_tenant: string): Promise<void> {}
+  }
+  const end = start([{ provide, useClass: Obedient }], [Stocks, Deliveries]).then((app) => app.close());
+  expect(await end.then(() => 'starts', String)).toContain(expected);
+});
+
+it.each([
   ['its token', { provide, useClass: Lenient }],
   ['its class', Lenient],
 ])('warns of a provider that another module lists under %s', async (_form, provider) => {
