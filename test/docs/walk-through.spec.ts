@@ -138,9 +138,9 @@ describe('the walk-through, pasted into one application,', () => {
       await app.restart();
       await expectShopAndJob(redis.url);
       await using locks = await createLocks({ strategy: redisLock({ url: eu.url }) });
-      const buy = () => Promise.all([post('shop/acme'), post('shop/initech')]);
-      const answers = await locks.run(['stock:acme', 'stock:initech'], buy, { waitTime: '1m' });
-      expect(answers.map(({ status }) => status)).toEqual([423, 201]);
+      const buy = () => Promise.all([post('shop/acme'), post('shop/ACME'), post('shop/initech')]);
+      const answers = await locks.run(['stock:acme', 'stock:ACME', 'stock:initech'], buy, { waitTime: '1m' });
+      expect(answers.map(({ status }) => status)).toEqual([423, 423, 201]);
 
       app.write('../.env', env.replace(postgres.url, empty.url));
       app.write('stock.module.ts', module.replace('synchronize: true', 'synchronize: false'));
