@@ -84,6 +84,14 @@ describe.each(['the injected client', 'an extended client', 'nestjs-cls'])('with
     expect(await quantityOf(bench)).toBe(1);
   });
 
+  it('commits after the bad query of a failed batch is awaited', async () => {
+    await call(async (db) => {
+      const queries = [creditOn(db), db.stock.create({ data: { id: 1, quantity: 0 } })];
+      await db.$transaction(queries).catch(() => Promise.allSettled(queries));
+    });
+    expect(await quantityOf(bench)).toBe(1);
+  });
+
   it('undoes a repeated query with its call', async () => {
     const failing = call(async (db) => {
       const credit = creditOn(db);

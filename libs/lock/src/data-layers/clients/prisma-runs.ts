@@ -8,6 +8,9 @@
  * | was only awaited, and then rolled back       | gets that answer | runs it again    |
  * | has served a batch                           | gets that answer | runs it again    |
  * | has served a batch, and was then rolled back | runs it again    | runs it again    |
+ * | has failed in a batch                        | gets that error  | runs it again    |
+ *
+ * The last row is for code that awaits the queries of a failed batch to find the bad one. On PostgreSQL, a second failure would end its call.
  */
 import type { Undoable } from '../../contracts/database-client.js';
 
@@ -22,10 +25,13 @@ export class QueryRuns {
   /** The savepoint of the newest batch that the last run has served. */
   private batch: Undoable | undefined;
 
+  private failed: Run | undefined;
+
   constructor(private last?: Run) {}
 
   awaited(run: () => Run): Promise<unknown> {
-    if (this.last === undefined || (this.batch !== undefined && this.last.level?.isUndone === true)) {
+    const mayRepeat = this.batch !== undefined && this.last !== this.failed;
+    if (this.last === undefined || (mayRepeat && this.last.level?.isUndone === true)) {
       this.last = run();
       this.batch = undefined;
     }
@@ -35,7 +41,9 @@ export class QueryRuns {
   inBatch(batch: Undoable, send: () => PromiseLike<unknown>): Promise<unknown> {
     if (this.last === undefined || this.last.level?.isUndone === true || this.batch?.isUndone === false)
       this.last = { answer: Promise.resolve(send()), level: batch };
+    const { last } = this;
     this.batch = batch;
-    return this.last.answer;
+    last.answer.catch(() => (this.failed = last));
+    return last.answer;
   }
 }
