@@ -1,5 +1,6 @@
 /** A caught error of a query that has joined the application's transaction only because of a lock. */
 import { Logger } from '@nestjs/common';
+import { Sequelize } from 'sequelize';
 import type { EntityManager } from 'typeorm';
 import { later } from '../contract/transactions/application-bench';
 import { MethodsWithManager, startApplication, type Application } from '../programs/applications';
@@ -97,6 +98,34 @@ describe.each(['TypeORM', 'injected Prisma', 'injected Drizzle', 'Sequelize'] as
       });
       expect([await ids(), errors]).toEqual([[1, 2, 3], []]);
     });
+
+    if (client === 'Sequelize') {
+      it('logs it after findOrCreate(), and a later error of the client', async () => {
+        const sequelize = app.module.get(Sequelize);
+        await sequelize.transaction(async (transaction) => {
+          await add(2, transaction as never);
+          await locked(() => outcome(sequelize.model('Stock').findOrCreate({ where: { id: 3 } })));
+          await outcome(sequelize.query('SELECT :missing', { replacements: {}, transaction }));
+        });
+        expect([await ids(), errors.length]).toEqual([[1], 1]);
+      });
+
+      it('commits with a role that may not list the functions', async () => {
+        bench.needsOwnServer();
+        await bench.dataSource.query(
+          'CREATE ROLE clerk; GRANT ALL ON "Stock" TO clerk; REVOKE SELECT ON pg_proc FROM PUBLIC',
+        );
+        const fresh = await startApplication(app.setup, { database: bench.server.url, redis: '' });
+        await fresh
+          .transaction(async (tx) => {
+            await fresh.query('SET LOCAL ROLE clerk', tx);
+            await fresh.query('SELECT count(*) FROM "Stock"', tx);
+            await fresh.locks.run('stock', () => fresh.query('INSERT INTO "Stock" VALUES (2, 0)'));
+          })
+          .finally(() => fresh.close());
+        expect(await ids()).toEqual([1, 2]);
+      });
+    }
 
     if (client !== 'TypeORM')
       it('still stores un-awaited work that comes after the rollback', async () => {

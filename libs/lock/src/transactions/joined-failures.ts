@@ -13,9 +13,11 @@ import { SETTINGS } from '../sql/connection-settings.js';
 import { errorText, hasCode } from '../sql/failures.js';
 import { askFunctions, mayCall, mayCallAny } from '../sql/functions.js';
 import { IN_FAILED_TRANSACTION } from '../sql/postgres/postgres.js';
+import { rowsOf } from '../sql/rows.js';
 import { isRead, isSavepointStatement, statementsOf } from '../sql/statements.js';
 import { onlyReads } from './effects.js';
 import { damageOf, databaseTextOf } from './failures.js';
+import type { Link } from './link.js';
 import type { Transaction } from './transaction.js';
 
 /** Limits the memory of a transaction that only reads. */
@@ -64,9 +66,7 @@ export class JoinedFailures {
     const hasDoubts = this.writes <= 1 && this.doubtfulReads.some((sql) => sql !== statement);
     // After a failure, the transaction can't ask any more.
     if (hasDoubts && link.source !== undefined)
-      link.source.functions ??= await askFunctions('postgres', async (sql) => link.send?.(sql)).catch(
-        () => undefined,
-      );
+      link.source.functions ??= await functionsOf(link).catch(() => undefined);
     try {
       return await send();
     } catch (error) {
@@ -96,10 +96,17 @@ export class JoinedFailures {
       new Logger('DistributedLock'),
       `Your transaction around ${failure.joined.label} was rolled back at its COMMIT, and none of its writes are stored. A query on the ` +
         `injected client had joined the ${transaction.name}, and its error was caught (${databaseTextOf(failure.error)}). ` +
-        'PostgreSQL ends a transaction after any failed query. Take the lock before your transaction, or send that query through ' +
-        'a nested transaction of yours, which undoes only itself: see rule 5 in docs/five-rules.md.',
+        'PostgreSQL ends a transaction after any failed query. Wrap that query in a nested transaction, with TypeORM by ' +
+        'manager.transaction(). Or move the lock out of your transaction, and take it first: see rule 5 in docs/five-rules.md.',
     );
   }
+}
+
+/** Undefined if the role may not list them, because a refused question would abort the transaction. */
+async function functionsOf(link: Link): Promise<readonly string[] | undefined> {
+  const send = async (sql: string): Promise<unknown> => link.send?.(sql);
+  const allowed = rowsOf(await send("SELECT 1 AS allowed WHERE has_table_privilege('pg_proc', 'SELECT')"));
+  return allowed.length > 0 ? askFunctions('postgres', send) : undefined;
 }
 
 function isWrite(statement: Statement): boolean {
