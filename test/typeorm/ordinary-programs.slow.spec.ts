@@ -146,6 +146,15 @@ describeOnDatabases('TypeORM', (bench, isPostgres) => {
     expect([await outcome(ending), isLost]).toEqual(['LOCK_LOST', true]);
   });
 
+  it("fails the same way in the application's transaction after a call", async () => {
+    const ending = db.transaction(async (manager) => {
+      await call(() => add(1));
+      await manager.query('SAVEPOINT line');
+      await add(1, manager).catch(() => manager.transaction((inner) => add(2, inner)));
+    });
+    expect([await outcome(ending), await ids()]).toEqual(['LOCK_LOST', []]);
+  });
+
   it('commits and warns if a renewal runs when an open savepoint is dropped', async () => {
     const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
     await app.module.get(MethodsWithManager).plain('staff', db.manager, async () => {
