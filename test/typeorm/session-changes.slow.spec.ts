@@ -76,6 +76,19 @@ describeOnDatabases("a failed call's connection", (bench, isPostgres) => {
       },
     );
 
+    it.each(['call', 'transaction'])(
+      'is closed although the %s around the failed one commits',
+      async (outer) => {
+        const [change, reset] = changes[0];
+        const commits = (work: () => Promise<unknown>) => () =>
+          (outer === 'call' ? call(work) : db.transaction(work)).then(fails);
+        const failing = () => outcome(call(() => send(change).then(fails)));
+        const succeeding = () => call(() => send(change)).then(() => outcome(call(fails)));
+        expect([await stays(commits(failing)), await stays(commits(succeeding))]).toEqual([false, true]);
+        await send(reset);
+      },
+    );
+
     it("stays with a start hook's tenant, and with an end hook's reset", async () => {
       const [change, reset] = changes[0];
       db.subscribers.push({
