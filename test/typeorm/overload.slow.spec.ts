@@ -117,6 +117,27 @@ describeOnDatabases('an overload', (bench, isPostgres) => {
     });
 
     it.each([
+      ['another store', 0, undefined],
+      ['another store', 1, undefined],
+      ['typeormLock()', 0, { maxConnections: 3 }],
+    ])('lets no call of %s pass an earlier one, with %i idle connections', async (_, idle, lock) => {
+      const source = await bench.openDataSource({ poolSize: 5 });
+      const call = await startCalls(source, lock);
+      await call('warm', nothing);
+      const [freeOne] = await occupy(source, 5);
+      const hold = (index: number) => keep((work) => call(`key:${index}`, work, { transaction: false }));
+      const unlocks = lock === undefined ? await times(4, hold) : [];
+      if (idle > 0) await freeOne();
+      const order: number[] = [];
+      const calls = times(4, (index) => call(`key:${index}`, async () => order.push(index)));
+      await nextTurn();
+      await Promise.all(unlocks.slice(0, 2).map((unlock) => unlock()));
+      await nextTurn();
+      await Promise.all([...unlocks.map((unlock) => unlock()), freeOne(), calls]);
+      expect(order).toEqual([0, 1, 2, 3]);
+    });
+
+    it.each([
       ['the reserve', undefined],
       ['maxConnections', { maxConnections: 2 }],
     ])('gives a hot key its turns among later keys that wait for %s', async (_, lock) => {

@@ -2,8 +2,8 @@ import { callsAround } from '../../../core/calls/calls-around.js';
 import { hasIdleConnection, poolQueueOf, type PoolQueue } from '../pools.js';
 import type { Source } from '../private-members.js';
 
-/** The requests that were moved. Later ones queue behind them. */
-const moved = new WeakSet<object>();
+/** The requests of calls, moved or not. Later ones queue behind them. */
+const placed = new WeakSet<object>();
 
 /** The requests that have let a call go just before them. */
 const passed = new WeakSet<object>();
@@ -60,18 +60,18 @@ export class PoolPlace {
     const queue = poolQueueOf(this.source);
     const others = queue?.length ?? 0;
     const connecting = connect();
-    if (others === 0 || queue?.length !== others + 1 || hasIdleConnection(this.source)) return connecting;
+    if (queue?.length !== others + 1) return connecting;
     const own = queue.pop() as object;
-    moved.add(own);
-    // No request has come since the call's arrival, so a long queue need not be rebuilt.
-    if (lastOf(queue) === this.predecessor) {
+    placed.add(own);
+    // If no request has come since the call's arrival, a long queue need not be rebuilt.
+    if (hasIdleConnection(this.source) || lastOf(queue) === this.predecessor) {
       queue.push(own);
       return connecting;
     }
     const requests = Array.from({ length: others }, () => queue.pop() as object).reverse();
     let place = requests.findIndex((request) => request === this.predecessor) + 1;
     const staysAhead = (request: object): boolean =>
-      moved.has(request) || (this.alternates && passed.has(request));
+      placed.has(request) || (this.alternates && passed.has(request));
     while (place < others && staysAhead(requests[place])) place += 1;
     if (place < others) passed.add(requests[place]);
     for (const request of requests.toSpliced(place, 0, own)) queue.push(request);
