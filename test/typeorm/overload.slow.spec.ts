@@ -192,7 +192,8 @@ describeOnDatabases('an overload', (bench, isPostgres) => {
         .spyOn(source.driver, 'obtainMasterConnection')
         .mockImplementationOnce(() => sleep(600).then(obtain));
       const calls = times(2, () => outcome(strategy.acquire(wish('hot', { waitTime: 300 }))));
-      await nextTurn();
+      // A commit passes the key on at once. A rollback would need its answer within that waitTime.
+      await holder.transaction?.commit();
       await holder.release();
       expect(await calls).toEqual(['fine', 'LOCK_BUSY']);
     });
