@@ -3,6 +3,7 @@ import { randomUUID } from 'node:crypto';
 import { ConsoleLogger } from '@nestjs/common';
 import { LockService, type LockModuleSettings } from 'nestjs-distributed-lock';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
+import { MemoryLockStrategy } from '../../libs/lock/src/stores/memory/memory-lock.strategy';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { CREATE_ENTRIES, startApplication } from '../programs/applications';
 import { eventually } from '../support/eventually';
@@ -101,6 +102,22 @@ describeOnDatabases('opposite carts', (bench, isPostgres) => {
     } finally {
       jest.useRealTimers();
     }
+  });
+
+  it('are not suspected in the warning if the store names a new holder', async () => {
+    jest
+      .spyOn(MemoryLockStrategy.prototype, 'inspect')
+      .mockImplementationOnce((key) =>
+        Promise.resolve({ key, held: true, holders: [{ name: 'server 2', since: new Date() }], waiters: [] }),
+      );
+    const { locks } = await start();
+    await using held = await locks.acquire('stock:1', { waitTime: 0 });
+    jest.useFakeTimers();
+    const cart = messageOf(locks.run('cart:1', () => locks.run(held.key, nothing, { waitTime: 3_000 })));
+    await jest.advanceTimersByTimeAsync(5_000).finally(() => jest.useRealTimers());
+    await cart;
+    expect(printed()).toContain('held by server 2');
+    expect(printed()).not.toContain('deadlock');
   });
 
   it('are named inside a lock, but not outside one or without a wait', async () => {

@@ -1,8 +1,9 @@
 /** In a rush, a hot key gets its share of the pool, and a healthy database is not called unavailable. */
 import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
-import { DistributedLock } from 'nestjs-distributed-lock';
+import { DistributedLock, LockBusyError } from 'nestjs-distributed-lock';
 import type { DataSource } from 'typeorm';
+import { MemoryLockStrategy } from '../../libs/lock/src/stores/memory/memory-lock.strategy';
 import { eventually } from '../support/eventually';
 import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
 import { Stock } from '../support/typeorm/stock.entity';
@@ -196,6 +197,29 @@ describeOnDatabases('an overload', (bench, isPostgres) => {
       await holder.transaction?.commit();
       await holder.release();
       expect(await calls).toEqual(['fine', 'LOCK_BUSY']);
+    });
+
+    it('is no outage if the remainder of a wait is too short to connect', async () => {
+      const source = await bench.openDataSource();
+      const strategy = bench.strategy({ connectTimeout: 50 }, source);
+      await (await strategy.acquire(wish('warm', { waitTime: 60_000 }))).release();
+      const obtain = source.driver.obtainMasterConnection.bind(source.driver);
+      jest.spyOn(source.driver, 'obtainMasterConnection').mockImplementation(() => sleep(200).then(obtain));
+      const rest = { ...wish('last', { waitTime: 10 }), isRestOfWait: true };
+      expect(await outcome(strategy.acquire(rest))).toBe('fine');
+    });
+
+    it('leaves a remainder to a call that has waited behind a parallel one of its transaction', async () => {
+      const acquire = jest.spyOn(MemoryLockStrategy.prototype, 'acquire');
+      const call = await startCalls(await bench.openDataSource());
+      await call('cart', () => {
+        acquire.mockClear().mockImplementationOnce(async ({ key }) => {
+          await sleep(20);
+          throw new LockBusyError({ key, waited: 20 });
+        });
+        return times(2, () => outcome(call('hot', nothing)));
+      });
+      expect(acquire.mock.calls.map(([request]) => request.isRestOfWait)).toEqual([undefined, true]);
     });
 
     it.each(['alone', 'in a transaction', 'after a hook'])(
