@@ -62,23 +62,37 @@ it.each([
   expect([used, warn.mock.calls]).toEqual([['eu', 'default'], []]);
 });
 
+class Obedient extends Lenient {
+  override nameFor(key: string, requested?: string): string {
+    return requested ?? super.nameFor(key);
+  }
+}
+
 it.each([
   ['stock:<0>', 'eu', 'locked by two strategies'],
   ['stock:initech', 'eu', 'locked by two strategies'],
   ['stock:acme', 'default', 'locked by two strategies'],
-  ['stock:initech', 'default', 'starts'],
+  ['stock:acme', 'eu', 'starts'],
 ])('checks a method that gives %s to "%s": %s', async (key, strategy, expected) => {
-  class Obedient extends Lenient {
-    override nameFor(key: string, requested?: string): string {
-      return requested ?? super.nameFor(key);
-    }
-  }
   class Deliveries {
     @DistributedLock(key, { strategy })
     async add(_tenant: string): Promise<void> {}
   }
   const end = start([{ provide, useClass: Obedient }], [Stocks, Deliveries]).then((app) => app.close());
   expect(await end.then(() => 'starts', String)).toContain(expected);
+});
+
+it('refuses two methods that name different strategies for one resource', async () => {
+  class Deliveries {
+    @DistributedLock('stock:<0>', { strategy: 'default' })
+    async add(_tenant: string): Promise<void> {}
+
+    @DistributedLock('stock:acme', { strategy: 'eu' })
+    async count(): Promise<void> {}
+  }
+  await expect(start([{ provide, useClass: Obedient }], [Deliveries])).rejects.toThrow(
+    'locked by two strategies',
+  );
 });
 
 it.each([
