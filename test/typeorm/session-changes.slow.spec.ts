@@ -89,6 +89,17 @@ describeOnDatabases("a failed call's connection", (bench, isPostgres) => {
       },
     );
 
+    it('is closed although its runner goes on with another transaction', async () => {
+      const reused = async () => {
+        const runner = db.createQueryRunner();
+        await runner.manager
+          .transaction(() => call(() => send(changes[0][0]).then(endEarly)))
+          .finally(() => runner.manager.transaction((manager) => manager.query('SELECT 1')))
+          .finally(() => runner.release());
+      };
+      expect(await stays(reused)).toBe(false);
+    });
+
     it("stays with a start hook's tenant, and with an end hook's reset", async () => {
       const [change, reset] = changes[0];
       db.subscribers.push({
