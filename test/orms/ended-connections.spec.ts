@@ -111,7 +111,8 @@ describeOnDatabases('a connection that ends', (bench, isPostgres) => {
           const killed = eventually('the query runs', async () =>
             String(await queryOf(id)).includes('sleep'),
           ).then(() => kill(id));
-          await Promise.all([sleeping, killed]);
+          // A query of the bench that outlives the call would keep its lock.
+          await Promise.all([sleeping, killed]).finally(() => killed);
         },
         'is closed during a query': () => (statements.cause('lose the reply', /UPDATE/), add()),
         'is reset during a query': () => (network.makeStale('reset'), add()),

@@ -4,7 +4,7 @@
  * The cancelling statement needs a connection of the application's pool, and can't be taken back while it waits for one. By then the
  * query may have ended, and another request may have its session. So there are two steps:
  *
- * 1. A harmless question for the database's clock waits for the pool. If the query ends meanwhile, its connection is free at once.
+ * 1. A harmless question for the database's clock waits for the pool. If the query ends meanwhile, its connection is free without a cancelling.
  * 2. The statement is sent with a deadline by that clock. The transaction keeps its connection until the answer or that deadline.
  */
 import { setTimeout as pause } from 'node:timers/promises';
@@ -42,6 +42,7 @@ export async function cancelRunningQuery(
     }
   };
   cancel().catch(() => undefined);
-  await transaction.drain();
+  // If the server has ended the session, the pause also lets the driver see the closed socket before the ROLLBACK.
+  await Promise.all([transaction.drain(), pause(LAST_QUERY_LIMIT_MS)]);
   await underWay;
 }
