@@ -67,12 +67,54 @@ describe.each<[string, LockModuleSettings]>([
   });
 });
 
+describe.each([
+  ['two keys', 'a:2'],
+  ['two resources', 'b:1'],
+])('the warning of opposite orders of %s', (_, second) => {
+  const forth = () => locks.run('a:1', () => take(second, { waitTime: 1, whenBusy: 'skip' }));
+  const back = () => locks.run(second, () => take('a:1', { waitTime: 1, whenBusy: 'skip' }));
+
+  beforeEach(() => start({ transactions: typeormTransactions() }));
+
+  it.each([false, true])(
+    'waits for a use without their outer key, with transaction: %s',
+    async (transaction) => {
+      for (const work of [forth, back]) await locks.run('shop:1', work, { transaction });
+      await locks.run('shop:1', () => forth().then(back), { transaction });
+      expect(warnings()).toEqual([]);
+      await forth();
+      expect(warnings()).toHaveLength(1);
+    },
+  );
+
+  it('comes after an earlier use without their outer key', async () => {
+    await forth();
+    for (const work of [forth, back]) await locks.run('shop:1', work);
+    expect(warnings()).toHaveLength(1);
+  });
+
+  it.each<[string, string, LockOptions]>([
+    ['different outer keys', 'shop:2', {}],
+    ['a shared outer key', 'shop:1', { shared: true }],
+    ['an outer key with a limit', 'shop:1', { limit: 2 }],
+  ])('comes under %s', async (_, other, options) => {
+    await locks.run('shop:1', forth, options);
+    await locks.run(other, back, options);
+    expect(warnings()).toHaveLength(1);
+  });
+
+  it('comes for parallel calls inside one holder of the outer key', async () => {
+    await locks.run('shop:1', () => Promise.all([forth(), back()]));
+    expect(warnings()).toHaveLength(1);
+  });
+});
+
 describe('the warning of opposite orders', () => {
   beforeEach(() => start({ transactions: typeormTransactions() }));
 
   it('comes for parallel calls in a transactional call', async () => {
     const cart = (...keys: string[]) =>
-      locks.run('cart', () => Promise.all(keys.map((key) => take(key))), { transaction: true });
+      locks.run(`cart:${keys[0]}`, () => Promise.all(keys.map((key) => take(key))), { transaction: true });
     await cart('a:1', 'a:2');
     await cart('a:2', 'a:1');
     expect(warnings()).toEqual([OF_KEYS]);

@@ -1,9 +1,10 @@
 import { Logger } from '@nestjs/common';
 import { resourceOf } from '../../contracts/lock-key.js';
 import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
-import { heldKeys, type Frame } from '../tree/frames.js';
+import { heldKeys, holderAround, nodesOf, type CallNode, type Frame } from '../tree/frames.js';
 import { isKeptBy } from '../tree/lending.js';
 import type { TransactionScope } from '../tree/transaction-scope.js';
+import { LockedCall } from './locked-call.js';
 import { transactionsAround } from './wait-advice.js';
 
 interface WantedLock {
@@ -11,19 +12,30 @@ interface WantedLock {
   readonly key: string;
 }
 
+/** What is known of the calls that took two locks in one order. */
+interface Order {
+  /** The method that a warning names. For resources, also its stack. */
+  readonly label: string;
+  /** The exclusive locks that the callers of all those calls held. */
+  readonly covers: readonly string[];
+  /** The locked caller of the latest call. */
+  readonly caller: WeakRef<CallNode> | undefined;
+}
+
 /**
  * Warns in development when calls take locks in opposite orders. Two such calls can deadlock until they give up. A call has the locks
  * of its callers, and those that its transaction keeps from earlier calls. Each pair of resources causes one warning.
  *
  * Two resources are in opposite orders whatever their ids. Keys of one resource are so only if the same two were seen both ways.
+ * Opposite orders are safe while one exclusive outer key covers every use of both, because those calls run one at a time.
  */
 export class LockOrderCheck {
   private readonly logger = new Logger('DistributedLock');
-  /** Pairs of resources, with the stack of their first call. */
-  private readonly seen = new Map<string, string>();
-  /** Pairs of keys, with their method. Two maps, so that old pairs are dropped all at once. */
-  private latestKeys = new Map<string, string>();
-  private earlierKeys = new Map<string, string>();
+  /** Pairs of resources. */
+  private readonly seen = new Map<string, Order>();
+  /** Pairs of keys. Two maps, so that old pairs are dropped all at once. */
+  private latestKeys = new Map<string, Order>();
+  private earlierKeys = new Map<string, Order>();
   /** The first and the latest locks that calls have wanted in a transaction. */
   private readonly wanted = new WeakMap<TransactionScope, readonly WantedLock[]>();
   private readonly warned = new Set<string>();
@@ -41,11 +53,13 @@ export class LockOrderCheck {
     if (waitTime === 0) return;
     const held = heldKeys(frame);
     const resource = resourceOf(key);
+    const caller = holderAround(frame);
+    const use = { label, covers: coversAround(frame, strategy), caller: caller && new WeakRef(caller) };
     // A loop that alternates between two resources has both orders, but only its keys can tell whether that is unsafe.
     const isFirstOfResource = !kept.some((each) => resourceOf(each) === resource);
     for (const outer of isFirstOfResource ? [...held, ...kept] : held)
-      this.noteResources(resourceOf(outer), resource, label);
-    for (const outer of [...held.slice(0, MAX_COMPARED), ...kept]) this.noteKeys(outer, key, label);
+      this.noteResources(resourceOf(outer), resource, use, frame);
+    for (const outer of [...held.slice(0, MAX_COMPARED), ...kept]) this.noteKeys(outer, key, use, frame);
   }
 
   /** Notes that a call did not get the key that it wanted. */
@@ -65,36 +79,37 @@ export class LockOrderCheck {
     return earlier.filter(({ strategy, key }) => isKeptBy(transaction, strategy, key)).map(({ key }) => key);
   }
 
-  private noteResources(outer: string, inner: string, label: string): void {
+  private noteResources(outer: string, inner: string, use: Order, frame: Frame | undefined): void {
     if (outer === inner) return;
-    const order = pairOf(outer, inner);
+    const pair = pairOf(outer, inner);
     const other = this.seen.get(pairOf(inner, outer));
-    if (!this.seen.has(order)) {
-      if (other === undefined && this.seen.size >= MAX_PAIRS) return;
-      this.seen.set(order, here(label));
-    }
-    if (other === undefined || !this.isFirstWarning(outer, inner)) return;
+    if (!this.seen.has(pair) && other === undefined && this.seen.size >= MAX_PAIRS) return;
+    const order = withUse(this.seen.get(pair), use, here);
+    this.seen.set(pair, order);
+    if (other === undefined || isCovered(order, other, frame) || !this.isFirstWarning(outer, inner)) return;
     this.logger.warn(
       `"${outer}" and "${inner}" are locked in opposite orders, so two calls can deadlock until they time out. ` +
         'Lock both in one call, as an array of keys, or always in the same order.\n' +
-        `"${inner}" inside "${outer}": ${this.seen.get(order)}\n"${outer}" inside "${inner}": ${other}`,
+        `"${inner}" inside "${outer}": ${order.label}\n"${outer}" inside "${inner}": ${other.label}`,
     );
   }
 
   /** The warning names only resources, because keys can have personal data. */
-  private noteKeys(outer: string, inner: string, label: string): void {
+  private noteKeys(outer: string, inner: string, use: Order, frame: Frame | undefined): void {
     if (outer === inner) return;
     if (this.latestKeys.size >= MAX_KEY_PAIRS)
-      [this.earlierKeys, this.latestKeys] = [this.latestKeys, new Map<string, string>()];
-    this.latestKeys.set(pairOf(outer, inner), label);
+      [this.earlierKeys, this.latestKeys] = [this.latestKeys, new Map<string, Order>()];
+    const pair = pairOf(outer, inner);
+    const order = withUse(this.latestKeys.get(pair) ?? this.earlierKeys.get(pair), use, (label) => label);
+    this.latestKeys.set(pair, order);
     const opposite = pairOf(inner, outer);
     const other = this.latestKeys.get(opposite) ?? this.earlierKeys.get(opposite);
     const [one, two] = [resourceOf(outer), resourceOf(inner)];
-    if (other === undefined || !this.isFirstWarning(one, two)) return;
+    if (other === undefined || isCovered(order, other, frame) || !this.isFirstWarning(one, two)) return;
     this.logger.warn(
       `Two keys of "${one}"${one === two ? '' : ` and "${two}"`} are locked in opposite orders, so two calls can deadlock until they time ` +
         'out. Lock all keys in the outer call, as an array, or sort the ids as text.\n' +
-        `One order: ${other}\nThe other: ${here(label)}`,
+        `One order: ${other.label}\nThe other: ${here(use.label)}`,
     );
   }
 
@@ -103,6 +118,37 @@ export class LockOrderCheck {
     const pair = one < other ? pairOf(one, other) : pairOf(other, one);
     return warned.size < MAX_PAIRS && warned.size < warned.add(pair).size;
   }
+}
+
+/** The outermost exclusive locks of the callers. A lock in memory covers no key of a store, which other processes can take. */
+function coversAround(frame: Frame | undefined, wanted: LockStrategy): readonly string[] {
+  return nodesOf(frame)
+    .flatMap((node) =>
+      node instanceof LockedCall && node.isHolding ? node.holds.slice(0, MAX_COMPARED) : [],
+    )
+    .map(({ granted }) => granted)
+    .filter(
+      ({ limit = 1, strategy }) => limit === 1 && (strategy === wanted || strategy.traits.scope === 'shared'),
+    )
+    .slice(-MAX_COMPARED)
+    .map(({ strategyName, key }) => pairOf(strategyName, key));
+}
+
+/** Adds a use to an order. A use that lacks an outer key of the earlier ones is the one to name in a warning. */
+function withUse(order: Order | undefined, use: Order, describe: (label: string) => string): Order {
+  const covers = order?.covers.filter((cover) => use.covers.includes(cover)) ?? use.covers;
+  return {
+    ...use,
+    covers,
+    label: order?.covers.length === covers.length ? order.label : describe(use.label),
+  };
+}
+
+/** Whether an outer key keeps two orders apart. It doesn't if its holder runs both at once, as with `Promise.all`. */
+function isCovered(order: Order, opposite: Order, frame: Frame | undefined): boolean {
+  const rival = opposite.caller?.deref();
+  if (rival?.isDone === false && !nodesOf(frame).includes(rival)) return false;
+  return order.covers.some((cover) => opposite.covers.includes(cover));
 }
 
 function pairOf(outer: string, inner: string): string {
