@@ -359,6 +359,15 @@ describeOnDatabases(`mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench
     expect(await sql('SELECT id, sold FROM shows')).toEqual([{ id: 1, sold: 0 }]);
   });
 
+  it('says where to make a fork that keeps the transaction', async () => {
+    const fork = () => em.fork({ keepTransactionContext: true });
+    const add = (to: typeof em) => to.persist(Object.assign(new Show(), { id: 2 })).flush();
+    const early = fork();
+    await expect(locked(() => add(early))).rejects.toThrow(/em\.fork.* inside the locked method/);
+    await locked(() => add(fork()));
+    expect(await sql('SELECT id FROM shows ORDER BY id')).toEqual([{ id: 1 }, { id: 2 }]);
+  });
+
   it.each([
     ['flushed', () => em.flush()],
     ['pending', () => undefined],

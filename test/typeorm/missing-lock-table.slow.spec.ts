@@ -26,7 +26,7 @@ class Orders {
   }
 }
 
-describe.each(DATABASES)('transaction: true without the lock table on $database', ({ start }) => {
+describe.each(DATABASES)('transaction: true without the lock table on $database', ({ database, start }) => {
   let redis: SharedServer;
   let bench: LockBench;
   let applications: TestingModule[];
@@ -87,6 +87,13 @@ describe.each(DATABASES)('transaction: true without the lock table on $database'
       message: expect.stringContaining('InstallDistributedLock1798156800000') as string,
     });
   });
+
+  if (database === 'PostgreSQL') {
+    it('names the flag --schema if the data source has a schema', async () => {
+      const dataSource = await bench.openDataSource({ more: { schema: 'public' } });
+      await expect(startApplication(dataSource)).rejects.toThrow('--user NAME --schema NAME');
+    });
+  }
 
   it('starts when no method has a transaction', async () => {
     await startApplication(await bench.openDataSource(), []);

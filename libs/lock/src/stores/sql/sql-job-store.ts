@@ -13,7 +13,7 @@ import { JOB_TABLE, recordOf, type JobTable } from '../../sql/job-table.js';
 import { failureIn, type SqlDriver } from './drivers/driver.js';
 import { IdleTimer } from './idle-timer.js';
 import { SerialConnection, type Run } from './serial-connection.js';
-import type { TableSettings } from './table-setup.js';
+import { scriptAdvice, type TableSettings } from './table-setup.js';
 
 /** The longest time for which the unused connection stays open. An open live page asks more often. */
 const MAX_IDLE_MS = 5_000;
@@ -160,10 +160,9 @@ export class SqlJobStore implements JobStore {
 
   private unusable(problem: string, { path }: JobTable, cause?: unknown): LockConfigurationError {
     const { strategy, schema } = this.settings;
-    const options = `--jobs --user NAME${schema === undefined ? '' : ' --schema NAME'}`;
     return new LockConfigurationError(
       `sqlLock ${problem} the table ${path}${cause === undefined ? '' : `: ${errorText(cause)}`}. ` +
-        `"npx nestjs-distributed-lock schema ${this.driver.id} ${options}" prints the SQL that creates it and grants its rights.`,
+        scriptAdvice(this.driver, '--jobs', path, schema),
       { strategy, cause },
     );
   }

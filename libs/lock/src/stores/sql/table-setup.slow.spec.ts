@@ -60,6 +60,18 @@ describeOnSql('the table of sqlLock', (scene) => {
     expect(await outcome((await locks.open({ url })).acquire(wish('job', ONCE)))).toBe('fine');
   });
 
+  if (isPostgres) {
+    it('names the option schema and its flag, for a user with an own schema', async () => {
+      const { name, url } = await createUser();
+      await query(scene.url, `CREATE SCHEMA shop AUTHORIZATION ${name}`);
+      await expect(locks.open({ url })).rejects.toThrow('the option schema');
+      await expect(locks.open({ url, schema: 'shop', createTable: false })).rejects.toThrow('--schema NAME');
+      expect(await outcome((await locks.open({ url, schema: 'shop' })).acquire(wish('job', ONCE)))).toBe(
+        'fine',
+      );
+    });
+  }
+
   it('stops the start if it may only be read, or has other columns', async () => {
     await locks.open({ url: scene.url });
     const { name, url } = await createUser();

@@ -12,6 +12,18 @@ export interface TableSettings {
   readonly createTable: boolean;
 }
 
+/** Names the command that prints the SQL of a table. An administrator who runs that SQL has another `search_path` than the application. */
+export function scriptAdvice(
+  { id }: SqlDriver,
+  flag: '--leases' | '--jobs',
+  path: string,
+  schema: string | undefined,
+): string {
+  const hasOwnSchema = schema !== undefined || (id === 'postgres' && !path.startsWith('"public".'));
+  const flags = `${flag} --user NAME${hasOwnSchema ? ' --schema NAME' : ''}`;
+  return `"npx nestjs-distributed-lock schema ${id} ${flags}" prints the SQL that creates it and grants its rights.`;
+}
+
 /**
  * Finds the lease table, or creates it. It looks first, because even CREATE TABLE IF NOT EXISTS needs the right to create.
  *
@@ -25,32 +37,40 @@ export async function setUpTable(driver: SqlDriver, settings: TableSettings, run
     throw asTableError(new LockConfigurationError(message, { strategy }));
   }
   const table = driver.tableIn(schema);
-  const unusable = (problem: string, cause: unknown): LockConfigurationError =>
+  // Only for a missing table, because other servers may have their locks in one that exists.
+  const elsewhere =
+    settings.schema === undefined && driver.id === 'postgres'
+      ? " If it belongs in another schema, give sqlLock() the option schema on all servers, because it doesn't read your ORM's."
+      : '';
+  const unusable = (problem: string, cause: unknown, more: string): LockConfigurationError =>
     new LockConfigurationError(
       `sqlLock ${problem} the table ${table.path}: ${errorText(cause)}. ` +
-        `"npx nestjs-distributed-lock schema ${driver.id} --leases --user NAME" prints the SQL that creates it and grants its rights.`,
+        scriptAdvice(driver, '--leases', table.path, settings.schema) +
+        more,
       { strategy, cause },
     );
   const check = async (): Promise<LeaseTable> => {
     for (const statement of table.checks()) await run(statement);
     return table;
   };
-  const explain = (error: unknown, problem: string): never => {
+  const explain = (error: unknown, problem: string, more = ''): never => {
     const failure = failureIn(driver, error);
-    throw failure === 'schema' || failure === 'no table' ? asTableError(unusable(problem, error)) : error;
+    throw failure === 'schema' || failure === 'no table'
+      ? asTableError(unusable(problem, error, more))
+      : error;
   };
 
   try {
     return await check();
   } catch (error) {
     if (failureIn(driver, error) !== 'no table') return explain(error, "can't use");
-    if (!createTable) return explain(error, 'has createTable: false, and misses');
+    if (!createTable) return explain(error, 'has createTable: false, and misses', elsewhere);
   }
   try {
     await run(table.create());
   } catch (error) {
     // On PostgreSQL, a process fails if another one creates the table at the same time.
-    return check().catch(() => explain(error, "can't create"));
+    return check().catch(() => explain(error, "can't create", elsewhere));
   }
   return check().catch((error: unknown) => explain(error, "can't use"));
 }

@@ -110,10 +110,15 @@ export class TableCheck {
     return `A table is missing or inaccessible (${text}).${upgraded}${condition} ${remedy}`;
   }
 
+  private get command(): string {
+    const { sql, table } = this.database.dialect;
+    return `npx nestjs-distributed-lock schema ${sql.id} --user NAME${table.schema ? ' --schema NAME' : ''}`;
+  }
+
   private get grantRemedy(): string {
     const { id } = this.database.dialect.sql;
     const grant =
-      `Run the GRANTs of "npx nestjs-distributed-lock schema ${id} --user NAME" for the user, and for each role that a hook or a ` +
+      `Run the GRANTs of "${this.command}" for the user, and for each role that a hook or a ` +
       'transaction sets, because a call inside that transaction locks under that role.';
     // Only PostgreSQL tells a missing right from a missing table.
     return id === 'postgres' ? grant : `${grant} If it is missing: ${this.remedy}`;
@@ -122,7 +127,7 @@ export class TableCheck {
   private get remedy(): string {
     return (
       "Add the migration InstallDistributedLock1798156800000, from 'nestjs-distributed-lock/typeorm', to the data source's " +
-      `migrations and run them. Or run the SQL of "npx nestjs-distributed-lock schema ${this.database.dialect.sql.id} --user NAME", ` +
+      `migrations and run them. Or run the SQL of "${this.command}", ` +
       'which also grants the rights and restores missing parts.'
     );
   }
