@@ -37,7 +37,7 @@ const FOLDERS = {
   },
   'stores/sql': {
     imports: ['stores/store-url', 'stores/leases', 'sql'],
-    packages: ['pg', '@types/pg', 'mysql2'],
+    packages: ['pg', '@types/pg', 'pgpass', 'mysql2'],
   },
   'observe/watch': { imports: ['core'] },
   'observe/opentelemetry': { packages: ['@opentelemetry/api'] },

@@ -9,7 +9,7 @@ import { addOldMembers } from '../../contracts/old-aliases.js';
 import type { DeprecatedQuorumOptions, QuorumRedisClient } from '../../contracts/old-members.js';
 import { fromText, type SettingKinds, type Settings } from '../../contracts/settings.js';
 import { missingUnits, strayQuotes, warnOfSlips } from '../../contracts/setting-slips.js';
-import { readStoreUrl, splitUrls, UNSET_ADVICE } from '../store-url.js';
+import { LATE_CLIENT_ADVICE, readStoreUrl, splitUrls, UNSET_ADVICE } from '../store-url.js';
 import { optionsOf, readRedisOptions, type RedisSettings } from '../redis-server/redis-address.js';
 import type { QuorumNode } from './quorum.js';
 import { QuorumLockStrategy } from './quorum-lock.strategy.js';
@@ -185,7 +185,8 @@ function readNode(node: unknown, index: number, shared: QuorumLockOptions): Quor
   const name = `nodes[${index}]`;
   const { prefix = 'quorum-lock:' } = shared;
   if (typeof node === 'string' || node === undefined || node instanceof URL) {
-    const url = readStoreUrl(`quorumLock: ${name}`, node, ['redis']);
+    const orClient = node === undefined ? `. A client may not exist yet. ${LATE_CLIENT_ADVICE}` : '';
+    const url = readStoreUrl(`quorumLock: ${name}`, node, ['redis'], UNSET_ADVICE + orClient);
     // A `keyPrefix` in the URL's query wins over the option, as in earlier releases. Otherwise they would lock other keys.
     return {
       options: readRedisOptions('quorumLock: options', shared.options, url),

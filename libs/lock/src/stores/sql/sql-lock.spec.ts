@@ -62,7 +62,9 @@ describe('sqlLock', () => {
     ],
   ])('tells the driver what %j means', (options, source) => {
     sqlLock(options);
-    expect(jest.mocked(pg.pgDriver).mock.lastCall).toEqual([source]);
+    expect(jest.mocked(pg.pgDriver).mock.lastCall).toEqual([
+      { ...source, password: expect.any(Function) as unknown },
+    ]);
   });
 
   it('reads its options from text', () => {

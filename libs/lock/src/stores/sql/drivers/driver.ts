@@ -50,6 +50,8 @@ export interface SqlDriver {
 export interface DriverSource {
   readonly url?: string;
   readonly options?: object;
+  /** The password for the next connection, in place of that in `options`. */
+  readonly password?: () => unknown;
   readonly pool?: object;
 }
 

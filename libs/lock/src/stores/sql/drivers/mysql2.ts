@@ -64,10 +64,11 @@ export function isMysqlPool(pool: object): boolean {
 }
 
 /** @throws {LockConfigurationError} the package is not installed. */
-export function mysqlDriver({ url, options, pool }: DriverSource): SqlDriver {
+export function mysqlDriver({ url, options, password, pool }: DriverSource): SqlDriver {
   const mysql = loaded<Mysql2>('mysql2', loadMysql2);
   // Read for each connection, because the password may be renewed.
-  const readSource = (): MysqlPool => (pool ? corePool(pool) : unusedPool(mysql, options, url));
+  const readSource = (): MysqlPool =>
+    pool ? corePool(pool) : unusedPool(mysql, password ? { ...options, password: password() } : options, url);
   // Refuses wrong options at the start.
   readSource();
   return {

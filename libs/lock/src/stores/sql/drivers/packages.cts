@@ -27,6 +27,15 @@ export function versionOfPg(): string | undefined {
   }
 }
 
+/** The reader of `.pgpass`, which comes with pg 8. */
+export function loadPgpass(): Loading {
+  try {
+    return { exports: require('pgpass') };
+  } catch (cause) {
+    return { cause };
+  }
+}
+
 export function loadMysql2(): Loading {
   try {
     return { exports: require('mysql2') };

@@ -4,7 +4,7 @@ import { ON_PRIMARY } from '../../../sql/postgres/pgpool.js';
 import { PostgresJobTable } from '../../../sql/postgres/postgres-job-table.js';
 import { FIND_POSTGRES_SCHEMA, PostgresLeaseTable } from '../../../sql/postgres/postgres-lease-table.js';
 import { APPLICATION_NAME, type DriverSource, KEEP_ALIVE_MS, loaded, type SqlDriver } from './driver.js';
-import { loadPg, versionOfPg } from './packages.cjs';
+import { loadPg, loadPgpass, versionOfPg } from './packages.cjs';
 
 /** What is read of a pool. `Client` is no documented member: without it, that of the package is used. */
 interface PgPool {
@@ -12,6 +12,8 @@ interface PgPool {
   readonly Client?: typeof Client;
   emit(event: 'connect', client: Client): unknown;
 }
+
+type PasswordFunction = (parameters: unknown) => string | Promise<string>;
 
 const NOT_SERIALIZABLE = '40001';
 
@@ -43,15 +45,18 @@ export function pgDriver(source: DriverSource): SqlDriver {
     jobTableIn: (schema) => new PostgresJobTable(schema),
     open(timeout, onBreak) {
       const given: PgPool['options'] = pool?.options ?? source.options ?? {};
+      // A pool hides it from enumeration.
+      const password = (source.password ? source.password() : given.password) as ClientConfig['password'];
       const client = new PgClient({
         fallback_application_name: APPLICATION_NAME,
         ...given,
         keepAlive: given.keepAlive ?? true,
         keepAliveInitialDelayMillis: given.keepAliveInitialDelayMillis || KEEP_ALIVE_MS,
-        // A pool hides it from enumeration.
-        password: given.password,
+        password,
         ...(source.url !== undefined && { connectionString: source.url }),
       });
+      // Beside a URL, pg drops the option, even if neither the URL nor PGPASSWORD has a password.
+      if (password && !client.password) Object.assign(client, { password: afterPgpass(client, password) });
       client.on('error', onBreak).on('end', onBreak);
       // One message is one transaction, so these reach no other client of a pooler.
       const settings = `SET TRANSACTION ISOLATION LEVEL READ COMMITTED;SET LOCAL lock_timeout = ${Math.ceil(timeout)};`;
@@ -88,6 +93,16 @@ export function pgDriver(source: DriverSource): SqlDriver {
         },
       };
     },
+  };
+}
+
+/** A function for pg's `password` that looks into `.pgpass` first, because pg reads that file only if it has no password. */
+function afterPgpass(client: Client, password: string | PasswordFunction): PasswordFunction {
+  const pgpass = loadPgpass().exports as
+    ((login: Client, done: (found?: string) => void) => void) | undefined;
+  return async (parameters) => {
+    const found = pgpass && (await new Promise<string | undefined>((resolve) => pgpass(client, resolve)));
+    return found ?? (typeof password === 'function' ? password.call(client, parameters) : password);
   };
 }
 

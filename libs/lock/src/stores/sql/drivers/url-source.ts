@@ -16,12 +16,14 @@ const MYSQL_TLS = new Map<string, object | undefined>([
  * Reads what the drivers would get wrong in the URLs of managed services. pg lets `sslmode` replace the option `ssl` with its
  * certificate, and ignores Prisma's `schema`. mysql2 ignores `ssl-mode`, and would connect without TLS.
  *
+ * Some settings only get a warning, because obeying them would move the locks of running applications, or lock those out.
+ *
  * @throws {LockConfigurationError} the TLS mode is unknown.
  */
 export function sourceOfUrl(
-  { kind, href }: StoreUrl,
+  { kind, href, host, port, username, database }: StoreUrl,
   options: object = {},
-): DriverSource & { readonly schema?: string } {
+): DriverSource & { readonly schema?: string; readonly warnings?: readonly string[] } {
   const [address = '', ...rest] = href.split('?');
   const query = new URLSearchParams(rest.join('?'));
   const { ssl } = options as { readonly ssl?: unknown };
@@ -36,15 +38,44 @@ export function sourceOfUrl(
       url: without(isDetailed ? ['sslmode', 'ssl'] : []),
       options,
       schema: query.get('schema') || undefined,
+      warnings: ignoredByPg(options, {
+        host,
+        port: query.get('port') || port,
+        user: query.get('user') || username,
+        database,
+      }),
     };
   }
   const names = ['ssl-mode', 'sslmode', 'sslMode', 'sslaccept'];
-  const mode = names.map((name) => query.get(name)).find(Boolean) ?? 'disabled';
+  // mysql2 takes no `true`.
+  const usual = query.get('ssl') === 'true' ? 'verify_ca' : 'disabled';
+  const mode = names.map((name) => query.get(name)).find(Boolean) ?? usual;
   const known = mode.toLowerCase().replace('-', '_');
   if (!MYSQL_TLS.has(known)) {
     throw new LockConfigurationError(
       'sqlLock: the ssl-mode of url must be DISABLED, REQUIRED, VERIFY_CA or VERIFY_IDENTITY.',
     );
   }
-  return { url: without(names), options: { ...options, ssl: ssl || MYSQL_TLS.get(known) } };
+  const ofMode = MYSQL_TLS.get(known);
+  const source = { url: without(names), options: { ...options, ssl: ssl || ofMode } };
+  if (!ssl || !('verifyIdentity' in Object(ofMode)) || 'verifyIdentity' in Object(ssl)) return source;
+  const warning =
+    "sqlLock: options.ssl replaces the TLS mode of the url, so the server's name is not checked. " +
+    "If its certificate names the url's host, write ssl: { ca, verifyIdentity: true }.";
+  return { ...source, warnings: [warning] };
+}
+
+/** Warns of each option for a part that the URL lacks, unless pg arrives at the same value without it. */
+function ignoredByPg(options: object, parts: Readonly<Record<string, unknown>>): readonly string[] {
+  const defaults: typeof parts = { host: 'localhost', port: '5432', database: parts['user'] };
+  return Object.keys(parts)
+    .filter((name) => {
+      const given = !parts[name] && (options as Record<string, string | number | undefined>)[name];
+      return given && String(given) !== (process.env[`PG${name.toUpperCase()}`] || defaults[name]);
+    })
+    .map(
+      (name) =>
+        `sqlLock: pg ignores options.${name} beside a url. Remove it, or put it into the url. ` +
+        'A changed url can move the locks, so stop all servers for that.',
+    );
 }
