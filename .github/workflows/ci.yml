@@ -131,7 +131,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        check: [package, releases]
+        check:
+          - package
+          - releases -- --shard 1/4
+          - releases -- --shard 2/4
+          - releases -- --shard 3/4
+          - releases -- --shard 4/4
     steps:
       - uses: actions/checkout@v4
         with: { fetch-depth: 0 } # check:releases packs earlier commits

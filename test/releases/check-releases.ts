@@ -1,5 +1,5 @@
 // `npm run check:releases` packs each release from git, and the working tree. It runs them as processes on throwaway servers.
-// `-- 062b516` picks releases.
+// `-- 062b516` picks releases, and `-- --shard 2/4` every fourth one from the second on.
 import assert from 'node:assert/strict';
 import { randomBytes } from 'node:crypto';
 import { cpSync, existsSync, mkdtempSync, readFileSync, writeFileSync } from 'node:fs';
@@ -13,6 +13,7 @@ import { provideServer } from '../support/servers/provide-servers';
 import { startRedis } from '../support/servers/redis-server';
 import { startTlsRedis } from '../support/servers/tls-redis';
 import { StatementProxy } from '../support/statement-proxy';
+import { readCommandLine } from './command-line';
 import { InstalledRelease, type ReleaseProcess } from './installed-release';
 import { openJobs, shareJobs } from './job-checks';
 import { leaveFences, leaveLeases, leaveLocks, leaveTable } from './leave-data';
@@ -44,6 +45,7 @@ const counts = { passed: 0, failed: 0 };
 let current: InstalledRelease;
 
 async function main(): Promise<void> {
+  const { releases, record } = readCommandLine(process.argv.slice(2));
   await provideServer('mysql', { say: console.log }); // it is no package of the system
   current = await install();
   const [postgres, mariadb, mysql] = [
@@ -57,8 +59,7 @@ async function main(): Promise<void> {
     mariadb: () => mariadb.createDatabase(),
     mysql: () => createMariadbDatabase(mysql.url, `db_${randomBytes(6).toString('hex')}`),
   };
-  const picked = RELEASES.filter((commit) => process.argv.includes(commit));
-  for (const commit of picked.length > 0 ? picked : RELEASES) {
+  for (const commit of releases) {
     const release = await install(commit);
     const redis = await Promise.all([1, 2, 3].map(async () => (await started(startRedis())).url));
     for (const [name, library] of [
@@ -70,11 +71,7 @@ async function main(): Promise<void> {
       );
     }
     const stored = await checkStoredData(release, commit, databases, redis);
-    if (
-      process.argv.includes('--record') &&
-      process.exitCode === undefined &&
-      !existsSync(storedDataFile(commit))
-    ) {
+    if (record && process.exitCode === undefined && !existsSync(storedDataFile(commit))) {
       writeFileSync(storedDataFile(commit), `${JSON.stringify(stored, undefined, 2)}\n`);
     }
     // 098ebc2 has to be stopped before an upgrade.
