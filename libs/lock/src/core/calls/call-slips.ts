@@ -31,6 +31,23 @@ export class CallSlips {
   }
 
   /**
+   * The option `signal` as strategies can use it. They listen to it once the call is in their queue. If that threw, the lock would go
+   * to a call that has left.
+   */
+  readSignal(label: string, given: Partial<AbortSignal> | null | undefined): AbortSignal | undefined {
+    if (!given) return undefined;
+    if (typeof given.addEventListener === 'function' && typeof given.removeEventListener === 'function')
+      return given as AbortSignal;
+    if (given instanceof AbortController) return given.signal;
+    if (given.aborted) return AbortSignal.abort(given.reason);
+    if (this.once.allows(`signal of ${label}`))
+      warnOfSlips([
+        `${label} ignores its option signal, which is no AbortSignal. Pass the signal of an AbortController.`,
+      ]);
+    return undefined;
+  }
+
+  /**
    * For the methods that ignore the option `transaction`. They stay quiet if the lock itself is a transaction.
    *
    * @param written - that option as the caller wrote it
