@@ -13,6 +13,7 @@ import type { HoldingCall } from './calls-around.js';
 export interface LeasedCall extends HoldingCall {
   readonly key: string;
   readonly lease: Lease;
+  readonly signalOfLease?: AbortSignal;
   holdOf(key: string): Hold | undefined;
   run<T>(work: () => Promise<T>): Promise<T>;
   release(): Promise<void>;
@@ -59,7 +60,7 @@ export class Lease implements AsyncDisposable {
    * release does not abort it: un-awaited work learns of the release by {@link Lease.assertHeld}.
    */
   get signal(): AbortSignal {
-    return this.call.signal;
+    return this.call.signalOfLease ?? this.call.signal;
   }
 
   /** Milliseconds until the lock expires unless it is renewed. 0 once it is lost or released, and where there is no lock. */

@@ -3,7 +3,7 @@ import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
 import { LockLostError, LockNotOwnedError } from '../../contracts/lock-error.js';
 import type { LeaseTransaction, LockStrategy } from '../../contracts/lock-strategy.js';
 import type { FollowUps } from '../tree/follow-ups.js';
-import { livingFrame, runInside, type Frame } from '../tree/frames.js';
+import { livingFrame, runAt, runInside, type Frame } from '../tree/frames.js';
 import type { Hold } from '../tree/hold.js';
 import type { Lender } from '../tree/lending.js';
 import { TimeLimit } from '../tree/time-limit.js';
@@ -14,6 +14,7 @@ import type { PoolWait } from './calls-around.js';
 import type { CallTransactions, Coordinator } from './coordinator.js';
 import type { HiddenLosses } from './hidden-losses.js';
 import { Lease, type LeasedCall } from './lease.js';
+import { weakFollowerOf } from './weak-follower.js';
 
 /** How long a non-waiting call waits for a release that its strategy makes in the background. */
 const MAX_RELEASE_WAIT_MS = 250;
@@ -73,6 +74,7 @@ export class LockedCall implements Lender, LeasedCall {
   /** Its `holdAtMost`. */
   private timeLimit: TimeLimit | undefined;
   private combinedSignal: AbortSignal | undefined;
+  private follower: AbortController | undefined;
   private releasing: Promise<void> | undefined;
   /** True once its work has ended, or its caller has released it. Its locks may still be held. */
   isDone = false;
@@ -133,6 +135,16 @@ export class LockedCall implements Lender, LeasedCall {
     const { holds } = this;
     const signals = holds.length === 1 ? holds[0].signals : holds.flatMap((hold) => hold.signals);
     return (this.combinedSignal ??= signals.length === 1 ? signals[0] : AbortSignal.any([...signals]));
+  }
+
+  /** {@link signal} for the application, which need not remove its listeners. */
+  get signalOfLease(): AbortSignal {
+    const { signal, holds } = this;
+    if (holds.length === 1 && signal === holds[0].granted.lease.signal) return signal;
+    this.follower ??= weakFollowerOf(signal);
+    // An earlier listener may read it before the follower has heard of the loss.
+    if (signal.aborted) this.follower.abort(signal.reason);
+    return this.follower.signal;
   }
 
   done(): Promise<unknown> {
@@ -219,9 +231,10 @@ export class LockedCall implements Lender, LeasedCall {
 
   /** Notes how the work ended, because that decides between commit and rollback. */
   private async runNoted<T>(work: () => Promise<T>): Promise<T> {
+    const run = this.endsTransaction ? undefined : { hasFailed: false, hasEnded: false };
     this.running += 1;
     try {
-      const result = await this.runJoined(work);
+      const result = await this.runJoined(work, run);
       const settling = this.isReleasedByCaller ? undefined : this.transactions.settle();
       if (settling !== undefined) await settling;
       // The lease may have ended meanwhile, or other work may have failed.
@@ -231,14 +244,16 @@ export class LockedCall implements Lender, LeasedCall {
       return result;
     } catch (error) {
       this.result = 'failed';
+      if (run !== undefined) run.hasFailed = true;
       throw this.explain(error, this.isReleasedByCaller && this.isLost);
     } finally {
       this.running -= 1;
+      if (run !== undefined) run.hasEnded = true;
     }
   }
 
   /** Enters each transaction once, not once per key, because thousands of keys would overflow the stack. */
-  private runJoined<T>(work: () => Promise<T>): Promise<T> {
+  private runJoined<T>(work: () => Promise<T>, run?: Frame['run']): Promise<T> {
     let joined = work;
     for (const hold of this.transactionHolds.length <= 1
       ? this.transactionHolds
@@ -248,7 +263,9 @@ export class LockedCall implements Lender, LeasedCall {
       if (transaction !== undefined)
         joined = () => transaction.run(() => this.transactions.runInLock(hold, inner));
     }
-    return runInside(this, joined);
+    return run === undefined
+      ? runInside(this, joined)
+      : runAt({ outer: livingFrame(), node: this, run }, joined);
   }
 
   /**

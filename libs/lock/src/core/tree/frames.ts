@@ -23,6 +23,8 @@ export interface Frame {
   node: TreeNode;
   /** Set if the node is a transaction: see `ScopeFrame`. */
   transaction?: unknown;
+  /** Set in a `lease.run()` whose lock is no transaction. Each such run succeeds or fails by itself. */
+  readonly run?: { readonly hasFailed: boolean; readonly hasEnded: boolean };
 }
 
 /** Code that waits for other code of its tree, for example for a turn. Its member names are frozen: see `shared-by-copies.ts`. */
