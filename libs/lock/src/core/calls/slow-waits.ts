@@ -2,6 +2,7 @@ import { Logger } from '@nestjs/common';
 import { LOCK_DEFAULTS, type LockDefaults } from '../../contracts/lock-call-options.js';
 import { LockError } from '../../contracts/lock-error.js';
 import type { LockInspection, LockRequest } from '../../contracts/lock-strategy.js';
+import { startInEmptyContext } from './batches/empty-context.js';
 import type { AcquiredLocks, CallList, RunningCall } from './running-calls.js';
 import { Throttle } from './throttle.js';
 import {
@@ -115,7 +116,7 @@ export class SlowWaits {
       facts = noAnswer(error, key, template) + (onOwnPool === undefined ? '' : ` ${onPool}`);
     }
     // The template where there is one, because keys can have personal data.
-    this.logger.warn(`${label} has waited ${(waited / 1_000).toFixed(1)} s for ${template ?? key}${facts}`);
+    this.log(`${label} has waited ${(waited / 1_000).toFixed(1)} s for ${template ?? key}${facts}`);
   }
 
   /** Names the pool if, during this wait, the key's holders in this process have spent most of their time waiting for a connection. */
@@ -188,11 +189,16 @@ export class SlowWaits {
   ): void {
     if (this.stalledMethods.has(event.label)) return;
     this.stalledMethods.add(event.label);
-    this.logger.warn(
+    this.log(
       `${event.label} holds ${event.template ?? event.key}, and its transaction has had no query for ` +
         `${(stalledFor / 1_000).toFixed(1)} s. If it hangs, ${OWN_ROW}. Send that query through ${handle}. ` +
         "If it is in outsideLocks(), send it from the method's caller, after the call, or don't await it.",
     );
+  }
+
+  /** The timer has the async context of the call that started it. A logger would add that call's request to the warnings of others. */
+  private log(warning: string): void {
+    startInEmptyContext(() => this.logger.warn(warning));
   }
 }
 
