@@ -24,6 +24,7 @@ import { keysToTake, namesRowIn, typedKeys, type CallKey } from './call-keys.js'
 import { dataSourceOf, type Coordinator } from './coordinator.js';
 import { EventWaits } from './events/event-waits.js';
 import { HiddenLosses } from './hidden-losses.js';
+import { waitThrough } from './instrumented.js';
 import type { CallFacts, LockCall } from './lock-call.js';
 import { waitSignalOf } from './lock-context.js';
 import type { LockOrderCheck } from './lock-order.js';
@@ -305,7 +306,7 @@ export class LockAcquirer {
     return this.ask(facts, (request) =>
       instrumentation === undefined
         ? facts.strategy.acquire(request)
-        : instrumentation.wait(report?.event ?? facts.event, () => facts.strategy.acquire(request)),
+        : waitThrough(instrumentation, report?.event ?? facts.event, () => facts.strategy.acquire(request)),
     );
   }
 

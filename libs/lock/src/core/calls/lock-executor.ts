@@ -24,6 +24,7 @@ import { typedKeys } from './call-keys.js';
 import { dataSourceOf, type MethodHooks } from './coordinator.js';
 import { CallSlips } from './call-slips.js';
 import { ForgottenValues } from './forgotten-values.js';
+import { holdThrough } from './instrumented.js';
 import type { Lease } from './lease.js';
 import { LockAcquirer, type LockAcquirerParts } from './lock-acquirer.js';
 import type { BatchPart, LockCall } from './lock-call.js';
@@ -209,7 +210,15 @@ export class LockExecutor {
     const { instrumentation } = this.app;
     if (instrumentation === undefined) return this.runAndRelease(locked, work);
     const event = eventOf(call, locked.key, locked.holds[0]?.granted.strategyName);
-    return instrumentation.hold(event, () => this.runAndRelease(locked, work));
+    let isSkipped = false;
+    // An instrumentation that queues work may begin it after it has answered, so that work takes the locks again.
+    const begin = async (): Promise<T> =>
+      this.runAndRelease(isSkipped ? await this.acquirer.take(call, locked.options, false) : locked, work);
+    return holdThrough(instrumentation, event, begin, async (outcome) => {
+      isSkipped = locked.holds.length > 0;
+      if (isSkipped) await locked.setDone(false).catch(() => undefined);
+      return outcome;
+    });
   }
 
   private async runAndRelease<T>(locked: LockedCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {

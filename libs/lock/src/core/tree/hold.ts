@@ -3,7 +3,12 @@
  * `takeTurn`, `leave` and `endNow`, which is the life of a hold.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { isLost, type LockStrategy, type StrategyLease } from '../../contracts/lock-strategy.js';
+import {
+  isLost,
+  releaseLease,
+  type LockStrategy,
+  type StrategyLease,
+} from '../../contracts/lock-strategy.js';
 import type { TreeNode } from './frames.js';
 import type { TimeLimit } from './time-limit.js';
 import { Turns, type TurnTaker, type TurnWish } from './turns.js';
@@ -203,8 +208,7 @@ export class Hold implements TurnTaker {
       queue.leave(this);
     }
     if (lender !== undefined) return this.giveBack(lender);
-    const { lease } = this.granted;
-    return (this.isUsed || lease.releaseUnused === undefined ? lease.release() : lease.releaseUnused()).then(
+    return releaseLease(this.granted.lease, this.isUsed).then(
       () => this.tellEnd(),
       (error: unknown) => this.tellEnd({ error }),
     );

@@ -16,7 +16,7 @@ import { setMaxListeners } from 'node:events';
 import { setImmediate as nextTurn } from 'node:timers/promises';
 import { LONGEST_TIMER } from '../../contracts/lock-call-options.js';
 import { LockBusyError, LockLostError, LockUnavailableError } from '../../contracts/lock-error.js';
-import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
+import { releaseLease, type LockRequest, type LockStrategy } from '../../contracts/lock-strategy.js';
 import { claimKey, MAX_CLOCK_ERROR_MS, type Tick } from '../../core/jobs/tick.js';
 
 /** For how long a claim is tried again. A suspended database needs seconds to wake. */
@@ -162,7 +162,7 @@ async function tryClaim(strategy: LockStrategy, request: LockRequest): Promise<E
       await lease.transaction?.commit();
     } finally {
       // The claim stands without it.
-      await lease.release().catch(() => undefined);
+      await releaseLease(lease, true).catch(() => undefined);
     }
     return undefined;
   } catch (error) {

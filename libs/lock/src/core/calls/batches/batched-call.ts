@@ -10,6 +10,10 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
   readonly since = performance.now();
   /** Gets its part of the results, once it is in a run. */
   part: (() => Promise<unknown[]>) | undefined;
+  /** Whether its caller has been refused, so that it must not join a queue any more. */
+  isWithdrawn = false;
+  private isRefused = false;
+  private leave: (() => void) | undefined;
   private resolve: (() => void) | undefined;
   private reject: ((error: unknown) => void) | undefined;
   private onAbort: (() => void) | undefined;
@@ -31,6 +35,8 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
   wait(leave: () => void): Promise<void> {
     return new Promise((resolve, reject) => {
       const { signal } = this;
+      this.isRefused = false;
+      this.leave = leave;
       this.resolve = resolve;
       this.reject = reject;
       if (signal === undefined) return;
@@ -43,6 +49,14 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
     });
   }
 
+  /** Called when its caller is refused. If an instrumentation has done that, the call may still wait. */
+  withdraw(refusal: unknown): void {
+    this.isWithdrawn = true;
+    if (this.isRefused) return;
+    this.leave?.();
+    this.refused(refusal);
+  }
+
   /** It has left its queue, so its signal means nothing any more. */
   stopListening(): void {
     if (this.onAbort !== undefined) this.signal?.removeEventListener('abort', this.onAbort);
@@ -53,6 +67,7 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
     const { reports } = this;
     const key = error instanceof LockError ? error.key : undefined;
     const failed = reports.find(({ event }) => event.key === key) ?? reports[0];
+    this.isRefused = true;
     this.stopListening();
     this.runInAsyncScope(() => {
       for (const report of reports)

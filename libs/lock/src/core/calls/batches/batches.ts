@@ -3,6 +3,8 @@ import { Logger } from '@nestjs/common';
 import type { ResolvedLockOptions } from '../../../contracts/lock-call-options.js';
 import { LockBusyError, LockShutdownError, LockUnavailableError } from '../../../contracts/lock-error.js';
 import type { LockEvent, LockEvents, LockInstrumentation } from '../../../contracts/lock-events.js';
+import { logFailure } from '../../../contracts/log-failure.js';
+import { handled, holdThrough } from '../instrumented.js';
 import type { LockAcquirer } from '../lock-acquirer.js';
 import type { BatchPart, LockCall } from '../lock-call.js';
 import { waitSignalOf } from '../lock-context.js';
@@ -45,12 +47,27 @@ export class Batches {
     const join = (): Promise<void> => this.lineOf(call, batch, options, event).join(batched);
     const answer = (refusal: unknown): Promise<unknown> => {
       const { part } = batched;
-      if (part !== undefined)
-        return instrumentation === undefined ? part() : instrumentation.hold(event, part);
+      if (part !== undefined) return this.hold(event, part);
+      batched.withdraw(refusal);
       if (refusal instanceof LockBusyError) return app.answerBusy(refusal, call, options);
       throw refusal;
     };
-    return (instrumentation === undefined ? join() : instrumentation.wait(event, join)).then(answer, answer);
+    if (instrumentation === undefined) return join().then(answer, answer);
+    const waiting = (): Promise<void> => (batched.isWithdrawn ? Promise.resolve() : handled(join()));
+    return (async () => instrumentation.wait(event, waiting))().then(answer, answer);
+  }
+
+  /** The shared run has the call's items already, so its caller must not be told that they were refused. */
+  private hold(event: LockEvent, part: () => Promise<unknown>): Promise<unknown> {
+    const { instrumentation } = this.app;
+    if (instrumentation === undefined) return part();
+    return holdThrough(instrumentation, event, part, (outcome) =>
+      outcome.catch((error: unknown) => {
+        const text = `hold() of the instrumentation can't refuse ${event.label}, whose batch has begun. Refuse it in wait().`;
+        logFailure(this.logger, text, error);
+        return part();
+      }),
+    );
   }
 
   private lineOf(call: LockCall, batch: BatchPart, options: ResolvedLockOptions, event: LockEvent): Line {
