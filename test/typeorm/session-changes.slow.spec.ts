@@ -100,6 +100,19 @@ describeOnDatabases("a failed call's connection", (bench, isPostgres) => {
       expect(await stays(reused)).toBe(false);
     });
 
+    it('is closed although a second failed transaction of its runner has reset its own change', async () => {
+      const [[change, reset], [other]] = changes;
+      const reused = async () => {
+        const runner = db.createQueryRunner();
+        const fail = (work: () => Promise<unknown>) =>
+          runner.manager.transaction(() => call(() => work().then(endEarly)));
+        await fail(() => send(other))
+          .finally(() => fail(() => send(change).then(() => send(reset))))
+          .finally(() => runner.release());
+      };
+      expect(await stays(reused)).toBe(false);
+    });
+
     it("stays with a start hook's tenant, and with an end hook's reset", async () => {
       const [change, reset] = changes[0];
       db.subscribers.push({
