@@ -5,7 +5,7 @@
  * and spaces around a `prefix` or `schema` are part of the name, though `redisLock()` refuses spaces. Removing them moves the locks, so
  * all servers must be stopped for that.
  */
-import { Logger } from '@nestjs/common';
+import { Logger } from './logger.js';
 import { maskSettings } from './secrets.js';
 import { valueOf } from './settings.js';
 

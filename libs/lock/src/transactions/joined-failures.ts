@@ -5,9 +5,9 @@
  * their own connection, so their code may catch an error and go on. PostgreSQL then answers the COMMIT with a rollback, and the
  * ORM resolves. That outcome stays, because a repeated webhook may rely on the rollback. So this file logs an error.
  */
-import { Logger } from '@nestjs/common';
 import type { Statement } from '../contracts/data-layer.js';
 import { logError } from '../contracts/log-failure.js';
+import { Logger } from '../contracts/logger.js';
 import { currentFrame, holderAround } from '../core/tree/frames.js';
 import { SETTINGS } from '../sql/connection-settings.js';
 import { errorText, hasCode } from '../sql/failures.js';

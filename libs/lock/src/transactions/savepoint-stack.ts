@@ -1,4 +1,4 @@
-import { Logger } from '@nestjs/common';
+import { Logger } from '../contracts/logger.js';
 import { currentFrame, holderAround } from '../core/tree/frames.js';
 import { askFunctions, mayCall } from '../sql/functions.js';
 import type { ConnectionQueue } from './connection-queue.js';

@@ -1,5 +1,5 @@
-import { Logger } from '@nestjs/common';
 import { forgottenSegmentOf, isOverlong, printable } from '../../contracts/lock-key.js';
+import { Logger } from '../../contracts/logger.js';
 import type { LockCall } from './lock-call.js';
 import { Throttle } from './throttle.js';
 

@@ -1,6 +1,6 @@
-import { Logger } from '@nestjs/common';
 import { isByQuery, LockLostError } from '../../contracts/lock-error.js';
 import { printable } from '../../contracts/lock-key.js';
+import { Logger } from '../../contracts/logger.js';
 import { LEADER } from './call-history.js';
 import type { LockCall } from './lock-call.js';
 import { Throttle } from './throttle.js';

@@ -1,4 +1,3 @@
-import { Logger } from '@nestjs/common';
 import {
   LOCK_DEFAULTS,
   type LockDefaults,
@@ -14,6 +13,7 @@ import {
   type LockStrategy,
   type StrategyLease,
 } from '../../contracts/lock-strategy.js';
+import { Logger } from '../../contracts/logger.js';
 import { FollowUps } from '../tree/follow-ups.js';
 import { runAt, runInside, type Frame } from '../tree/frames.js';
 import { Hold, type Granted } from '../tree/hold.js';

@@ -1,6 +1,6 @@
-import { Logger } from '@nestjs/common';
 import { resourceOf } from '../../contracts/lock-key.js';
 import type { LockRequest, LockStrategy } from '../../contracts/lock-strategy.js';
+import { Logger } from '../../contracts/logger.js';
 import { heldKeys, holderAround, nodesOf, type CallNode, type Frame } from '../tree/frames.js';
 import { isKeptBy } from '../tree/lending.js';
 import type { TransactionScope } from '../tree/transaction-scope.js';

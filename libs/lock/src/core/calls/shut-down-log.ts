@@ -1,5 +1,5 @@
 /** Names the calls that a shut-down cuts off. `events/drop-log.ts` does so for events. */
-import { Logger } from '@nestjs/common';
+import { Logger } from '../../contracts/logger.js';
 import type { FollowUps } from '../tree/follow-ups.js';
 import { keyList } from './events/drop-log.js';
 import type { CallList } from './running-calls.js';

@@ -1,7 +1,7 @@
-import { Logger } from '@nestjs/common';
 import { LOCK_DEFAULTS, type LockDefaults } from '../../contracts/lock-call-options.js';
 import { LockError } from '../../contracts/lock-error.js';
 import type { LockInspection, LockRequest } from '../../contracts/lock-strategy.js';
+import { Logger } from '../../contracts/logger.js';
 import { startInEmptyContext } from './batches/empty-context.js';
 import type { AcquiredLocks, CallList, RunningCall } from './running-calls.js';
 import { Throttle } from './throttle.js';

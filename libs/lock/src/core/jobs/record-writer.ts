@@ -1,6 +1,6 @@
-import { Logger } from '@nestjs/common';
 import type { JobStore } from '../../contracts/job-store.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { Logger } from '../../contracts/logger.js';
 import { maskSecrets } from '../../contracts/secrets.js';
 import { afterEvent, type JobEvent } from './job-events.js';
 import { changeJobs, type KeyRecords } from './job-records.js';

@@ -4,9 +4,9 @@
  * A handler counts if a refused lock loses its event: no caller gets the error, and nothing delivers the event again. So these
  * don't: `@MessagePattern` and `@SubscribeMessage`, whose client gets the error, and the processor of a queue, whose job fails.
  */
-import { Logger } from '@nestjs/common';
 import { LockError } from '../../contracts/lock-error.js';
 import { printable } from '../../contracts/lock-key.js';
+import { Logger } from '../../contracts/logger.js';
 import { loggedErrors } from '../calls/events/drop-log.js';
 import type { EventSource } from '../calls/lock-call.js';
 

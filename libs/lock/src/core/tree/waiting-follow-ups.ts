@@ -2,7 +2,7 @@
  * A job without a transaction commits step by step, but the `afterCommit()` of each step waits for the job's lock. Each waiting callback
  * keeps about 10 KB, and a crash loses them all. They can't run earlier, because a callback may need the job's key.
  */
-import { Logger } from '@nestjs/common';
+import { Logger } from '../../contracts/logger.js';
 import type { CallNode } from './frames.js';
 
 const MAX_QUIET_FOLLOW_UPS = 1_000;

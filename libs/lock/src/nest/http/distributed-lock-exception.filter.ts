@@ -1,8 +1,9 @@
-import { Catch, Inject, Logger, Optional, type ArgumentsHost, type ExceptionFilter } from '@nestjs/common';
+import { Catch, Inject, Optional, type ArgumentsHost, type ExceptionFilter } from '@nestjs/common';
 import { HttpAdapterHost } from '@nestjs/core';
 import { throwError } from 'rxjs';
 import { LockError } from '../../contracts/lock-error.js';
 import { logError } from '../../contracts/log-failure.js';
+import { Logger } from '../../contracts/logger.js';
 import { Throttle } from '../../core/calls/throttle.js';
 import { nodeResponse, type HttpResponse } from './http-response.js';
 import { answerTo, type LockHttpAnswer, type LockHttpOptions, type LogLevel } from './lock-http-answers.js';

@@ -1,6 +1,7 @@
 /* What `new DistributedLockInterceptor(options)` of release 098ebc2 throws. No other form of the interceptor runs this file. */
-import { type ExecutionContext, HttpException, Logger } from '@nestjs/common';
+import { type ExecutionContext, HttpException } from '@nestjs/common';
 import { LockError, type LockErrorCode } from '../../contracts/lock-error.js';
+import { Logger } from '../../contracts/logger.js';
 import { type HttpResponse, nodeResponse } from './http-response.js';
 import { answerTo, type LockHttpOptions } from './lock-http-answers.js';
 

@@ -1,5 +1,5 @@
-import { Logger } from '@nestjs/common';
 import type { ModulesContainer } from '@nestjs/core';
+import { Logger } from '../../contracts/logger.js';
 
 /** The tokens that the modules of TypeORM, MikroORM, Sequelize and `@nestjs-cls/transactional` give to a named data source. */
 const NAMED_TOKEN = /^(.+)(?:DataSource|_MikroORM|Connection)$|^\w*TransactionHost\w*?_(.+)$/s;

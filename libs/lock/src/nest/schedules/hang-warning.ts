@@ -1,7 +1,7 @@
 /** One warning per run of a job that may hang. By a timer, because with `waitForCompletion` the scheduler fires no further tick. */
 import { hostname } from 'node:os';
-import { Logger } from '@nestjs/common';
 import { LONGEST_TIMER } from '../../contracts/lock-call-options.js';
+import { Logger } from '../../contracts/logger.js';
 import { OVERDUE_AFTER_MS } from '../../core/jobs/job-status.js';
 import { duration } from '../../observe/watch/words.js';
 import { nextTickOf, type Schedule } from './nest-schedule.js';

@@ -1,9 +1,9 @@
 import { setMaxListeners } from 'node:events';
-import { Logger } from '@nestjs/common';
 import type { ResolvedLockOptions } from '../../../contracts/lock-call-options.js';
 import { LockBusyError, LockShutdownError, LockUnavailableError } from '../../../contracts/lock-error.js';
 import type { LockEvent, LockEvents, LockInstrumentation } from '../../../contracts/lock-events.js';
 import { logFailure } from '../../../contracts/log-failure.js';
+import { Logger } from '../../../contracts/logger.js';
 import { handled, holdThrough } from '../instrumented.js';
 import type { LockAcquirer } from '../lock-acquirer.js';
 import type { BatchPart, LockCall } from '../lock-call.js';

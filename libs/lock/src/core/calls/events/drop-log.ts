@@ -1,5 +1,5 @@
-import { Logger } from '@nestjs/common';
 import { printable } from '../../../contracts/lock-key.js';
+import { Logger } from '../../../contracts/logger.js';
 import type { LockCall } from '../lock-call.js';
 
 const INTERVAL_MS = 5_000;

@@ -9,7 +9,6 @@
  * - A method that has begun is never run again.
  * - `backlog.ts` keeps the waiting events within the heap, `ShutDown` ends their waits, and `drop-log.ts` logs the dropped ones.
  */
-import { Logger } from '@nestjs/common';
 import { asFinalRefusal, isFinalRefusal } from '../../../contracts/final-refusals.js';
 import { resolveLockOptions, type LockOptions } from '../../../contracts/lock-call-options.js';
 import {
@@ -23,6 +22,7 @@ import {
   StaleLockError,
 } from '../../../contracts/lock-error.js';
 import type { LockRequest, StrategyLease } from '../../../contracts/lock-strategy.js';
+import { Logger } from '../../../contracts/logger.js';
 import type { LockStrategyProvider } from '../../lock-strategy.provider.js';
 import type { CallFacts, EventWait, LockCall } from '../lock-call.js';
 import { Backlog, type Room } from './backlog.js';
