@@ -106,12 +106,12 @@ export abstract class LeaseTable {
     return `${this.select()} WHERE id IN (${listOf(ids)})`;
   }
 
-  /** Answers the closed locks whose key may contain `search`: first those with a holder, then the oldest. */
+  /** Answers the closed locks whose key may contain `search`: first those with a holder, then with a waiter, then the oldest. */
   list(search: string, limit: number, offset: number): string {
     // Databases differ in the case of other letters, so the caller compares the whole text.
     const [part = ''] = search.toLowerCase().match(/[\w:.-]+/) ?? [];
     return `${this.select()} WHERE expires_at > ${this.now} AND position('${part}' IN lower(name)) > 0
-      ORDER BY owner = '', taken_at, id LIMIT ${limit} OFFSET ${offset}`;
+      ORDER BY owner = '', next_until <= ${this.now}, taken_at, id LIMIT ${limit} OFFSET ${offset}`;
   }
 
   renew(changes: readonly RowChange[]): string {

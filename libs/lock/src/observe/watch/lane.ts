@@ -21,6 +21,8 @@ export interface Lane extends LockLane {
   readonly isLed?: boolean;
   /** Whether it was lost lately, or its holder goes on without it. */
   readonly isLost: boolean;
+  /** Whether it has only enough to be ranked and counted. */
+  readonly isBrief?: boolean;
   readonly siblings: readonly Sibling[];
 }
 

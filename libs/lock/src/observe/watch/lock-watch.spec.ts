@@ -423,7 +423,8 @@ describe('the watch over all locks', () => {
       Object.assign(memoryLock()(nest), { storeName: 'Redis', peers });
     const strategies = { default: away, other: memoryLock() };
     const alone = await Test.createTestingModule({ imports: [LockModule.forRoot({ strategies })] }).compile();
-    const { store, limitation } = await alone.get(LockWatch).overview();
+    const { store, limitation, isPartial } = await alone.get(LockWatch).overview();
+    expect(isPartial).toBe(true);
     expect(store).toMatchObject({ name: 'memory', isAvailable: true });
     expect(limitation).toContain('Redis does not answer');
     await alone.close();

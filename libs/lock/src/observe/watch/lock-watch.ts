@@ -27,22 +27,25 @@ import { answerTo } from './process-report.js';
 import type { Question } from './question.js';
 import { RecordReader, type Records } from './record-reader.js';
 import { allJobs, jobsOfLock, withOwnJobs, withRuns, type ListedJob } from './recorded-jobs.js';
-import { MIN_STUCK, troubled } from './trouble.js';
+import { longHoldOf, MIN_STUCK, troubled, worstFirst } from './trouble.js';
 import { surveyOf, type Survey, type SurveyRequest } from './survey.js';
+import { sentences } from './words.js';
 
 const MAX_TROUBLED = 20;
 const MAX_FOUND = 20;
 const MAX_HELD = 20;
 const MAX_TEMPLATES = 100;
 const MAX_QUEUED = 100;
-/** Maximum number of keys that are checked for trouble. */
+/** Maximum number of keys that the overview asks all about. */
 const MAX_CANDIDATES = 40;
+/** Maximum number of keys that the page checks for trouble. Each hundred costs some milliseconds per update. */
+const MAX_CHECKED = 500;
 
 /** How long all viewers get the same overview (milliseconds). */
 const SHARED_FOR = 1_000;
 const LIST_OPTIONS: OptionNames<LockListOptions> = { search: true, limit: true, strategy: true };
 
-interface LockWatchParts {
+interface LockWatchParts extends Pick<SurveyRequest, 'listTimeout'> {
   readonly strategies: Pick<LockStrategyProvider, 'names' | 'get' | 'nameFor'>;
   /** The calls of this process. Undefined for the command, which has no locks of its own. */
   readonly calls?: RunningCalls;
@@ -152,6 +155,12 @@ export class LockWatch {
 
   /** See `LockService.list`. */
   async list(options: LockListOptions = {}): Promise<LockList> {
+    const { locks, more, processes, limitation } = await this.listWithGap(options);
+    return { locks, more, processes, limitation };
+  }
+
+  /** The list, and why it may lack a stuck lock. */
+  async listWithGap(options: LockListOptions): Promise<LockList & Pick<Survey, 'gap'>> {
     checkKnownOptions('LockService.list', options, LIST_OPTIONS, '');
     const { search = '', limit = 100, strategy } = fromText<LockListOptions>(options, { limit: 'number' });
     if (!Number.isInteger(limit) || limit < 1 || limit > MAX_LISTED) {
@@ -163,10 +172,12 @@ export class LockWatch {
     const surveys = await this.surveys(names, { which: 'in use', search, limit });
     const { failure } = surveys.find((survey) => survey.failure !== undefined) ?? {};
     if (failure !== undefined) throw failure;
-    const locks = lanesOf(surveys).filter((lane) => lane.trouble !== undefined || isInUse(lane));
+    const locks = lanesOf(surveys, search).filter((lane) => lane.trouble !== undefined || isInUse(lane));
+    const { shown, more } = cut(locks, limit, surveys);
     return {
-      locks: locks.slice(0, limit).map(listed),
-      more: Math.max(0, locks.length - limit) + sum(surveys.map(({ more }) => more)),
+      locks: shown.map(listed),
+      more,
+      gap: sentences(surveys.map(({ gap }) => gap)),
       processes: processesOf(surveys),
       limitation: limitationOf(surveys),
     };
@@ -185,8 +196,15 @@ export class LockWatch {
   private async draw(search: string): Promise<Overview> {
     const { names } = this.parts.strategies;
     const [surveys, found, stored] = await Promise.all([
-      this.surveys(names, { which: 'troubled', limit: MAX_CANDIDATES, oldest: MAX_HELD }),
-      search === '' ? undefined : this.surveys(names, { which: 'used', search, limit: MAX_FOUND }),
+      this.surveys(names, {
+        which: 'troubled',
+        limit: MAX_CANDIDATES,
+        checked: MAX_CHECKED,
+        oldest: MAX_HELD,
+      }),
+      search === ''
+        ? undefined
+        : this.surveys(names, { which: 'used', search, limit: MAX_FOUND, checked: MAX_CHECKED }),
       this.listedJobs(names),
     ]);
     const worst = troubled(...surveys.map(({ lanes }) => lanes));
@@ -202,6 +220,7 @@ export class LockWatch {
       store: storeOf(surveys),
       processes: processesOf(surveys),
       limitation: limitationOf([...surveys, stored]),
+      isPartial: surveys.some(({ gap }) => gap !== undefined),
       longestWait: Math.max(0, ...templates.map(({ longestWait }) => longestWait)),
       troubled: worst.slice(0, MAX_TROUBLED).map(pictureOf),
       moreTroubled: Math.max(0, worst.length - MAX_TROUBLED),
@@ -213,7 +232,7 @@ export class LockWatch {
       templates: rows.slice(0, MAX_TEMPLATES).sort(byTemplate),
       moreTemplates: Math.max(0, rows.length - MAX_TEMPLATES),
       jobs: allJobs(surveys, stored.jobs).toSorted(byTemplate),
-      ...(found === undefined ? {} : foundIn(found)),
+      ...(found === undefined ? {} : foundIn(found, search)),
     };
   }
 
@@ -249,19 +268,27 @@ export class LockWatch {
   }
 
   private survey(name: string, request: SurveyRequest): Promise<Survey> {
-    return surveyOf(name, this.parts.strategies.get(name), this.parts.calls, request);
+    const { strategies, calls, listTimeout } = this.parts;
+    return surveyOf(name, strategies.get(name), calls, { ...request, listTimeout });
   }
 }
 
-/** Those in trouble first, then those with the most waiters. */
-function lanesOf(surveys: readonly Survey[]): readonly Lane[] {
-  const worst = troubled(...surveys.map(({ lanes }) => lanes));
-  const nameOf = ({ strategy, key }: Lane): string => `${strategy} ${key}`;
-  const known = new Set(worst.map(nameOf));
-  const others = surveys
-    .flatMap(({ lanes }) => [...lanes.values()])
-    .filter((lane) => !known.has(nameOf(lane)));
-  return [...worst, ...others.sort((one, other) => other.waiting - one.waiting)];
+/** The worst first. A search leaves out the lanes that only explain the trouble of those that match. */
+function lanesOf(surveys: readonly Survey[], search = ''): readonly Lane[] {
+  const matches = (lane: Lane): boolean =>
+    surveys.some(({ strategy, candidates }) => strategy === lane.strategy && candidates.has(lane.key));
+  return worstFirst(...surveys.map(({ lanes }) => lanes)).filter((lane) => search === '' || matches(lane));
+}
+
+function cut(
+  lanes: readonly Lane[],
+  limit: number,
+  surveys: readonly Survey[],
+): { readonly shown: readonly Lane[]; readonly more: number } {
+  const shown = lanes
+    .filter(({ isBrief, trouble }) => isBrief !== true || trouble !== undefined)
+    .slice(0, limit);
+  return { shown, more: lanes.length - shown.length + sum(surveys.map(({ more }) => more)) };
 }
 
 /** Held locks without trouble: those that are held for long, and all where the templates have only the calls of this process. */
@@ -269,14 +296,12 @@ function heldIn(surveys: readonly Survey[], worst: readonly Lane[]): readonly La
   const isHeld = ({ key, strategy, holders }: Lane): boolean =>
     holders.some(({ label }) => label !== HELD_AT_LEAST) &&
     !worst.some((lane) => lane.key === key && lane.strategy === strategy);
-  const ageOf = ({ holders }: Lane): number => Math.max(...holders.map(({ held = 0 }) => held));
-  const long = surveys
-    .flatMap(({ isAlone, lanes, longHolds }) => (isAlone ? [] : [...lanes.values(), ...longHolds]))
-    .filter((lane) => lane.isLed !== true && ageOf(lane) > MIN_STUCK)
-    .sort((one, other) => ageOf(other) - ageOf(one));
-  return [...long, ...surveys.flatMap(({ isAlone, lanes }) => (isAlone ? [...lanes.values()] : []))].filter(
-    isHeld,
-  );
+  return surveys
+    .flatMap(({ isAlone, lanes, longHolds }) =>
+      [...lanes.values(), ...longHolds].filter((lane) => isAlone || longHoldOf(lane) > 0),
+    )
+    .filter(isHeld)
+    .sort((one, other) => longHoldOf(other) - longHoldOf(one));
 }
 
 function pictureOf({
@@ -288,6 +313,7 @@ function pictureOf({
   isLost: _5,
   siblings: _6,
   refusedFor: _7,
+  isBrief: _8,
   ...picture
 }: Lane): LockLane {
   return picture;
@@ -307,13 +333,10 @@ function isUsed(lane: Lane): boolean {
   return isInUse(lane) || lane.holds.length > 0 || lane.turnedAway > 0 || sum(lane.activity.taken) > 0;
 }
 
-function foundIn(surveys: readonly Survey[]): Pick<Overview, 'found' | 'moreFound'> {
-  // A waiter may hold locks of another strategy, which this one calls free.
-  const lanes = lanesOf(surveys).filter(isUsed);
-  return {
-    found: lanes.slice(0, MAX_FOUND).map(pictureOf),
-    moreFound: Math.max(0, lanes.length - MAX_FOUND) + sum(surveys.map(({ more }) => more)),
-  };
+function foundIn(surveys: readonly Survey[], search: string): Pick<Overview, 'found' | 'moreFound'> {
+  const lanes = lanesOf(surveys, search).filter((lane) => lane.trouble !== undefined || isUsed(lane));
+  const { shown, more } = cut(lanes, MAX_FOUND, surveys);
+  return { found: shown.map(pictureOf), moreFound: more };
 }
 
 /** A template without those of its lanes that have rows of their own. */
@@ -348,7 +371,7 @@ function useOf({ leader, activity }: TemplateRow): number {
 }
 
 function limitationOf(sources: readonly Pick<Survey, 'limitation'>[]): string | undefined {
-  return sources.flatMap(({ limitation = [] }) => limitation).join(' ') || undefined;
+  return sentences(sources.map(({ limitation }) => limitation));
 }
 
 function processesOf(surveys: readonly Survey[]): number {

@@ -23,11 +23,13 @@ export interface Overview {
   readonly processes: number;
   /** Which locks are missing, and why: a sentence for the page's foot. */
   readonly limitation?: string;
+  /** Whether a stuck lock may have been missed. `limitation` says why. */
+  readonly isPartial?: boolean;
   /** The longest wait of all waiters. */
   readonly longestWait: number;
   /** The worst first, at most 20. */
   readonly troubled: readonly LockLane[];
-  /** How many more are in trouble. Only the locks with the longest waits are checked. */
+  /** How many more are in trouble. */
   readonly moreTroubled: number;
   /** Other locks that are held now, at most 20. Where processes can ask each other, only the oldest of the long holds. */
   readonly held?: readonly LockLane[];

@@ -1,7 +1,9 @@
 import { hostname } from 'node:os';
+import { MAX_LISTED } from '../../contracts/lock-list.js';
 import type { LockPeers } from '../../contracts/lock-strategy.js';
 import {
   FIFTEEN_MINUTES,
+  LEADER,
   RECENT,
   STEP,
   STEPS,
@@ -14,6 +16,7 @@ import {
 } from '../../core/calls/call-history.js';
 import type { LockCall } from '../../core/calls/lock-call.js';
 import type { CallList, RunningCall, RunningCalls } from '../../core/calls/running-calls.js';
+import { LOST, MAY_BE_STUCK, WANTED, weightOfHold } from './candidates.js';
 import { MAX_HOLDS, sum } from './lane.js';
 import type {
   AgedCall,
@@ -36,8 +39,6 @@ import { withPid } from './words.js';
 const MAX_CALLS = 100;
 const MAX_SIBLINGS = 8;
 const MAX_AWAITED = 8;
-/** The rank of a lost lock, which matters more than any wait. */
-const LOST = 1e9;
 const NO_STEPS: Steps = { taken: [], waited: [], turnedAway: [] };
 
 /** The answer of this process about its locks of one strategy: usually below 50 KB, and 1.5 MB with 100 busy jobs. */
@@ -87,17 +88,20 @@ class ProcessReport {
       addTo(waiting, template, call);
       const waited = now - startedAt;
       if (which === 'troubled' ? waited > MIN_CROWDED : matches(searchedOf(call))) {
-        weigh(facts.event.key, waited);
+        weigh(facts.event.key, isLeader(call) ? MAY_BE_STUCK : WANTED + waited);
       }
     });
     this.each(calls.holding, (call) => {
       const { template } = call;
       if (template.isJob || template.isLed) addTo(running, template, call);
-      if (call.isLost) weigh(call.facts.event.key, LOST);
-      else if (which !== 'troubled' && matches(searchedOf(call))) {
-        weigh(call.facts.event.key, 0);
-      } else if (which === 'troubled' && withHeld && !template.isLed && now - call.takenAt > MIN_CROWDED) {
-        weigh(call.facts.event.key, weightOfHold(now - call.takenAt));
+      const held = isLeader(call) ? 0 : now - call.takenAt;
+      if (
+        which === 'troubled' ? call.isLost || (withHeld && held > MIN_CROWDED) : matches(searchedOf(call))
+      ) {
+        weigh(
+          call.facts.event.key,
+          call.isLost ? LOST : weightOfHold(withHeld || held > MIN_STUCK ? held : 0),
+        );
       }
     });
     const templates = [...history.templates];
@@ -108,7 +112,7 @@ class ProcessReport {
     if (which === 'troubled') {
       for (const { key } of this.recent(history.losses)) weigh(key, LOST);
       for (const [key, contended] of history.contended.all()) {
-        for (const { from, to } of this.recent(contended.turnedAway, RECENT)) weigh(key, to - from);
+        for (const { from, to } of this.recent(contended.turnedAway, RECENT)) weigh(key, WANTED + to - from);
       }
     }
     const keys = [...weights].sort(([, one], [, other]) => other - one);
@@ -130,7 +134,7 @@ class ProcessReport {
     };
   }
 
-  keys({ keys, siblings }: KeysQuestion, peers: LockPeers | undefined): KeysAnswer {
+  keys({ keys, siblings, isBrief = false }: KeysQuestion, peers: LockPeers | undefined): KeysAnswer {
     // The history has only the last calls, and a `holdAtLeast` can outlast them.
     const groups = new Map(
       keys.map((key): [string, Group] => [
@@ -170,13 +174,13 @@ class ProcessReport {
       }
     }
     const reports = [...groups].map(([key, group]): KeyReport => ({
-      ...this.key(key, group, siblings),
+      ...this.key(key, group, { siblings, isBrief }),
       awaited: [...(awaited.get(key) ?? [])].slice(0, MAX_AWAITED),
       holders: group.holding.slice(0, MAX_CALLS).map((call) => ({
         ...this.holder(call),
         waitsFor: [...(awaited.get(key) ?? [])].find(([, age]) => age === 0)?.[0],
       })),
-      waiters: group.waiting.slice(0, MAX_CALLS).map((call) => ({
+      waiters: group.waiting.slice(0, isBrief ? 1 : MAX_CALLS).map((call) => ({
         ...factsOf(call),
         waited: this.ageOf(call.startedAt),
         holds: heldBy(call),
@@ -186,24 +190,22 @@ class ProcessReport {
   }
 
   /** They come with the summary, because a second question and a look into the store would double the cost of the page. */
-  private longHolds(limit: number): Pick<Summary, 'longHolds' | 'moreLongHolds'> {
-    const { calls, history } = this;
+  private longHolds(limit: number): Pick<Summary, 'longHolds' | 'moreLongHolds' | 'moreLongKeys'> {
     const before = this.now - MIN_STUCK;
-    const counts = (call: RunningCall): boolean => call.history === history && !call.template.isLed;
-    const holds = new Map<string, LongHold>();
-    let rest = sum([...history.templates.values()].map(({ isLed, holding }) => (isLed ? 0 : holding)));
-    // The list is in the order of taking. Only its two ends are read, because a walk through 10,000 long holds takes milliseconds.
-    for (let call = calls.holding.first; holds.size < limit; call = call.next) {
-      if (call === undefined || call.takenAt >= before)
-        return { longHolds: [...holds.values()], moreLongHolds: 0 };
-      if (!counts(call)) continue;
-      rest -= 1;
-      if (!holds.has(call.facts.event.key)) holds.set(call.facts.event.key, this.longHold(call));
+    const longHolds: LongHold[] = [];
+    const keys = new Set<string>();
+    let unnamed = 0;
+    // The list is in the order of taking.
+    for (let call = this.calls.holding.first; call !== undefined && call.takenAt < before; call = call.next) {
+      const { event, request } = call.facts;
+      if (call.history !== this.history || isLeader(call)) continue;
+      if (keys.size < limit && !keys.has(event.key)) longHolds.push(this.longHold(call));
+      // A set of 10,000 keys takes milliseconds, and a key without a limit comes only once.
+      if (keys.size < MAX_LISTED || request.limit !== undefined) keys.add(event.key);
+      else unnamed += 1;
     }
-    for (let call = calls.holding.last; call !== undefined && call.takenAt >= before; call = call.previous) {
-      if (counts(call)) rest -= 1;
-    }
-    return { longHolds: [...holds.values()], moreLongHolds: rest };
+    const moreLongHolds = keys.size + unnamed - longHolds.length;
+    return { longHolds, moreLongHolds, moreLongKeys: [...keys].slice(limit, MAX_LISTED) };
   }
 
   private longHold(call: RunningCall): LongHold {
@@ -227,7 +229,7 @@ class ProcessReport {
     running: readonly RunningCall[] = [],
   ): TemplateSummary {
     const { isJob, isLed, limit, holding, waits, holds, past, lastSuccess, failedRuns } = template;
-    const [longest] = waiting;
+    const longest = waiting.find((call) => !isLeader(call));
     const steps = this.withWaits(template.steps(this.now), waiting);
     return {
       template: name,
@@ -237,7 +239,7 @@ class ProcessReport {
       holding,
       waiting: waiting.length,
       // The followers of a leader wait on purpose.
-      longestWait: longest === undefined || isLed ? 0 : this.ageOf(longest.startedAt),
+      longestWait: longest === undefined ? 0 : this.ageOf(longest.startedAt),
       leads: isLed && running[0] !== undefined ? this.ageOf(running[0].takenAt) : undefined,
       steps,
       waits: waits.pairs(),
@@ -284,7 +286,7 @@ class ProcessReport {
   private key(
     key: string,
     { holding, waiting, template: pastTemplate, isClosed }: Group,
-    withSiblings: boolean,
+    { siblings: withSiblings, isBrief = false }: Pick<KeysQuestion, 'siblings' | 'isBrief'>,
   ): Omit<KeyReport, 'holders' | 'waiters'> {
     const { contended, templates, losses } = this.history;
     const own = contended.get(key);
@@ -300,6 +302,8 @@ class ProcessReport {
       if (hold.key !== key) addTo(siblings, hold.key, hold);
     }
     const lost = this.recent(losses).filter((loss) => loss.key === key);
+    const refused = own === undefined ? [] : this.recent(own.turnedAway);
+    const timeout = refused.findLast(({ held }) => held !== undefined);
     const allLost = [...lost, ...holding.filter(({ isLost }) => isLost)];
     return {
       key,
@@ -308,8 +312,10 @@ class ProcessReport {
       waiting: waiting.length,
       past: this.aged(history === undefined ? [] : this.pastOf(key, history)),
       isComplete: holds.length < (history?.past.size ?? Infinity),
-      steps: activity && this.withWaits(activity.steps(this.now), waiting),
-      turnedAway: own === undefined ? [] : this.aged(this.recent(own.turnedAway)),
+      steps: isBrief ? undefined : activity && this.withWaits(activity.steps(this.now), waiting),
+      turnedAway: this.aged(
+        isBrief ? refused.filter((each) => each === timeout || each === refused.at(-1)) : refused,
+      ),
       refusedFor: isClosed === true ? undefined : own?.refusedFor(this.now),
       lost: this.aged(lost).at(-1),
       isForced: allLost.length === 0 ? undefined : allLost.every(({ isForced }) => isForced === true),
@@ -379,9 +385,9 @@ function searchedOf({ facts: { event, call, trace } }: RunningCall): Searched {
   return { key: event.key, label: event.label, method: call.method, trace };
 }
 
-/** The rank of a hold: the longest first, and all of them behind any wait. */
-export function weightOfHold(held: number): number {
-  return held / 1e9;
+/** Also a follower. Its template can't tell, because `tenant:7:poller` shares one with `tenant:7:import`. */
+function isLeader({ facts }: RunningCall): boolean {
+  return facts.event.label === LEADER;
 }
 
 function factsOf({ facts }: RunningCall): Omit<WaiterReport, 'waited' | 'holds'> {

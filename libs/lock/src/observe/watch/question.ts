@@ -28,6 +28,8 @@ export interface KeysQuestion {
   readonly keys: readonly string[];
   /** Whether to report other keys of their templates, too. */
   readonly siblings: boolean;
+  /** Whether to report only what shows trouble, because there are many keys. */
+  readonly isBrief?: boolean;
 }
 
 /** What every answer has. */
@@ -49,6 +51,8 @@ export interface Summary extends Answer {
   /** Only if the question has `oldest`. */
   readonly longHolds?: readonly LongHold[];
   readonly moreLongHolds?: number;
+  /** The oldest keys of `moreLongHolds`, because other processes may report them, too. */
+  readonly moreLongKeys?: readonly string[];
   readonly templates: readonly TemplateSummary[];
 }
 

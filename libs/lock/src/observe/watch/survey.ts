@@ -9,10 +9,11 @@ import {
   type LockStrategy,
 } from '../../contracts/lock-strategy.js';
 import type { RunningCalls } from '../../core/calls/running-calls.js';
+import { candidatesOf, longKeysOf, MAY_BE_STUCK } from './candidates.js';
 import { latest } from './job-rows.js';
 import { laneOf, sum, sumOfSteps, withHost, type Lane, type Template } from './lane.js';
 import type { StoreState } from './picture.types.js';
-import { addTo, answerTo, weightOfHold } from './process-report.js';
+import { addTo, answerTo } from './process-report.js';
 import {
   ANSWER,
   isLike,
@@ -27,7 +28,8 @@ import {
   type SummaryQuestion,
   type TemplateSummary,
 } from './question.js';
-import { serverOf, withPid } from './words.js';
+import { needsStore, worstFirst } from './trouble.js';
+import { sentences, serverOf, withPid } from './words.js';
 
 /** What all processes report about the locks of one strategy. */
 export interface Survey {
@@ -44,10 +46,14 @@ export interface Survey {
   readonly answered: ReadonlyMap<string, ListedProcess>;
   /** Which locks are missing, and why. */
   readonly limitation?: string;
+  /** The part of `limitation` that says why this survey may have missed a stuck lock. */
+  readonly gap?: string;
   readonly templates: ReadonlyMap<string, Template>;
+  /** The keys that matter to the request. With a search, those that match. */
+  readonly candidates: ReadonlyMap<string, unknown>;
   /** The lanes of the requested keys, and of the keys that their holders and waiters hold or want. */
   readonly lanes: ReadonlyMap<string, Lane>;
-  /** How many keys were left out, though they matter. */
+  /** How many keys have no lane, though they matter. */
   readonly more: number;
   /** The oldest other locks that are held for over 30 seconds, as their holders report them. */
   readonly longHolds: readonly Lane[];
@@ -59,10 +65,18 @@ export interface SurveyRequest extends Omit<SummaryQuestion, 'about'> {
   readonly key?: string;
   /** How many `longHolds` the survey has at most. */
   readonly oldest?: number;
+  /** How many keys are checked at most, to find the worst. */
+  readonly checked?: number;
+  /** Milliseconds that the store has for its list of all locks. */
+  readonly listTimeout?: number;
 }
 
 /** Keys that the store is asked about at one time. */
 const MAX_INSPECTED = 100;
+/** Those of them that are not among the worst keys, but that only the store can clear. */
+const MAX_UNCLEAR = 40;
+/** Brief reports of all processes together. Redis ends a connection with 32 MB of unread messages. */
+const MAX_BRIEF_REPORTS = 5_000;
 /** A store that is silent for longer is left out (milliseconds). */
 const STORE_TIMEOUT = 500;
 /** The same for its list of all locks, without which the answer is wrong. */
@@ -71,7 +85,8 @@ const LIST_TIMEOUT = 5_000;
 const HERE = 'this process';
 
 /**
- * Asks all processes of a strategy twice: which keys matter, and then all about those.
+ * Asks all processes of a strategy twice: which keys matter, and then all about those. If more matter than `limit`, a brief
+ * question in between finds the worst, by the same rule that names their trouble afterwards.
  *
  * @param calls - the calls of this process; undefined if it only watches, and has no locks
  */
@@ -79,10 +94,11 @@ export async function surveyOf(
   name: string,
   strategy: LockStrategy,
   calls: RunningCalls | undefined,
-  { key, oldest = 0, ...request }: SurveyRequest,
+  { key, oldest = 0, limit, checked = MAX_LISTED, listTimeout = LIST_TIMEOUT, ...request }: SurveyRequest,
 ): Promise<Survey> {
   const { peers } = strategy;
   const isAlone = peers === undefined && strategy.traits.scope === 'shared';
+  const onlyInspects = peers !== undefined || (isAlone && strategy.list === undefined);
   const startedAt = performance.now();
   const answered = new Map<string, Answer>();
   /** Hosts whose answers this version can't read. */
@@ -107,26 +123,34 @@ export async function surveyOf(
   };
 
   // Processes report twice as many, because some of them will be in trouble.
-  const holds = isAlone ? { withHeld: true } : { oldest: 2 * oldest || undefined };
+  const holds = isAlone ? { withHeld: true } : { oldest: key === undefined ? 2 * oldest : undefined };
+  // Processes name more keys than are shown, so that each is counted once.
+  const most = key !== undefined ? 0 : peers === undefined ? Infinity : MAX_LISTED;
   const [summaries, listed] = await Promise.all([
-    ask({ about: 'summary', ...request, ...holds }, SUMMARY),
-    listOf(strategy, key === undefined ? (request.search ?? '') : undefined).catch((error: Error) => {
-      failure = error;
-      return new Map<string, LockState>();
-    }),
+    ask({ about: 'summary', ...request, ...holds, limit: most }, SUMMARY),
+    listOf(strategy, key === undefined ? (request.search ?? '') : undefined, listTimeout).catch(
+      (error: Error) => {
+        failure = error;
+        return new Map<string, LockState>();
+      },
+    ),
   ]);
   const latency = performance.now() - startedAt;
   const processes = named(answered, isAlone);
   const templates = templatesOf(name, summaries, processes);
   const lanes = new Map<string, Lane>();
-  const look = async (keys: readonly string[]): Promise<void> => {
+  /** Keys that may be stuck, and that the store has not reported. */
+  const unclear = new Set<string>();
+  let isAnswerMissing = false;
+  const look = async (keys: readonly string[], isBrief = false): Promise<void> => {
     if (keys.length === 0) return;
     const names = [...summaries.keys()].filter((process) => process !== peers?.name);
-    const unlisted = keys.filter((each) => !listed.has(each)).slice(0, MAX_INSPECTED);
+    const unlisted = keys.filter((each) => !isBrief && !listed.has(each)).slice(0, MAX_INSPECTED);
     const [answers, inspected] = await Promise.all([
-      ask({ about: 'keys', keys, siblings: key !== undefined }, KEYS_ANSWER, names),
+      ask({ about: 'keys', keys, siblings: key !== undefined, isBrief }, KEYS_ANSWER, names),
       inspect(strategy, unlisted),
     ]);
+    isAnswerMissing ||= answers.size < summaries.size;
     const reports = new Map(keys.map((each) => [each, new Map<string, KeyReport>()]));
     for (const [process, answer] of answers) {
       for (const report of answer.keys) reports.get(report.key)?.set(process, report);
@@ -141,28 +165,43 @@ export async function surveyOf(
         seen,
       };
       const lane = laneOf({ ...parts, key: each, strategy: name, reports: told });
-      lanes.set(each, lane);
+      lanes.set(each, { ...lane, isBrief });
+      if (onlyInspects && seen === undefined && needsStore(lane, isAlone)) unclear.add(each);
+      else unclear.delete(each);
       // Only the store can say that a lock is free.
       if (each === key && lane.holders.length === 0 && seen === undefined && strategy.inspect !== undefined) {
         failure ??= new LockUnavailableError('it does not answer', { key, strategy: name });
       }
     });
   };
-  const weights = new Map<string, number>();
-  for (const { keys } of summaries.values()) {
-    for (const [each, weight] of keys) weights.set(each, (weights.get(each) ?? 0) + weight);
-  }
-  for (const [each, { holders }] of listed)
-    weights.set(each, Math.max(weights.get(each) ?? 0, weightOfHold(holders[0]?.heldFor ?? 0)));
-  const ranked = [...weights].sort(([, one], [, other]) => other - one).map(([each]) => each);
-  await look(key === undefined ? ranked.slice(0, request.limit) : [key]);
-  const related = [...lanes.values()].flatMap(({ waitsFor = [], queue, timeouts = [] }) => [
-    ...waitsFor,
-    ...timeouts.flatMap(({ to, held = [] }) => (to < RECENT ? held : [])),
-    ...queue.flatMap(({ holds }) => holds.map((held) => held.key)),
-  ]);
-  await look([...new Set(related)].filter((each) => !lanes.has(each)).slice(0, MAX_INSPECTED));
-  const longHolds = [...longHoldsOf(summaries)].filter(([each]) => !lanes.has(each));
+  const all = [...summaries.values()];
+  const oldestHolds = longHoldsOf(summaries);
+  const longHeld = new Set([...oldestHolds.keys(), ...all.flatMap(longKeysOf)]);
+  const candidates = candidatesOf(all, listed.values(), longHeld);
+  const ranked = [...candidates.keys()];
+  if (ranked.length > limit)
+    await look(ranked.slice(0, Math.min(checked, MAX_BRIEF_REPORTS / all.length)), true);
+  const worst = [...new Set([...worstFirst(lanes).map((lane) => lane.key), ...ranked])].slice(0, limit);
+  await look(key === undefined ? worst : [key]);
+  const related = relatedTo([...lanes.values()]).filter((each) => lanes.get(each)?.isBrief !== false);
+  const tried = key === undefined ? worst.slice(0, MAX_INSPECTED) : [key];
+  const untried = [...unclear].filter((each) => !tried.includes(each)).slice(0, MAX_UNCLEAR);
+  await look([...new Set([...untried, ...related])].slice(0, MAX_INSPECTED));
+
+  const longHolds = [...oldestHolds].filter(([each]) => !lanes.has(each)).slice(0, oldest);
+  const leftOut = [...candidates].filter(([each]) => !lanes.has(each));
+  // The keys that a process has only counted weigh no more than the last that it has named.
+  const lastNamed = all.flatMap(({ keys, moreKeys }) => (moreKeys > 0 ? keys.slice(-1) : []));
+  const isUnchecked =
+    isAnswerMissing ||
+    unclear.size > 0 ||
+    listed.size >= MAX_LISTED ||
+    [...leftOut, ...lastNamed].some(([, weight]) => weight >= MAY_BE_STUCK);
+  const missing = missingOf(name, strategy, failure, others);
+  const unchecked =
+    isUnchecked && key === undefined
+      ? `Not all locks of the strategy "${name}" could be checked and counted. Search for a key to check it.`
+      : undefined;
   return {
     strategy: name,
     failure,
@@ -170,22 +209,19 @@ export async function surveyOf(
       name: strategy.storeName ?? name,
       isAvailable: failure === undefined,
       latency: peers === undefined || failure !== undefined ? undefined : latency,
-      failures: sum([...summaries.values()].map(({ failures }) => failures)),
+      failures: sum(all.map(({ failures }) => failures)),
     },
     processes: new Set([...answered.values()].map(({ application }) => application)).size,
-    age: Math.max(0, ...[...summaries.values()].map(({ age = FIFTEEN_MINUTES }) => age)),
+    age: Math.max(0, ...all.map(({ age = FIFTEEN_MINUTES }) => age)),
     isAlone,
     answered: processes,
-    limitation:
-      failure === undefined
-        ? limitationOf(name, strategy, others)
-        : `${strategy.storeName ?? name} does not answer: locks of the strategy "${name}" may be missing here.`,
+    limitation: missing ?? sentences([scopeOf(name, strategy), unchecked]),
+    gap: missing ?? unchecked,
     templates,
+    candidates,
     lanes: withCounts(lanes),
-    more:
-      Math.max(0, ranked.length - request.limit) +
-      sum([...summaries.values()].map(({ moreKeys }) => moreKeys)),
-    longHolds: longHolds.slice(0, oldest).map(([each, holds]) =>
+    more: leftOut.length + sum(all.map(({ moreKeys }) => moreKeys)),
+    longHolds: longHolds.map(([each, holds]) =>
       laneOf({
         key: each,
         strategy: name,
@@ -196,9 +232,22 @@ export async function surveyOf(
       }),
     ),
     moreLongHolds:
-      Math.max(0, longHolds.length - oldest) +
-      sum([...summaries.values()].map(({ moreLongHolds = 0 }) => moreLongHolds)),
+      [...longHeld].filter((each) => !lanes.has(each)).length -
+      longHolds.length +
+      sum(all.map((summary) => (summary.moreLongHolds ?? 0) - longKeysOf(summary).length)),
   };
+}
+
+/** The keys that their holders wait for, which may be the cause of trouble, and then those that their waiters hold. */
+function relatedTo(lanes: readonly Lane[]): readonly string[] {
+  const shown = lanes.filter(({ isBrief }) => isBrief !== true);
+  return [
+    ...shown.flatMap(({ waitsFor = [] }) => waitsFor),
+    ...shown.flatMap(({ queue, timeouts = [] }) => [
+      ...timeouts.flatMap(({ to, held = [] }) => (to < RECENT ? held : [])),
+      ...queue.flatMap(({ holds }) => holds.map((held) => held.key)),
+    ]),
+  ];
 }
 
 /** The long holds by key, the oldest first, each with its process. A process with an earlier version sends none. */
@@ -277,10 +326,11 @@ function parse(text: string): unknown {
 async function listOf(
   strategy: LockStrategy,
   search: string | undefined,
+  timeout: number,
 ): Promise<ReadonlyMap<string, LockState>> {
   if (strategy.list === undefined || strategy.peers !== undefined || search === undefined) return new Map();
   const limit = MAX_LISTED;
-  const late = sleep(LIST_TIMEOUT, undefined, { ref: false });
+  const late = sleep(timeout, undefined, { ref: false });
   const lists = await Promise.race([
     Promise.all([strategy.list({ limit }), search === '' ? [] : strategy.list({ search, limit })]),
     late,
@@ -288,10 +338,10 @@ async function listOf(
   if (lists === undefined) throw new LockUnavailableError('it does not answer');
   const [all, found] = lists;
   const text = search.toLowerCase();
-  const locks = [
-    ...found,
-    ...all.filter(({ holders }) => holders.some(({ name }) => name.toLowerCase().includes(text))),
-  ];
+  // Each holder is named "process 7 on web-1", so a search for "pro" would find all.
+  const isNamed = (name: string): boolean =>
+    (text.includes(' ') ? name : name.replace(/process (\d+) on/, '$1')).toLowerCase().includes(text);
+  const locks = [...found, ...all.filter(({ holders }) => holders.some(({ name }) => isNamed(name)))];
   const isHeld = ({ key, holders }: LockState): boolean =>
     !key.startsWith('@tick:') && holders.some(({ name }) => name !== HELD_AT_LEAST);
   return new Map(locks.filter(isHeld).map((lock) => [lock.key, lock]));
@@ -314,11 +364,20 @@ async function inspect(
   return seen;
 }
 
-function limitationOf(name: string, strategy: LockStrategy, others: ReadonlySet<string>): string | undefined {
+function missingOf(
+  name: string,
+  { storeName = name }: LockStrategy,
+  failure: Error | undefined,
+  others: ReadonlySet<string>,
+): string | undefined {
+  if (failure !== undefined)
+    return `${storeName} does not answer: locks of the strategy "${name}" may be missing here.`;
+  if (others.size === 0) return undefined;
+  return `Another version of nestjs-distributed-lock runs on ${[...others].join(', ')}: its locks are missing here.`;
+}
+
+function scopeOf(name: string, strategy: LockStrategy): string | undefined {
   const { peers, traits } = strategy;
-  if (others.size > 0) {
-    return `Another version of nestjs-distributed-lock runs on ${[...others].join(', ')}: its locks are missing here.`;
-  }
   if (peers !== undefined) return undefined;
   if (strategy.list !== undefined) {
     return `The strategy "${name}" lists the locks of all processes. Method names, waiting times and history come only from the process that handled this request.`;

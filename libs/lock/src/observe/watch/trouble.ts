@@ -1,4 +1,4 @@
-import { RECENT, STEP } from '../../core/calls/call-history.js';
+import { LEADER, RECENT, STEP } from '../../core/calls/call-history.js';
 import { isBehind, waitingBehind, type LockTrouble } from '../../contracts/lock-list.js';
 import { HELD_AT_LEAST } from '../../contracts/lock-strategy.js';
 import type { Lane } from './lane.js';
@@ -24,21 +24,61 @@ export function troubled(...strategies: readonly ReadonlyMap<string, Lane>[]): r
       return trouble === undefined ? [] : [{ ...lane, trouble, behind }];
     }),
   );
+  const blocked = found.filter(({ behind }) => behind !== undefined);
+  const calls = new Map(found.map((lane) => [lane, waitingBehind(lane, blocked)]));
   const sorted = found.sort(
     (one, other) =>
       RANKS.indexOf(one.trouble) - RANKS.indexOf(other.trouble) ||
-      waitingBehind(other, found) - waitingBehind(one, found) ||
+      (calls.get(other) ?? 0) - (calls.get(one) ?? 0) ||
       // The locks of a deadlock are all alike, and would take turns at the top.
       (one.behind === undefined ? 0 : one.key.localeCompare(other.key)),
   );
+  const behind = sorted.filter((lane) => lane.behind !== undefined);
   const inOrder = new Set<Lane>();
   const add = (lane: Lane): void => {
     if (inOrder.has(lane)) return;
     inOrder.add(lane);
-    sorted.filter((other) => isBehind(other, lane)).forEach(add);
+    behind.filter((other) => isBehind(other, lane)).forEach(add);
   };
   sorted.forEach(add);
   return [...inOrder];
+}
+
+/** All lanes, so that a cut takes trouble last: those in trouble, those with the most waiters, the oldest long holds, and leaders. */
+export function worstFirst(...strategies: readonly ReadonlyMap<string, Lane>[]): readonly Lane[] {
+  const worst = troubled(...strategies);
+  const nameOf = ({ strategy, key }: Lane): string => `${strategy} ${key}`;
+  const known = new Set(worst.map(nameOf));
+  const callsOf = (lane: Lane): number => (lane.isLed === true || isFollowed(lane) ? 0 : lane.waiting);
+  const others = strategies
+    .flatMap((lanes) => [...lanes.values()])
+    .filter((lane) => !known.has(nameOf(lane)))
+    .sort(
+      (one, other) =>
+        callsOf(other) - callsOf(one) || longHoldOf(other) - longHoldOf(one) || other.waiting - one.waiting,
+    );
+  return [...worst, ...others];
+}
+
+/** The age of its oldest hold, if that is over 30 seconds and no leader's. Otherwise 0. */
+export function longHoldOf({ holders, isLed }: Lane): number {
+  const age = Math.max(...holders.map(({ held = 0 }) => held));
+  return isLed !== true && age > MIN_STUCK ? age : 0;
+}
+
+/**
+ * Whether only the store can tell if a lock is stuck: no process reports its holder, or none reports a waiter for its long hold.
+ *
+ * @param isAlone - whether there may be processes that were not asked
+ */
+export function needsStore(lane: Lane, isAlone: boolean): boolean {
+  if (lane.holders.length > 0) return isAlone && isStuck(lane) && !isWanted(lane);
+  const isMoving = lane.past.some(({ to }) => to < (lane.waiting > 0 ? MIN_STUCK : RECENT));
+  return isWanted(lane) && !isMoving && !isFollowed(lane);
+}
+
+function isFollowed({ queue }: Lane): boolean {
+  return queue[0]?.label === LEADER;
 }
 
 function troubleOf(lane: Lane): LockTrouble | undefined {

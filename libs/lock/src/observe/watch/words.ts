@@ -85,6 +85,14 @@ export function count(amount: number, one: string, several = `${one}s`): string 
   return `${amount.toLocaleString('en')} ${amount === 1 ? one : several}`;
 }
 
+/** Undefined if there are none. */
+export function sentences(all: readonly (string | undefined)[]): string | undefined {
+  return all.filter(Boolean).join(' ') || undefined;
+}
+
+/** Said instead of "Nothing is stuck." when that can't be known. */
+export const UNCHECKED = 'Not all locks were checked.';
+
 /** The first line: the answer, and what follows from it. */
 export interface Headline {
   readonly mood: 'stuck' | 'waiting' | 'calm';
@@ -138,7 +146,10 @@ function waitingText(calls: number): string {
   return calls === 0 ? 'No call waits' : count(calls, 'call waits', 'calls wait');
 }
 
-type Locks = Pick<Overview, 'troubled' | 'held' | 'templates' | 'jobs' | 'found' | 'longestWait'>;
+type Locks = Pick<
+  Overview,
+  'troubled' | 'held' | 'templates' | 'jobs' | 'found' | 'longestWait' | 'isPartial'
+>;
 
 const JOB_STATES: Readonly<Record<JobTrouble, string>> = {
   failed: 'failed',
@@ -178,7 +189,11 @@ export function headlineOf(overview: Locks): Headline {
       ? `${waitingText(calls)}.`
       : `The longest wait is ${duration(longestWait)}.`;
   const job = troubled.some(isUrgent) ? undefined : troubleOfJobs(overview.jobs);
-  return job ?? troubleOf(troubled) ?? { mood: 'calm', answer: 'Nothing is stuck.', rest };
+  const calm: Headline =
+    overview.isPartial === true
+      ? { mood: 'waiting', answer: UNCHECKED, rest: 'No stuck lock was found.' }
+      : { mood: 'calm', answer: 'Nothing is stuck.', rest };
+  return job ?? troubleOf(troubled) ?? calm;
 }
 
 /** Whether there is nothing to show. */
