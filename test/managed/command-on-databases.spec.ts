@@ -1,6 +1,8 @@
+import { setTimeout as sleep } from 'node:timers/promises';
 import type { LockList } from 'nestjs-distributed-lock';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import type * as Program from '../../libs/lock/src/cli/command';
+import { SqlStore } from '../../libs/lock/src/stores/sql/sql-store';
 import { eventually } from '../support/eventually';
 import { request } from '../support/redis-locks';
 import {
@@ -49,8 +51,28 @@ describe.each([
     const { locks, limitation } = JSON.parse((await run('list', ':b', '--json')).printed) as LockList;
     expect(locks).toMatchObject([{ key: 'job:b', holders: [{ token: leases[1]?.token }] }]);
     expect(limitation).toContain('typeormLock()');
+    expect((await run('list', 'process')).printed).toMatch(/^No lock in use matches/);
     for (const lease of leases) await lease.release();
   });
+
+  it('lists a wanted lock before a thousand older ones, and gives no all-clear', async () => {
+    const strategy = await start(sqlLock({ url: server.url }));
+    const take = (key: string) => strategy.acquire(request({ key, ttl: 600_000, waitTime: 600_000 }));
+    const leases = await Promise.all(Array.from({ length: 1_000 }, (_, number) => take(`old:${number}`)));
+    expect((await run('list')).printed).toMatch(/^Not all locks were checked.*Search for a key/s);
+    leases.push(await hold('wanted'));
+    const waiting = take('wanted');
+    await eventually('it is listed', async () => (await run('list')).printed.includes(' wanted '));
+    await Promise.all(leases.map((lease) => lease.release()));
+    await (await waiting).release();
+  });
+
+  if (scheme === 'postgres') {
+    it('waits over five seconds for the list if --timeout allows it', async () => {
+      const list = jest.spyOn(SqlStore.prototype, 'list').mockImplementation(() => sleep(5_100, []));
+      expect(await run('list').finally(() => list.mockRestore())).toMatchObject({ code: 0 });
+    });
+  }
 
   it('says in its first line which locks it can’t see', async () => {
     await (await hold('job')).release();

@@ -110,6 +110,12 @@ describe('the command', () => {
       await waiting;
     });
 
+    it.each(['list', 'inspect'])('escapes control characters in the JSON of %s', async (action) => {
+      const key = 'file:a\u202eb';
+      await application.get(LockService).acquire(key);
+      expect((await run([action, key, '--json'])).printed).toContain('"file:a\\u202eb"');
+    });
+
     it('draws it again and again with --watch', async () => {
       const watching = new AbortController();
       let printed = '';

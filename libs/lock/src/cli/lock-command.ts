@@ -5,11 +5,11 @@ import type { LockInspection } from '../contracts/lock-strategy.js';
 import { maskSettings } from '../contracts/secrets.js';
 import { withOldFields } from '../contracts/old-aliases.js';
 import { LockWatch } from '../observe/watch/lock-watch.js';
-import { count } from '../observe/watch/words.js';
+import { count, sentences } from '../observe/watch/words.js';
 import { type Command, ExitCode } from './command-line.js';
 import type { Store } from './store.js';
 import type { Surroundings } from './surroundings.js';
-import { inspectionText, listText } from './text.js';
+import { inspectionText, jsonOf, listText } from './text.js';
 import { answerOf, withStore } from './with-store.js';
 
 /** Between two drawings of `list --watch` (milliseconds). */
@@ -37,18 +37,21 @@ class LockCommand {
     const { command, surroundings, store } = this;
     const watch = new LockWatch({
       strategies: { names: ['default'], get: () => store.strategy, nameFor: () => 'default' },
+      // Longer, because the command's own error names the address.
+      listTimeout: 2 * command.timeout,
     });
     const isSearch = command.key !== undefined && command.key !== '';
     const all = command.all || isSearch;
     const look = async (): Promise<string> => {
       const limit = all || command.json ? MAX_LISTED : undefined;
-      const found = await watch.list({ search: command.key, limit });
-      const list = { ...found, limitation: store.limitation ?? found.limitation };
+      const { gap, ...found } = await watch.listWithGap({ search: command.key, limit });
+      const list = { ...found, limitation: sentences([store.limitation, gap]) };
       return command.json
-        ? `${JSON.stringify(list)}\n`
+        ? jsonOf(list)
         : listText(list, all, {
             asksProcesses: store.strategy.peers !== undefined,
             isSearch,
+            isPartial: gap !== undefined,
             factory: store.factory,
           });
     };
@@ -161,9 +164,7 @@ class LockCommand {
     const { command, surroundings } = this;
     const { settings, limitation, factory } = this.store;
     surroundings.print(
-      command.json
-        ? `${JSON.stringify({ ...withOldFields(inspection), ...more })}\n`
-        : inspectionText(inspection, factory),
+      command.json ? jsonOf({ ...withOldFields(inspection), ...more }) : inspectionText(inspection, factory),
     );
     if (isUsed(inspection)) return;
     if (!command.json)

@@ -70,6 +70,13 @@ describe('the list in the terminal', () => {
     expect(listText({ ...list(STUCK), more: 200 }, true)).toContain('  and 200 more\n');
   });
 
+  it('warns that leaders look stuck where no process can be asked', () => {
+    const stuck = list({ ...STUCK, trouble: 'stuck' });
+    expect(listText(stuck, false, { asksProcesses: false })).toContain(
+      'A leader with a follower looks stuck',
+    );
+  });
+
   it('names a process that does not answer, and says when none does', () => {
     const holders = [{ process: { host: 'web-1', pid: 4711, answers: false }, held: 40_000 }];
     expect(listText(list({ ...STUCK, holders }), false)).toContain(

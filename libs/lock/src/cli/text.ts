@@ -1,12 +1,23 @@
 import type { ListedHolder, ListedLock, LockList } from '../contracts/lock-list.js';
 import type { LockHolder, LockInspection } from '../contracts/lock-strategy.js';
 import { MIN_STUCK } from '../observe/watch/trouble.js';
-import { callerOf, duration, onHost, limitText, rate as pace, troubleOf } from '../observe/watch/words.js';
+import {
+  callerOf,
+  duration,
+  onHost,
+  limitText,
+  rate as pace,
+  troubleOf,
+  UNCHECKED,
+} from '../observe/watch/words.js';
 
 /** Holders and waiters that `inspect` names one by one. `--json` has them all. */
 const MAX_LINES = 20;
 const HEAD = ['  LOCK', 'HOLDER', 'HELD', 'WAITING', 'LONGEST'] as const;
 const NUMBERS = HEAD.indexOf('WAITING');
+/** The table of `sqlLock()` doesn't say which holders are leaders. */
+const LEADERS_LOOK_STUCK =
+  'A leader with a follower looks stuck here, too. The live page of its application tells them apart.';
 
 /** What `list` prints: locks that are waited for or held for long, the worst first; with `all` also the others. */
 export function listText(
@@ -15,8 +26,14 @@ export function listText(
   {
     asksProcesses = true,
     isSearch = false,
+    isPartial = false,
     factory,
-  }: { readonly asksProcesses?: boolean; readonly isSearch?: boolean; readonly factory?: string } = {},
+  }: {
+    readonly asksProcesses?: boolean;
+    readonly isSearch?: boolean;
+    readonly isPartial?: boolean;
+    readonly factory?: string;
+  } = {},
 ): string {
   if (asksProcesses && processes === 0)
     return textOf([
@@ -25,11 +42,11 @@ export function listText(
   const listed = all ? locks : locks.filter(isNotable);
   const unlisted = locks.length - listed.length + more;
   // Locks with waiters come first. So if all of these have some, those that were left out may have some, too.
-  const kind = listed.length < locks.length ? ' without waiters' : '';
+  const kind = listed.length < locks.length && !isPartial ? ' without waiters' : '';
   const rows = listed.length === 0 ? [] : [HEAD, ...listed.map(cellsOf)];
   const widths = HEAD.map((_, column) => Math.max(...rows.map((cells) => cells[column]?.length ?? 0)));
   const none = isSearch ? 'No lock in use matches.' : 'No lock is held.';
-  const calm = locks.length === 0 ? none : 'Nothing is stuck.';
+  const calm = isPartial ? UNCHECKED : locks.length === 0 ? none : 'Nothing is stuck.';
   const scope = locks.length === 0 || limitation !== undefined ? scopeOf(factory) : '';
   const { answer, rest } = troubleOf(locks) ?? { answer: calm, rest: scope };
   return textOf([
@@ -40,6 +57,7 @@ export function listText(
         .join('   '),
     ),
     ...(unlisted === 0 ? [] : [`  and ${unlisted} more${kind}${all ? '' : ': --all'}`]),
+    ...(!asksProcesses && locks[0]?.trouble === 'stuck' ? [LEADERS_LOOK_STUCK] : []),
     ...(limitation === undefined ? [] : [limitation]),
   ]);
 }
