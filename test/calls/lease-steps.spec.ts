@@ -65,3 +65,9 @@ it('runs the work of a good step that a failed one has scheduled', async () => {
   );
   expect(await sentAfterRelease()).toEqual([1]);
 });
+
+it('drops the work of an unfinished step if the lease is released after a failure', async () => {
+  void step(false, () => (send(1), new Promise(() => undefined)));
+  await step(false, () => send(2));
+  expect(await sentAfterRelease()).toEqual([]);
+});

@@ -14,7 +14,7 @@ import type { PoolWait } from './calls-around.js';
 import type { CallTransactions, Coordinator } from './coordinator.js';
 import type { HiddenLosses } from './hidden-losses.js';
 import { Lease, type LeasedCall } from './lease.js';
-import { weakFollowerOf } from './weak-follower.js';
+import { keepListeners, weakFollowerOf } from './weak-follower.js';
 
 /** How long a non-waiting call waits for a release that its strategy makes in the background. */
 const MAX_RELEASE_WAIT_MS = 250;
@@ -74,7 +74,7 @@ export class LockedCall implements Lender, LeasedCall {
   /** Its `holdAtMost`. */
   private timeLimit: TimeLimit | undefined;
   private combinedSignal: AbortSignal | undefined;
-  private follower: AbortController | undefined;
+  follower: AbortController | undefined;
   private releasing: Promise<void> | undefined;
   /** True once its work has ended, or its caller has released it. Its locks may still be held. */
   isDone = false;
@@ -141,7 +141,11 @@ export class LockedCall implements Lender, LeasedCall {
   get signalOfLease(): AbortSignal {
     const { signal, holds } = this;
     if (holds.length === 1 && signal === holds[0].granted.lease.signal) return signal;
-    this.follower ??= weakFollowerOf(signal);
+    if (this.follower === undefined) {
+      const follower = (this.follower = weakFollowerOf(signal));
+      for (const { lender, granted } of holds)
+        if (lender !== undefined) void this.done().then(() => keepListeners(granted, follower, this.label));
+    }
     // An earlier listener may read it before the follower has heard of the loss.
     if (signal.aborted) this.follower.abort(signal.reason);
     return this.follower.signal;

@@ -23,7 +23,7 @@ export interface Frame {
   node: TreeNode;
   /** Set if the node is a transaction: see `ScopeFrame`. */
   transaction?: unknown;
-  /** Set in a `lease.run()` whose lock is no transaction. Each such run succeeds or fails by itself. */
+  /** Set in a `lease.run()` of `acquire()` or `lead()`, unless the lock is a transaction. A run that ends before the release has its own outcome. */
   readonly run?: { readonly hasFailed: boolean; readonly hasEnded: boolean };
 }
 
@@ -54,6 +54,8 @@ export interface TreeNode {
   /** Of a call, also an ended one: its method, and its application's list for `afterCommit()`. */
   readonly label?: string;
   readonly followUps?: FollowUps;
+  /** Keeps the listeners of `lease.signal` for as long as code of the call runs: see `weak-follower.ts`. */
+  readonly follower?: object;
   /** The waits of the code inside it. */
   waits?: Set<Wait>;
   /** When the code inside it last made progress, by `performance.now()`. */
@@ -98,7 +100,7 @@ export function livingFrame(): Frame | undefined {
 function firstLiving(from: Frame | undefined): Frame | undefined {
   let frame = from;
   for (; frame?.node.isOver === true; frame = frame.outer) {
-    const { kind, hasFailed, label, followUps } = frame.node;
+    const { kind, hasFailed, label, followUps, follower } = frame.node;
     if (kind === 'ended call' || kind === 'ended') continue;
     frame.node = {
       kind: kind === 'call' ? 'ended call' : 'ended',
@@ -106,6 +108,7 @@ function firstLiving(from: Frame | undefined): Frame | undefined {
       hasFailed,
       label,
       followUps,
+      follower,
     };
     frame.transaction = undefined;
   }
