@@ -245,10 +245,33 @@ describe('an instrumentation', () => {
     await expectFreeKeys();
   });
 
-  it('answers in place of the work, and can run it later under its lock', async () => {
+  it('that answers before it calls the work keeps the lock for it, with a warning', async () => {
     let queued!: () => Promise<unknown>;
+    const warn = jest.spyOn(Logger.prototype, 'warn');
     await start(around({ hold: async (_call, half) => ((queued = half), 'accepted' as never) }));
-    expect(await locks.run(KEYS, () => locks.inspect(KEYS[0]))).toBe('accepted');
+    expect(await locks.run(KEYS, work)).toBe('accepted');
+    expect(await locks.tryAcquire(KEYS)).toBeNull();
+    expect(warn.mock.calls).toEqual([[expect.stringContaining('The lock stays held')]]);
+    expect(await queued()).toBe(1);
+    await expectFreeKeys();
+  });
+
+  it('that fails after the grant leaves no holdAtLeast behind', async () => {
+    await start(around({ wait: (_call, half) => half().then(fail) }));
+    await expect(locks.run(KEYS, work, { holdAtLeast: '1h' })).rejects.toThrow('failed');
+    await expectFreeKeys();
+  });
+
+  it('that asks twice keeps only the lease that it passes on', async () => {
+    await start(around({ wait: (_call, half) => half().then(half) }));
+    await locks.run(KEYS, work, { shared: true });
+    await expectFreeKeys();
+  });
+
+  it('can run refused work later, under its lock', async () => {
+    let queued!: () => Promise<unknown>;
+    await start(around({ hold: (_call, half) => ((queued = half), fail()) }));
+    await expect(locks.run(KEYS, () => locks.inspect(KEYS[0]))).rejects.toThrow('failed');
     await expectFreeKeys();
     expect(await queued()).toMatchObject({ held: true });
     await expectFreeKeys();

@@ -5,6 +5,7 @@
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockEvent, LockInstrumentation } from '../../contracts/lock-events.js';
 import { releaseLease, type StrategyLease } from '../../contracts/lock-strategy.js';
+import { Logger } from '../../contracts/logger.js';
 
 /** Releases the leases that `wait()` doesn't pass on, also one that the store grants after a time-out. */
 export async function waitThrough(
@@ -37,24 +38,38 @@ export async function waitThrough(
 }
 
 /**
- * Work that has begun keeps its locks until it ends, also after a time-out.
+ * Work that has begun keeps its locks until it ends, also after a time-out. A `hold()` that resolves before it begins the work may have
+ * queued it, so the locks stay then, too.
  *
- * @param skipped - gives the call's outcome if `hold()` has ended without beginning the work. It gets the outcome of `hold()`.
+ * @param refused - gives the call's outcome if `hold()` has failed before it began the work
  */
-export function holdThrough<T>(
+export async function holdThrough<T>(
   instrumentation: LockInstrumentation,
   event: LockEvent,
   work: () => Promise<T>,
-  skipped: (outcome: Promise<T>) => Promise<T>,
+  refused: (error: unknown) => Promise<T>,
 ): Promise<T> {
-  let hasBegun = false;
-  const outcome = (async () =>
-    instrumentation.hold(event, () => {
-      hasBegun = true;
-      return handled(work());
-    }))();
-  const end = (): Promise<T> => (hasBegun ? outcome : skipped(outcome));
-  return outcome.then(end, end);
+  let running: Promise<T> | undefined;
+  try {
+    const outcome = await instrumentation.hold(event, () => (running = work()));
+    if (running === undefined) warnOfEarlyAnswer(instrumentation, event);
+    return outcome;
+  } catch (error) {
+    if (running === undefined) return refused(error);
+    void handled(running);
+    throw error;
+  }
+}
+
+const warned = new WeakSet<LockInstrumentation>();
+
+function warnOfEarlyAnswer(instrumentation: LockInstrumentation, { label }: LockEvent): void {
+  if (warned.has(instrumentation)) return;
+  warned.add(instrumentation);
+  new Logger('DistributedLock').warn(
+    `hold() of the instrumentation has answered for ${label} without calling its work. The lock stays held until that work has run, ` +
+      'which may be never. To refuse a call, throw an error.',
+  );
 }
 
 /** An instrumentation may throw before it awaits a half. The rejection of that half must not end the process. */

@@ -210,14 +210,14 @@ export class LockExecutor {
     const { instrumentation } = this.app;
     if (instrumentation === undefined) return this.runAndRelease(locked, work);
     const event = eventOf(call, locked.key, locked.holds[0]?.granted.strategyName);
-    let isSkipped = false;
-    // An instrumentation that queues work may begin it after it has answered, so that work takes the locks again.
+    let isReleased = false;
+    // An instrumentation that queues work may begin it after a time-out, so that work takes the locks again.
     const begin = async (): Promise<T> =>
-      this.runAndRelease(isSkipped ? await this.acquirer.take(call, locked.options, false) : locked, work);
-    return holdThrough(instrumentation, event, begin, async (outcome) => {
-      isSkipped = locked.holds.length > 0;
-      if (isSkipped) await locked.setDone(false).catch(() => undefined);
-      return outcome;
+      this.runAndRelease(isReleased ? await this.acquirer.take(call, locked.options, false) : locked, work);
+    return holdThrough(instrumentation, event, begin, async (refusal) => {
+      isReleased = locked.holds.length > 0;
+      if (isReleased) await locked.setDone(false).catch(() => undefined);
+      throw refusal;
     });
   }
 

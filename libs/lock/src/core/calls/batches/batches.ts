@@ -61,13 +61,11 @@ export class Batches {
   private hold(event: LockEvent, part: () => Promise<unknown>): Promise<unknown> {
     const { instrumentation } = this.app;
     if (instrumentation === undefined) return part();
-    return holdThrough(instrumentation, event, part, (outcome) =>
-      outcome.catch((error: unknown) => {
-        const text = `hold() of the instrumentation can't refuse ${event.label}, whose batch has begun. Refuse it in wait().`;
-        logFailure(this.logger, text, error);
-        return part();
-      }),
-    );
+    return holdThrough(instrumentation, event, part, (error) => {
+      const text = `hold() of the instrumentation can't refuse ${event.label}, whose batch has begun. Refuse it in wait().`;
+      logFailure(this.logger, text, error);
+      return part();
+    });
   }
 
   private lineOf(call: LockCall, batch: BatchPart, options: ResolvedLockOptions, event: LockEvent): Line {
