@@ -14,7 +14,7 @@ import {
   type LockStrategyFactory,
   type StrategyLease,
 } from 'nestjs-distributed-lock';
-import { lastValueFrom } from 'rxjs';
+import { finalize, firstValueFrom, interval, lastValueFrom } from 'rxjs';
 import { eventually } from '../support/eventually';
 
 const KEYS = ['a:1', 'b:1'];
@@ -164,6 +164,12 @@ const fail = () => raise(new Error('failed'));
 
 /** These return no promise. */
 const SYNCHRONOUS_PLACES: readonly Place[] = [
+  [
+    "a stream's teardown",
+    'fulfilled',
+    0,
+    () => firstValueFrom(locks.observe(KEYS, () => interval(1).pipe(finalize(bad)))),
+  ],
   ['traceId()', 'rejected', 0, one, around({ traceId: bad })],
   ['the logger of a failed listener', 'fulfilled', 1, logging((shop) => (listen(fail), one(shop)))],
   [

@@ -3,7 +3,7 @@ import { defer, type Observable, type Subscriber } from 'rxjs';
 import type { Lease } from './lease.js';
 import type { LockCall } from './lock-call.js';
 import type { LockExecutor } from './lock-executor.js';
-import { lockTransactionAround, logLateFailure, warnOfCut } from './stream-log.js';
+import { lockTransactionAround, logLateFailure, tearDown, warnOfCut } from './stream-log.js';
 
 interface ObservedStream<T> {
   readonly source: (lease: Lease) => Observable<T>;
@@ -60,7 +60,7 @@ function drain<T>({ source, subscriber, unsubscribed }: ObservedStream<T>, lease
       complete: () => resolve(false),
     });
     const end = (): void => {
-      subscription.unsubscribe();
+      tearDown(subscription);
       if (hasValue && !lost.aborted) resolve(wantsMore);
       else reject(ending.reason as Error);
     };

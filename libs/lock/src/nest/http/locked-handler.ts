@@ -20,6 +20,7 @@ import { Subscription, type Subscriber, type TeardownLogic } from 'rxjs';
 import {
   lockTransactionAround,
   logLateFailure,
+  tearDown,
   warnOfCut,
   warnOfRollback,
 } from '../../core/calls/stream-log.js';
@@ -175,7 +176,7 @@ class HandlerRun {
 
   private end(): void {
     this.resolve(this.isUnfinished);
-    this.subscription.unsubscribe();
+    tearDown(this.subscription);
   }
 }
 
