@@ -30,6 +30,21 @@ export default tseslint.config(
     files: ['**/*.spec.ts', 'test/**/*.ts'],
     rules: { '@typescript-eslint/unbound-method': 'off', '@typescript-eslint/require-await': 'off' },
   },
+  {
+    files: ['libs/lock/src/**/*.ts'],
+    ignores: ['**/*.spec.ts', 'libs/lock/src/contracts/logger.ts', 'libs/lock/src/cli/with-store.ts'],
+    rules: {
+      '@typescript-eslint/no-restricted-imports': [
+        'error',
+        {
+          name: '@nestjs/common',
+          importNames: ['Logger'],
+          allowTypeImports: true,
+          message: 'Use contracts/logger.ts, which survives a logger that throws.',
+        },
+      ],
+    },
+  },
   { files: ['demo/**/*.ts', 'test/**/*.ts', 'bench/**/*.ts', 'docs/*.mjs'], rules: { 'no-console': 'off' } },
   // The dependencies of the benchmarks and of the site are their own: where they are not installed, nothing can know their types.
   {

@@ -1,7 +1,7 @@
-import { Logger } from '@nestjs/common';
 import { factsOf, withFacts } from '../contracts/factory-facts.js';
 import { checkDuration, LONGEST_TIMER } from '../contracts/lock-call-options.js';
 import type { LockStrategyFactory } from '../contracts/lock-strategy.js';
+import { Logger } from '../contracts/logger.js';
 import { oldShutdownTimeouts, usedShutdownTimeouts } from '../contracts/old-aliases.js';
 import type { DeprecatedStrategyOptions } from '../contracts/old-members.js';
 import { fromText, withGettersOf, type Settings } from '../contracts/settings.js';

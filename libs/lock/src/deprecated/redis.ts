@@ -1,6 +1,6 @@
-import { Logger } from '@nestjs/common';
 import { LockConfigurationError } from '../contracts/lock-error.js';
 import type { LockStrategyFactory } from '../contracts/lock-strategy.js';
+import { Logger } from '../contracts/logger.js';
 import { valueOf } from '../contracts/settings.js';
 import { MAX_BYPASS, redisLock, type RedisLockSettings } from '../stores/redis/redis-lock.js';
 import { without, withShutdownTimeout } from './options.js';

@@ -1,4 +1,4 @@
-import { Logger } from '@nestjs/common';
+import { Logger } from '../contracts/logger.js';
 import { maskSecrets } from '../contracts/secrets.js';
 import { errorText, failureOf } from './failures.js';
 import type { LockTable } from './lock-table.js';

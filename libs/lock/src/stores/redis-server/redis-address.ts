@@ -1,6 +1,6 @@
-import { Logger } from '@nestjs/common';
 import type { RedisOptions } from 'ioredis';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { Logger } from '../../contracts/logger.js';
 import { isUnset, tlsOf, valueOf } from '../../contracts/settings.js';
 import { readStoreUrl, storeKindOf, type StoreUrl, UNSET_ADVICE } from '../store-url.js';
 

@@ -11,7 +11,6 @@
  * goes to that waiter only, so a process can't release it and take it again. Waiters read the row until they can take it.
  * The reservation of one that stops asking lapses.
  */
-import { Logger } from '@nestjs/common';
 import {
   LockConfigurationError,
   LockError,
@@ -19,6 +18,7 @@ import {
   RELEASED_BY_FORCE,
 } from '../../contracts/lock-error.js';
 import { HELD_AT_LEAST, type LockHolder, type LockState } from '../../contracts/lock-strategy.js';
+import { Logger } from '../../contracts/logger.js';
 import { maskSecrets } from '../../contracts/secrets.js';
 import type { LeaseAnswer, LeaseClaim, StoredLease } from '../leases/lease-store.js';
 import { processOf } from '../leases/owners.js';

@@ -4,10 +4,10 @@
  * another call's writes.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
-import { Logger } from '@nestjs/common';
 import { FifoMutex } from '../../contracts/fifo-mutex.js';
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { keysOf, type TransactionRequest } from '../../contracts/lock-transactions.js';
+import { Logger } from '../../contracts/logger.js';
 import { addContext } from '../../core/tree/ways-out.js';
 
 /** A transaction or savepoint. */

@@ -1,7 +1,7 @@
 /** How a call or a flush waits for entities that are in use. It waits as long as their user takes, unless that user waits for it. */
 import { setImmediate, setTimeout } from 'node:timers/promises';
 import type { EntityManager } from '@mikro-orm/core';
-import { Logger } from '@nestjs/common';
+import { Logger } from '../../../contracts/logger.js';
 import { callsAround } from '../../../core/calls/calls-around.js';
 import { currentFrame, type Wait } from '../../../core/tree/frames.js';
 import { isInCycle, MAX_STANDSTILL_MS, noteWait, standstillOf } from '../../../core/tree/waits.js';

@@ -6,7 +6,7 @@
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { clearInterval, setInterval } from 'node:timers';
-import { Logger } from '@nestjs/common';
+import { Logger } from '../../../contracts/logger.js';
 import { sharedByDataLayers } from '../../../contracts/shared-by-copies.js';
 import { Throttle } from '../../../core/calls/throttle.js';
 import { holderAround, type Frame } from '../../../core/tree/frames.js';

@@ -3,7 +3,7 @@
  * TypeORM would give the open transaction back to the pool, and the next user would commit it. So such a connection is ended at its
  * release. Until then it stays, because the application may repeat the statement on its query runner.
  */
-import { Logger } from '@nestjs/common';
+import { Logger } from '../../../contracts/logger.js';
 import { isUnanswered } from '../../../transactions/failures.js';
 import type { DriverConnection } from '../drivers/driver.js';
 import { PG } from '../drivers/pg.js';

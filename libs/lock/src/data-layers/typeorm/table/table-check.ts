@@ -1,5 +1,5 @@
-import { Logger } from '@nestjs/common';
 import { LockConfigurationError, LockUnavailableError } from '../../../contracts/lock-error.js';
+import { Logger } from '../../../contracts/logger.js';
 import { asTableError } from '../../../contracts/table-errors.js';
 import { adviceOnRowSecurity, errorText, isDenied } from '../../../sql/failures.js';
 import { LATEST_SCHEMA_VERSION, type SchemaState, schemaStateOf } from '../../../sql/lock-schema.js';

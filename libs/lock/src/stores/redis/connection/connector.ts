@@ -1,6 +1,6 @@
-import { Logger } from '@nestjs/common';
 import type { Redis } from 'ioredis';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import { Logger } from '../../../contracts/logger.js';
 import { withoutSecrets } from '../../../contracts/secrets.js';
 import { fieldsOf, type EvictionWatch } from '../../redis-server/evictions.js';
 import { checkShardedChannels } from '../../redis-server/ioredis.js';
