@@ -103,6 +103,25 @@ describe.each([
     expect(warnings()).toHaveLength(1);
   });
 
+  it('comes for transactions inside one holder of the outer key only if they overlap', async () => {
+    await locks.run('shop:1', async () => {
+      await checkOut([`a:1 ${second}`, `${second} a:1`]);
+      expect(warnings()).toEqual([]);
+      const arrivals: (() => void)[] = [];
+      const meet = (): Promise<void> =>
+        new Promise((resolve) => {
+          if (arrivals.push(resolve) === 2) for (const go of arrivals.splice(0)) go();
+        });
+      const cart = (one: string, other: string): Promise<void> =>
+        bench.dataSource.transaction(async () => {
+          await take(one).then(meet);
+          await take(other, { waitTime: 1, whenBusy: 'skip' }).then(meet, meet);
+        });
+      await Promise.all([cart('a:1', second), cart(second, 'a:1')]);
+    });
+    expect(warnings()).toHaveLength(1);
+  });
+
   it('comes for parallel calls inside one holder of the outer key', async () => {
     await locks.run('shop:1', () => Promise.all([forth(), back()]));
     expect(warnings()).toHaveLength(1);

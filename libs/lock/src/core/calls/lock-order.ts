@@ -20,6 +20,8 @@ interface Order {
   readonly covers: readonly string[];
   /** The locked caller of the latest call. */
   readonly caller: WeakRef<CallNode> | undefined;
+  /** The transactions around the latest call. */
+  readonly transactions: readonly WeakRef<TransactionScope>[];
 }
 
 /**
@@ -54,7 +56,12 @@ export class LockOrderCheck {
     const held = heldKeys(frame);
     const resource = resourceOf(key);
     const caller = holderAround(frame);
-    const use = { label, covers: coversAround(frame, strategy), caller: caller && new WeakRef(caller) };
+    const use = {
+      label,
+      covers: coversAround(frame, strategy),
+      caller: caller && new WeakRef(caller),
+      transactions: transactions.map((each) => new WeakRef(each)),
+    };
     // A loop that alternates between two resources has both orders, but only its keys can tell whether that is unsafe.
     const isFirstOfResource = !kept.some((each) => resourceOf(each) === resource);
     for (const outer of isFirstOfResource ? [...held, ...kept] : held)
@@ -148,6 +155,8 @@ function withUse(order: Order | undefined, use: Order, describe: (label: string)
 function isCovered(order: Order, opposite: Order, frame: Frame | undefined): boolean {
   const rival = opposite.caller?.deref();
   if (rival?.isDone === false && !nodesOf(frame).includes(rival)) return false;
+  const theirs = opposite.transactions.map((each) => each.deref());
+  if (theirs.some((each) => each?.isOpen === true && !transactionsAround(frame).includes(each))) return false;
   return order.covers.some((cover) => opposite.covers.includes(cover));
 }
 
