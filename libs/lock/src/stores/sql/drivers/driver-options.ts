@@ -1,7 +1,6 @@
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { tlsOf } from '../../../contracts/settings.js';
 import { type StoreUrl, UNSET_ADVICE } from '../../store-url.js';
-import type { DriverSource } from './driver.js';
 
 type Options = Readonly<Record<string, unknown>>;
 type Kind = StoreUrl['kind'];
@@ -45,28 +44,4 @@ export function withTls(options: object, kind: Kind): object {
   // mysql2 takes no `true`.
   const ssl = read === true && kind === 'mysql' ? {} : read;
   return ssl === given ? options : { ...options, ssl };
-}
-
-/**
- * Lets each connection read the password from the application's own options, of which the source may have a copy. The last password
- * stays if the application deletes it, or reuses the object for another account.
- */
-export function followPassword(
-  source: DriverSource,
-  options: object,
-  kind: Kind,
-  ofUrl?: string,
-): DriverSource {
-  const used = source.options as Options;
-  // mysql2 would prefer a password that is added later to that of the URL.
-  if (kind === 'mysql' && ofUrl !== undefined && !used['password']) return source;
-  // Calls no getter, whose token may not exist yet.
-  let last: unknown = Object.getOwnPropertyDescriptor(used, 'password')?.value;
-  const password = (): unknown => {
-    const now = (kind === 'mysql' ? { ...options } : options) as Options;
-    const isSameAccount =
-      used === options || ['user', 'host', 'port'].every((name) => now[name] === used[name]);
-    return (last = (isSameAccount && now['password']) || last);
-  };
-  return { ...source, password };
 }

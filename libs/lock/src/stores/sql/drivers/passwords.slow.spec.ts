@@ -37,6 +37,13 @@ describeOnSql('the password among the options of sqlLock', (scene) => {
     });
   });
 
+  it('is that of the set-up if a changed one is denied', async () => {
+    const { hostname: host, port, username: user, pathname } = new URL(scene.url);
+    const options = { host, port, user, database: pathname.slice(1), password: right(), ssl: 'false' };
+    const given: SqlLockOptions = scene.isPostgres ? { type: 'postgres' } : { url: urlWith('') };
+    expect(await logIn({ ...given, options }, () => (options.password = '***'))).toBe('fine');
+  });
+
   if (scene.isPostgres) {
     it('can be a function', async () => {
       const options = { password: () => Promise.resolve(right()) };
