@@ -141,6 +141,37 @@ describe('more locks than are shown', () => {
     });
   });
 
+  it('keeps a stuck lock that only calls without a wait want', async () => {
+    const { locks, hold, wait } = await server(memoryLock());
+    await locks.run('import', () => undefined);
+    await hold(['import']);
+    skipped += 600_000;
+    await expect(locks.acquire('import', { waitTime: 0 })).rejects.toThrow(LockBusyError);
+    await hold(['hot']);
+    await wait(['hot']);
+    expect((await locks.list({ limit: 1 })).locks).toMatchObject([{ key: 'import', trouble: 'stuck' }]);
+  });
+
+  it('gives no all-clear if a process names its keys and then falls silent', async () => {
+    await (await server(onRedis())).hold(['import']);
+    const { locks } = await server((nest) => {
+      const strategy = onRedis()(nest);
+      const { peers } = strategy;
+      if (peers === undefined) throw new Error('Redis has peers.');
+      const ask = peers.ask.bind(peers);
+      jest
+        .spyOn(peers, 'ask')
+        .mockImplementation((question, names) =>
+          names === undefined ? ask(question) : Promise.resolve(new Map<string, string>()),
+        );
+      return strategy;
+    });
+    await eventually(
+      'it admits the gap',
+      async () => (await locks.list()).limitation?.includes('Not all locks') === true,
+    );
+  });
+
   it('finds only what matches, and still names the cause', async () => {
     const { locks, watch, hold, wait } = await server(memoryLock());
     await hold(['import']);
