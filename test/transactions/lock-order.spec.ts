@@ -1,7 +1,7 @@
 /** The warning of opposite orders sees the locks that a transaction keeps from its finished calls. */
 import { ConsoleLogger } from '@nestjs/common';
 import type { TestingModule } from '@nestjs/testing';
-import { LockService, type LockModuleSettings, type LockOptions } from 'nestjs-distributed-lock';
+import { LockService, memoryLock, type LockModuleSettings, type LockOptions } from 'nestjs-distributed-lock';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { printed } from '../support/printed';
 import { compileWithDataSource } from '../support/typeorm/application';
@@ -125,6 +125,14 @@ describe.each([
   it('comes for parallel calls inside one holder of the outer key', async () => {
     await locks.run('shop:1', () => Promise.all([forth(), back()]));
     expect(warnings()).toHaveLength(1);
+  });
+});
+
+describe('an outer key in memory', () => {
+  it("doesn't cover opposite orders in a store", async () => {
+    await start({ strategy: typeormLock(), strategies: { local: memoryLock() } });
+    await locks.run('shop:1', () => checkOut(['a:1 a:2', 'a:2 a:1']), { strategy: 'local' });
+    expect(warnings()).toEqual([OF_KEYS]);
   });
 });
 

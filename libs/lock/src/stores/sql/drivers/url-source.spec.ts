@@ -32,6 +32,10 @@ describe('the URL of a managed database', () => {
     });
   });
 
+  it('makes mysql2 check the certificate with ssl=true', () => {
+    expect(read('mysql://127.0.0.1/shop?ssl=true').options).toEqual({ ssl: {} });
+  });
+
   it('is refused with an unknown mode, instead of connecting without TLS', () => {
     expect(() => read('mysql://127.0.0.1/shop?ssl-mode=requierd')).toThrow(/ssl-mode of url must be/);
   });
