@@ -32,10 +32,10 @@ describe('the watch of a pool', () => {
     },
   );
 
-  it("names slow calls and a query on the client if calls fill a pool that can't be asked", () => {
+  it("names slow calls and a query on the client if calls fill a pool that can't be asked", async () => {
     const pool = Object.assign(new PoolWatch(), { size: 2 });
     for (const transaction of [{}, {}]) pool.beginCall(transaction);
-    jest.advanceTimersByTime(10_000);
+    await jest.advanceTimersByTimeAsync(10_000);
     expect(printed()).toMatch(/2 of the pool's 2 connections.*only slow.*a query on the client itself/);
   });
 });
