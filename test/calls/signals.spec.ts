@@ -116,7 +116,7 @@ describe.each([
     let heard: unknown;
     await locks
       .acquire(keys, options)
-      .then(({ signal }) => signal.addEventListener('abort', () => (heard = signal.reason)));
+      .then(({ signal }) => signal.addEventListener('abort', () => void (heard = signal.reason)));
     await collectGarbage();
     await locks.forceRelease('a');
     expect(heard).toBeInstanceOf(LockLostError);

@@ -8,6 +8,7 @@ import {
   LockModule,
   LockService,
   memoryLock,
+  type LockRequest,
   type LockStrategyFactory,
 } from 'nestjs-distributed-lock';
 import { eventually } from '../support/eventually';
@@ -60,7 +61,7 @@ it('a leader stops applying after a failed start', async () => {
   const strategy: LockStrategyFactory = (nest) => {
     const built = memoryLock()(nest);
     const acquire = built.acquire.bind(built);
-    built.acquire = (wanted) => ((signal ??= wanted.signal), acquire(wanted));
+    built.acquire = (wanted: LockRequest) => ((signal ??= wanted.signal), acquire(wanted));
     return built;
   };
   await expect(start([LockModule.forRoot({ strategy }), ScheduleModule.forRoot()], [Jobs])).rejects.toThrow(
