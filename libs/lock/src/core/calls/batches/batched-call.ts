@@ -10,10 +10,8 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
   readonly since = performance.now();
   /** Gets its part of the results, once it is in a run. */
   part: (() => Promise<unknown[]>) | undefined;
-  /** Whether its caller has been refused, so that it must not join a queue any more. */
-  isWithdrawn = false;
-  private isRefused = false;
-  private leave: (() => void) | undefined;
+  /** Whether its last wait has ended without the lock. */
+  isRefused = false;
   private resolve: (() => void) | undefined;
   private reject: ((error: unknown) => void) | undefined;
   private onAbort: (() => void) | undefined;
@@ -36,7 +34,6 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
     return new Promise((resolve, reject) => {
       const { signal } = this;
       this.isRefused = false;
-      this.leave = leave;
       this.resolve = resolve;
       this.reject = reject;
       if (signal === undefined) return;
@@ -47,14 +44,6 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
       if (signal.aborted) this.onAbort();
       else signal.addEventListener('abort', this.onAbort);
     });
-  }
-
-  /** Called when its caller is refused. If an instrumentation has done that, the call may still wait. */
-  withdraw(refusal: unknown): void {
-    this.isWithdrawn = true;
-    if (this.isRefused) return;
-    this.leave?.();
-    this.refused(refusal);
   }
 
   /** It has left its queue, so its signal means nothing any more. */

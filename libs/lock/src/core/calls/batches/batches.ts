@@ -38,23 +38,23 @@ export class Batches {
 
   /** Waits until the call is in a run, and resolves to its part of the results. */
   run(call: LockCall, batch: BatchPart, options: ResolvedLockOptions): Promise<unknown> {
-    const { app } = this;
-    const { acquirer, instrumentation } = app;
+    const { acquirer, instrumentation } = this.app;
     const signal = waitSignalOf(call);
     const reports = acquirer.report(call, options);
     const event = reports.at(0)?.event as LockEvent;
     const batched = new BatchedCall(batch, reports, signal);
-    const join = (): Promise<void> => this.lineOf(call, batch, options, event).join(batched);
     const answer = (refusal: unknown): Promise<unknown> => {
       const { part } = batched;
       if (part !== undefined) return this.hold(event, part);
-      batched.withdraw(refusal);
-      if (refusal instanceof LockBusyError) return app.answerBusy(refusal, call, options);
+      if (refusal instanceof LockBusyError) return this.app.answerBusy(refusal, call, options);
       throw refusal;
     };
-    if (instrumentation === undefined) return join().then(answer, answer);
-    const waiting = (): Promise<void> => (batched.isWithdrawn ? Promise.resolve() : handled(join()));
-    return (async () => instrumentation.wait(event, waiting))().then(answer, answer);
+    const lineOf = (): Line => this.lineOf(call, batch, options, event);
+    const waiting =
+      instrumentation === undefined
+        ? lineOf().join(batched)
+        : joinThrough(instrumentation, event, batched, lineOf);
+    return waiting.then(answer, answer);
   }
 
   /** The shared run has the call's items already, so its caller must not be told that they were refused. */
@@ -93,6 +93,30 @@ export class Batches {
   }
 }
 
+/** A call that the instrumentation refuses or times out leaves its line, so that its items don't run. Resolves to the refusal, if there is one. */
+async function joinThrough(
+  instrumentation: LockInstrumentation,
+  event: LockEvent,
+  call: BatchedCall,
+  lineOf: () => Line,
+): Promise<unknown> {
+  let line: Line | undefined;
+  let isAnswered = false;
+  const join = (): Promise<void> => (isAnswered ? Promise.resolve() : handled((line = lineOf()).join(call)));
+  let refusal: unknown;
+  try {
+    refusal = await instrumentation.wait<unknown>(event, join);
+  } catch (error) {
+    refusal = error;
+  }
+  isAnswered = true;
+  if (call.part === undefined && !call.isRefused) {
+    line?.leave(call);
+    call.refused(refusal);
+  }
+  return refusal;
+}
+
 /** A {@link BatchQueue} at work: asks the store, and starts the runs. All of that happens in no caller's async context. */
 class Line {
   private readonly queue: BatchQueue<BatchedCall>;
@@ -118,10 +142,12 @@ class Line {
 
   join(call: BatchedCall): Promise<void> {
     this.queue.add(call);
-    return call.wait(() => {
-      this.queue.delete(call);
-      this.closeIfEmpty();
-    });
+    return call.wait(() => this.leave(call));
+  }
+
+  leave(call: BatchedCall): void {
+    this.queue.delete(call);
+    this.closeIfEmpty();
   }
 
   private askAgain(): void {
