@@ -117,7 +117,7 @@ export async function play(): Promise<void> {
   const other = await createLocks({ strategy: strategy() });
   await playGateway(other);
   await playShutDown(other, [], isNest12 ? 'handled' : 'dropped');
-  // Socket.IO closes the HTTP server itself, before Nest closes the consumers.
-  await playShutDown(other, [Rooms], 'dropped');
+  // Socket.IO closes the HTTP server itself. Nest 11 closes the consumers after that, and Nest 12.8 meanwhile.
+  await playShutDown(other, [Rooms], isNest12 ? 'handled' : 'dropped');
   await other.close();
 }

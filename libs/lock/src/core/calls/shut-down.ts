@@ -146,7 +146,7 @@ export class ShutDown {
     await this.waitFor(drainEnded, Infinity);
     // The application may close the store's connection in its next hook.
     await this.waitFor(jobs?.flush(), this.waited + LAST_WAIT_MS);
-    // Before Nest 12.7, or with a Socket.IO gateway, consumers close only after the last HTTP request, and fetch events that they may lose.
+    // Before Nest 12.7, or 12.8 with a Socket.IO gateway, consumers close only after the last HTTP request, and fetch events that they may lose.
     // A request may be awaiting an in-process event. So while a consumer is open, in-process events get only a second.
     const consumerTimer = setInterval(() => {
       if (consumers?.isAnyOpen === true) events.dropOwn(performance.now() - LAST_WAIT_MS);
