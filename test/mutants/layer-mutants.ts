@@ -29,7 +29,7 @@ function pastTheGate(orm: string, file: string, find: string, testFile: string):
   const direct = '((sql, inside) => inside(sql))(';
   return layerThat(
     `sends the queries of ${orm} past the gate`,
-    [file, find, find.replace('gate.query(', direct)],
+    [file, find, find.replace(/(route\.)?gate\.query\(/, direct)],
     test(
       `contract/transactions/postgres/${testFile}`,
       'a statement that would commit is refused',
@@ -123,7 +123,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   pastTheGate('Drizzle', 'clients/drizzle', 'return gate.query(\n          query.sql', 'drizzle'),
   pastTheGate('Knex', 'clients/knex', '=>\n    gate.query(', 'query-builders'),
   pastTheGate('Kysely', 'clients/kysely', '=>\n    gate.query(', 'query-builders'),
-  pastTheGate('Sequelize', 'sequelize/sequelize-layer', 'gate.query(', 'other-clients'),
+  pastTheGate('Sequelize', 'sequelize/sequelize-layer', 'route.gate.query(', 'other-clients'),
   layerThat(
     'sends the queries of MikroORM past the gate',
     ['mikro-orm/route-knex', '\n  route(tx, gate);', ''],
