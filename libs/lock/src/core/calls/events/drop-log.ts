@@ -1,5 +1,6 @@
 import { printable } from '../../../contracts/lock-key.js';
 import { Logger } from '../../../contracts/logger.js';
+import { startInEmptyContext } from '../batches/empty-context.js';
 import type { LockCall } from '../lock-call.js';
 
 const INTERVAL_MS = 5_000;
@@ -31,7 +32,7 @@ export class DropLog {
     for (const key of keys) if (drops.keys.size <= MAX_KEYS_PER_LINE) drops.keys.add(key);
     const delay = this.writtenAt + this.interval - performance.now();
     if (delay <= 0) this.write();
-    else this.timer ??= setTimeout(() => this.write(), delay);
+    else this.timer ??= setTimeout(() => startInEmptyContext(() => this.write()), delay);
   }
 
   /** Holds back no line any more, because the process may end at any moment. */
