@@ -262,6 +262,13 @@ describe('an instrumentation', () => {
     await expectFreeKeys();
   });
 
+  it('that answers for a batch keeps no lock, and gets no warning', async () => {
+    const warn = jest.spyOn(Logger.prototype, 'warn');
+    expect(await batch(await start(around({ hold: async () => 'accepted' as never })))).toBe('accepted');
+    await expectFreeKeys();
+    expect([runs, warn.mock.calls]).toEqual([1, []]);
+  });
+
   it('that fails after the grant leaves no holdAtLeast behind', async () => {
     await start(around({ wait: (_call, half) => half().then(fail) }));
     await expect(locks.run(KEYS, work, { holdAtLeast: '1h' })).rejects.toThrow('failed');

@@ -42,17 +42,19 @@ export async function waitThrough(
  * queued it, so the locks stay then, too.
  *
  * @param refused - gives the call's outcome if `hold()` has failed before it began the work
+ * @param answeredEarly - called if `hold()` has resolved before it began the work
  */
 export async function holdThrough<T>(
   instrumentation: LockInstrumentation,
   event: LockEvent,
   work: () => Promise<T>,
   refused: (error: unknown) => Promise<T>,
+  answeredEarly?: typeof warnOfEarlyAnswer,
 ): Promise<T> {
   let running: Promise<T> | undefined;
   try {
     const outcome = await instrumentation.hold(event, () => (running = work()));
-    if (running === undefined) warnOfEarlyAnswer(instrumentation, event);
+    if (running === undefined) answeredEarly?.(instrumentation, event);
     return outcome;
   } catch (error) {
     if (running === undefined) return refused(error);
@@ -63,7 +65,7 @@ export async function holdThrough<T>(
 
 const warned = new WeakSet<LockInstrumentation>();
 
-function warnOfEarlyAnswer(instrumentation: LockInstrumentation, { label }: LockEvent): void {
+export function warnOfEarlyAnswer(instrumentation: LockInstrumentation, { label }: LockEvent): void {
   if (warned.has(instrumentation)) return;
   warned.add(instrumentation);
   new Logger('DistributedLock').warn(

@@ -24,7 +24,7 @@ import { typedKeys } from './call-keys.js';
 import { dataSourceOf, type MethodHooks } from './coordinator.js';
 import { CallSlips } from './call-slips.js';
 import { ForgottenValues } from './forgotten-values.js';
-import { holdThrough } from './instrumented.js';
+import { holdThrough, warnOfEarlyAnswer } from './instrumented.js';
 import type { Lease } from './lease.js';
 import { LockAcquirer, type LockAcquirerParts } from './lock-acquirer.js';
 import type { BatchPart, LockCall } from './lock-call.js';
@@ -214,11 +214,12 @@ export class LockExecutor {
     // An instrumentation that queues work may begin it after a time-out, so that work takes the locks again.
     const begin = async (): Promise<T> =>
       this.runAndRelease(isReleased ? await this.acquirer.take(call, locked.options, false) : locked, work);
-    return holdThrough(instrumentation, event, begin, async (refusal) => {
+    const refused = async (refusal: unknown): Promise<never> => {
       isReleased = locked.holds.length > 0;
       if (isReleased) await locked.setDone(false).catch(() => undefined);
       throw refusal;
-    });
+    };
+    return holdThrough(instrumentation, event, begin, refused, warnOfEarlyAnswer);
   }
 
   private async runAndRelease<T>(locked: LockedCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {
