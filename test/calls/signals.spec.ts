@@ -1,5 +1,5 @@
 import { getEventListeners } from 'node:events';
-import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
+import { setImmediate as turn } from 'node:timers/promises';
 import { setFlagsFromString } from 'node:v8';
 import { runInNewContext } from 'node:vm';
 import { createLocks, LockLostError, memoryLock, type Lease, type Locks } from 'nestjs-distributed-lock';
@@ -12,12 +12,6 @@ const gc = runInNewContext('gc') as () => void;
 const collectGarbage = () => turn().then(() => gc());
 
 let locks: Locks;
-
-const pollOnce = () =>
-  void locks.tryAcquire('poll').then(
-    (lease) => lease?.release(),
-    () => undefined,
-  );
 
 beforeEach(async () => (locks = await createLocks({ strategy: memoryLock(), shutdownTimeout: '100ms' })));
 afterEach(() => locks.close());
@@ -58,20 +52,48 @@ describe.each([
   ['holdAtMost', ['a'], { holdAtMost: '1h' }],
   ['two keys', ['a', 'b'], {}],
 ])('lease.signal with %s', (_, keys, options) => {
-  async function expectCollected() {
-    const leases: WeakRef<Lease>[] = [];
-    const listen = (lease: Lease) => {
-      lease.signal.addEventListener('abort', () => void lease.release());
-      leases.push(new WeakRef(lease));
-    };
-    for (let call = 0; call < 100; call += 1) await locks.run(keys, listen, options);
-    const kept = () => collectGarbage().then(() => leases.filter((lease) => lease.deref()).length);
-    await eventually('the collection', async () => (await kept()) < 20, 10_000);
+  const listen = (lease: Lease, capture = false) =>
+    lease.signal.addEventListener('abort', () => void lease.release(), { capture });
+
+  async function manyCalls(work: (lease: Lease) => unknown = listen, count = 100) {
+    const signals: WeakRef<AbortSignal>[] = [];
+    for (let call = 0; call < count; call += 1)
+      await locks.run(keys, (lease) => (signals.push(new WeakRef(lease.signal)), work(lease)), options);
+    return signals;
   }
 
-  it('keeps no ended call that has listened', () => expectCollected());
+  function expectCollected(signals: WeakRef<AbortSignal>[]) {
+    const kept = () => collectGarbage().then(() => signals.filter((signal) => signal.deref()).length);
+    return eventually('the collection', async () => (await kept()) < signals.length / 5, 10_000);
+  }
 
-  it('keeps few ended calls that have borrowed a long-held key', () => locks.run('a', expectCollected));
+  it('keeps no ended call that has listened', async () => expectCollected(await manyCalls()));
+
+  it.each([false, true])('keeps no borrower after the outer release (capture: %s)', async (capture) =>
+    expectCollected(await locks.run('a', () => manyCalls((lease) => listen(lease, capture)))),
+  );
+
+  it('keeps no borrower of a long-held key that has left no listener', () =>
+    locks.run('a', async () => expectCollected(await manyCalls(() => undefined))));
+
+  it('keeps no borrower of a long-held key that has reset its onabort', () => {
+    const reset = ({ signal }: Lease) => {
+      signal.onabort = () => undefined;
+      signal.onabort = null;
+    };
+    return locks.run(keys.slice(-1), async () => expectCollected(await manyCalls(reset)));
+  });
+
+  it('keeps few borrowers of a long-held key whose listeners are removed after their end', async () => {
+    let previous: AbortSignal | undefined;
+    const listener = () => undefined;
+    const replace = ({ signal }: Lease) => {
+      previous?.removeEventListener('abort', listener);
+      (previous = signal).addEventListener('abort', listener);
+    };
+    await locks.run('a', async () => expectCollected(await manyCalls(replace, 5_100)));
+    expect(printed()).not.toContain('has ended with a listener');
+  });
 
   it('leaves no listener on the combined signal, which Node would keep', async () => {
     const any = jest.spyOn(AbortSignal, 'any');
@@ -85,31 +107,18 @@ describe.each([
     });
   });
 
-  it('tells a loss to the listeners of a few ended borrowers', async () => {
+  it.each([
+    ['their signal', (signal: AbortSignal) => signal],
+    ['a derived signal', (signal: AbortSignal) => AbortSignal.any([signal])],
+  ])('tells a loss to all ended borrowers that listen to %s', async (_name, derive) => {
     const outer = await locks.acquire('a');
     let heard = 0;
-    const listen = ({ signal }: Lease) => signal.addEventListener('abort', () => (heard += 1));
-    for (let call = 0; call < 8; call += 1) await outer.run(() => locks.run(keys, listen, options));
+    await outer.run(() =>
+      manyCalls(({ signal }) => derive(signal).addEventListener('abort', () => (heard += 1)), 250),
+    );
     await collectGarbage();
     await locks.forceRelease('a');
-    expect(heard).toBe(8);
-    expect(printed()).not.toContain('may miss');
-  });
-
-  it('tells a loss to all ended borrowers whose code still runs', async () => {
-    const outer = await locks.acquire('a');
-    const timers: NodeJS.Timeout[] = [];
-    let heard = 0;
-    const poll = ({ signal }: Lease) => {
-      signal.addEventListener('abort', () => (heard += 1));
-      timers.push(setInterval(pollOnce, 1));
-    };
-    for (let call = 0; call < 20; call += 1) await outer.run(() => locks.run(keys, poll, options));
-    await sleep(5);
-    await collectGarbage();
-    await locks.forceRelease('a');
-    timers.forEach(clearInterval);
-    expect(heard).toBe(20);
+    expect(heard).toBe(250);
   });
 
   it('tells a loss to a call that has only a listener', async () => {
@@ -131,9 +140,31 @@ describe.each([
   });
 });
 
+it.each([
+  ['a', 'b'],
+  ['b', 'a'],
+])('a borrower hears the loss of %s after the release of %s', async (lost, released) => {
+  const outer = await locks.acquire(lost);
+  let heard = 0;
+  const listen = ({ signal }: Lease) => signal.addEventListener('abort', () => (heard += 1));
+  await outer.run(() => locks.run(lost, () => locks.run(released, () => locks.run(['a', 'b'], listen))));
+  await collectGarbage();
+  await locks.forceRelease(lost);
+  expect(heard).toBe(1);
+});
+
+it('removes the listeners of a borrower whose other lock has ended before', async () => {
+  const listen = ({ signal }: Lease) => (signal.addEventListener('abort', () => undefined), signal);
+  const signals = await locks.run('b', () =>
+    locks.run('a', async () => [await locks.run(['a', 'b'], listen), await locks.run(['a', 'c'], listen)]),
+  );
+  await turn();
+  expect(signals.flatMap((signal) => getEventListeners(signal, 'abort'))).toEqual([]);
+});
+
 it('warns once if many ended borrowers have left a listener', async () => {
   await locks.run('a', async () => {
-    for (let call = 0; call < 20; call += 1) {
+    for (let call = 0; call < 10_100; call += 1) {
       await using lease = await locks.acquire(['a', 'b']);
       lease.signal.addEventListener('abort', () => undefined);
     }

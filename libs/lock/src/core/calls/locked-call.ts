@@ -14,7 +14,8 @@ import type { PoolWait } from './calls-around.js';
 import type { CallTransactions, Coordinator } from './coordinator.js';
 import type { HiddenLosses } from './hidden-losses.js';
 import { Lease, type LeasedCall } from './lease.js';
-import { keepListeners, weakFollowerOf } from './weak-follower.js';
+import { removeListenersAfter } from './left-listeners.js';
+import { weakFollowerOf } from './weak-follower.js';
 
 /** How long a non-waiting call waits for a release that its strategy makes in the background. */
 const MAX_RELEASE_WAIT_MS = 250;
@@ -74,7 +75,8 @@ export class LockedCall implements Lender, LeasedCall {
   /** Its `holdAtMost`. */
   private timeLimit: TimeLimit | undefined;
   private combinedSignal: AbortSignal | undefined;
-  follower: AbortController | undefined;
+  private follower: AbortController | undefined;
+  private removingListeners: Promise<void> | undefined;
   private releasing: Promise<void> | undefined;
   /** True once its work has ended, or its caller has released it. Its locks may still be held. */
   isDone = false;
@@ -137,15 +139,15 @@ export class LockedCall implements Lender, LeasedCall {
     return (this.combinedSignal ??= signals.length === 1 ? signals[0] : AbortSignal.any([...signals]));
   }
 
-  /** {@link signal} for the application, which need not remove its listeners. */
+  /** {@link signal} for the application, whose listeners don't outlast the locks. */
   get signalOfLease(): AbortSignal {
     const { signal, holds } = this;
     if (holds.length === 1 && signal === holds[0].granted.lease.signal) return signal;
-    if (this.follower === undefined) {
-      const follower = (this.follower = weakFollowerOf(signal));
-      for (const { lender, granted } of holds)
-        if (lender !== undefined) void this.done().then(() => keepListeners(granted, follower, this.label));
+    if (this.follower === undefined && holds.some(isBorrowed)) {
+      this.removingListeners ??= this.done().then(() => removeListenersAfter(holds, signal, this.label));
+      return signal;
     }
+    this.follower ??= weakFollowerOf(signal);
     // An earlier listener may read it before the follower has heard of the loss.
     if (signal.aborted) this.follower.abort(signal.reason);
     return this.follower.signal;
@@ -414,6 +416,7 @@ const firstOf = (transaction: LeaseTransaction): LeaseTransaction =>
 const NO_HOLDS: readonly Hold[] = [];
 
 const isEnded = (hold: Hold): boolean => hold.isEnded;
+const isBorrowed = (hold: Hold): boolean => hold.lender !== undefined;
 const isLost = (hold: Hold): boolean => hold.isLost;
 const ownsTransaction = (hold: Hold): boolean => hold.ownsTransaction;
 const needsTurn = (hold: Hold): boolean => hold.needsTurn;

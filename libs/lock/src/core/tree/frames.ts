@@ -54,8 +54,6 @@ export interface TreeNode {
   /** Of a call, also an ended one: its method, and its application's list for `afterCommit()`. */
   readonly label?: string;
   readonly followUps?: FollowUps;
-  /** Keeps the listeners of `lease.signal` for as long as code of the call runs: see `weak-follower.ts`. */
-  readonly follower?: object;
   /** The waits of the code inside it. */
   waits?: Set<Wait>;
   /** When the code inside it last made progress, by `performance.now()`. */
@@ -100,7 +98,7 @@ export function livingFrame(): Frame | undefined {
 function firstLiving(from: Frame | undefined): Frame | undefined {
   let frame = from;
   for (; frame?.node.isOver === true; frame = frame.outer) {
-    const { kind, hasFailed, label, followUps, follower } = frame.node;
+    const { kind, hasFailed, label, followUps } = frame.node;
     if (kind === 'ended call' || kind === 'ended') continue;
     frame.node = {
       kind: kind === 'call' ? 'ended call' : 'ended',
@@ -108,7 +106,6 @@ function firstLiving(from: Frame | undefined): Frame | undefined {
       hasFailed,
       label,
       followUps,
-      follower,
     };
     frame.transaction = undefined;
   }

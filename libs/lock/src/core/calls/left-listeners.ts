@@ -1,0 +1,80 @@
+/**
+ * A call that has borrowed a lock may leave a listener on its signal, which ends a subscription at a later loss. So it gets the combined
+ * signal itself, which Node keeps for as long as it has a listener. This file removes those listeners when no lock is left to lose.
+ */
+import { getEventListeners } from 'node:events';
+import { Logger } from '../../contracts/logger.js';
+import type { Hold } from '../tree/hold.js';
+import { Throttle } from './throttle.js';
+
+/** High, because `fetch()` leaves its listeners until a garbage collection. */
+const MANY_CALLS = 5_000;
+
+interface EndedCall {
+  readonly label: string;
+  /** Weak, because Node still lists a listener after `onabort = null`. */
+  readonly signal: WeakRef<AbortSignal>;
+  /** Its locks that may still be held. */
+  readonly locks: Hold[];
+}
+
+const callsByLock = new WeakMap<Hold, EndedCalls>();
+const warnings = new Throttle(Infinity);
+
+/** Called when a borrower is done. */
+export function removeListenersAfter(holds: readonly Hold[], signal: AbortSignal, label: string): void {
+  if (!isHeard(signal)) return;
+  // It waits for its own locks first, because they keep it in memory.
+  const own = holds.filter(({ lender }) => lender === undefined);
+  const borrowed = holds.filter(({ lender }) => lender !== undefined).map(outermostOf);
+  waitForNextLock({ label, signal: new WeakRef(signal), locks: [...borrowed, ...own] });
+}
+
+function waitForNextLock(call: EndedCall): void {
+  const lock = call.locks.pop();
+  if (lock === undefined) return removeListeners(call.signal.deref());
+  const calls = callsByLock.get(lock) ?? new EndedCalls(lock);
+  callsByLock.set(lock, calls);
+  calls.add(call);
+}
+
+/** The calls that wait for the end of one lock. It forgets those whose listeners are gone, because a leader can make millions. */
+class EndedCalls {
+  private calls: EndedCall[] = [];
+  private sweepAt = MANY_CALLS;
+
+  constructor(lock: Hold) {
+    void lock.ended().then(() => {
+      callsByLock.delete(lock);
+      this.calls.forEach(waitForNextLock);
+    });
+  }
+
+  add(call: EndedCall): void {
+    if (this.calls.push(call) < this.sweepAt) return;
+    this.calls = this.calls.filter(({ signal }) => isHeard(signal.deref()));
+    this.sweepAt = Math.max(MANY_CALLS, 2 * this.calls.length);
+    if (this.calls.length < MANY_CALLS || !warnings.allows(call.label)) return;
+    new Logger('DistributedLock').warn(
+      `${call.label} has ended with a listener on its lease.signal. ${this.calls.length} such calls have borrowed one lock, and may stay ` +
+        'in memory until its release. If your code adds these listeners, remove each when it is no longer needed.',
+    );
+  }
+}
+
+function outermostOf(hold: Hold): Hold {
+  let outermost = hold;
+  while (outermost.lender !== undefined) outermost = outermost.lender;
+  return outermost;
+}
+
+function isHeard(signal: AbortSignal | undefined): boolean {
+  return signal !== undefined && getEventListeners(signal, 'abort').length > 0;
+}
+
+function removeListeners(signal: AbortSignal | undefined): void {
+  if (signal === undefined) return;
+  for (const listener of getEventListeners(signal, 'abort'))
+    for (const capture of [false, true])
+      signal.removeEventListener('abort', listener as () => void, { capture });
+}
