@@ -271,6 +271,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
       '08f79189',
       'fb96ccaa',
       '6471fb06',
+      '27dc0f87',
     ),
   )('locks mapped rows with any characters, installed on %s', async (origin) => {
     await restore(origin);
@@ -395,6 +396,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     '08f79189',
     'fb96ccaa',
     '6471fb06',
+    '27dc0f87',
   ])('works as %s has left it, without a migration', async (origin) => {
     await restore(origin);
     await expectIntact(origin, await rowsOf(url));

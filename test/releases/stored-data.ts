@@ -19,6 +19,7 @@ export const RELEASES = [
   '08f79189',
   'fb96ccaa',
   '6471fb06',
+  '27dc0f87',
 ] as const;
 
 export type Release = (typeof RELEASES)[number];
@@ -107,6 +108,13 @@ export const SUPPORT: Readonly<Record<Release, Support>> = {
     jobRecords: 1,
   },
   '6471fb06': {
+    databases: ['postgres', 'mariadb', 'mysql'],
+    lockTable: 6,
+    leaseTable: 1,
+    orms: ['mikro-orm', 'sequelize'],
+    jobRecords: 1,
+  },
+  '27dc0f87': {
     databases: ['postgres', 'mariadb', 'mysql'],
     lockTable: 6,
     leaseTable: 1,
