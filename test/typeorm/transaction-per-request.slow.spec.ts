@@ -128,7 +128,7 @@ let redis: SharedServer;
 beforeAll(async () => (redis = await sharedRedis()));
 afterAll(() => redis.stop());
 
-describeOnDatabases('a lock in a transaction that was begun by hand', (bench) => {
+describeOnDatabases('a lock in a transaction that was begun by hand', (bench, isPostgres) => {
   let app: INestApplication;
   let dataSource: DataSource;
   let locks: LockService;
@@ -174,6 +174,19 @@ describeOnDatabases('a lock in a transaction that was begun by hand', (bench) =>
   it('loses no update if the method has a transaction of its own', async () => {
     await start({ transactions: typeormTransactions(), defaults: { transaction: true } });
     expect([await order('twice'), await quantity()]).toEqual([Array(6).fill(201), 12]);
+  });
+
+  it('warns of the hang before a method writes its mapped row through that transaction', async () => {
+    await start({ strategy: typeormLock({ resources: { stock: Stock } }) });
+    const limit = isPostgres ? "SET LOCAL lock_timeout = '100ms'" : 'SET innodb_lock_wait_timeout = 1';
+    const hanging = byHand(dataSource, async (manager) => {
+      await manager.query(limit);
+      await locks.run('stock:1', () => count(manager));
+    });
+    expect(await outcome(hanging)).toBe(isPostgres ? '55P03' : 'ER_LOCK_WAIT_TIMEOUT');
+    expect(warnings).toEqual(
+      Array(2).fill(expect.stringContaining('waits for itself, on PostgreSQL for ever')),
+    );
   });
 
   it('keeps transactions apart that one caller begins side by side', async () => {

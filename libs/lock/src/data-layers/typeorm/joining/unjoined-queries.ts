@@ -272,7 +272,8 @@ function warnOfWrite(record: DataSourceRecord): void {
     levelsAround().findLast(({ joinsAllQueries }) => joinsAllQueries)?.transaction.link.source ?? record
   ).warnOnce(
     `${holderAround(currentFrame())?.label ?? 'A locked method'} writes through a data source or query runner outside its ` +
-      'transaction, so that write is neither fenced nor rolled back. Name that data source in the option transaction, pass that ' +
-      'query runner as an argument of the method, or say with outsideLocks() that this is meant.',
+      'transaction, so that write is neither fenced nor rolled back. If the call has locked that row, it waits for itself, on ' +
+      'PostgreSQL for ever. Name that data source in the option transaction, or pass that query runner as an argument of the method. ' +
+      'If you mean to write other rows outside, say so with outsideLocks().',
   );
 }

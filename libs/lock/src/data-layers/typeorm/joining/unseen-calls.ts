@@ -42,6 +42,7 @@ function keep(call: HoldingCall, transaction: Transaction): Promise<unknown> | u
   if (kept.length < call.holds.length) {
     transaction.link.source?.warnOnce(
       `${call.label} uses a transaction that was begun by hand before its lock, and may release the lock before the commit. ` +
+        'If it writes a row that typeormLock() has locked, it waits for itself, on PostgreSQL for ever. ' +
         'Pass the query runner or its manager as an argument of the locked method, use dataSource.transaction(), or take the lock first.',
     );
   }
