@@ -4,8 +4,13 @@
  *
  * The text of the statements only says what to ask. The database then says whether a change is still there. Nothing is read before a
  * change, because that would spoil `ROW_COUNT()`. So a variable counts as reset if it is empty or 0, or has the server's global value.
+ *
+ * A change that remains costs the connection. Only user variables are cleared instead, because many methods set one for their audit
+ * triggers, and then refuse a sale. `variable-resets.ts` has the exception.
  */
 import { literal } from './mysql-family/mysql-family.js';
+import { assignmentsOf, mayAssignVariable } from './mysql-family/user-variables.js';
+import { VariableResets } from './mysql-family/variable-resets.js';
 import { statementsOf, type SqlFamily } from './statements.js';
 
 /** Spares the usual queries a copy of their text. */
@@ -23,12 +28,13 @@ const HAS_LOCKS: Readonly<Record<SqlFamily, string>> = {
   mysql: 'RELEASE_ALL_LOCKS() > 0',
 };
 
-const SETTER = /^SET\b(?!\s+(?:STATEMENT|TRANSACTION|GLOBAL)\b)/i;
-/** Its groups: the variable, and `@@` if its value is that of a system variable. */
-const ASSIGNMENT = /(?:^SET|,)\s*(?:(?:SESSION|LOCAL)\s+|@@(?:\w+\.)?)?(@[\w.$]+|\w+)\s*:?=\s*(@@)?/gi;
+const SETTING = /^(?:(?:SESSION|LOCAL)\s+|@@(?:\w+\.)?)?(\w+)\s*:?=/i;
+
+/** In this mode, `\'` ends a text, so the server may have seen other assignments than were read here. */
+const ENDS_TEXTS_ELSEWHERE = "@@SESSION.sql_mode LIKE '%NO_BACKSLASH_ESCAPES%'";
 
 export function mayChangeSession(sql: string, family: SqlFamily): boolean {
-  return MAY_CHANGE[family].test(sql);
+  return MAY_CHANGE[family].test(sql) || (family === 'mysql' && mayAssignVariable(sql));
 }
 
 export class SessionChanges {
@@ -36,6 +42,10 @@ export class SessionChanges {
   private tables = 0;
   /** Each is true while one of the changes remains. */
   private readonly conditions = new Set<string>();
+  /** The user variables, and whether each is asked for. One that only saves a setting is no change by itself. */
+  private readonly variables = new Map<string, boolean>();
+  private knowsVariables = true;
+  readonly resets = new VariableResets();
   /** The texts of the start hooks, which run again for the connection's next transaction. */
   private readonly ofStart = new Set<string>();
 
@@ -51,10 +61,10 @@ export class SessionChanges {
     const statements = this.ofStart.has(sql) ? [] : statementsOf(sql, this.family);
     const count = (pattern: RegExp): number => statements.flatMap((each) => each.match(pattern) ?? []).length;
     this.locks += count(LOCK);
-    if (this.family === 'mysql') {
+    if (this.family === 'mysql' && statements.length > 0) {
       this.tables += count(/^CREATE\s+(?:OR\s+REPLACE\s+)?TEMPORARY\b/i);
-      for (const each of statements)
-        for (const condition of this.conditionsOf(each)) this.conditions.add(condition);
+      if (count(/^USE\b/i) > 0) this.conditions.add(`HEX(DATABASE()) <> HEX(${literal(this.database)})`);
+      this.noteAssignments(sql);
     }
     const result = await answer;
     this.locks = Math.max(0, this.locks - count(UNLOCK));
@@ -62,28 +72,50 @@ export class SessionChanges {
     return result;
   }
 
-  /** Whether a change has outlasted the rollback. True if the database doesn't answer. */
+  /**
+   * Whether a change has outlasted the rollback. True if the database doesn't answer.
+   *
+   * @param mayClear - whether to clear the user variables, if nothing else remains
+   */
   async remain(
     ask: (sql: string) => Promise<readonly Readonly<Record<string, unknown>>[]>,
+    mayClear = false,
   ): Promise<boolean> {
     if (this.tables > 0) return true;
-    const conditions = [...this.conditions, ...(this.locks > 0 ? [HAS_LOCKS[this.family]] : [])];
-    if (conditions.length === 0) return false;
-    return ask(`SELECT CASE WHEN ${conditions.join(' OR ')} THEN 1 ELSE 0 END AS remain`).then(
-      (rows) => Number(rows.at(0)?.['remain']) !== 0,
-      () => true,
-    );
+    const clears = (name: string): boolean => mayClear && this.knowsVariables && !this.resets.has(name);
+    const asked = [...this.variables].flatMap(([name, isAsked]) => (isAsked ? name : []));
+    const locks = this.locks > 0 ? [HAS_LOCKS[this.family]] : [];
+    const lasting = [...this.conditions, ...locks, ...asked.filter((name) => !clears(name)).map(hasValue)];
+    const clearable = asked.filter(clears).map(hasValue);
+    if (lasting.length + clearable.length === 0) return false;
+    const when = (conditions: readonly string[], answer: number): string =>
+      conditions.length === 0 ? '' : `WHEN ${conditions.join(' OR ')} THEN ${answer} `;
+    try {
+      const rows = await ask(`SELECT CASE ${when(lasting, 1)}${when(clearable, 2)}ELSE 0 END AS remain`);
+      const answer = Number(rows.at(0)?.['remain']);
+      if (answer !== 2) return answer !== 0;
+      const names = [...this.variables.keys()].filter(clears);
+      await ask(`SET ${names.map((name) => `${name} = NULL`).join(', ')}`);
+      return false;
+    } catch {
+      return true;
+    }
   }
 
-  private conditionsOf(statement: string): readonly string[] {
-    if (/^USE\b/i.test(statement)) return [`HEX(DATABASE()) <> HEX(${literal(this.database)})`];
-    if (!SETTER.test(statement)) return [];
-    const assignments = [...statement.matchAll(ASSIGNMENT)];
-    // SET ROLE and SET NAMES name no variable.
-    if (assignments.length === 0) return ['TRUE'];
-    return assignments.flatMap(([, name, savesSetting]) => {
-      if (!name.startsWith('@')) return `NOT (@@SESSION.${name} <=> @@GLOBAL.${name})`;
-      return savesSetting ? [] : `CAST(${name} AS BINARY) NOT IN ('', '0')`;
-    });
+  private noteAssignments(sql: string): void {
+    const { variables, settings, isComplete } = assignmentsOf(sql);
+    this.knowsVariables &&= isComplete;
+    for (const item of settings) {
+      const name = SETTING.exec(item)?.[1];
+      // SET ROLE and SET NAMES name no variable.
+      this.conditions.add(name === undefined ? 'TRUE' : `NOT (@@SESSION.${name} <=> @@GLOBAL.${name})`);
+    }
+    if (variables.length > 0 && /\\['"]/.test(sql)) this.conditions.add(ENDS_TEXTS_ELSEWHERE);
+    for (const { name, savesSetting } of variables)
+      this.variables.set(name, !savesSetting || this.variables.get(name) === true);
   }
+}
+
+function hasValue(name: string): string {
+  return `CAST(${name} AS BINARY) NOT IN ('', '0')`;
 }

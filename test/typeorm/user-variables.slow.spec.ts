@@ -1,0 +1,313 @@
+/** After a method's own error, its user variables are cleared and its connection stays. In doubt, the connection is closed. */
+import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { DataSource } from 'typeorm';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { fails } from '../contract/transactions/application-bench';
+import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
+import { Random } from '../support/random';
+import { DATABASES, LockBench, outcome } from '../support/typeorm/lock-bench';
+
+type Work = () => Promise<unknown>;
+
+const NAMES = [
+  '@who',
+  '@WHY',
+  '@a.b',
+  '@$x',
+  '@7',
+  '@größe',
+  '@`a b`',
+  "@'x, y = 1'",
+  '@"z;#"',
+  '@`@é -- (`',
+];
+const ODD_NAMES = ['@`a``b`', "@'it''s'", "@'a\\\\b'", '@`a?`', '@"`=1,@`"', '@€'];
+const VALUES = [
+  '7',
+  "'a, @kept = 1'",
+  "'it''s; SET @kept = 1'",
+  "'it\\'s, x = 1'",
+  '"ann@example.com"',
+  '@kept',
+];
+const EXPRESSIONS = ['IF(1 = 2, @kept = 1, 3)', "(SELECT CONCAT('(', @kept))", "CONCAT(@@port, ')')"];
+const GAPS = ['', ' ', '\n', ' /* , @kept = 1 */ ', ' -- , @kept := 1\n', " # it's\n"];
+const SETTINGS = [
+  'FOREIGN_KEY_CHECKS = 0',
+  '@@session.`unique_checks` := 0',
+  'NAMES utf8mb4 COLLATE utf8mb4_bin',
+];
+
+/** Statements that assign some variables. `isPlain` tells whether the library must be able to clear all that they change. */
+function generate(random: Random): { readonly statements: string[]; readonly isPlain: boolean } {
+  const names = [...NAMES];
+  let isPlain = true;
+  const odd = (choices: readonly string[]) => ((isPlain = false), random.pick(choices));
+  const name = () =>
+    random.oneIn(15) ? odd(ODD_NAMES) : names.splice(random.between(0, names.length - 1), 1)[0];
+  const gap = () => random.pick(GAPS);
+  const value = () => random.pick([...VALUES, ...EXPRESSIONS]);
+  const assign = (operator: string, to = value()) =>
+    `${gap()}${name()}${gap()}${operator}${gap()}${to}${gap()}`;
+  const item = () => (random.oneIn(15) ? ` ${odd(SETTINGS)}` : assign(random.pick(['=', ':='])));
+  const set = () => `${random.pick(['SET', 'set'])}${assign('=')},${item()}`;
+  const forms = [
+    () => `${gap()}${set()}`,
+    () => `${set()},${item()};`,
+    () => `/*!40014 SET ${name()} = 1, ${name()} = 2 */`,
+    () => `SET${assign('=', `(${assign(':=')})`)}`,
+    () => `SELECT${assign(':=')}, @kept`,
+    () => `SELECT 1, @kept INTO${gap()}${name()}${gap()},${gap()}${name()}`,
+  ];
+  const statements = [`SET ${names.shift()} = 1`, random.pick(forms)(), random.pick(forms)()];
+  return { statements, isPlain };
+}
+
+describe.each(DATABASES.slice(1))("a failed call's variables on $database", ({ start }) => {
+  const bench = new LockBench();
+
+  beforeAll(async () => {
+    await bench.open(start);
+    await bench.dataSource.query('CREATE PROCEDURE reserve(OUT remaining int) SET remaining = 3');
+  });
+  afterAll(() => bench.close());
+
+  describe.each(['typeormLock', 'typeormTransactions'])('with %s', (mode) => {
+    let db: DataSource;
+    let app: OrmApplication;
+
+    beforeEach(async () => {
+      await bench.dataSource.query('DELETE FROM distributed_lock');
+      db = await bench.openDataSource({ poolSize: 1 });
+      const options =
+        mode === 'typeormLock' ? { strategy: typeormLock() } : { transactions: typeormTransactions() };
+      app = await startWithOrm(options, { providers: [{ provide: DataSource, useValue: db }] });
+      // The first call checks the lock table on a connection of its own.
+      await call(() => send('SELECT 1'));
+    });
+    afterEach(() => app.module.close().then(() => bench.clear()));
+
+    const send = (sql: string, values?: unknown[]) => db.query<object[]>(sql, values);
+    const call = (work: Work, key = 'stock') => app.locks.run(key, work, { transaction: true });
+    const read = async (list: string) => Object.values((await send(`SELECT ${list}`))[0]) as unknown[];
+    const setWho = () => send('SET @who = ?', ['ann']);
+    const refuseAfter =
+      (...statements: string[]) =>
+      () =>
+        call(async () => {
+          for (const sql of statements) await send(sql);
+          await fails();
+        });
+    /** What becomes of the connection, and the values that its next user reads. */
+    const after = async (work: Work, list = '@who', ending = 'no') => {
+      const [before] = await read('CONNECTION_ID()');
+      expect(await outcome(work())).toBe(ending);
+      const [session, ...values] = await read(`CONNECTION_ID(), ${list}`);
+      return [session === before ? 'kept' : 'closed', ...values];
+    };
+    /** Gives the pool's connections a value, as `pool.on('connection')` does in an application. */
+    const giveDefault = async () => {
+      const sql = "SET @who = 'system'";
+      const { pool } = db.driver as unknown as { pool: NodeJS.EventEmitter };
+      pool.on('connection', (connection: { query(sql: string): void }) => connection.query(sql));
+      await send(sql);
+      return sql;
+    };
+
+    it('are cleared, and all that the connection had before stays', async () => {
+      await send("SET time_zone = '+09:00', @kept = 'old', @who = 'earlier'");
+      const list = `@who, @why, @kept, @@time_zone, ${bench.timeouts}`;
+      const [timeouts] = await read(bench.timeouts);
+      const refusal = refuseAfter("SET @who = 'ann', @why = @kept", 'SELECT @kept');
+      expect(await after(refusal, list)).toEqual(['kept', null, null, 'old', '+09:00', timeouts]);
+    });
+
+    it('stay after a call that succeeds', async () => {
+      expect(await after(() => call(setWho), '@who', 'fine')).toEqual(['kept', 'ann']);
+    });
+
+    it('are all gone after generated statements', async () => {
+      const random = new Random(mode.length);
+      const all = [...NAMES, ...ODD_NAMES].map((name) => `${name} IS NULL`).join(' AND ');
+      const list = `CONCAT_WS(' ', ${all}, @@foreign_key_checks, @@unique_checks, @@collation_connection)`;
+      const [clean] = await read(list);
+      for (let round = 0; round < 200; round += 1) {
+        const { statements, isPlain } = generate(random);
+        await send("SET @kept = 'old'");
+        const result = await after(refuseAfter(...statements), `${list}, @kept`);
+        const expected = isPlain ? ['kept', clean, 'old'] : ['closed', clean, null];
+        expect({ statements, result }).toEqual({ statements, result: expected });
+      }
+    });
+
+    it.each([
+      ['a counter', ['SET @who = 0', 'SELECT @who := @who + 1']],
+      ['a lone SELECT INTO', ['SELECT 7 INTO @who']],
+      ['a setting that was reset', ['SET @who = 7, unique_checks = 0', 'SET unique_checks = 1']],
+    ])('are cleared after %s', async (_name, statements) => {
+      expect(await after(refuseAfter(...statements))).toEqual(['kept', null]);
+    });
+
+    it("are cleared beside a start hook's tenant and an end hook's reset", async () => {
+      db.subscribers.push({
+        afterTransactionStart: ({ manager }) => manager.query("SET @tenant = 'a', @who = 'shop'"),
+        afterTransactionRollback: ({ manager }) => manager.query('SET @tenant = NULL'),
+      });
+      const inNested = () => call(refuseAfter('SET @who = 7'));
+      for (const work of [refuseAfter('SET @who = 7'), inNested, () => db.transaction(inNested)])
+        expect(await after(work, '@who, @tenant')).toEqual(['kept', null, null]);
+    });
+
+    it('are cleared after a SET that has failed halfway', async () => {
+      const refusal = refuseAfter('SET @why = (@who := 7) + (SELECT 1 UNION SELECT 2)');
+      expect(await after(refusal, '@who', 'ER_SUBQUERY_NO_1_ROW')).toEqual(['kept', null]);
+    });
+
+    it.each<[string, Work]>([
+      ['a nested call', () => call(() => setWho().then(refuseAfter('SET @who = 7')))],
+      ['two nested calls', () => call(() => call(setWho, 'a').then(refuseAfter('SET @who = 7')))],
+      ['a loop, to the same value', () => call(() => setWho().then(setWho).then(fails))],
+      [
+        'a savepoint',
+        () => call(() => db.transaction((manager) => manager.query('SET @who = 7').then(fails))),
+      ],
+      [
+        'a call whose caller commits',
+        () => call(() => outcome(call(() => setWho().then(fails)))).then(fails),
+      ],
+      ["the application's transaction", () => db.transaction(() => call(() => setWho().then(fails)))],
+      [
+        "the application's transaction that commits",
+        () => db.transaction(() => outcome(refuseAfter('SET @who = 7')())).then(fails),
+      ],
+    ])('are cleared if they were set in %s', async (_name, work) => {
+      const [timeouts] = await read(bench.timeouts);
+      expect(await after(work, `@who, ${bench.timeouts}`)).toEqual(['kept', null, timeouts]);
+    });
+
+    it.each([
+      ['a setting', ['SET @who = 7, FOREIGN_KEY_CHECKS = 0']],
+      ['a temporary table', ['SET @who = 7', 'CREATE TEMPORARY TABLE staged (id int)']],
+      ["a procedure's argument", ['CALL reserve(@why)', 'SET @who = 7']],
+      ['a prepared statement', ["SET @who = 'SET @why = 7'", 'PREPARE s FROM @who', 'EXECUTE s']],
+    ])('cost the connection beside %s', async (_name, statements) => {
+      expect(await after(refuseAfter(...statements), '@who, @why')).toEqual(['closed', null, null]);
+    });
+
+    it("cost the connection beside a named lock in the application's transaction", async () => {
+      const refusal = refuseAfter('SET @who = 7', "DO GET_LOCK('import', 60)");
+      expect(await after(() => db.transaction(refusal))).toEqual(['closed', null]);
+    });
+
+    it('cost the connection if a backslash may end a text', async () => {
+      await send("SET sql_mode = 'NO_BACKSLASH_ESCAPES'");
+      const refusal = refuseAfter("SET @who = 'C:\\', @why = '#'");
+      expect(await after(refusal, '@who, @why')).toEqual(['closed', null, null]);
+    });
+
+    it.each(['call', 'transaction'])('cost the connection of a %s if the clearing fails', async (outer) => {
+      const connection = (await db.transaction(async (manager): Promise<unknown> =>
+        manager.queryRunner?.connect(),
+      )) as {
+        query(sql: unknown, ...more: unknown[]): unknown;
+      };
+      const query = connection.query.bind(connection);
+      connection.query = (sql, ...more) =>
+        query(JSON.stringify(sql).includes('@who = NULL') ? 'SET no_such_setting = 1' : sql, ...more);
+      const refusal = refuseAfter('SET @who = 7');
+      expect(await after(outer === 'call' ? refusal : () => db.transaction(refusal))).toEqual([
+        'closed',
+        null,
+      ]);
+    });
+
+    it('cost the connection after an early end, although its runner goes on', async () => {
+      const ended = refuseAfter('SET @who = 7', 'ROLLBACK');
+      const reused = async () => {
+        const runner = db.createQueryRunner();
+        await runner.manager
+          .transaction(ended)
+          .finally(() => runner.manager.transaction((manager) => manager.query('SELECT 1')))
+          .finally(() => runner.release());
+      };
+      for (const work of [ended, reused])
+        expect(await after(work, '@who', 'LOCK_CONFIGURATION')).toEqual(['closed', null]);
+    });
+
+    it.each<[string, (reset: string) => Promise<unknown>]>([
+      [
+        'in finally',
+        (reset) =>
+          call(() =>
+            setWho()
+              .then(fails)
+              .finally(() => send(reset)),
+          ),
+      ],
+      [
+        'with another parameter',
+        () =>
+          call(() =>
+            setWho()
+              .then(() => send('SET @who = ?', ['system']))
+              .then(fails),
+          ),
+      ],
+      ['with another spelling', () => refuseAfter('SET @who = 7', "SET @`WHO` = 'system'")()],
+      [
+        'around a nested call',
+        (reset) => call(() => call(() => setWho().then(fails)).finally(() => send(reset))),
+      ],
+      [
+        'in an end hook',
+        (reset) => {
+          db.subscribers.push({ afterTransactionRollback: ({ manager }) => manager.query(reset) });
+          return call(() => setWho().then(fails));
+        },
+      ],
+      [
+        'on its runner after the rollback',
+        async (reset) => {
+          const runner = db.createQueryRunner();
+          await runner.manager
+            .transaction(() => call(() => setWho().then(fails)))
+            .finally(() => runner.query(reset))
+            .finally(() => runner.release());
+        },
+      ],
+      [
+        'too late for its savepoint',
+        (reset) =>
+          call(async () => {
+            const undone = gate();
+            let late: Promise<unknown> | undefined;
+            await outcome(
+              call(async () => {
+                await setWho();
+                late = outcome(undone.passed.then(() => send(reset)));
+                await fails();
+              }),
+            );
+            undone.open();
+            expect(await late).toBe('LOCK_NOT_OWNED');
+            await fails();
+          }),
+      ],
+    ])("keep the pool's value if the application restores that %s", async (_name, work) => {
+      const reset = await giveDefault();
+      expect(await after(() => work(reset))).toEqual(['closed', 'system']);
+    });
+
+    it("keep the pool's value if a parallel failure cuts their call off", async () => {
+      const [reset, set, checked] = [await giveDefault(), gate(), gate()];
+      let late: Promise<unknown> | undefined;
+      const slow = () =>
+        setWho()
+          .then(() => (set.open(), checked.passed))
+          .finally(() => send(reset));
+      const both = () => Promise.all([(late = db.transaction(slow)), set.passed.then(fails)]);
+      expect(await after(() => call(both)).finally(() => checked.open())).toEqual(['closed', 'system']);
+      await expect(late).rejects.toMatchObject({ code: 'LOCK_NOT_OWNED' });
+    });
+  });
+});
