@@ -10,6 +10,7 @@ import { int, mysqlTable } from 'drizzle-orm/mysql-core';
 import type { MySql2Database } from 'drizzle-orm/mysql2';
 import type { Knex } from 'knex';
 import type { IsolationLevel, Kysely } from 'kysely';
+import type { Connection } from 'mysql2';
 import { ClsModule } from 'nestjs-cls';
 import { LockModule, LockService, outsideLocks } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
@@ -312,6 +313,22 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
             if (table === 'Stock') expect(resolved).toBe(CALLS);
           },
         );
+      }
+
+      if (mode === 'typeormLock') {
+        it('adds no locking clause to the reads of a cart that comes first', async () => {
+          const lockRows = () => outsideLocks(() => bench.dataSource.query(`${SELECT} FOR UPDATE NOWAIT`));
+          const cart = (own: Own) => shop.locks.run(['a', 'b', 'c'], () => read(own).then(lockRows));
+          expect(await shop.transaction(cart)).toEqual([{ quantity: 0 }]);
+        });
+
+        it("loses no update after an earlier call has read on the driver's connection", async () => {
+          const readUnseen = async (): Promise<void> => {
+            const connection = (await shop.manager?.dataSource.createQueryRunner().connect()) as Connection;
+            await connection.promise().query(SELECT);
+          };
+          expect(await race(() => locked(readUnseen, `cart:${randomUUID()}`), count)).toBe(CALLS);
+        });
       }
 
       if (client === 'TypeORM') {

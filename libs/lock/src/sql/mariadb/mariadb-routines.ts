@@ -80,6 +80,15 @@ export function lockOwnRow({ path, end }: LockTable): string {
 /** 1 if the transaction has the lock, 0 if not, and below 0 the milliseconds that an earlier `holdAtLeast` lasts. */
 export const STATE = '@distributed_lock_found';
 
+/**
+ * Sets {@link STATE} in an application's transaction that has locked the lock's row. The procedures begin with a plain read, which
+ * takes the snapshot under REPEATABLE READ. That would lack what is written while the call waits for a row or a further key.
+ */
+export function readOwnRow({ path }: LockTable, id: string, caller: number): string {
+  return `SELECT UTC_TIMESTAMP(6), IF(held_until > ${NOW} AND caller <> ${caller}, ${NOW} - held_until, 1)
+    INTO @distributed_lock_begun, ${STATE} FROM ${path} WHERE id = '${id}' FOR UPDATE`;
+}
+
 /** Waits for a lock, and sets {@link STATE}. Grants the lock, too, unless the caller has an entity's row to lock before. */
 export function waitProcedure(table: LockTable): string {
   return `CREATE PROCEDURE IF NOT EXISTS ${partOf(table, 'wait')}(lock_id varchar(64) CHARACTER SET ascii,
@@ -104,10 +113,23 @@ export function waitProcedure(table: LockTable): string {
  * in microseconds; it never goes back.
  */
 export function grantProcedure(table: LockTable): string {
-  const { path, sequence } = table;
   return `CREATE PROCEDURE IF NOT EXISTS ${partOf(table, 'grant')}(lock_id varchar(64) CHARACTER SET ascii, tries boolean,
       hold bigint, new_caller bigint) SQL SECURITY INVOKER COMMENT '2'
-    BEGIN
+    ${grantBlock(table)}`;
+}
+
+/** What {@link grantProcedure} does, for version 2 of the schema, which may lack it. */
+export function grantInline(table: LockTable, id: string, hold: number, caller: number): string {
+  return `BEGIN
+    DECLARE lock_id varchar(64) CHARACTER SET ascii DEFAULT '${id}';
+    DECLARE tries boolean DEFAULT false;
+    DECLARE hold bigint DEFAULT ${hold};
+    DECLARE new_caller bigint DEFAULT ${caller};
+    ${grantBlock(table)}; END`;
+}
+
+function grantBlock({ path, sequence }: LockTable): string {
+  return `BEGIN
       DECLARE begun DATETIME(6) DEFAULT @distributed_lock_begun;
       DECLARE taken BIGINT DEFAULT ${STATE};
       IF taken > 0 THEN
