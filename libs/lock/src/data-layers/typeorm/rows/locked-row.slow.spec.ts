@@ -215,6 +215,16 @@ describeOnDatabases('lockedRow', (bench, isPostgres) => {
     expect(seen).toBe(3);
   });
 
+  it('works again after the data source was destroyed and initialised', async () => {
+    expect(await locks.run('stock:1', () => quantity())).toBe(10);
+    await dataSource.destroy();
+    await dataSource.initialize();
+    expect(await locks.run('stock:1', () => quantity())).toBe(10);
+    expect(await locks.run(['stock:1', 'stock:2'], () => lockedRow(Stock, 2))).toMatchObject({
+      quantity: 20,
+    });
+  });
+
   it.each(['a', "é'"])('has the child entity and eager relations of the row %s', async (id) => {
     for (const [resource, entity] of [
       ['shelf', Shelf],

@@ -16,6 +16,7 @@ export type RowMappings = Readonly<Record<string, RowMapping>>;
 /** The rows that keys stand for. */
 export class MappedRows {
   private readonly sources: ReadonlyMap<string, RowSource>;
+  private readonly builtFrom: Pick<DataSource, 'driver' | 'entityMetadatas'>;
 
   /** @throws {LockConfigurationError} an entity is not the data source's, or can't be found by one value. */
   constructor(
@@ -23,6 +24,7 @@ export class MappedRows {
     dataSource: DataSource,
     resources: RowMappings,
   ) {
+    this.builtFrom = { driver: dataSource.driver, entityMetadatas: dataSource.entityMetadatas };
     this.sources = new Map(
       Object.entries(resources).map(([resource, mapping]) => {
         const source = sourceOf(dataSource, mapping);
@@ -31,6 +33,11 @@ export class MappedRows {
         throw new LockConfigurationError(message, { strategy });
       }),
     );
+  }
+
+  /** Each `initialize()` builds new metadata. Another driver means that a proxy stands for another tenant now. */
+  isOutdatedBy({ driver, entityMetadatas }: DataSource): boolean {
+    return entityMetadatas !== this.builtFrom.entityMetadatas && driver === this.builtFrom.driver;
   }
 
   /**
