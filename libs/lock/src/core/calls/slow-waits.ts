@@ -6,6 +6,7 @@ import { startInEmptyContext } from './batches/empty-context.js';
 import type { AcquiredLocks, CallList, RunningCall } from './running-calls.js';
 import { Throttle } from './throttle.js';
 import {
+  adviceOnKeyless,
   adviceOnLease,
   adviceOnNesting,
   adviceOnPool,
@@ -109,7 +110,8 @@ export class SlowWaits {
     try {
       const contention = this.contentionOf(waiter, await strategy.inspect?.(key));
       const onNesting = adviceOnNesting(waiter, contention.heldFor);
-      const advice = [onNesting, onPool ?? this.adviceFor(waiter, contention, waited), onLease];
+      const onKeyless = adviceOnKeyless(call, contention.state);
+      const advice = [onNesting, onPool ?? onKeyless ?? this.adviceFor(waiter, contention, waited), onLease];
       // If the call has got the lock meanwhile, the store names that call as the holder.
       facts = `${waiter.takenAt === 0 ? holderAndQueue(contention) : ''}. ${advice.filter(Boolean).join(' ')}`;
     } catch (error) {

@@ -1,10 +1,11 @@
 /** Finds the possible causes of a long wait that this process can see, and for which a longer `waitTime` is no remedy. */
 import { mayMeanSeconds, type LockDefaults } from '../../contracts/lock-call-options.js';
 import { ONE_ORDER, type LockBusyError } from '../../contracts/lock-error.js';
-import type { LockStrategy } from '../../contracts/lock-strategy.js';
+import type { LockInspection, LockStrategy } from '../../contracts/lock-strategy.js';
 import { holderAround, type Frame } from '../tree/frames.js';
 import { isKeptByManual, marksAround } from '../tree/manual-transactions.js';
 import { scopeAround, type TransactionScope } from '../tree/transaction-scope.js';
+import { namesRowIn } from './call-keys.js';
 import type { CallFacts, LockCall } from './lock-call.js';
 import type { AcquiredLocks, RunningCall } from './running-calls.js';
 
@@ -31,6 +32,23 @@ export function adviceOnBusy(
   const advice = onTransaction ?? (onLease && `${onLease} ${OTHERWISE}`);
   const onNesting = hasWaited && isGracePeriod !== true ? adviceOnNesting(waiter) : undefined;
   return onNesting === undefined ? advice : `${onNesting} ${advice ?? OTHERWISE}`;
+}
+
+/** `typeormLock()` puts these words into the name of a holder that is waiting in the database. */
+export const WAITS_FOR_KEYLESS = 'waiting for a transaction without this key';
+
+/** Advice for a key that names a row. */
+export const KEYLESS_HOLDER =
+  'A transaction without this key may hold its row, such as an import or an open console.';
+
+/** Advice if the cause of a wait is outside the calls of its key. MariaDB shows a holder only once it has the row. */
+export function adviceOnKeyless(
+  { strategy, request }: CallFacts,
+  state: LockInspection | undefined,
+): string | undefined {
+  if (state?.holders.at(0)?.name.includes(WAITS_FOR_KEYLESS) === true)
+    return 'Make that transaction shorter, or end it if it was forgotten.';
+  return state?.held === false && namesRowIn(strategy, request.key) ? KEYLESS_HOLDER : undefined;
 }
 
 const OTHERWISE = 'Otherwise try again later, or raise waitTime.';

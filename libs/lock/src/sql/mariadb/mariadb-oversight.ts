@@ -7,13 +7,16 @@ import { holderLock } from './mariadb-routines.js';
 import { selectKept, selectSessions } from '../mysql-family/mysql-family-dialect.js';
 import type { Oversight } from '../oversight.js';
 
+/** The pattern of a statement that waits for a lock or its row. */
+const WAITING = '%distributed_lock%FOR UPDATE%';
+
 export class MariadbOversight implements Oversight {
   constructor(private readonly table: LockTable) {}
 
   inspect({ id }: LockIdentity): string {
     return compound([
       `DECLARE holder BIGINT DEFAULT IS_USED_LOCK(${holderLock(`'${id}'`, schemaOf(this.table))})`,
-      selectSessions('holder', `%${id}%FOR UPDATE%`),
+      selectSessions('holder', `%${id}%FOR UPDATE%`, WAITING),
       'SET TRANSACTION ISOLATION LEVEL READ COMMITTED',
       selectKept(this.table, id),
     ]);
@@ -36,7 +39,7 @@ export class MariadbOversight implements Oversight {
 
   cancelWait(tag: string): string {
     const waits = `SELECT 1 FROM information_schema.PROCESSLIST
-      WHERE ID = waiter AND INFO LIKE '%distributed_lock%FOR UPDATE%'`;
+      WHERE ID = waiter AND INFO LIKE '${WAITING}'`;
     return compound([
       `DECLARE waiter BIGINT DEFAULT IS_USED_LOCK(${tagLock(tag)})`,
       `IF EXISTS (${waits}) THEN KILL QUERY waiter; END IF`,

@@ -63,9 +63,9 @@ function conditionOf({ column, value, isNumber }: LockedRow): string {
   return `${column} = ${isNumber ? value : literal(value)}`;
 }
 
-/** The sessions of a lock, the holder first. `waiting`: a pattern for the statement of a waiter. */
-export function selectSessions(holder: string, waiting: string): string {
-  return `SELECT ID = ${holder} AS granted, ID AS pid, HOST AS address, NULL AS since
+/** The sessions of a lock, the holder first. The patterns match the statement of a waiter for that lock, and for any lock or row. */
+export function selectSessions(holder: string, waiting: string, anyWaiting: string): string {
+  return `SELECT ID = ${holder} AS granted, ID AS pid, HOST AS address, NULL AS since, INFO LIKE '${anyWaiting}' AS is_blocked
     FROM information_schema.PROCESSLIST
     WHERE ID = ${holder} OR ID <> CONNECTION_ID() AND INFO LIKE '${waiting}' ORDER BY granted DESC`;
 }
