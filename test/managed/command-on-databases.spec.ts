@@ -33,7 +33,7 @@ describe.each([
     for (const args of [['list'], ['release', 'job', '--yes']]) {
       const { code, printed, said } = await run(...args);
       expect([code, printed]).toEqual([3, '']);
-      expect(said).toMatch(/sqlLock misses the table.*typeormLock\(\)/s);
+      expect(said).toMatch(/not those of typeormLock.*misses the table.*creates it.*live page/s);
     }
   });
 

@@ -98,7 +98,9 @@ describe('the command', () => {
       await queued(1, waiting);
       const { code, printed } = await run(['list']);
       expect(printed).toMatch(/^Nothing is stuck\.\n.*\n {2}stock:42 +LockService\.acquire on web-1 .* 1 /);
-      expect(printed).toContain('and 1 more without waiters: --all');
+      expect(printed).toMatch(
+        /and 1 more without waiters: --all\n.*only redisLock.*can't see.*typeormLock.*\n$/,
+      );
       expect(code).toBe(ExitCode.DONE);
 
       expect((await run(['list', 'stock:43'])).printed).toMatch(/^ {2}stock:43 +LockService\.acquire/m);

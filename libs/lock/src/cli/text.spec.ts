@@ -58,6 +58,17 @@ describe('the list in the terminal', () => {
     expect(listText(list(), true)).toBe('No lock is held.\n');
   });
 
+  it.each([
+    ['no lock', list()],
+    ['a healthy lock', list(HELD)],
+    ['a stuck lock', list({ ...STUCK, trouble: 'stuck' })],
+  ])('says once which locks it can’t see, beside %s', (_what, locks) => {
+    for (const all of [false, true])
+      expect(listText(locks, all, { factory: 'redisLock()' }).match(/can't see.*typeormLock/g)).toHaveLength(
+        1,
+      );
+  });
+
   it('lists a long hold without waiters, such as a hung job', () => {
     const job = lock('settle', 'Settlement.run', 'web-1', 40_000, []);
     expect(listText(list(job, HELD), false)).toMatch(

@@ -48,6 +48,8 @@ export function listText(
   const none = isSearch ? 'No lock in use matches.' : 'No lock is held.';
   const calm = isPartial ? UNCHECKED : locks.length === 0 ? none : 'Nothing is stuck.';
   const scope = locks.length === 0 || limitation !== undefined ? scopeOf(factory) : '';
+  // Scripts may compare the whole line "Nothing is stuck.", so its scope comes last.
+  const last = limitation ?? (scope === '' ? scopeOf(factory) : '');
   const { answer, rest } = troubleOf(locks) ?? { answer: calm, rest: scope };
   return textOf([
     `${answer} ${rest}`,
@@ -58,11 +60,11 @@ export function listText(
     ),
     ...(unlisted === 0 ? [] : [`  and ${unlisted} more${kind}${all ? '' : ': --all'}`]),
     ...(!asksProcesses && locks[0]?.trouble === 'stuck' ? [LEADERS_LOOK_STUCK] : []),
-    ...(limitation === undefined ? [] : [limitation]),
+    ...(last === '' ? [] : [last]),
   ]);
 }
 
-/** Follows an all-clear in the same line, because another strategy may hold the key. */
+/** Follows each list and each free key, because another strategy may hold a lock. */
 function scopeOf(factory: string | undefined): string {
   if (factory === undefined) return '';
   return `That covers only ${factory}: the command can't see the locks of typeormLock() or other strategies here.`;

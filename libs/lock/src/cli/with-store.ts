@@ -1,5 +1,6 @@
 import { Logger } from '@nestjs/common';
 import { LockConfigurationError, LockUnavailableError } from '../contracts/lock-error.js';
+import { isTableError } from '../contracts/table-errors.js';
 import { type Command, UsageError } from './command-line.js';
 import type { Store } from './store.js';
 import type { Surroundings } from './surroundings.js';
@@ -42,7 +43,7 @@ async function storeOf({ address, timeout }: Access, { environment }: Surroundin
 export async function answerOf<T>(
   answer: Promise<T>,
   command: Access,
-  { name, limitation }: Pick<Store, 'name' | 'limitation'>,
+  { name, limitation, factory }: Pick<Store, 'name' | 'limitation'> & Partial<Pick<Store, 'factory'>>,
 ): Promise<T> {
   try {
     return await inTime(answer, command);
@@ -53,6 +54,11 @@ export async function answerOf<T>(
     const reason = cause?.message || error.message.replace('has createTable: false, and ', '');
     // A database without the table may have locks of another strategy.
     const advice = error instanceof LockConfigurationError ? limitation : undefined;
-    throw unusable(name, command.address.hosts, reason, advice);
+    // It comes before the advice to create the table, which would show no lock of another strategy.
+    const scope =
+      factory !== undefined && isTableError(error)
+        ? `the command sees only the locks of ${factory}, not those of typeormLock(). `
+        : '';
+    throw unusable(name, command.address.hosts, scope + reason, advice);
   }
 }
