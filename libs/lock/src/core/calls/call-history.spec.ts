@@ -39,7 +39,7 @@ describe('the history of calls', () => {
         calls.ended(call, number % 10 === 0);
       }
     }
-    expect(sizeOf(calls.historyOf('default'))).toBeLessThan(2_000);
+    expect(sizeOf(calls.historyOf('default'))).toBeLessThan(4_000);
     expect(calls.waiting.first ?? calls.holding.first).toBeUndefined();
   });
 

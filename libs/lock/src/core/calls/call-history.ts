@@ -23,6 +23,8 @@ const MAX_TEMPLATES = 100;
 /** Maximum number of these rows for keys without a colon, such as UUIDs: millions of them would hide the templates. */
 const MAX_SINGLE_KEYS = 50;
 const MAX_CONTENDED = 200;
+/** Maximum number of older contended keys that stay because they may be stuck, about 3 KB each. */
+const MAX_STILL_REFUSED = 1_000;
 /** A longer wait counts as contention (milliseconds). */
 const CONTENDED_WAIT = 10;
 const MAX_HOLDS = 256;
@@ -253,14 +255,21 @@ export class ContendedKey extends Activity {
   servedAt = -Infinity;
   /** The refusals since a call was served. A minute without any ends them, because the lock may have been free meanwhile. */
   private refusals: { readonly from: number; to: number } | undefined;
+  /** When a call was last refused, unless this process has released the lock as its only holder since. That holder may be stuck. */
+  openRefusalAt = -Infinity;
 
   constructor(event: LockEvent) {
     super();
     this.template = templateOf(event);
   }
 
+  override refused(startedAt: number, now: number): void {
+    super.refused(startedAt, now);
+    this.openRefusalAt = now;
+  }
+
   served(now: number, wasExclusive: boolean): void {
-    if (wasExclusive) this.freedAt = now;
+    if (wasExclusive) [this.freedAt, this.openRefusalAt] = [now, -Infinity];
     this.servedAt = now;
     this.refusals = undefined;
   }
@@ -280,8 +289,10 @@ export class ContendedKey extends Activity {
   }
 }
 
-/** Keys that calls waited for: the last 200 at least, and never more than 400. */
+/** Keys that calls waited for: the last 200 to 400, and older ones with an open refusal in the last minute. */
 export class ContendedKeys {
+  /** The time of the latest open refusal whose key had no room any more. */
+  droppedRefusalAt = -Infinity;
   private latest = new Map<string, ContendedKey>();
   private earlier = new Map<string, ContendedKey>();
 
@@ -296,7 +307,7 @@ export class ContendedKeys {
     const key = this.earlier.get(event.key) ?? new ContendedKey(event);
     // Two maps, because deleting the oldest keys one by one costs the garbage collector ten microseconds per key.
     if (this.latest.size === MAX_CONTENDED) {
-      this.earlier = this.latest;
+      this.earlier = new Map([...this.stillRefused(), ...this.latest]);
       this.latest = new Map();
     }
     this.latest.set(event.key, key);
@@ -305,6 +316,17 @@ export class ContendedKeys {
 
   all(): ReadonlyMap<string, ContendedKey> {
     return new Map([...this.earlier, ...this.latest]);
+  }
+
+  /** Healthy keys, such as those of double clicks, must not push out the only sign of a stuck one. */
+  private stillRefused(): readonly [string, ContendedKey][] {
+    const since = performance.now() - RECENT;
+    const keys = [...this.earlier].filter(
+      ([key, { openRefusalAt }]) => openRefusalAt > since && !this.latest.has(key),
+    );
+    for (const [, { openRefusalAt }] of keys.splice(0, keys.length - MAX_STILL_REFUSED))
+      this.droppedRefusalAt = Math.max(this.droppedRefusalAt, openRefusalAt);
+    return keys;
   }
 }
 

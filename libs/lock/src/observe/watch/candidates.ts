@@ -25,7 +25,7 @@ export function candidatesOf(
 ): ReadonlyMap<string, number> {
   const weights = new Map<string, number>();
   const weigh = (key: string, weight: number, isLong = longHeld.has(key)): void => {
-    const most = Math.max(weights.get(key) ?? 0, weight);
+    const most = Math.max(weights.get(key) ?? 0, weight, isLong ? MAY_BE_STUCK : 0);
     weights.set(key, isLong && most >= WANTED ? Number.MAX_VALUE : most);
   };
   for (const { keys } of summaries) for (const [key, weight] of keys) weigh(key, weight);

@@ -14,6 +14,7 @@ import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js'
 import { HELD_AT_LEAST } from '../../contracts/lock-strategy.js';
 import type { RunningCalls } from '../../core/calls/running-calls.js';
 import { listJobs } from '../../core/jobs/job-records.js';
+import { ClearedKeys } from './cleared-keys.js';
 import { activityOf, rateOf, sum, type Lane, type Template } from './lane.js';
 import type {
   LockLane,
@@ -38,7 +39,7 @@ const MAX_TEMPLATES = 100;
 const MAX_QUEUED = 100;
 /** Maximum number of keys that the overview asks all about. */
 const MAX_CANDIDATES = 40;
-/** Maximum number of keys that the page checks for trouble. Each hundred costs some milliseconds per update. */
+/** Maximum number of keys that a search checks for trouble. Each hundred costs some milliseconds per update. */
 const MAX_CHECKED = 500;
 
 /** How long all viewers get the same overview (milliseconds). */
@@ -77,6 +78,7 @@ interface ListedJobs extends Omit<Records, 'records'> {
 export class LockWatch {
   private shared: { readonly at: number; readonly overview: Promise<Overview> } | undefined;
   private readonly readers = new Map<string, RecordReader>();
+  private readonly cleared = new Map<string, ClearedKeys>();
 
   constructor(private readonly parts: LockWatchParts) {}
 
@@ -196,12 +198,7 @@ export class LockWatch {
   private async draw(search: string): Promise<Overview> {
     const { names } = this.parts.strategies;
     const [surveys, found, stored] = await Promise.all([
-      this.surveys(names, {
-        which: 'troubled',
-        limit: MAX_CANDIDATES,
-        checked: MAX_CHECKED,
-        oldest: MAX_HELD,
-      }),
+      this.surveys(names, { which: 'troubled', limit: MAX_CANDIDATES, oldest: MAX_HELD }),
       search === ''
         ? undefined
         : this.surveys(names, { which: 'used', search, limit: MAX_FOUND, checked: MAX_CHECKED }),
@@ -269,7 +266,9 @@ export class LockWatch {
 
   private survey(name: string, request: SurveyRequest): Promise<Survey> {
     const { strategies, calls, listTimeout } = this.parts;
-    return surveyOf(name, strategies.get(name), calls, { ...request, listTimeout });
+    const cleared = this.cleared.get(name) ?? new ClearedKeys();
+    this.cleared.set(name, cleared);
+    return surveyOf(name, strategies.get(name), calls, cleared, { ...request, listTimeout });
   }
 }
 

@@ -75,7 +75,14 @@ class ProcessReport {
     this.process = { host: hostname(), pid: process.pid, application: calls.application };
   }
 
-  summary({ which, search, limit, withHeld = false, oldest }: SummaryQuestion): Summary {
+  summary({
+    which,
+    search,
+    limit,
+    withHeld = false,
+    knowsHolders = false,
+    oldest,
+  }: SummaryQuestion): Summary {
     const { now, calls, history } = this;
     const weights = new Map<string, number>();
     const weigh = (key: string, weight: number): void =>
@@ -111,8 +118,10 @@ class ProcessReport {
     }
     if (which === 'troubled') {
       for (const { key } of this.recent(history.losses)) weigh(key, LOST);
-      for (const [key, contended] of history.contended.all()) {
-        for (const { from, to } of this.recent(contended.turnedAway, RECENT)) weigh(key, WANTED + to - from);
+      for (const [key, { turnedAway, openRefusalAt }] of history.contended.all()) {
+        // After a double click, this process has released the lock, so the refusal is no sign of trouble.
+        for (const { from, to } of this.recent(turnedAway, RECENT))
+          weigh(key, to <= openRefusalAt && !knowsHolders ? WANTED + to - from : 0);
       }
     }
     const keys = [...weights].sort(([, one], [, other]) => other - one);
@@ -122,6 +131,7 @@ class ProcessReport {
       failures: history.failures,
       keys: keys.slice(0, limit),
       moreKeys: Math.max(0, keys.length - limit),
+      hasDroppedKeys: which === 'troubled' && now - history.contended.droppedRefusalAt < RECENT,
       ...(oldest === undefined ? {} : this.longHolds(oldest)),
       templates: templates.map(([name, template]) => {
         const summary = this.template(name, template, waiting.get(template), running.get(template));

@@ -19,6 +19,8 @@ export interface SummaryQuestion {
   readonly limit: number;
   /** `troubled`: whether long holds matter, too, because only the store knows whether other processes wait for them. */
   readonly withHeld?: boolean;
+  /** `troubled`: whether the survey knows every long hold anyway, so that a refusal needn't point to one. */
+  readonly knowsHolders?: boolean;
   /** How many of its oldest long holds a process reports, whether or not calls wait for them. */
   readonly oldest?: number;
 }
@@ -48,6 +50,8 @@ export interface Summary extends Answer {
   /** Keys and how much they matter, the worst first. */
   readonly keys: readonly (readonly [key: string, weight: number])[];
   readonly moreKeys: number;
+  /** Whether it has had no room for some keys with a refused call in the last minute. Only for `troubled`. */
+  readonly hasDroppedKeys?: boolean;
   /** Only if the question has `oldest`. */
   readonly longHolds?: readonly LongHold[];
   readonly moreLongHolds?: number;

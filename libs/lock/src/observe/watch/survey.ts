@@ -9,7 +9,8 @@ import {
   type LockStrategy,
 } from '../../contracts/lock-strategy.js';
 import type { RunningCalls } from '../../core/calls/running-calls.js';
-import { candidatesOf, longKeysOf, MAY_BE_STUCK } from './candidates.js';
+import { candidatesOf, longKeysOf, LOST, MAY_BE_STUCK, WANTED } from './candidates.js';
+import type { ClearedKeys } from './cleared-keys.js';
 import { latest } from './job-rows.js';
 import { laneOf, sum, sumOfSteps, withHost, type Lane, type Template } from './lane.js';
 import type { StoreState } from './picture.types.js';
@@ -28,7 +29,7 @@ import {
   type SummaryQuestion,
   type TemplateSummary,
 } from './question.js';
-import { needsStore, worstFirst } from './trouble.js';
+import { longHoldOf, needsStore, worstFirst } from './trouble.js';
 import { sentences, serverOf, withPid } from './words.js';
 
 /** What all processes report about the locks of one strategy. */
@@ -89,11 +90,13 @@ const HERE = 'this process';
  * question in between finds the worst, by the same rule that names their trouble afterwards.
  *
  * @param calls - the calls of this process; undefined if it only watches, and has no locks
+ * @param cleared - what the store has told earlier surveys of this strategy
  */
 export async function surveyOf(
   name: string,
   strategy: LockStrategy,
   calls: RunningCalls | undefined,
+  cleared: ClearedKeys,
   { key, oldest = 0, limit, checked = MAX_LISTED, listTimeout = LIST_TIMEOUT, ...request }: SurveyRequest,
 ): Promise<Survey> {
   const { peers } = strategy;
@@ -127,7 +130,7 @@ export async function surveyOf(
   // Processes name more keys than are shown, so that each is counted once.
   const most = key !== undefined ? 0 : peers === undefined ? Infinity : MAX_LISTED;
   const [summaries, listed] = await Promise.all([
-    ask({ about: 'summary', ...request, ...holds, limit: most }, SUMMARY),
+    ask({ about: 'summary', ...request, ...holds, knowsHolders: !onlyInspects, limit: most }, SUMMARY),
     listOf(strategy, key === undefined ? (request.search ?? '') : undefined, listTimeout).catch(
       (error: Error) => {
         failure = error;
@@ -139,6 +142,11 @@ export async function surveyOf(
   const processes = named(answered, isAlone);
   const templates = templatesOf(name, summaries, processes);
   const lanes = new Map<string, Lane>();
+  const all = [...summaries.values()];
+  const oldestHolds = longHoldsOf(summaries);
+  const longHeld = new Set([...oldestHolds.keys(), ...all.flatMap(longKeysOf)]);
+  const candidates = candidatesOf(all, listed.values(), longHeld);
+  const weightOf = (each: string): number => candidates.get(each) ?? WANTED;
   /** Keys that may be stuck, and that the store has not reported. */
   const unclear = new Set<string>();
   let isAnswerMissing = false;
@@ -166,7 +174,9 @@ export async function surveyOf(
       };
       const lane = laneOf({ ...parts, key: each, strategy: name, reports: told });
       lanes.set(each, { ...lane, isBrief });
-      if (onlyInspects && seen === undefined && needsStore(lane, isAlone)) unclear.add(each);
+      const mayBeStuck =
+        weightOf(each) >= MAY_BE_STUCK && ![...told.values()].some(({ isClosed }) => isClosed);
+      if (onlyInspects && seen === undefined && mayBeStuck && needsStore(lane, isAlone)) unclear.add(each);
       else unclear.delete(each);
       // Only the store can say that a lock is free.
       if (each === key && lane.holders.length === 0 && seen === undefined && strategy.inspect !== undefined) {
@@ -174,10 +184,6 @@ export async function surveyOf(
       }
     });
   };
-  const all = [...summaries.values()];
-  const oldestHolds = longHoldsOf(summaries);
-  const longHeld = new Set([...oldestHolds.keys(), ...all.flatMap(longKeysOf)]);
-  const candidates = candidatesOf(all, listed.values(), longHeld);
   const ranked = [...candidates.keys()];
   if (ranked.length > limit)
     await look(ranked.slice(0, Math.min(checked, MAX_BRIEF_REPORTS / all.length)), true);
@@ -185,15 +191,29 @@ export async function surveyOf(
   await look(key === undefined ? worst : [key]);
   const related = relatedTo([...lanes.values()]).filter((each) => lanes.get(each)?.isBrief !== false);
   const tried = key === undefined ? worst.slice(0, MAX_INSPECTED) : [key];
-  const untried = [...unclear].filter((each) => !tried.includes(each)).slice(0, MAX_UNCLEAR);
+  // Calls want or wanted these keys, and no process has explained them. Most are free, as after a double click.
+  const unexplained = (onlyInspects && key === undefined ? ranked : []).filter(
+    (each) => (unclear.has(each) || !lanes.has(each)) && weightOf(each) >= WANTED && weightOf(each) < LOST,
+  );
+  const clear = await cleared.among(unexplained, MAX_UNCLEAR, (keys) => inspect(strategy, keys));
+  for (const each of clear) unclear.delete(each);
+  const doubtful = new Set([...unclear, ...unexplained.filter((each) => !clear.has(each))]);
+  const untried = [...doubtful].filter((each) => !tried.includes(each)).slice(0, MAX_UNCLEAR);
   await look([...new Set([...untried, ...related])].slice(0, MAX_INSPECTED));
 
   const longHolds = [...oldestHolds].filter(([each]) => !lanes.has(each)).slice(0, oldest);
-  const leftOut = [...candidates].filter(([each]) => !lanes.has(each));
+  // The overview counts these keys as held, so it leaves out those whose refusals are explained.
+  const leftOut = [...candidates].filter(
+    ([each, weight]) =>
+      !lanes.has(each) && (request.which !== 'troubled' || (weight > 0 && !clear.has(each))),
+  );
   // The keys that a process has only counted weigh no more than the last that it has named.
   const lastNamed = all.flatMap(({ keys, moreKeys }) => (moreKeys > 0 ? keys.slice(-1) : []));
+  const mayHaveLongHold =
+    onlyInspects || longHeld.size > 0 || [...lanes.values()].some((lane) => longHoldOf(lane) > 0);
   const isUnchecked =
     isAnswerMissing ||
+    (mayHaveLongHold && all.some(({ hasDroppedKeys }) => hasDroppedKeys === true)) ||
     unclear.size > 0 ||
     listed.size >= MAX_LISTED ||
     [...leftOut, ...lastNamed].some(([, weight]) => weight >= MAY_BE_STUCK);

@@ -73,7 +73,7 @@ export function longHoldOf({ holders, isLed }: Lane): number {
  */
 export function needsStore(lane: Lane, isAlone: boolean): boolean {
   if (lane.holders.length > 0) return isAlone && isStuck(lane) && !isWanted(lane);
-  const isMoving = lane.past.some(({ to }) => to < (lane.waiting > 0 ? MIN_STUCK : RECENT));
+  const isMoving = lane.waiting > 0 && lane.past.some(({ to }) => to < MIN_STUCK);
   return isWanted(lane) && !isMoving && !isFollowed(lane);
 }
 
