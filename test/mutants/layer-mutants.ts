@@ -1,6 +1,6 @@
 import type { Mutant, NamedTest } from './mutants';
 
-function layerThat(
+export function layerThat(
   name: string,
   [file, find, replace]: readonly [string, string, string],
   caughtBy: NamedTest,
