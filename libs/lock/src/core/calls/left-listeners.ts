@@ -26,7 +26,7 @@ export function removeListenersAfter(holds: readonly Hold[], signal: AbortSignal
   if (!isHeard(signal)) return;
   // It waits for its own locks first, because they keep it in memory.
   const own = holds.filter(({ lender }) => lender === undefined);
-  const borrowed = holds.filter(({ lender }) => lender !== undefined).map(outermostOf);
+  const borrowed = holds.filter(({ lender }) => lender !== undefined).map(({ first }) => first);
   waitForNextLock({ label, signal: new WeakRef(signal), locks: [...borrowed, ...own] });
 }
 
@@ -60,12 +60,6 @@ class EndedCalls {
         'in memory until its release. If your code adds these listeners, remove each when it is no longer needed.',
     );
   }
-}
-
-function outermostOf(hold: Hold): Hold {
-  let outermost = hold;
-  while (outermost.lender !== undefined) outermost = outermost.lender;
-  return outermost;
 }
 
 function isHeard(signal: AbortSignal | undefined): boolean {

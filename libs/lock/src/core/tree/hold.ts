@@ -69,7 +69,7 @@ export class Hold implements TurnTaker {
   private wish: TurnWish | undefined;
   private borrowers: Set<Hold> | undefined;
   /** The hold that the store has granted: itself, or the outermost lender. */
-  private readonly first: Hold;
+  readonly first: Hold;
   private isLeft = false;
   private isUsed = false;
   private ending: Promise<void> | undefined;
