@@ -69,6 +69,11 @@ describe.each([
 
   it('keeps no ended call that has listened', async () => expectCollected(await manyCalls()));
 
+  it('keeps no ended call whose un-awaited work listens later', async () => {
+    const signals = await manyCalls((lease) => void turn().then(() => listen(lease)));
+    await expectCollected(signals);
+  });
+
   it.each([false, true])('keeps no borrower after the outer release (capture: %s)', async (capture) =>
     expectCollected(await locks.run('a', () => manyCalls((lease) => listen(lease, capture)))),
   );

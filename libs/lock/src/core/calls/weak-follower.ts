@@ -1,7 +1,7 @@
 /**
  * Node keeps a signal of `AbortSignal.any` for as long as it has a listener, and with it all that the listener refers to. A release
  * aborts no signal, so a call that listens would never be collected. It therefore gets a plain signal, unless it borrows a lock:
- * see `left-listeners.ts`.
+ * see `left-listeners.ts`. Removing the listeners at its end would not do, because un-awaited work can add one later.
  */
 
 /** Keeps a follower for as long as the application keeps its signal. */
