@@ -1,6 +1,7 @@
 /** What the patched methods of a `TransactionHost` do. `patches.ts` says why. */
 import { isPromise } from 'node:util/types';
 import type { ClientGate } from '../../contracts/database-client.js';
+import { isAbortedInSilence } from '../../transactions/failures.js';
 import { hasUnnotedSavepoint, ownFrame, runAsOwn, type Handle } from '../../transactions/handle-gate.js';
 import { refuseStricterIsolation } from '../../transactions/isolation.js';
 import { currentLinkOf, LayerLink } from '../../transactions/layers/layer-link.js';
@@ -50,6 +51,7 @@ export function runObserved(
   let tx: unknown;
   let attempt: LayerLink | undefined;
   let guardedTx: unknown;
+  let isAborted = false;
   const receive = (begun: unknown): void => {
     tx = begun;
     guardedTx = guardReads(record, begun, () => attempt);
@@ -61,11 +63,21 @@ export function runObserved(
     attempt.receive(tx as Handle);
     attempt.showsReads = guardedTx !== undefined;
     const running = attempt.transaction.enter(work);
-    return isPromise(running) ? attempt.transaction.complete(() => running) : running;
+    return isPromise(running) ? complete(attempt, running) : running;
+  };
+  const complete = async (
+    { transaction, rootHandle }: LayerLink,
+    running: Promise<unknown>,
+  ): Promise<unknown> => {
+    const result = await transaction.complete(() => running);
+    const { layer } = record;
+    if (layer !== undefined && layer.traits?.isMysql !== true)
+      isAborted = await isAbortedInSilence(transaction, async (sql) => layer.query(sql, rootHandle));
+    return result;
   };
   const end = async (outcome: Promise<unknown>): Promise<unknown> => {
     const [{ status }] = await Promise.allSettled([outcome]);
-    await attempt?.transaction.end(status === 'fulfilled');
+    await attempt?.transaction.end(status === 'fulfilled' && !isAborted);
     return outcome;
   };
   try {

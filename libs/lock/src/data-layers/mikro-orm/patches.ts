@@ -1,5 +1,6 @@
 /**
- * Everything that `mikroOrmTransactions()` changes in MikroORM. Nothing is patched without it, and a patch is never removed.
+ * Everything that `mikroOrmTransactions()` changes in MikroORM. A patch is never removed. Without that data layer, only
+ * the `commit` of the ORM's connection is wrapped, because no event tells that a COMMIT has failed (`commit-answers.ts`).
  *
  * | where                                    | what                                | file                                |
  * | ---------------------------------------- | ----------------------------------- | ----------------------------------- |

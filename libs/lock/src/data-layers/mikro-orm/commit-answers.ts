@@ -1,0 +1,63 @@
+/**
+ * Without a data layer: learns how a COMMIT has ended. MikroORM has no event for one that fails. Its rollback event is no substitute:
+ * version 7 skips that if PostgreSQL answers a COMMIT with a rollback, and code that commits by hand may never call `rollback()`.
+ */
+import { hasMethods } from '../../contracts/private-members.js';
+import { override } from '../clients/override.js';
+
+interface Broadcaster {
+  dispatchEvent(event: string, tx: object): Promise<void>;
+}
+
+interface Connection {
+  commit: (tx: object, events?: Broadcaster, ...more: unknown[]) => Promise<void>;
+  execute(sql: string, parameters: [], method: 'all', tx: object): Promise<unknown>;
+  getPlatform(): { getDefaultSchemaName(): string | undefined };
+}
+
+interface CommitListener {
+  /** Called before a COMMIT on PostgreSQL. Resolves to whether the server will answer it with a rollback. */
+  isAborted(tx: object, send: (sql: string) => Promise<unknown>): Promise<boolean>;
+  /** Called before the subscribers hear of the commit. */
+  answered(tx: object, isCommitted: boolean): void;
+  /** Called if the COMMIT has failed, or a subscriber after it. One that throws before it leaves the transaction open. */
+  failed(tx: object): unknown;
+}
+
+export function watchCommits(given: object, listener: CommitListener): void {
+  if (!hasMethods(given, 'commit', 'getPlatform')) return;
+  const connection = given as Connection;
+  const { commit } = connection;
+  override(connection, {
+    async commit(tx, events, ...more) {
+      // MongoDB's handle has no such method, and its application may repeat a commit that has failed.
+      if (events === undefined || !('commit' in tx)) return commit.call(this, tx, events, ...more);
+      const isPostgres = this.getPlatform().getDefaultSchemaName() === 'public';
+      let step = 'open' as 'open' | 'sent' | 'answered';
+      let isAborted = false;
+      const dispatchEvent = async (event: string, handle: object): Promise<void> => {
+        if (event === 'afterTransactionCommit') {
+          step = 'answered';
+          listener.answered(tx, !isAborted);
+        }
+        await events.dispatchEvent(event, handle);
+        if (event !== 'beforeTransactionCommit') return;
+        isAborted = isPostgres && (await listener.isAborted(tx, (sql) => this.execute(sql, [], 'all', tx)));
+        step = 'sent';
+      };
+      try {
+        await commit.call(
+          this,
+          tx,
+          Object.assign(Object.create(events) as object, { dispatchEvent }),
+          ...more,
+        );
+      } catch (error) {
+        if (step === 'sent') await listener.failed(tx);
+        // Not awaited, because the caller's `rollback()` needs the handle, which the work of `afterCommit()` takes away.
+        if (step === 'answered') void listener.failed(tx);
+        throw error;
+      }
+    },
+  });
+}
