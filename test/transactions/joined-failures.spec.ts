@@ -69,6 +69,22 @@ describe.each(['TypeORM', 'injected Prisma', 'injected Drizzle', 'Sequelize'] as
       expect([await ids(), errors.length]).toEqual([[1], 1]);
     });
 
+    it.each([1, 50_000])(
+      'logs it if a function has written once and then fails, after a read of %i bytes',
+      async (length) => {
+        const fresh = await startApplication(app.setup, { database: bench.server.url, redis: '' });
+        const restock = (step: number) => `SELECT restock(id + ${step}) FROM "Stock" WHERE id = 1`;
+        await fresh
+          .transaction(async (tx) => {
+            await fresh.query(`SELECT 1 WHERE 'a' IN ('${'a'.repeat(length)}')`, tx);
+            await fresh.locks.run('stock', () => fresh.query(restock(1), tx));
+            await fresh.locks.run('stock', () => outcome(fresh.query(restock(0))));
+          })
+          .finally(() => fresh.close());
+        expect([await ids(), errors.length]).toEqual([[1], 1]);
+      },
+    );
+
     it('logs nothing if the transaction has only read and set a tenant', async () => {
       await app.transaction(async (tx) => {
         await app.query("SET LOCAL app.tenant = 'a'", tx);

@@ -1,5 +1,6 @@
+import { Random } from 'test/support/random';
 import { withCurrentRows } from './mysql-family/locking-reads.js';
-import { endingStatementOf, isRead, mayRead, plainEndOf, tableWrittenBy } from './statements.js';
+import { endingStatementOf, isRead, mayRead, namesIn, plainEndOf, tableWrittenBy } from './statements.js';
 
 describe('a statement', () => {
   it.each([
@@ -102,4 +103,24 @@ describe('a statement', () => {
   ])('locks in each part that reads a table: %s', (sql, locking) =>
     expect(withCurrentRows(sql)).toBe(locking.replaceAll('#', '\nLOCK IN SHARE MODE')),
   );
+});
+
+describe.each([
+  ['postgres', ['"my-credit"', '"it\'s"'], ["E'\\' value'", '$a$ value $a$', '$12']],
+  ['mysql', ['`my-credit`', "`it's`", '2fa'], ["'\\' value'", "# value's\n", '?']],
+] as const)('the names in a statement of %s', (family, ownNames, ownValues) => {
+  const names = [...ownNames, 'credit', 'Stock', 'größe', 'a$1'];
+  const values = [...ownValues, "'value (''a'')'", "/* value's */", '-- value\n', '12', '1.5'];
+
+  it('are all kept, and none of its values', () => {
+    const random = new Random(1);
+    for (let round = 0; round < 500; round += 1) {
+      const parts = Array.from({ length: 6 }, () => random.pick([...names, ...values]));
+      const sql = parts.map((part) => part + random.pick([' ', '(', ', ', ').'])).join('');
+      const kept = namesIn(sql, family);
+      const found = names.filter((name) => mayRead(kept, name.replace(/["`]/g, '')));
+      expect(found).toEqual(names.filter((name) => mayRead(sql, name.replace(/["`]/g, ''))));
+      expect(kept).not.toMatch(/value|12|5/);
+    }
+  });
 });

@@ -92,12 +92,33 @@ export function isRead(sql: string): boolean {
 export function tableWrittenBy(sql: string): string | undefined {
   const write =
     /^\s*(?:INSERT\s+INTO|UPDATE|DELETE\s+FROM)\s+(?:["`]?\w+["`]?\.)?["`]?(\w{1,64})\b["`]?\s*(?:\(|SET\b|WHERE\b|VALUES\b|$)/i;
-  return /;\s*\S/.test(sql) ? undefined : write.exec(sql)?.[1]?.toLowerCase();
+  const table = /;\s*\S/.test(sql) ? undefined : write.exec(sql)?.[1];
+  return table && copyOf(table.toLowerCase());
 }
 
 /** @param table - the name of a table or view, without quotes */
 export function mayRead(sql: string, table: string): boolean {
   return new RegExp(`(?<!\\w)${table.replace(/[$()*+.?[\\\]^{|}]/g, '\\$&')}(?!\\w)`, 'i').test(sql);
+}
+
+/** A word that is neither a number nor a placeholder. */
+const NAME = /(?<![\w$])(?!\$?\d+\b)[\w$\x80-\uffff]+/g;
+
+/**
+ * The distinct names of a statement, without its values and comments. Keep this for a later {@link mayRead}, because the statements
+ * of an export would fill the memory. Without a family, the values can't be told apart.
+ */
+export function namesIn(sql: string, family: SqlFamily | undefined): string {
+  if (family === undefined) return sql;
+  const names = new Set(withoutQuoted(sql, family).match(NAME));
+  for (const [start, end] of quotedPartsOf(sql, family))
+    if (sql[start] === '"' || sql[start] === '`') names.add(sql.slice(start, end));
+  return copyOf([...names].join(' '));
+}
+
+/** In V8, a part of a string keeps the whole in memory. */
+function copyOf(part: string): string {
+  return Buffer.from(part).toString();
 }
 
 export function isSavepointStatement(sql: string): boolean {

@@ -3,7 +3,7 @@
  * `lookForGuest` and `patienceOf` for guests, and then `noteQuery`.
  */
 import type { Statement } from '../contracts/data-layer.js';
-import { isSavepointStatement } from '../sql/statements.js';
+import { isSavepointStatement, type SqlFamily } from '../sql/statements.js';
 import { holderAround, nodesOf, type Frame, type TreeNode, type Wait } from '../core/tree/frames.js';
 import { Level } from './level.js';
 import {
@@ -199,12 +199,12 @@ export class ConnectionQueue {
    *
    * @param hasLocks - without locks, a guest may read rows that are then rolled back, as it may on the bare client
    */
-  noteQuery(request: ConnectionRequest, hasLocks: boolean): void {
+  noteQuery(request: ConnectionRequest, hasLocks: boolean, family?: SqlFamily): void {
     if (this.top === this.root) return;
     if (request.purpose === 'write') this.top.noteWrite(request.level.living, request.statement ?? '');
-    else if (hasLocks) this.noteRead(request);
+    else if (hasLocks) this.noteRead(request, family);
     else if (request.level.living !== this.top)
-      this.top.noteRead(request.level.living, request.statement ?? '');
+      this.top.noteRead(request.level.living, request.statement ?? '', family);
   }
 
   /** Whether a write goes to a table in which code that goes on has read what a manual savepoint has rolled back since. */
@@ -218,10 +218,10 @@ export class ConnectionQueue {
     return this.doubtfulReads.some(([reader, level]) => level === savepoint && !reader.isUndone);
   }
 
-  private noteRead(request: ConnectionRequest): void {
+  private noteRead(request: ConnectionRequest, family: SqlFamily | undefined): void {
     const { level: reader, statement = '' } = request;
     const seen = this.seenBy(request);
-    this.top.noteRead(reader, statement);
+    this.top.noteRead(reader, statement, family);
     for (const level of this.savepoints) {
       if (seen.includes(level)) level.noteDependent(reader);
       else if (!reader.isInside(level) && level.showsWritesTo(statement)) this.noteDoubt(reader, level);

@@ -10,18 +10,19 @@ import { logError } from '../contracts/log-failure.js';
 import { Logger } from '../contracts/logger.js';
 import { currentFrame, holderAround } from '../core/tree/frames.js';
 import { SETTINGS } from '../sql/connection-settings.js';
-import { errorText, hasCode } from '../sql/failures.js';
 import { askFunctions, mayCall, mayCallAny } from '../sql/functions.js';
-import { IN_FAILED_TRANSACTION } from '../sql/postgres/postgres.js';
 import { rowsOf } from '../sql/rows.js';
-import { isRead, isSavepointStatement, statementsOf } from '../sql/statements.js';
+import { isRead, isSavepointStatement, namesIn, statementsOf } from '../sql/statements.js';
 import { onlyReads } from './effects.js';
-import { damageOf, databaseTextOf } from './failures.js';
+import { damageOf, databaseTextOf, followsFailure } from './failures.js';
 import type { Link } from './link.js';
 import type { Transaction } from './transaction.js';
 
 /** Limits the memory of a transaction that only reads. */
 const MAX_READS = 1_000;
+
+/** The first reads are kept whole, up to this many characters, because {@link namesIn} would cost each about 30 microseconds. */
+const MAX_WHOLE_CHARS = 20_000;
 
 interface Failure {
   readonly error: unknown;
@@ -33,8 +34,9 @@ interface Failure {
 export class JoinedFailures {
   /** The writes that were sent, up to two, because the failed query may be one of them. */
   private writes = 0;
-  /** The reads that have written if they call a function that does. */
-  private readonly doubtfulReads: string[] = [];
+  /** The reads that have written if they call a function that does: how many were sent, by their text or its names. */
+  private readonly doubtfulReads = new Map<string, number>();
+  private readChars = 0;
   /** The last one that may have aborted the transaction. */
   private failure: Failure | undefined;
   private readonly outerCall = holderAround(currentFrame());
@@ -48,22 +50,30 @@ export class JoinedFailures {
     const functions = this.transaction.link.source?.functions ?? [];
     const calls = (statement: Statement): boolean =>
       typeof statement === 'string' && mayCall(statement, functions);
-    const writes = this.writes + this.doubtfulReads.filter(calls).length;
+    const writes = this.writes + this.countReads(calls);
     return writes > Number(isWrite(joined.statement) || calls(joined.statement));
+  }
+
+  private countReads(fits: (read: string) => boolean): number {
+    return [...this.doubtfulReads].reduce((sum, [read, count]) => sum + (fits(read) ? count : 0), 0);
   }
 
   noteStatement(statement: Statement): void {
     if (this.writes > 1) return;
     if (isWrite(statement)) this.writes += 1;
-    else if (typeof statement === 'string' && mayCallAny(statement) && this.doubtfulReads.length < MAX_READS)
-      this.doubtfulReads.push(statement);
+    else if (typeof statement === 'string' && mayCallAny(statement) && this.doubtfulReads.size < MAX_READS) {
+      this.readChars += statement.length;
+      const read = this.readChars > MAX_WHOLE_CHARS ? namesIn(statement, 'postgres') : statement;
+      this.doubtfulReads.set(read, (this.doubtfulReads.get(read) ?? 0) + 1);
+    }
   }
 
   /** Sends a query that has joined from the injected client. Its caller has the connection. */
   async watch<T>(statement: Statement, send: () => Promise<T>): Promise<T> {
     const { link, firstLabel = 'a locked call' } = this.transaction;
     const call = holderAround(currentFrame());
-    const hasDoubts = this.writes <= 1 && this.doubtfulReads.some((sql) => sql !== statement);
+    const isCounted = typeof statement === 'string' && mayCallAny(statement) && !isWrite(statement);
+    const hasDoubts = this.writes <= 1 && this.countReads(() => true) > Number(isCounted);
     // After a failure, the transaction can't ask any more.
     if (hasDoubts && link.source !== undefined)
       link.source.functions ??= await functionsOf(link).catch(() => undefined);
@@ -80,12 +90,9 @@ export class JoinedFailures {
 
   noteFailure(error: unknown, joined?: Failure['joined']): void {
     const last = this.failure?.error;
-    // The engine of Prisma 6 has the server's code only in its message.
-    const isRefusal =
-      hasCode(error, IN_FAILED_TRANSACTION) || errorText(error).includes(`"${IN_FAILED_TRANSACTION}"`);
     // A client's own error, as for a wrong argument, aborts nothing.
     const isHarmless = damageOf(error, 'postgres') === 'unknown' && damageOf(last, 'postgres') === 'level';
-    if (error !== last && !isRefusal && !isHarmless) this.failure = { error, joined };
+    if (error !== last && !followsFailure(error) && !isHarmless) this.failure = { error, joined };
   }
 
   /** Called when the application commits a transaction that PostgreSQL has aborted. */

@@ -6,6 +6,7 @@ import type { Statement } from '../contracts/data-layer.js';
 import type { CallNode, Frame, TreeNode, Wait } from '../core/tree/frames.js';
 import { Latch } from '../core/tree/waits.js';
 import { mayCallAny } from '../sql/functions.js';
+import { namesIn, type SqlFamily } from '../sql/statements.js';
 import { mayReadFrom, tablesWrittenBy } from './effects.js';
 import type { Savepoint } from './savepoint.js';
 
@@ -62,8 +63,8 @@ export class Level implements TreeNode {
   /** The tables that were written while this savepoint had the connection. Undefined stands for unknown ones. The root records none. */
   private tables: Set<string | undefined> | undefined;
   /**
-   * The levels that have read while this savepoint had the connection, each with those of its queries that may call a function. Without
-   * locks, only guests are recorded. The root records none.
+   * The levels that have read while this savepoint had the connection, each with the {@link namesIn} its queries that may call a
+   * function. Without locks, only guests are recorded. The root records none.
    */
   private reads: Map<Level, Set<string>> | undefined;
 
@@ -141,9 +142,9 @@ export class Level implements TreeNode {
     this.noteDependent(by);
   }
 
-  noteRead(by: Level, statement: Statement): void {
+  noteRead(by: Level, statement: Statement, family?: SqlFamily): void {
     const queries = this.queriesOf(by);
-    if (typeof statement === 'string' && mayCallAny(statement)) queries.add(statement);
+    if (typeof statement === 'string' && mayCallAny(statement)) queries.add(namesIn(statement, family));
   }
 
   private queriesOf(reader: Level): Set<string> {

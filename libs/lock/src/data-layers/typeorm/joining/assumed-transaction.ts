@@ -1,12 +1,12 @@
 import { mayCall, mayCallAny } from '../../../sql/functions.js';
-import { isRead, tableWrittenBy } from '../../../sql/statements.js';
+import { isRead, namesIn, tableWrittenBy } from '../../../sql/statements.js';
 import type { Level } from '../../../transactions/level.js';
 import type { Transaction } from '../../../transactions/transaction.js';
 
 /** What a runner has sent in one level. */
 interface Sent {
   writes: number;
-  /** The reads that have written if they call a function that does. */
+  /** The {@link namesIn} the reads that have written if they call a function that does. */
   reads?: Set<string>;
 }
 
@@ -49,7 +49,8 @@ export class AssumedTransaction {
     this.noteUse();
     if (!this.isOpen) return;
     if (isRead(sql)) {
-      if (mayCallAny(sql)) (this.sentIn(level).reads ??= new Set()).add(sql);
+      if (mayCallAny(sql))
+        (this.sentIn(level).reads ??= new Set()).add(namesIn(sql, this.transaction.link.family));
       return;
     }
     this.noteWrite(level);

@@ -1,5 +1,12 @@
 import { mayCall, mayCallAny } from '../../../sql/functions.js';
-import { isRead, isSavepointStatement, mayRead, tableWrittenBy } from '../../../sql/statements.js';
+import {
+  isRead,
+  isSavepointStatement,
+  mayRead,
+  namesIn,
+  tableWrittenBy,
+  type SqlFamily,
+} from '../../../sql/statements.js';
 
 /**
  * What locked calls have written in an application's transaction, and under which keys. Queries on other connections can't see it.
@@ -12,10 +19,12 @@ export class LockedWrites {
   private readonly unknown = new Set<string>();
   /** The keys under which a read has joined, because it may have needed one of those. */
   private readonly readUnder = new Set<string>();
-  /** Those of these reads that have locked their rows. */
+  /** The {@link namesIn} those of these reads that have locked their rows. */
   private readonly lockingReads = new Set<string>();
-  /** The reads that have written if they call a function that does. */
+  /** The {@link namesIn} the reads that have written if they call a function that does. */
   private readonly reads = new Map<string, Set<string>>();
+
+  constructor(private readonly family: SqlFamily) {}
 
   /** Whether {@link noteFunctions} may find more writes. */
   get hasDoubts(): boolean {
@@ -28,7 +37,7 @@ export class LockedWrites {
 
   note(sql: string, keys: readonly string[]): void {
     if (isRead(sql)) {
-      if (mayCallAny(sql)) addAll(this.reads, sql, keys);
+      if (mayCallAny(sql)) addAll(this.reads, namesIn(sql, this.family), keys);
     } else if (!isSavepointStatement(sql)) {
       this.noteWrite(sql, tableWrittenBy(sql), keys);
     }
@@ -50,7 +59,8 @@ export class LockedWrites {
   }
 
   noteJoinedRead(sql: string, keys: readonly string[], locksRows: boolean): void {
-    if (locksRows && keys.length > 0 && this.hasUnknownTables) this.lockingReads.add(sql);
+    if (locksRows && keys.length > 0 && this.hasUnknownTables)
+      this.lockingReads.add(namesIn(sql, this.family));
     for (const key of keys) if (this.tables.get(undefined)?.has(key) === true) this.readUnder.add(key);
   }
 
