@@ -14,7 +14,6 @@ import { DEADLOCK, ENDED_EARLY, ENDS_TRANSACTION, IDLE_TOO_LONG } from '../sql/m
 import { IN_FAILED_TRANSACTION, isSessionEnd, SESSION_ENDED } from '../sql/postgres/postgres.js';
 import type { SqlFamily } from '../sql/statements.js';
 import type { TransactionSource } from './transaction-source.js';
-import type { Transaction } from './transaction.js';
 
 /**
  * What the server has rolled back after a statement has failed:
@@ -39,17 +38,6 @@ function isRefusalOfPostgres({ severity, code, originalCode }: Readonly<Record<s
 /** Whether PostgreSQL has refused a statement because an earlier one has failed. The engine of Prisma 6 has the code only in its message. */
 export function followsFailure(error: unknown): boolean {
   return hasCode(error, IN_FAILED_TRANSACTION) || errorText(error).includes(`"${IN_FAILED_TRANSACTION}"`);
-}
-
-/**
- * For a transaction whose queries the library can't see: whether PostgreSQL will answer its COMMIT with a rollback, which most clients
- * report as a success. It asks only if `afterCommit()` waits for the outcome.
- */
-export async function isAbortedInSilence(
-  { root }: Transaction,
-  send: (sql: string) => Promise<unknown>,
-): Promise<boolean> {
-  return root.ended.isAwaited && send('SELECT 1').then(() => false, followsFailure);
 }
 
 /**

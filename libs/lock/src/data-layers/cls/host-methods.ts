@@ -1,10 +1,10 @@
 /** What the patched methods of a `TransactionHost` do. `patches.ts` says why. */
 import { isPromise } from 'node:util/types';
 import type { ClientGate } from '../../contracts/database-client.js';
-import { isAbortedInSilence } from '../../transactions/failures.js';
 import { hasUnnotedSavepoint, ownFrame, runAsOwn, type Handle } from '../../transactions/handle-gate.js';
 import { refuseStricterIsolation } from '../../transactions/isolation.js';
 import { currentLinkOf, LayerLink } from '../../transactions/layers/layer-link.js';
+import { isAbortedInSilence } from '../../transactions/layers/watched-orm.js';
 import type { Level } from '../../transactions/level.js';
 import { textOf } from '../../transactions/query-gate.js';
 import type { HostRecord } from './host-record.js';
