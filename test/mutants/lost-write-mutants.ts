@@ -19,6 +19,18 @@ const BATCHES = ['orms/prisma-batches', 'the injected client'] as const;
 
 export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
   mutant(
+    'takes the snapshot before the wait for a row',
+    ['sql/mariadb/mariadb-dialect', "isAdopted ? 'adopted' : 'join'", "'join'"],
+    ['programs/programs-keyless', 'MariaDB'],
+    'lose no update, and lock no gaps before a first read, with no hooks',
+  ),
+  mutant(
+    "overlooks a trigger's snapshot",
+    ['data-layers/typeorm/joining/application-link', '!READS_NOTHING.test(sql)', 'false'],
+    ['programs/programs-keyless', 'MariaDB'],
+    'lose no update, and lock no gaps before a first read, with no hooks',
+  ),
+  mutant(
     'lets Sequelize repeat a query after a deadlock',
     [
       'data-layers/sequelize/sequelize-layer',
