@@ -69,6 +69,7 @@ describe.each(DATABASES.slice(1))("a failed call's variables on $database", ({ s
   beforeAll(async () => {
     await bench.open(start);
     await bench.dataSource.query('CREATE PROCEDURE reserve(OUT remaining int) SET remaining = 3');
+    await bench.dataSource.query('CREATE PROCEDURE explain_why() SET @why = 3');
   });
   afterAll(() => bench.close());
 
@@ -189,6 +190,8 @@ describe.each(DATABASES.slice(1))("a failed call's variables on $database", ({ s
       ['a setting', ['SET @who = 7, FOREIGN_KEY_CHECKS = 0']],
       ['a temporary table', ['SET @who = 7', 'CREATE TEMPORARY TABLE staged (id int)']],
       ["a procedure's argument", ['CALL reserve(@why)', 'SET @who = 7']],
+      ["a procedure's own variable", ['CALL explain_why()', 'SET @who = 7']],
+      ['a reset by INTO', ['SET @who = 7', "SELECT 'system' INTO @who"]],
       ['a prepared statement', ["SET @who = 'SET @why = 7'", 'PREPARE s FROM @who', 'EXECUTE s']],
     ])('cost the connection beside %s', async (_name, statements) => {
       expect(await after(refuseAfter(...statements), '@who, @why')).toEqual(['closed', null, null]);

@@ -16,7 +16,7 @@ import { statementsOf, type SqlFamily } from './statements.js';
 /** Spares the usual queries a copy of their text. */
 const MAY_CHANGE: Readonly<Record<SqlFamily, RegExp>> = {
   postgres: /advisory_(?:un)?lock/i,
-  mysql: /(?:GET|RELEASE)_LOCK|TEMPORARY|(?:^|;|\*\/|!\d*)[ \t]*(?:SET|USE)\b/im,
+  mysql: /(?:GET|RELEASE)_LOCK|TEMPORARY|(?:^|;|\*\/|!\d*)[ \t]*(?:SET|USE|CALL)\b/im,
 };
 
 const LOCK = /\b(?:GET_LOCK|pg_(?:try_)?advisory_lock(?:_shared)?)\s*\(/gi;

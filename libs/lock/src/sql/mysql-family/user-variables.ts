@@ -5,15 +5,15 @@ export interface Assignments {
   readonly variables: readonly AssignedVariable[];
   /** The other items of its SET statements, such as `FOREIGN_KEY_CHECKS = 0`, without their quoted parts. */
   readonly settings: readonly string[];
-  /** False if it may assign further variables, as `CALL reserve(@left)` does. */
+  /** False if it may assign further variables, as any procedure can. */
   readonly isComplete: boolean;
 }
 
 export interface AssignedVariable {
   /** As the text spells it, with `@` and any quotes, so that it can be sent again. */
   readonly name: string;
-  /** False for `SELECT @a := 1` and `SELECT 1 INTO @a`. */
-  readonly isBySet: boolean;
+  /** True for `:=` inside an expression, as in `SELECT @rank := @rank + 1`. */
+  readonly isInExpression: boolean;
   /** Whether its value is that of a system variable. */
   readonly savesSetting: boolean;
 }
@@ -31,7 +31,9 @@ const OTHER_TARGETS = /@\d+\s*:=|\bINTO\s*@\d+(?:\s*,\s*@\d+)*/gi;
 
 /** Spares the usual queries a copy of their text, also if they read a variable. */
 export function mayAssignVariable(sql: string): boolean {
-  return sql.includes('@') && (!PLAIN.test(sql) || /:=|;|INTO\s*[^\w\s`]/i.test(sql));
+  return (
+    sql.includes('@') && (!PLAIN.test(sql) || /:=|;\s*(?:SET|PREPARE|EXECUTE)\b|INTO\s*[^\w\s`]/i.test(sql))
+  );
 }
 
 export function assignmentsOf(sql: string): Assignments {
@@ -45,19 +47,20 @@ export function assignmentsOf(sql: string): Assignments {
   const numbered = withoutQuoted(sql, 'mysql').replace(VARIABLE, (_name, position) => `@${position} `);
   for (const statement of numbered.split(';').map((each) => each.trim())) {
     const isSetter = SETTER.test(statement);
-    if (!isSetter && !PLAIN.test(statement) && /@\d/.test(statement)) isComplete = false;
+    if (!isSetter && !PLAIN.test(statement) && /@\d|^CALL\b/i.test(statement)) isComplete = false;
     const items = isSetter ? itemsOf(statement.slice('SET'.length)) : [];
     for (const item of items) {
       const found = ITEM.exec(item);
       const name = found === null ? undefined : nameAt(found[1]);
       if (name === undefined) settings.push(item);
-      else variables.push({ name, isBySet: true, savesSetting: found?.[2] !== undefined });
+      else variables.push({ name, isInExpression: false, savesSetting: found?.[2] !== undefined });
     }
     const rest = isSetter ? items.map((item) => item.replace(ITEM, '')).join() : statement;
-    for (const position of rest.match(OTHER_TARGETS)?.join().match(/\d+/g) ?? []) {
-      const name = nameAt(position);
-      if (name === undefined) isComplete = false;
-      else variables.push({ name, isBySet: false, savesSetting: false });
+    for (const targets of rest.match(OTHER_TARGETS) ?? []) {
+      for (const name of (targets.match(/\d+/g) ?? []).map(nameAt)) {
+        if (name === undefined) isComplete = false;
+        else variables.push({ name, isInExpression: targets.endsWith(':='), savesSetting: false });
+      }
     }
   }
   return { variables, settings, isComplete };

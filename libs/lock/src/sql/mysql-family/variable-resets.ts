@@ -11,17 +11,21 @@ export class VariableResets {
   private readonly earlier = new Map<string, { readonly query: unknown; readonly calls: Set<unknown> }>();
 
   /**
-   * Notes a query, also one that is refused or comes after the transaction's end. Any later SET of a variable may be its reset, unless
+   * Notes a query, also one that is refused or comes after the transaction's end. Any later SET or INTO of a variable may be its reset, unless
    * it repeats the one before, or is the first in a nested call.
    *
    * @param calls - the locked calls around it, the innermost first
    */
   note(sql: string, parameters: unknown, calls: readonly unknown[]): void {
     const query = [sql, parameters].flat();
-    for (const { name, isBySet } of assignmentsOf(sql).variables) {
+    for (const { name, isInExpression } of assignmentsOf(sql).variables) {
       const id = idOf(name);
       const earlier = this.earlier.get(id);
-      if (isBySet && earlier?.calls.has(calls[0]) === true && !isDeepStrictEqual(query, earlier.query))
+      if (
+        !isInExpression &&
+        earlier?.calls.has(calls[0]) === true &&
+        !isDeepStrictEqual(query, earlier.query)
+      )
         this.reset.add(id);
       const all = earlier?.calls ?? new Set();
       for (const call of calls) all.add(call);
