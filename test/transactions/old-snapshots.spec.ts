@@ -322,6 +322,14 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
           expect(await shop.transaction(cart)).toEqual([{ quantity: 0 }]);
         });
 
+        it('keeps a call out during the holdAtLeast of an earlier transaction', async () => {
+          const key = randomUUID();
+          const run = () =>
+            shop.transaction(() => shop.locks.run(key, () => 'ran', { holdAtLeast: '1h', waitTime: 0 }));
+          expect(await run()).toBe('ran');
+          await expect(run()).rejects.toMatchObject({ code: 'LOCK_BUSY' });
+        });
+
         it("loses no update after an earlier call has read on the driver's connection", async () => {
           const readUnseen = async (): Promise<void> => {
             const connection = (await shop.manager?.dataSource.createQueryRunner().connect()) as Connection;

@@ -1,5 +1,6 @@
 import { type LockTable, partOf } from '../lock-table.js';
 import { literal, MICROSECONDS, NOW } from '../mysql-family/mysql-family.js';
+import { schemaOf } from '../mysql-family/mysql-family-schema.js';
 
 /** Where a lock is taken: in a new transaction, or in an open one. */
 export type Way = 'begin' | 'join';
@@ -125,10 +126,10 @@ export function grantInline(table: LockTable, id: string, hold: number, caller: 
     DECLARE tries boolean DEFAULT false;
     DECLARE hold bigint DEFAULT ${hold};
     DECLARE new_caller bigint DEFAULT ${caller};
-    ${grantBlock(table)}; END`;
+    ${grantBlock(table, schemaOf(table))}; END`;
 }
 
-function grantBlock({ path, sequence }: LockTable): string {
+function grantBlock({ path, sequence }: LockTable, database?: string): string {
   return `BEGIN
       DECLARE begun DATETIME(6) DEFAULT @distributed_lock_begun;
       DECLARE taken BIGINT DEFAULT ${STATE};
@@ -138,7 +139,7 @@ function grantBlock({ path, sequence }: LockTable): string {
           SET @distributed_lock_lifted = TRUE;
         END IF;
         SET taken = NEXTVAL(${sequence});
-        DO GET_LOCK(${holderLock('lock_id')}, 0);
+        DO GET_LOCK(${holderLock('lock_id', database)}, 0);
         IF hold > 0 THEN
           UPDATE ${path} SET taken_at = ${NOW}, held_until = ${NOW} + hold, caller = new_caller WHERE id = lock_id;
         END IF;
