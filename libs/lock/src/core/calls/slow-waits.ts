@@ -110,7 +110,8 @@ export class SlowWaits {
     try {
       const contention = this.contentionOf(waiter, await strategy.inspect?.(key));
       const onNesting = adviceOnNesting(waiter, contention.heldFor);
-      const onKeyless = adviceOnKeyless(call, contention.state);
+      const isMoving = waiter.takenAt !== 0 || contention.heldFor < waited * NEW_HOLDER_SHARE;
+      const onKeyless = isMoving ? undefined : adviceOnKeyless(call, contention.state);
       const advice = [onNesting, onPool ?? onKeyless ?? this.adviceFor(waiter, contention, waited), onLease];
       // If the call has got the lock meanwhile, the store names that call as the holder.
       facts = `${waiter.takenAt === 0 ? holderAndQueue(contention) : ''}. ${advice.filter(Boolean).join(' ')}`;

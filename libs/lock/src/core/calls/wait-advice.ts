@@ -47,7 +47,7 @@ export function adviceOnKeyless(
   state: LockInspection | undefined,
 ): string | undefined {
   if (state?.holders.at(0)?.name.includes(WAITS_FOR_KEYLESS) === true)
-    return 'Make that transaction shorter, or end it if it was forgotten.';
+    return 'Look at that transaction: it may be slow, or forgotten.';
   return state?.held === false && namesRowIn(strategy, request.key) ? KEYLESS_HOLDER : undefined;
 }
 
