@@ -75,7 +75,7 @@ describeOnDatabases('without a data layer', (bench) => {
       expect([await added.passed, await quantityOf(bench)]).toEqual([true, 2]);
     });
 
-    it('names the methods at risk and the mend in one line, and leaves the instance as it is', async () => {
+    it('names the methods at risk and the mend in one line, and wraps nothing', async () => {
       const instance = (orm.provider as { useValue: object }).useValue;
       const before = { ...instance };
       await start();

@@ -11,7 +11,7 @@ import {
 } from '../contracts/lock-error.js';
 import { errorText, hasCode, wrappedErrorsOf } from '../sql/failures.js';
 import { DEADLOCK, ENDED_EARLY, ENDS_TRANSACTION, IDLE_TOO_LONG } from '../sql/mysql-family/mysql-family.js';
-import { IN_FAILED_TRANSACTION, isSessionEnd, SESSION_ENDED } from '../sql/postgres/postgres.js';
+import { isSessionEnd, SESSION_ENDED } from '../sql/postgres/postgres.js';
 import type { SqlFamily } from '../sql/statements.js';
 import type { TransactionSource } from './transaction-source.js';
 
@@ -33,11 +33,6 @@ export function damageOf(error: unknown, family: SqlFamily): Damage {
 function isRefusalOfPostgres({ severity, code, originalCode }: Readonly<Record<string, unknown>>): boolean {
   const state = severity === undefined ? originalCode : code;
   return typeof state === 'string' && !isSessionEnd(severity, state);
-}
-
-/** Whether PostgreSQL has refused a statement because an earlier one has failed. The engine of Prisma 6 has the code only in its message. */
-export function followsFailure(error: unknown): boolean {
-  return hasCode(error, IN_FAILED_TRANSACTION) || errorText(error).includes(`"${IN_FAILED_TRANSACTION}"`);
 }
 
 /**

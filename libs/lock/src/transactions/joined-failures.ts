@@ -10,11 +10,13 @@ import { logError } from '../contracts/log-failure.js';
 import { Logger } from '../contracts/logger.js';
 import { currentFrame, holderAround } from '../core/tree/frames.js';
 import { SETTINGS } from '../sql/connection-settings.js';
+import { errorText, hasCode } from '../sql/failures.js';
 import { askFunctions, mayCall, mayCallAny } from '../sql/functions.js';
+import { IN_FAILED_TRANSACTION } from '../sql/postgres/postgres.js';
 import { rowsOf } from '../sql/rows.js';
 import { isRead, isSavepointStatement, namesIn, statementsOf } from '../sql/statements.js';
 import { onlyReads } from './effects.js';
-import { damageOf, databaseTextOf, followsFailure } from './failures.js';
+import { damageOf, databaseTextOf } from './failures.js';
 import type { Link } from './link.js';
 import type { Transaction } from './transaction.js';
 
@@ -90,9 +92,12 @@ export class JoinedFailures {
 
   noteFailure(error: unknown, joined?: Failure['joined']): void {
     const last = this.failure?.error;
+    // The engine of Prisma 6 has the server's code only in its message.
+    const isRefusal =
+      hasCode(error, IN_FAILED_TRANSACTION) || errorText(error).includes(`"${IN_FAILED_TRANSACTION}"`);
     // A client's own error, as for a wrong argument, aborts nothing.
     const isHarmless = damageOf(error, 'postgres') === 'unknown' && damageOf(last, 'postgres') === 'level';
-    if (error !== last && !followsFailure(error) && !isHarmless) this.failure = { error, joined };
+    if (error !== last && !isRefusal && !isHarmless) this.failure = { error, joined };
   }
 
   /** Called when the application commits a transaction that PostgreSQL has aborted. */

@@ -4,7 +4,6 @@ import type { ClientGate } from '../../contracts/database-client.js';
 import { hasUnnotedSavepoint, ownFrame, runAsOwn, type Handle } from '../../transactions/handle-gate.js';
 import { refuseStricterIsolation } from '../../transactions/isolation.js';
 import { currentLinkOf, LayerLink } from '../../transactions/layers/layer-link.js';
-import { isAbortedInSilence } from '../../transactions/layers/watched-orm.js';
 import type { Level } from '../../transactions/level.js';
 import { textOf } from '../../transactions/query-gate.js';
 import type { HostRecord } from './host-record.js';
@@ -51,7 +50,6 @@ export function runObserved(
   let tx: unknown;
   let attempt: LayerLink | undefined;
   let guardedTx: unknown;
-  let isAborted = false;
   const receive = (begun: unknown): void => {
     tx = begun;
     guardedTx = guardReads(record, begun, () => attempt);
@@ -63,21 +61,11 @@ export function runObserved(
     attempt.receive(tx as Handle);
     attempt.showsReads = guardedTx !== undefined;
     const running = attempt.transaction.enter(work);
-    return isPromise(running) ? complete(attempt, running) : running;
-  };
-  const complete = async (
-    { transaction, rootHandle }: LayerLink,
-    running: Promise<unknown>,
-  ): Promise<unknown> => {
-    const result = await transaction.complete(() => running);
-    const { layer } = record;
-    if (layer !== undefined && layer.traits?.isMysql !== true)
-      isAborted = await isAbortedInSilence(transaction, async (sql) => layer.query(sql, rootHandle));
-    return result;
+    return isPromise(running) ? attempt.transaction.complete(() => running) : running;
   };
   const end = async (outcome: Promise<unknown>): Promise<unknown> => {
     const [{ status }] = await Promise.allSettled([outcome]);
-    await attempt?.transaction.end(status === 'fulfilled' && !isAborted);
+    await attempt?.transaction.end(status === 'fulfilled');
     return outcome;
   };
   try {

@@ -11,42 +11,39 @@ interface Broadcaster {
 
 interface Connection {
   commit: (tx: object, events?: Broadcaster, ...more: unknown[]) => Promise<void>;
-  execute(sql: string, parameters: [], method: 'all', tx: object): Promise<unknown>;
-  getPlatform(): { getDefaultSchemaName(): string | undefined };
 }
 
 interface CommitListener {
-  /** Called before a COMMIT on PostgreSQL. Resolves to whether the server will answer it with a rollback. */
-  isAborted(tx: object, send: (sql: string) => Promise<unknown>): Promise<boolean>;
+  watches(tx: object): boolean;
   /** Called before the subscribers hear of the commit. */
-  answered(tx: object, isCommitted: boolean): void;
+  answered(tx: object): void;
   /** Called if the COMMIT has failed, or a subscriber after it. One that throws before it leaves the transaction open. */
   failed(tx: object): unknown;
 }
 
 export function watchCommits(given: object, listener: CommitListener): void {
-  if (!hasMethods(given, 'commit', 'getPlatform')) return;
+  if (!hasMethods(given, 'commit')) return;
   const connection = given as Connection;
-  const { commit } = connection;
+  // A test may stub the method of its class later.
+  const native = Object.hasOwn(connection, 'commit')
+    ? { commit: connection.commit }
+    : (Object.getPrototypeOf(connection) as Connection);
   override(connection, {
     async commit(tx, events, ...more) {
       // MongoDB's handle has no such method, and its application may repeat a commit that has failed.
-      if (events === undefined || !('commit' in tx)) return commit.call(this, tx, events, ...more);
-      const isPostgres = this.getPlatform().getDefaultSchemaName() === 'public';
+      if (events === undefined || !listener.watches(tx) || !('commit' in tx))
+        return native.commit.call(this, tx, events, ...more);
       let step = 'open' as 'open' | 'sent' | 'answered';
-      let isAborted = false;
       const dispatchEvent = async (event: string, handle: object): Promise<void> => {
         if (event === 'afterTransactionCommit') {
           step = 'answered';
-          listener.answered(tx, !isAborted);
+          listener.answered(tx);
         }
         await events.dispatchEvent(event, handle);
-        if (event !== 'beforeTransactionCommit') return;
-        isAborted = isPostgres && (await listener.isAborted(tx, (sql) => this.execute(sql, [], 'all', tx)));
-        step = 'sent';
+        if (event === 'beforeTransactionCommit') step = 'sent';
       };
       try {
-        await commit.call(
+        await native.commit.call(
           this,
           tx,
           Object.assign(Object.create(events) as object, { dispatchEvent }),
