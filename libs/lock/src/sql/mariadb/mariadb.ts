@@ -27,7 +27,7 @@ export const MARIADB: SqlDatabase = {
     deadlock: [DEADLOCK, OLD_SNAPSHOT],
     unsupported: [1064], // a syntax error: the server is too old
     schema: [1146, 1054, 4091, 4089, 1305, 1370, 1142, 1143], // no table, column, sequence, procedure or right
-    value: [1292, 1366], // the text is no such value
+    value: [1292, 1366, 1267], // the text is no such value, or the column lacks one of its characters
   },
   family: 'mysql',
   now: NOW,
