@@ -38,16 +38,16 @@ export async function checkConsumer(
   for (const format of consumer.formats) {
     await new FormatCheck(project, format, surroundings, say).run();
   }
-  const { name, spec, dependencies } = consumer;
+  const { name, specs, dependencies } = consumer;
   say('npx nestjs-distributed-lock');
   await findings.add(name, 'command', async () =>
     dependencies.ioredis === undefined
       ? commandExplains(project.folder)
       : commandWorks(project.folder, await surroundings.servers.environment()),
   );
-  if (spec === undefined) return;
-  say(spec);
-  await findings.add(name, 'tests of the library', () => project.spec(spec));
+  if (specs === undefined) return;
+  say(specs.join(', '));
+  await findings.add(name, 'tests of the library', () => project.spec(specs));
 }
 
 class FormatCheck {

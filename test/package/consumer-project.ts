@@ -158,7 +158,7 @@ export class ConsumerProject {
   }
 
   /** Runs tests of the library itself with the TypeORM of this project. */
-  async spec(file: string): Promise<string> {
+  async spec(files: readonly string[]): Promise<string> {
     const ours = createRequire(join(ROOT, 'package.json'))('./jest.config.js') as {
       readonly moduleNameMapper: object;
     };
@@ -170,7 +170,13 @@ export class ConsumerProject {
     };
     await run({
       file: process.execPath,
-      args: [JEST_PROGRAM, '--config', JSON.stringify(config), '--runInBand', join(ROOT, file)],
+      args: [
+        JEST_PROGRAM,
+        '--config',
+        JSON.stringify(config),
+        '--runInBand',
+        ...files.map((file) => join(ROOT, file)),
+      ],
       cwd: ROOT,
       limit: 240_000,
     });

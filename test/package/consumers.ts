@@ -40,8 +40,8 @@ export interface Consumer {
   readonly dependencies: Readonly<Record<string, string>>;
   /** Packages that must not be installed. */
   readonly without: readonly string[];
-  /** A test file of the library, which runs with this project's TypeORM instead of ours. */
-  readonly spec?: string;
+  /** Test files of the library, which run with this project's TypeORM instead of ours. */
+  readonly specs?: readonly string[];
   /** Installs the repository by its git URL, instead of the tarball. */
   readonly fromGit?: boolean;
   /** Also runs from the files that `@vercel/nft` finds. */
@@ -225,7 +225,10 @@ export const CONSUMERS: readonly Consumer[] = [
     },
     without: NO_REDIS,
     // Runs every kind of query on every database, because TypeORM 0.3 passes them to the driver in another way.
-    spec: 'libs/lock/src/data-layers/typeorm/joining/joined-queries.slow.spec.ts',
+    specs: [
+      'libs/lock/src/data-layers/typeorm/joining/joined-queries.slow.spec.ts',
+      'libs/lock/src/data-layers/typeorm/rows/rows-by-columns.slow.spec.ts',
+    ],
   },
   {
     name: 'Nest 12, TypeORM 1',

@@ -1,4 +1,4 @@
-import { type LockWish, ROW_FLAG } from '../../../sql/dialect.js';
+import { type Dialect, type LockWish, ROW_FLAG } from '../../../sql/dialect.js';
 import {
   hasRows,
   play,
@@ -19,10 +19,12 @@ export class LateRow {
   /** Set once the row is found and locked. */
   held: HeldRow | undefined;
 
+  /** @param dialect - the session's own may be of an earlier release, which finds a row by its first column alone */
   constructor(
     private readonly key: string,
     private readonly row: MappedRow,
     private readonly session: LockSession,
+    private readonly dialect: Dialect,
   ) {}
 
   /** @param isJoined - whether the transaction must outlive a failure */
@@ -36,7 +38,7 @@ export class LateRow {
         { command: 'SELECT', rows: (await send(sql)) as StatementResult['rows'] },
       ];
       const { uses } = session;
-      const lock = session.database.dialect.lockRow({ row, read, waitTime, isJoined, select });
+      const lock = this.dialect.lockRow({ row, read, waitTime, isJoined, select });
       const results = await lock(connection).finally(() => runner.release());
       const raw = rowWith(results, ROW_FLAG);
       if (hasRows(results)) this.held = new HeldRow(key, row, session, raw && { raw, uses });
@@ -53,8 +55,7 @@ export class LateRow {
     return async (connection) => {
       const results = await play(join, connection);
       try {
-        if (this.session.database.dialect.grantOf(results, 0).token > 0)
-          await this.lock(wish(), true)(connection);
+        if (this.dialect.grantOf(results, 0).token > 0) await this.lock(wish(), true)(connection);
       } finally {
         if (this.held === undefined && unreserve !== undefined)
           await connection.run(unreserve).catch(() => undefined);

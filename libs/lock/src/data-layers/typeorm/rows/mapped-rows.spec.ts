@@ -1,5 +1,6 @@
 import { Column, DataSource, Entity, EntitySchema, PrimaryColumn } from 'typeorm';
-import { columnValueReader, MappedRows } from './mapped-rows.js';
+import { columnValueReader } from './column-values.js';
+import { MappedRows } from './mapped-rows.js';
 
 @Entity()
 class Sample {

@@ -1,0 +1,380 @@
+import { Test, type TestingModule } from '@nestjs/testing';
+import fc from 'fast-check';
+import {
+  DistributedLock,
+  escapeSegment,
+  LockModule,
+  LockService,
+  outsideLocks,
+} from 'nestjs-distributed-lock';
+import { lockedRow, typeormLock, withLockedRows } from 'nestjs-distributed-lock/typeorm';
+import {
+  Column,
+  DataSource,
+  Entity,
+  type EntityManager,
+  Index,
+  ManyToOne,
+  PrimaryColumn,
+  Unique,
+} from 'typeorm';
+import { runMigration, storedDataOf, type StoredTable } from 'test/releases/stored-data';
+import { SqlRecorder } from 'test/support/sql-recorder';
+import { describeOnDatabases, outcome } from 'test/support/typeorm/lock-bench';
+import { openDataSource } from 'test/support/typeorm/lock-data-source';
+
+@Entity()
+class Person {
+  @PrimaryColumn({ type: 'int' }) id!: number;
+}
+
+const upperCase = { to: (text: string) => text.toUpperCase(), from: (text: string) => text };
+
+@Entity()
+@Unique(['user', 'currency'])
+class Wallet {
+  @PrimaryColumn({ type: 'int' }) id!: number;
+  @ManyToOne(() => Person, { nullable: false }) user!: Person;
+  @Column({ type: 'varchar', length: 3, transformer: upperCase }) currency!: string;
+  @Column({ type: 'int' }) coins!: number;
+}
+
+@Entity()
+class Bill {
+  @PrimaryColumn({ type: 'int' }) id!: number;
+  @Index() @Column({ type: 'varchar', length: 9 }) tenantId!: string;
+  @Column({ type: 'int' }) paid!: number;
+}
+
+/** Its table is made by hand, because MySQL and MariaDB must tell all texts apart. */
+@Entity({ synchronize: false })
+class Pair {
+  @PrimaryColumn({ type: 'varchar' }) a!: string;
+  @PrimaryColumn({ type: 'varchar' }) b!: string;
+  @Column({ type: 'varchar' }) latin!: string;
+}
+
+class Bank {
+  @DistributedLock('wallet:<user>:<currency>', { batch: 5 })
+  async count(user: number, currency: string, items: readonly number[]): Promise<number[]> {
+    const { id } = await lockedRow(Wallet);
+    return items.map((item) => item * id);
+  }
+}
+
+const entities = [Person, Wallet, Bill, Pair];
+const MISSING = 'LOCK_TARGET_NOT_FOUND';
+const nothing = () => Promise.resolve();
+
+describeOnDatabases('a row by several columns', (bench, isPostgres, isMysql) => {
+  const apps: TestingModule[] = [];
+  let source: DataSource;
+  let locks: LockService;
+
+  async function start(dataSource: DataSource): Promise<LockService> {
+    const strategy = typeormLock({
+      resources: {
+        wallet: { entity: Wallet, by: ['user', 'currency'] },
+        walletId: Wallet,
+        bill: { entity: Bill, by: ['tenantId', 'id'] },
+        pair: { entity: Pair, by: ['a', 'b'] },
+        latin: { entity: Pair, by: ['a', 'b', 'latin'] },
+      },
+    });
+    const app = await Test.createTestingModule({
+      imports: [LockModule.forRoot({ strategy, defaults: { waitTime: '1m', ttl: '1m' } })],
+      providers: [{ provide: DataSource, useValue: dataSource }, Bank],
+    }).compile();
+    app.useLogger(false);
+    apps.push(await app.init());
+    return app.get(LockService);
+  }
+
+  async function open(setup = 'no hooks'): Promise<void> {
+    source = await bench.openDataSource({ more: { entities } });
+    if (setup === 'subscribers') source.subscribers.push({ afterQuery() {} });
+    locks = await start(source);
+  }
+
+  /** Locks a row by hand, and commits once the call waits for it. */
+  async function behind<T>(write: (manager: EntityManager) => Promise<unknown>, call: () => Promise<T>) {
+    const { waiting } = await source.transaction(async (manager) => {
+      await write(manager);
+      const waiting = outsideLocks(call);
+      await Promise.race([waiting, bench.untilWaiting('(wallet|bill).*FOR UPDATE')]);
+      return { waiting };
+    });
+    return waiting;
+  }
+
+  const lockBill = (manager: EntityManager, onLocked?: 'nowait') =>
+    manager.findOneOrFail(Bill, { where: { id: 1 }, lock: { mode: 'pessimistic_write', onLocked } });
+  const isBillFree = async () =>
+    (await outsideLocks(() => outcome(source.transaction((manager) => lockBill(manager, 'nowait'))))) ===
+    'fine';
+
+  beforeAll(async () => {
+    const source = await bench.openDataSource({ more: { entities } });
+    await source.synchronize();
+    const exact = isPostgres ? '' : `CHARACTER SET utf8mb4 COLLATE utf8mb4_${isMysql ? '0900' : 'nopad'}_bin`;
+    const latin = isPostgres ? '' : 'CHARACTER SET latin1';
+    await source.query(
+      `CREATE TABLE pair (a varchar(99) ${exact}, b varchar(99) ${exact}, latin varchar(9) ${latin}, PRIMARY KEY (a, b))`,
+    );
+    await source.manager.insert(Person, [{ id: 7 }, { id: 8 }]);
+  });
+
+  beforeEach(async () => {
+    const { manager } = await bench.openDataSource({ more: { entities } });
+    for (const table of ['wallet', 'bill', 'pair']) await manager.query(`DELETE FROM ${table}`);
+    await manager.insert(Wallet, [
+      { id: 1, user: { id: 7 }, currency: 'EUR', coins: 0 },
+      { id: 2, user: { id: 7 }, currency: 'USD', coins: 0 },
+      { id: 3, user: { id: 8 }, currency: 'EUR', coins: 0 },
+    ]);
+    await manager.insert(Bill, { id: 1, tenantId: 'ours', paid: 0 });
+  });
+
+  afterEach(async () => {
+    for (const app of apps.splice(0)) await app.close();
+  });
+
+  it('names the rows of a cart by their values', async () => {
+    await open();
+    const found = await locks.run(['wallet:7:USD', 'wallet:7:EUR', 'wallet:07:eur'], async () => [
+      (await lockedRow(Wallet, { user: 7, currency: 'USD' })).id,
+      (await lockedRow(Wallet, { currency: 'eur', user: '07' })).id,
+      (await lockedRow(Wallet, { currency: 'USD' })).id,
+      await outcome(lockedRow(Wallet)),
+      await outcome(lockedRow(Wallet, { user: 7 })),
+      await outcome(lockedRow(Wallet, { user: 8, currency: 'EUR' })),
+      await outcome(lockedRow(Wallet, { coins: 7 })),
+      await outcome(lockedRow(Wallet, 7)),
+      await outcome(lockedRow(Wallet, { user: undefined, currency: 'USD' })),
+      await outcome(lockedRow(Wallet, {})),
+    ]);
+    const [ambiguous, notHeld] = ['LOCK_CONFIGURATION', 'LOCK_NOT_OWNED'];
+    expect(found).toEqual([2, 1, 2, ambiguous, ambiguous, notHeld, notHeld, notHeld, 'LOCK_KEY', 'LOCK_KEY']);
+  });
+
+  it('reads the row of each nested call, also after a write', async () => {
+    await open();
+    const found = await locks.run('wallet:7:USD', () =>
+      locks.run('wallet:8:EUR', async () => {
+        await source.manager.update(Wallet, 2, { coins: 5 });
+        return [await lockedRow(Wallet), await lockedRow(Wallet, { user: 7, currency: 'USD' })];
+      }),
+    );
+    expect(found).toMatchObject([{ id: 3 }, { id: 2, coins: 5 }]);
+  });
+
+  it('serves a batch, and gives its values to withLockedRows()', async () => {
+    await open();
+    const bank = apps[0].get(Bank);
+    expect(await Promise.all([1, 2, 3].map((item) => bank.count(8, 'EUR', [item])))).toEqual([[3], [6], [9]]);
+    const read = () => lockedRow(Wallet, { user: 7, currency: 'EUR' });
+    expect(await withLockedRows((_, id, values) => ({ id, ...values }), read)).toEqual({
+      user: 7,
+      currency: 'EUR',
+    });
+  });
+
+  it('is one lock for holdAtLeast, inspect() and forceRelease(), however it is spelt', async () => {
+    await open();
+    const other = await start(await bench.openDataSource({ more: { entities } }));
+    const attempt = (key: string) => outcome(other.run(key, nothing, { waitTime: 0 }));
+    await locks.run('wallet:7:EUR', nothing, { holdAtLeast: '1m' });
+    expect([await attempt('wallet:07:eur'), await attempt('wallet:7:USD')]).toEqual(['LOCK_BUSY', 'fine']);
+    expect([(await other.inspect('wallet:07:eur')).held, (await other.inspect('wallet:8:EUR')).held]).toEqual(
+      [true, false],
+    );
+    expect([await other.forceRelease('wallet:07:eur'), await attempt('wallet:7:EUR')]).toEqual([
+      true,
+      'fine',
+    ]);
+  });
+
+  it('takes the round trips of a row by id', async () => {
+    const sent: string[] = [];
+    const recorder = await SqlRecorder.open(bench.server.url, ({ sql }) => sent.push(sql));
+    const recorded = await openDataSource(recorder.url, { poolSize: 1, more: { entities } });
+    try {
+      const locks = await start(recorded);
+      const tripsOf = async (key: string, entity: typeof Wallet | typeof Bill) => {
+        const read = () => locks.run(key, () => lockedRow<Wallet | Bill>(entity));
+        await read();
+        sent.length = 0;
+        await read();
+        return sent.length;
+      };
+      const byId = await tripsOf('walletId:1', Wallet);
+      expect([byId, await tripsOf('wallet:7:EUR', Wallet), await tripsOf('bill:ours:1', Bill)]).toEqual([
+        2, 2, 2,
+      ]);
+    } finally {
+      await apps.pop()?.close();
+      await recorded.destroy();
+      await recorder.close();
+    }
+  });
+
+  /** Generated from signs that mean something in a key, in SQL or to a driver. */
+  const signs = [
+    ':',
+    '%',
+    '%3A',
+    "'",
+    '"',
+    '`',
+    '\\',
+    '?',
+    '$1',
+    '$$',
+    ':value0',
+    ';--',
+    ' ',
+    '\n',
+    '<',
+    'a',
+    'A',
+    'é',
+    '😀',
+  ];
+  const text = fc.string({ unit: fc.constantFrom(...signs), minLength: 1, maxLength: 3 });
+
+  /** Each test leaves the server as it was, apart from the last setup. */
+  const ofMariadb = ['innodb_snapshot_isolation', 'version 2 of the lock table'];
+  describe.each(['no hooks', 'subscribers', ...(isPostgres || isMysql ? [] : ofMariadb)])(
+    'with %s',
+    (setup) => {
+      const isStrict = setup === 'innodb_snapshot_isolation';
+
+      beforeAll(async () => {
+        if (!setup.startsWith('version 2')) return;
+        for (const part of ['wait', 'grant'])
+          await bench.dataSource.query(`DROP PROCEDURE distributed_lock_${part}`);
+        await bench.dataSource.query('DROP TABLE distributed_lock, distributed_lock_token');
+        await runMigration(bench.server.url, (storedDataOf('fa1cf2c').mariadb as StoredTable).migration);
+      });
+
+      beforeEach(async () => {
+        if (isStrict) {
+          bench.needsOwnServer();
+          await bench.dataSource.query('SET GLOBAL innodb_snapshot_isolation = ON');
+        }
+        await open(setup);
+      });
+
+      afterEach(async () => {
+        if (isStrict) await bench.dataSource.query('SET GLOBAL innodb_snapshot_isolation = DEFAULT');
+      });
+
+      describe.each(['a new transaction', 'a locked call', 'an own transaction'])('in %s', (place) => {
+        function inPlace<T>(work: (manager: EntityManager) => Promise<T>): Promise<T> {
+          if (place === 'an own transaction') return source.transaction(work);
+          return place === 'a locked call'
+            ? locks.run('outer', () => work(source.manager))
+            : work(source.manager);
+        }
+
+        it('reads what a writer without the key has committed', async () => {
+          const wallet = await behind(
+            (manager) => manager.increment(Wallet, { id: 2 }, 'coins', 10),
+            () => inPlace(() => locks.run('wallet:7:USD', () => lockedRow(Wallet))),
+          );
+          const bill = await behind(
+            (manager) => manager.increment(Bill, { id: 1 }, 'paid', 10),
+            () => inPlace((manager) => locks.run('bill:ours:1', () => manager.findOneBy(Bill, { id: 1 }))),
+          );
+          expect([wallet.coins, bill?.paid]).toEqual([10, 10]);
+        });
+
+        it('locks its own row, and none that shares a value', async () => {
+          const tryAll = (manager: EntityManager) =>
+            Promise.all(
+              [1, 2, 3].map((id) =>
+                manager.findOne(Wallet, {
+                  where: { id },
+                  lock: { mode: 'pessimistic_write', onLocked: 'skip_locked' },
+                }),
+              ),
+            );
+          const [free, isFree] = await inPlace(() =>
+            locks.run(['wallet:7:EUR', 'bill:ours:1'], async () => [
+              await outsideLocks(() => source.transaction(tryAll)),
+              await isBillFree(),
+            ]),
+          );
+          expect([free, isFree]).toMatchObject([[null, { id: 2 }, { id: 3 }], false]);
+        });
+
+        it("answers another tenant's key like a missing id", async () => {
+          const attempt = (key: string) => outcome(inPlace(() => locks.run(key, nothing)));
+          expect([await attempt('bill:theirs:1'), await attempt('bill:ours:2')]).toEqual([MISSING, MISSING]);
+        });
+
+        it('misses a row that has changed its tenant during the wait', async () => {
+          const move = (manager: EntityManager) => manager.update(Bill, 1, { tenantId: 'theirs' });
+          expect(await behind(move, () => outcome(inPlace(() => locks.run('bill:ours:1', nothing))))).toBe(
+            MISSING,
+          );
+        });
+
+        if (place === 'an own transaction') return;
+
+        it("doesn't let another tenant's key wait for the row", async () => {
+          const end = await source.transaction(async (manager) => {
+            await lockBill(manager);
+            return outsideLocks(() =>
+              outcome(inPlace(() => locks.run('bill:theirs:1', nothing, { waitTime: '10s' }))),
+            );
+          });
+          expect(end).toBe(MISSING);
+        });
+
+        it("doesn't let another tenant's key block the row", async () => {
+          const ends = await inPlace(async () => [
+            await outcome(locks.run('bill:theirs:1', nothing)),
+            await isBillFree(),
+          ]);
+          expect(ends).toEqual([MISSING, true]);
+        });
+      });
+
+      it('gives each row its own lock, whatever signs its values have', async () => {
+        const property = fc.asyncProperty(text, text, text, async (x, y, z) => {
+          const pairs = [
+            { a: `${x}:${y}`, b: z, latin: 'a' },
+            { a: x, b: `${y}:${z}`, latin: 'a' },
+            { a: `${x}%3A${y}`, b: z, latin: 'a' },
+          ];
+          const keys = pairs.map(({ a, b }) => `pair:${escapeSegment(a)}:${escapeSegment(b)}`);
+          await source.query('DELETE FROM pair');
+          await source.manager.insert(Pair, pairs);
+          await locks.run(keys[0], async () => {
+            const others = keys
+              .slice(1)
+              .map((key) => outsideLocks(() => locks.run(key, () => lockedRow(Pair), { waitTime: '10s' })));
+            expect([await lockedRow(Pair), ...(await Promise.all(others))]).toEqual(pairs);
+            expect(await lockedRow(Pair, { a: pairs[0].a, b: z })).toEqual(pairs[0]);
+          });
+          expect(await locks.run(`${keys[1].replace('pair', 'latin')}:a`, () => lockedRow(Pair))).toEqual(
+            pairs[1],
+          );
+        });
+        await fc.assert(property, { seed: 137, numRuns: 25, endOnFailure: true });
+      });
+
+      it('takes a character that the column lacks for a bad key or a missing row', async () => {
+        await source.manager.insert(Pair, { a: 'a', b: 'b', latin: '?' });
+        const attempt = () => outcome(locks.run('latin:a:b:😀', nothing));
+        const inCall = await locks.run('outer', async () => [
+          await attempt(),
+          await source.manager.count(Pair),
+        ]);
+        const refusal = expect.stringMatching(/^LOCK_(KEY|TARGET_NOT_FOUND)$/) as string;
+        expect([await attempt(), ...inCall]).toEqual([refusal, refusal, 1]);
+      });
+    },
+  );
+});
