@@ -365,9 +365,9 @@ describeOnDatabases('a row by several columns', (bench, isPostgres, isMysql) => 
         await fc.assert(property, { seed: 137, numRuns: 25, endOnFailure: true });
       });
 
-      it('takes a character that the column lacks for a bad key or a missing row', async () => {
+      it.each(['😀', '%00'])('takes a lacking %s for a bad key or a missing row', async (sign) => {
         await source.manager.insert(Pair, { a: 'a', b: 'b', latin: '?' });
-        const attempt = () => outcome(locks.run('latin:a:b:😀', nothing));
+        const attempt = () => outcome(locks.run(`latin:a:b:${sign}`, nothing));
         const inCall = await locks.run('outer', async () => [
           await attempt(),
           await source.manager.count(Pair),
