@@ -229,7 +229,9 @@ export function endingCases(bench: ApplicationBench, database: string): void {
   it('refuses a SERIALIZABLE transaction inside a call, and goes on', async () => {
     const work = jest.fn(() => note(2));
     await locked(async () => {
-      await expect(bench.app.serializable(work)).rejects.toThrow("can't be SERIALIZABLE");
+      await expect(bench.app.serializable(work)).rejects.toThrow(
+        /can't be SERIALIZABLE.* Remove the level if the lock covers all rows/,
+      );
       await bench.app.transaction(() => note(1));
     });
     await bench.app.serializable(() => locked(() => bench.app.serializable(() => note(3))));

@@ -29,7 +29,8 @@ export function refuseStricterIsolation(wanted: unknown, actual: unknown, option
   if (rank <= rankOf(actual)) return;
   const advice =
     option === undefined
-      ? 'Run it before or after the locked method, or on another data source.'
+      ? 'Remove the level if the lock covers all rows that the method reads, and all code that writes such rows takes the lock. ' +
+        'Otherwise run the transaction before or after the locked method, or on another data source.'
       : `Its level comes from ${option}. Remove the level there, or begin this transaction with READ COMMITTED.`;
   throw new LockConfigurationError(
     `A transaction can't be ${LEVELS[rank]} inside the lock's transaction, which is ${LEVELS[rankOf(actual)]}. It was not begun. ${advice}`,
