@@ -84,6 +84,7 @@ const CHAPTERS = {
     'docs/reference/transactions',
     'docs/reference/nested-calls',
     'docs/reference/own-transactions',
+    'docs/reference/rows',
     'docs/reference/fence',
     'docs/reference/pools',
     'docs/reference/tenants',

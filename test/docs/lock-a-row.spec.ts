@@ -1,9 +1,16 @@
-import type { INestApplication } from '@nestjs/common';
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
+import { runInThisContext } from 'node:vm';
+import type { INestApplication, Type } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
-import { DataSource } from 'typeorm';
+import { escapeSegment } from 'nestjs-distributed-lock';
+import { lockedRow, typeormLock, type TypeormLockSettings } from 'nestjs-distributed-lock/typeorm';
+import { DataSource, EntitySchema } from 'typeorm';
+import { startWithOrm, times } from '../support/orms/orm-application';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
+import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
 import { metadataOf } from './additions';
-import { loaderOf } from './page';
+import { loaderOf, ROOT } from './page';
 
 const PAGE = 'docs/lock-a-row.md';
 const load = loaderOf(PAGE);
@@ -56,5 +63,83 @@ describe('the guide to the row lock', () => {
         { quantity: state.delivered },
       ]);
     });
+  });
+});
+
+const { Product } = load('./products') as { Product: Type<{ id: number; quantity: number }> };
+const { Wallet, Wallets } = load('./wallets') as {
+  Wallet: Type<{ userId: number; currency: string; cents: number }>;
+  Wallets: Type<{ deposit(userId: number, currency: string, cents: number): Promise<void> }>;
+};
+const id = { type: 'int', primary: true } as const;
+const Coupon = new EntitySchema({ name: 'coupon', columns: { id, code: { type: 'varchar', unique: true } } });
+const Bill = new EntitySchema({ name: 'bill', columns: { id, tenantId: { type: 'int' } } });
+const Booking = new EntitySchema({
+  name: 'booking',
+  columns: { id: { ...id, generated: true }, roomId: { type: 'int' } },
+});
+const ENTITIES = { Product, Wallet, Coupon, Bill, Booking };
+
+/** The rows of the page's table: an entry of `resources`, and its key. */
+const SHAPES = [...readFileSync(join(ROOT, PAGE), 'utf8').matchAll(/^\|[^|]+\| `(.+?)` +\| `(.+?)` +\|$/gm)];
+const resources = (
+  runInThisContext(
+    `({ ${Object.keys(ENTITIES).join()} }) => ({ ${SHAPES.map(([, entry]) => entry).join()} })`,
+  ) as (entities: object) => TypeormLockSettings['resources']
+)(ENTITIES);
+
+describeOnDatabases('the shapes in the guide to the row lock', (bench) => {
+  const closing: (() => Promise<void>)[] = [];
+  afterEach(() => Promise.all(closing.splice(0).map((close) => close())));
+
+  async function startServer() {
+    const db = await bench.openDataSource({ more: { entities: Object.values(ENTITIES), synchronize: true } });
+    const { module, locks } = await startWithOrm(
+      { strategy: typeormLock({ resources }) },
+      { providers: [Wallets, { provide: DataSource, useValue: db }] },
+    );
+    closing.push(() => module.close());
+    return { manager: db.manager, locks, wallets: module.get(Wallets) };
+  }
+
+  it.each([
+    ['product', Product, { id: 1, quantity: 5 }, { id: 2 }],
+    ['coupon', Coupon, { id: 1, code: 'a:10%' }, { code: 'other' }],
+    ['wallet', Wallet, { userId: 1, currency: 'EUR', cents: 5 }, { currency: 'USD' }],
+    ['bill', Bill, { id: 1, tenantId: 7 }, { tenantId: 8 }],
+  ])("lock a %s by the table's key, and no other", async (name, entity, row, other) => {
+    const { manager, locks } = await startServer();
+    await manager.insert<object>(entity, { ...row });
+    const template = String(SHAPES.find(([, entry]) => entry.startsWith(name))?.[2]);
+    const lock = (values: Record<string, unknown>) =>
+      locks.run(
+        template.replace(/<(\w+)>/g, (_all, column: string) => escapeSegment(String(values[column]))),
+        () => lockedRow<object>(entity),
+      );
+    expect(await lock(row)).toMatchObject(row);
+    expect(await outcome(lock({ ...row, ...other }))).toBe('LOCK_TARGET_NOT_FOUND');
+  });
+
+  it('store all first deposits, on two servers', async () => {
+    const servers = [await startServer(), await startServer()];
+    const deposit = (currency: string) =>
+      Promise.all(servers.map(({ wallets }) => times(6, () => wallets.deposit(2, currency, 10))));
+    await Promise.all(['EUR', 'USD'].map(deposit));
+    const stored = await servers[0].manager.findBy(Wallet, { userId: 2 });
+    expect(stored.map(({ cents }) => cents)).toEqual([120, 120]);
+  });
+
+  it('book an empty range once, under a key without a row', async () => {
+    const servers = [await startServer(), await startServer()];
+    const book = ({ manager, locks }: (typeof servers)[number]) =>
+      locks.run('bookings:1', async () => {
+        const taken = await manager.find(Booking, {
+          where: { roomId: 1 },
+          lock: { mode: 'pessimistic_write' },
+        });
+        if (taken.length === 0) await manager.insert(Booking, { roomId: 1 });
+      });
+    await Promise.all(servers.map((server) => times(6, () => book(server))));
+    expect(await servers[0].manager.count(Booking)).toBe(1);
   });
 });

@@ -9,10 +9,10 @@ import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
-import { DataSource } from 'typeorm';
+import { DataSource, In, type EntityManager } from 'typeorm';
 import { Masters } from '../support/masters';
-import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { startWithOrm, times, type OrmApplication } from '../support/orms/orm-application';
+import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
 import { Stock } from '../support/typeorm/stock.entity';
 import { ROOT } from './page';
 
@@ -164,4 +164,44 @@ describeOnDatabases('the migration from another lock', (bench, isPostgres) => {
       ]);
     });
   });
+});
+
+describeOnDatabases('the migration of a cart from pessimistic_write', (bench) => {
+  const IDS = [9, 10];
+  const apps: OrmApplication[] = [];
+  afterEach(() => Promise.all(apps.splice(0).map(({ module }) => module.close())));
+
+  async function checkOut(manager: EntityManager, lock?: { mode: 'pessimistic_write' }): Promise<void> {
+    const stocks = await manager.find(Stock, { where: { id: In(IDS) }, lock });
+    await sleep(5);
+    for (const { id, quantity } of stocks) await manager.update(Stock, id, { quantity: quantity + 1 });
+  }
+
+  async function startServer(deployment: string): Promise<Work> {
+    const db = await bench.openDataSource();
+    const byHand = () => db.transaction((manager) => checkOut(manager, { mode: 'pessimistic_write' }));
+    if (deployment === 'old') return byHand;
+    const isMapped = deployment === 'second' || !page.includes('leave the entity out of `resources`');
+    const app = await startWithOrm(
+      { strategy: typeormLock({ resources: isMapped ? { stock: Stock } : {} }) },
+      { providers: [{ provide: DataSource, useValue: db }] },
+    );
+    apps.push(app);
+    return () => app.locks.run(keysOf(IDS), deployment === 'first' ? byHand : () => checkOut(db.manager));
+  }
+
+  it.each(['old', 'second'])(
+    'stores every cart, with the first deployment beside the %s one',
+    async (other) => {
+      await bench.dataSource.manager.save(
+        Stock,
+        IDS.map((id) => ({ id, sku: `sku ${id}`, quantity: 0 })),
+      );
+      const servers = [await startServer('first'), await startServer(other)];
+      const ends = await Promise.all(servers.map((server) => times(10, () => outcome(server()))));
+      expect(ends.flat().filter((end) => end !== 'fine')).toEqual([]);
+      const stocks = await bench.dataSource.manager.find(Stock);
+      expect(stocks.map(({ quantity }) => quantity)).toEqual([20, 20]);
+    },
+  );
 });

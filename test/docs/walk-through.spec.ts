@@ -66,10 +66,14 @@ describe('the walk-through, pasted into one application,', () => {
     expect(app.output).not.toMatch(/WARN|ERROR/);
   }
 
-  async function expectLastItemSoldOnce(id: number): Promise<void> {
+  async function storeOneItem(id: number): Promise<void> {
     const client = new Client(postgres.url);
     await client.connect();
     await client.query('INSERT INTO stock VALUES ($1, 1)', [id]).finally(() => client.end());
+  }
+
+  async function expectLastItemSoldOnce(id: number): Promise<void> {
+    await storeOneItem(id);
     const answers = await Promise.all([1, 2, 3].map(() => post(`stock/${id}`)));
     expect(answers.map(({ status }) => status).sort()).toEqual([201, 409, 409]);
   }
@@ -165,6 +169,8 @@ describe('the walk-through, pasted into one application,', () => {
   it('does all that with two strategies', async () => {
     paste(STRATEGIES, 'Several strategies side by side');
     await app.restart();
+    expect((await post('shop/42')).status).toBe(404);
+    await storeOneItem(42);
     await expectShopAndJob(postgres.url);
     await expectLastItemSoldOnce(4);
     expect(app.output).toContain('transactions: in every call of typeormLock()');

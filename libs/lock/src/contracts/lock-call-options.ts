@@ -21,7 +21,7 @@ export interface LockOptions<Result = unknown> {
   readonly strategy?: string;
   /**
    * How long to wait for the lock. 0 tries once, `Infinity` waits for ever. The longer calls wait, the more of them can pile
-   * up.
+   * up. With `typeormLock()`, even 0 waits for a connection while other calls use all `maxConnections`.
    *
    * @defaultValue 5000
    */
@@ -49,7 +49,7 @@ export interface LockOptions<Result = unknown> {
   /**
    * What to do when the lock stays busy for the whole `waitTime`: 'throw' a `LockBusyError`, or 'skip' the work and
    * resolve to undefined. A function answers instead of the work. With 'skip', `waitTime` is 0 unless given, or a quick
-   * job would run twice.
+   * job would run twice. With `typeormLock()`, even 'skip' waits for a connection, and throws if it gets none.
    *
    * @defaultValue 'throw'
    */
@@ -62,8 +62,8 @@ export interface LockOptions<Result = unknown> {
    */
   readonly whenLost?: 'throw' | 'ignore';
   /**
-   * What to do when the store can't be reached, or does not answer within `waitTime`. 'throw' fails with a
-   * `LockUnavailableError`. 'run' runs the work without the lock, with an event and a warning each time.
+   * What to do when the store can't be reached, does not answer within `waitTime`, or has no free connection. 'throw'
+   * fails with a `LockUnavailableError`. 'run' runs the work without the lock, with an event and a warning each time.
    *
    * @defaultValue 'throw'
    */
@@ -91,7 +91,8 @@ export interface LockOptions<Result = unknown> {
   readonly shared?: boolean;
   /**
    * Make one lock of values that differ only in case, leading zeros or spaces around them: `'007'` and `'7'`, `'Ann'` and
-   * `'ann'`. Set it where the database finds the same row for them. UUIDs don't need it.
+   * `'ann'`. Set it where the database finds the same row for them. UUIDs don't need it, and the rows in the
+   * `resources` of `typeormLock()` ignore it.
    *
    * @defaultValue false
    */

@@ -194,7 +194,7 @@ export function isByQuery(reason: string): boolean {
 }
 
 /**
- * The store can't be reached, or its answer can't be used. Whether the lock is free is unknown.
+ * The store can't be reached, no connection to it is free, or its answer can't be used. Whether the lock is free is unknown.
  *
  * @publicApi
  */

@@ -26,7 +26,7 @@ export interface MethodLockOptions<Busy extends WhenBusy = WhenBusy> extends Omi
    * What to do when the lock stays busy for the whole `waitTime`: 'throw' a `LockBusyError`, or 'skip' the method and
    * resolve to undefined. With 'skip', `waitTime` is 0 unless given, or a quick job would run twice. A function gets
    * the error and the method's arguments, and answers instead. Write a literal with `as const` where the method's type has it:
-   * `() => 'busy' as const`.
+   * `() => 'busy' as const`. With `typeormLock()`, even 'skip' waits for a connection, and throws if it gets none.
    *
    * @defaultValue 'throw'
    */
