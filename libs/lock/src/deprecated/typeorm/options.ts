@@ -7,7 +7,7 @@ import {
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
 import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
 import { fromText, type Settings } from '../../contracts/settings.js';
-import { typeormLock, type TypeormLockSettings } from '../../data-layers/typeorm/lock/typeorm-lock.js';
+import { typeormLock, type RowLockSettings } from '../../data-layers/typeorm/lock/typeorm-lock.js';
 import type { DeprecatedTypeormOptions } from '../../data-layers/typeorm/old-options.js';
 import {
   typeormTransactions,
@@ -25,7 +25,7 @@ export const OLD_TYPEORM_OPTIONS = [
 ] as const;
 
 /** `typeormLock()` with an old option. */
-export function oldTypeormLock(settings: TypeormLockSettings): LockStrategyFactory {
+export function oldTypeormLock(settings: RowLockSettings): LockStrategyFactory {
   const old = fromText<DeprecatedTypeormOptions>(settings, {
     deadlockRetries: 'number',
     purgeAfter: 'duration',

@@ -82,6 +82,7 @@ describe('a key of several columns', () => {
     ['code id', '%61%3A%25:007', 'a%3A%25:7'],
     ['id coins', '4294967296:4294967295', '4294967296:4294967295'],
     ['iban', 'a%3Ab', 'a:b'],
+    ['id', '9223372036854775808', '9223372036854775808'],
   ])('by %s, %s has the name %s', (by, values, name) => {
     expect(rowsOf(by).targetOf(`x:${values}`)?.name).toBe(`x:${name}`);
   });

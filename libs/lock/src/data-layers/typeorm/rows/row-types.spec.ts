@@ -1,5 +1,11 @@
-import { lockedRow, type MappedResource, typeormLock, withLockedRows } from 'nestjs-distributed-lock/typeorm';
-import { EntitySchema } from 'typeorm';
+import {
+  lockedRow,
+  type MappedResource,
+  type RowId,
+  typeormLock,
+  withLockedRows,
+} from 'nestjs-distributed-lock/typeorm';
+import { EntitySchema, type EntityTarget, type ObjectLiteral } from 'typeorm';
 
 class User {
   id!: number;
@@ -19,6 +25,7 @@ it('checks the names in by against their own entity', () => {
   const factories = [
     typeormLock({ resources: kept }),
     typeormLock({ resources: released }),
+    typeormLock({ maxConnections: '2', resources: released['user'] ? { user: User } : {} }),
     typeormLock({ resources: { user: User, counter: { entity: Counter, by: ['shop', 'year'] } } }),
     typeormLock({ resources: { named: { entity: 'Wallet', by: ['any', 'name'] } } }),
     // @ts-expect-error: misspelt.
@@ -26,7 +33,7 @@ it('checks the names in by against their own entity', () => {
     // @ts-expect-error: these belong to the other entity.
     typeormLock({ resources: { ...kept, counter: { entity: Counter, by: ['user', 'currency'] } } }),
   ];
-  expect(factories).toEqual(Array(6).fill(expect.any(Function)));
+  expect(factories).toEqual(Array(7).fill(expect.any(Function)));
 });
 
 it('checks the names that lockedRow() is given', async () => {
@@ -37,4 +44,11 @@ it('checks the names that lockedRow() is given', async () => {
   ];
   const rows = withLockedRows((_entity, _id, values) => ({ currency: values?.['currency'] }), read);
   expect(await Promise.all(rows)).toEqual([{ currency: 'EUR' }, { currency: undefined }]);
+});
+
+it('keeps the released type of lockedRow() for wrappers and fakes', async () => {
+  const idOf = (...[, id]: Parameters<typeof lockedRow>): RowId | undefined => id;
+  const fake: typeof lockedRow = <Entity extends ObjectLiteral>(entity: EntityTarget<Entity>, id?: RowId) =>
+    Promise.resolve({ id: idOf(entity, id) } as unknown as Entity);
+  expect(await fake(User, 7)).toEqual({ id: 7 });
 });
