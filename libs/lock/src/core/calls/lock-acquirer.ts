@@ -25,6 +25,7 @@ import { dataSourceOf, type Coordinator } from './coordinator.js';
 import { EventWaits } from './events/event-waits.js';
 import { HiddenLosses } from './hidden-losses.js';
 import { waitThrough } from './instrumented.js';
+import { KeysAhead } from './keys-ahead.js';
 import type { CallFacts, LockCall } from './lock-call.js';
 import { waitSignalOf } from './lock-context.js';
 import type { LockOrderCheck } from './lock-order.js';
@@ -147,15 +148,20 @@ export class LockAcquirer {
     // Inside an open transaction, the call takes all its keys before it waits for any turn.
     let hasPutOffTurn = false;
     const around = locked.outer === undefined ? undefined : scopeAround()?.transaction;
+    let ahead: KeysAhead | undefined;
     try {
       if (around?.isEnding === true) await around.decided();
-      if (locked.outer !== undefined || keys.length > 1) for (const key of keys) this.check(locked, key);
+      if (locked.outer !== undefined || keys.length > 1) {
+        const strategies = keys.map((key) => this.check(locked, key));
+        ahead = KeysAhead.of(locked, strategies);
+      }
       let { waitTime } = options;
       for (const key of keys) {
         const askedAt = keys.length === 1 ? 0 : performance.now();
         let facts = this.factsOf(call, options, key, waitTime, signal);
         if (waitTime < options.waitTime) facts = asRestOfWait(facts);
         if (facts.wait !== undefined && locked.transactionHolds.length > 0) facts = asOrdinary(facts);
+        if (ahead !== undefined) facts = { ...facts, ahead };
         const hold = await inTransactionsOf(locked.transactionHolds, () =>
           isReported ? this.takeOne(locked, key, facts) : this.takeOneUnreported(locked, key, facts),
         );
@@ -174,6 +180,7 @@ export class LockAcquirer {
       }
       if (locked.needsTurns && !this.joinsTransaction(locked)) await locked.takeTurns();
     } catch (error) {
+      ahead?.end();
       await Promise.all([locked.setDone(false), locked.release()]);
       if (options.whenBusy === 'skip' && !locked.isReleasedByCaller) this.warnOfSkip(call, error);
       throw error;
@@ -184,20 +191,21 @@ export class LockAcquirer {
     return locked;
   }
 
-  /** Checks one key before the call waits for any, so that a call that can never get its last lock fails at once. */
-  private check(locked: LockedCall, { key, typed }: CallKey): void {
+  /** Checks one key before the call waits for any, so that a call that can never get its last lock fails at once. Returns its strategy. */
+  private check(locked: LockedCall, { key, typed }: CallKey): LockStrategy {
     const strategy = this.strategyOf(
       locked.label,
       locked.options,
       this.app.strategies.nameFor(typed, locked.options.strategy),
     );
     const lender = lenderOf(locked.outer, strategy, key);
-    if (lender === undefined) return;
+    if (lender === undefined) return strategy;
     lender.checkReentry(locked.options.limit);
     // The transactions around must not commit while a call waits for its turn at their key.
     for (let scope = scopeAround(); scope !== undefined; scope = scope.outer && scopeAround(scope.outer)) {
       if (scope.isEntry) scope.transaction.waitForRunningCalls();
     }
+    return strategy;
   }
 
   /** Whether the call will join a transaction around it. It waits for its turns after that: see {@link LockedCall}. */
@@ -231,7 +239,7 @@ export class LockAcquirer {
 
   private async takeOneUnreported(locked: LockedCall, key: CallKey, facts: CallFacts): Promise<Hold> {
     try {
-      const lease = await this.ask(facts, (request) => facts.strategy.acquire(request));
+      const lease = await this.ask(facts, (request) => acquire(facts, request));
       return new Hold(grantedOf(facts, lease), locked);
     } catch (error) {
       throw withTypedKey(error, key);
@@ -305,8 +313,8 @@ export class LockAcquirer {
     const { instrumentation } = this.app;
     return this.ask(facts, (request) =>
       instrumentation === undefined
-        ? facts.strategy.acquire(request)
-        : waitThrough(instrumentation, report?.event ?? facts.event, () => facts.strategy.acquire(request)),
+        ? acquire(facts, request)
+        : waitThrough(instrumentation, report?.event ?? facts.event, () => acquire(facts, request)),
     );
   }
 
@@ -374,6 +382,10 @@ export class LockAcquirer {
         'old data. Put @DistributedLock above @Transactional(), or replace both by @DistributedLock(key, { transaction: true }).',
     );
   }
+}
+
+function acquire({ strategy, ahead }: CallFacts, request: LockRequest): Promise<StrategyLease> {
+  return ahead === undefined ? strategy.acquire(request) : ahead.acquire(strategy, request);
 }
 
 function grantedOf({ strategy, event, request }: CallFacts, lease: StrategyLease): Granted {

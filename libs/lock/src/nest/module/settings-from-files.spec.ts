@@ -123,7 +123,8 @@ describe.each(['', ' \r'])('the empty text %j', (empty) => {
   });
 
   it.each([
-    () => redisLock({ url: REDIS, ...all('bypass replicas afterRestart eviction shutdownTimeout') }),
+    () =>
+      redisLock({ url: REDIS, ...all('bypass replicas afterRestart eviction takeAhead shutdownTimeout') }),
     () => quorumLock({ nodes: NODES, ...all('eviction retryDelay nodeTimeout retryJitter driftFactor') }),
     () => sqlLock({ url: POSTGRES, ...all('type createTable idleTimeout retryDelay timeout') }),
     () => typeormLock(all('maxConnections connectTimeout connectionWaitTime purgeAfter isolationLevel')),

@@ -109,6 +109,10 @@ export class Connection implements ServerConnection {
     this.inboxWatch?.checkIfDue();
   }
 
+  get(key: string): Promise<string | null | Error> {
+    return new Promise((resolve) => this.send<string | null>(this.commands, 'get', [key], resolve));
+  }
+
   /** Subscribes to the inbox that serves all locks. Its silence only makes the connection suspect, so a false alarm fails no call. */
   openInbox(channel: string): Promise<unknown> {
     const subscribe = (): Promise<unknown> =>
