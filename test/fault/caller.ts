@@ -1,8 +1,14 @@
 import { setTimeout as pause } from 'node:timers/promises';
-import type { LockRequest, LockStrategy, LockStrategyFactory, StrategyLease } from 'nestjs-distributed-lock';
+import type {
+  LockRequest,
+  LockService,
+  LockStrategy,
+  LockStrategyFactory,
+  StrategyLease,
+} from 'nestjs-distributed-lock';
 import type { StrategySetup } from 'nestjs-distributed-lock/testing';
 import { Random } from '../support/random';
-import { moment, type Remaining } from './history';
+import { moment, type CallStep, type Remaining } from './history';
 import type { HistoryRecorder } from './history-recorder';
 import type { RECIPES } from './subjects/recipes';
 
@@ -17,6 +23,8 @@ export interface WorkerPlan {
   readonly keys: readonly [string, ...string[]];
   /** How many calls it makes at the same time. */
   readonly tasks: number;
+  /** Whether it also takes carts of several keys, one at a time. */
+  readonly hasCarts: boolean;
   /** Milliseconds. */
   readonly lease: number;
   readonly seed: number;
@@ -42,6 +50,8 @@ const LONG_WAIT = 15_000;
 export interface CallerParts {
   readonly plan: WorkerPlan;
   readonly strategy: LockStrategy;
+  /** Takes carts with that strategy. */
+  readonly locks: LockService | undefined;
   readonly recorder: HistoryRecorder;
   readonly arrivals: Arrivals;
   readonly work: WorkerSubject['work'];
@@ -57,10 +67,13 @@ export class Caller {
   /** Resolves when it was stopped and all calls have ended. */
   async work(): Promise<void> {
     const { tasks, seed } = this.parts.plan;
+    const { locks } = this.parts;
+    const turns = Array.from({ length: tasks }, () => (random: Random) => this.turn(random));
+    if (locks !== undefined) turns.push((random) => this.cart(locks, random));
     await Promise.all(
-      Array.from({ length: tasks }, async (_, task) => {
+      turns.map(async (turn, task) => {
         const random = new Random(seed * 1_000 + task);
-        while (!this.stopped) await this.turn(random);
+        while (!this.stopped) await turn(random);
       }),
     );
   }
@@ -86,6 +99,43 @@ export class Caller {
     const hold = random.oneIn(80) ? random.between(0, 2 * ttl) : random.between(0, 8);
     await this.call({ key, ttl, waitTime, holdAtLeast: 0 }, random, hold);
     await pause(random.between(0, 25));
+  }
+
+  /** The history has one call per key. They all begin and end with the cart. */
+  private async cart(locks: LockService, random: Random): Promise<void> {
+    const { plan, recorder } = this.parts;
+    const [ttl, waitTime] = [plan.lease, waitTimeOf(random)];
+    const keys = new Set(Array.from({ length: random.between(4, 10) }, () => random.pick(plan.keys)));
+    const calls = [...keys].map((key) => ({ key, call: (this.calls += 1) }));
+    const record = (step: (key: string) => CallStep): void => {
+      for (const { key, call } of calls) {
+        const at = moment();
+        recorder.call(call, step(key), at);
+      }
+    };
+    const wait = waitTime === Infinity ? 'for ever' : waitTime;
+    record((key) => ({ is: 'invoke', key, waitTime: wait, ttl, isInCart: true }));
+    const abort = new AbortController();
+    abort.signal.addEventListener('abort', () => record(() => ({ is: 'abort' })));
+    const giveUp = random.oneIn(6)
+      ? setTimeout(() => abort.abort(new Error('ABORTED')), random.between(1, 10))
+      : undefined;
+    const lease = await locks
+      .acquire([...keys], { ttl, waitTime, signal: abort.signal })
+      .catch((error: unknown) => record(() => ({ is: 'reject', code: codeOf(error) })));
+    clearTimeout(giveUp);
+    if (lease !== undefined) {
+      record((key) => ({ is: 'grant', token: lease.tokens.get(key), remaining: remainingOf(lease) }));
+      const onLost = (): void => record(() => ({ is: 'lost', reason: String(lease.signal.reason) }));
+      if (lease.signal.aborted) onLost();
+      else lease.signal.addEventListener('abort', onLost, { once: true });
+      await pause(random.between(0, 8));
+      record(() => ({ is: 'release', remaining: remainingOf(lease) }));
+      lease.signal.removeEventListener('abort', onLost);
+      await attempt(lease.release());
+      record(() => ({ is: 'released' }));
+    }
+    await pause(random.between(5, 25));
   }
 
   private async call(request: LockRequest, random: Random, hold: number): Promise<void> {
@@ -171,7 +221,7 @@ function waitTimeOf(random: Random): number {
 }
 
 /** The lease's `remaining`, for an event whose time was read before. */
-function remainingOf({ remaining, signal }: StrategyLease): Remaining {
+function remainingOf({ remaining, signal }: Pick<StrategyLease, 'remaining' | 'signal'>): Remaining {
   if (signal.aborted) return 0;
   return remaining === Infinity ? 'for ever' : Math.max(0, remaining);
 }

@@ -290,6 +290,7 @@ export function checkOrder({ calls, faults }: History, promises: Promises): Viol
 }
 
 function cameBefore(first: Call, second: Call, order: 'strict' | 'process'): boolean {
+  if (first.isInCart === true) return false;
   if (first.process === second.process && first.life === second.life) return first.number < second.number;
   return order === 'strict' && first.arrivedAt !== undefined && first.arrivedAt < second.invokedAt;
 }

@@ -1,3 +1,4 @@
+import { createLocks } from 'nestjs-distributed-lock';
 import { contextOf, prepare } from '../../libs/lock/src/testing/strategy-contract/strategy-under-test';
 import { Arrivals, Caller, type WorkerCommand, type WorkerPlan, type WorkerSubject } from './caller';
 import { HistoryRecorder, watchForStalls } from './history-recorder';
@@ -14,10 +15,11 @@ async function main(plan: WorkerPlan): Promise<void> {
   const setup = await prepare(() => subject.strategy);
   const strategy = setup.factory(contextOf(setup, 'fault'));
   await strategy.connect?.();
+  const locks = plan.hasCarts ? await createLocks({ strategy: () => strategy }) : undefined;
   recorder.started();
   const unwatch = watchForStalls((since) => recorder.stalled(since));
   const arrivals = new Arrivals(strategy, (call) => recorder.call(call, { is: 'arrived' }));
-  const caller = new Caller({ plan, strategy, recorder, arrivals, work: subject.work });
+  const caller = new Caller({ plan, strategy, locks, recorder, arrivals, work: subject.work });
 
   const over = plan.mode === 'probe' ? caller.probe() : caller.work();
   const leaves = new Promise<void>((resolve) => {
@@ -31,7 +33,7 @@ async function main(plan: WorkerPlan): Promise<void> {
   strategy.rejectWaiters?.();
   // Calls that hold a lock may finish.
   await Promise.race([over, new Promise((resolve) => setTimeout(resolve, SHUTDOWN_PATIENCE).unref())]);
-  await strategy.close?.();
+  await (locks ?? strategy).close?.();
   await setup.dispose?.();
   unwatch();
   recorder.ended();

@@ -36,6 +36,7 @@ export type CallStep =
       readonly key: string;
       readonly waitTime: number | 'for ever';
       readonly ttl: number;
+      readonly isInCart?: boolean;
     }
   /** The store knows the waiter. */
   | { readonly is: 'arrived' }
@@ -87,6 +88,8 @@ export interface Call {
   /** Calls of one life are numbered in the order in which they began. */
   readonly number: number;
   readonly key: string;
+  /** Whether it is one key of a call with several. It queues only once that call has its earlier keys. */
+  readonly isInCart?: boolean;
   readonly invokedAt: Moment;
   /** When its wait time ends, or Infinity. */
   readonly waitEndsAt: Moment;
@@ -245,6 +248,7 @@ function callOf(
     life: invoke.life,
     number: invoke.call,
     key: invoke.key,
+    isInCart: invoke.isInCart,
     invokedAt: invoke.at,
     waitEndsAt: spanEnd(invoke.at, invoke.waitTime),
     longestLease: longestLease(invoke),

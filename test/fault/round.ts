@@ -23,7 +23,8 @@ export interface RoundRequest {
   readonly onFault?: (fault: PlannedFault) => void;
 }
 
-const KEYS: readonly [string, ...string[]] = ['stock:1', 'stock:2'];
+const KEYS = 2;
+const KEYS_WITH_CARTS = 40;
 
 /** The process that takes each lock once after all faults. */
 const LAST = 'last';
@@ -94,9 +95,10 @@ async function runSchedule({
 }: ScheduledRound): Promise<RoundReport> {
   const store = await subject.open();
   try {
-    const { recipe, tasks, lease } = subject;
+    const { recipe, tasks, lease, hasCarts = false } = subject;
+    const keys = keysOf(hasCarts ? KEYS_WITH_CARTS : KEYS);
     const crew = await Crew.gather(
-      { recipe, tasks, lease, seed, historyFile, keys: KEYS },
+      { recipe, tasks, hasCarts, lease, seed, historyFile, keys },
       names,
       store.urls,
     );
@@ -117,8 +119,8 @@ async function runSchedule({
     const history = historyOf(readEvents(historyFile), [...injector.records, ...stalls], moment());
     const violations = [
       ...checkHistory(history, subject.promises),
-      ...(subject.scope === 'shared' ? unserved(history) : []),
-      ...(await leftovers(store, crew, history)),
+      ...(subject.scope === 'shared' ? unserved(history, keys) : []),
+      ...(await leftovers(store, crew, history, keys)),
     ];
     return new RoundReport({ subject: subject.name, seed, schedule, history, historyFile, violations });
   } finally {
@@ -126,9 +128,13 @@ async function runSchedule({
   }
 }
 
+function keysOf(count: number): readonly [string, ...string[]] {
+  return Array.from({ length: count }, (_, index) => `stock:${index + 1}`) as [string, ...string[]];
+}
+
 /** After all faults a new process must get every lock. */
-function unserved({ calls, endedAt }: History): Violation[] {
-  return KEYS.flatMap((key) => {
+function unserved({ calls, endedAt }: History, keys: readonly string[]): Violation[] {
+  return keys.flatMap((key) => {
     const call = calls.find((one) => one.process === LAST && one.key === key);
     if (call !== undefined && call.claims.length > 0) return [];
     return [
@@ -143,11 +149,16 @@ function unserved({ calls, endedAt }: History): Violation[] {
   });
 }
 
-async function leftovers(store: OpenSubject, crew: Crew, history: History): Promise<Violation[]> {
+async function leftovers(
+  store: OpenSubject,
+  crew: Crew,
+  history: History,
+  keys: readonly string[],
+): Promise<Violation[]> {
   const whole = { calls: [], from: history.endedAt, to: history.endedAt };
   return [
     ...crew.troubles.map((says) => ({ ...whole, broken: 'residue' as const, says })),
-    ...(await store.residue(KEYS)).map((says) => ({ ...whole, broken: 'residue' as const, says })),
+    ...(await store.residue(keys)).map((says) => ({ ...whole, broken: 'residue' as const, says })),
     ...((await store.damage?.(history.calls)) ?? []).map(damageViolation),
   ];
 }

@@ -13,6 +13,8 @@ export interface FaultSubject {
   readonly processes: number;
   /** Calls that each process makes at the same time. */
   readonly tasks: number;
+  /** Whether each process also takes carts of several keys. The round then has more keys, so that some are free. */
+  readonly hasCarts?: boolean;
   /** Milliseconds. Some calls ask for 1.5 times as much. */
   readonly lease: number;
   readonly faults: readonly FaultKind[];

@@ -2,7 +2,10 @@ import type { FaultSubject } from './fault-subject';
 import { memorySubject } from './memory.subject';
 import { quorumOfFiveSubject, quorumSubject } from './quorum.subject';
 import {
+  redisAheadSubject,
   redisBypassSubject,
+  redisCartsSubject,
+  redisClusterAheadSubject,
   redisClusterSubject,
   redisIoredis5Subject,
   redisSentinelSubject,
@@ -19,6 +22,9 @@ export const FAULT_SUBJECTS: Readonly<Record<string, FaultSubject>> = {
   ioredis5: redisIoredis5Subject,
   sentinel: redisSentinelSubject,
   cluster: redisClusterSubject,
+  carts: redisCartsSubject,
+  ahead: redisAheadSubject,
+  'cluster-ahead': redisClusterAheadSubject,
   quorum: quorumSubject,
   quorum5: quorumOfFiveSubject,
   postgres: typeormPostgresSubject,

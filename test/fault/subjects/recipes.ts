@@ -1,5 +1,5 @@
 import type { DataSource } from 'typeorm';
-import type { WorkerRecipe } from '../caller';
+import type { WorkerRecipe, WorkerSubject } from '../caller';
 
 /** How workers make the strategies. Each loads only the packages that it needs, so that it starts sooner. */
 export const RECIPES = {
@@ -15,6 +15,10 @@ export const RECIPES = {
     const { redisLock } = await import('nestjs-distributed-lock/redis');
     return { strategy: redisLock({ url, afterRestart: 'always', bypass: 8 }) };
   },
+  'redis with takeAhead': async ([url = '']) => {
+    const { redisLock } = await import('nestjs-distributed-lock/redis');
+    return { strategy: redisLock({ url, afterRestart: 'always', takeAhead: true }) };
+  },
   'redis with ioredis 5': async ([url = '']) => {
     const { redisLock } = await import('nestjs-distributed-lock/redis');
     const { Redis } = await import('ioredis5');
@@ -23,13 +27,8 @@ export const RECIPES = {
     const factory = redisLock({ client, afterRestart: 'always' });
     return { strategy: { factory, dispose: async () => client.disconnect() } };
   },
-  'redis in a Cluster': async (urls) => {
-    const { redisLock } = await import('nestjs-distributed-lock/redis');
-    const { Cluster } = await import('ioredis');
-    const client = new Cluster(urls.map(addressOf), { lazyConnect: true });
-    const factory = redisLock({ client, afterRestart: 'always' });
-    return { strategy: { factory, dispose: async () => client.disconnect() } };
-  },
+  'redis in a Cluster': (urls) => inCluster(urls, false),
+  'redis in a Cluster with takeAhead': (urls) => inCluster(urls, true),
   'redis behind Sentinel': async (urls) => {
     const { redisLock } = await import('nestjs-distributed-lock/redis');
     const options = { sentinels: urls.map(addressOf), name: 'locks' };
@@ -58,6 +57,14 @@ export const RECIPES = {
     };
   },
 } satisfies Readonly<Record<string, WorkerRecipe>>;
+
+async function inCluster(urls: readonly string[], takeAhead: boolean): Promise<WorkerSubject> {
+  const { redisLock } = await import('nestjs-distributed-lock/redis');
+  const { Cluster } = await import('ioredis');
+  const client = new Cluster(urls.map(addressOf), { lazyConnect: true });
+  const factory = redisLock({ client, afterRestart: 'always', takeAhead });
+  return { strategy: { factory, dispose: async () => client.disconnect() } };
+}
 
 function addressOf(url: string): { readonly host: string; readonly port: number } {
   const { hostname, port } = new URL(url);

@@ -71,6 +71,20 @@ export const redisIoredis5Subject: FaultSubject = {
   recipe: 'redis with ioredis 5',
 };
 
+/** One Redis, with carts beside the calls of one key. */
+export const redisCartsSubject: FaultSubject = {
+  ...redisSubject,
+  name: 'redisLock with carts',
+  tasks: 2,
+  hasCarts: true,
+};
+
+export const redisAheadSubject: FaultSubject = {
+  ...redisCartsSubject,
+  name: 'redisLock with carts and takeAhead',
+  recipe: 'redis with takeAhead',
+};
+
 /** A throwaway Redis with its faults. */
 export class OpenRedis implements OpenSubject {
   readonly urls: readonly string[];
@@ -169,6 +183,14 @@ export const redisClusterSubject: FaultSubject = {
     excuses: { ...redisSubject.promises.excuses, orderWhileWaiting: [...ABSENCES, 'move-slot'] },
   },
   open: async () => new OpenCluster(await startRedisCluster()),
+};
+
+export const redisClusterAheadSubject: FaultSubject = {
+  ...redisClusterSubject,
+  name: 'redisLock on a Cluster, with carts and takeAhead',
+  recipe: 'redis in a Cluster with takeAhead',
+  tasks: 2,
+  hasCarts: true,
 };
 
 class OpenCluster implements OpenSubject {
