@@ -1,4 +1,5 @@
 import type { Benchmark } from '../benchmark';
+import { cart } from './cart';
 import { clients } from './clients';
 import { cost } from './cost';
 import { database } from './database';
@@ -24,6 +25,7 @@ export const ALL_BENCHMARKS: readonly Benchmark[] = [
   sale,
   trips,
   cost,
+  cart,
   uncontended,
   hot,
   herd,

@@ -20,9 +20,13 @@ export async function resetBooks({ manager }: DataSource): Promise<void> {
 }
 
 /** @throws {Error} the answers, the orders and the stock disagree: the way is disqualified. */
-export async function checkBooks({ manager }: DataSource, answered: number): Promise<void> {
+export async function checkBooks(
+  { manager }: DataSource,
+  answered: number,
+  piecesPerOrder = 1,
+): Promise<void> {
   const orders = await manager.count(OrderEntity);
   const sold = (await manager.find(StockEntity)).reduce((sum, { quantity }) => sum + FULL - quantity, 0);
-  if (orders === answered && sold === orders) return;
+  if (orders === answered && sold === orders * piecesPerOrder) return;
   throw new Error(`disqualified: ${answered} answers, ${orders} orders, ${sold} taken from the stock`);
 }
