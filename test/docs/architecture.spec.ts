@@ -3,13 +3,17 @@ import { join } from 'node:path';
 import ts from 'typescript';
 import { ROOT } from './page';
 
-const PAGE = readFileSync(join(ROOT, 'ARCHITECTURE.md'), 'utf8');
+const SOURCE = 'libs/lock/src';
 
 /** A step of a chain: the link to a file, and the names of functions with arrows between them. */
 const STEP = /^\d+\. \[`[^`]+`\]\(([^)]+)\): (`[^`]+`(?: → `[^`]+`)*)/;
 
-function linesOf(heading: string): string[] {
-  return (PAGE.split(/^## /m).find((section) => section.startsWith(heading)) ?? '').split('\n');
+function linesOf(page: string, heading: string): string[] {
+  return (
+    readFileSync(join(ROOT, page), 'utf8')
+      .split(/^## /m)
+      .find((section) => section.startsWith(heading)) ?? ''
+  ).split('\n');
 }
 
 /** The functions and methods that have a body in a file. A method is there with and without its class. */
@@ -23,13 +27,15 @@ function functionsIn(file: string): string[] {
       names.push(node.parent.name.getText());
     node.forEachChild(visit);
   };
-  visit(ts.createSourceFile(file, readFileSync(join(ROOT, file), 'utf8'), ts.ScriptTarget.Latest, true));
+  visit(
+    ts.createSourceFile(file, readFileSync(join(ROOT, SOURCE, file), 'utf8'), ts.ScriptTarget.Latest, true),
+  );
   return names;
 }
 
-describe('the page on the architecture', () => {
-  it('names in each step of a sale only functions of its file', () => {
-    const steps = linesOf('One sale').filter((line) => /^\d+\. /.test(line));
+describe('the pages on the architecture', () => {
+  it('name in each step of a sale only functions of its file', () => {
+    const steps = linesOf(`${SOURCE}/README.md`, 'One sale').filter((line) => /^\d+\. /.test(line));
     const missing = steps.flatMap((step) => {
       const [, file, chain] = STEP.exec(step) ?? [];
       if (file === undefined) return step;
@@ -41,10 +47,10 @@ describe('the page on the architecture', () => {
     expect(missing).toEqual([]);
   });
 
-  it('names existing tests in each row of its folders', () => {
-    const [, , ...rows] = linesOf('Folders').filter((line) => line.startsWith('|'));
+  it('name existing tests in each row of the folders', () => {
+    const [, , ...rows] = linesOf('ARCHITECTURE.md', 'Folders').filter((line) => line.startsWith('|'));
     const wrong = rows.filter((row) => {
-      const paths = row.split('|')[4]?.match(/(test|libs)\/[^`]+/g) ?? [];
+      const paths = row.split('|')[3]?.match(/(test|libs)\/[^`]+/g) ?? [];
       return paths.length === 0 || !paths.every((path) => existsSync(join(ROOT, path)));
     });
     expect(rows).not.toEqual([]);

@@ -3,7 +3,8 @@
  *
  * In TypeORM, each runner has its own connection and its own `data`. In a transactional call, all runners have one connection. With
  * one `data` too, they would lose events, so a runner that begins a transaction gets its own. But some hooks of programs for earlier
- * releases need the shared one. Hooks don't say what they need, so the library guesses:
+ * releases need the shared one. A **guard** is a value in `data` by which a hook acts only once. Hooks don't say what they
+ * need, so the library guesses:
  *
  * | guess | the released program that needs it | if it is wrong |
  * | ----- | ---------------------------------- | -------------- |
