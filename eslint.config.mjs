@@ -4,7 +4,17 @@ import globals from 'globals';
 import tseslint from 'typescript-eslint';
 
 export default tseslint.config(
-  { ignores: ['**/dist/', 'coverage/', '**/node_modules/', 'docs/pages/', 'docs/.vitepress/cache/'] },
+  // The tests of the manual compile `docs/examples` with their pages, whose files they import.
+  {
+    ignores: [
+      'docs/examples/',
+      '**/dist/',
+      'coverage/',
+      '**/node_modules/',
+      'docs/pages/',
+      'docs/.vitepress/cache/',
+    ],
+  },
   js.configs.recommended,
   ...tseslint.configs.recommendedTypeChecked,
   {

@@ -1,9 +1,18 @@
 // Builds the documentation site into dist/docs: `npm run docs`.
 import { spawnSync } from 'node:child_process';
-import { cpSync, existsSync, rmSync, statSync } from 'node:fs';
+import {
+  cpSync,
+  existsSync,
+  mkdirSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  statSync,
+  writeFileSync,
+} from 'node:fs';
 import { join } from 'node:path';
 import { fileURLToPath } from 'node:url';
-import { pagesIn } from '../libs/lock/ship-manual.mjs';
+import { EXAMPLES, pagesIn } from '../libs/lock/ship-manual.mjs';
 
 const docs = fileURLToPath(new URL('.', import.meta.url));
 const root = join(docs, '..');
@@ -30,6 +39,9 @@ for (const page of [
   'libs/lock/RELEASING.md',
   'libs/lock/CHANGELOG.md',
   'libs/lock/UPGRADING.md',
+  'libs/lock/UPGRADING-older.md',
+  'demo/README.md',
+  'bench/features.md',
   'bench/figures.md',
   'bench/targets.md',
   ...pagesIn(root),
@@ -37,6 +49,14 @@ for (const page of [
 ]) {
   cpSync(join(root, page), join(pages, page), { recursive: true });
 }
+// The site has no source files, so each example becomes a page.
+mkdirSync(join(pages, EXAMPLES));
+for (const name of readdirSync(join(root, EXAMPLES))) {
+  const code = readFileSync(join(root, EXAMPLES, name), 'utf8');
+  writeFileSync(join(pages, EXAMPLES, name.replace(/ts$/, 'md')), `# ${name}\n\n\`\`\`ts\n${code}\`\`\`\n`);
+}
+for (const page of pagesIn(root).map((each) => join(pages, each)))
+  writeFileSync(page, readFileSync(page, 'utf8').replace(/(examples\/[\w.-]+)\.ts\)/g, '$1.md)'));
 run('npx', 'typedoc');
 run('npx', 'vitepress', 'build');
 console.log('Open dist/docs/index.html by a web server, for example: npx serve dist/docs');

@@ -1,6 +1,7 @@
-// Puts the manual's Markdown into the package. A link to a file that isn't shipped, such as a picture or a source, becomes its text.
+// Puts the manual's Markdown and its examples into the package. A link to a file that isn't shipped, such as a picture or a source, becomes its text.
 // It uses no parser, because a git install would have to download that. `test/docs/shipped-manual.spec.ts` checks it with one.
 import {
+  cpSync,
   existsSync,
   mkdirSync,
   readdirSync,
@@ -12,7 +13,9 @@ import {
 import { join, posix, sep } from 'node:path';
 
 /** They are shipped unchanged from the library's folder, so they link only to each other. */
-const RELEASE_NOTES = ['libs/lock/CHANGELOG.md', 'libs/lock/UPGRADING.md'];
+const RELEASE_NOTES = ['libs/lock/CHANGELOG.md', 'libs/lock/UPGRADING.md', 'libs/lock/UPGRADING-older.md'];
+/** Whole files that the pages link instead of showing them. */
+export const EXAMPLES = 'docs/examples';
 /** The folders that `npm run docs` fills. */
 const OF_THE_SITE = ['docs/.vitepress', 'docs/node_modules', 'docs/pages'];
 const DEFINITION = /^\[([\w-]+)\]: (\S+).*\n/gm;
@@ -28,6 +31,12 @@ const CODE_OR_LINK =
 export function shipManual(root, folder) {
   const pages = ['README.md', 'README.ko.md', ...pagesIn(root)];
   const places = new Map(pages.map((page) => [page, page]));
+  const examples = readdirSync(join(root, EXAMPLES)).map((name) => `${EXAMPLES}/${name}`);
+  for (const example of examples) places.set(example, example);
+  if (folder !== root) {
+    rmSync(join(folder, EXAMPLES), { recursive: true, force: true });
+    cpSync(join(root, EXAMPLES), join(folder, EXAMPLES), { recursive: true });
+  }
   for (const notes of RELEASE_NOTES) places.set(notes, folder === root ? notes : posix.basename(notes));
   for (const page of pages) mkdirSync(join(folder, posix.dirname(page)), { recursive: true });
   for (const page of pagesIn(folder)) if (!places.has(page)) rmSync(join(folder, page), { force: true });

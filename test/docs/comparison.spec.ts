@@ -5,12 +5,12 @@ import { sectionsOf, type Cell, type Link } from './readme-parts';
 const THEIR_SOURCE = /^https:\/\/github\.com\/[\w.-]+\/[\w.-]+\/blob\/[0-9a-f]{40}\/.+/;
 
 describe('the comparison with other locks', () => {
-  const sections = sectionsOf('docs/comparison.md');
+  const sections = sectionsOf('bench/features.md');
   const tablesOf = (title: string) =>
     sections
       .filter(({ heading }) => heading === title)
       .flatMap(({ tables }) => tables.map((rows) => rows.slice(1)));
-  const [first = [], second = []] = tablesOf('Features');
+  const [first = [], second = []] = tablesOf('Features of other locks');
 
   it('names our tests by their titles', () => {
     expect(missingTestsOf(sections)).toEqual([]);

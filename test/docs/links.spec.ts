@@ -1,6 +1,6 @@
-import { readFileSync } from 'node:fs';
-import { join } from 'node:path';
-import { deadLinksOf, manualIn } from './links';
+import { readdirSync, readFileSync } from 'node:fs';
+import { basename, join, relative } from 'node:path';
+import { deadLinksOf, linksOf, manualIn, pagesIn, targetOf } from './links';
 import { ROOT } from './page';
 
 const FOR_CONTRIBUTORS = [
@@ -16,6 +16,9 @@ const DOCUMENTS = [
   'SECURITY.md',
   'libs/lock/CHANGELOG.md',
   'libs/lock/UPGRADING.md',
+  'libs/lock/UPGRADING-older.md',
+  'demo/README.md',
+  'bench/features.md',
   'bench/figures.md',
   'bench/targets.md',
 ];
@@ -26,6 +29,22 @@ const GUIDES = DOCUMENTS.filter(
 describe('a link', () => {
   it.each(DOCUMENTS)('of %s leads to an existing file and heading', (document) => {
     expect(deadLinksOf(join(ROOT, document))).toEqual([]);
+  });
+
+  it('leads to each example from one page, whose tests run it', () => {
+    const links = manualIn(ROOT).flatMap((page) => linksOf(join(ROOT, page)));
+    const examples = links.filter((link) => link.includes('examples/')).map((link) => basename(link));
+    expect(examples.sort()).toEqual(readdirSync(join(ROOT, 'docs/examples')).sort());
+  });
+
+  it('leads to each page from the index, or from its list of edge cases', () => {
+    const listed = ['docs/README.md', 'docs/edge-cases.md'].flatMap((list) =>
+      linksOf(join(ROOT, list)).map((link) => relative(ROOT, targetOf(join(ROOT, list), link).file)),
+    );
+    // The others stay only because released messages name them.
+    expect(pagesIn(ROOT, 'docs').filter((page) => !listed.includes(page))).toEqual(
+      ['README', 'previews', 'prisma-drizzle-knex-kysely', 'upgrading'].map((name) => `docs/${name}.md`),
+    );
   });
 
   it('leads to each guide from the sidebar of the site', () => {

@@ -1,7 +1,7 @@
 import { existsSync, readFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
-import { join } from 'node:path';
-import MarkdownIt from 'markdown-it';
+import { basename, dirname, join } from 'node:path';
+import MarkdownIt, { type Token } from 'markdown-it';
 import type TypeScript from 'typescript';
 
 export const ROOT = join(__dirname, '../..');
@@ -41,11 +41,21 @@ function snippetsIn(document: string, language: string): readonly Snippet[] {
   }));
 }
 
+/** A file of `docs/examples` counts as a block of TypeScript, at the place of its link. */
 export function blocksOf(document: string, language: string): readonly string[] {
-  return new MarkdownIt()
-    .parse(readFileSync(join(ROOT, document), 'utf8'), {})
-    .filter(({ type, info }) => type === 'fence' && info.trim() === language)
-    .map(({ content }) => content);
+  const tokens = new MarkdownIt().parse(readFileSync(join(ROOT, document), 'utf8'), {});
+  return tokens.flatMap(({ type, info, content, children }) => {
+    if (type === 'fence') return info.trim() === language ? content : [];
+    return language === 'ts' ? examplesOf(document, children ?? []) : [];
+  });
+}
+
+/** The files of `docs/examples` that these tokens of a page link, each with its name in the first line. */
+export function examplesOf(document: string, tokens: readonly Token[]): readonly string[] {
+  return tokens
+    .map((token) => String(token.attrGet('href')))
+    .filter((link) => /examples\/[\w.-]+\.ts$/.test(link))
+    .map((link) => `// ${basename(link)}\n${readFileSync(join(ROOT, dirname(document), link), 'utf8')}`);
 }
 
 /**

@@ -38,9 +38,12 @@ it('has every page that a message, a comment or the release notes name', () => {
   const sources = readdirSync(join(ROOT, 'libs/lock/src'), { recursive: true, encoding: 'utf8' })
     .filter((file) => /\.(ts|lua)$/.test(file))
     .map((file) => `libs/lock/src/${file}`);
-  const named = [...sources, 'libs/lock/CHANGELOG.md', 'libs/lock/UPGRADING.md'].flatMap(
-    (file) => read(file).match(/\bdocs\/[\w/-]+\.md/g) ?? [],
-  );
+  const named = [
+    ...sources,
+    'libs/lock/CHANGELOG.md',
+    'libs/lock/UPGRADING.md',
+    'libs/lock/UPGRADING-older.md',
+  ].flatMap((file) => read(file).match(/\bdocs\/[\w/-]+\.md/g) ?? []);
   expect(named.length).toBeGreaterThan(30);
   expect(named.filter((page) => !existsSync(join(ROOT, page)))).toEqual([]);
 });

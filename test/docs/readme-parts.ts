@@ -1,7 +1,7 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import MarkdownIt, { type Token } from 'markdown-it';
-import { ROOT } from './page';
+import { examplesOf, ROOT } from './page';
 
 /** A heading with what stands below it, up to the next heading of any level. */
 export interface Section {
@@ -9,7 +9,7 @@ export interface Section {
   readonly heading: string;
   /** The Markdown of its paragraphs. */
   readonly source: string;
-  /** Fenced and indented blocks, with their language. */
+  /** Fenced and indented blocks, and linked examples, with their language. */
   readonly code: readonly string[];
   readonly tables: readonly Table[];
   readonly listItems: number;
@@ -39,18 +39,20 @@ export interface Cell {
 export function sectionsOf(file: string): readonly Section[] {
   const tokens = new MarkdownIt().parse(readFileSync(join(ROOT, file), 'utf8'), {});
   const starts = tokens.flatMap(({ type }, index) => (type === 'heading_open' ? [index] : []));
-  return starts.map((start, number) => sectionOf(tokens.slice(start, starts[number + 1])));
+  return starts.map((start, number) => sectionOf(file, tokens.slice(start, starts[number + 1])));
 }
 
-function sectionOf(tokens: readonly Token[]): Section {
+function sectionOf(file: string, tokens: readonly Token[]): Section {
   const [opening, heading] = tokens;
   return {
     level: Number(opening?.tag.slice(1)),
     heading: heading?.content ?? '',
     source: tokens.flatMap(({ type, content }) => (type === 'inline' ? content : [])).join('\n'),
-    code: tokens
-      .filter(({ type }) => type === 'fence' || type === 'code_block')
-      .map(({ info, content }) => `${info}\n${content}`),
+    code: tokens.flatMap(({ type, info, content, children }) =>
+      type === 'fence' || type === 'code_block'
+        ? `${info}\n${content}`
+        : examplesOf(file, children ?? []).map((example) => `ts\n${example}`),
+    ),
     tables: tablesOf(tokens),
     listItems: tokens.filter(({ type }) => type === 'list_item_open').length,
     links: tokens.flatMap(linksOf),

@@ -7,9 +7,7 @@ import { ROOT, snippetsOf, type Snippet } from './page';
 /** These pages are projects of their own, or replace a project's files, so their own tests compile them. */
 const DOCUMENTS = pagesIn(ROOT, 'docs').filter(
   (page) =>
-    !['production', 'tutorial', 'walk-through', 'configuration', 'choosing-a-strategy']
-      .map(pageOf)
-      .includes(page),
+    !['production', 'walk-through', 'configuration', 'choosing-a-strategy'].map(pageOf).includes(page),
 );
 
 /** These sections show how to use the library. The others say how it works, and how well. */

@@ -24,7 +24,7 @@ import { blocksOf, loaderOf } from './page';
 import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
 const PAGES = [
-  ...['webhook', 'double-click', 'upload', 'one-import', 'gateway'],
+  ...['webhook', 'double-click', 'upload', 'gateway'],
   ...['oauth-refresh', 'optional-key', 'failed-login'],
 ].map((name) => `docs/recipes/${name}.md`);
 const ALERT = 'docs/recipes/job-alert.md';
@@ -262,7 +262,9 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
       const [stream, begun] = [new PassThrough(), gate()];
       const call = locked(async () => {
         setImmediate(() => begun.open());
-        await eachChunk(stream, (chunk) => apps[0].get(Prices).insert(String(chunk).split(','), 1));
+        await eachChunk(stream, (chunk) =>
+          db.query('INSERT INTO price VALUES ($1, $2)', String(chunk).split(',')),
+        );
         throw new Error(`${(await db.query<unknown[]>('SELECT FROM price')).length} rows`);
       });
       await begun.passed;

@@ -6,7 +6,7 @@ import { deadLinksOf, linksOf, manualIn, targetOf, tokensOf } from './links';
 import { ROOT } from './page';
 
 const PAGES = manualIn(ROOT);
-const RELEASE_NOTES = ['libs/lock/CHANGELOG.md', 'libs/lock/UPGRADING.md'];
+const RELEASE_NOTES = ['libs/lock/CHANGELOG.md', 'libs/lock/UPGRADING.md', 'libs/lock/UPGRADING-older.md'];
 
 let cache: string;
 beforeAll(() => (cache = mkdtempSync(join(tmpdir(), 'shipped-manual-'))));
@@ -17,7 +17,8 @@ describe.each(['the tarball', 'a git install'])('the manual in %s', (kind) => {
 
   beforeAll(() => {
     const root = mkdtempSync(join(cache, 'clone-'));
-    for (const file of [...PAGES, ...RELEASE_NOTES]) cpSync(join(ROOT, file), join(root, file));
+    for (const file of [...PAGES, ...RELEASE_NOTES, 'docs/examples'])
+      cpSync(join(ROOT, file), join(root, file), { recursive: true });
     folder = kind === 'the tarball' ? join(root, 'libs/lock') : root;
     // npm runs `prepare` twice.
     for (let run = 0; run < 2; run += 1) call('shipManual', root, folder);
@@ -32,19 +33,20 @@ describe.each(['the tarball', 'a git install'])('the manual in %s', (kind) => {
     const { file } = targetOf(page, linksOf(page)[0]);
     expect(basename(file)).toBe('UPGRADING.md');
     const notes = RELEASE_NOTES.flatMap((each) => linksOf(join(ROOT, each)));
-    expect(notes.filter((link) => !/^(#|UPGRADING\.md)/.test(link))).toEqual([]);
+    expect(notes.filter((link) => !/^(#|UPGRADING(-older)?\.md)/.test(link))).toEqual([]);
   });
 
   it('keeps all text and code', () => {
     for (const page of PAGES) expect(textOf(join(folder, page))).toEqual(textOf(join(ROOT, page)));
   });
 
-  it('keeps the links between pages, and those to the web', () => {
+  it('keeps the links between pages, and those to examples and the web', () => {
     const keptOf = (top: string) =>
       PAGES.flatMap((page) =>
         linksOf(join(top, page)).filter(
           (link) =>
-            link.startsWith('https:') || PAGES.includes(relative(top, targetOf(join(top, page), link).file)),
+            /^https:|examples\//.test(link) ||
+            PAGES.includes(relative(top, targetOf(join(top, page), link).file)),
         ),
       );
     expect(keptOf(folder)).toEqual(keptOf(ROOT));

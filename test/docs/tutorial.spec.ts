@@ -6,7 +6,7 @@ import { sharedPostgres, type SharedServer } from '../support/servers/shared-ser
 import { ROOT } from './page';
 import { TutorialReader } from './tutorial-reader';
 
-const STEPS = readFileSync(join(ROOT, 'docs/tutorial.md'), 'utf8')
+const STEPS = readFileSync(join(ROOT, 'demo/README.md'), 'utf8')
   .split(/^## (?=\d)/m)
   .slice(1)
   .map((text) => ({
