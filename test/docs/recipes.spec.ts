@@ -31,9 +31,9 @@ const ALERT = 'docs/recipes/job-alert.md';
 const load = loaderOf([...PAGES, ALERT, WALK_THROUGH]);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
-const [Payments, Nightly, Imports, Tokens, Checkout, Prices, Logins] = [
+const [Payments, Nightly, Imports, Tokens, Checkout, Logins] = [
   ...['payments', 'nightly.controller', 'imports.controller', 'tokens', 'checkout'],
-  ...['prices.controller', 'logins'],
+  'logins',
 ].map((file) => Object.values(load(`./${file}`))[0] as Type<Methods>);
 const eachChunk = load('./each-chunk')['eachChunk'] as (
   stream: Readable,

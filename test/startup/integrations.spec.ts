@@ -113,7 +113,7 @@ describe('the start', () => {
     await start({});
     expect(patchLines()).toEqual([
       expect.stringMatching(
-        /TypeORM \(1 data source\) and @nestjs-cls\/transactional.*typeorm: false, cls: false/,
+        /TypeORM \(1 data source\) and @nestjs-cls\/transactional \(1 host\), so that [^.]+: see docs\/integrations\.md\.$/,
       ),
     ]);
   });

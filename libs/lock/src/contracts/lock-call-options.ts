@@ -70,7 +70,8 @@ export interface LockOptions<Result = unknown> {
   readonly whenUnavailable?: 'throw' | 'run';
   /**
    * Run the method in a database transaction that is committed before the lock is released: true, or the name of a data
-   * source. Needs `transactions` in `forRoot`. Text such as `'0'` or `'on'` is a switch, unless a data source has that name.
+   * source. Needs `transactions` in `forRoot`, except with `typeormLock()`, whose calls always have a transaction. Text such as `'0'`
+   * or `'on'` is a switch, unless a data source has that name.
    *
    * @defaultValue false
    */

@@ -1,3 +1,4 @@
+import { strategyNameOf } from '../../contracts/factory-facts.js';
 import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
 import { FIFTEEN_MINUTES, RECENT, usualDuration } from '../../core/calls/call-history.js';
 import { LockUnavailableError } from '../../contracts/lock-error.js';
@@ -399,12 +400,13 @@ function missingOf(
 function scopeOf(name: string, strategy: LockStrategy): string | undefined {
   const { peers, traits } = strategy;
   if (peers !== undefined) return undefined;
+  const which = `"${name}" (${strategyNameOf(strategy)})`;
   if (strategy.list !== undefined) {
-    return `The strategy "${name}" lists the locks of all processes. Method names, waiting times and history come only from the process that handled this request.`;
+    return `The strategy ${which} lists the locks of all processes. Method names, waiting times and history come only from the process that handled this request.`;
   }
   return traits.scope === 'process'
-    ? `Locks of the strategy "${name}" are in the memory of one process. You see only the locks of the process that handled this request.`
-    : `With the strategy "${name}", you see only the calls of the process that handled this request, and what the store reports about their locks.`;
+    ? `Locks of the strategy ${which} are in the memory of one process. You see only the locks of the process that handled this request.`
+    : `With the strategy ${which}, you see only the calls of the process that handled this request, and what the store reports about their locks.`;
 }
 
 function templatesOf(
