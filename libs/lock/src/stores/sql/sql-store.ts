@@ -1,15 +1,18 @@
 /**
  * Leases as rows of a table, which `sql/lease-table.ts` describes. No transaction stays open, and no session has state.
  *
- * **Two connections.** Renewals have their own, so that waiters can't delay them. All else shares the other.
+ * **Two connections.** Renewals have their own, so that waiters can't delay them. All else shares the other. They never join a
+ * transaction of the application. On MySQL and MariaDB, they always use `utf8mb4` and multiple statements.
  *
  * **Both close while no lock is held or awaited**, so that a serverless database can pause. Each opens again at its next statement.
  *
- * **A free lock** is one statement to take it, and one to release it.
+ * **A free lock** is one statement to take it, and one to release it. A `holdAtLeast` above the `ttl` needs a third. The holder renews
+ * three times per `ttl`. The rows of free locks that were last taken over ten minutes ago are deleted, and so are expired records of jobs.
  *
  * **No process starves.** A waiter that is refused *reserves* the row, unless one that has waited longer did. A reserved lock
  * goes to that waiter only, so a process can't release it and take it again. Waiters read the row until they can take it.
- * The reservation of one that stops asking lapses.
+ * The reservation of one that stops asking lapses, after up to half a second with the default `retryDelay`. Even a non-waiting call
+ * waits for that, because a reserved lock doesn't count as busy.
  */
 import {
   LockConfigurationError,
