@@ -1,3 +1,9 @@
+/**
+ * The command `clear-typeorm`.
+ *
+ * With `--json`, `clear-typeorm` counts the rows `found`, `deleted` and `left`, the last as `locked`, `heldAtLeast` and `ticks`. `cleared`
+ * is false if a key was still locked, or the user didn't confirm.
+ */
 import { printable } from '../contracts/lock-key.js';
 import { errorText } from '../sql/failures.js';
 import { lockTableIn } from '../sql/lock-table.js';

@@ -1,3 +1,7 @@
+/**
+ * The commands for the records of jobs. `jobs --json` prints the data of `LockService.jobs()`, with `strategy` always `"default"`. With
+ * `sqlLock()`, `jobs` needs only `SELECT` on `distributed_lock_job`.
+ */
 import type { JobRecord } from '../contracts/job-record.js';
 import { printable } from '../contracts/lock-key.js';
 import { maskSettings } from '../contracts/secrets.js';

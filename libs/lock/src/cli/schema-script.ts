@@ -1,3 +1,7 @@
+/**
+ * The SQL that `schema` prints. It is safe to run twice. Only TypeORM needs its `GRANT`s for the routines, and it shows their names. On
+ * PostgreSQL, neither it nor the migration gives rights to `PUBLIC`, or to Supabase's `anon` and `authenticated`.
+ */
 import { MysqlJobTable } from '../sql/mysql-family/mysql-job-table.js';
 import { MysqlLeaseTable } from '../sql/mysql-family/mysql-lease-table.js';
 import { PostgresJobTable } from '../sql/postgres/postgres-job-table.js';

@@ -3,6 +3,9 @@
  * that needs a package checks it at the start.
  *
  * It checks for the features that it uses, because a bundle has no `package.json`, and a future version may work as it is.
+ *
+ * A newer major version is accepted if it still has the members that the library uses, including an ORM's private ones. pnpm and Yarn see
+ * no peer conflict either.
  */
 import { LockConfigurationError } from './lock-error.js';
 

@@ -7,6 +7,9 @@
  *
  * A change that remains costs the connection. Only user variables are cleared instead, because many methods set one for their audit
  * triggers, and then refuse a sale. `variable-resets.ts` has the exception.
+ *
+ * Only TypeORM's connections are checked. After the method's own error, its user variables, such as `@changed_by`, are set to `NULL`. The
+ * connection is still closed if the method has given a variable two different values, or has also called a procedure.
  */
 import { literal } from './mysql-family/mysql-family.js';
 import { assignmentsOf, mayAssignVariable } from './mysql-family/user-variables.js';

@@ -1,3 +1,7 @@
+/**
+ * The upkeep of the lock table. A row's column `name` holds its key, percent-encoded if the database's encoding isn't UTF-8. Reverting the
+ * migration leaves the table and its routines, because running processes may need them.
+ */
 import { Logger } from '../contracts/logger.js';
 import { maskSecrets } from '../contracts/secrets.js';
 import { errorText, failureOf } from './failures.js';

@@ -5,6 +5,10 @@
  * - **No stale holder gets in.** A row never changes its `fenced_by`, and no fenced call has run on a row of `typeormLock()`.
  * - **No lock ends.** A row stays while it has a holder, a `holdAtLeast` or a claimed tick.
  * - **No statement waits for a row.** Each looks at one page of the primary key, and commits by itself.
+ *
+ * On MySQL and MariaDB, `typeormLock()` leaves a row for every key that it has locked, and on PostgreSQL for those with `holdAtLeast`. Its
+ * tokens can't be compared with those of other strategies, whose rows stay. Each key is locked briefly while it is cleared, so a call with
+ * `waitTime: 0` could fail.
  */
 import { resourceOf } from '../contracts/lock-key.js';
 import { hasCode } from './failures.js';

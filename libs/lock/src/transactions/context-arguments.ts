@@ -1,4 +1,9 @@
-/** Finds the transactions that a transactional call is given inside an argument, such as the context of a request. */
+/**
+ * Finds the transactions that a transactional call is given inside an argument, such as the context of a request.
+ *
+ * It finds a plain object's `manager`, and properties whose key is a `Symbol`, as in Vendure's `RequestContext`. Inside `outsideLocks()`,
+ * such a manager is ignored.
+ */
 import { isProxy } from 'node:util/types';
 import { leftLocksAt } from '../core/tree/ways-out.js';
 import { carriedBy, type Carried } from './carriers.js';

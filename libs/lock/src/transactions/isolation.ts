@@ -1,3 +1,9 @@
+/**
+ * The isolation levels of transactions with locks.
+ *
+ * A call's transaction is READ COMMITTED. Under a stricter level, the method could see data from before its lock, or fail with
+ * serialization errors.
+ */
 import { LockConfigurationError } from '../contracts/lock-error.js';
 import type { SqlFamily } from '../sql/statements.js';
 import type { TransactionSource } from './transaction-source.js';

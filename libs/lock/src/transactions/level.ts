@@ -1,6 +1,14 @@
 /**
  * The state of one transaction or savepoint, and what its rollback would do to other code. `ConnectionQueue.noteQuery` records the
  * queries here, and `SavepointStack.rollBack` asks `harmsOthers` and `doubtfulReads`. Read `living` and `merged` first.
+ *
+ * Savepoints without a callback protect other code less:
+ * - If a repository reads rows that `runner.startTransaction()` then rolls back, the library only warns. The call fails if it later writes
+ *   to that table. Both checks can miss rows that a function wrote inside a `SELECT`.
+ * - A rollback of Kysely's `savepoint()` undoes every query since the savepoint, whichever part of the method sent it.
+ *
+ * The library sees only the tables that a query's SQL names. So a parallel branch can read what a trigger has written in a savepoint,
+ * although that may yet be rolled back.
  */
 import type { Statement } from '../contracts/data-layer.js';
 import type { CallNode, Frame, TreeNode, Wait } from '../core/tree/frames.js';

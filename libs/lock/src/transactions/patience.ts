@@ -4,6 +4,8 @@
  * A write, a call of a stored function, and a read of a table that the savepoint has changed get the patience of a query. With Prisma,
  * all tables count as changed after any write. `runner.startTransaction()` and Knex's `await tx.transaction()` begin savepoints by hand.
  * In those, such queries get the manual patience.
+ *
+ * The patience ranges from 5 ms for a read of an unchanged table, to 10 seconds for another nested transaction.
  */
 
 /** Between two checks of the waiting requests. A read of other tables enters at the first. */

@@ -1,3 +1,15 @@
+/**
+ * Keeps a locked call from reading rows that are older than its lock.
+ *
+ * What becomes of a read that no locking clause reaches, which is one of Prisma, or of a view with a subquery or `UNION`:
+ * - If every method that locks the key has `transaction: true`, it throws if another call got the lock after the transaction's first read.
+ * - With `prismaTransactions()` or `drizzleTransactions()`, it also throws whenever the library can't check that. The check needs
+ *   `transaction: true` on the reading method, and a strategy other than `quorumLock()` or `memoryLock()`.
+ * - In all other setups, it can return old rows.
+ *
+ * Once a transaction has a lock or fence in the database, each further key counts earlier writes and function calls as reads, because a
+ * trigger or function can take the snapshot.
+ */
 import type { Effects, Statement } from '../contracts/data-layer.js';
 import { LockConfigurationError } from '../contracts/lock-error.js';
 import { withCurrentRows } from '../sql/mysql-family/locking-reads.js';

@@ -1,3 +1,9 @@
+/**
+ * What `assertLocked()` counts as held.
+ *
+ * A key counts as held through `limit` or `shared`, too. Code in `outsideLocks` or `afterCommit` is outside every lock. Under
+ * `withoutLocks`, each locked method counts as holding its keys.
+ */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { LockNotOwnedError } from '../../contracts/lock-error.js';
 import { checkKey, printable, withLowerCaseUuids } from '../../contracts/lock-key.js';

@@ -1,4 +1,9 @@
-/** Follows a stream of `LockService.observe` to its end, where its lock ends. */
+/**
+ * Follows a stream of `LockService.observe` to its end, where its lock ends.
+ *
+ * With `typeormLock()`, a subscriber that leaves after the first value commits the writes so far. The library warns of that after a
+ * hang-up or a time-out, but not after `firstValueFrom()` or `take()`.
+ */
 import { defer, type Observable, type Subscriber } from 'rxjs';
 import type { Lease } from './lease.js';
 import type { LockCall } from './lock-call.js';

@@ -1,3 +1,7 @@
+/**
+ * The warnings "has waited" and "has had no query". Neither appears if `waitTime` is below one second, or is `Infinity`. The first comes
+ * at most once per 10 seconds and method. The second comes once per method, and never with `typeormTransactions()` or `typeormLock()`.
+ */
 import { LOCK_DEFAULTS, type LockDefaults } from '../../contracts/lock-call-options.js';
 import { LockError } from '../../contracts/lock-error.js';
 import type { LockInspection, LockRequest } from '../../contracts/lock-strategy.js';

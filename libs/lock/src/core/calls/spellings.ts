@@ -4,6 +4,9 @@
  *
  * A release by token can't tell that one call holds both if other calls share them, or if a call of another process took them more than
  * a second apart. It may then free `stock:7`, and leave `stock:007` locked until the call and its `holdAtLeast` end.
+ *
+ * With `normalize`, a call locks `stock:7` and then `stock:007`, because another method may lock `stock:007` without normalizing.
+ * `lease.key` and events show the key as it was typed.
  */
 import type { LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';

@@ -3,6 +3,14 @@
  *
  * A handler counts if a refused lock loses its event: no caller gets the error, and nothing delivers the event again. So these
  * don't: `@MessagePattern` and `@SubscribeMessage`, whose client gets the error, and the processor of a queue, whose job fails.
+ *
+ * A method with `@Cron` or `@Interval` doesn't count either, nor do CQRS commands and queries, whose caller gets the error if it awaits
+ * them. The order of the decorators doesn't matter. Even with a long `waitTime`, methods that don't count have no memory limit, fail if
+ * the store returns an error, and give up sooner at a shutdown.
+ *
+ * In a handler, a dropped event, an invalid key or a lost lock never crashes the process. If `handleConnection` gets no lock or its key is
+ * invalid, a `ws` client sees the close code 1013, and a Socket.IO client `io server disconnect`. If a gateway's hook throws,
+ * `@nestjs/websockets` 12.6 passes the error to the gateway's exception filters, and version 11 doesn't.
  */
 import { LockError } from '../../contracts/lock-error.js';
 import { printable } from '../../contracts/lock-key.js';

@@ -5,6 +5,12 @@
  *     registered ──► due: its transaction has ended ──► running: the locks are released ──► over
  *
  * Only due follow-ups are awaited, because an open transaction may itself be waiting for the shut-down.
+ *
+ * In a locked method without a transaction, a follow-up runs once the method has succeeded and its lock is released. In nested calls, it
+ * waits for the outermost lock's release. With neither a lock nor a transaction, it runs at once.
+ *
+ * Without the ORM's data layer, it can run although nothing was stored: if Sequelize's commit fails, if only a nested transaction is
+ * rolled back, or if the application catches an error that has aborted a PostgreSQL transaction.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';

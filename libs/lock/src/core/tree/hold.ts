@@ -1,6 +1,10 @@
 /**
  * Who has a key inside one tree of calls, and when its lock is released. `lending.ts` decides which hold a call borrows. Read `lendTo`,
  * `takeTurn`, `leave` and `endNow`, which is the life of a hold.
+ *
+ * A call without a transaction doesn't wait for un-awaited work, but its lock stays held until its nested calls have ended. The lock also
+ * stays held, for one `ttl` at most, during an un-awaited TypeORM write, `query()` or `transaction()`. The library can't see the writes of
+ * other clients.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import {

@@ -18,6 +18,9 @@
  *
  * A manual transaction, begun by `startTransaction()`, has no callback and so no frame. Its **mark** stands in the frames instead, and
  * the calls under the mark **share** one hold per key. A lock of `typeormLock()` lives in the transaction, so the database keeps it.
+ *
+ * With `limit` or `shared`, each holder has its own lease, signal and fencing token. A nested call with the same key can't have a smaller
+ * limit.
  */
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';

@@ -1,3 +1,8 @@
+/**
+ * The order of nested calls with their caller's key. They run one at a time, in the order in which they were started. Only those with
+ * `limit`, `shared` or `LockService.acquire()` can run in parallel. A waiting call fails once the running call has gone 30 seconds without
+ * starting a query or a locked method. A `waitTime` above 30 seconds lets it wait longer.
+ */
 import { FifoMutex } from '../../contracts/fifo-mutex.js';
 import { LockBusyError, LockConfigurationError } from '../../contracts/lock-error.js';
 import { currentFrame, nodesOf, type TreeNode, type Wait } from './frames.js';

@@ -7,6 +7,9 @@
  * | `pg`        | crashes on that event while the pool hands a client over | listens from the pool's event `acquire` on |
  * | `pg`        | keeps the client if its BEGIN fails                 | releases the client                            |
  * | postgres.js | crashes on its ROLLBACK to the closed connection    | never ends the callback, so no ROLLBACK is sent |
+ *
+ * If the database ends a connection of postgres.js 3 during a query, that driver also fails the next query on that connection. A locked
+ * call then fails with `LockUnavailableError` before its method runs.
  */
 import { poolMissing, type Config, type Session, type Work } from './private-members.js';
 

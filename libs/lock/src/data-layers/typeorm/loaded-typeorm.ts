@@ -1,6 +1,9 @@
 /**
  * Finds the application's TypeORM where no data source shows it. TypeORM keeps no list of its data sources, and tells of no new one.
  * An import would load it into applications that only have it installed, and could get another copy.
+ *
+ * A data source may be created at any time, and the library forgets it after `destroy()`. If a bundle includes TypeORM, the library finds
+ * it only through a data source that is a provider, created at startup or by a request-scoped factory.
  */
 import { Module } from 'node:module';
 import type { Prototypes } from './private-members.js';

@@ -84,7 +84,7 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
     else raw.writeHead(status, { 'Content-Type': 'application/json' }).end(JSON.stringify(body));
   }
 
-  /** A shut-down or an outage refuses many requests for one reason, so each of them gets only one line. */
+  /** A shut-down or an outage refuses many requests for one reason, so each gets only one line, and an outage one stack per minute. */
   private log(error: LockError, level: LogLevel | undefined): void {
     if (level === undefined) return;
     const { code, strategy = '' } = error;

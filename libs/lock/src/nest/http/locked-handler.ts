@@ -12,6 +12,10 @@
  *     file                        with the response      commit        it commits at once, without a warning
  *
  * A handler that is **cut off** commits, with a warning. Without a transaction, nothing gets the 3 s, and nothing is logged.
+ *
+ * On Nest 10, an Observable without `@Sse()` keeps its lock until it completes, even if its client has hung up. If a stream, a download or
+ * `@Res()` has answered and the commit then fails, the library logs an error. The source of a `StreamableFile` sends its queries outside
+ * the transaction.
  */
 import { AsyncResource } from 'node:async_hooks';
 import { types } from 'node:util';

@@ -1,3 +1,9 @@
+/**
+ * When the start checks the tables.
+ *
+ * A migration may run in any module's `onModuleInit`. Locked calls fail until the table exists, and the start fails if it is still missing
+ * after those hooks.
+ */
 import { isTableError } from '../../contracts/table-errors.js';
 
 type Check = () => Promise<void> | void;

@@ -9,6 +9,8 @@
  *   runs at least hourly goes on through the repeated hour.
  *
  * A **wall time** is what the clocks of the job's zone show, as the milliseconds of the UTC instant that shows the same.
+ *
+ * `@nestjs/schedule` 5 and older may skip the repeated hour of an hourly job. Version 6 and newer can fire at unnamed times.
  */
 import type { Due, Tick } from '../../core/jobs/tick.js';
 import type { Timetable } from './timetable.js';

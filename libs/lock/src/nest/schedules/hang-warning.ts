@@ -1,4 +1,8 @@
-/** One warning per run of a job that may hang. By a timer, because with `waitForCompletion` the scheduler fires no further tick. */
+/**
+ * One warning per run of a job that may hang. By a timer, because with `waitForCompletion` the scheduler fires no further tick.
+ *
+ * Every job with `@Cron` or `@Interval` gets the warning, even without `oncePerTick`.
+ */
 import { hostname } from 'node:os';
 import { LONGEST_TIMER } from '../../contracts/lock-call-options.js';
 import { Logger } from '../../contracts/logger.js';

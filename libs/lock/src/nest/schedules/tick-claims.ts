@@ -11,6 +11,9 @@
  * - A second try causes no second run, because the store grants a claim once, unless it has lost its data.
  * - A try without an answer may have reached the store. Until that is undone or expires, the claim looks busy to all servers.
  * - No try begins after `MAX_RETRY_MS`, once the next tick is due, or during the shut-down.
+ *
+ * If the last try gets no answer, the job warns, and rejects with `LockUnavailableError`. A claim expires 10 minutes after the next tick,
+ * and after 24 days at the latest. A store that is restored from a backup may have forgotten it.
  */
 import { setMaxListeners } from 'node:events';
 import { setImmediate as nextTurn } from 'node:timers/promises';

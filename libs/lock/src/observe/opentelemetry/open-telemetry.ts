@@ -1,3 +1,9 @@
+/**
+ * Spans and metrics of locks.
+ *
+ * A `LockBusyError` doesn't mark a span as failed. The histograms have 21 bucket boundaries, from 0.0005 to 3,600 seconds, which an
+ * OpenTelemetry View can change.
+ */
 import * as api from '@opentelemetry/api';
 import type { Attributes, Histogram } from '@opentelemetry/api';
 import { LockBusyError, LockError, LockLostError, LockUnavailableError } from '../../contracts/lock-error.js';

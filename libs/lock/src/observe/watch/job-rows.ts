@@ -1,3 +1,7 @@
+/**
+ * The jobs of the live page. A job leaves "Jobs in trouble" when its next run begins. A job without a record, such as one without
+ * `oncePerTick`, shows only the runs that the servers remember. After a failure, it stays in trouble until a run succeeds.
+ */
 import { FIFTEEN_MINUTES } from '../../core/calls/call-history.js';
 import { activityOf, MAX_HOLDS, sum, type Lane, type Template } from './lane.js';
 import type { Hold, JobRow } from './picture.types.js';

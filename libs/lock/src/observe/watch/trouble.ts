@@ -1,3 +1,13 @@
+/**
+ * What lists of locks call a problem.
+ *
+ * - A lock is stuck only if a call waits for it, or timed out within the last minute. A job's skipped run usually counts, too.
+ * - With `quorumLock()`, or `typeormLock()` on MySQL and MariaDB, the store doesn't say how long another server has held a lock. So the
+ *   time counts for which this server's calls get no lock.
+ * - With `typeormLock()` and `quorumLock()`, another server's `forceRelease()` shows as "lost".
+ * - With `redisLock()`, a holder whose process doesn't reply within half a second has `process.answers: false`: it has crashed, is paused,
+ *   or is disconnected.
+ */
 import { LEADER, RECENT, STEP } from '../../core/calls/call-history.js';
 import { isBehind, waitingBehind, type LockTrouble } from '../../contracts/lock-list.js';
 import { HELD_AT_LEAST } from '../../contracts/lock-strategy.js';

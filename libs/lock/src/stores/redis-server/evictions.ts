@@ -1,3 +1,10 @@
+/**
+ * Notices a Redis that can delete locks to free memory.
+ *
+ * Even `volatile-lru` evicts locks, because they have an expiry. After the start, `redisLock()` and `quorumLock()` warn if the policy
+ * changes, and if Redis evicts keys, the latter even with `eviction: 'accept'`. For that, each process sends `INFO` every 3 seconds, or
+ * once a minute while it is idle and eviction is off.
+ */
 import type { Logger } from '@nestjs/common';
 
 /** The fields of the answer to `INFO`. */

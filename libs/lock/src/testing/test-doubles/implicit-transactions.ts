@@ -2,6 +2,9 @@
  * The lock of `typeormLock()` is a transaction, and that of `TestLocks` is none. So under `replaceLocks`, a call that has that strategy
  * in production runs as if it had the option `transaction`. The option's value names a **route**: the transactions that the call
  * runs in, the outermost first.
+ *
+ * A function of the application around a strategy hides its `resources`, so their keys get the default strategy's settings, and may lose
+ * their transaction.
  */
 import { factsOf } from '../../contracts/factory-facts.js';
 import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';

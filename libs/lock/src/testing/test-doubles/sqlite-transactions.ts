@@ -1,6 +1,13 @@
 /**
  * `typeormTransactions()` on SQLite, for tests. Production refuses SQLite, because servers can't share its locks. `TestLocks` need
  * no lock table and no fence, so a plain transaction is enough.
+ *
+ * Rollbacks and savepoints work, but TypeORM has only one connection to SQLite:
+ * - A second call fails with `LockUnavailableError` after 15 seconds, whatever its key. It keeps its lock meanwhile, so the two deadlock
+ *   if the running call makes a nested call for that key.
+ * - With `typeormLock()`, a call waits only one second. It then warns, and runs inside the other call's transaction. With `transaction:
+ *   true`, it gets the full wait.
+ * - Unrelated queries run in the open transaction, and see its uncommitted rows.
  */
 import {
   LockTransactions,

@@ -10,6 +10,12 @@
  * - Calls that are left after a grant or a refusal make the next request. It waits behind those of other processes.
  *
  * Read `BatchQueue` first, and then `kindOf`. `batches.ts` asks the store and starts the runs.
+ *
+ * What callers see:
+ * - A caller's list is copied at the call. One that is longer than `batch` runs alone. Even an empty list takes the lock and runs the
+ *   method. Of equal `ObjectId`s, the method gets the first call's object.
+ * - `whenBusy` applies to each call separately. Events, spans and the dashboard report each call.
+ * - The run counts as one call for `holdAtLeast`, `holdAtMost`, `limit`, `afterCommit` and `TestLocks.log`.
  */
 import { hexOfObjectId } from '../../../contracts/object-id.js';
 

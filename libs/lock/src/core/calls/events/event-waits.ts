@@ -8,6 +8,15 @@
  * - Inside another lock or a transaction it is an ordinary call, because it would keep those for as long as it waits.
  * - A method that has begun is never run again.
  * - `backlog.ts` keeps the waiting events within the heap, `ShutDown` ends their waits, and `drop-log.ts` logs the dropped ones.
+ *
+ * While an event waits:
+ * - If the emitter's lock or transaction ends before the handler times out, the event gets its ten minutes.
+ * - `redisLock()` keeps the order of a key's events across processes too, but an event can lose its place if Redis returns an error.
+ * - If the lock is lost before the handler starts, the event waits again, and a later event may run first.
+ * - The library warns of the wait after 2.5 seconds. A configuration error, such as a missing table, fails the event at once.
+ * - The event keeps waiting if the client of the emitting route disconnects.
+ * - A handler with two keys may hold the first while it waits for the second. Only `typeormLock()` releases the first meanwhile, every
+ *   five seconds.
  */
 import { asFinalRefusal, isFinalRefusal } from '../../../contracts/final-refusals.js';
 import { resolveLockOptions, type LockOptions } from '../../../contracts/lock-call-options.js';

@@ -2,6 +2,13 @@
  * The versions that the application has checked with `lockVersion`. While an entity has such a version, the refresh leaves that version
  * alone, so an update after another writer fails as in `em.transactional()`. The entity's own update gives it a new version, which ends
  * the protection. A rollback brings back both.
+ *
+ * `em.refresh()` also replaces a checked version, and on MikroORM 7 an ordinary `em.find()` may. Suppose that a request has loaded version
+ * 1, and another writer stores version 2 before the call gets its lock:
+ * - If the request has checked before the call, the entity stays at version 1, and its next update fails with `OptimisticLockError`.
+ * - If the method checks for version 1, the check fails. If the request has changed the entity without a flush, the call fails.
+ * - Otherwise the method sees version 2, and its update succeeds. If it only reads the entity, the library restores version 1 afterwards,
+ *   so the request's own flush fails, as it would without the lock.
  */
 import { LockMode, OptimisticLockError, type ChangeSet, type LockOptions } from '@mikro-orm/core';
 import { isInsideLock } from '../../../transactions/transaction.js';

@@ -9,6 +9,9 @@
  *
  * Where sharing would do harm, a call is **alone**: it begins with an empty identity map, and may not change its caller's objects.
  * {@link ALONE} lists those cases. Either way, the caller gets the call's other entities afterwards (`hand-over.ts`).
+ *
+ * A parallel call waits even if it has another key. A parallel query doesn't wait: it refreshes the entities, except for properties that
+ * the method has changed. If the application rolls back a transaction of its own, the entities keep their changes, as usual in MikroORM.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import {

@@ -26,6 +26,14 @@
  *
  * The first five guesses decide about sharing, in `RunnerGuesses.makeOwnData`: read that first. `warnings.ts` tells of the faults that
  * remain. Change a guess, or add one, only for a program from a user or from public code.
+ *
+ * What the application sees of these guesses:
+ * - The `data` is shared only if a method creates runners while a subscriber has `beforeTransactionCommit`, while the application wraps
+ *   `commitTransaction()`, or with one of the rarer hooks above. A subscriber that empties `data.events` at one runner's start or rollback
+ *   then loses the other runners' events. One that never empties it also publishes events that were rolled back. An outbox that waits for
+ *   depth 1 and handles savepoints itself drops the whole call's rows after a runner's rollback.
+ * - A runner with its own `data` never reaches depth 1. For a hook that waits for that depth, lists such as `data.events` or
+ *   `data.outbox.rows` are passed on to the call's commit, but deeper ones are lost.
  */
 import { holderAround } from '../../../core/tree/frames.js';
 import type { Level } from '../../../transactions/level.js';

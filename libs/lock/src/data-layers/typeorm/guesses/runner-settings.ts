@@ -10,6 +10,12 @@
  *
  * While the runner's transaction is open, the method's other queries have the runner's tenant. Deferred triggers and the runner's
  * `afterTransactionCommit` hooks run at the call's end, so they don't see it.
+ *
+ * This file restores `SET` and `set_config()` on PostgreSQL, and `SET @variable` on MySQL and MariaDB. The runner's tenant stays if the
+ * subscriber has no guard, or one that the library doesn't recognise:
+ * - a `WeakSet` of runners, or a property of the runner;
+ * - `Object.hasOwn(data, …)`, or the existence of an array in `data`;
+ * - a flag inside an object from the application's wrapper of `createQueryRunner()`.
  */
 import { isDeepStrictEqual, promisify } from 'node:util';
 import {

@@ -1,4 +1,8 @@
-/** The warnings of hooks that work in TypeORM alone, and can fail in a transactional call. None of them changes a result. */
+/**
+ * The warnings of hooks that work in TypeORM alone, and can fail in a transactional call. None of them changes a result.
+ *
+ * Each is logged once per data source, and only for transactional calls.
+ */
 import { localSettingsOf, MODES } from '../../../sql/postgres/local-settings.js';
 import { type SqlFamily, statementsOf } from '../../../sql/statements.js';
 

@@ -11,6 +11,13 @@
  * - On PostgreSQL, the method's repository reads are refused. READ COMMITTED avoids that, and SERIALIZABLE doesn't.
  * - On MySQL and MariaDB, those reads lock their rows, in any table. After a read of `stock`, a repository update of `stock` also runs in
  *   the transaction, because those locks would block it on another connection.
+ *
+ * A write joins if its table has a foreign key to one that a locked method has written, because it could otherwise block until the commit.
+ * The library warns of a joined write, because the application's rollback undoes it too. It also warns of a write through another data
+ * source, or through the request's copy of `@avallone-io/rls`, which has the right tenant but is outside the transaction.
+ *
+ * A query that stays outside can wait for a row of its own caller. On PostgreSQL, it fails after 5 seconds. With other clients than
+ * TypeORM it hangs, and `slow-waits.ts` warns after half of `waitTime`. On MySQL and MariaDB, it fails after `innodb_lock_wait_timeout`.
  */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { currentFrame, holderAround, runAt } from '../../../core/tree/frames.js';

@@ -1,6 +1,20 @@
 /**
  * Locked calls that use a transaction without being inside it: it was begun by hand, and is no argument of their method.
  * `core/tree/manual-transactions.ts` says how it keeps their locks all the same.
+ *
+ * Suppose that an interceptor awaits `runner.connect()` and `runner.startTransaction()`, sets `request.manager`, and commits after the
+ * route. Once the locked method `sell()` has queried through `request.manager`, its lock lasts until the transaction ends, with these
+ * limits:
+ * - If `sell()` sends no query in that transaction, the library overlooks it.
+ * - The lock can still end early, with a warning, under `typeormLock()`, or if `sell()` has `batch` and the transaction holds no lock yet.
+ *   The same happens if a guard or helper begins the transaction, because the context is lost when that returns.
+ * - With a mapped row, `sell()` hangs if it writes that row through `request.manager`, because its lock holds the row on another
+ *   connection.
+ * - With `transaction: true`, `sell()` gets a separate transaction. Its rollback doesn't undo writes through `request.manager`, and it
+ *   can't see them.
+ * - Until its first `await`, a function shares its caller's context. So without `await runner.connect()`, the calling code could count as
+ *   part of the transaction, and a second `sell()` from there would reuse the lock instead of waiting.
+ * - The runner's commit doesn't wait for an un-awaited `sell()`.
  */
 import { callsAround, type HoldingCall } from '../../../core/calls/calls-around.js';
 import { currentFrame, nodesOf } from '../../../core/tree/frames.js';

@@ -1,3 +1,8 @@
+/**
+ * Tries a connection before locks use it. Behind a proxy with several shards, the message that wakes a waiter can get lost. The start
+ * warns if the library can't avoid that. Locks are still exclusive then, but a waiter can take up to one `ttl` to get a released lock. The
+ * shards of Redis Enterprise need no setup.
+ */
 import type { Redis } from 'ioredis';
 import {
   answerTo,

@@ -1,6 +1,12 @@
 /**
  * How each relation was loaded. A row that a collection lacks may be another writer's, or the caller's condition may have left it out.
  * Only that condition can tell. `../../patches.ts` reports each load, and `relations.ts` repeats it.
+ *
+ * A collection is reloaded with the options of its first load, such as a filter, `populateWhere` or `schema`, though not every filter can
+ * be applied again. If a query builder's `orderBy()` has sorted it, new rows go to the end.
+ *
+ * A load can't be repeated if it had a limit, raw SQL on MikroORM 6, or a query builder whose join is filtered, grouped or goes through a
+ * subquery. Reading that collection throws a `LockConfigurationError`, except by `order.items[0]` and `order.items.getItems(false)`.
  */
 import { isDeepStrictEqual } from 'node:util';
 import { Utils, type Collection, type EntityManager, type EntityProperty } from '@mikro-orm/core';
