@@ -35,6 +35,7 @@ for (const page of [
   'CONTRIBUTING.md',
   'SECURITY.md',
   'test/README.md',
+  'test/fault/EVIDENCE.md',
   'libs/lock/src/README.md',
   'libs/lock/RELEASING.md',
   'libs/lock/CHANGELOG.md',

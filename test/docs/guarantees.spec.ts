@@ -19,12 +19,12 @@ const INJECTED: Readonly<Record<string, readonly FaultKind[]>> = {
   'Scripts are flushed': ['script-flush'],
 };
 
-const SECTIONS = sectionsOf('docs/guarantees.md');
+const SECTIONS = sectionsOf('test/fault/EVIDENCE.md');
 const [PROMISES = [], FAULTS = []] = SECTIONS.flatMap(({ tables }) => tables);
 
-describe('the page of guarantees', () => {
+describe('the evidence for the guarantees', () => {
   it('names existing tests', () => {
-    expect(missingTestsOf(SECTIONS)).toEqual([]);
+    expect(missingTestsOf(SECTIONS, 'test/fault')).toEqual([]);
   });
 
   it('links every cell that claims something to a test', () => {

@@ -9,6 +9,7 @@ const FOR_CONTRIBUTORS = [
   'libs/lock/src/README.md',
   'libs/lock/RELEASING.md',
   'test/README.md',
+  'test/fault/EVIDENCE.md',
 ];
 const DOCUMENTS = [
   ...manualIn(ROOT),

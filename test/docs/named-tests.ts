@@ -27,18 +27,18 @@ function titlesOfCases(path: string): readonly string[] {
   return CONTRACT_CASES.filter((one) => exported.includes(one)).map(({ title }) => title);
 }
 
-/** Whether a link of a page in `docs` leads to a file of tests. */
+/** Whether a link leads to a file of tests. */
 export function isTest({ target }: Link): boolean {
-  return /^\.\.\/(test|libs\/lock\/src)\/.+\.(spec|cases)\.ts$/.test(target);
+  return /^[^:]+\.(spec|cases)\.ts$/.test(target);
 }
 
 /** The page's links to tests that don't exist. A link's title is a part of the test's. Only fault rounds need none. */
-export function missingTestsOf(sections: readonly Section[]): readonly Link[] {
+export function missingTestsOf(sections: readonly Section[], folder = 'docs'): readonly Link[] {
   return sections
     .flatMap(({ links }) => links)
     .filter(isTest)
     .filter(({ target, title }) => {
       const isNamed = title !== '' || target.endsWith('.fault.spec.ts');
-      return !isNamed || !exists({ file: posix.join('docs', target), title });
+      return !isNamed || !exists({ file: posix.join(folder, target), title });
     });
 }
