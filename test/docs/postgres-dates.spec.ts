@@ -1,19 +1,26 @@
-import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
-import type { Type } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
 import { LockModule, LockService } from 'nestjs-distributed-lock';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
-import { DataSource } from 'typeorm';
+import { CreateDateColumn, DataSource, Entity, PrimaryGeneratedColumn } from 'typeorm';
 import { eventually } from '../support/eventually';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { openDataSource } from '../support/typeorm/lock-data-source';
-import { loaderOf, snippetsOf } from './page';
+import { ROOT, snippetsOf } from './page';
 
-const Booking = loaderOf('docs/reference/transactions.md')('./booking.entity')['Booking'] as Type<{
-  createdAt: Date;
-}>;
+const page = readFileSync(join(ROOT, 'docs/reference/transactions.md'), 'utf8');
+const [, shownDefault = ''] = /`default: \(\) => '(.+?)'`/.exec(page) ?? [];
+
+@Entity()
+class Booking {
+  @PrimaryGeneratedColumn()
+  id!: number;
+
+  @CreateDateColumn({ type: 'timestamptz', default: () => shownDefault })
+  createdAt!: Date;
+}
 
 describe('the pages about PostgreSQL with TypeORM', () => {
   const folder = mkdtempSync(join(tmpdir(), 'migrations-'));
