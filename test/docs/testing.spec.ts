@@ -73,7 +73,5 @@ describe('the page about tests', () => {
 
   describe('shows tests of', () => void load('./reports.spec'));
 
-  describe('shows a test of afterCommit(), which', () => void load('./receipts.spec'));
-
   describe('shows a test of several servers, which', () => void load('./settlement.spec'));
 });
