@@ -209,6 +209,7 @@ export class SlowWaits {
   }
 }
 
+/** Such a query is on the plain client instead of `txHost.tx`, on a second client, or in `outsideLocks()`. A method that is just slow needs no change. */
 const OWN_ROW =
   'a likely cause is a query outside the transaction that waits for a row which its own caller has locked in that transaction';
 

@@ -3,7 +3,10 @@ import type { Driver, DriverConnection } from '../drivers/driver.js';
 import { within } from './wait-limit.js';
 import { newClientOf, type DriverClient, type Source } from '../private-members.js';
 
-/** One connection beside the pool, for the lock's questions while long queries fill that. It is open only while it is used. */
+/**
+ * One connection beside the pool, for the lock's questions while long queries fill that, such as to cancel a wait. It is open only while
+ * it is used. After a statement without an answer, the library briefly opens another.
+ */
 export class SpareConnection {
   /** Why the latest attempt to open it has failed, and when, by `performance.now()`. */
   refusal: { readonly error: Error; readonly at: number } | undefined;
