@@ -19,7 +19,8 @@
  * records of jobs and the stores. That is 1.5 × `shutdownTimeout` + 3 s, if `shutdownTimeout` is at least 2 s. Follow-ups get
  * only the time that events and late calls have left over.
  *
- * - Whatever its `waitTime`, an event gets half of `shutdownTimeout` to take its lock, but at least one second.
+ * - Whatever its `waitTime`, an event gets half of `shutdownTimeout` to take its lock, but at least one second. A handler that gets
+ *   its lock has the full `shutdownTimeout` to finish.
  * - Calls and follow-ups together get 1.5 × `shutdownTimeout` + 1 s, not counting Nest's wait for requests. The methods of unfinished
  *   follow-ups are logged. A locked method that a follow-up is running keeps its lock until `shutdownTimeout` is over.
  * - An application waits only for its own follow-ups, and not for one that was registered outside any locked call, or whose transaction

@@ -8,6 +8,7 @@
  * - A late run takes the tick's ordinary claim, which outlasts the window. So it never repeats a run, with or without a record.
  * - A busy claim proves nothing, because a restarted Redis refuses all locks for a while. So a review goes on until the record or
  *   the claim says that the tick is taken, or the window ends.
+ * - A tick that a server tried to run is not caught up, even if that run failed, crashed or was interrupted.
  */
 import { LONGEST_TIMER } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';

@@ -2,6 +2,9 @@
  * The transactions of calls in a test whose queries all use one connection. Every query joins the open transaction by itself. For the
  * same reason, calls take **turns**: one transaction at a time, and inside it one savepoint at a time. Otherwise a rollback would undo
  * another call's writes.
+ *
+ * Inside a test's own transaction, all queries share one connection too, and nothing is committed. So tests of parallel calls, or of
+ * `typeormLock()`, must empty their tables instead.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { FifoMutex } from '../../contracts/fifo-mutex.js';
