@@ -170,7 +170,7 @@ function anchorOf(heading: string): string {
 /** The site has no source files: their names stay, as text. */
 function dropSourceLinks(markdown: MarkdownRenderer): void {
   const isSource = (href: string | null): boolean =>
-    href !== null && /^(\.\.\/|libs\/|test\/|src\/)(?!.*\.md(#|$))/.test(href);
+    href !== null && /^(\.\.\/|libs\/|test\/|src\/|[\w./-]+\.(ts|lua|mjs|txt)$)(?!.*\.md(#|$))/.test(href);
   markdown.core.ruler.push('drop-source-links', ({ tokens }) => {
     for (const { children } of tokens) {
       let isDropped = false;
