@@ -8,7 +8,6 @@
  * A non-waiting request overtakes no waiter. A call that waits while it has a later key could deadlock. So it releases its tries
  * before it queues in the store, and when it pauses between two keys, as for a turn or for its instrumentation.
  */
-import { setMaxListeners } from 'node:events';
 import { setImmediate } from 'node:timers';
 import { atMost } from '../../contracts/at-most.js';
 import { takesAhead, type KeyReader } from '../../contracts/key-reader.js';
@@ -27,7 +26,7 @@ const MAX_LOOK_WAIT_MS = 100;
 export class KeysAhead {
   /** The position of the key that the call has come to. */
   private at = 0;
-  private readonly tries = new Map<string, Promise<{ lease?: StrategyLease; error?: Error }>>();
+  private readonly tries = new Map<string, Promise<Answer>>();
   /** The keys that looked busy. A look ends before the next of them, so that busy keys cost few bytes. */
   private readonly busy = new Set<string>();
   /** Number of running calls of {@link acquire}. An instrumentation may ask twice. */
@@ -39,7 +38,8 @@ export class KeysAhead {
   static of({ keysToTake, options }: LockedCall, strategies: readonly LockStrategy[]): KeysAhead | undefined {
     const isPlain = options.waitTime > 0 && options.holdAtLeast === 0 && options.limit === undefined;
     if (keysToTake.length < MIN_KEYS || !isPlain || !strategies.some(takesAhead)) return undefined;
-    return new KeysAhead(keysToTake.map(keyOf), strategies);
+    const keys = keysToTake.map(({ key }) => key);
+    return new KeysAhead(keys, strategies);
   }
 
   private constructor(
@@ -51,18 +51,22 @@ export class KeysAhead {
   async acquire(strategy: LockStrategy, request: LockRequest): Promise<StrategyLease> {
     const { key, signal } = request;
     const trying = this.tries.get(key);
+    let abort = (): void => undefined; // The tries have no signal, because Node warns of more than ten listeners.
+    const aborted = new Promise<Answer>((resolve) => (abort = () => resolve({})));
+    signal?.addEventListener('abort', abort);
     this.asking += 1;
     try {
-      if (trying === undefined) return await this.ask(strategy, request);
+      if (trying === undefined || signal?.aborted === true) return await this.ask(strategy, request);
       const askedAt = performance.now();
-      const { lease, error } = await trying;
-      if (lease !== undefined && signal?.aborted !== true && this.tries.delete(key)) return lease;
+      const { lease, error } = await Promise.race([aborted, trying]);
+      if (lease !== undefined && this.tries.delete(key)) return lease;
       const waitTime = Math.max(0, request.waitTime - (performance.now() - askedAt));
       if (!(error instanceof LockBusyError)) this.end();
       // The shut-down rejects waiters only once. And a silent store has had its time.
       if (error instanceof LockShutdownError || (error !== undefined && waitTime === 0)) throw error;
       return await this.ask(strategy, { ...request, waitTime, isRestOfWait: true });
     } finally {
+      signal?.removeEventListener('abort', abort);
       this.asking -= 1;
       this.pauseCheck ??= setImmediate(() => {
         this.pauseCheck = undefined;
@@ -91,21 +95,16 @@ export class KeysAhead {
     const lease = await strategy.acquire(request);
     if (free === undefined) await atMost(MAX_LOOK_WAIT_MS, look);
     if (free === undefined) this.end();
-    else if (!this.isOver) this.tryFreeKeys(strategy, request, keys, free);
+    else if (!this.isOver) this.tryFreeKeys(strategy, request.ttl, keys, free);
     return lease;
   }
 
-  private tryFreeKeys(reader: KeyReader, first: LockRequest, keys: string[], free: readonly boolean[]): void {
-    if (free[0] && this.busy.has(first.key)) this.busy.clear();
+  private tryFreeKeys(reader: KeyReader, ttl: number, keys: string[], free: readonly boolean[]): void {
+    if (free[0] && this.busy.has(keys[0])) this.busy.clear();
     for (const [i, key] of keys.entries()) if (!free[i]) this.busy.add(key);
-    // A signal of their own, because Node warns of more than ten listeners.
-    const signal = first.signal && AbortSignal.any([first.signal]);
-    if (signal !== undefined) setMaxListeners(0, signal);
     // If the first key was busy, the call has waited, and the look is too old.
-    for (const key of leading(keys, (each, i) => free[i] && (i === 0 || reader.isUnused(each))).slice(1)) {
-      const asking = reader.acquire({ key, waitTime: 0, ttl: first.ttl, holdAtLeast: 0, signal });
-      this.tries.set(key, asking.then(granted, refused));
-    }
+    for (const key of leading(keys, (each, i) => free[i] && (i === 0 || reader.isUnused(each))).slice(1))
+      this.tries.set(key, reader.acquire({ key, waitTime: 0, ttl, holdAtLeast: 0 }).then(granted, refused));
   }
 
   /** A try without an answer is released when that comes. If a release fails, the strategy repeats it, or the lock expires. */
@@ -116,9 +115,9 @@ export class KeysAhead {
   }
 }
 
-const keyOf = ({ key }: { readonly key: string }): string => key;
-const granted = (lease: StrategyLease): { lease: StrategyLease } => ({ lease });
-const refused = (error: Error): { error: Error } => ({ error });
+type Answer = { readonly lease?: StrategyLease; readonly error?: Error };
+const granted = (lease: StrategyLease): Answer => ({ lease });
+const refused = (error: Error): Answer => ({ error });
 
 function leading(keys: string[], isIn: (key: string, i: number) => boolean): string[] {
   const end = keys.findIndex((key, i) => !isIn(key, i));
