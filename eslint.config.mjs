@@ -7,7 +7,7 @@ export default tseslint.config(
   // The tests of the manual compile `docs/examples` with their pages, whose files they import.
   {
     ignores: [
-      'docs/examples/',
+      '**/docs/examples/',
       '**/dist/',
       'coverage/',
       '**/node_modules/',
