@@ -194,9 +194,9 @@ async function expectRejection(scope: LockTraits['scope'], [flaw, by, because]: 
       (error: Error) => error.message,
     );
   const rejection = await rejectionWithin(PATIENCE[scope]);
-  // On a busy machine, the patience can end before the case has reached the flaw.
-  const wasImpatient = !because.test(rejection) && rejection.includes('in vain');
-  expect(wasImpatient ? await rejectionWithin(6 * PATIENCE[scope]) : rejection).toMatch(because);
+  // On a busy machine, the patience or a lease can end before the case has reached the flaw.
+  const wasEarly = !because.test(rejection) && /in vain|the lease expires some time/.test(rejection);
+  expect(wasEarly ? await rejectionWithin(6 * PATIENCE[scope]) : rejection).toMatch(because);
 }
 
 async function withFlaw(
