@@ -103,7 +103,7 @@ export class Caller {
 
   /** The history has one call per key. They all begin and end with the cart. */
   private async cart(locks: LockService, random: Random): Promise<void> {
-    const { plan, recorder } = this.parts;
+    const { plan, recorder, arrivals } = this.parts;
     const [ttl, waitTime] = [plan.lease, waitTimeOf(random)];
     const keys = new Set(Array.from({ length: random.between(4, 10) }, () => random.pick(plan.keys)));
     const calls = [...keys].map((key) => ({ key, call: (this.calls += 1) }));
@@ -120,9 +120,12 @@ export class Caller {
     const giveUp = random.oneIn(6)
       ? setTimeout(() => abort.abort(new Error('ABORTED')), random.between(1, 10))
       : undefined;
+    // The store may name the cart as a waiter of any of its keys, which must not count as the arrival of another call.
+    for (const { key, call } of calls) arrivals.begin(key, call);
     const lease = await locks
       .acquire([...keys], { ttl, waitTime, signal: abort.signal })
       .catch((error: unknown) => record(() => ({ is: 'reject', code: codeOf(error) })));
+    for (const { key, call } of calls) arrivals.end(key, call, lease === undefined && waitTime > 0);
     clearTimeout(giveUp);
     if (lease !== undefined) {
       record((key) => ({ is: 'grant', token: lease.tokens.get(key), remaining: remainingOf(lease) }));
