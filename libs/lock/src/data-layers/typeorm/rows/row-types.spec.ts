@@ -52,3 +52,12 @@ it('keeps the released type of lockedRow() for wrappers and fakes', async () => 
     Promise.resolve({ id: idOf(entity, id) } as unknown as Entity);
   expect(await fake(User, 7)).toEqual({ id: 7 });
 });
+
+it('keeps the released type of the callback of withLockedRows() for one that forwards its arguments', async () => {
+  const byId = (_entity: EntityTarget<ObjectLiteral>, id: RowId | undefined) => ({ id });
+  const user = withLockedRows(
+    (...given) => byId(...given),
+    () => lockedRow(User, 7),
+  );
+  expect(await user).toEqual({ id: 7 });
+});
