@@ -144,7 +144,8 @@ it('finds the new master of a Cluster when the old one died unnoticed', async ()
   old.makeStale('reset');
   await servers[0].kill();
   await servers[1].ask('CLUSTER', 'FAILOVER', 'TAKEOVER');
-  await eventually('it serves', async () => /role:master/.test(await servers[1].ask('INFO')));
+  await eventually('it is master', async () => /role:master/.test(await servers[1].ask('INFO')));
+  await eventually('it serves', async () => /cluster_state:ok/.test(await servers[1].ask('CLUSTER', 'INFO')));
   expect(await outcome(lock.acquire(wish()))).toBe('granted');
   await lock.close?.();
   await cluster.stop();

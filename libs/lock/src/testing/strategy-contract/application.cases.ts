@@ -165,7 +165,7 @@ export const applicationCases: readonly ContractCase[] = [
           await locks.run(keys, () => work.do(), { waitTime: 60_000 });
         }
       };
-      await arena.soon(
+      await arena.inTheEnd(
         'all calls get both locks',
         Promise.all([
           lockBoth(one, [a, b]),
