@@ -55,9 +55,15 @@ it('keeps the released type of lockedRow() for wrappers and fakes', async () => 
 
 it('keeps the released type of the callback of withLockedRows() for one that forwards its arguments', async () => {
   const byId = (_entity: EntityTarget<ObjectLiteral>, id: RowId | undefined) => ({ id });
-  const user = withLockedRows(
-    (...given) => byId(...given),
-    () => lockedRow(User, 7),
-  );
-  expect(await user).toEqual({ id: 7 });
+  const kept: Parameters<typeof withLockedRows>[0] = (...given) => byId(...given);
+  const read = () => lockedRow(User, 7);
+  const users = [
+    withLockedRows((...given) => byId(...given), read),
+    withLockedRows(
+      jest.fn((...given) => byId(...given)),
+      read,
+    ),
+    withLockedRows(kept, read),
+  ];
+  expect(await Promise.all(users)).toEqual(Array(3).fill({ id: 7 }));
 });
