@@ -121,6 +121,7 @@ export class Caller {
       ? setTimeout(() => abort.abort(new Error('ABORTED')), random.between(1, 10))
       : undefined;
     // The store may name the cart as a waiter of any of its keys, which must not count as the arrival of another call.
+    // So while a cart waits, this process's other calls of its keys get no arrival, and only their order within the process is checked.
     for (const { key, call } of calls) arrivals.begin(key, call);
     const lease = await locks
       .acquire([...keys], { ttl, waitTime, signal: abort.signal })
