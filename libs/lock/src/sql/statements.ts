@@ -68,7 +68,8 @@ export function plainEndOf(sql: string, family: SqlFamily): 'COMMIT' | 'ROLLBACK
 }
 
 const QUERY = /^[\s(]*(?:SELECT|WITH|SHOW|EXPLAIN|DESCRIBE|VALUES|TABLE)\b/i;
-const CHANGE = /\b(?:INTO|DELETE|MERGE|(?<!\b(?:FOR|KEY)\s+)UPDATE)\b/i;
+/** It looks back only after it has found the word. Otherwise V8 may look back from each space of a blanked value. */
+const CHANGE = /\b(?:INTO|DELETE|MERGE|UPDATE(?<!\b(?:FOR|KEY)\s+UPDATE))\b/i;
 /** `SELECT credit(7, 100)` is how PostgreSQL calls a function that writes. */
 const FUNCTION_CALL =
   /^SELECT\s+(?:\*\s+FROM\s+)?(?!(?:pg_\w+|current_\w+|now|version|sleep|exists|generate_series)\b)[\w.]+\s*\((?!.*\bFROM\b)/is;
