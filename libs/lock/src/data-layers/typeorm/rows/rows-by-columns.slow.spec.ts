@@ -157,6 +157,11 @@ describeOnDatabases('a row by several columns', (bench, isPostgres, isMysql) => 
     expect(found).toEqual([2, 1, 2, ambiguous, ambiguous, notHeld, notHeld, notHeld, 'LOCK_KEY', 'LOCK_KEY']);
   });
 
+  it.each([[[7, 'USD']], [Buffer.from('7')]])('takes %j for a bad key, not for named values', async (id) => {
+    await open();
+    expect(await locks.run('wallet:7:USD', () => outcome(lockedRow(Wallet, id as never)))).toBe('LOCK_KEY');
+  });
+
   it('reads the row of each nested call, also after a write', async () => {
     await open();
     const found = await locks.run('wallet:7:USD', () =>
