@@ -13,6 +13,7 @@ const COPIED = [
   'src',
   'test',
   'demo',
+  'docs/examples',
   'docs/orms/knex.md',
   'docs/orms/kysely.md',
   'package.json',
