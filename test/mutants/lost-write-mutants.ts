@@ -26,7 +26,7 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     "overlooks a trigger's snapshot",
-    ['data-layers/typeorm/joining/application-link', '!READS_NOTHING.test(sql)', 'false'],
+    ['data-layers/typeorm/joining/application-link', '!readsNothing(sql)', 'false'],
     ['programs/programs-keyless', 'MariaDB'],
     'lose no update, and lock no gaps before a first read, with no hooks',
   ),

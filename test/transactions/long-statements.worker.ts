@@ -8,6 +8,7 @@ import {
   mayRead,
   namesIn,
   plainEndOf,
+  readsNothing,
   tableWrittenBy,
 } from '../../libs/lock/src/sql/statements';
 
@@ -16,6 +17,7 @@ function read(sql: string): boolean {
     for (const reader of [endingStatementOf, plainEndOf, namesIn, changesMoreThanSettings])
       reader(sql, family);
   assignmentsOf(sql);
+  readsNothing(sql);
   withCurrentRows(sql);
   mayRead(sql, tableWrittenBy(sql) ?? 'b');
   return isRead(sql);
@@ -26,7 +28,7 @@ for (let round = 0; round < 3; round += 1) read('SELECT n FROM a FOR UPDATE');
 
 const part = process.argv[2];
 const text = part.repeat(part.length === 1 ? 500_000 : 50_000);
-for (const start of ['SELECT ', 'UPDATE ', 'SET @a = ', '']) read(`${start}${text} COMMIT`);
+for (const start of ['SELECT ', 'UPDATE ', 'SET @a = ', '']) read(`${start}${text} f(); COMMIT`);
 const value = text.replace(/['\\]/g, '"');
 console.log(
   JSON.stringify(['FOR UPDATE', 'INTO b'].map((end) => read(`SELECT 1, '${value}' FROM a ${end}`))),

@@ -126,6 +126,11 @@ export function isSavepointStatement(sql: string): boolean {
   return /^\s*(?:SAVEPOINT|RELEASE|ROLLBACK\s+TO)\b/i.test(sql);
 }
 
+/** A savepoint, or a setting without a function or subquery. */
+export function readsNothing(sql: string): boolean {
+  return /^\s*(?:SAVEPOINT|RELEASE|ROLLBACK|SET(?!\s+STATEMENT))\b[^(;]*(?:;\s*)?$/i.test(sql);
+}
+
 /** Whether a text only rolls back to a savepoint, as TypeORM spells that. It may have comments. */
 export function isSavepointRollback(sql: string, family: SqlFamily): boolean {
   const words = 'ROLLBACK TO SAVEPOINT ';
