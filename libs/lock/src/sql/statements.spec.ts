@@ -1,6 +1,6 @@
 import { Random } from 'test/support/random';
 import { withCurrentRows } from './mysql-family/locking-reads.js';
-import { endingStatementOf, isRead, mayRead, namesIn, tableWrittenBy } from './statements.js';
+import { endingStatementOf, isRead, mayRead, namesIn, plainEndOf, tableWrittenBy } from './statements.js';
 
 describe('a statement', () => {
   it.each([
@@ -53,6 +53,33 @@ describe('a statement', () => {
     expect(tableWrittenBy('UPDATE "shop"."Stock" SET n = 1')).toBe('stock');
     expect(tableWrittenBy('UPDATE a, b SET a.n = 1, b.n = 1')).toBeUndefined();
     expect(tableWrittenBy('UPDATE dataset d SET n = 1')).toBeUndefined();
+  });
+
+  // Each would take hours if the time grew with the square of the length.
+  it.each([
+    'SELECT n FROM a UNION ',
+    '(SELECT n FROM ',
+    '/* ',
+    '$a$ $b',
+    "'\\",
+    "E'\\'",
+    'SET STATEMENT a FOR ',
+    'BEGIN NOT ATOMIC ',
+    'FOR  ',
+    '; ',
+    'a',
+  ])('is read to its end if it repeats %j', (part) => {
+    for (const start of ['SELECT ', 'UPDATE ', '']) {
+      const sql = `${start}${part.repeat(200_000)} COMMIT`;
+      for (const family of ['postgres', 'mysql'] as const) {
+        endingStatementOf(sql, family);
+        plainEndOf(sql, family);
+      }
+      expect([isRead(sql), mayRead(sql, tableWrittenBy(sql) ?? 'b')]).toEqual(
+        Array(2).fill(expect.any(Boolean)),
+      );
+      expect(withCurrentRows(sql).length).toBeGreaterThanOrEqual(sql.length);
+    }
   });
 
   it.each([
