@@ -46,11 +46,13 @@ class Item {
   }
 }
 
-@Entity({ name: 'shelf' })
-@TableInheritance({ column: { type: 'varchar', name: 'kind' } })
-class Shelf {
+class Furniture {
   @PrimaryColumn({ type: 'varchar', length: 9 }) id!: string;
 }
+
+@Entity({ name: 'shelf' })
+@TableInheritance({ column: { type: 'varchar', name: 'kind' } })
+class Shelf extends Furniture {}
 
 @ChildEntity()
 class Cooler extends Shelf {
@@ -186,6 +188,19 @@ describeOnDatabases('lockedRow', (bench, isPostgres) => {
     });
   });
 
+  it('looks at few rows of a cart for each id', async () => {
+    const ids = Array.from({ length: 50 }, (_, index) => 100 + index);
+    await dataSource.manager.insert(
+      Stock,
+      ids.map((id) => ({ id, sku: `sku-${id}`, quantity: id })),
+    );
+    await locks.run([...ids.map((id) => `stock:${id}`), 'shelf:a', 'report'], async () => {
+      const looks = jest.spyOn(dataSource, 'hasMetadata');
+      expect(await Promise.all(ids.map((id) => quantity(id)))).toEqual(ids);
+      expect(looks.mock.calls.length).toBeLessThan(10 * ids.length);
+    });
+  });
+
   it('is the row of the innermost call, or the named one of a call around it', async () => {
     const both = async (): Promise<number[]> => [await quantity(), await quantity(1)];
     expect(await locks.run('stock:1', () => locks.run('stock:2', both))).toEqual([20, 10]);
@@ -234,6 +249,24 @@ describeOnDatabases('lockedRow', (bench, isPostgres) => {
       expect(await locks.run(`${resource}:${id}`, () => lockedRow(entity))).toStrictEqual(found);
     }
     expect((await locks.run(`cooler:${id}`, () => lockedRow(Cooler))).stock.quantity).toBe(10);
+  });
+
+  it.each([
+    ['shelf', Cooler, Shelf],
+    ['cooler', Shelf, Cooler],
+    ['shelf', Furniture, Shelf],
+  ])('names the class that works for a locked %s, when asked for %p', async (resource, asked, mapped) => {
+    await locks.run([`${resource}:a`, `${resource}:é'`], async () => {
+      await expect(lockedRow(asked, 'a')).rejects.toThrow(`write lockedRow(${mapped.name}, id).`);
+      expect(await lockedRow(mapped, 'a')).toBeInstanceOf(Cooler);
+      await expect(lockedRow(Stock)).rejects.not.toThrow('is locked as');
+    });
+  });
+
+  it('names the parent class for a row that is not of the mapped child', async () => {
+    await dataSource.manager.save(Shelf, { id: 'plain' });
+    await expect(locks.run('cooler:plain', () => lockedRow(Cooler))).rejects.toThrow('name their parent');
+    expect(await locks.run('shelf:plain', () => lockedRow(Shelf))).toMatchObject({ id: 'plain' });
   });
 
   it('fails for a softly deleted row, which can still be locked', async () => {
