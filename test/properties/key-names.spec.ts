@@ -95,7 +95,7 @@ describe('keys', () => {
         const compiled = compile(source);
         expectApart(inputs.map((input) => bytesOf(() => compiled.resolve({}, input))));
       }),
-      { numRuns: 5_000 },
+      { seed: 1, numRuns: 5_000 },
     );
   });
 
@@ -117,7 +117,7 @@ describe('keys', () => {
         if (compiled.resource !== undefined) expect(resourceOf(name)).toBe(compiled.resource);
         if (!/[\p{Cs}]/u.test(name) && Buffer.byteLength(name) <= MAX_KEY_BYTES) checkKey(name);
       }),
-      { numRuns: 2_000 },
+      { seed: 1, numRuns: 2_000 },
     );
   });
 
@@ -134,7 +134,7 @@ describe('keys', () => {
         expectApart(texts.map((text) => bytesOf(() => text)));
         expectApart(texts.map((text) => bytesOf(() => `stock:${escapeSegment(text)}`)));
       }),
-      { numRuns: 5_000 },
+      { seed: 1, numRuns: 5_000 },
     );
   });
 
@@ -154,7 +154,7 @@ describe('keys', () => {
         expect(unescapeSegment(escapeSegment(text))).toBe(text);
         expect(escapeSegment(text)).not.toMatch(/[:<>{}\p{Cc}]/u);
       }),
-      { numRuns: 2_000 },
+      { seed: 1, numRuns: 2_000 },
     );
   });
 });
@@ -171,7 +171,7 @@ describe("a lock's keys in Redis", () => {
         expect(hashTag(state)).toBe(state.slice(start.length + 1, -1));
         expect(decodeURIComponent(hashTag(state).replace(/%(?!7B|7D|25)/g, '%25'))).toBe(text);
       }),
-      { numRuns: 1_000 },
+      { seed: 1, numRuns: 1_000 },
     );
   });
 
@@ -183,7 +183,7 @@ describe("a lock's keys in Redis", () => {
         // A lock's queue has its key with an ending.
         expect(new Set([...keys, ...keys.map((key) => `${key}:queue`)]).size).toBe(4);
       }),
-      { numRuns: 2_000 },
+      { seed: 1, numRuns: 2_000 },
     );
   });
 });

@@ -273,7 +273,7 @@ describe('the lock in memory, against a model', () => {
         await closed;
         expect(jest.getTimerCount()).toBe(0);
       }),
-      { numRuns: 150 },
+      { seed: 1, numRuns: 150 },
     );
   });
 });

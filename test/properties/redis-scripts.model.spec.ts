@@ -266,7 +266,8 @@ describe('the scripts of the Redis lock, against a model', () => {
         runs += 1;
         grants += play.grants.length;
       }),
-      { numRuns: 100, timeout: 10_000, interruptAfterTimeLimit: 60_000 },
+      // Shrinking a sequence against Redis can take longer than the test of a mutant may.
+      { seed: 1, numRuns: 100, endOnFailure: true, timeout: 10_000, interruptAfterTimeLimit: 60_000 },
     );
     // Fewer steps would prove little. A slow machine has time for fewer sequences.
     expect(grants / runs).toBeGreaterThan(4);
