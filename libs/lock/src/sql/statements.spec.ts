@@ -1,4 +1,5 @@
 import { Random } from 'test/support/random';
+import { REPEATED_PARTS } from 'test/support/repeated-sql';
 import { withCurrentRows } from './mysql-family/locking-reads.js';
 import { endingStatementOf, isRead, mayRead, namesIn, plainEndOf, tableWrittenBy } from './statements.js';
 
@@ -56,19 +57,7 @@ describe('a statement', () => {
   });
 
   // Each would take hours if the time grew with the square of the length.
-  it.each([
-    'SELECT n FROM a UNION ',
-    '(SELECT n FROM ',
-    '/* ',
-    '$a$ $b',
-    "'\\",
-    "E'\\'",
-    'SET STATEMENT a FOR ',
-    'BEGIN NOT ATOMIC ',
-    'FOR  ',
-    '; ',
-    'a',
-  ])('is read to its end if it repeats %j', (part) => {
+  it.each(REPEATED_PARTS)('is read to its end if it repeats %j', (part) => {
     for (const start of ['SELECT ', 'UPDATE ', '']) {
       const sql = `${start}${part.repeat(200_000)} COMMIT`;
       for (const family of ['postgres', 'mysql'] as const) {
