@@ -272,6 +272,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
       'fb96ccaa',
       '6471fb06',
       '27dc0f87',
+      '12db9459',
     ),
   )('locks mapped rows with any characters, installed on %s', async (origin) => {
     await restore(origin);
@@ -397,6 +398,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     'fb96ccaa',
     '6471fb06',
     '27dc0f87',
+    '12db9459',
   ])('works as %s has left it, without a migration', async (origin) => {
     await restore(origin);
     await expectIntact(origin, await rowsOf(url));

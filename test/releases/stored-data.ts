@@ -20,6 +20,7 @@ export const RELEASES = [
   'fb96ccaa',
   '6471fb06',
   '27dc0f87',
+  '12db9459',
 ] as const;
 
 export type Release = (typeof RELEASES)[number];
@@ -115,6 +116,13 @@ export const SUPPORT: Readonly<Record<Release, Support>> = {
     jobRecords: 1,
   },
   '27dc0f87': {
+    databases: ['postgres', 'mariadb', 'mysql'],
+    lockTable: 6,
+    leaseTable: 1,
+    orms: ['mikro-orm', 'sequelize'],
+    jobRecords: 1,
+  },
+  '12db9459': {
     databases: ['postgres', 'mariadb', 'mysql'],
     lockTable: 6,
     leaseTable: 1,
