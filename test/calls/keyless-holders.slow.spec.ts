@@ -101,4 +101,34 @@ describeOnDatabases('a row that a transaction without its key holds', (bench, is
       await Promise.all([earlier, call]);
     });
   });
+
+  if (!isPostgres) return;
+
+  it('stays unnamed for a role without pg_blocking_pids(), which still sees and ends holders', async () => {
+    bench.needsOwnServer();
+    for (const sql of [
+      "CREATE ROLE shop LOGIN PASSWORD 'shop'",
+      'GRANT ALL ON ALL TABLES IN SCHEMA public TO shop',
+      'GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO shop',
+      'GRANT ALL ON ALL FUNCTIONS IN SCHEMA public TO shop',
+      'REVOKE EXECUTE ON FUNCTION pg_blocking_pids FROM PUBLIC',
+    ])
+      await bench.dataSource.query(sql);
+    const url = Object.assign(new URL(bench.server.url), { username: 'shop', password: 'shop' }).href;
+    const open = async () => {
+      const source = await bench.openDataSource({ more: { url } });
+      return (await compileWithDataSource(source, { strategy: typeormLock() })).init();
+    };
+    const apps = [await open(), await open()];
+    const [holder, other] = apps.map((app) => app.get(LockService));
+    try {
+      const lease = await holder.acquire('report');
+      expect(await other.inspect('report')).toMatchObject({ held: true, holders: [expect.anything()] });
+      expect(await other.forceRelease('report')).toBe(true);
+      expect(await other.run('report', () => 'ran')).toBe('ran');
+      await outcome(lease.release());
+    } finally {
+      await Promise.all(apps.map((app) => app.close()));
+    }
+  });
 });
