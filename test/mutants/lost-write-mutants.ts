@@ -25,8 +25,14 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
     'lose no update, and lock no gaps before a first read, with no hooks',
   ),
   mutant(
+    "overlooks a read on the driver's connection",
+    ['data-layers/typeorm/drivers/mysql2-reads', 'reads.selects += 1', 'void reads'],
+    ['programs/programs-keyless', 'MariaDB'],
+    'lose no update, and lock no gaps before a first read, with no hooks',
+  ),
+  mutant(
     "overlooks a trigger's snapshot",
-    ['data-layers/typeorm/joining/application-link', '!readsNothing(sql)', 'false'],
+    ['data-layers/typeorm/drivers/mysql2-reads', 'reads.possible += 1;', ''],
     ['programs/programs-keyless', 'MariaDB'],
     'lose no update, and lock no gaps before a first read, with no hooks',
   ),

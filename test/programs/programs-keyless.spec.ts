@@ -4,18 +4,22 @@
  */
 import { Test } from '@nestjs/testing';
 import fc from 'fast-check';
+import type { Connection } from 'mysql2';
 import { LockModule, LockTargetNotFoundError } from 'nestjs-distributed-lock';
 import { lockedRow, typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
 import { runMigration, storedDataOf, type StoredTable } from '../releases/stored-data';
 import { eventually } from '../support/eventually';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
-import { Stock } from '../support/typeorm/stock.entity';
+import { Order, Stock } from '../support/typeorm/stock.entity';
 import { byHand, MethodsWithManager } from './applications';
 import { endOnFailure, numRuns, seed } from './generated-programs';
 
 /** What a transaction does before a locked call. The trigger of `write` reads, which takes the snapshot. */
-type Prelude = 'nothing' | 'setting' | 'missing row' | 'read' | 'write' | 'function';
+type Prelude = 'nothing' | 'setting' | 'missing row' | 'note' | (typeof MAY_READ)[number];
+
+const ON_DRIVER = ['query', 'execute', 'prepared statement'] as const;
+const MAY_READ = ['read', 'write', 'function', ...ON_DRIVER] as const;
 
 interface Call {
   readonly before: Prelude;
@@ -55,10 +59,16 @@ const FIRST_SALES: readonly Sale[] = [
   [call('nothing', 1)],
   [call('missing row', 1)],
   [call('setting', 3)],
+  [call('note', 1)],
   [call('nothing', 1, 'nothing'), call('nothing', 1)],
   [call('write', 2)],
   [call('nothing', 1, 'nothing'), call('write', 1)],
   [call('nothing', 1, 'nothing'), call('function', 1)],
+  ...ON_DRIVER.flatMap((way) => [
+    [call(way, 1)],
+    [call(way, 2)],
+    [call('nothing', 1, 'nothing'), call(way, 1)],
+  ]),
 ].map((calls) => ({ begunBy: 'transaction', calls }));
 
 /** Ids have six digits, so that their keys are sorted like their numbers. */
@@ -90,6 +100,14 @@ describeOnDatabases('generated sales beside writers without a key', (bench, isPo
     if (begunBy === 'lock') return work(source.manager);
     if (begunBy === 'transaction') return source.transaction(work);
     return begunBy === 'runner' ? byHand(source, work) : source.transaction(begunBy, work);
+  }
+
+  /** TypeORM doesn't see it. */
+  async function readOnDriver(manager: EntityManager, way: (typeof ON_DRIVER)[number]): Promise<unknown> {
+    const connection = ((await manager.queryRunner?.connect()) as Connection).promise();
+    const sql = 'SELECT count(*) FROM stock';
+    if (way === 'prepared statement') return (await connection.prepare(sql)).execute([]);
+    return way === 'query' ? connection.query(sql) : connection.execute(sql);
   }
 
   /** Lasts until the end of the file, so its setup comes last. */
@@ -143,13 +161,18 @@ describeOnDatabases('generated sales beside writers without a key', (bench, isPo
           const { before, ids, reads, hasNextInside } = planned[index];
           const lock = (keys: number[], work: () => Promise<unknown>) =>
             methods.plain(keys.map((id) => `stock:${id}`).join(' '), manager, work);
-          if (before === 'setting') await manager.query(setting);
+          // The driver puts the parameter into the text, where it is no function and no second statement.
+          if (before === 'setting')
+            await (isPostgres ? manager.query(setting) : manager.query('SET @who = ?', ['Ann (sales); EU']));
+          if (before === 'note') await manager.insert(Order, { buyer: 'select one, and call me' });
           if (before === 'read') await manager.query('SELECT count(*) FROM stock');
           if (before === 'write') await manager.query('INSERT INTO audit VALUES (1)');
           if (before === 'function' && !isPostgres) await manager.query('SET @n = counted()');
+          const way = ON_DRIVER.find((each) => each === before);
+          if (way !== undefined && !isPostgres) await readOnDriver(manager, way);
           if (before === 'missing row')
             await expect(lock([ids[0] - 90_000], jest.fn())).rejects.toThrow(LockTargetNotFoundError);
-          isLate ||= mayHaveRead ||= ['read', 'write', 'function'].includes(before);
+          isLate ||= mayHaveRead ||= MAY_READ.some((each) => each === before);
           await lock(ids, async () => {
             if (hasNextInside) await run(index + 1, manager);
             for (const id of reads === 'nothing' ? [] : ids) {
@@ -172,7 +195,8 @@ describeOnDatabases('generated sales beside writers without a key', (bench, isPo
         }
         const failure = await sale;
         // With that setting, MariaDB refuses a row that is newer than the snapshot, as it does by hand.
-        if (!(isStrict && isLate && begunBy !== 'lock')) expect(failure).toBeUndefined();
+        if (!((isStrict || bench.checksSnapshots) && isLate && begunBy !== 'lock'))
+          expect(failure).toBeUndefined();
         for (const { id, isDelivered, sold } of rows) {
           const { quantity } = await stock.findOneByOrFail({ id });
           expect(quantity).toBe(10 + (isDelivered ? 100 : 0) - (failure === undefined ? sold : 0));

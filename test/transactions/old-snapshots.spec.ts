@@ -24,7 +24,7 @@ import { DATA_LAYERS } from '../support/cls/data-layers';
 import { notRun } from '../support/not-run';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { DATABASES, LockBench } from '../support/typeorm/lock-bench';
+import { CONFLICT, DATABASES, LockBench, orConflict } from '../support/typeorm/lock-bench';
 
 type ClientName = 'TypeORM' | keyof typeof DATA_LAYERS;
 type Mode = 'transaction: true' | 'a plain lock' | 'a plain lock, and no transactions' | 'typeormLock';
@@ -98,6 +98,10 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
       const locked = (work: () => Promise<unknown>, key = 'stock:1'): Promise<unknown> =>
         shop.locks.run(key, work, { transaction: isFenced });
       const read = (own: Own): Promise<unknown> => own.query('SELECT quantity FROM Stock');
+      const write = (own: Own): Promise<unknown> =>
+        client === 'Prisma'
+          ? (own.tx as PrismaClient).stock.createMany({ data: [] })
+          : own.query("INSERT INTO stock_order (buyer) VALUES ('a')");
       const countBy = (select: string) => async (own: Own) =>
         own.query(
           `UPDATE Stock SET quantity = ${Number(rowsOf(await own.query(select))[0]?.['quantity']) + 1}`,
@@ -114,7 +118,7 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
 
       /**
        * All transactions run `first` before any of them runs `then`. Each that resolves must have counted, and each other one
-       * must name the remedy. Returns how many resolved.
+       * must name the remedy, or be the server's own refusal. Returns how many the library has not refused.
        */
       async function race(
         first: (own: Own) => Promise<unknown>,
@@ -130,11 +134,16 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
         };
         const before = Number(await quantity());
         const ends = await Promise.allSettled(
-          Array.from({ length: CALLS }, () => shop.transaction(work, isReadCommitted)),
+          Array.from({ length: CALLS }, () => orConflict(shop.transaction(work, isReadCommitted))),
         );
         const errors = ends.flatMap((end) => (end.status === 'rejected' ? [String(end.reason)] : []));
         expect(errors.filter((error) => !REFUSAL.test(error))).toEqual([]);
-        expect(Number(await quantity()) - before).toBe(CALLS - errors.length);
+        const conflicts = ends.filter((end) => end.status === 'fulfilled' && end.value === CONFLICT).length;
+        // Only a transaction that has read can be overtaken, and the first holder never is.
+        expect(conflicts).toBeLessThan(
+          bench.checksSnapshots && !isReadCommitted && first !== write ? CALLS : 1,
+        );
+        expect(Number(await quantity()) - before).toBe(CALLS - errors.length - conflicts);
         return CALLS - errors.length;
       }
 
@@ -203,10 +212,6 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
       }
 
       it('runs every call that locks before its first read', async () => {
-        const write = (own: Own): Promise<unknown> =>
-          client === 'Prisma'
-            ? (own.tx as PrismaClient).stock.createMany({ data: [] })
-            : own.query("INSERT INTO stock_order (buyer) VALUES ('a')");
         expect(await race(write, count)).toBe(CALLS);
         expect(await race(write, (own) => locked(() => countBy(FROM_VIEW)(own)))).toBe(CALLS);
       });
@@ -322,6 +327,25 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
           expect(await shop.transaction(cart)).toEqual([{ quantity: 0 }]);
         });
 
+        it('assumes a read before the second key of a cart if the driver hides its commands', async () => {
+          const runner = (shop.manager as EntityManager).dataSource.createQueryRunner();
+          const connection = (await runner.connect()) as Connection;
+          const hidden = new Proxy(connection, {
+            get(target, name) {
+              const value = name === 'addCommand' ? undefined : Reflect.get(target, name);
+              return typeof value === 'function' ? value.bind(target) : value;
+            },
+          });
+          Reflect.set(runner, 'databaseConnection', hidden);
+          const sell = async (manager: EntityManager) => {
+            await connection.promise().query(SELECT);
+            await outsideLocks(() => bench.dataSource.query('UPDATE Stock SET quantity = 100'));
+            return shop.locks.run(['a', 'b'], () => rawOwn(client, manager).count());
+          };
+          await orConflict(runner.manager.transaction(sell)).finally(() => runner.release());
+          expect(await quantity()).toBe(bench.checksSnapshots ? 100 : 101);
+        });
+
         it('keeps a call out during the holdAtLeast of an earlier transaction', async () => {
           const key = randomUUID();
           const run = () =>
@@ -336,6 +360,15 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
             await connection.promise().query(SELECT);
           };
           expect(await race(() => locked(readUnseen, `cart:${randomUUID()}`), count)).toBe(CALLS);
+        });
+      }
+
+      if (client === 'TypeORM' && mode !== 'a plain lock') {
+        it("loses no update after a read on the connection of the transaction's runner", async () => {
+          const readUnseen = async ({ tx }: Own): Promise<unknown> =>
+            ((await (tx as EntityManager).queryRunner?.connect()) as Connection).promise().execute(SELECT);
+          await race(readUnseen, count);
+          await race((own) => locked(() => readUnseen(own), `cart:${randomUUID()}`), count);
         });
       }
 

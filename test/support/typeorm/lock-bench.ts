@@ -1,4 +1,5 @@
 import {
+  LockError,
   type LockRequest,
   type LockStrategy,
   type LockTransactions,
@@ -76,6 +77,11 @@ export class LockBench {
   server!: DatabaseServer;
   /** One that is open as long as the bench, to prepare data and look at it. */
   dataSource!: DataSource;
+  /**
+   * Whether the server rolls back a REPEATABLE READ transaction that locks or changes a row which is newer than its snapshot. MariaDB
+   * does since 11.6.2, also without the library.
+   */
+  checksSnapshots = false;
   private readonly strategies: LockStrategy[] = [];
   private readonly sources: DataSource[] = [];
 
@@ -89,6 +95,16 @@ export class LockBench {
     this.server = await start();
     this.dataSource = await openDataSource(this.server.url);
     await prepareDatabase(this.dataSource);
+    if (typeOf(this.server.url) === 'postgres') return;
+    const [variable] = await this.dataSource.query<{ Value: string }[]>(
+      "SHOW VARIABLES LIKE 'innodb_snapshot_isolation'",
+    );
+    this.checksSnapshots = variable?.Value === 'ON';
+  }
+
+  /** What {@link orConflict} gives for a locked call that reads rows which are newer than its snapshot. */
+  unlessChecked<T>(newest: T): T | typeof CONFLICT {
+    return this.checksSnapshots ? CONFLICT : newest;
   }
 
   /** Reports the test as not run on a shared server, which may be behind a proxy and must not be broken. */
@@ -176,6 +192,19 @@ export function describeOnDatabases(
     afterAll(() => bench.close());
 
     tests(bench, database === 'PostgreSQL', database === 'MySQL');
+  });
+}
+
+/** The server's own refusal, if it {@link LockBench.checksSnapshots}. */
+export const CONFLICT = 'Record has changed since last read';
+
+/** Resolves to {@link CONFLICT} if the server has refused a statement of the application so. An error of the library stays. */
+export function orConflict<T>(work: Promise<T>): Promise<T | typeof CONFLICT> {
+  return work.catch((error: Error) => {
+    const isOfServer =
+      !(error instanceof LockError) && `${error.message} ${String(error.cause)}`.includes(CONFLICT);
+    if (isOfServer) return CONFLICT;
+    throw error;
   });
 }
 
