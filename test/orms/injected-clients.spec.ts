@@ -14,7 +14,7 @@ import { eventually } from '../support/eventually';
 import { INJECTED, injectedOn, type InjectedOrm } from '../support/orms/injected-clients';
 import { createStock, quantityOf, startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { PrismaClient } from '../support/prisma/generated/prisma/client';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { CONFLICT, describeOnDatabases, orConflict } from '../support/typeorm/lock-bench';
 
 class Shop {
   @DistributedLock('given')
@@ -177,9 +177,10 @@ describeOnDatabases('an injected client', (bench, isPostgres) => {
             .query('SELECT * FROM Stock', tx)
             .then(() => outsideLocks(sell))
             .then(sell);
-        const answer = await orm.transaction(work, undefined, 'repeatable read').then(() => 'sold', String);
-        expect([answer, await stored()]).toEqual(
-          isPrisma ? [expect.stringContaining('READ COMMITTED'), 1] : ['sold', 2],
+        const sale = orm.transaction(work, undefined, 'repeatable read').then(() => 'sold');
+        const withClause = bench.checksSnapshots ? [CONFLICT, 1] : ['sold', 2];
+        expect([await orConflict(sale).catch(String), await stored()]).toEqual(
+          isPrisma ? [expect.stringContaining('READ COMMITTED'), 1] : withClause,
         );
       });
     }

@@ -18,7 +18,7 @@ import { eventually } from '../support/eventually';
 import { notRun } from '../support/not-run';
 import { startWithOrm, times, type OrmApplication } from '../support/orms/orm-application';
 import { mikroOrmOptions } from '../support/orms/orms';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { CONFLICT, describeOnDatabases } from '../support/typeorm/lock-bench';
 
 class Product {
   id!: number;
@@ -159,7 +159,7 @@ describeOnDatabases(`the entities of a call on MikroORM ${Utils.getORMVersion()}
 
     inRequest('fails a call in a transaction that has read before', async () => {
       await expect(em.transactional(() => checked(1).then(overtake).then(edit))).rejects.toThrow(
-        OptimisticLockError,
+        bench.checksSnapshots ? CONFLICT : OptimisticLockError,
       );
       expect(await column('status', 'cart')).toEqual(['theirs']);
     });

@@ -17,7 +17,7 @@ import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { CreateRequestContext, Transactional } from '../support/orms/mikro-orm-decorators';
 import { startWithOrm, times, type OrmApplication } from '../support/orms/orm-application';
 import { mikroOrmOptions } from '../support/orms/orms';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { CONFLICT, describeOnDatabases, orConflict } from '../support/typeorm/lock-bench';
 
 class Price {
   amount = 10;
@@ -171,16 +171,17 @@ describeOnDatabases(`mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench
     expect(app.module.get(Office).aroundContext()).rejects.toThrow('Put @CreateRequestContext() above'));
 
   it('keeps a lock until the commit of em.begin(), also after a read there', async () => {
-    await times(10, () =>
+    const ends = await times(10, () =>
       request(async () => {
         await em.begin();
         await read();
-        await locked(sell);
+        if ((await orConflict(locked(sell))) === CONFLICT) return em.rollback().then(() => CONFLICT);
         await sleep(5);
         await em.commit();
       }),
     );
-    expect(await sold()).toBe(10);
+    const refused = bench.checksSnapshots ? ends.filter((end) => end === CONFLICT).length : 0;
+    expect(await sold()).toBe(Math.max(1, 10 - refused));
   });
 
   it('gives the caller the new values, and goes on from there', async () => {

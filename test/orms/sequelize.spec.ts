@@ -9,7 +9,7 @@ import { memoryStorage, Umzug } from 'umzug';
 import { eventually } from '../support/eventually';
 import { startWithOrm, times, type OrmApplication } from '../support/orms/orm-application';
 import { openSequelize } from '../support/orms/orms';
-import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
+import { CONFLICT, describeOnDatabases, orConflict, outcome } from '../support/typeorm/lock-bench';
 
 class Office {
   @DistributedLock('seats')
@@ -94,14 +94,16 @@ describeOnDatabases('sequelizeTransactions', (bench) => {
   ])(
     'keeps a lock until the commit of a transaction that is %s, also after a read there',
     async (_, pass) => {
-      await times(10, async () => {
+      const ends = await times(10, async () => {
         const transaction = await sequelize.transaction();
         await Seat.count({ transaction });
-        await app.module.get(Office).book(pass(transaction), () => addNext(transaction));
+        const booking = app.module.get(Office).book(pass(transaction), () => addNext(transaction));
+        if ((await orConflict(booking)) === CONFLICT) return transaction.rollback().then(() => CONFLICT);
         await sleep(5);
         await transaction.commit();
       });
-      expect(await seats()).toHaveLength(10);
+      const refused = bench.checksSnapshots ? ends.filter((end) => end === CONFLICT).length : 0;
+      expect(await seats()).toHaveLength(Math.max(1, 10 - refused));
     },
   );
 

@@ -5,7 +5,7 @@ import type { ControlledTransaction } from 'kysely';
 import { outsideLocks } from 'nestjs-distributed-lock';
 import { DataSource, type EntityManager } from 'typeorm';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { DATABASES, LockBench } from '../support/typeorm/lock-bench';
+import { DATABASES, LockBench, orConflict } from '../support/typeorm/lock-bench';
 import { setupsOn, startApplication, type Application } from '../programs/applications';
 
 let redis: SharedServer;
@@ -28,14 +28,18 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
     });
     afterAll(() => bench.close());
 
-    /** Reads under a lock, after another holder has changed the quantity from 0 to 1. */
-    async function readLate<T>(read: (manager?: EntityManager) => Promise<T>): Promise<T> {
+    /**
+     * Reads under a lock, after another holder has changed the quantity from 0 to 1. A server that checks snapshots refuses a read
+     * whose clause reaches that row.
+     */
+    async function readLate<T>(read: (manager?: EntityManager) => Promise<T>) {
       await bench.dataSource.query('REPLACE INTO Stock VALUES (1, 0)');
-      return app.repeatableRead(async (manager) => {
+      const reading = app.repeatableRead(async (manager) => {
         await app.rows('SELECT quantity FROM Stock', manager);
         await outsideLocks(() => bench.dataSource.query('UPDATE Stock SET quantity = 1'));
         return app.locks.run('stock:1', () => read(manager));
       });
+      return orConflict(reading);
     }
 
     const setups = setupsOn(false).filter(
@@ -56,8 +60,10 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
         "SELECT DISTINCT quantity FROM Stock, information_schema.tables WHERE table_name = 'Stock'",
         `SELECT quantity FROM Stock UNION SELECT id FROM ${IDS}`,
       ])('gets the newest rows by %s', async (sql) => {
-        const rows = await readLate((manager) => app.rows(sql, manager));
-        expect(rows.map(({ quantity }) => Number(quantity))).toEqual([1]);
+        const quantities = readLate(async (manager) =>
+          (await app.rows(sql, manager)).map(({ quantity }) => Number(quantity)),
+        );
+        expect(await quantities).toEqual(bench.unlessChecked([1]));
       });
 
       it('keeps the error of a read that is wrong itself', async () => {
@@ -81,7 +87,7 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
             const sql = `SELECT s.quantity FROM Stock s JOIN ${IDS.replace("'[1]'", '?')} ON j.id = s.id`;
             return [await runner?.hasTable('Stock'), await (await runner?.stream(sql, ['[1]']))?.toArray()];
           });
-          expect(await seen).toEqual([true, [{ quantity: 1 }]]);
+          expect(await seen).toEqual(bench.unlessChecked([true, [{ quantity: 1 }]]));
         });
       }
 
@@ -90,7 +96,7 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
           const read = async (manager?: EntityManager) =>
             (await manager?.queryRunner?.stream('SELECT quantity FROM Stock'))?.toArray();
           expect(await readLate((manager) => Promise.all([read(manager), read(manager)]))).toEqual(
-            Array(2).fill([{ quantity: 1 }]),
+            bench.unlessChecked(Array(2).fill([{ quantity: 1 }])),
           );
         });
 
@@ -118,7 +124,7 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
           const rows = readLate(async () =>
             ((await copy()) as Tx).selectFrom('Stock').select('quantity').execute(),
           );
-          expect(await rows).toEqual([{ quantity: 1 }]);
+          expect(await rows).toEqual(bench.unlessChecked([{ quantity: 1 }]));
         });
 
         it.each(['commit', 'rollback'] as const)('refuses %s() in a transactional call', async (end) => {

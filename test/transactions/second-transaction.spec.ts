@@ -3,7 +3,7 @@ import { randomUUID } from 'node:crypto';
 import { DataSource, type EntityManager } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { CONFLICT, describeOnDatabases, orConflict } from '../support/typeorm/lock-bench';
 import { CREATE_ENTRIES, startApplication, type Application } from '../programs/applications';
 
 type Work = (manager: EntityManager) => Promise<unknown>;
@@ -93,7 +93,7 @@ describeOnDatabases('a locked call in a second transaction', (bench) => {
       ['inside', true],
       ['inside', false],
     ])('reads the outer commit, after a read %s its lock (transaction: %s)', async (when, transaction) => {
-      await countAround((commit) =>
+      const counting = countAround((commit) =>
         source.transaction(async (manager) => {
           if (when === 'before') await takeSnapshot(manager);
           await locked(async () => {
@@ -103,7 +103,8 @@ describeOnDatabases('a locked call in a second transaction', (bench) => {
           }, transaction);
         }),
       );
-      expect(await numbers()).toEqual([0, 1]);
+      expect((await orConflict(counting)) === CONFLICT).toBe(bench.checksSnapshots);
+      expect(await numbers()).toEqual(bench.checksSnapshots ? [0] : [0, 1]);
     });
 
     it('is refused a read across a third transaction with another key', async () => {

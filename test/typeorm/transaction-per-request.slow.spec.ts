@@ -167,8 +167,13 @@ describeOnDatabases('a lock in a transaction that was begun by hand', (bench, is
 
   it.each(Object.keys(WAYS))('loses no update of six requests that count %s', async (way) => {
     await start();
-    expect(await order(way)).toEqual(Array(6).fill(201));
-    expect([await quantity(), unseen()]).toEqual([way === 'once' || way === 'after a read' ? 6 : 12, []]);
+    const stored = (await order(way)).filter((status) => status === 201).length;
+    // With its check, the server refuses each request whose read another one has overtaken.
+    expect(stored).toBeGreaterThanOrEqual(way === 'after a read' && bench.checksSnapshots ? 1 : 6);
+    expect([await quantity(), unseen()]).toEqual([
+      way === 'once' || way === 'after a read' ? stored : 12,
+      [],
+    ]);
   });
 
   it('loses no update if the method has a transaction of its own', async () => {

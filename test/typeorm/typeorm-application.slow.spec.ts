@@ -22,7 +22,7 @@ import { eventually } from '../support/eventually';
 import { notRun } from '../support/not-run';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
+import { describeOnDatabases, orConflict, outcome } from '../support/typeorm/lock-bench';
 import type { LockDataSourceOptions } from '../support/typeorm/lock-data-source';
 import { Order, Stock } from '../support/typeorm/stock.entity';
 
@@ -235,7 +235,9 @@ describeOnDatabases('an application with TypeORM', (bench, isPostgres) => {
         await bench.dataSource.manager.insert(Order, { buyer: 'a' });
         return locks.run('cart', look);
       });
-      expect(await seen).toMatchObject([true, { buyer: 'a' }]);
+      expect(await orConflict(seen)).toEqual(
+        bench.unlessChecked([true, expect.objectContaining({ buyer: 'a' })]),
+      );
     });
 
     it('lets a repository refer to the row of a call in the same transaction, and warns', async () => {
