@@ -1,4 +1,12 @@
-import { Column, DataSource, Entity, EntitySchema, PrimaryColumn } from 'typeorm';
+import {
+  Column,
+  type ColumnType,
+  DataSource,
+  Entity,
+  EntitySchema,
+  PrimaryColumn,
+  type ValueTransformer,
+} from 'typeorm';
 import { columnValueReader } from './column-values.js';
 import { MappedRows } from './mapped-rows.js';
 
@@ -111,5 +119,163 @@ describe('a key for an id with a transformer', () => {
       /Check the value before it is locked\.$/,
     );
     await expect(lock('account:a', 'int')).rejects.toThrow(/Check the value before it is locked\.$/);
+  });
+});
+
+describe('a segment for a column with a transformer', () => {
+  const both = (to: (value: never) => unknown, from: (value: never) => unknown): ValueTransformer => ({
+    to,
+    from,
+  });
+  const offset = both(
+    (n: number) => n + 1,
+    (n: number) => n - 1,
+  );
+  const flag = both(
+    (is: boolean) => (is ? 1 : 0),
+    (n: number) => n === 1,
+  );
+  const onlyNumbers = (n: unknown): unknown => {
+    if (typeof n !== 'number') throw new Error('no number');
+    return n * 2;
+  };
+  const COLUMNS = {
+    flag: ['smallint', flag],
+    'strict flag': ['smallint', both((is: unknown) => (is === true ? 1 : 0), Boolean)],
+    'inverted flag': [
+      'smallint',
+      both(
+        (is: boolean) => (is ? 0 : 1),
+        (n: number) => n === 0,
+      ),
+    ],
+    'flag in a bigint': [
+      'bigint',
+      both(
+        (is: boolean) => (is ? 1 : 0),
+        (n: string) => n === '1',
+      ),
+    ],
+    'flag as a letter': [
+      'char',
+      both(
+        (is: boolean) => (is ? 'Y' : 'N'),
+        (letter: string) => letter === 'Y',
+      ),
+    ],
+    offset: ['bigint', offset],
+    'bigint offset': [
+      'bigint',
+      both(
+        (n: bigint) => n + 1n,
+        (n: string) => BigInt(n) - 1n,
+      ),
+    ],
+    'bigint as a number': ['bigint', both((n: number) => n, Number)],
+    'scaled number': [
+      'numeric',
+      both(
+        (n: number) => (n + 1) * 10,
+        (n: string) => Number(n) / 10 - 1,
+      ),
+    ],
+    'number as a name': [
+      'varchar',
+      both(
+        (n: number) => (n === 0 ? 'cash' : 'card'),
+        (name: string) => (name === 'cash' ? 0 : 1),
+      ),
+    ],
+    'name as a number': [
+      'int',
+      both(
+        (name: string) => (name === 'open' ? 1 : 0),
+        (n: number) => (n === 1 ? 'open' : 'closed'),
+      ),
+    ],
+    'padded number': ['varchar', both((n: number) => String(n).padStart(3, '0'), Number)],
+    'list of two': ['int', [flag, offset]],
+    'checked number': ['int', both(onlyNumbers, (n: number) => n / 2)],
+    text: [
+      'int',
+      both(
+        (text: string) => text + 0,
+        (n: number) => String(n / 10),
+      ),
+    ],
+    'compared text': [
+      'int',
+      both(
+        (text: string) => (text === '1' ? 10 : 20),
+        (n: number) => n / 10,
+      ),
+    ],
+    'rounded number': [
+      'numeric',
+      both(
+        (n: number) => Math.round(n + 1),
+        (n: string) => Number(n) - 1,
+      ),
+    ],
+    'trimmed text': [
+      'int',
+      both(
+        (text: string) => Number(text.trim()) * 2,
+        (n: number) => n / 2,
+      ),
+    ],
+    'optional prefix': [
+      'int',
+      both(
+        (id: string) => Number(id.replace('a', '')) - 5,
+        (n: number) => `a${n + 5}`,
+      ),
+    ],
+    'failing from()': [
+      'int',
+      both(
+        (n: number) => n * 2,
+        () => onlyNumbers('a'),
+      ),
+    ],
+  } satisfies Record<string, [ColumnType, ValueTransformer | ValueTransformer[]]>;
+
+  it.each<[keyof typeof COLUMNS, string, string | undefined]>([
+    ['flag', '0', '0'],
+    ['flag', '1', '1'],
+    ['flag', '2', undefined],
+    ['strict flag', '1', '1'],
+    ['inverted flag', '0', '1'],
+    ['inverted flag', '1', '0'],
+    ['flag in a bigint', '0', '0'],
+    ['flag as a letter', 'false', 'N'],
+    ['flag as a letter', 'Y', 'Y'],
+    ['flag as a letter', 'N', undefined],
+    ['offset', '01', '2'],
+    ['offset', '9007199254740993', undefined],
+    ['bigint offset', '9007199254740993', '9007199254740994'],
+    ['bigint as a number', '9007199254740993', '9007199254740993'],
+    ['scaled number', '1.50', '25'],
+    ['number as a name', '0', 'cash'],
+    ['number as a name', 'cash', undefined],
+    ['name as a number', '1', undefined],
+    ['padded number', '07', '007'],
+    ['list of two', '0', '1'],
+    ['checked number', '4', '8'],
+    ['text', '4', '40'],
+    ['compared text', '1', '10'],
+    ['rounded number', '1.2', '2'],
+    ['trimmed text', '4', '8'],
+    ['optional prefix', '7', '2'],
+    ['failing from()', '4', '8'],
+  ])('for a %s, %s is stored as %s', async (kind, text, expected) => {
+    const [type, transformer] = COLUMNS[kind];
+    const entity = new EntitySchema({
+      name: 'Account',
+      columns: { id: { type, primary: true, transformer } },
+    });
+    const dataSource = new DataSource({ type: 'postgres', entities: [entity] });
+    await (dataSource as unknown as { buildMetadatas(): Promise<void> }).buildMetadatas();
+    expect(columnValueReader(dataSource.getMetadata(entity).columns[0])?.(text)).toBe(expected);
   });
 });
