@@ -31,12 +31,25 @@ class Wallet {
   @Column({ type: 'timestamptz' }) at!: Date;
 }
 
+@Entity()
+class Shop {
+  @PrimaryColumn({ type: 'smallint', unsigned: true }) id!: number;
+}
+
+@Entity()
+class Till {
+  @PrimaryColumn({ type: 'int' }) id!: number;
+  @Column({ type: 'smallint' }) shopId!: number;
+  @ManyToOne(() => Shop) @JoinColumn({ name: 'shopId' }) shop!: Shop;
+  @ManyToOne(() => Shop) @JoinColumn({ name: 'shopId' }) owner!: Shop;
+}
+
 const USER = 'a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11';
-const dataSource = new DataSource({ type: 'postgres', entities: [Counter, Person, Wallet] });
+const dataSource = new DataSource({ type: 'postgres', entities: [Counter, Person, Wallet, Shop, Till] });
 
 beforeAll(() => (dataSource as unknown as { buildMetadatas(): Promise<void> }).buildMetadatas());
 
-function rowsOf(by: string, entity: typeof Wallet | typeof Counter = Wallet): MappedRows {
+function rowsOf(by: string, entity: typeof Wallet | typeof Counter | typeof Till = Wallet): MappedRows {
   return new MappedRows('default', dataSource, { x: rowMappingOf({ entity, by: by.split(' ') }, 'x') });
 }
 
@@ -58,6 +71,10 @@ describe('the columns of by', () => {
     expect(() => typeormLock({ resources: { x: { entity: Wallet, by: by as never } } })).toThrow(
       'by must name',
     );
+  });
+
+  it('must not repeat a column through two relations', () => {
+    expect(() => rowsOf('shop owner id', Till)).toThrow('"owner" repeats one');
   });
 
   it('are shown for a bare entity with several primary columns', () => {
@@ -99,6 +116,11 @@ describe('a key of several columns', () => {
     ['id coins', '9223372036854775808:1'],
   ])('by %s is refused with %s', (by, values) => {
     expect(() => rowsOf(by).targetOf(`x:${values}`)).toThrow(`it must be "x:<${by.replace(' ', '>:<')}>"`);
+  });
+
+  it("takes the values of a join column's unsigned target", () => {
+    expect(rowsOf('shopId id', Till).targetOf('x:40000:1')?.name).toBe('x:40000:1');
+    expect(() => rowsOf('shopId id', Till).targetOf('x:65536:1')).toThrow('it must be');
   });
 
   it('is called impossible only if a segment is missing, extra or of another type', () => {

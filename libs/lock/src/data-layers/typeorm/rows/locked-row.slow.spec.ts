@@ -18,6 +18,7 @@ import {
 } from 'typeorm';
 import { describeOnDatabases, outcome } from 'test/support/typeorm/lock-bench';
 import { Order, Stock } from 'test/support/typeorm/stock.entity';
+import { MappedRows } from './mapped-rows.js';
 
 class Size {
   @Column({ type: 'int' }) width!: number;
@@ -261,6 +262,12 @@ describeOnDatabases('lockedRow', (bench, isPostgres) => {
       expect(await lockedRow(mapped, 'a')).toBeInstanceOf(Cooler);
       await expect(lockedRow(Stock)).rejects.not.toThrow('is locked as');
     });
+  });
+
+  it('asks for the children of a mapped parent without a table', () => {
+    expect(() => new MappedRows('default', dataSource, { shelf: { entity: Furniture } })).toThrow(
+      'give each child a resource',
+    );
   });
 
   it('names the parent class for a row that is not of the mapped child', async () => {

@@ -7,13 +7,21 @@ import {
   LockService,
   outsideLocks,
 } from 'nestjs-distributed-lock';
-import { lockedRow, typeormLock, withLockedRows } from 'nestjs-distributed-lock/typeorm';
+import {
+  lockedRow,
+  typeormLock,
+  type TypeormLockSettings,
+  withLockedRows,
+} from 'nestjs-distributed-lock/typeorm';
 import {
   Column,
   DataSource,
+  DeleteDateColumn,
   Entity,
   type EntityManager,
+  EntitySchema,
   Index,
+  JoinColumn,
   ManyToOne,
   PrimaryColumn,
   Unique,
@@ -62,6 +70,51 @@ class Bank {
   }
 }
 
+const flag = { to: (is: boolean) => (is ? 1 : 0), from: (stored: number) => stored === 1 };
+const fromZero = { to: (month: number) => month + 1, from: (stored: number) => stored - 1 };
+const isoCode = {
+  to: (name: string) => (name === 'EUR' ? 978 : 840),
+  from: (code: number) => (code === 978 ? 'EUR' : 'USD'),
+};
+
+@Entity()
+@Unique(['isOpen', 'month'])
+class Period {
+  @PrimaryColumn({ type: 'int' }) id!: number;
+  @Column({ type: 'smallint', transformer: flag }) isOpen!: boolean;
+  @Column({ type: 'smallint', transformer: fromZero }) month!: number;
+}
+
+@Entity()
+class Customer {
+  @PrimaryColumn({ type: 'int' }) tenantId!: number;
+  @PrimaryColumn({ type: 'int' }) id!: number;
+}
+
+/** Its two relations share the column `tenantId`. */
+@Entity()
+@Unique(['customer', 'code'])
+class Card {
+  @PrimaryColumn({ type: 'int' }) id!: number;
+  @Column({ type: 'int' }) code!: number;
+  @ManyToOne(() => Person) @JoinColumn({ name: 'tenantId' }) tenant!: Person;
+  @ManyToOne(() => Customer)
+  @JoinColumn([
+    { name: 'tenantId', referencedColumnName: 'tenantId' },
+    { name: 'customerId', referencedColumnName: 'id' },
+  ])
+  customer!: Customer;
+}
+
+/** Its table lacks the unique constraint, so a deleted row and a living one can have one code. */
+@Entity({ synchronize: false })
+class Coupon {
+  @PrimaryColumn({ type: 'int' }) id!: number;
+  @Column({ type: 'varchar', unique: true }) code!: string;
+  @Column({ type: 'int' }) uses!: number;
+  @DeleteDateColumn() gone!: Date | null;
+}
+
 const entities = [Person, Wallet, Bill, Pair];
 const MISSING = 'LOCK_TARGET_NOT_FOUND';
 const nothing = () => Promise.resolve();
@@ -71,9 +124,12 @@ describeOnDatabases('a row by several columns', (bench, isPostgres, isMysql) => 
   let source: DataSource;
   let locks: LockService;
 
-  async function start(dataSource: DataSource): Promise<LockService> {
+  async function start(
+    dataSource: DataSource,
+    resources?: TypeormLockSettings['resources'],
+  ): Promise<LockService> {
     const strategy = typeormLock({
-      resources: {
+      resources: resources ?? {
         wallet: { entity: Wallet, by: ['user', 'currency'] },
         walletId: Wallet,
         bill: { entity: Bill, by: ['tenantId', 'id'] },
@@ -221,6 +277,112 @@ describeOnDatabases('a row by several columns', (bench, isPostgres, isMysql) => 
       await recorded.destroy();
       await recorder.close();
     }
+  });
+
+  describe('with unusual columns', () => {
+    const Slot = new EntitySchema<{
+      doctor: number;
+      day: string;
+      token: Buffer;
+      currency: string;
+      number: number;
+    }>({
+      name: 'slot',
+      columns: {
+        doctor: { type: 'int', primary: true },
+        day: { type: 'date', primary: true },
+        token: { type: isPostgres ? 'bytea' : 'binary', length: isPostgres ? undefined : 2, unique: true },
+        currency: { type: 'smallint', transformer: isoCode, unique: true },
+        number: { type: 'int', unique: true },
+      },
+    });
+    const slot = { doctor: 1, day: '2027-03-01', token: Buffer.from('ab'), currency: 'EUR', number: 5 };
+    const more = { entities: [Person, Period, Customer, Card, Coupon, Slot] };
+
+    beforeAll(async () => {
+      const { manager, driver } = await bench.openDataSource({ more });
+      await driver.createSchemaBuilder().build();
+      await manager.insert(Slot, slot);
+      await manager.insert(Period, [
+        { id: 1, isOpen: false, month: 1 },
+        { id: 2, isOpen: true, month: 1 },
+        { id: 3, isOpen: true, month: 10 },
+      ]);
+      await manager.insert(Customer, { tenantId: 7, id: 2 });
+      for (const id of [1, 2])
+        await manager.insert(Card, { id, code: id, tenant: { id: 7 }, customer: { tenantId: 7, id: 2 } });
+      await manager.query(
+        'CREATE TABLE coupon (id int PRIMARY KEY, code varchar(9), uses int, gone timestamp NULL)',
+      );
+      await manager.query(
+        "INSERT INTO coupon VALUES (1, 'a', 0, now()), (2, 'a', 0, NULL), (3, 'é', 0, now()), (4, 'é', 0, NULL)",
+      );
+    });
+
+    beforeEach(async () => {
+      source = await bench.openDataSource({ more });
+    });
+
+    const isFree = async (table: string, where: string): Promise<boolean> =>
+      (await outsideLocks(() =>
+        outcome(bench.dataSource.query(`SELECT 1 FROM ${table} WHERE ${where} FOR UPDATE NOWAIT`)),
+      )) === 'fine';
+
+    it('locks the row whose properties have the values, through their transformers', async () => {
+      locks = await start(source, { period: { entity: Period, by: ['isOpen', 'month'] } });
+      const idOf = (key: string) => locks.run(key, async () => (await lockedRow(Period, { month: 1 })).id);
+      expect([await idOf('period:0:1'), await idOf('period:1:1')]).toEqual([1, 2]);
+    });
+
+    it.each([
+      ['a', 2],
+      ['é', 4],
+    ])('never gives the living row %s unlocked beside a deleted twin', async (code, id) => {
+      locks = await start(source, { coupon: { entity: Coupon, by: 'code' } });
+      const work = async () => [(await lockedRow(Coupon)).id, await isFree('coupon', `id = ${id}`)];
+      expect(await locks.run(`coupon:${code}`, work).catch(String)).toEqual(
+        isPostgres || isMysql ? [id, false] : expect.stringContaining('more than one row'),
+      );
+    });
+
+    it('takes a column that two relations share, also in a cart', async () => {
+      locks = await start(source, { card: { entity: Card, by: ['tenant', 'customer.id', 'code'] } });
+      const read = () => lockedRow(Card, { tenant: 7, code: 2 });
+      expect(await locks.run(['card:7:2:1', 'card:7:2:2'], read)).toMatchObject({ id: 2 });
+    });
+
+    it('names the paths that work for a relation with two join columns', async () => {
+      const refusal = await start(source, { card: { entity: Card, by: ['customer', 'code'] } }).catch(String);
+      const paths = [...(refusal as string).matchAll(/'([\w.]+)'[,\]]/g)].map(([, path]) => path);
+      expect(paths).toEqual(['tenant.id', 'customer.id']);
+      locks = await start(source, { card: { entity: Card, by: [...paths, 'code'] } } as never);
+      expect(await locks.run('card:7:2:1', () => lockedRow(Card))).toMatchObject({ id: 1 });
+    });
+
+    it.each([
+      ['a date', undefined, 'slot:1:2027-03-01', 'of the type date'],
+      ['a binary id', 'token', 'slot:6162', `of the type ${isPostgres ? 'bytea' : 'binary'}`],
+      ['a name that is stored as a number', 'currency', 'slot:EUR', "such as 'EUR'"],
+      ["a name's stored number", 'currency', 'slot:978', "such as 'EUR'"],
+    ])('names two ways that work for %s', async (_, by, key, reason) => {
+      const mapped = by === undefined ? Slot : { entity: Slot, by };
+      const refusal = await start(source, { slot: mapped })
+        .then((locks) => locks.run(key, nothing))
+        .catch(String);
+      expect(refusal).toContain(reason);
+      expect(refusal).toMatch(/other unique columns in by.*out of resources.*findOne.*pessimistic_write/);
+
+      locks = await start(source, { slot: { entity: Slot, by: 'number' } });
+      const byNumber = async () => [await lockedRow(Slot), await isFree('slot', 'doctor = 1')];
+      expect(await locks.run('slot:5', byNumber)).toEqual([slot, false]);
+
+      locks = await start(source, {});
+      const byHand = async () => [
+        await source.manager.findOne(Slot, { where: slot, lock: { mode: 'pessimistic_write' } }),
+        await isFree('slot', 'doctor = 1'),
+      ];
+      expect(await locks.run(key, byHand)).toEqual([slot, false]);
+    });
   });
 
   /** Generated from signs that mean something in a key, in SQL or to a driver. */
