@@ -36,6 +36,11 @@ it('checks the names in by against their own entity', () => {
   expect(factories).toEqual(Array(7).fill(expect.any(Function)));
 });
 
+it('accepts resources in a constant without as const', () => {
+  const resources = { user: User, wallet: { entity: Wallet, by: ['user', 'currency'] } };
+  expect(typeormLock({ resources, maxConnections: 20 })).toEqual(expect.any(Function));
+});
+
 it('checks the names that lockedRow() is given', async () => {
   const read = () => [
     lockedRow(Wallet, { user: 7, currency: 'EUR' }),
