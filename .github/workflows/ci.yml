@@ -54,6 +54,12 @@ jobs:
     uses: ./.github/workflows/slow.yml
     with: { node: '20.19' }
 
+  # Unlike Ubuntu's MariaDB, it has innodb_snapshot_isolation on.
+  mariadb:
+    name: Slow tier on MariaDB 11.8
+    uses: ./.github/workflows/slow.yml
+    with: { node: '22', mariadb: '11.8' }
+
   # The contract of the strategies on the servers that people run. These files need only the server of the variable.
   redis:
     name: Contract on ${{ matrix.image }}

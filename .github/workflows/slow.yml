@@ -5,6 +5,7 @@ on:
   workflow_call:
     inputs:
       node: { type: string, required: true }
+      mariadb: { type: string, default: '' }
 
 permissions:
   contents: read
@@ -23,6 +24,7 @@ jobs:
       - uses: actions/setup-node@v4
         with: { node-version: '${{ inputs.node }}', cache: npm }
       - uses: ./.github/actions/servers
+        with: { mariadb: '${{ inputs.mariadb }}' }
       - run: npm ci
       - run: npm run build
       - run: npm run test:slow -- --shard ${{ matrix.shard }}/${{ strategy.job-total }}

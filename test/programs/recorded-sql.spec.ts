@@ -10,7 +10,7 @@ import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import type { DataSource } from 'typeorm';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { DATABASES } from '../support/typeorm/lock-bench';
+import { anyMariadb, DATABASES } from '../support/typeorm/lock-bench';
 import { openDataSource, prepareDatabase } from '../support/typeorm/lock-data-source';
 import { CREATE_ENTRIES, SETUPS } from './applications';
 import { Counter } from './entities';
@@ -30,7 +30,9 @@ describe.each(DATABASES)('the SQL on $database', ({ database, start }) => {
   let direct: DataSource;
 
   beforeAll(async () => {
-    server = await start();
+    // MariaDB's check would refuse the scenario that reads late. `checked-snapshots.spec.ts` tests the locks with it.
+    const args = ['--loose-innodb-snapshot-isolation=OFF'];
+    server = await (database === 'MariaDB' ? anyMariadb({ args }) : start());
     direct = await openDataSource(server.url, { more: { entities: [Counter] } });
     await prepareDatabase(direct);
     for (const sql of CREATE_ENTRIES) await direct.query(sql);

@@ -13,7 +13,7 @@ import {
 } from 'nestjs-distributed-lock/typeorm';
 import type { DataSource } from 'typeorm';
 import { eventually } from '../eventually';
-import { startMariadb } from '../servers/mariadb-server';
+import { type MariadbServerOptions, startMariadb } from '../servers/mariadb-server';
 import { startMysql } from '../servers/mysql-server';
 import { startPostgres } from '../servers/postgres-server';
 import { canStart, MissingServer, requireServer, type ServerKind } from '../servers/server-package';
@@ -39,8 +39,8 @@ export async function anyPostgres(): Promise<DatabaseServer> {
 }
 
 /** A throwaway MariaDB. Where none is installed, a database on the one of MARIADB_URL. */
-export async function anyMariadb(): Promise<DatabaseServer> {
-  return canStart('mariadb') ? startMariadb() : unbreakable('mariadb', await sharedMariadb());
+export async function anyMariadb(options?: MariadbServerOptions): Promise<DatabaseServer> {
+  return canStart('mariadb') ? startMariadb(options) : unbreakable('mariadb', await sharedMariadb());
 }
 
 /** A throwaway MySQL. Where none is installed, a database on the one of MYSQL_URL. */

@@ -16,7 +16,7 @@ import {
   TableInheritance,
   VirtualColumn,
 } from 'typeorm';
-import { describeOnDatabases, outcome } from 'test/support/typeorm/lock-bench';
+import { describeOnDatabases, orConflict, outcome } from 'test/support/typeorm/lock-bench';
 import { Order, Stock } from 'test/support/typeorm/stock.entity';
 import { MappedRows } from './mapped-rows.js';
 
@@ -223,12 +223,12 @@ describeOnDatabases('lockedRow', (bench, isPostgres) => {
   });
 
   it('reads behind the old snapshot of an application’s transaction', async () => {
-    const seen = await dataSource.transaction(async (manager) => {
+    const seen = dataSource.transaction(async (manager) => {
       await manager.findOneBy(Stock, { id: 1 });
       await bench.dataSource.manager.update(Stock, 1, { quantity: 3 });
       return locks.run('stock:1', () => quantity());
     });
-    expect(seen).toBe(3);
+    expect(await orConflict(seen)).toBe(bench.unlessChecked(3));
   });
 
   it('works again after the data source was destroyed and initialised', async () => {
