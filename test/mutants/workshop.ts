@@ -82,6 +82,8 @@ export class Workshop {
     const { output, late } = await this.jest(
       [
         test.file,
+        // Only the tests of `.ci/run` count.
+        ...['--selectProjects', 'quick', 'guards'],
         '--testNamePattern',
         [test.within ?? '', test.title]
           .map(escape)

@@ -53,9 +53,8 @@ describe('a test run', () => {
         join(ROOT, folder, file),
       ),
     );
-    expect([...(await filesOf('quick')), ...(await filesOf('slow'))].sort()).toEqual(
-      files.filter((file) => file.endsWith('.spec.ts')).sort(),
-    );
+    const tiers = [await filesOf('quick'), await filesOf('guards'), await filesOf('slow')];
+    expect(tiers.flat().sort()).toEqual(files.filter((file) => file.endsWith('.spec.ts')).sort());
   });
 
   it('lets a late test end before the next one begins', async () => {
