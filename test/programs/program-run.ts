@@ -167,12 +167,14 @@ export class ProgramRun {
       for (const step of body) await this.step(step, place);
     } catch (error) {
       const { code } = error as { code?: string };
+      const text = `${String(error)} ${String((error as Error).cause)}`;
+      // Where MariaDB checks snapshots, it refuses the method's read of a row that is newer than an earlier read.
+      const isConflict = code !== 'LOCK_BUSY' && text.includes('Record has changed since last read');
       // MariaDB may find a deadlock between its gap locks under REPEATABLE READ. The call says so.
       // So does a call whose key is in use on the connection of a transaction around its own.
       if (
-        /Deadlock found|a transaction around this one/.test(
-          `${String(error)} ${String((error as Error).cause)}`,
-        ) ||
+        /Deadlock found|a transaction around this one/.test(text) ||
+        isConflict ||
         isLateForClient(error, place)
       )
         place.request.hasThrown = true;

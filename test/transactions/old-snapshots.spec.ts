@@ -163,9 +163,12 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
           if (client === 'Kysely') notRun('Kysely has no nested transactions.');
           const nest = (tx: unknown, work: (inner: unknown) => Promise<unknown>): Promise<unknown> =>
             client === 'Prisma' ? (tx as PrismaClient).$transaction(work) : (tx as Knex).transaction(work);
-          await race(read, ({ tx }) =>
-            locked(() => nest(tx, (inner) => countBy(SELECT)(rawOwn(client, inner)))),
-          );
+          await race(read, ({ tx }) => {
+            let counting: Promise<unknown> | undefined;
+            const nested = () => nest(tx, (inner) => (counting = countBy(SELECT)(rawOwn(client, inner))));
+            // The server's refusal takes the savepoint along. Drizzle then throws the error of its rollback instead.
+            return locked(nested).finally(() => counting);
+          });
         });
 
         it.each([
