@@ -16,7 +16,7 @@ import { byHand, MethodsWithManager } from './applications';
 import { endOnFailure, numRuns, seed } from './generated-programs';
 
 /** What a transaction does before a locked call. The trigger of `write` reads, which takes the snapshot. */
-type Prelude = 'nothing' | 'setting' | 'missing row' | 'note' | (typeof MAY_READ)[number];
+type Prelude = 'nothing' | 'setting' | 'missing row' | 'note' | 'ping' | (typeof MAY_READ)[number];
 
 const ON_DRIVER = ['query', 'execute', 'prepared statement'] as const;
 const MAY_READ = ['read', 'write', 'function', ...ON_DRIVER] as const;
@@ -60,6 +60,7 @@ const FIRST_SALES: readonly Sale[] = [
   [call('missing row', 1)],
   [call('setting', 3)],
   [call('note', 1)],
+  [call('ping', 2)],
   [call('nothing', 1, 'nothing'), call('nothing', 1)],
   [call('write', 2)],
   [call('nothing', 1, 'nothing'), call('write', 1)],
@@ -102,9 +103,12 @@ describeOnDatabases('generated sales beside writers without a key', (bench, isPo
     return begunBy === 'runner' ? byHand(source, work) : source.transaction(begunBy, work);
   }
 
+  const driverOf = async (manager: EntityManager) =>
+    ((await manager.queryRunner?.connect()) as Connection).promise();
+
   /** TypeORM doesn't see it. */
   async function readOnDriver(manager: EntityManager, way: (typeof ON_DRIVER)[number]): Promise<unknown> {
-    const connection = ((await manager.queryRunner?.connect()) as Connection).promise();
+    const connection = await driverOf(manager);
     const sql = 'SELECT count(*) FROM stock';
     if (way === 'prepared statement') return (await connection.prepare(sql)).execute([]);
     return way === 'query' ? connection.query(sql) : connection.execute(sql);
@@ -165,6 +169,10 @@ describeOnDatabases('generated sales beside writers without a key', (bench, isPo
           if (before === 'setting')
             await (isPostgres ? manager.query(setting) : manager.query('SET @who = ?', ['Ann (sales); EU']));
           if (before === 'note') await manager.insert(Order, { buyer: 'select one, and call me' });
+          if (before === 'ping' && !isPostgres) {
+            await (await driverOf(manager)).ping();
+            await (await driverOf(manager)).execute('SET @who = ?', ['ann']);
+          }
           if (before === 'read') await manager.query('SELECT count(*) FROM stock');
           if (before === 'write') await manager.query('INSERT INTO audit VALUES (1)');
           if (before === 'function' && !isPostgres) await manager.query('SET @n = counted()');

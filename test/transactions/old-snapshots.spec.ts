@@ -349,6 +349,19 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
           expect(await quantity()).toBe(bench.checksSnapshots ? 100 : 101);
         });
 
+        it("loses no update after a read on the driver's connection, beside a tracer's comments", async () => {
+          const runner = (shop.manager as EntityManager).dataSource.createQueryRunner();
+          const query = runner.query.bind(runner) as (sql: string, ...more: unknown[]) => Promise<unknown>;
+          runner.query = ((sql: string, ...more: unknown[]) => query(`/* route */ ${sql}`, ...more)) as never;
+          const sell = async (manager: EntityManager) => {
+            await ((await runner.connect()) as Connection).promise().query(SELECT);
+            await outsideLocks(() => bench.dataSource.query('UPDATE Stock SET quantity = 100'));
+            return count(rawOwn(client, manager));
+          };
+          await orConflict(runner.manager.transaction(sell)).finally(() => runner.release());
+          expect(await quantity()).toBe(bench.checksSnapshots ? 100 : 101);
+        });
+
         it('keeps a call out during the holdAtLeast of an earlier transaction', async () => {
           const key = randomUUID();
           const run = () =>

@@ -11,7 +11,7 @@ export interface Reads {
   selects: number;
 }
 
-/** A query, or a run of a prepared statement. Other commands, such as a ping, have no text. */
+/** A query, or a run of a prepared statement. Other commands, such as a ping, have no text, and read nothing. */
 interface Command {
   readonly sql?: string;
   readonly statement?: { readonly query?: string };
@@ -26,7 +26,7 @@ export function countReads(client: { addCommand?(command: Command): unknown } = 
   if (add === undefined) return undefined;
   if (!counts.has(client)) {
     client.addCommand = (command) => {
-      note(counts.get(client) as Reads, String(command.sql ?? command.statement?.query));
+      note(counts.get(client) as Reads, command.sql ?? command.statement?.query);
       return add(command);
     };
   }
@@ -35,8 +35,8 @@ export function countReads(client: { addCommand?(command: Command): unknown } = 
   return reads;
 }
 
-function note(reads: Reads, sql: string): void {
-  if (readsNothing(sql)) return;
+function note(reads: Reads, sql: string | undefined): void {
+  if (sql === undefined || readsNothing(sql)) return;
   reads.possible += 1;
   // The driver has put the parameters into the text.
   if (MAY_SELECT.test(sql) && MAY_SELECT.test(withoutQuoted(sql, 'mysql'))) reads.selects += 1;
