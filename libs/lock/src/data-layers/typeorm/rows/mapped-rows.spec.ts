@@ -194,6 +194,7 @@ describe('a segment for a column with a transformer', () => {
       ),
     ],
     'padded number': ['varchar', both((n: number) => String(n).padStart(3, '0'), Number)],
+    'grouped number': ['varchar', both((text: string) => String(text).replaceAll('-', ''), Number)],
     'list of two': ['int', [flag, offset]],
     'checked number': ['int', both(onlyNumbers, (n: number) => n / 2)],
     text: [
@@ -260,7 +261,9 @@ describe('a segment for a column with a transformer', () => {
     ['number as a name', 'cash', undefined],
     ['name as a number', '1', undefined],
     ['padded number', '07', '007'],
+    ['grouped number', '123-456', '123456'],
     ['list of two', '0', '1'],
+    ['list of two', '2', undefined],
     ['checked number', '4', '8'],
     ['text', '4', '40'],
     ['compared text', '1', '10'],

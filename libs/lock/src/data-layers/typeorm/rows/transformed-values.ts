@@ -31,7 +31,9 @@ export function transformingReader(
     const loaded = load(stored);
     // A text may be another spelling, as in upper case, or have a prefix.
     if (typeof loaded === 'string') return read(loaded) === undefined && !loaded.includes(value);
-    return ['number', 'bigint', 'boolean'].includes(typeof loaded) && Number(loaded) !== Number(value);
+    // In a text column, a number may be spelt as 123-456.
+    const number = Number(value.replace(/(?<=\d)[- ](?=\d)/g, ''));
+    return ['number', 'bigint', 'boolean'].includes(typeof loaded) && Number(loaded) !== number;
   };
 
   return (text) => {
