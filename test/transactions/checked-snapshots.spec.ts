@@ -63,7 +63,7 @@ async function withCls(name: keyof typeof DATA_LAYERS): Promise<Shop> {
     { imports: [ClsModule.forRoot({ plugins: [plugin] })] },
   );
   const host = app.module.get(TransactionHost);
-  const query: Query = (sql) => clientOf(host.tx, undefined).query(host.tx as never, sql);
+  const query: Query = (sql) => clientOf(host.tx, undefined).query(host.tx, sql);
   return {
     app,
     transaction: (work) => host.withTransaction({ timeout: 60_000, maxWait: 60_000 }, () => work(query)),

@@ -335,8 +335,8 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
           const connection = (await runner.connect()) as Connection;
           const hidden = new Proxy(connection, {
             get(target, name) {
-              const value = name === 'addCommand' ? undefined : Reflect.get(target, name);
-              return typeof value === 'function' ? value.bind(target) : value;
+              const value: unknown = name === 'addCommand' ? undefined : Reflect.get(target, name);
+              return typeof value === 'function' ? (value as () => unknown).bind(target) : value;
             },
           });
           Reflect.set(runner, 'databaseConnection', hidden);

@@ -263,7 +263,7 @@ describe('a segment for a column with a transformer', () => {
     ['padded number', '07', '007'],
     ['grouped number', '123-456', '123456'],
     ['list of two', '0', '1'],
-    ['list of two', '2', undefined],
+    ['list of two', '3', undefined],
     ['checked number', '4', '8'],
     ['text', '4', '40'],
     ['compared text', '1', '10'],
