@@ -21,7 +21,9 @@ describe("PostgreSQL's full table of locks", () => {
     try {
       await expect(locks.run(keys, work)).rejects.toMatchObject({
         code: 'LOCK_UNAVAILABLE',
-        message: expect.stringMatching(/table of locks is full.*fewer keys.*max_locks_per_transaction/),
+        message: expect.stringMatching(
+          /table of locks is full.*fewer keys.*max_locks_per_transaction/,
+        ) as string,
       });
       expect(work).not.toHaveBeenCalled();
       expect(await locks.run(keys.slice(0, 3), work)).toBe('sold');
