@@ -10,6 +10,7 @@ import { startWithOrm, times } from '../support/orms/orm-application';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
 import { metadataOf } from './additions';
+import { describeKeptQueries } from './kept-queries.cases';
 import { loaderOf, ROOT } from './page';
 
 const PAGE = 'docs/lock-a-row.md';
@@ -67,18 +68,18 @@ describe('the guide to the row lock', () => {
 });
 
 const { Product } = load('./products') as { Product: Type<{ id: number; quantity: number }> };
-const { Wallet, Wallets } = load('./wallets') as {
-  Wallet: Type<{ userId: number; currency: string; cents: number }>;
-  Wallets: Type<{ deposit(userId: number, currency: string, cents: number): Promise<void> }>;
-};
 const id = { type: 'int', primary: true } as const;
 const Coupon = new EntitySchema({ name: 'coupon', columns: { id, code: { type: 'varchar', unique: true } } });
+const Account = new EntitySchema({
+  name: 'account',
+  columns: { userId: id, currency: { type: 'varchar', primary: true } },
+});
 const Bill = new EntitySchema({ name: 'bill', columns: { id, tenantId: { type: 'int' } } });
 const Booking = new EntitySchema({
   name: 'booking',
   columns: { id: { ...id, generated: true }, roomId: { type: 'int' } },
 });
-const ENTITIES = { Product, Wallet, Coupon, Bill, Booking };
+const ENTITIES = { Product, Account, Coupon, Bill, Booking };
 
 /** The rows of the page's table: an entry of `resources`, and its key. */
 const SHAPES = [...readFileSync(join(ROOT, PAGE), 'utf8').matchAll(/^\|[^|]+\| `(.+?)` +\| `(.+?)` +\|$/gm)];
@@ -88,7 +89,7 @@ const resources = (
   ) as (entities: object) => TypeormLockSettings['resources']
 )(ENTITIES);
 
-describeOnDatabases('the shapes in the guide to the row lock', (bench) => {
+describeOnDatabases('the shapes in the guide to the row lock', (bench, isPostgres) => {
   const closing: (() => Promise<void>)[] = [];
   afterEach(() => Promise.all(closing.splice(0).map((close) => close())));
 
@@ -96,16 +97,16 @@ describeOnDatabases('the shapes in the guide to the row lock', (bench) => {
     const db = await bench.openDataSource({ more: { entities: Object.values(ENTITIES), synchronize: true } });
     const { module, locks } = await startWithOrm(
       { strategy: typeormLock({ resources }) },
-      { providers: [Wallets, { provide: DataSource, useValue: db }] },
+      { providers: [{ provide: DataSource, useValue: db }] },
     );
     closing.push(() => module.close());
-    return { manager: db.manager, locks, wallets: module.get(Wallets) };
+    return { manager: db.manager, locks };
   }
 
   it.each([
     ['product', Product, { id: 1, quantity: 5 }, { id: 2 }],
     ['coupon', Coupon, { id: 1, code: 'a:10%' }, { code: 'other' }],
-    ['wallet', Wallet, { userId: 1, currency: 'EUR', cents: 5 }, { currency: 'USD' }],
+    ['account', Account, { userId: 1, currency: 'EUR' }, { currency: 'USD' }],
     ['bill', Bill, { id: 1, tenantId: 7 }, { tenantId: 8 }],
   ])("lock a %s by the table's key, and no other", async (name, entity, row, other) => {
     const { manager, locks } = await startServer();
@@ -118,15 +119,6 @@ describeOnDatabases('the shapes in the guide to the row lock', (bench) => {
       );
     expect(await lock(row)).toMatchObject(row);
     expect(await outcome(lock({ ...row, ...other }))).toBe('LOCK_TARGET_NOT_FOUND');
-  });
-
-  it('store all first deposits, on two servers', async () => {
-    const servers = [await startServer(), await startServer()];
-    const deposit = (currency: string) =>
-      Promise.all(servers.map(({ wallets }) => times(6, () => wallets.deposit(2, currency, 10))));
-    await Promise.all(['EUR', 'USD'].map(deposit));
-    const stored = await servers[0].manager.findBy(Wallet, { userId: 2 });
-    expect(stored.map(({ cents }) => cents)).toEqual([120, 120]);
   });
 
   it('book an empty range once, under a key without a row', async () => {
@@ -142,4 +134,6 @@ describeOnDatabases('the shapes in the guide to the row lock', (bench) => {
     await Promise.all(servers.map((server) => times(6, () => book(server))));
     expect(await servers[0].manager.count(Booking)).toBe(1);
   });
+
+  describeKeptQueries(bench, isPostgres);
 });

@@ -1,10 +1,11 @@
 import type { AsyncLocalStorage } from 'node:async_hooks';
 import type { Provider, Type } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
-import { LockModule, LockService, type LockStrategyFactory } from 'nestjs-distributed-lock';
+import { LockModule, LockService, outsideLocks, type LockStrategyFactory } from 'nestjs-distributed-lock';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
+import { eventually } from '../support/eventually';
 import { type PostgresServer, startPostgres } from '../support/servers/postgres-server';
 import { blocksOf, loaderOf } from './page';
 
@@ -89,6 +90,35 @@ describe('the page about tenants', () => {
         expect(await app.get(LockService).run('tenants', create, { transaction: true })).toEqual([]);
       }
       await expectOwnNumbers(start, Invoices);
+    });
+
+    it('pays an invoice while another tenant’s invoice with that number is locked', async () => {
+      const url = await postgres.createDatabase();
+      const [{ TenantSchemas }, { InvoicePayments }] = [load('./tenant-schemas'), load('./invoice-payments')];
+      const start = async () =>
+        (await serve(await open(url), strategy(url), InvoicePayments, TenantSchemas)).get<{
+          pay(number: number, cents: number): Promise<void>;
+        }>(InvoicePayments);
+      const [servers, db] = [[await start(), await start()], await open(url)];
+      for (const name of ['a', 'b']) {
+        await db.query(blocksOf(PAGE, 'sql')[1].replace('acme', name));
+        await db.query(`INSERT INTO ${name}.invoice (number) VALUES (1)`);
+      }
+      const pay = (name: string) =>
+        tenant.run(name, () => Promise.all([...servers, ...servers].map((server) => server.pay(1, 5))));
+      const { ofA } = await db.transaction(async (manager) => {
+        await manager.query('UPDATE a.invoice SET paid = 100');
+        const waiting = outsideLocks(() => pay('a'));
+        const waits = "SELECT 1 FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted";
+        await eventually('a waits for its row', async () => (await db.query<[]>(waits)).length > 0);
+        await outsideLocks(() => pay('b'));
+        return { ofA: waiting };
+      });
+      await ofA;
+      expect(await db.query('SELECT a.paid AS a, b.paid AS b FROM a.invoice a, b.invoice b')).toEqual([
+        { a: 120, b: 20 },
+      ]);
+      await expect(tenant.run('a', () => servers[0].pay(2, 5))).rejects.toMatchObject({ status: 404 });
     });
   });
 

@@ -128,6 +128,11 @@ describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %
       expect(await quantities()).toEqual([28, 30, 30].map((quantity) => ({ quantity })));
     });
 
+    it('answer 400 to more than 100 products', async () => {
+      const ids = Array.from({ length: 101 }, (_, id) => id);
+      await expect(of('Carts').checkOut(ids)).rejects.toMatchObject({ status: 400 });
+    });
+
     it.each([[[]], [['01']], [[null]], [undefined], ['12']])('answer 400 to %j', async (ids) => {
       await expect(of('Carts').checkOut(ids)).rejects.toMatchObject({ status: 400 });
     });
