@@ -10,7 +10,7 @@ import { checkBooks, openBooks, resetBooks } from './sale-books';
 import { openNetwork } from './sale-network';
 
 const BY_HAND = ['row locks', 'redlock'];
-const OURS = ['redisLock', 'takeAhead'];
+const OURS = ['redisLock', 'takeAhead', 'cart key', 'mapped rows'];
 const PROCESSES = 2;
 const ROUNDS = 5;
 const SCENES = [
@@ -24,11 +24,13 @@ const [, THIRTY_FREE, , THIRTY_OVERLAPPING] = SCENES;
 const COUNTED_SHARE = 0.65;
 const WARM_UP_SHARE = 0.2;
 const GOAL = 3;
+/** The share of the rate by hand that a key per cart should reach. */
+const CART_KEY_GOAL = 0.65;
 
 export const cart: Benchmark = {
   name: 'cart',
-  subject: 'two servers sell carts of 5 and 30 articles, with one key per article',
-  seconds: 120,
+  subject: 'two servers sell carts of 5 and 30 articles, with one key per article or per cart',
+  seconds: 180,
   run,
 };
 
@@ -117,7 +119,7 @@ function report(ways: readonly string[], turns: readonly Figures[]): Report {
     medianRatio(of(way, scene), of(base, scene));
   const names = SCENES.map(({ name }) => name);
   const rates: Table = {
-    title: 'Carts per second, by the number of their keys',
+    title: 'Carts per second, by the number of their products',
     columns: ['', ...names, 'processor ms, 30 free'],
     rows: ways.map((way) => [
       way,
@@ -133,12 +135,15 @@ function report(ways: readonly string[], turns: readonly Figures[]): Report {
       ['redisLock', 'redlock'],
       ['takeAhead', 'redlock'],
       ['takeAhead', 'row locks'],
+      ['cart key', 'row locks'],
+      ['mapped rows', 'row locks'],
     ].map(([way, base]) => [
       `${way} against ${base}`,
       ...SCENES.map((scene) => digits(ratio(way, base, scene))),
     ]),
   };
   const gain = ratio('takeAhead', 'redisLock', THIRTY_FREE);
+  const share = ratio('cart key', 'row locks', THIRTY_FREE);
   return {
     tables: [rates, ratios],
     targets: [
@@ -148,6 +153,13 @@ function report(ways: readonly string[], turns: readonly Figures[]): Report {
         goal: `>= ${GOAL} x`,
         measured: times(gain),
         met: Number.isNaN(gain) ? undefined : gain >= GOAL,
+      },
+      {
+        benchmark: 'cart',
+        what: '30 free rows, a key per cart against row locks by hand',
+        goal: `>= ${CART_KEY_GOAL} x`,
+        measured: times(share),
+        met: Number.isNaN(share) ? undefined : share >= CART_KEY_GOAL,
       },
     ],
     plots: [],
