@@ -194,7 +194,12 @@ export function describeKeptQueries(bench: LockBench, isPostgres: boolean): void
 
       it('sell the stock once, in opposite orders and beside an old server', async () => {
         const ids = range(30, 9_985);
-        const { checkouts, byHand, quantities } = await stock(ids, 12);
+        const { checkouts, byHand, quantities, manager } = await stock(ids, 12);
+        // MariaDB would scan a table with few other rows, and then deadlock with the old server, as the guide says.
+        await manager.insert(
+          Product,
+          range(1_000, 30_000).map((each) => ({ id: each, quantity: 0 })),
+        );
         const other = (await startServer()).module.get(Checkouts);
         const old: Work = async (manager) => {
           const rows = await manager.find(Product, { where: { id: In(ids) }, order: { id: 'ASC' }, lock });

@@ -13,6 +13,7 @@ import type { Pool } from 'pg';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { compileWithHost } from '../support/cls/application';
 import { describeOnSql, query } from '../support/sql-locks';
+import { checksSnapshots, CONFLICT, orConflict } from '../support/typeorm/lock-bench';
 
 const pgStock = pgTable('stock', { id: integer().primaryKey(), quantity: integer().notNull() });
 const mysqlStock = mysqlTable('stock', { id: int().primaryKey(), quantity: int().notNull() });
@@ -59,12 +60,14 @@ describeOnSql('Drizzle', (scene) => {
   afterEach(stop);
 
   it('gives a relational query the rows that were committed before the lock', async () => {
-    await host().withTransaction(async () => {
+    const counting = host().withTransaction(async () => {
       await read(tx());
       await write(client, 1);
       await locked(async () => write(tx(), (await read(tx())) + 1), false);
     });
-    expect(await read(client)).toBe(2);
+    const isRefused = (await orConflict(counting)) === CONFLICT;
+    expect(isRefused).toBe(await checksSnapshots(scene.url, query));
+    expect(await read(client)).toBe(isRefused ? 1 : 2);
   });
 
   it('keeps a late relational query off the connection of its transaction', async () => {

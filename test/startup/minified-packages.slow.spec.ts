@@ -16,6 +16,7 @@ import { compileWithHost } from '../support/cls/application';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { startRedis } from '../support/servers/redis-server';
 import { describeOnSql, query } from '../support/sql-locks';
+import { checksSnapshots, CONFLICT, orConflict } from '../support/typeorm/lock-bench';
 
 // Its errors are named after their classes. Those of version 6 have fixed names.
 jest.mock('ioredis', () => minified('ioredis5'));
@@ -71,7 +72,7 @@ describeOnSql('minified packages', (scene) => {
     const application = await (await compileWithHost({ ...layer, client }, {})).init();
     const host = application.get<TransactionHost>(TransactionHost);
     try {
-      await host.withTransaction({ isolationLevel } as never, async () => {
+      const counting = host.withTransaction({ isolationLevel } as never, async () => {
         await (host.tx as typeof client)
           .selectFrom('Stock' as never)
           .selectAll()
@@ -79,7 +80,11 @@ describeOnSql('minified packages', (scene) => {
         await layer.count(layer.client);
         await application.get(LockService).run('stock:1', () => layer.count(host.tx));
       });
-      expect(await query(scene.url, `SELECT quantity FROM ${table}`)).toEqual([{ quantity: 2 }]);
+      const isRefused = (await orConflict(counting)) === CONFLICT;
+      expect(isRefused).toBe(await checksSnapshots(scene.url, query));
+      expect(await query(scene.url, `SELECT quantity FROM ${table}`)).toEqual([
+        { quantity: isRefused ? 1 : 2 },
+      ]);
     } finally {
       await application.close();
       await Promise.all([layer.close(), client.destroy()]);

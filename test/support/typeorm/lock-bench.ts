@@ -95,11 +95,7 @@ export class LockBench {
     this.server = await start();
     this.dataSource = await openDataSource(this.server.url);
     await prepareDatabase(this.dataSource);
-    if (typeOf(this.server.url) === 'postgres') return;
-    const [variable] = await this.dataSource.query<{ Value: string }[]>(
-      "SHOW VARIABLES LIKE 'innodb_snapshot_isolation'",
-    );
-    this.checksSnapshots = variable?.Value === 'ON';
+    this.checksSnapshots = await checksSnapshots(this.server.url, (_url, sql) => this.dataSource.query(sql));
   }
 
   /** What {@link orConflict} gives for a locked call that reads rows which are newer than its snapshot. */
@@ -193,6 +189,15 @@ export function describeOnDatabases(
 
     tests(bench, database === 'PostgreSQL', database === 'MySQL');
   });
+}
+
+/** {@link LockBench.checksSnapshots} for a test without a bench. */
+export async function checksSnapshots(
+  url: string,
+  query: (url: string, sql: string) => Promise<readonly Record<string, unknown>[]>,
+): Promise<boolean> {
+  if (typeOf(url) === 'postgres') return false;
+  return (await query(url, "SHOW VARIABLES LIKE 'innodb_snapshot_isolation'")).at(0)?.['Value'] === 'ON';
 }
 
 /** The server's own refusal, if it {@link LockBench.checksSnapshots}. */
