@@ -6,7 +6,9 @@
  * with the same type.
  */
 import type { ValueTransformer } from 'typeorm';
-import type { ColumnValueReader } from './column-values.js';
+
+/** A `ColumnValueReader`. */
+type Reader = (text: string) => string | undefined;
 
 /**
  * @param read - the reader of the column without its transformers
@@ -14,9 +16,9 @@ import type { ColumnValueReader } from './column-values.js';
  */
 export function transformingReader(
   transformers: readonly ValueTransformer[],
-  read: ColumnValueReader,
+  read: Reader,
   asLoaded: (stored: string) => unknown,
-): ColumnValueReader {
+): Reader {
   const store = (value: unknown): string | undefined => {
     const stored = transformers.reduce((last, each): unknown => each.to(last), value);
     // Read again, because a number stands in the statement without quotes.
