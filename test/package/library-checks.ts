@@ -19,7 +19,7 @@ const NEEDED = [
   'README.md',
   'docs/README.md',
   'docs/orms/prisma.md',
-  'docs/examples/health.controller.ts',
+  'docs/examples/mongo-lock.ts',
   'UPGRADING.md',
   'LICENSE',
   'dist/esm/package.json',
