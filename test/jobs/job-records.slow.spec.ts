@@ -561,7 +561,7 @@ describe('the record of a job', () => {
 
     expect(runs).toHaveLength(1);
     expect(await service.jobs()).toMatchObject([{ key: 'other', strategy: 'other' }]);
-    await expect(service.jobs({ strategy: 'default' })).rejects.toThrow(/keeps no record/);
+    await expect(service.jobs({ strategy: 'default' })).rejects.toThrow(/keeps no record.*one process only/);
   });
 });
 
@@ -802,7 +802,12 @@ describe('catchUp', () => {
       nightly,
       /defaults/,
     ],
-    ['with a strategy that keeps no record', { strategy: ownStrategy() }, nightly, /keeps no record/],
+    [
+      'with a strategy that keeps no record',
+      { strategy: ownStrategy() },
+      nightly,
+      /keeps no record.*one process only/,
+    ],
   ])('fails the start %s', async (_, settings, schedule, message) => {
     await expect(startOn(settings, job(schedule(), CATCH_UP))).rejects.toThrow(message);
     expect(jest.getTimerCount()).toBe(0);
@@ -865,6 +870,6 @@ describe('the start', () => {
 
   it('warns of a strategy that keeps no records', async () => {
     await startOn({ strategy: ownStrategy() }, job(nightly()));
-    expect(warnings(/Job\.run keeps no record/)).toHaveLength(1);
+    expect(warnings(/Job\.run keeps no record.*one process only/)).toHaveLength(1);
   });
 });

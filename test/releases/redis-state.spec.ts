@@ -120,7 +120,7 @@ it.each([
   const strategy = locks.instance();
   const refusal = {
     code: 'LOCK_CONFIGURATION',
-    message: expect.stringContaining('unknown format') as string,
+    message: expect.stringMatching(/unknown format.*different prefixes don't exclude each other/) as string,
   };
   await expect(strategy.acquire(request())).rejects.toMatchObject(refusal);
   await expect(strategy.inspect?.('stock:1')).rejects.toMatchObject(refusal);

@@ -135,6 +135,6 @@ describe('settings as text', () => {
     expect(warn).not.toHaveBeenCalled();
 
     await start({ strategy: undefined });
-    expect(warn.mock.calls).toEqual([[expect.stringContaining('strategy is undefined')]]);
+    expect(warn.mock.calls).toEqual([[expect.stringMatching(/strategy is undefined.*one process only/)]]);
   });
 });

@@ -78,7 +78,8 @@ export interface LockOptions<Result = unknown> {
   readonly transaction?: boolean | string;
   /**
    * How many calls may hold the lock at the same time. A call gets the lock when fewer hold it than its own `limit` and
-   * the `limit` of every holder. Above 1 it needs `redisLock()` or `memoryLock()`, and excludes `transaction`.
+   * the `limit` of every holder. Above 1 it excludes `transaction`, and needs `redisLock()`, or `memoryLock()`, which
+   * holds in one process only.
    *
    * @defaultValue 1
    */

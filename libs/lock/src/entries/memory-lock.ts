@@ -6,8 +6,8 @@ import { OLD_MEMORY_OPTIONS, oldMemoryLock } from '../deprecated/memory.js';
 import { memoryLock as currentMemoryLock, type MemoryLockOptions } from '../stores/memory/index.js';
 
 /**
- * A lock in the memory of one application, without a store. Calls get it in order of arrival. The right choice for exactly one
- * server: two servers, or two applications in one process, don't exclude each other.
+ * A lock in the memory of one application, without a store. Calls get it in order of arrival. It holds in one process only:
+ * two processes, or two applications in one process, don't exclude each other.
  *
  * @throws {LockConfigurationError} an option is unknown or has a wrong value.
  *

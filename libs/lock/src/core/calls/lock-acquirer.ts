@@ -434,7 +434,7 @@ function tie(one: Hold, other: Hold | undefined): void {
 export function limitsMissing(label: string, strategy: string): LockConfigurationError {
   return new LockConfigurationError(
     `${label} has limit or shared, and its strategy "${strategy}" lets one call at a time hold a lock. ` +
-      'Use redisLock() or memoryLock() for it, or drop the option.',
+      'Use redisLock() or memoryLock() for it, or drop the option. memoryLock() holds in one process only.',
     { strategy },
   );
 }

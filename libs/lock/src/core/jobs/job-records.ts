@@ -151,4 +151,4 @@ function keepers(
 }
 
 /** For messages. */
-export const KEEPERS = 'redisLock(), sqlLock() and memoryLock()';
+export const KEEPERS = 'redisLock(), sqlLock() and memoryLock() (which holds in one process only)';

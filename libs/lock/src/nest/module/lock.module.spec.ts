@@ -348,6 +348,7 @@ describe('an application that can not lock', () => {
       { strategy: new RecordingStrategy([], 'x') },
       'strategy must be what memoryLock()',
     ],
+    ['a name for a factory', { strategy: 'redis' }, 'memoryLock() holds in one process only'],
     [
       'a class for a factory',
       { strategy: RecordingStrategy },
@@ -370,6 +371,11 @@ describe('an application that can not lock', () => {
     ],
     ['transactions that are none', { transactions: true }, 'transactions must be'],
     ['no default', { strategies: { a: memoryLock() } }, 'but no strategy is the default. Set strategy'],
+    [
+      'no default beside two',
+      { strategies: { a: memoryLock(), b: memoryLock() } },
+      'memoryLock() holds in one process only',
+    ],
     ['two defaults', { strategy: memoryLock(), strategies: { default: memoryLock() } }, 'are the same place'],
     ['a wrong default', { defaults: { ttl: -1 } }, 'LockModule.forRoot({ defaults }): ttl must be'],
     [
@@ -490,7 +496,7 @@ describe('an application that can not lock', () => {
         async render(_tenant: string): Promise<void> {}
       }
       await refusal(LockModule.forRoot(options), providing(Jobs)).toThrow(
-        /Jobs\.render has limit or shared, and its strategy "(default|other)" lets one call .*redisLock\(\) or memoryLock\(\)/,
+        /Jobs\.render has limit or shared, and its strategy "(default|other)" lets one call .*redisLock\(\) or memoryLock\(\).*holds in one process only/,
       );
     },
   );

@@ -19,7 +19,8 @@ export function explainFailure(error: unknown): unknown {
   if (/\b(LOCKFORMAT|WRONGTYPE)\b/.test(cause.message)) {
     return new LockConfigurationError(
       `The state of the lock "${key}" in Redis has an unknown format. A later release of nestjs-distributed-lock wrote it, or ` +
-        'another program. Update this process, or give redisLock() a prefix that no other program uses.',
+        'another program. Update this process, or give redisLock() a prefix that no other program uses. ' +
+        "Stop all servers before you change it, because locks with different prefixes don't exclude each other.",
       { key, strategy, cause },
     );
   }

@@ -15,7 +15,9 @@ describe('typeormLock on a data source that can’t lock', () => {
     const strategy = typeormLock()(contextOf(dataSource));
     const refusal = {
       code: 'LOCK_CONFIGURATION',
-      message: expect.stringMatching(/"sqljs".*redisLock\(\).*memoryLock\(\)/s) as string,
+      message: expect.stringMatching(
+        /"sqljs".*redisLock\(\).*memoryLock\(\), which holds in one process only/s,
+      ) as string,
     };
     await expect(strategy.connect?.()).rejects.toMatchObject(refusal);
     await expect(strategy.acquire(wish('a'))).rejects.toMatchObject(refusal);
