@@ -43,16 +43,34 @@ it('tears no example apart at a decorator', () => {
   expect(tags.filter((name) => /^[A-Z]/.test(name))).toEqual([]);
 });
 
-it('shows decorated methods that compile as pasted', () => {
-  const texts = HOVERS.flatMap(({ documentation, tags = [] }) => [
-    documentation,
-    ...tags.map(({ text }) => text),
-  ]);
-  const examples = texts.flatMap((text) => ts.displayPartsToString(text).match(/(?<=`)@[^`]+\}(?=`)/g) ?? []);
-  const code = `import { Post, UseInterceptors } from '@nestjs/common';
+/** A caption with decorators, and its block. The decorators belong on the method that the caption names, or on the only one. */
+const EXAMPLE = /ith ((?:`@[^`]+`(?:\sand\s)?)+)\son\s(?:it|`(\w+)`):\n```ts\n([^]+?)\n```/g;
+
+const TEXTS = [
+  ...new Set(
+    HOVERS.flatMap(({ documentation, tags = [] }) => [documentation, ...tags.map(({ text }) => text)]).map(
+      (parts) => ts.displayPartsToString(parts),
+    ),
+  ),
+];
+
+function decorated([, caption, name = '\\w+', block]: RegExpMatchArray): string {
+  const decorators = caption.match(/(?<=`)@[^`]+/g) ?? [];
+  const method = new RegExp(`^(?:private )?(?:async )?${name}\\(`, 'm');
+  expect(block).toMatch(method);
+  return block.replace(method, (start) => [...decorators, start].join('\n'));
+}
+
+it('squeezes no decorated method into one line', () => {
+  expect(TEXTS.flatMap((text) => text.match(/`@[^`]+\}`/g) ?? [])).toEqual([]);
+});
+
+it('shows methods that compile with the decorators of their captions', () => {
+  const examples = TEXTS.flatMap((text) => [...text.matchAll(EXAMPLE)].map(decorated));
+  const code = `import { BadRequestException, Post, UseInterceptors } from '@nestjs/common';
     import { Cron } from '@nestjs/schedule';
     import { DistributedLock, DistributedLockInterceptor, ExclusiveJob, Leader } from 'nestjs-distributed-lock';
-    ${examples.map((example, number) => `export class Shop${number} { ${example} }`).join('\n')}`;
-  expect(new Set(examples).size).toBe(7);
+    ${examples.map((example, number) => `export class Shop${number} {\n${example}\n}`).join('\n')}`;
+  expect(examples).toHaveLength(7);
   expect(problemsOf([{ name: 'hovers', file: undefined, code }])).toEqual([]);
 }, 240_000);

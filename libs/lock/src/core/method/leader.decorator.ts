@@ -54,7 +54,13 @@ const NEEDS_MODULE = Symbol.for(
  *
  * The start of the application doesn't wait for the leadership. A direct call needs a signal, and takes no lock.
  *
- * For example: `@Leader('ticker') tick(signal: AbortSignal): void { const timer = setInterval(console.log, 1_000, 'tick'); signal.onabort = () => clearInterval(timer); }`
+ * With `@Leader('ticker')` on it:
+ * ```ts
+ * tick(signal: AbortSignal): void {
+ *   const timer = setInterval(console.log, 1_000, 'tick');
+ *   signal.onabort = () => clearInterval(timer);
+ * }
+ * ```
  *
  * @param key - what is led. `<this.region>` is a property of the instance, which is read when the application starts.
  * @throws {LockConfigurationError} when the class is defined: the key, an option or the method can't work.
