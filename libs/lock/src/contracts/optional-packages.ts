@@ -1,11 +1,9 @@
 /**
- * The optional peers. npm accepts every version of them, because an application may have one for another purpose. So the code
- * that needs a package checks it at the start.
+ * The optional peers. npm, pnpm and Yarn accept every version of them, because an application may have one for another purpose. So the
+ * code that needs a package checks it at the start.
  *
- * It checks for the features that it uses, because a bundle has no `package.json`, and a future version may work as it is.
- *
- * A newer major version is accepted if it still has the members that the library uses, including an ORM's private ones. pnpm and Yarn see
- * no peer conflict either.
+ * It checks for the members that it uses, including an ORM's private ones, because a bundle has no `package.json`, and a future major
+ * version may work as it is.
  */
 import { LockConfigurationError } from './lock-error.js';
 
@@ -16,7 +14,7 @@ export const OPTIONAL_PACKAGES = {
   '@nestjs/terminus': { works: '10 or later' },
   '@nestjs/typeorm': { works: '10 or later' },
   '@opentelemetry/api': { works: '1.3 or later' },
-  ioredis: { works: '5.3 or later, or 4.29 to 4.31', install: '5' }, // TypeORM 0.3 refuses ioredis 6
+  ioredis: { works: '5.3 or later, or 4.29 to 4.31', install: '5' }, // TypeORM 0.3 and early 1 refuse ioredis 6
   mysql2: { works: '2.2.5 or later' },
   pg: { works: '8.0.3 or later' },
   redlock: { works: '5.0.0-beta.1 or later', install: '5.0.0-beta.2' },

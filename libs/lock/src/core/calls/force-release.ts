@@ -1,14 +1,6 @@
 /**
- * The options of `LockService.forceRelease`. A token that is lost or misplaced is refused, because without one any holder loses the lock.
- *
- * With a token:
- * - It ends a `holdAtLeast` even after the holder's process has shut down. It also works with `TestLocks`.
- * - The holder's `lease.signal` aborts when it learns of the release. With `sqlLock()`, a method in another process that ends before its
- *   next renewal normally returns without a `LockLostError`.
- * - With `limit` or `shared`, the other holders keep the lock. A call with several keys loses only the named one, and `lease.tokens` has
- *   each key's token.
- * - With `redisLock()`, it can fail with `LockUnavailableError` if the holder's process has crashed or is paused. Without a token, the
- *   lock is released at once.
+ * Checks the options of `LockService.forceRelease`. A lost, misplaced or misspelled `token` is refused, because a release without a token
+ * takes the lock from every holder.
  */
 import { LOCK_OPTIONS } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';

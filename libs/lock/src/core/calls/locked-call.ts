@@ -316,6 +316,11 @@ export class LockedCall implements Lender, LeasedCall {
       : this.leaveAfterWrites());
   }
 
+  /**
+   * A call without a transaction returns without waiting for un-awaited work. If a write, `query()` or `transaction()` of TypeORM still
+   * runs, the locks stay held for up to one `ttl`, so that the next holder reads that write. The library can't see the writes of other
+   * clients.
+   */
   private leaveAfterWrites(): Promise<void> {
     if (this.writes === 0) return this.leaveHolds();
     const leave = (): void => {

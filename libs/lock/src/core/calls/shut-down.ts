@@ -18,13 +18,6 @@
  * can't add up the limits. The longest shut-down is an event's wait and that event's run, and then a second each for late calls, the
  * records of jobs and the stores. That is 1.5 × `shutdownTimeout` + 3 s, if `shutdownTimeout` is at least 2 s. Follow-ups get
  * only the time that events and late calls have left over.
- *
- * - Whatever its `waitTime`, an event gets half of `shutdownTimeout` to take its lock, but at least one second. A handler that gets
- *   its lock has the full `shutdownTimeout` to finish.
- * - Calls and follow-ups together get 1.5 × `shutdownTimeout` + 1 s, not counting Nest's wait for requests. The methods of unfinished
- *   follow-ups are logged. A locked method that a follow-up is running keeps its lock until `shutdownTimeout` is over.
- * - An application waits only for its own follow-ups, and not for one that was registered outside any locked call, or whose transaction
- *   hasn't committed.
  */
 import { setMaxListeners } from 'node:events';
 import { setTimeout as timer } from 'node:timers/promises';
@@ -121,6 +114,7 @@ export class ShutDown {
     const { waiting, holding } = this.calls;
     const { jobs, transactions, consumers } = this.application;
     const holderTime = strategies.shutdownTimeout;
+    // The time in which an event must get its lock, even if its `waitTime` is longer.
     const eventTime = Math.max(LAST_WAIT_MS, holderTime / 2);
 
     // Retiring. The application is about to close what its jobs and leaders need, so other servers must take over.
@@ -186,6 +180,7 @@ export class ShutDown {
       const until = Math.min(began + followUpTime, latestEnd);
       while (this.waited < until && hasFollowUps()) {
         await this.waitWhile(hasFollowUps, until);
+        // A locked method that a follow-up is running counts as a late call, so it keeps its lock at least until `shutdownTimeout` is over.
         lastCallsEnd = Math.max(lastCallsEnd, until);
         await finishLateCalls();
       }

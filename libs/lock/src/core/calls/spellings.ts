@@ -1,12 +1,8 @@
 /**
- * `inspect` and `forceRelease` for a key as it was typed. A call takes two locks if `normalize` or the case of a UUID changes its key:
- * first the normal form, which gives the lease its token, and then the typed spelling. Either lock can keep the next call out.
- *
- * A release by token can't tell that one call holds both if other calls share them, or if a call of another process took them more than
- * a second apart. It may then free `stock:7`, and leave `stock:007` locked until the call and its `holdAtLeast` end.
- *
- * With `normalize`, a call locks `stock:7` and then `stock:007`, because another method may lock `stock:007` without normalizing.
- * `lease.key` and events show the key as it was typed.
+ * `inspect` and `forceRelease` for a key as it was typed, which is how `lease.key` and events show it. A call takes two locks if
+ * `normalize` or the case of a UUID changes its key. It first locks the normal form, such as `stock:7`, which gives the lease its token. It
+ * then locks the typed spelling, such as `stock:007`, because another method may lock that without normalizing. Either lock can keep the
+ * next call out, so both must be inspected and released.
  */
 import type { LockOptions } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -75,6 +71,9 @@ export class Spellings {
   /**
    * The holder of the typed spelling, if it is the call that holds the normal form. A call without `normalize` takes the typed
    * spelling alone. The store doesn't link two locks, so a call of another process is recognized by its process and its lease.
+   *
+   * That fails if other calls share the locks, or if a call of another process took them more than a second apart. A release by token then
+   * frees only `stock:7`, and `stock:007` stays locked until the call and its `holdAtLeast` end.
    */
   private async twinHolder(holding: CallList): Promise<LockHolder | undefined> {
     const [normal, typed] = (await this.inspectBoth()).map(onlyHolderOf);

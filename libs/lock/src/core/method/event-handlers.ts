@@ -3,14 +3,6 @@
  *
  * A handler counts if a refused lock loses its event: no caller gets the error, and nothing delivers the event again. So these
  * don't: `@MessagePattern` and `@SubscribeMessage`, whose client gets the error, and the processor of a queue, whose job fails.
- *
- * A method with `@Cron` or `@Interval` doesn't count either, nor do CQRS commands and queries, whose caller gets the error if it awaits
- * them. The order of the decorators doesn't matter. Even with a long `waitTime`, methods that don't count have no memory limit, fail if
- * the store returns an error, and give up sooner at a shutdown.
- *
- * In a handler, a dropped event, an invalid key or a lost lock never crashes the process. If `handleConnection` gets no lock or its key is
- * invalid, a `ws` client sees the close code 1013, and a Socket.IO client `io server disconnect`. If a gateway's hook throws,
- * `@nestjs/websockets` 12.6 passes the error to the gateway's exception filters, and version 11 doesn't.
  */
 import { LockError } from '../../contracts/lock-error.js';
 import { printable } from '../../contracts/lock-key.js';
@@ -27,7 +19,11 @@ const KAFKA = 6;
 /** `@OnEvent` of `@nestjs/event-emitter`: one listener, or a list of them. */
 const LISTENERS = 'EVENT_LISTENER_METADATA';
 
-/** `@EventsHandler` of `@nestjs/cqrs`. It stands on the class, whose method `handle` gets the events. */
+/**
+ * `@EventsHandler` of `@nestjs/cqrs`. It stands on the class, whose method `handle` gets the events.
+ *
+ * The handlers of commands and queries don't count, because a caller that awaits them gets the error.
+ */
 const CQRS_HANDLER = '__eventsHandler__';
 
 /** `@OnWorkerEvent` and `@OnQueueEvent` of `@nestjs/bullmq`, and `@OnQueueCompleted` and its like of `@nestjs/bull`. */
@@ -51,7 +47,12 @@ interface Listener {
   readonly options?: { readonly suppressErrors?: boolean };
 }
 
-/** Undefined unless a method of a class handles events. It reads the method that Nest finds there, with all its decorators. */
+/**
+ * Undefined unless a method of a class handles events. It reads the method that Nest finds there, with all its decorators.
+ *
+ * Other methods are ordinary calls, even with a long `waitTime`. Their waiters have no memory limit, fail if the store returns an error,
+ * and give up sooner at a shut-down.
+ */
 export function eventSourceOf(prototype: object, propertyKey: string | symbol): EventSource | undefined {
   const method: unknown = Reflect.get(prototype, propertyKey);
   if (typeof method !== 'function') return undefined;
@@ -103,7 +104,8 @@ export function handleEvent(
   return withoutCrash(
     call(() => (hasBegun = true)),
     (error) => {
-      // Later, so that the gateway's filters can still tell the client.
+      // Later, so that the gateway's exception filters can still tell the client. `@nestjs/websockets` 12.6 passes the error of a hook
+      // to those filters, and version 11 doesn't.
       if (!hasBegun && client) setImmediate(disconnect, client);
       if (Object(error) !== error || loggedErrors.has(error) || (hasBegun && !(error instanceof LockError)))
         return;

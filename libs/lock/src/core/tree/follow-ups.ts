@@ -5,12 +5,6 @@
  *     registered ──► due: its transaction has ended ──► running: the locks are released ──► over
  *
  * Only due follow-ups are awaited, because an open transaction may itself be waiting for the shut-down.
- *
- * In a locked method without a transaction, a follow-up runs once the method has succeeded and its lock is released. In nested calls, it
- * waits for the outermost lock's release. With neither a lock nor a transaction, it runs at once.
- *
- * Without the ORM's data layer, it can run although nothing was stored: if Sequelize's commit fails, if only a nested transaction is
- * rolled back, or if the application catches an error that has aborted a PostgreSQL transaction.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
@@ -28,7 +22,11 @@ export class FollowUp {
   /** Whether its work has not begun. Missing in older copies of this package. */
   isWaiting?: boolean = true;
 
-  /** Without a call around it, a follow-up belongs to the owners of the follow-up that has registered it. */
+  /**
+   * Without a call around it, a follow-up belongs to the owners of the follow-up that has registered it.
+   *
+   * Outside any locked call and follow-up, it has no owner, so no shut-down waits for it.
+   */
   constructor(
     owners: FollowUpOwners,
     public isDue: () => boolean,

@@ -1,10 +1,8 @@
 /**
- * Who has a key inside one tree of calls, and when its lock is released. `lending.ts` decides which hold a call borrows. Read `lendTo`,
- * `takeTurn`, `leave` and `endNow`, which is the life of a hold.
+ * A **hold** is one call's right to a key. Nested calls borrow it, so that they don't wait for their own caller, and the last to leave
+ * releases the lock.
  *
- * A call without a transaction doesn't wait for un-awaited work, but its lock stays held until its nested calls have ended. The lock also
- * stays held, for one `ttl` at most, during an un-awaited TypeORM write, `query()` or `transaction()`. The library can't see the writes of
- * other clients.
+ * `lending.ts` decides which hold a call borrows. Read `lendTo`, `takeTurn`, `leave` and `endNow`, which is the life of a hold.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import {

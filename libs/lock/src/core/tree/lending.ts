@@ -18,9 +18,6 @@
  *
  * A manual transaction, begun by `startTransaction()`, has no callback and so no frame. Its **mark** stands in the frames instead, and
  * the calls under the mark **share** one hold per key. A lock of `typeormLock()` lives in the transaction, so the database keeps it.
- *
- * With `limit` or `shared`, each holder has its own lease, signal and fencing token. A nested call with the same key can't have a smaller
- * limit.
  */
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
@@ -93,6 +90,7 @@ export async function obtain(
     if (isMark(node) && shares(node, wish))
       return share(node, wish, owner, (shared) => takeShared(shared, outer, wish, owner));
   }
+  // With `limit` or `shared` too, each call that comes here gets its own lease, signal and fencing token.
   return new Hold(await wish.askStore(), owner);
 }
 

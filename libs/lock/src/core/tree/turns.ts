@@ -1,7 +1,6 @@
 /**
- * The order of nested calls with their caller's key. They run one at a time, in the order in which they were started. Only those with
- * `limit`, `shared` or `LockService.acquire()` can run in parallel. A waiting call fails once the running call has gone 30 seconds without
- * starting a query or a locked method. A `waitTime` above 30 seconds lets it wait longer.
+ * Lets nested calls with their caller's key run one at a time, in the order in which they were started. They all borrow one lock, so the
+ * store can't keep them apart. Only calls with `limit`, `shared` or `LockService.acquire()` can run in parallel.
  */
 import { FifoMutex } from '../../contracts/fifo-mutex.js';
 import { LockBusyError, LockConfigurationError } from '../../contracts/lock-error.js';
@@ -67,6 +66,7 @@ export class Turns {
     const wait: Wait = { blockers: () => [...this.takers].flatMap((each) => each.users()) };
     const forget = noteWait(currentFrame(), wait);
     const check = (): void => {
+      // The running call makes progress whenever it starts a query or a locked method. Without progress, it may be awaiting this call.
       const standstill = standstillOf(wait, Math.max(startedAt, this.passedAt));
       if (standstill > Math.max(MAX_STANDSTILL_MS, wish.waitTime)) stuck.abort(stoodStill(wish, standstill));
       else if (standstill >= MIN_CYCLE_MS && isInCycle(wait)) stuck.abort(deadlock(wish));

@@ -10,12 +10,6 @@
  * - Calls that are left after a grant or a refusal make the next request. It waits behind those of other processes.
  *
  * Read `BatchQueue` first, and then `kindOf`. `batches.ts` asks the store and starts the runs.
- *
- * What callers see:
- * - A caller's list is copied at the call. One that is longer than `batch` runs alone. Even an empty list takes the lock and runs the
- *   method. Of equal `ObjectId`s, the method gets the first call's object.
- * - `whenBusy` applies to each call separately. Events, spans and the dashboard report each call.
- * - The run counts as one call for `holdAtLeast`, `holdAtMost`, `limit`, `afterCommit` and `TestLocks.log`.
  */
 import { hexOfObjectId } from '../../../contracts/object-id.js';
 
@@ -128,7 +122,11 @@ export function runsOf<Call extends BatchCandidate>(
   return runs;
 }
 
-/** The test for the calls of one run. The first always passes, because a list is never split. */
+/**
+ * The test for the calls of one run. The first always passes, because a list is never split.
+ *
+ * An empty list counts as a call too, so it takes the lock and runs the method even if no other call waits.
+ */
 function joinsRun(maxItems: number): (call: BatchCandidate) => boolean {
   let [calls, count] = [0, 0];
   return ({ items }) => {
@@ -185,6 +183,7 @@ function textOf(value: unknown): string | undefined {
     }
     default: {
       if (value === null) return 'null';
+      // If the calls of a run have equal ObjectIds, the method gets the object of the first call.
       const hex = hexOfObjectId(value);
       // With its class, because a driver refuses the ObjectId of another version of bson.
       return hex && `#${identityOf((value as object).constructor ?? Object)}:${hex}`;

@@ -27,7 +27,11 @@ export interface BatchParts {
 /** From this number of queues that differ only in objects, these are most likely made per call. */
 const MANY_QUEUES = 10;
 
-/** The waiting calls of the methods with `batch`. `batch-queue.ts` has the rules. */
+/**
+ * The waiting calls of the methods with `batch`. `batch-queue.ts` has the rules.
+ *
+ * A run is one call for `holdAtLeast`, `holdAtMost`, `limit` and `TestLocks.log`, because the run takes the lock, and not its callers.
+ */
 export class Batches {
   private readonly logger = new Logger('DistributedLock');
   /** By the two parts of their kind. A line exists only while it has calls. */

@@ -8,15 +8,6 @@
  * - Inside another lock or a transaction it is an ordinary call, because it would keep those for as long as it waits.
  * - A method that has begun is never run again.
  * - `backlog.ts` keeps the waiting events within the heap, `ShutDown` ends their waits, and `drop-log.ts` logs the dropped ones.
- *
- * While an event waits:
- * - If the emitter's lock or transaction ends before the handler times out, the event gets its ten minutes.
- * - `redisLock()` keeps the order of a key's events across processes too, but an event can lose its place if Redis returns an error.
- * - If the lock is lost before the handler starts, the event waits again, and a later event may run first.
- * - The library warns of the wait after 2.5 seconds. A configuration error, such as a missing table, fails the event at once.
- * - The event keeps waiting if the client of the emitting route disconnects.
- * - A handler with two keys may hold the first while it waits for the second. Only `typeormLock()` releases the first meanwhile, every
- *   five seconds.
  */
 import { asFinalRefusal, isFinalRefusal } from '../../../contracts/final-refusals.js';
 import { resolveLockOptions, type LockOptions } from '../../../contracts/lock-call-options.js';
@@ -118,7 +109,12 @@ export class EventWaits {
     }
   }
 
-  /** Asks the strategy for one lock of an event. */
+  /**
+   * Asks the strategy for one lock of an event.
+   *
+   * The handler keeps the locks of its earlier keys meanwhile, except with `typeormLock()`. With `redisLock()`, the queue in Redis keeps a
+   * key's events in order across processes. An event that asks again after an error of Redis can lose its position there.
+   */
   async ask(
     wait: EventWait,
     { request, event }: CallFacts,
@@ -248,7 +244,11 @@ function reasonOf(error: LockError, { isPatient }: EventWait, room: Room | undef
     : `it got no lock (${error.code})`;
 }
 
-/** Whether a later attempt may succeed. A lock can be lost before the method begins, while the call waits for its next key or its fence. */
+/**
+ * Whether a later attempt may succeed. A lock can be lost before the method begins, while the call waits for its next key or its fence.
+ *
+ * A configuration error, such as a missing table, is not among these, so it fails the event at once.
+ */
 function mayPass(error: unknown): boolean {
   const kinds = [LockBusyError, LockUnavailableError, LockLostError, StaleLockError];
   return kinds.some((kind) => error instanceof kind) && !isFinalRefusal(error);
