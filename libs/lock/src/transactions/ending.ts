@@ -14,13 +14,6 @@
  * - An error says "rolled back" only if that is certain. With a lock, the work's own error wins over that of the ROLLBACK.
  *
  * Read `prepare`, `commit` and `rollBack` first, then `judge` and `lose`. `around` is for clients that commit when a callback resolves.
- *
- * What the caller gets:
- * - If the method doesn't catch a query's error, or the database rejects the commit, the caller gets the ORM's usual error.
- * - If the lock is lost, or a nested call exceeds its own `holdAtMost`, the whole transaction is rolled back at once. An interrupted query
- *   and later writes reject with `LockLostError`. So does the call when the method ends, unless the method has thrown its own error.
- * - A statement that would end the transaction is refused, which on MySQL and MariaDB includes DDL and `TRUNCATE`, and so TypeORM's
- *   `clear()`. After `ROLLBACK` or `ABORT`, the call fails even if the method catches the refusal.
  */
 import { setImmediate } from 'node:timers/promises';
 import { LockError, LockLostError } from '../contracts/lock-error.js';
@@ -276,7 +269,12 @@ export class Ending {
     });
   }
 
-  /** What a failed statement rejects with, after {@link judge}. */
+  /**
+   * What a failed statement rejects with, after {@link judge}.
+   *
+   * Unless the transaction was lost for another reason, the caller gets the ORM's usual error, as it does if the database rejects the
+   * commit.
+   */
   errorFor(error: unknown): unknown {
     const loss = this.transaction.failure ?? this.loss;
     return loss instanceof LockLostError && error !== this.culprit ? loss : error;

@@ -1,14 +1,6 @@
 /**
  * The state of one transaction or savepoint, and what its rollback would do to other code. `ConnectionQueue.noteQuery` records the
  * queries here, and `SavepointStack.rollBack` asks `harmsOthers` and `doubtfulReads`. Read `living` and `merged` first.
- *
- * Savepoints without a callback protect other code less:
- * - If a repository reads rows that `runner.startTransaction()` then rolls back, the library only warns. The call fails if it later writes
- *   to that table. Both checks can miss rows that a function wrote inside a `SELECT`.
- * - A rollback of Kysely's `savepoint()` undoes every query since the savepoint, whichever part of the method sent it.
- *
- * The library sees only the tables that a query's SQL names. So a parallel branch can read what a trigger has written in a savepoint,
- * although that may yet be rolled back.
  */
 import type { Statement } from '../contracts/data-layer.js';
 import type { CallNode, Frame, TreeNode, Wait } from '../core/tree/frames.js';
@@ -136,7 +128,12 @@ export class Level implements TreeNode {
     return (this.isManual || ofGuests.length === 0 ? ofGuests : all).flatMap(([, queries]) => [...queries]);
   }
 
-  /** Whether its rollback harms work that goes on as if it had succeeded. */
+  /**
+   * Whether its rollback harms work that goes on as if it had succeeded.
+   *
+   * A savepoint without a callback protects other code less. A rollback of Kysely's `savepoint()` undoes every query since the savepoint,
+   * whichever part of the method sent it.
+   */
   get harmsOthers(): boolean {
     return [...(this.dependents ?? [])].some((level) => !level.isUndone);
   }
@@ -165,7 +162,12 @@ export class Level implements TreeNode {
     (this.dependents ??= new Set()).add(level);
   }
 
-  /** Whether a read can see what was written here. */
+  /**
+   * Whether a read can see what was written here.
+   *
+   * The library sees only the tables that a query's SQL names. So a parallel branch can read what a trigger has written in this savepoint,
+   * although that may yet be rolled back.
+   */
   showsWritesTo(statement: Statement): boolean {
     return [...(this.tables ?? [])].some((table) => table === undefined || mayReadFrom(statement, table));
   }

@@ -158,7 +158,11 @@ export class QueueingGate<Handle> {
     });
   }
 
-  /** The error for a statement that would end the transaction, and so let the next holder in. */
+  /**
+   * The error for a statement that would end the transaction, and so let the next holder in.
+   *
+   * On MySQL and MariaDB, that includes DDL and `TRUNCATE`, and so TypeORM's `clear()`, because the server commits before them.
+   */
   private refusalOf(statement: Statement): Error | undefined {
     const { transaction, lockedIn } = this.link;
     if (lockedIn === undefined || !transaction.isOpen || typeof statement !== 'string') return undefined;

@@ -11,9 +11,6 @@
  *
  * The transaction is chosen at each execution, because requests share prepared statements. The queries of other clients are not
  * changed, nor are those of a copy of the session that has another pool.
- *
- * On MySQL and MariaDB, a query inside a loop over `iterator()` hangs unless the result has only a few rows, as in Drizzle's own
- * transaction. A `for await` loop may be left early.
  */
 import type { ParameterGate } from '../../contracts/database-client.js';
 import { rowsToEnd } from '../clients/drizzle-rows.js';
@@ -83,6 +80,8 @@ function patchStatement(statement: Prepared, layer: Joining, prepareOn: (tx: Dat
     statement[method] = sendJoined;
   }
   if (iterator === undefined) return;
+  // The iterator occupies the transaction's connection, as in Drizzle's own transaction. So on MySQL and MariaDB, a query inside a loop
+  // over it hangs, unless the result has only a few rows.
   const iterateJoined: typeof iterator = (...args) =>
     joined()?.iterator?.(...args) ?? iterator.apply(statement, args);
   statement.iterator = iterateJoined;

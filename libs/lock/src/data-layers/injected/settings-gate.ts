@@ -7,10 +7,6 @@
  * - Without the lock, each scope would have had a connection of its own. So a query gets the old values of all other open scopes.
  *
  * A query on a `tx` belongs to the scope of that `tx`. A query on the client belongs to the scope whose callback is running.
- *
- * If a method runs as `acme`, and a nested callback switches to `globex`, a further transaction on the injected client runs as `acme`,
- * like an independent one. Switching back costs two statements. A name that SQL computes, as in `set_config('app.' || $1, …)`, causes a
- * warning. `clsTransactions()` has no such gate, even with these clients.
  */
 import type { NestedTransaction, QueryGate, Statement } from '../../contracts/data-layer.js';
 import type { ParameterGate } from '../../contracts/database-client.js';
@@ -187,7 +183,12 @@ function scopesOf(levels: readonly Level[]): readonly Scope[] {
   return levels.flatMap((level) => scopes.get(level) ?? []);
 }
 
-/** The old values of the settings that other scopes have changed last, the newest change first. */
+/**
+ * The old values of the settings that other scopes have changed last, the newest change first.
+ *
+ * Suppose a method runs as `acme`, and a nested callback switches to `globex`. A further transaction on the injected client then runs as
+ * `acme`, as an independent transaction would.
+ */
 function changedByOthers(own: Scope | undefined, open: readonly Scope[]): SettingValues {
   const values: SettingValues = new Map();
   let isPastOwn = false;

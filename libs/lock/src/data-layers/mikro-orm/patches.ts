@@ -16,10 +16,6 @@
  *
  * No event and no collection tells with which condition a relation was loaded. So the wrappers of loads take a note of that
  * (`entities/refresh/loads.ts`). They change no argument and no result, and send no query.
- *
- * Inside a locked method, `em.transactional()` creates a savepoint. Under a lock, a second rollback to a savepoint that was begun by hand
- * on the Knex or Kysely handle does nothing. MikroORM wraps a query that the library rejects in a `DriverException`, which has the same
- * `code`.
  */
 import {
   Collection,

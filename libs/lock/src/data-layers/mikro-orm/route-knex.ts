@@ -50,7 +50,11 @@ export function routeKnexTx(
   endWith(tx, commit, (error) => end('rollback', () => undo(error)));
 }
 
-/** MikroORM also commits a savepoint that the application has rolled back. Knex then rejects only if `rollback()` got an error. */
+/**
+ * MikroORM also commits a savepoint that the application has rolled back. Knex then rejects only if `rollback()` got an error.
+ *
+ * Under a lock, a second rollback to that savepoint does nothing.
+ */
 function handleOf({ tx, keep, undo }: OpenSavepoint<Knex>): KnexTx {
   return endWith(tx as KnexTx, keep, (error) => {
     endWith(

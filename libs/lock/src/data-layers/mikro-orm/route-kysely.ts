@@ -78,6 +78,7 @@ function handleOf(
 ): KyselyTx {
   const { releaseSavepoint, rollbackToSavepoint } = tx;
   // A savepoint outlives its rollback. Without a lock, the application may write in it, and end it again.
+  // Under a lock, a second rollback to it does nothing.
   let isRolledBack = false;
   const isLeftToKysely = (): boolean => isRolledBack && carriers.get(tx)?.transaction.isUnderLock === false;
   return endWith(

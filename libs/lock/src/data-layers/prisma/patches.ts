@@ -15,16 +15,6 @@
  *
  * Prisma has no public hook for this. A query extension makes a new client, which the services don't have. A proxy misses the delegates
  * and extended clients that services keep. The driver adapter gets the queries of several requests as one.
- *
- * Limits that come from Prisma:
- * - Its `timeout` applies neither to a savepoint nor to the library's transaction. An array of queries in `$transaction()` is a savepoint
- *   too.
- * - On MariaDB, Prisma 7 may commit a running `update()` when the `timeout` of the application's transaction expires, also without a lock.
- * - If the application catches the error of a nested write, the parent row stays, as in any transaction, unless a `$transaction()` is
- *   around it.
- * - `$disconnect()` waits for the transactions of running locked methods, for up to `shutdownTimeout`.
- *
- * `prismaTransactions()` and `clsTransactions()` patch `@prisma/adapter-pg` for all clients.
  */
 import type { Client } from './private-members.js';
 

@@ -105,6 +105,10 @@ export class PrismaLayer extends InjectedLayer<Handle> {
     return this.batches.noteAnswer(transaction, answer);
   }
 
+  /**
+   * A nested write gets no savepoint. If the application catches its error, the parent row stays, as in any transaction of Prisma, unless a
+   * `$transaction()` is around that write.
+   */
   private passGate(self: Client, given: Request): Promise<unknown> {
     const { _executeRequest: execute } = this.native;
     const gate = given.transaction && this.gates.get(given.transaction);
@@ -129,6 +133,8 @@ export class PrismaLayer extends InjectedLayer<Handle> {
       return this.native._transactionWithCallback.call(self, { callback, options });
     const work: Work = (handle) =>
       callback(carrying(handle, this.nativeTxs.get(handle) ?? self._createItxClient(handle)));
+    // The application's own transaction keeps its `timeout`. If that expires on MariaDB, Prisma 7 may commit a running `update()`, also
+    // without a lock.
     const own = (on: Client, run: Work): Promise<unknown> =>
       this.runOwn((inside) => this.begin(on, options, inside), run, options?.isolationLevel);
     if (given === undefined) {

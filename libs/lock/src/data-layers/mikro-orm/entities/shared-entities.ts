@@ -9,9 +9,6 @@
  *
  * Where sharing would do harm, a call is **alone**: it begins with an empty identity map, and may not change its caller's objects.
  * {@link ALONE} lists those cases. Either way, the caller gets the call's other entities afterwards (`hand-over.ts`).
- *
- * A parallel call waits even if it has another key. A parallel query doesn't wait: it refreshes the entities, except for properties that
- * the method has changed. If the application rolls back a transaction of its own, the entities keep their changes, as usual in MikroORM.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import {
@@ -115,7 +112,12 @@ export class SharedEntities implements CallSurroundings {
     }
   }
 
-  /** Waits until the entities of a caller are free, and makes their call. */
+  /**
+   * Waits until the entities of a caller are free, and makes their call.
+   *
+   * A parallel call waits even if it has another key, because both calls would change the same objects. A parallel query doesn't wait: see
+   * {@link settle}.
+   */
   private async admit(caller: EntityManager, joined: Joined | undefined): Promise<CallEntities> {
     const parent = this.current();
     const alone = (why: string): CallEntities => new CallEntities(caller, parent, why, this);
@@ -168,6 +170,10 @@ export class SharedEntities implements CallSurroundings {
     });
   }
 
+  /**
+   * Keeps or undoes the call's changes of entities. If the application later rolls back a transaction of its own around the call, the
+   * entities keep their changes, as usual in MikroORM.
+   */
   private end(call: CallEntities, isKept: boolean): void {
     const whenFree = (entities: readonly object[], work: () => void): void => {
       const holder = this.holderOf(entities, call);

@@ -37,7 +37,12 @@ export class Reconnection {
     private readonly wait: WaitLimit,
   ) {}
 
-  /** Undoes a try that has failed. Resolves to whether its connection was stale, and the call tries another. */
+  /**
+   * Undoes a try that has failed. Resolves to whether its connection was stale, and the call tries another.
+   *
+   * A connection also looks stale if a proxy or PostgreSQL's `transaction_timeout` ends it while the call waits for its lock. The call then
+   * waits again. If a connection that was opened since then ends too, the call fails with `LockUnavailableError`.
+   */
   async undo(connection: PooledConnection, error: unknown): Promise<boolean> {
     const { database, wait } = this;
     const mayRetry =

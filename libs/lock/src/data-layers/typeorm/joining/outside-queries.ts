@@ -3,10 +3,6 @@
  *
  * It watches the work's query, and not its promise: a listener on that promise would hide an unhandled rejection, and a derived promise
  * would not be the work's own. The other ORMs don't show such queries, and get the warning of `slow-waits.ts`.
- *
- * TypeORM's warning comes after 10 seconds, and that of the other ORMs after half the `waitTime`. Work in `outsideLocks()` still sees the
- * application's async contexts, such as the current user. Its reads see only committed rows, so they also miss the call's earlier nested
- * transactions.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { clearInterval, setInterval } from 'node:timers';
@@ -40,6 +36,7 @@ const LOOK_MS = 1_000;
 
 const warnings = new Throttle(WARNING_INTERVAL_MS);
 
+/** Called by `outsideLocks()`. The work's reads see only committed rows, so they also miss the call's earlier nested transactions. */
 function leave<T>(work: () => T, from?: Frame): T {
   const label = holderAround(from)?.label;
   const transaction = from && levelAround(undefined, from)?.transaction;

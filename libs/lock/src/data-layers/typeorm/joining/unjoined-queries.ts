@@ -1,23 +1,9 @@
 /**
- * Queries that code inside a transaction sends on another connection: through an injected repository, for example. Such a query
- * is sent as it is, joins the transaction whose locked writes it needs, or is refused. Read `sendUnjoined`, `sendInLevels` and `sendBeside`.
+ * Decides where a query runs that code inside a transaction sends on another connection, for example through an injected repository. There
+ * it could miss the writes of a locked method, or wait for their rows until the commit. So such a query is sent as it is, joins the
+ * transaction whose locked writes it needs, or is refused.
  *
- * A table name with special characters, such as `"order-items"`, can't be parsed. Once a method without `transaction: true` has written
- * such a table through the transaction's manager, all later repository reads run in the transaction, but repository writes don't. If the
- * method reads and updates that table through a repository, the update is refused, because values from uncommitted rows could survive a
- * rollback. An update of a table with a plain name is refused only if that write has the name as a word, such as `order` or `items`.
- * If the transaction also has an outdated snapshot:
- *
- * - On PostgreSQL, the method's repository reads are refused. READ COMMITTED avoids that, and SERIALIZABLE doesn't.
- * - On MySQL and MariaDB, those reads lock their rows, in any table. After a read of `stock`, a repository update of `stock` also runs in
- *   the transaction, because those locks would block it on another connection.
- *
- * A write joins if its table has a foreign key to one that a locked method has written, because it could otherwise block until the commit.
- * The library warns of a joined write, because the application's rollback undoes it too. It also warns of a write through another data
- * source, or through the request's copy of `@avallone-io/rls`, which has the right tenant but is outside the transaction.
- *
- * A query that stays outside can wait for a row of its own caller. On PostgreSQL, it fails after 5 seconds. With other clients than
- * TypeORM it hangs, and `slow-waits.ts` warns after half of `waitTime`. On MySQL and MariaDB, it fails after `innodb_lock_wait_timeout`.
+ * Read `sendUnjoined`, `sendInLevels` and `sendBeside`.
  */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { currentFrame, holderAround, runAt } from '../../../core/tree/frames.js';
@@ -134,17 +120,24 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   const isNeeded = !isTransactional && needs(source.dataSource, sql, lockedWrites);
   // Under a lock, a SELECT that calls a function may be a mere read, which has to see the write to an unknown table.
   const mayRead = reads || (isRead(sql) && around.laterKeys.length > 0);
+  // A table is unknown if its name can't be parsed, such as `"order-items"`. Once a method without `transaction: true` has written one
+  // through the transaction's manager, any later read may need that write, so all reads join. Writes don't.
   const mayBeNeeded = !isTransactional && mayRead && lockedWrites?.hasUnknownTables === true;
   if (!isNeeded && !mayBeNeeded) {
     const isOpen = !isTransactional && around.transaction.isOpen;
+    // A method that has read an unknown table in the transaction may not update it outside, because values from uncommitted rows could
+    // survive a rollback. A table with a plain name counts only if the unknown write has that name as a word, such as `order` or `items`.
     const continued = around.laterKeys.find((key) => isOpen && lockedWrites?.mayBeContinuedBy(sql, key));
     if (continued !== undefined) return Promise.reject(outlivesRead(continued));
     if (!reads && around.family === 'mysql') around.snapshot.noteWriteOutside();
     return around.family === 'postgres' ? failIfBlocked(query, around) : send();
   }
   // Its own connection may lack the write to an unknown table, and the snapshot may lack the writes of the last holder.
+  // On PostgreSQL, READ COMMITTED avoids this refusal, and SERIALIZABLE doesn't.
   if (!isNeeded && around.hasOldSnapshot && around.transaction.isOpen && around.laterKeys.length > 0)
     return Promise.reject(readsNowhere(around.transaction.firstKey));
+  // With an outdated snapshot on MySQL and MariaDB, a joined read locks its rows, in any table. So a later update of that table must join
+  // too, because those locks would block it on another connection.
   if (mayRead) lockedWrites?.noteJoinedRead(sql, around.laterKeys, around.snapshot.isOld);
   if (!reads) noteJoinedWrite(around, own);
   const inside = (text: string): Promise<T> => {
@@ -166,7 +159,11 @@ function otherLevels(own: Transaction | undefined): readonly LevelFrame[] {
   return levels;
 }
 
-/** Whether a query would miss what was written to these tables, or wait for it: by their names, or by a foreign key. */
+/**
+ * Whether a query would miss what was written to these tables, or wait for it: by their names, or by a foreign key.
+ *
+ * A write to a table with a foreign key to one of them checks the referenced row, so it could block until the commit.
+ */
 function needs(source: Source, sql: string, tables: LockedWrites | undefined): boolean {
   if (tables === undefined) return false;
   if (tables.areNamedIn(sql)) return true;
@@ -220,6 +217,7 @@ function readsNowhere(key: string | undefined): LockConfigurationError {
   );
 }
 
+/** Warns of a write that has joined, because the application's rollback now undoes it too. */
 function noteJoinedWrite({ transaction, source }: ApplicationLink, own: Transaction | undefined): void {
   source.warnOnce(
     'A write has joined the transaction around it, because a locked call has changed its table there. It is rolled back ' +
@@ -243,7 +241,11 @@ function noteJoinedWrite({ transaction, source }: ApplicationLink, own: Transact
 /** If an idle transaction blocks a query of its own code for this long, it is taken to await that query. */
 const MAX_BLOCKED_MS = 5_000;
 
-/** PostgreSQL would wait for ever for a row of the transaction around the query. MariaDB has `innodb_lock_wait_timeout`. */
+/**
+ * PostgreSQL would wait for ever for a row of the transaction around the query. MariaDB has `innodb_lock_wait_timeout`.
+ *
+ * With other clients than TypeORM, such a query hangs, and `slow-waits.ts` warns after half of `waitTime`.
+ */
 async function failIfBlocked<T>({ runner, send }: UnjoinedQuery<T>, around: ApplicationLink): Promise<T> {
   const { transaction } = around;
   let isAnswered = false;
@@ -274,7 +276,8 @@ async function failIfBlocked<T>({ runner, send }: UnjoinedQuery<T>, around: Appl
 }
 
 function warnOfWrite(record: DataSourceRecord): void {
-  // The data source of the write may be a copy that lives for one request.
+  // The data source of the write may be a copy that lives for one request. That of `@avallone-io/rls` has the right tenant, but is
+  // outside the transaction.
   (
     levelsAround().findLast(({ joinsAllQueries }) => joinsAllQueries)?.transaction.link.source ?? record
   ).warnOnce(
