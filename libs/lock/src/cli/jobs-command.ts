@@ -1,6 +1,6 @@
 /**
- * The commands for the records of jobs. `jobs --json` prints the data of `LockService.jobs()`, with `strategy` always `"default"`. With
- * `sqlLock()`, `jobs` needs only `SELECT` on `distributed_lock_job`.
+ * The commands `jobs` and `forget-job`. They use the records of jobs in the store, so a monitor notices a missed run even if no server is
+ * up.
  */
 import type { JobRecord } from '../contracts/job-record.js';
 import { printable } from '../contracts/lock-key.js';
@@ -26,6 +26,7 @@ export function runOnJobs(command: JobCommand, surroundings: Surroundings): Prom
 }
 
 class JobsCommand {
+  /** The command doesn't know the application's names of strategies, so every record shows `default`. */
   private readonly strategies = { names: ['default'], get: () => this.store.strategy };
 
   constructor(
@@ -57,6 +58,7 @@ class JobsCommand {
     return ExitCode.DONE;
   }
 
+  /** With `sqlLock()`, this needs only `SELECT` on `distributed_lock_job`, so a monitor can have a user that writes nothing. */
   private async find(): Promise<readonly JobRecord[]> {
     const { key, label } = this.command;
     const all = await this.ask(listJobs(this.strategies, {}));

@@ -1,15 +1,6 @@
 /**
- * The commands `list`, `inspect` and `release`.
- *
- * - `list` shows locks with waiters, and those held for over 30 seconds, such as hanging jobs. `12/s` means that the queue moves at 12
- *   calls per second. A holder "which does not answer" was killed, is paused, or has lost its network.
- * - They see only one store, so "Nothing is stuck." and "is free" say nothing about `typeormLock()`. The text adds that, but the exit code
- *   and the JSON of a Redis lock don't.
- * - If a process passes a lock from one of its calls to the next, `since` shows when the process got it.
- * - `release` releases nothing if another process has taken the lock meanwhile.
- * - A `:` in a key's value is stored as `%3A`, as in `user:a%3Ab`. Both spellings are accepted, but with `--yes` only the stored one.
- * - `--json` prints the result of `LockService.list` or `inspect`, with only the front of a long queue. `release` adds the field
- *   `released`.
+ * The commands `list`, `inspect` and `release`, with which an operator finds a stuck lock and releases it. They ask one store directly, so
+ * they also work while the application is down.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 import { MAX_LISTED } from '../contracts/lock-list.js';

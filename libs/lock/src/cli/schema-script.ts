@@ -1,6 +1,5 @@
 /**
- * The SQL that `schema` prints. It is safe to run twice. Only TypeORM needs its `GRANT`s for the routines, and it shows their names. On
- * PostgreSQL, neither it nor the migration gives rights to `PUBLIC`, or to Supabase's `anon` and `authenticated`.
+ * The SQL that the command `schema` prints, for applications that create the library's tables by hand or with their own migration tool.
  */
 import { MysqlJobTable } from '../sql/mysql-family/mysql-job-table.js';
 import { MysqlLeaseTable } from '../sql/mysql-family/mysql-lease-table.js';
@@ -65,6 +64,7 @@ function lockSections({ database, schema, users, finish }: SchemaCommand): reado
       ].map(ended),
     ],
     // Before the last step, after which running applications need them at once.
+    // They include the rights to the routines, which only an application with TypeORM needs.
     [RIGHTS, users.flatMap((user) => steps.grant(table, user)).map(ended)],
     [
       'The last step of an upgrade. No process of an earlier release may run.',

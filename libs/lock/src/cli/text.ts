@@ -85,7 +85,7 @@ function cellsOf({
   usualHold,
 }: ListedLock): readonly string[] {
   const [holder] = holders;
-  /** A crowded lock changes holders so often that the rate tells more than the present holder. */
+  /** A crowded lock changes holders so often that its rate, such as `12/s` for 12 calls per second, tells more than the holder. */
   const isBusy = trouble === 'crowded' && rate >= 1;
   const mark = trouble === 'stuck' || trouble === 'lost' ? '! ' : trouble === 'stuck behind' ? '  └ ' : '  ';
   const more = holders.length > 1 ? ` and ${holders.length - 1} more` : '';
@@ -102,6 +102,7 @@ function cellsOf({
 
 function holderText(holder: ListedHolder | undefined): string {
   if (holder === undefined) return '';
+  // A process that doesn't answer was killed, is paused, or has lost its network.
   const silence = holder.process.answers ? '' : ', which does not answer';
   return `${callerOf(holder)}${onHost(holder.process)}${silence}`;
 }

@@ -1,6 +1,6 @@
 /**
- * The upkeep of the lock table. A row's column `name` holds its key, percent-encoded if the database's encoding isn't UTF-8. Reverting the
- * migration leaves the table and its routines, because running processes may need them.
+ * Deletes the unused rows of the lock table in the background. A key's row outlives its lock, so without a purge the table would grow with
+ * every new key.
  */
 import { Logger } from '../contracts/logger.js';
 import { maskSecrets } from '../contracts/secrets.js';

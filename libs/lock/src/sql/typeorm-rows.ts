@@ -5,10 +5,6 @@
  * - **No stale holder gets in.** A row never changes its `fenced_by`, and no fenced call has run on a row of `typeormLock()`.
  * - **No lock ends.** A row stays while it has a holder, a `holdAtLeast` or a claimed tick.
  * - **No statement waits for a row.** Each looks at one page of the primary key, and commits by itself.
- *
- * On MySQL and MariaDB, `typeormLock()` leaves a row for every key that it has locked, and on PostgreSQL for those with `holdAtLeast`. Its
- * tokens can't be compared with those of other strategies, whose rows stay. Each key is locked briefly while it is cleared, so a call with
- * `waitTime: 0` could fail.
  */
 import { resourceOf } from '../contracts/lock-key.js';
 import { hasCode } from './failures.js';
@@ -51,6 +47,10 @@ interface Row {
 /** Keeps a statement below 16 KB, from which RDS Proxy pins its connection. */
 const ROWS_PER_PAGE = 200;
 
+/**
+ * The rows whose tokens can't be compared with those of other strategies. On MySQL and MariaDB, `typeormLock()` leaves one for every key
+ * that it has locked, and on PostgreSQL for each key with `holdAtLeast`.
+ */
 const IS_TYPEORMS = "fenced_by = 'sequence'";
 
 /** PostgreSQL's code, and that of MySQL and MariaDB. */
@@ -98,6 +98,7 @@ export class TypeormRows {
     const isUnused = `${IS_TYPEORMS} AND ${this.heldUntil} <= ${sql.now}${sql.family === 'postgres' ? ` AND ${hasNoHolder(table)}` : ''}`;
     for await (const rows of this.pages()) {
       const chosen = `id IN (${rows.map(({ id }) => this.literal(id)).join()})`;
+      // The DELETE locks each row for a moment, so a call with `waitTime: 0` can find its key busy just then.
       const { count } = await this.run(sql.deleteUnlocked(table, `${chosen} AND ${isUnused}`));
       this.deleted += count;
       if (count === rows.length) continue;

@@ -12,10 +12,6 @@
  *     file                        with the response      commit        it commits at once, without a warning
  *
  * A handler that is **cut off** commits, with a warning. Without a transaction, nothing gets the 3 s, and nothing is logged.
- *
- * On Nest 10, an Observable without `@Sse()` keeps its lock until it completes, even if its client has hung up. If a stream, a download or
- * `@Res()` has answered and the commit then fails, the library logs an error. The source of a `StreamableFile` sends its queries outside
- * the transaction.
  */
 import { AsyncResource } from 'node:async_hooks';
 import { types } from 'node:util';
@@ -70,6 +66,7 @@ export function runLocked(
       subscriber.complete();
     },
     (error: unknown) => {
+      // A stream, a download or `@Res()` answers before the commit. If the commit then fails, only the log can tell of that.
       if (ended?.isTransactional && (subscriber.closed || hasAnswered(handler)))
         logLateFailure(handler.label, error);
       subscriber.error(error);
@@ -165,6 +162,7 @@ class HandlerRun {
     };
   }
 
+  /** Nest 10 doesn't unsubscribe at a hang-up unless the handler has `@Sse()`, so there an Observable keeps its lock until it completes. */
   private readonly leave = (): void => {
     if (this.handler.isEventStream) return this.end();
     // Before its first value, the handler may be a promise. Nothing can stop that, so it keeps its lock.

@@ -1,13 +1,11 @@
 /**
- * What the library wraps for locked handlers of events. An application without such a handler gets neither patch.
+ * What the library wraps for locked handlers of events. An application without such a handler gets neither patch. They belong to no
+ * ORM, so the option `integrations` doesn't switch them off.
  *
  * | what                                    | why                                                                            |
  * | --------------------------------------- | ------------------------------------------------------------------------------ |
  * | `close` of each microservice's server   | No hook tells when a consumer closes, and a user's transport has no `status`   |
  * | a locked gateway hook or queue listener | A decorator above the lock makes a new promise, which the emitter never catches |
- *
- * Elsewhere, `LockModule` wraps the factories of request-scoped and transient providers, so that locked methods work on each new instance.
- * If a job has `oncePerTick`, it wraps how `@nestjs/schedule` discovers methods. The option `integrations` switches none of this off.
  */
 import { MetadataScanner, type ModulesContainer } from '@nestjs/core';
 import type { Observable } from 'rxjs';

@@ -9,8 +9,6 @@
  *   runs at least hourly goes on through the repeated hour.
  *
  * A **wall time** is what the clocks of the job's zone show, as the milliseconds of the UTC instant that shows the same.
- *
- * `@nestjs/schedule` 5 and older may skip the repeated hour of an hourly job. Version 6 and newer can fire at unnamed times.
  */
 import type { Due, Tick } from '../../core/jobs/tick.js';
 import type { Timetable } from './timetable.js';
@@ -158,6 +156,10 @@ function lastFiring(schedule: Schedule, time: number): Tick {
   return { at, until };
 }
 
+/**
+ * `@nestjs/schedule` 6 and newer bring the `cron` that can fire at unnamed times. With 5 and older, an hourly job may not fire in the
+ * repeated hour, although that is a tick.
+ */
 function isTick(schedule: Schedule, at: number): boolean {
   const offset = schedule.offsetAt(at);
   // Positive after the clocks went forward, and negative after they went back.

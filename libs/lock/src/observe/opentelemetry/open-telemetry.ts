@@ -1,8 +1,6 @@
 /**
- * Spans and metrics of locks.
- *
- * A `LockBusyError` doesn't mark a span as failed. The histograms have 21 bucket boundaries, from 0.0005 to 3,600 seconds, which an
- * OpenTelemetry View can change.
+ * Reports the wait for each lock and its holding time to OpenTelemetry, as spans and metrics. It has its own entry point, so that only
+ * applications that use it need `@opentelemetry/api`.
  */
 import * as api from '@opentelemetry/api';
 import type { Attributes, Histogram } from '@opentelemetry/api';
@@ -17,7 +15,11 @@ const metrics = exportOf(api, 'metrics') as typeof api.metrics;
 
 const SCOPE = 'nestjs-distributed-lock';
 
-/** From a free lock to a long job. The SDK's own bounds are meant for milliseconds: its first bucket ends at 5. */
+/**
+ * From a free lock to a long job. The SDK's own bounds are meant for milliseconds: its first bucket ends at 5.
+ *
+ * They are only advice, so an application's OpenTelemetry View can change them.
+ */
 const BUCKET_BOUNDS_S = [
   0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 4, 5, 7.5, 10, 30, 60, 300, 900,
   3600,

@@ -1,12 +1,6 @@
 /**
- * What lists of locks call a problem.
- *
- * - A lock is stuck only if a call waits for it, or timed out within the last minute. A job's skipped run usually counts, too.
- * - With `quorumLock()`, or `typeormLock()` on MySQL and MariaDB, the store doesn't say how long another server has held a lock. So the
- *   time counts for which this server's calls get no lock.
- * - With `typeormLock()` and `quorumLock()`, another server's `forceRelease()` shows as "lost".
- * - With `redisLock()`, a holder whose process doesn't reply within half a second has `process.answers: false`: it has crashed, is paused,
- *   or is disconnected.
+ * Decides which locks are in trouble, and puts the worst first. A list shows only some of the locks, so it must begin with those that an
+ * operator should look at.
  */
 import { LEADER, RECENT, STEP } from '../../core/calls/call-history.js';
 import { isBehind, waitingBehind, type LockTrouble } from '../../contracts/lock-list.js';
@@ -93,6 +87,7 @@ function isFollowed({ queue }: Lane): boolean {
 
 function troubleOf(lane: Lane): LockTrouble | undefined {
   if (isWanted(lane) && isStuck(lane)) return 'stuck';
+  // With `typeormLock()` and `quorumLock()`, a holder can't tell another server's `forceRelease()` from a loss, so that shows as lost.
   if (lane.isLost) return 'lost';
   return isCrowded(lane) ? 'crowded' : undefined;
 }
@@ -117,6 +112,7 @@ function stuckBehind(
   return behind;
 }
 
+/** Whether a call waits for the lock, or has timed out or been skipped within the last minute. Only such a lock is shown as stuck. */
 function isWanted({ waiting, waiters, usualHold, timeouts = [] }: Lane): boolean {
   if (waiting > 0 || timeouts.some(({ to }) => to < RECENT)) return true;
   // Non-waiting calls count only if the job's usual duration is known. In its first run after a deployment it isn't.
@@ -134,6 +130,7 @@ function isStuck(lane: Lane): boolean {
   if (lane.isLed === true) return false;
   if (holders.length === 0 || holders.some(({ label }) => label === HELD_AT_LEAST)) return false;
   // Where the store doesn't know since when, the lock is held for as long as calls wait for it or are refused, and none gets it.
+  // That is so for another server's holder with `quorumLock()`, and with `typeormLock()` on MySQL and MariaDB.
   // Skipped jobs don't count as refused.
   const unchanged = Math.max(refusedFor, rate > 0 ? 0 : longestWait(waiters));
   const held = Math.min(...holders.map((holder) => holder.held ?? unchanged));

@@ -5,16 +5,6 @@
  *
  * Behind Pgpool, BEGIN therefore has a message of its own, and the next message begins with a write. Until the server has answered the
  * probe, the library assumes that Pgpool is there.
- *
- * The separate BEGIN costs a TypeORM call one more round trip. The probe is `SHOW pool_version`, once per data source. Without Pgpool,
- * PostgreSQL logs a harmless "unrecognized configuration parameter" for it.
- *
- * Reads can still go to a standby:
- * - at any time in a method without a transaction;
- * - until the first write with another ORM and a strategy without fencing tokens, such as `quorumLock()` or `memoryLock()`;
- * - even after a write, if `disable_load_balance_on_write` is `off` or `dml_adaptive`.
- *
- * The library ends a holder's session after a `forceRelease` or a broken connection. Another Pgpool instance can't know why it ended.
  */
 import type { Script, Statements } from '../script.js';
 
@@ -32,7 +22,11 @@ export class Pgpool {
     return this.state === 'absent';
   }
 
-  /** Asks once. Pgpool answers by itself, and PostgreSQL refuses, so no transaction may be open. */
+  /**
+   * Asks once. Pgpool answers by itself, and PostgreSQL refuses, so no transaction may be open.
+   *
+   * PostgreSQL logs that refusal as a harmless "unrecognized configuration parameter".
+   */
   probe(isRefusal: (error: unknown) => boolean): Script | undefined {
     if (this.state !== 'unknown') return undefined;
     return async (session) => {
@@ -49,7 +43,11 @@ export class Pgpool {
     };
   }
 
-  /** Begins a transaction with these statements. */
+  /**
+   * Begins a transaction with these statements.
+   *
+   * Unless Pgpool is known to be absent, the separate BEGIN costs one more round trip.
+   */
   begin(begin: string, statements: string, probe: Script | undefined): Statements {
     if (this.isAbsent) return `${begin};${statements}`;
     return async (session) => {

@@ -1,11 +1,6 @@
 /**
- * What differs between the versions of ioredis.
- *
- * ioredis is tested in versions 5 and 6. With TypeORM 0.3 or an early TypeORM 1, `npm i ioredis` installs version 5. Versions 5.0 to 5.2
- * can't read sharded channels. Before 5.4, `quorumLock()` reconnects to a silent server only once the operating system has closed the
- * connection.
- *
- * If a password changes at run time, open connections don't log in again.
+ * Hides what differs between the versions of ioredis, and refuses a version that lacks a needed feature. The application chooses the
+ * version, and its other packages, such as TypeORM, may keep it at an old one.
  */
 import * as ioredis from 'ioredis';
 import type { Redis, RedisOptions } from 'ioredis';

@@ -34,6 +34,7 @@ function holderOf(grant: string, now: number): LockHolder {
   }
   const token = Number(grant.slice(13, 29));
   // A token is the time of its grant, in microseconds, unless clocks were set back or many came at once.
+  // If a process hands the lock from one of its calls to the next, the grant stays, so this is when the process got the lock.
   const since = new Date(Math.floor(token / 1_000));
   const heldFor = Math.max(0, now - since.getTime());
   return { name: describeInstance(holder), since, heldFor, remaining, token, ...limit };

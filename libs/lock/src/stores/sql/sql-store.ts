@@ -2,17 +2,14 @@
  * Leases as rows of a table, which `sql/lease-table.ts` describes. No transaction stays open, and no session has state.
  *
  * **Two connections.** Renewals have their own, so that waiters can't delay them. All else shares the other. They never join a
- * transaction of the application. On MySQL and MariaDB, they always use `utf8mb4` and multiple statements.
+ * transaction of the application.
  *
  * **Both close while no lock is held or awaited**, so that a serverless database can pause. Each opens again at its next statement.
  *
- * **A free lock** is one statement to take it, and one to release it. A `holdAtLeast` above the `ttl` needs a third. The holder renews
- * three times per `ttl`. The rows of free locks that were last taken over ten minutes ago are deleted, and so are expired records of jobs.
+ * **A free lock** is one statement to take it, and one to release it.
  *
  * **No process starves.** A waiter that is refused *reserves* the row, unless one that has waited longer did. A reserved lock
  * goes to that waiter only, so a process can't release it and take it again. Waiters read the row until they can take it.
- * The reservation of one that stops asking lapses, after up to half a second with the default `retryDelay`. Even a non-waiting call
- * waits for that, because a reserved lock doesn't count as busy.
  */
 import {
   LockConfigurationError,
@@ -143,6 +140,7 @@ export class SqlStore implements AdvisingStore {
       // A refused take locks the row and writes to the log, so waiters look first.
       let row = claim.wasRefused ? await rows.read(id) : undefined;
       if (isOpenFor(owner, row)) {
+        // A new lease lasts for one `ttl`. So a `holdAtLeast` above the `ttl` needs a further statement, which extends the lease.
         const token = await rows.take({ id, key, owner, duration });
         this.purge.noteTake();
         if (token !== undefined) {
@@ -154,6 +152,8 @@ export class SqlStore implements AdvisingStore {
       if (row === undefined) return { isTaken: false, isNext: true, undecidedFor: 0 };
       const isNext = await this.reserve(rows, row, claim);
       if (row.remaining > 0) return { isTaken: false, isNext, holder: holderOf(row).name };
+      // A free lock that is reserved doesn't count as busy, so even a non-waiting call waits for the reservation. If its waiter has stopped
+      // asking, the reservation expires within about half a second with the default `retryDelay`.
       return { isTaken: false, isNext, undecidedFor: row.next?.remaining ?? 0 };
     });
   }

@@ -2,9 +2,6 @@
  * The lock of `typeormLock()` is a transaction, and that of `TestLocks` is none. So under `replaceLocks`, a call that has that strategy
  * in production runs as if it had the option `transaction`. The option's value names a **route**: the transactions that the call
  * runs in, the outermost first.
- *
- * A function of the application around a strategy hides its `resources`, so their keys get the default strategy's settings, and may lose
- * their transaction.
  */
 import { factsOf } from '../../contracts/factory-facts.js';
 import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
@@ -52,6 +49,8 @@ export class ImplicitTransactions extends LockTransactions {
     super();
     this.configured = app.configured ?? new MissingTransactions();
     for (const [strategy, factory] of Object.entries(app.factories)) {
+      // A function of the application around a strategy hides these facts. The keys of that strategy's `resources` then get the default
+      // strategy's settings, and may lose their transaction.
       const { resources = [], transactions } = factsOf(factory);
       for (const resource of resources) this.claims.set(resource, strategy);
       if (transactions !== undefined) this.byStrategy.set(strategy, transactions({ strategy, get: app.get }));

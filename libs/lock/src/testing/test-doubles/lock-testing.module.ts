@@ -8,12 +8,6 @@
  *
  * TestLocks lock in memory, and make a lock busy, unavailable or lost when the test says so. Applications that get the same
  * TestLocks are like servers with one store, and `fireTick` fires a job on all of them.
- *
- * - `LockService.jobs()` shows the run of a `fireTick`, with the time of that call as its `tick`. After `makeUnavailable()`, `jobs()`
- *   fails, and `fireTick` rejects without retries. A late tick runs only if `catchUp` allows that, and the job wasn't stopped.
- * - A `@Leader` method runs in one application. If that closes, another takes over.
- * - Closing one application doesn't affect the others' calls. Its `holdAtLeast` lasts until the time is over, or all applications are
- *   closed.
  */
 import { Module, type DynamicModule } from '@nestjs/common';
 import { ModuleRef, ModulesContainer } from '@nestjs/core';

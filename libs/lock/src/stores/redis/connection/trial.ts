@@ -1,7 +1,6 @@
 /**
- * Tries a connection before locks use it. Behind a proxy with several shards, the message that wakes a waiter can get lost. The start
- * warns if the library can't avoid that. Locks are still exclusive then, but a waiter can take up to one `ttl` to get a released lock. The
- * shards of Redis Enterprise need no setup.
+ * The first connection to a server tries all that locks will send. Otherwise a missing right shows when calls first contend, in another
+ * process, and looks like a busy lock. The trial uses made-up keys, and stores nothing.
  */
 import type { Redis } from 'ioredis';
 import {
@@ -12,19 +11,12 @@ import {
   type ScriptCommand,
 } from '../../redis-server/refusals.js';
 
-/*
- * The first connection to a server tries all that locks will send. Otherwise a missing right shows when calls first contend,
- * in another process, and looks like a busy lock. The trial uses made-up keys, and stores nothing. If Redis refuses:
- *
- * - an essential command or channel, or WAIT with `replicas`, the start fails;
- * - the made-up keys, or on a Cluster the made-up channel, the library only warns, because the real keys may be allowed;
- * - ZSCORE, the library warns.
+/**
+ * What the scripts send, besides their messages.
  *
  * The trial leaves out commands that locks work without. Without INFO, the library warns only with `afterRestart: 'always'`. Without
  * GETRANGE, SETRANGE, PTTL, PUBSUB or CLIENT, locks with many holders are slower, as is the cleanup after a broken connection.
  */
-
-/** What the scripts send, besides their messages. */
 const COMMANDS: readonly ScriptCommand[] = [
   'TIME',
   'GET',
@@ -51,9 +43,12 @@ export interface TrialSettings {
 export interface Verdict {
   /** Whether hand-offs use sharded channels. */
   readonly sharded: boolean;
-  /** What no lock works without. */
+  /** What no lock works without, so the start fails: an essential command or channel, or WAIT with `replicas`. */
   readonly missing: readonly string[];
-  /** What may be missing. An ACL that names each resource refuses the keys of the trial, but those of no lock. */
+  /**
+   * What may be missing, so the start only warns. An ACL that names each resource refuses the keys of the trial, and on a Cluster its
+   * channel, but those of no lock.
+   */
   readonly doubts: readonly string[];
 }
 
@@ -95,6 +90,8 @@ export async function tryServer(
   }
   // Behind one endpoint with several shards, a script reaches the sharded channels of its own shard only.
   // So the lock falls back to ordinary Pub/Sub, and warns if that loses messages too.
+  // Locks are still exclusive then, but a waiter can take up to one `ttl` to get a released lock. The shards of Redis Enterprise need no
+  // setup.
   if (!handOff.isLost || settings.inbox === undefined) return { sharded, missing, doubts };
   const plain = sharded ? await tryHandOff(sockets, false, keys, channel) : handOff;
   const isBetter = !plain.isLost && !plain.isChannelRefused && plain.refused.length === 0;
