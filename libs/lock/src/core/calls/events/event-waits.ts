@@ -112,8 +112,11 @@ export class EventWaits {
   /**
    * Asks the strategy for one lock of an event.
    *
-   * The handler keeps the locks of its earlier keys meanwhile, except with `typeormLock()`. With `redisLock()`, the queue in Redis keeps a
-   * key's events in order across processes. An event that asks again after an error of Redis can lose its position there.
+   * The handler keeps the locks of its earlier keys meanwhile. Only with `typeormLock()` does it release them and begin again, every five
+   * seconds: see `asOrdinary` in `lock-acquirer.ts`.
+   *
+   * With `redisLock()`, the queue in Redis keeps a key's events in order across processes. An event that asks again after an error of Redis
+   * can lose its position there.
    */
   async ask(
     wait: EventWait,
