@@ -72,6 +72,27 @@ describe('the idempotent order endpoint', () => {
     expect(await post(0, '', { stockId: 1, quantity: 1 })).toMatchObject({ status: 400 });
   });
 
+  it('makes one purchase with the advised key for orders without shared data', async () => {
+    const [, key] = /as the lock's key: `(.+?)`/.exec(readFileSync(join(ROOT, PAGE), 'utf8')) ?? [];
+    const load = loaderOf([PAGE, WALK_THROUGH], {}, (each) =>
+      compiled({ ...each, code: each.code.replace("'stock:<order.stockId>'", key) }),
+    );
+    const locks = { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
+    const app = await serverOf(addedToWalkThrough(PAGE, load, postgres.url, locks));
+    try {
+      await app.get(DataSource).query(`INSERT INTO stock VALUES (6, ${ITEMS})`);
+      const purchases = app.get(
+        load('./purchases.service')['PurchasesService'] as Type<{ buy(order: object): Promise<object> }>,
+      );
+      await Promise.all(
+        [1, 2, 3].map(() => purchases.buy({ requestId: 'own key', stockId: 6, quantity: 1 })),
+      );
+      expect(await left(6)).toBe(ITEMS - 1);
+    } finally {
+      await app.close();
+    }
+  });
+
   it('gives two customers with one key an order each, after the advised change', async () => {
     const [advice = ''] = /several customers.*/.exec(readFileSync(join(ROOT, PAGE), 'utf8')) ?? [];
     const changed = (code: string): string =>

@@ -46,6 +46,19 @@ describe('the guide to the row lock', () => {
       expect([await sell('99'), await sell('tea')]).toEqual([404, 400]);
     });
 
+    it('keeps the sum of moves in both directions, and refuses one to the same row', async () => {
+      const db = app.get(DataSource);
+      await db.query('INSERT INTO product VALUES (3, 10), (4, 10)');
+      const moves = app.get(load('./moves')['Moves'] as Type<{ moveOne(...ids: unknown[]): Promise<void> }>);
+      await Promise.all([3, 4, 3, 4, 3].map((from) => moves.moveOne(from, 7 - from)));
+      for (const same of [3, '03'])
+        await expect(moves.moveOne(3, same)).rejects.toMatchObject({ status: 400 });
+      expect(await db.query('SELECT quantity FROM product WHERE id IN (3, 4) ORDER BY id')).toEqual([
+        { quantity: 9 },
+        { quantity: 11 },
+      ]);
+    });
+
     it('loses no delivery that takes no key', async () => {
       const db = app.get(DataSource);
       await db.query('INSERT INTO product VALUES (2, 20)');

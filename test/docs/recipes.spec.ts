@@ -31,9 +31,9 @@ const ALERT = 'docs/recipes/job-alert.md';
 const load = loaderOf([...PAGES, ALERT, WALK_THROUGH]);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
-const [Payments, Nightly, Imports, Tokens, Checkout, Logins] = [
+const [Payments, Nightly, Imports, Tokens, Checkout, Logins, Backups] = [
   ...['payments', 'nightly.controller', 'imports.controller', 'tokens', 'checkout'],
-  'logins',
+  ...['logins', 'backups.controller'],
 ].map((file) => Object.values(load(`./${file}`))[0] as Type<Methods>);
 const eachChunk = load('./each-chunk')['eachChunk'] as (
   stream: Readable,
@@ -116,6 +116,23 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
     const others = [...(await onBoth(2, (app) => post(app, '07'))), await post(apps[1], '8')];
     end.open();
     expect([await first, ...others]).toEqual([201, 409, 409, 201]);
+  });
+
+  it.each(['succeeds', 'fails'])('keep a backup’s lock after the answer, until its work %s', async (how) => {
+    const post = async (app: INestApplication) =>
+      (await fetch(`${await app.getUrl()}/backups`, { method: 'POST' })).status;
+    const start = (app: INestApplication) =>
+      eventually('a backup starts', async () => (await post(app)) === 202);
+    const end = gate();
+    jest.spyOn(apps[0].get(Backups), 'write').mockImplementationOnce(async () => {
+      await end.passed;
+      if (how === 'fails') throw new Error('The disk is full.');
+    });
+    await start(apps[0]);
+    const others = await onBoth(2, post);
+    end.open();
+    expect(others).toEqual([409, 409]);
+    await start(apps[1]);
   });
 
   it('order once per user, however often each clicks', async () => {

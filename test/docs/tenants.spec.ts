@@ -75,6 +75,12 @@ describe('the page about tenants', () => {
         async () => serve(await asUser(), strategy(url), Invoices, TenantRows),
         Invoices,
       );
+
+      const db = (await serve(await asUser(), strategy(url), TenantRows)).get(DataSource);
+      const count = async (on: Pick<DataSource, 'query'>) =>
+        (await on.query<[]>('SELECT FROM invoice')).length;
+      // As the page warns, only a transaction has a tenant.
+      expect(await tenant.run('a', () => Promise.all([count(db), db.transaction(count)]))).toEqual([0, 6]);
     });
 
     it('numbers them in schemas, which other connections see after the commit', async () => {
