@@ -2,7 +2,7 @@
 import { readdirSync, readFileSync } from 'node:fs';
 import { basename, join } from 'node:path';
 import { linksOf, manualIn } from './links';
-import { blocksOf, ROOT } from './page';
+import { ROOT, snippetsIn } from './page';
 
 /** Their pages talk about none of their lines. */
 const ONLY_COPIED = ['price-list.ts', 'sql-lock.schema.ts'];
@@ -12,7 +12,9 @@ const PAGES = manualIn(ROOT).map((page) => ({
   files: linksOf(join(ROOT, page))
     .filter((link) => link.includes('examples/'))
     .map((link) => basename(link)),
-  excerpts: blocksOf(page, 'typescript').filter((code) => !/^\/\/ \S+\.ts\n/.test(code)),
+  excerpts: snippetsIn(page, 'typescript')
+    .filter(({ file }) => file === undefined)
+    .map(({ code }) => code),
 }));
 
 /** Whether the excerpt is a run of whole lines of the file, all moved left by the same amount. */

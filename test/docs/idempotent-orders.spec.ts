@@ -74,16 +74,11 @@ describe('the idempotent order endpoint', () => {
 
   it('makes one purchase with the advised key for orders without shared data', async () => {
     const [, key] = /as the lock's key: `(.+?)`/.exec(readFileSync(join(ROOT, PAGE), 'utf8')) ?? [];
-    const load = loaderOf([PAGE, WALK_THROUGH], {}, (each) =>
-      compiled({ ...each, code: each.code.replace("'stock:<order.stockId>'", key) }),
+    const { app, purchases } = await changedShop(postgres, (code) =>
+      code.replace("'stock:<order.stockId>'", key),
     );
-    const locks = { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
-    const app = await serverOf(addedToWalkThrough(PAGE, load, postgres.url, locks));
     try {
       await app.get(DataSource).query(`INSERT INTO stock VALUES (6, ${ITEMS})`);
-      const purchases = app.get(
-        load('./purchases.service')['PurchasesService'] as Type<{ buy(order: object): Promise<object> }>,
-      );
       await Promise.all(
         [1, 2, 3].map(() => purchases.buy({ requestId: 'own key', stockId: 6, quantity: 1 })),
       );
@@ -102,21 +97,14 @@ describe('the idempotent order endpoint', () => {
         .replace(/(\w+)\(\{ requestId/g, (call, name: string) =>
           advice.includes(`\`${name}\``) ? `${call}, customerId: order.customerId` : call,
         );
-    const load = loaderOf([PAGE, WALK_THROUGH], {}, (each) =>
-      compiled({ ...each, code: changed(each.code) }),
-    );
     const own = await sharedPostgres();
-    const locks = { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
-    const app = await serverOf(addedToWalkThrough(PAGE, load, own.url, locks));
+    const { app, purchases } = await changedShop(own, changed);
     try {
       await app
         .get(DataSource)
         .query(
           'INSERT INTO stock VALUES (1, 9); CREATE UNIQUE INDEX ON purchase ("customerId", "requestId")',
         );
-      const purchases = app.get(
-        load('./purchases.service')['PurchasesService'] as Type<{ buy(order: object): Promise<object> }>,
-      );
       for (const customerId of [1, 2, 1]) {
         const order = { customerId, requestId: 'first', stockId: 1, quantity: 1 };
         expect(await purchases.buy(order)).toMatchObject({ id: customerId, customerId });
@@ -125,6 +113,19 @@ describe('the idempotent order endpoint', () => {
       await app.close().finally(() => own.stop());
     }
   });
+
+  /** The page's application, after a reader has changed its code. */
+  async function changedShop(database: SharedServer, changed: (code: string) => string) {
+    const load = loaderOf([PAGE, WALK_THROUGH], {}, (each) =>
+      compiled({ ...each, code: changed(each.code) }),
+    );
+    const locks = { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
+    const app = await serverOf(addedToWalkThrough(PAGE, load, database.url, locks));
+    const purchases = app.get(
+      load('./purchases.service')['PurchasesService'] as Type<{ buy(order: object): Promise<object> }>,
+    );
+    return { app, purchases };
+  }
 
   async function post(
     server: number,

@@ -26,14 +26,14 @@ export interface Snippet {
 }
 
 /**
- * The TypeScript blocks of a page. It skips blocks that are marked as `typescript`: their code is broken, or needs
+ * The TypeScript blocks of a page. It skips blocks that are marked as `typescript`: their code is an excerpt, is broken, or needs
  * another library whose types are not installed.
  */
 export function snippetsOf(document: string): readonly Snippet[] {
   return snippetsIn(document, 'ts');
 }
 
-function snippetsIn(document: string, language: string): readonly Snippet[] {
+export function snippetsIn(document: string, language: string): readonly Snippet[] {
   return blocksOf(document, language).map((code, number) => ({
     name: `${document}#${number + 1}`,
     code,
