@@ -16,7 +16,8 @@ export class Exports {
     if (lease === null) throw new ConflictException('An export is running.');
     lease.signal.addEventListener('abort', () => void lease.release());
     try {
-      await this.queue.add('export', { key: lease.key, token: lease.token });
+      // One attempt, because a retry would run after the release.
+      await this.queue.add('export', { key: lease.key, token: lease.token }, { attempts: 1 });
     } catch (error) {
       await lease.release();
       throw error;

@@ -5,7 +5,7 @@ import { linksOf, manualIn } from './links';
 import { ROOT, snippetsIn } from './page';
 
 /** Their pages talk about none of their lines. */
-const ONLY_COPIED = ['price-list.ts', 'sql-lock.schema.ts'];
+const ONLY_COPIED = ['sql-lock.schema.ts'];
 
 const PAGES = manualIn(ROOT).map((page) => ({
   page,

@@ -30,8 +30,8 @@ const STAGES = ['starter', 'lock-a-route', 'add-a-typeorm-transaction'];
 /** How a page names what it is added to. */
 const BASE = /\[(?:an application with [^\]]+|the walk-through's application)\]\(([^)#]+)#?([^)]*)\)/g;
 
-/** Their pages say that they need a provider, or the authentication, of the reader. */
-const LEFT_TO_THE_READER = ['TenantInvoices', 'FirstLogin'];
+/** Its page says that it needs the authentication of the reader. */
+const LEFT_TO_THE_READER = ['FirstLogin'];
 
 /** Packages that another one loads by itself. */
 const LOADED_BY: Readonly<Record<string, string>> = {
