@@ -20,17 +20,19 @@ export interface LockOptions<Result = unknown> {
    */
   readonly strategy?: string;
   /**
-   * How long to wait for the lock. 0 tries once, `Infinity` waits for ever. The longer calls wait, the more of them can pile
-   * up. With `typeormLock()`, even 0 waits for a connection while other calls use all `maxConnections`.
+   * How long to wait for the lock, in milliseconds or as text such as `'30s'`. 0 tries once, `Infinity` waits for ever. The
+   * longer calls wait, the more of them can pile up. With `typeormLock()`, even 0 waits for a connection while other calls
+   * use all `maxConnections`.
    *
-   * @defaultValue 5000
+   * @defaultValue 5000 (5 seconds)
    */
   readonly waitTime?: number;
   /**
-   * How long a crashed, paused or disconnected holder blocks others. Renewed while the method runs, so it does not limit the
-   * work. Shorter: others go on sooner after a crash. Longer: the holder survives longer pauses and network faults.
+   * How long a crashed, paused or disconnected holder blocks others, in milliseconds or as text such as `'30s'`. Renewed while
+   * the method runs, so it does not limit the work. Shorter: others go on sooner after a crash. Longer: the holder survives
+   * longer pauses and network faults.
    *
-   * @defaultValue 10000
+   * @defaultValue 10000 (10 seconds)
    */
   readonly ttl?: number;
   /**
@@ -40,8 +42,8 @@ export interface LockOptions<Result = unknown> {
    */
   readonly holdAtMost?: number;
   /**
-   * Keep the lock at least this long after it was taken, even if the method is done sooner. It is for scheduled jobs on
-   * servers whose clocks differ.
+   * Keep the lock at least this long after it was taken, even if the method is done sooner or throws. With
+   * `whenBusy: 'skip'`, the method then runs at most once in that time. For a scheduled job, prefer `oncePerTick`.
    *
    * @defaultValue 0
    */
@@ -70,8 +72,8 @@ export interface LockOptions<Result = unknown> {
   readonly whenUnavailable?: 'throw' | 'run';
   /**
    * Run the method in a database transaction that is committed before the lock is released: true, or the name of a data
-   * source. Needs `transactions` in `forRoot`, except with `typeormLock()`, whose calls always have a transaction. Text such as `'0'`
-   * or `'on'` is a switch, unless a data source has that name.
+   * source. Needs `transactions` in `forRoot`, except with `typeormLock()`, whose calls always have a transaction.
+   * Your own transaction inside the method becomes a savepoint, which commits only when the method returns.
    *
    * @defaultValue false
    */
