@@ -84,6 +84,7 @@ describe('the page about fenced transactions', () => {
     const tokenOf = (app: INestApplicationContext) =>
       app.get(LockService).run('report', ({ token }) => token);
     const [earlier, later] = [await tokenOf(apps[0]), await tokenOf(apps[1])];
+    await database.query(shown, ['of the evening', later]);
     await database.query(shown, ['of tonight', later]);
     await database.query(shown, ['late', earlier]);
     expect(await database.query('SELECT body FROM report')).toEqual([{ body: 'of tonight' }]);

@@ -1,7 +1,16 @@
-import { Catch, Controller, Get, Param, type INestApplication, type Type } from '@nestjs/common';
+import {
+  Catch,
+  Controller,
+  Get,
+  HttpException,
+  InternalServerErrorException,
+  Param,
+  type INestApplication,
+  type Type,
+} from '@nestjs/common';
 import { BaseExceptionFilter } from '@nestjs/core';
 import { Test } from '@nestjs/testing';
-import { DistributedLock } from 'nestjs-distributed-lock';
+import { DistributedLock, LockError } from 'nestjs-distributed-lock';
 import { LockTestingModule, TestLocks } from 'nestjs-distributed-lock/testing';
 import { eventually } from '../support/eventually';
 import { metadataOf } from './additions';
@@ -20,6 +29,17 @@ class Shop {
   }
 }
 
+async function listen(
+  locks: TestLocks,
+  controllers: Type[],
+  modules: Type[] = [],
+): Promise<INestApplication> {
+  const imports = [...modules, LockTestingModule.forTest({ locks })];
+  const app = (await Test.createTestingModule({ imports, controllers }).compile()).createNestApplication();
+  await app.listen(0, '127.0.0.1');
+  return app;
+}
+
 describe('the filter beside Sentry', () => {
   const locks = new TestLocks();
   const reported: unknown[] = [];
@@ -30,11 +50,7 @@ describe('the filter beside Sentry', () => {
       '@sentry/nestjs': { captureException: (error: unknown) => reported.push(error) },
       '@sentry/nestjs/setup': { SentryGlobalFilter },
     })('./errors.module');
-    const imports = [ErrorsModule as Type, LockTestingModule.forTest({ locks })];
-    app = (
-      await Test.createTestingModule({ imports, controllers: [Shop] }).compile()
-    ).createNestApplication();
-    await app.listen(0, '127.0.0.1');
+    app = await listen(locks, [Shop], [ErrorsModule as Type]);
   });
   afterAll(() => app.close());
 
@@ -47,12 +63,47 @@ describe('the filter beside Sentry', () => {
   });
 });
 
+it('hides a busy lock behind a catch, unless that rethrows it or whenBusy answers', async () => {
+  const hide = (error: unknown) =>
+    Promise.reject(error instanceof HttpException ? error : new InternalServerErrorException());
+  @Controller()
+  class Sales {
+    @Get('hidden')
+    hidden() {
+      return this.sell().catch(hide);
+    }
+
+    @Get('rethrown')
+    rethrown() {
+      return this.sell().catch((error) => (error instanceof LockError ? Promise.reject(error) : hide(error)));
+    }
+
+    @Get('answered')
+    answered() {
+      return this.sellOrAnswer().catch(hide);
+    }
+
+    @DistributedLock('stock')
+    async sell(): Promise<void> {}
+
+    @DistributedLock('stock', { whenBusy: () => Promise.reject(new HttpException('Try again.', 423)) })
+    async sellOrAnswer(): Promise<void> {}
+  }
+  const locks = new TestLocks();
+  const app = await listen(locks, [Sales]);
+  locks.makeBusy();
+  const url = await app.getUrl();
+  const answers = await Promise.all(
+    ['hidden', 'rethrown', 'answered'].map((path) => fetch(`${url}/${path}`)),
+  );
+  await app.close();
+  expect(answers.map(({ status }) => status)).toEqual([500, 423, 423]);
+});
+
 it('answers 409 for a timer that a lost lock has cancelled', async () => {
   const locks = new TestLocks();
   const { controllers } = metadataOf('docs/http.md', loaderOf('docs/http.md'));
-  const imports = [LockTestingModule.forTest({ locks })];
-  const app = (await Test.createTestingModule({ imports, controllers }).compile()).createNestApplication();
-  await app.listen(0, '127.0.0.1');
+  const app = await listen(locks, controllers);
   const answer = fetch(`${await app.getUrl()}/exports`, { method: 'POST' });
   await eventually('the lock is held', () => locks.isHeld('export'));
   await locks.makeLost('export');

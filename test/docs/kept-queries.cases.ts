@@ -3,7 +3,7 @@ import { fork, type ChildProcess } from 'node:child_process';
 import { once } from 'node:events';
 import { join } from 'node:path';
 import { NotFoundException, type Type } from '@nestjs/common';
-import { afterCommit, outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
+import { outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, EntitySchema, In, type EntityManager } from 'typeorm';
@@ -24,12 +24,10 @@ const { Checkouts } = load('./checkouts') as {
   Checkouts: Type<{ checkOut(cartId: number, ids: unknown): Promise<void> }>;
 };
 const { Payouts } = load('./payouts') as {
-  Payouts: Type<
-    Record<'receive' | 'send', (userId: number, cents: number) => Promise<void>> & {
-      queue: { add(): Promise<unknown> };
-      bank: { send(): Promise<unknown> };
-    }
-  >;
+  Payouts: Type<{
+    receive(userId: number, cents: number): Promise<void>;
+    queue: { add(): Promise<unknown> };
+  }>;
 };
 
 const id = { type: 'int', primary: true } as const;
@@ -130,25 +128,23 @@ export function describeKeptQueries(bench: LockBench, isPostgres: boolean): void
     });
 
     describe('and work after the transaction,', () => {
-      /** What the job's worker finds, and what is stored of the refund. `key` locks both methods as a whole. */
+      /** What the job's worker finds, and what stays if the caller then throws. `key` locks that caller. */
       async function payOut(key?: string, options?: LockModuleOptions): Promise<unknown> {
         const { module, locks, centsOf } = await startServer(options);
-        const [payouts, receiver, sender] = [module.get(Payouts), nextId(), nextId()];
-        const around = (work: () => Promise<void>) => (key === undefined ? work() : locks.run(key, work));
+        const [payouts, userId] = [module.get(Payouts), nextId()];
         let found: number | undefined;
-        payouts.queue.add = async () => (found = await centsOf(receiver));
-        payouts.bank.send = () => Promise.reject(new Error('refused'));
-        await around(() => payouts.receive(receiver, 5));
-        await expect(around(() => payouts.send(sender, 7))).rejects.toThrow('refused');
-        return { found, refund: await centsOf(sender) };
+        payouts.queue.add = async () => (found = await centsOf(userId));
+        const caller = () => payouts.receive(userId, 5).then(() => Promise.reject(new Error('refused')));
+        await expect(key === undefined ? caller() : locks.run(key, caller)).rejects.toThrow('refused');
+        return { found, stored: await centsOf(userId) };
       }
 
-      it('keep the job and the refund, as pasted', async () => {
-        expect(await payOut()).toEqual({ found: 5, refund: 7 });
+      it('keep the job and the deposit, as pasted', async () => {
+        expect(await payOut()).toEqual({ found: 5, stored: 5 });
       });
 
       it('lose both if the callers are locked', async () => {
-        expect(await payOut('payouts')).toEqual({ found: undefined, refund: undefined });
+        expect(await payOut('payouts')).toEqual({ found: undefined, stored: undefined });
       });
 
       it('lose both if the callers lock a mapped row', async () => {
@@ -157,25 +153,13 @@ export function describeKeptQueries(bench: LockBench, isPostgres: boolean): void
         const strategy = typeormLock({ resources: { product: Product } });
         expect(await payOut(`product:${product}`, { strategy })).toEqual({
           found: undefined,
-          refund: undefined,
+          stored: undefined,
         });
       });
 
       it('keep both under a lock without a transaction', async () => {
         const options = { strategy: sqlLock({ url: bench.server.url }), transactions: typeormTransactions() };
-        expect(await payOut('payouts', options)).toEqual({ found: 5, refund: 7 });
-      });
-
-      it('keep only the job with afterCommit()', async () => {
-        const { module, locks, centsOf } = await startServer();
-        const [payouts, receiver, sender] = [module.get(Payouts), nextId(), nextId()];
-        const found = new Promise((resolve) => {
-          payouts.queue.add = async () => afterCommit(() => resolve(centsOf(receiver)));
-        });
-        payouts.bank.send = () => Promise.reject(new Error('refused'));
-        await locks.run('payouts', () => payouts.receive(receiver, 5));
-        await expect(locks.run('payouts', () => payouts.send(sender, 7))).rejects.toThrow('refused');
-        expect([await found, await centsOf(sender)]).toEqual([5, undefined]);
+        expect(await payOut('payouts', options)).toEqual({ found: 5, stored: 5 });
       });
     });
 

@@ -3,6 +3,7 @@ import { once } from 'node:events';
 import { createServer, type IncomingMessage } from 'node:http';
 import type { AddressInfo } from 'node:net';
 import {
+  ConflictException,
   Controller,
   Get,
   Req,
@@ -172,45 +173,24 @@ describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %
   describe('with an order,', () => {
     const status = () => query('SELECT status FROM shop_order');
 
-    beforeEach(() =>
-      query("DELETE FROM attempt; DELETE FROM shop_order; INSERT INTO shop_order VALUES (1, 'open')"),
-    );
+    beforeEach(() => query("TRUNCATE label_outbox, shop_order; INSERT INTO shop_order VALUES (1, 'open')"));
 
-    it('mail, clear the cache and add a job only after a commit', async () => {
-      const seen: unknown[] = [];
-      let calls = 0;
-      const look = async () => {
-        calls += 1;
-        seen.push(...(await apps[1].get(DataSource).query<unknown[]>('SELECT status FROM shop_order')));
-      };
-      const shipping = Object.assign(of('Shipping'), {
-        mailer: { send: look },
-        cache: { delete: look },
-        queue: { add: look },
-      });
-      const fail = () => shipping.ship(1).then(() => Promise.reject(new Error('refused')));
-      await expect(apps[0].get(LockService).run('order:1', fail, { transaction: true })).rejects.toThrow(
-        'refused',
-      );
-      expect(calls).toBe(0);
-      await shipping.ship(1);
-      await eventually('the work is done', () => seen.length >= 3);
-      expect(seen).toEqual(Array(3).fill({ status: 'shipped' }));
-    });
-
-    it('mark it as failed, and keep the attempt', async () => {
-      expect(await endOf(of('Billing').pay(1, () => Promise.reject(new Error('declined'))))).toBe('declined');
-      expect([await status(), await query('SELECT * FROM attempt')]).toEqual([
-        [{ status: 'failed' }],
+    it('ship it once, with one label and one mail', async () => {
+      const send = jest.fn();
+      for (const server of [0, 1]) Object.assign(of('Shipping', server), { mailer: { send } });
+      await together(6, (index) => of('Shipping', index).ship(1));
+      await eventually('the mail is sent', () => send.mock.calls.length > 0);
+      expect([await query('SELECT * FROM label_outbox'), send.mock.calls.length]).toEqual([
         [{ order_id: 1 }],
+        1,
       ]);
     });
 
-    it.each(['open', 'failed'])('charge once if it is %s', async (before) => {
+    it.each(['open', 'failed'])('debit once if it is %s', async (before) => {
       await query(`UPDATE shop_order SET status = '${before}'`);
-      const charge = jest.fn();
-      await together(6, (index) => of('Billing', index).pay(1, charge));
-      expect([await status(), charge.mock.calls.length]).toEqual([[{ status: 'paid' }], 1]);
+      const debit = jest.fn();
+      await together(6, (index) => of('Billing', index).pay(1, debit));
+      expect([await status(), debit.mock.calls.length]).toEqual([[{ status: 'paid' }], 1]);
     });
 
     it('mark no order as failed that another call has paid', async () => {
@@ -220,15 +200,9 @@ describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %
         if (sql.includes("'failed'")) await of('Billing', 1).pay(1, asked);
         return send(sql, values);
       });
-      await endOf(of('Billing').pay(1, () => Promise.reject(new Error('declined'))));
+      await endOf(of('Billing').pay(1, () => Promise.reject(new ConflictException())));
       spy.mockRestore();
       expect([await status(), asked.mock.calls.length]).toEqual([[{ status: 'paid' }], 1]);
-    });
-
-    it('leave it open if the lock is lost', async () => {
-      const lose = () => apps[0].get(LockService).forceRelease('order:1');
-      await expect(of('Billing').pay(1, lose)).rejects.toMatchObject({ code: 'LOCK_LOST' });
-      expect(await status()).toEqual([{ status: 'open' }]);
     });
   });
 
