@@ -1,8 +1,8 @@
-import { Logger, Module, type Type } from '@nestjs/common';
+import { Logger, Module, type INestMicroservice, type Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { EventEmitter2 } from '@nestjs/event-emitter';
-import { connect } from 'amqplib';
-import { LockModule, LockService } from 'nestjs-distributed-lock';
+import { connect, type Channel } from 'amqplib';
+import { LockModule, LockService, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { InstallDistributedLock1798156800000, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
@@ -12,21 +12,25 @@ import { startRabbitmq } from '../support/servers/rabbitmq-server';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres } from '../support/servers/shared-server';
 import { metadataOf, tablesOf } from './additions';
+import { BadDay, FAULTS } from './bad-day';
+import { impatient } from './impatient';
 import { loaderOf } from './page';
 
 const PAGE = 'docs/events.md';
 const DEPOSITS = 200;
 
+function sendDeposit(channel: Channel, id: number | string): void {
+  const event = { pattern: 'deposited', data: { id, account: 7, amount: 1 } };
+  channel.sendToQueue('deposits', Buffer.from(JSON.stringify(event)));
+}
+
 describe('the page about events', () => {
-  const load = loaderOf(PAGE);
-  const consume = load('./consumer')['consume'] as (
-    module: Type,
-    url: string,
-  ) => Promise<{ close(): Promise<void> }>;
+  const load = loaderOf(PAGE, {}, impatient);
+  const consume = load('./consumer')['consume'] as (module: Type, url: string) => Promise<INestMicroservice>;
 
   beforeAll(() => void Logger.overrideLogger(false));
 
-  async function setUp(redis: string, postgres: string, ttl?: number) {
+  async function setUp(redis: string, postgres: string, defaults: LockModuleOptions['defaults'] = {}) {
     const dataSource = await new DataSource({
       type: 'postgres',
       url: postgres,
@@ -45,7 +49,7 @@ describe('the page about events', () => {
         LockModule.forRoot({
           strategy: redisLock({ url: redis }),
           transactions: typeormTransactions(),
-          defaults: { ttl },
+          defaults: { waitTime: '1m', ...defaults },
         }),
       ],
       controllers,
@@ -100,20 +104,50 @@ describe('the page about events', () => {
     expect(stored).toEqual([100, 101, 151]);
   });
 
-  it('books each deposit once, through a shut-down and an outage', async () => {
-    const rabbitmq = await startRabbitmq();
+  let broker: ReturnType<typeof startRabbitmq> | undefined;
+  afterAll(() => broker?.then((server) => server.stop(), String));
+
+  it('books a deposit once after each fault, and then acknowledges it', async () => {
+    const rabbitmq = await (broker ??= startRabbitmq());
     const [redis, postgres] = [await startRedis(), await sharedPostgres()];
-    const { App, dataSource, balances } = await setUp(redis.url, postgres.url, 1_000);
+    const badDay = await BadDay.open(postgres.url);
+    const { App, dataSource, balances } = await setUp(redis.url, badDay.url, { waitTime: 0 });
+    const app = await consume(App, rabbitmq.url);
+    const connection = await connect(rabbitmq.url);
+    const channel = await connection.createChannel();
+    const [acks, nacks] = (['ack', 'nack'] as const).map((method) =>
+      jest.spyOn(Object.getPrototypeOf(channel) as Channel, method),
+    );
+    const victim = { locks: app.get(LockService), key: 'account:7', write: /INSERT INTO booking/ };
+
+    for (const [done, fault] of FAULTS.entries()) {
+      nacks.mockClear();
+      await badDay.provoke(fault, victim, async () => {
+        sendDeposit(channel, fault);
+        await eventually('the event is given back', () => nacks.mock.calls.length > 0);
+      });
+      await eventually('it is acknowledged', () => acks.mock.calls.length > done);
+    }
+    const stored = await balances();
+
+    await app.close();
+    await channel.deleteQueue('deposits');
+    await Promise.all([connection.close(), dataSource.destroy()]);
+    await badDay.close();
+    await Promise.all([redis.stop(), postgres.stop()]);
+    expect(stored).toEqual([1, 2, 3]);
+  });
+
+  it('books each deposit once, through a shut-down and an outage', async () => {
+    const rabbitmq = await (broker ??= startRabbitmq());
+    const [redis, postgres] = [await startRedis(), await sharedPostgres()];
+    const { App, dataSource, balances } = await setUp(redis.url, postgres.url, { ttl: 1_000 });
     const first = await consume(App, rabbitmq.url);
     const terminateFirst = process.listeners('SIGTERM').at(-1);
     const second = await consume(App, rabbitmq.url);
     const connection = await connect(rabbitmq.url);
     const channel = await connection.createChannel();
-    const send = (id: number): boolean =>
-      channel.sendToQueue(
-        'deposits',
-        Buffer.from(JSON.stringify({ pattern: 'deposited', data: { id, account: 7, amount: 1 } })),
-      );
+    const send = (id: number) => sendDeposit(channel, id);
     const ids = Array.from({ length: DEPOSITS }, (_, index) => index + 1);
 
     ids.slice(0, DEPOSITS / 2).forEach(send);

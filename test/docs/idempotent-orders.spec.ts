@@ -72,6 +72,10 @@ describe('the idempotent order endpoint', () => {
     expect(await post(0, '', { stockId: 1, quantity: 1 })).toMatchObject({ status: 400 });
   });
 
+  it('refuses an unknown article with a status that ends the retries', async () => {
+    expect(await post(0, 'unknown', { stockId: 99, quantity: 1 })).toMatchObject({ status: 404 });
+  });
+
   it('makes one purchase with the advised key for orders without shared data', async () => {
     const [, key] = /as the lock's key: `(.+?)`/.exec(readFileSync(join(ROOT, PAGE), 'utf8')) ?? [];
     const { app, purchases } = await changedShop(postgres, (code) =>

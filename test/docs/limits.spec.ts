@@ -1,34 +1,40 @@
 import { once } from 'node:events';
 import { createServer, type Server, type ServerResponse } from 'node:http';
 import type { AddressInfo } from 'node:net';
-import { Readable } from 'node:stream';
 import { BullModule, getQueueToken } from '@nestjs/bullmq';
 import type { INestApplicationContext, Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import type { Queue } from 'bullmq';
-import { LockModule, LockService } from 'nestjs-distributed-lock';
+import { LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
+import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { DataSource } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
-import { metadataOf } from './additions';
+import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
+import { tablesOf } from './additions';
 import { loaderOf } from './page';
+import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+
+const PAGE = 'docs/limits.md';
 
 describe('the page about limits', () => {
-  const load = loaderOf('docs/limits.md');
+  const load = loaderOf([PAGE, WALK_THROUGH]);
   const apps: INestApplicationContext[] = [];
   let redis: RedisServer;
+  let postgres: SharedServer;
 
-  beforeAll(async () => (redis = await startRedis()));
+  beforeAll(async () => ([redis, postgres] = [await startRedis(), await sharedPostgres()]));
   afterEach(() => Promise.all(apps.splice(0).map((app) => app.close())));
-  afterAll(() => redis.stop());
+  afterAll(() => Promise.all([redis.stop(), postgres.stop()]));
 
   /** Starts another server. */
   async function start(store = redis): Promise<INestApplicationContext> {
-    const { imports, providers } = metadataOf('docs/limits.md', load);
-    const locks = LockModule.forRoot({ strategy: redisLock({ url: store.url }) });
+    const locks = { strategy: redisLock({ url: store.url }), transactions: typeormTransactions() };
+    const { imports = [], providers } = addedToWalkThrough(PAGE, load, postgres.url, locks);
     const queues = BullModule.forRoot({ connection: { url: redis.url } });
-    const module = { module: class {}, imports: [locks, queues, ...imports], providers };
+    const module = { module: class {}, imports: [queues, ...imports], providers };
     const app = await NestFactory.createApplicationContext(module, { logger: false, abortOnError: false });
     apps.push(app);
     return app.init();
@@ -119,26 +125,26 @@ describe('the page about limits', () => {
     await store.stop();
   });
 
+  async function startCatalogue(): Promise<CatalogueOfPage> {
+    const app = await start();
+    await app.get(DataSource).query(`DROP TABLE IF EXISTS catalogue; ${tablesOf(PAGE).join('')}`);
+    const catalogue = app.get<CatalogueOfPage>(load('./catalogue')['Catalogue'] as Type);
+    await catalogue.import(pricesOf(1));
+    return catalogue;
+  }
+
   it('keeps the catalogue after a broken or empty import', async () => {
-    const catalogue = (await start()).get<CatalogueOfPage>(load('./catalogue')['Catalogue'] as Type);
-    await catalogue.import(pricesOf(1, Promise.resolve()));
-    async function* broken(): AsyncGenerator<readonly [string, number]> {
-      yield ['apple', 2];
-      throw new Error('broken');
-    }
-    await expect(catalogue.import(broken())).rejects.toThrow('broken');
-    await expect(catalogue.import(Readable.from([]))).rejects.toThrow('empty');
+    const catalogue = await startCatalogue();
+    await expect(catalogue.import([...pricesOf(2), ...pricesOf(2)])).rejects.toThrow('duplicate');
+    await expect(catalogue.import([])).rejects.toThrow('empty');
     const write = jest.fn();
     await catalogue.export(write);
     expect(write.mock.calls).toEqual([['apple: 1'], ['pear: 1']]);
   });
 
   it('exports a catalogue many times at once, but never during its import', async () => {
-    const { Catalogue } = load('./catalogue');
-    const app = await start();
-    const catalogue = app.get<CatalogueOfPage>(Catalogue as Type);
-    await catalogue.import(pricesOf(1, Promise.resolve()));
-    const [reading, importing] = [gate(), gate()];
+    const catalogue = await startCatalogue();
+    const reading = gate();
 
     const lines: string[] = [];
     const write = async (line: string): Promise<void> => {
@@ -147,16 +153,13 @@ describe('the page about limits', () => {
     };
     const early = Array.from({ length: 6 }, () => catalogue.export(write));
     await eventually('six exports run', () => lines.length === 6);
-    const imported = catalogue.import(pricesOf(2, importing.passed));
+    const imported = catalogue.import(pricesOf(2));
     await untilWaiting('catalogue', 1);
     const late = catalogue.export(write);
     await untilWaiting('catalogue', 2);
     reading.open();
-    await Promise.all(early);
-    await untilWaiting('catalogue', 1);
-    expect(lines).toEqual(['apple: 1', 'pear: 1'].flatMap((line) => early.map(() => line)));
-    importing.open();
-    await Promise.all([imported, late]);
+    await Promise.all([...early, imported, late]);
+    expect(lines.slice(0, 12)).toEqual(['apple: 1', 'pear: 1'].flatMap((line) => early.map(() => line)));
     expect(lines.slice(12)).toEqual(['apple: 2', 'pear: 2']);
   });
 });
@@ -166,13 +169,10 @@ interface RatesOfPage {
 }
 
 interface CatalogueOfPage {
-  import(prices: AsyncIterable<readonly [string, number]>): Promise<void>;
+  import(prices: readonly (readonly [string, number])[]): Promise<void>;
   export(write: (line: string) => Promise<void>): Promise<void>;
 }
 
-/** Two articles of the same price. The second one is added later. */
-async function* pricesOf(price: number, late: Promise<void>): AsyncGenerator<readonly [string, number]> {
-  yield ['apple', price];
-  await late;
-  yield ['pear', price];
+function pricesOf(price: number): readonly (readonly [string, number])[] {
+  return ['apple', 'pear'].map((article) => [article, price]);
 }

@@ -45,7 +45,7 @@ describe.each(['redisLock', 'sqlLock'])('long work with %s', (strategy) => {
     expect(announce.mock.calls).toEqual([[pages[0]]]);
     await catalog.locks.forceRelease(KEY);
     await failed.finally(() => site.close().closeAllConnections());
-    expect(await query('SELECT * FROM catalog_page')).toEqual([{ content: '/1' }]);
+    expect(await query('SELECT content FROM catalog_page')).toEqual([{ content: '/1' }]);
   });
 
   it('stores no error page', async () => {

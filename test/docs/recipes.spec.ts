@@ -1,12 +1,10 @@
-import { once } from 'node:events';
-import { createServer, request as send, type IncomingMessage } from 'node:http';
-import type { AddressInfo } from 'node:net';
-import { PassThrough, type Readable } from 'node:stream';
-import { text } from 'node:stream/consumers';
+import type { IncomingMessage } from 'node:http';
+import { PassThrough, Readable } from 'node:stream';
 import type { INestApplication, Type } from '@nestjs/common';
+import { ModuleRef } from '@nestjs/core';
 import { ScheduleModule } from '@nestjs/schedule';
 import { Test, type TestingModule } from '@nestjs/testing';
-import { Deployment, type IDeployment } from 'kubernetes-models/apps/v1/Deployment';
+import { PodSpec, type IPodSpec } from 'kubernetes-models/v1/PodSpec';
 import { LockEvents, LockService, outsideLocks } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { LockTestingModule, TestLocks } from 'nestjs-distributed-lock/testing';
@@ -31,9 +29,9 @@ const ALERT = 'docs/recipes/job-alert.md';
 const load = loaderOf([...PAGES, ALERT, WALK_THROUGH]);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
-const [Payments, Nightly, Imports, Tokens, Checkout, Logins, Backups] = [
+const [Payments, Nightly, Imports, Tokens, Checkout, Logins, Backups, PriceList] = [
   ...['payments', 'nightly.controller', 'imports.controller', 'tokens', 'checkout'],
-  ...['logins', 'backups.controller'],
+  ...['logins', 'backups.controller', 'price-list'],
 ].map((file) => Object.values(load(`./${file}`))[0] as Type<Methods>);
 const eachChunk = load('./each-chunk')['eachChunk'] as (
   stream: Readable,
@@ -184,94 +182,25 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
 
   describe('for an upload', () => {
     const OLD = [{ sku: 'fig', cents: 1 }];
-    const headers = { 'content-type': 'text/csv' };
     const locked = <T>(work: () => Promise<T>) =>
       apps[0].get(LockService).run('prices', work, { transaction: true });
     const prices = () => locked(() => db.query<unknown[]>('SELECT * FROM price ORDER BY cents'));
-    const upload = async (body: string | Buffer, options = { headers }) =>
-      fetch(`${await apps[0].getUrl()}/prices`, { method: 'PUT', body, ...options });
-    const put = async (...args: Parameters<typeof upload>) => (await upload(...args)).status;
-    const LONG = `fig,2${' '.repeat(500_000)}\r\npear,3`;
+    const PEAR = { sku: 'pear', cents: 3 };
 
     beforeEach(() => db.query("DELETE FROM price; INSERT INTO price VALUES ('fig', 1)"));
 
-    it('replace the rows with a body of many chunks', async () => {
-      expect(await put(LONG)).toBe(200);
-      expect(await prices()).toEqual([
-        { sku: 'fig', cents: 2 },
-        { sku: 'pear', cents: 3 },
-      ]);
+    it('store a list once, when both servers get it', async () => {
+      await onBoth(2, (app) => app.get(PriceList).replace(Readable.from([...OLD, PEAR])));
+      expect(await prices()).toEqual([...OLD, PEAR]);
     });
 
-    it('keep the old rows after a body of over 1 MB', async () => {
-      expect(await put(`fig,2${' '.repeat(1e6)}`)).toBe(400);
-      expect(await prices()).toEqual(OLD);
-    });
-
-    it('keep the old rows after a wrong line or content type', async () => {
-      expect(await put('{}', { headers: { 'content-type': 'application/json' } })).toBe(400);
-      expect(await put(`${LONG}\nplum\n`)).toBe(400);
-      expect(await prices()).toEqual(OLD);
-    });
-
-    it.each(['', '\r\n', ',\n'])('keep the old rows after the empty body %j', async (body) => {
-      expect(await put(body)).toBe(400);
-      expect(await prices()).toEqual(OLD);
-    });
-
-    it.each([
-      ...['pear;1,20', 'pear,1.20', 'pear,-1', 'pear,', ',3', 'pear,3,4', 'pear,99999999999', 'sku,cents'],
-      ...['pear,,7', ';80;5'],
-      ...[
-        'pe\0ar,3',
-        'pear,3\0',
-        '\0',
-        'p\xe9ar,3',
-        'plum ,5',
-        '"pear,3',
-        '"pe\nar",3',
-        '"pear" x,3',
-        '"a;b",3,note',
-      ],
-    ])('name the line %j, and keep the old rows', async (line) => {
-      const answer = await upload(Buffer.from(`plum,4\n\n${line}\nkiwi,9\n`, 'latin1'));
-      expect([answer.status, await answer.text()]).toEqual([400, expect.stringContaining('Line 3 ')]);
-      expect(await prices()).toEqual(OLD);
-    });
-
-    it.each([
-      ...[
-        '"red, ripe",3\nscreen 27",4',
-        '\uFEFF"red, ripe",3\r\n"screen 27""","4"\r\n',
-        '"red, ripe";3\rscreen 27";4',
-      ],
-      ...[
-        '"red, ripe"\t3\nscreen 27"\t4',
-        ' "red, ripe" , 3\r\n\nscreen 27" , 4 \n,\n',
-        '"red, ripe ",3,\nscreen 27",4,',
-      ],
-      ...['red, ripe;3\r\nscreen 27";4\r\n', '\uFEFFred, ripe\t3\nscreen 27"\t4'],
-      ...['"red, ripe",\t3\t\n\tscreen 27",4'],
-    ])('read %j as a clean file', async (body) => {
-      expect(await put(body)).toBe(200);
-      expect(await prices()).toEqual([
-        { sku: 'red, ripe', cents: 3 },
-        { sku: 'screen 27"', cents: 4 },
-      ]);
-    });
-
-    it.each([';', '\t'])('take no comma for a separator in a file with %j', async (separator) => {
-      const answer = await upload(`milk 1,5${separator}120\nmilk 3,5\n`);
-      expect([answer.status, await answer.text()]).toEqual([400, expect.stringContaining('Line 2 ')]);
-    });
-
-    it('keep the old rows when the client hangs up', async () => {
-      const begun = gate();
-      apps[0].get(LockEvents).on('acquired', () => begun.open());
-      const request = send(`${await apps[0].getUrl()}/prices`, { method: 'PUT', headers });
-      request.on('error', () => undefined).write('pear,3\nplum,4\n');
-      await begun.passed;
-      request.destroy();
+    it('keep the old rows after an empty upload, or one that breaks off', async () => {
+      async function* broken() {
+        yield PEAR;
+        throw new Error('aborted');
+      }
+      await expect(apps[0].get(PriceList).replace(Readable.from([]))).rejects.toMatchObject({ status: 400 });
+      await expect(apps[0].get(PriceList).replace(broken())).rejects.toThrow('aborted');
       expect(await prices()).toEqual(OLD);
     });
 
@@ -307,6 +236,12 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
       expect(await db.query('SELECT FROM seat')).toHaveLength(4);
     });
 
+    it('give one seat to a player who joins repeatedly', async () => {
+      const answers = await onBoth(6, (app) => join(app, { room: 'attic', player: 'ann' }));
+      expect(answers.map(({ event }) => event)).toEqual(Array(6).fill('joined'));
+      expect(await db.query("SELECT FROM seat WHERE room = 'attic'")).toHaveLength(1);
+    });
+
     it('tell the client why it got no lock', async () => {
       expect(await join(apps[0], { player: 'ann' })).toMatchObject({
         event: 'exception',
@@ -317,36 +252,35 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
 
   describe('for an OAuth token', () => {
     const used: unknown[] = [];
-    let lifetime: number | undefined;
-    const provider = createServer((request, response) => {
-      void text(request).then((body) => {
-        if (body.endsWith('revoked')) return void response.end('{"error":"invalid_grant"}');
-        const number = used.push(new URLSearchParams(body).get('refresh_token'));
-        response.end(
-          JSON.stringify({ access_token: `a${number}`, refresh_token: `r${number}`, expires_in: lifetime }),
-        );
-      });
-    });
-    beforeAll(async () => {
-      await once(provider.listen(0, '127.0.0.1'), 'listening');
-      process.env['TOKEN_URL'] = `http://127.0.0.1:${(provider.address() as AddressInfo).port}`;
-    });
+    const exchange = async (refresh: string) => {
+      const number = used.push(refresh);
+      return { access: `a${number}`, refresh: `r${number}`, seconds: 600 };
+    };
     beforeEach(async () => {
       used.length = 0;
       await db.query("DELETE FROM oauth; INSERT INTO oauth VALUES ('crm', 'a0', 'r0', now())");
     });
-    afterAll(() => void provider.close());
 
-    it.each([600, undefined])('refresh once for twenty callers, if expires_in is %s', async (seconds) => {
-      lifetime = seconds;
-      expect(new Set(await onBoth(20, (app) => app.get(Tokens).get('crm')))).toEqual(new Set(['a1']));
+    it('refresh once for twenty callers', async () => {
+      expect(new Set(await onBoth(20, (app) => app.get(Tokens).get('crm', exchange)))).toEqual(
+        new Set(['a1']),
+      );
       expect(used).toEqual(['r0']);
     });
 
-    it('keep the old token after an error with status 200', async () => {
-      await db.query("UPDATE oauth SET refresh = 'revoked'");
-      await expect(apps[0].get(Tokens).get('crm')).rejects.toThrow('invalid_grant');
-      expect(await db.query('SELECT access FROM oauth')).toEqual([{ access: 'a0' }]);
+    it('keep the new token after a lost lock, except with typeormLock()', async () => {
+      const slow = async (refresh: string) => {
+        await outsideLocks(() => apps[1].get(LockService).forceRelease('oauth:crm'));
+        return exchange(refresh);
+      };
+      // With typeormLock(), each attempt of the UPDATE fails.
+      const noPauses = { 'node:timers/promises': { setTimeout: () => undefined } };
+      const Hasty = loaderOf(PAGES, noPauses)('./tokens')['Tokens'] as Type<Methods>;
+      const tokens = await apps[0].get(ModuleRef).create(Hasty);
+      await tokens.get('crm', slow).catch(String);
+      expect(await db.query('SELECT refresh FROM oauth')).toEqual([
+        { refresh: strategy === 'typeormLock' ? 'r0' : 'r1' },
+      ]);
     });
 
     // The page advises against typeormLock().
@@ -356,7 +290,7 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
           WHERE datname = current_database() AND wait_event_type = 'Lock' AND query LIKE 'UPDATE oauth%'`;
         const blocker = db.createQueryRunner();
         await blocker.query('BEGIN; SELECT FROM oauth FOR UPDATE');
-        const token = apps[1].get(Tokens).get('crm').catch(String);
+        const token = apps[1].get(Tokens).get('crm', exchange).catch(String);
         await eventually('the write fails', async () => (await db.query<unknown[]>(END_WRITER)).length > 0);
         await blocker.query('ROLLBACK').finally(() => blocker.release());
         expect(await token).toBe('a1');
@@ -364,7 +298,8 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
       });
 
     it('keep the new token when the caller rolls back', async () => {
-      const work = async () => Promise.reject(new Error(String(await apps[0].get(Tokens).get('crm'))));
+      const work = async () =>
+        Promise.reject(new Error(String(await apps[0].get(Tokens).get('crm', exchange))));
       await expect(apps[0].get(LockService).run('order:1', work, { transaction: true })).rejects.toThrow(
         'a1',
       );
@@ -421,7 +356,7 @@ describe('the alert for a nightly job', () => {
   it('ends after a run by hand, forgetJob and a restart', async () => {
     jest.spyOn(app.get(Nightly), 'settle').mockRejectedValueOnce(new Error('no'));
     await pass(5);
-    await app.get(Nightly).everyNight();
+    await app.get(LockService).run('job:settle', () => app.get(Nightly).settle());
     await expect(check()).rejects.toMatchObject({ message: 'failed' });
     await app.get(LockService).forgetJob('job:settle');
     await expect(check()).rejects.toMatchObject({ message: 'no record' });
@@ -430,6 +365,16 @@ describe('the alert for a nightly job', () => {
     await pass(5);
     await expect(check()).resolves.toBeUndefined();
     expect(await app.get(LockService).jobs()).toMatchObject([{ lastRun: undefined }]);
+  });
+
+  it('has a run by hand that throws at a busy lock, where the job skips', async () => {
+    const settle = jest.spyOn(app.get(Nightly), 'settle');
+    locks.makeBusy('job:settle');
+    await app.get(Nightly).everyNight();
+    await expect(
+      app.get(LockService).run('job:settle', () => app.get(Nightly).settle()),
+    ).rejects.toMatchObject({ code: 'LOCK_BUSY' });
+    expect(settle).not.toHaveBeenCalled();
   });
 
   it('reports a night without a server', async () => {
@@ -447,22 +392,22 @@ describe('the alert for a nightly job', () => {
   });
 });
 
-describe('the Deployment', () => {
+describe('the settings of a pod', () => {
   const [shown = ''] = blocksOf('docs/recipes/kubernetes.md', 'yaml');
 
-  it('fits the schema of Kubernetes', () => {
-    const validate = (yaml: string) => () => new Deployment(parse(yaml) as IDeployment).validate();
+  it('fit the schema of Kubernetes', () => {
+    const validate = (yaml: string) => () => new PodSpec(parse(yaml) as IPodSpec).validate();
     expect(validate(shown)).not.toThrow();
     expect(validate(shown.replace("'5'", '5'))).toThrow('preStop');
   });
 
   // The schema allows unknown fields, but its types don't.
-  it('has no unknown field', () => {
+  it('have no unknown field', () => {
     const snippets = Object.entries({ shown, misspelled: shown.replace('preStop', 'prestop') }).map(
       ([name, yaml]) => ({
         name,
         file: undefined,
-        code: `export const it: import('kubernetes-models/apps/v1/Deployment').IDeployment = ${JSON.stringify(parse(yaml))};`,
+        code: `export const it: import('kubernetes-models/v1/PodSpec').IPodSpec = ${JSON.stringify(parse(yaml))};`,
       }),
     );
     expect(problemsOf(snippets)).toEqual([expect.stringMatching(/^misspelled: .*prestop/)]);

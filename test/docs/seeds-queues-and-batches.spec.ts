@@ -49,6 +49,7 @@ async function start(page: string, count: number, strategy = STRATEGIES.redisLoc
   }
   for (const app of apps) app.get(LockEvents).on('acquired', ({ key }) => lockedKeys.push(key));
   await Promise.all(apps.map((app) => app.init()));
+  await apps[0].get(DataSource).query(tablesOf(QUEUES).join('').replace('TABLE', '$& IF NOT EXISTS'));
   return apps[0];
 }
 
@@ -58,21 +59,22 @@ it.each(Object.entries(STRATEGIES))('seeds once when three servers start, with %
   expect(await app.get(DataSource).query('SELECT id FROM stock ORDER BY id')).toEqual([{ id: 1 }, { id: 2 }]);
 });
 
-it('runs a job of BullMQ once the lock of its article is free', async () => {
-  const app = await start(QUEUES, 1);
-  const locks = app.get(LockService);
-  const lease = await locks.acquire('stock:fig');
-  const job = await app.get<Queue>(getQueueToken('orders')).add('pack', { sku: 'fig' });
-  await eventually('the job waits', async () => (await locks.inspect('stock:fig')).waiters.length === 1);
-  await lease.release();
-  await eventually('the job is done', () => job.isCompleted());
+it('packs no more parcels than the stock allows, on two servers', async () => {
+  const app = await start(QUEUES, 2);
+  const [db, queue] = [app.get(DataSource), app.get<Queue>(getQueueToken('orders'))];
+  await db.query('UPDATE stock SET quantity = 5');
+  for (let parcel = 0; parcel < 8; parcel += 1)
+    await queue.add('pack', { parcel, stock: 1 }, { attempts: 1 });
+  await eventually('all have run', async () => (await queue.getJobCountByTypes('completed', 'failed')) === 8);
+  expect(await db.query('SELECT FROM parcel')).toHaveLength(5);
+  expect(await db.query('SELECT quantity FROM stock WHERE id = 1')).toEqual([{ quantity: 0 }]);
 });
 
 it('runs a job that was waiting for its lock at a shutdown', async () => {
   await using other = await createLocks({ strategy: STRATEGIES.redisLock() });
-  const lease = await other.acquire('stock:fig');
-  await (await start(QUEUES, 1)).get<Queue>(getQueueToken('orders')).add('pack', { sku: 'fig' });
-  await eventually('the job waits', async () => (await other.inspect('stock:fig')).waiters.length === 1);
+  const lease = await other.acquire('stock:1');
+  await (await start(QUEUES, 1)).get<Queue>(getQueueToken('orders')).add('pack', { parcel: 'p1', stock: 1 });
+  await eventually('the job waits', async () => (await other.inspect('stock:1')).waiters.length === 1);
   await apps.pop()?.close();
   await lease.release();
   const queue = (await start(QUEUES, 1)).get<Queue>(getQueueToken('orders'));
@@ -97,18 +99,6 @@ it('releases the lock of an export that ends in an outage', async () => {
   await locks.run('export:7', () => undefined);
   await apps.pop()?.close();
   await store.stop();
-});
-
-it('adds a job only once its row is committed', async () => {
-  const app = await start(QUEUES, 1);
-  const [db, queue] = [app.get(DataSource), app.get<Queue>(getQueueToken('orders'))];
-  await db.query(tablesOf(QUEUES).join(''));
-  const parcels = app.get(load('./parcels')['Parcels'] as Type<{ order(sku: string): Promise<void> }>);
-  // A call around it holds the commit back.
-  const orderAndLook = () => parcels.order('fig').then(() => queue.getJobs());
-  expect(await app.get(LockService).run('cart', orderAndLook, { transaction: true })).toEqual([]);
-  await eventually('the job is done', async () => (await queue.getCompletedCount()) === 1);
-  expect(await db.query('SELECT sku FROM parcel')).toEqual([{ sku: 'fig' }]);
 });
 
 it('sells a stock in batches to the buyers of two servers', async () => {

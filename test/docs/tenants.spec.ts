@@ -1,11 +1,10 @@
 import type { AsyncLocalStorage } from 'node:async_hooks';
 import type { Provider, Type } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
-import { LockModule, LockService, outsideLocks, type LockStrategyFactory } from 'nestjs-distributed-lock';
+import { LockModule, LockService, type LockStrategyFactory } from 'nestjs-distributed-lock';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { eventually } from '../support/eventually';
 import { type PostgresServer, startPostgres } from '../support/servers/postgres-server';
 import { blocksOf, loaderOf } from './page';
 
@@ -47,13 +46,19 @@ describe('the page about tenants', () => {
     return app.init();
   }
 
-  async function expectOwnNumbers(start: () => Promise<TestingModule>, service: Type) {
+  async function expectOwnNumbers(
+    start: () => Promise<TestingModule>,
+    service: Type,
+    sources?: Map<string, DataSource>,
+  ) {
     const servers = [await start(), await start()].map((app) =>
-      app.get<{ add(name: string): Promise<number> }>(service),
+      app.get<{ add(name: string, db?: DataSource): Promise<number> }>(service),
     );
     const numbers = [1, 2, 3, 4, 5, 6];
     const ofTenant = (name: string) =>
-      tenant.run(name, () => Promise.all(numbers.map((each) => servers[each % 2].add(name))));
+      tenant.run(name, () =>
+        Promise.all(numbers.map((each) => servers[each % 2].add(name, sources?.get(name)))),
+      );
     expect((await Promise.all(TENANTS.map(ofTenant))).map((each) => each.sort())).toEqual(
       TENANTS.map(() => numbers),
     );
@@ -97,47 +102,18 @@ describe('the page about tenants', () => {
       }
       await expectOwnNumbers(start, Invoices);
     });
-
-    it('pays an invoice while another tenant’s invoice with that number is locked', async () => {
-      const url = await postgres.createDatabase();
-      const [{ TenantSchemas }, { InvoicePayments }] = [load('./tenant-schemas'), load('./invoice-payments')];
-      const start = async () =>
-        (await serve(await open(url), strategy(url), InvoicePayments, TenantSchemas)).get<{
-          pay(number: number, cents: number): Promise<void>;
-        }>(InvoicePayments);
-      const [servers, db] = [[await start(), await start()], await open(url)];
-      for (const name of ['a', 'b']) {
-        await db.query(blocksOf(PAGE, 'sql')[1].replace('acme', name));
-        await db.query(`INSERT INTO ${name}.invoice (number) VALUES (1)`);
-      }
-      const pay = (name: string) =>
-        tenant.run(name, () => Promise.all([...servers, ...servers].map((server) => server.pay(1, 5))));
-      const { ofA } = await db.transaction(async (manager) => {
-        await manager.query('UPDATE a.invoice SET paid = 100');
-        const waiting = outsideLocks(() => pay('a'));
-        const waits = "SELECT 1 FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted";
-        await eventually('a waits for its row', async () => (await db.query<[]>(waits)).length > 0);
-        await outsideLocks(() => pay('b'));
-        return { ofA: waiting };
-      });
-      await ofA;
-      expect(await db.query('SELECT a.paid AS a, b.paid AS b FROM a.invoice a, b.invoice b')).toEqual([
-        { a: 120, b: 20 },
-      ]);
-      await expect(tenant.run('a', () => servers[0].pay(2, 5))).rejects.toMatchObject({ status: 404 });
-    });
   });
 
   it('numbers them in a database per tenant', async () => {
-    const { Databases, TenantInvoices } = load('./tenant-databases');
+    const { TenantInvoices } = load('./tenant-databases');
     const sources = new Map<string, DataSource>();
     for (const name of TENANTS) sources.set(name, await open(await postgres.createDatabase()));
     for (const source of sources.values()) await source.query('CREATE TABLE invoice (number int)');
-    const databases = { provide: Databases, useValue: { of: (name: string) => sources.get(name) } };
     const { url } = postgres;
     await expectOwnNumbers(
-      async () => serve(await open(url), sqlLock({ url }), TenantInvoices, databases),
+      async () => serve(await open(url), sqlLock({ url }), TenantInvoices),
       TenantInvoices,
+      sources,
     );
   });
 });
