@@ -1,0 +1,61 @@
+import { DistributedLock, LockModule, memoryLock } from 'nestjs-distributed-lock';
+import { redisLock } from 'nestjs-distributed-lock/redis';
+import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import type { Faults } from '../scene';
+import { withRedisLock } from '../strategies';
+
+class BuyUseCase {
+  @DistributedLock('stock:<id>', { waitTime: 0 })
+  async execute(id?: number): Promise<unknown> {
+    return Promise.resolve(id);
+  }
+}
+
+export const MISTAKES: Faults = {
+  'LockModule is not imported': (scene) => scene.refused(() => scene.start(undefined)),
+
+  'The variable with the URL of Redis is not set': (scene) =>
+    scene.refused(() => scene.start({ strategy: redisLock({ url: undefined }) })),
+
+  'An option is misspelt': (scene) =>
+    scene.refused(() => scene.start({ strategy: memoryLock() }, { options: { waittime: '5s' } })),
+
+  'A method asks for a transaction, and the module has none': (scene) =>
+    scene.refused(() => scene.start({ strategy: memoryLock() }, { options: { transaction: true } })),
+
+  async 'The migration of the lock table has not run'(scene) {
+    const { settings } = await withRedisLock(scene);
+    await scene.postgres({ hasTables: false });
+    await scene.refused(() =>
+      scene.start({ ...settings, transactions: typeormTransactions() }, { options: { transaction: true } }),
+    );
+  },
+
+  async 'Redis evicts keys'(scene) {
+    const { url } = await scene.redis('--maxmemory', '100mb', '--maxmemory-policy', 'allkeys-lru');
+    await scene.refused(() => scene.start({ strategy: redisLock({ url }) }));
+  },
+
+  async 'A value of the key is missing'(scene) {
+    const app = await scene.start(
+      { strategy: memoryLock() },
+      { work: () => app.get(BuyUseCase).execute() },
+      { providers: [BuyUseCase] },
+    );
+    await app.sell();
+  },
+
+  async 'A factory provides an object that holds the one with the locked method'(scene) {
+    const providers = [{ provide: 'holder', useFactory: () => ({ useCase: new BuyUseCase() }) }];
+    const app = await scene.start({ strategy: memoryLock() }, {}, { providers });
+    await scene.refused(() => app.get<{ useCase: BuyUseCase }>('holder').useCase.execute(42));
+  },
+
+  async 'The options of LockModule come from a locked method'(scene) {
+    class Settings {}
+    const imports = [{ module: Settings, providers: [BuyUseCase], exports: [BuyUseCase] }];
+    const useFactory = (useCase: BuyUseCase) => useCase.execute(42).then(() => ({ strategy: memoryLock() }));
+    const module = LockModule.forRootAsync({ imports, inject: [BuyUseCase], useFactory });
+    await scene.refused(() => scene.start(undefined, {}, { imports: [module] }));
+  },
+};
