@@ -1,5 +1,5 @@
 /** The servers and applications of one fault, and what they have said. */
-import type { LoggerService, ModuleMetadata, Type } from '@nestjs/common';
+import { Logger, type LoggerService, type ModuleMetadata, type Type } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
 import { LockModule, type LockModuleSettings, LockService } from 'nestjs-distributed-lock';
 import { DataSource } from 'typeorm';
@@ -41,6 +41,11 @@ export class Scene {
   private readonly log: { level: string; line: unknown }[] = [];
   private readonly cleanUps: (() => Promise<unknown>)[] = [];
   private dataSource: DataSource | undefined;
+
+  constructor() {
+    // A strategy's options are read before an application exists.
+    Logger.overrideLogger(this.logger);
+  }
 
   async redis(...args: string[]): Promise<RedisServer> {
     const server = await startRedis({ args });

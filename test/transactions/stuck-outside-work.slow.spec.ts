@@ -88,7 +88,7 @@ it('names only the methods whose transaction and outside query both stand still'
     await eventually('both are named', () => named().length >= 2);
     await sleep(1_500);
     expect(named().sort()).toEqual(['Payments.hangs', 'Payments.hangsInOwnTransaction']);
-    expect(printed()).toContain("Send the query from the method's caller");
+    expect(printed()).toMatch(/Start the query with afterCommit\(\).* from the method's caller/);
   } finally {
     end.open();
     await Promise.allSettled([...calls, ...started]);

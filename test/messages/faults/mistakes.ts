@@ -2,7 +2,7 @@ import { DistributedLock, LockModule, memoryLock } from 'nestjs-distributed-lock
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import type { Faults } from '../scene';
-import { withRedisLock } from '../strategies';
+import { withRedisLock, withTypeormLock } from '../strategies';
 
 class BuyUseCase {
   @DistributedLock('stock:<id>', { waitTime: 0 })
@@ -36,6 +36,13 @@ export const MISTAKES: Faults = {
     await scene.refused(() => scene.start({ strategy: redisLock({ url }) }));
   },
 
+  async "The options have node-redis' name for the database"(scene) {
+    const { host, port } = await scene.redis();
+    const options = { host, port, database: 3 };
+    await scene.start({ strategy: redisLock({ options }) });
+    await scene.logged(/options\.database/);
+  },
+
   async 'A value of the key is missing'(scene) {
     const app = await scene.start(
       { strategy: memoryLock() },
@@ -57,5 +64,11 @@ export const MISTAKES: Faults = {
     const useFactory = (useCase: BuyUseCase) => useCase.execute(42).then(() => ({ strategy: memoryLock() }));
     const module = LockModule.forRootAsync({ imports, inject: [BuyUseCase], useFactory });
     await scene.refused(() => scene.start(undefined, {}, { imports: [module] }));
+  },
+
+  async 'A process leads with typeormLock()'(scene) {
+    const { locks } = await scene.start((await withTypeormLock(scene)).settings);
+    await locks.lead('feed', () => Promise.resolve());
+    await scene.logged(/"feed"/);
   },
 };

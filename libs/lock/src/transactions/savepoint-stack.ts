@@ -8,6 +8,10 @@ import { SAVEPOINT_PATIENCE_MS } from './patience.js';
 import { savepointBySql } from './savepoint.js';
 import type { Wording } from './transaction-source.js';
 
+/** For work that a transaction's code has not awaited. `afterCommit()` comes first, because only that waits for the commit. */
+export const UNAWAITED_ADVICE =
+  'Await it, or start it with afterCommit(). Use outsideLocks() only for work that must also run after a rollback, such as a retry';
+
 /** What a {@link SavepointStack} needs of its transaction. */
 interface Owner {
   readonly link: Link;
@@ -126,7 +130,7 @@ export class SavepointStack {
     if (call === undefined) return;
     const [what, cure] = isManual
       ? [wording.manual, `Look for a return that skips its commit or rollback. ${wording.useCallback}`]
-      : ['a nested transaction', 'Await it, or start it with outsideLocks() or afterCommit()'];
+      : ['a nested transaction', UNAWAITED_ADVICE];
     link.source?.warnOnce(
       `${call.label} has left ${what} open, so the commit has waited for seconds, and then rolled back its savepoint. ${cure}.`,
     );

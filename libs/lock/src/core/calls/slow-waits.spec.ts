@@ -166,6 +166,8 @@ describe('the warning of a slow wait', () => {
     await jest.advanceTimersByTimeAsync(300);
     holder.hold = { transaction: { stalledFor: 2_500 } } as never;
     await jest.advanceTimersByTimeAsync(100);
-    expect(warn).toHaveBeenCalledWith(expect.stringContaining('has had no query for 2.5 s'));
+    expect(warn).toHaveBeenCalledWith(
+      expect.stringMatching(/has had no query for 2\.5 s.*afterCommit\(\).*don't await it/),
+    );
   });
 });

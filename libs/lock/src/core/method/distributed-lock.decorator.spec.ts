@@ -199,6 +199,16 @@ describe('the host of a locked method', () => {
     expect(message).toContain("from 'nestjs-distributed-lock/testing'");
   });
 
+  it('says that a factory must provide the object itself, not a holder of it', async () => {
+    class UseCase {
+      @DistributedLock('stock')
+      async execute(): Promise<void> {}
+    }
+    await expect(new UseCase().execute()).rejects.toThrow(
+      'this object itself, not one that holds or makes it',
+    );
+  });
+
   it('names the line to add when the object was made by new', async () => {
     const call = new Stock().find(1);
     await expect(call).rejects.toThrow(LockConfigurationError);

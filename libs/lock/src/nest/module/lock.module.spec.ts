@@ -292,7 +292,7 @@ describe('LockModule.forRootAsync', () => {
     const failure = start(lockModule);
     await expect(failure).rejects.toThrow(LockConfigurationError);
     await expect(failure).rejects.toThrow(
-      /Settings\.read .* were not there after 50 ms.*The options may depend on this call/,
+      /Settings\.read .* were not there after 50 ms.*options may depend on this call.*a lazy module/,
     );
   });
 

@@ -44,6 +44,29 @@ describe('settings as people mistype them', () => {
     ]);
   });
 
+  it.each([
+    [{ options: { host: 'cache', database: 3 } }, 0],
+    [{ options: { url: 'redis://cache', database: '3' } }, 0],
+    [{ url: 'redis://cache/2', options: { database: 3 } }, 2],
+  ])("warns once of node-redis' database in %j", (settings, db) => {
+    const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation().mockClear();
+    redisLock(settings as never);
+    expect(warn.mock.calls).toEqual([
+      [expect.stringContaining(`options.database is ignored, so the locks are in database ${db}.`)],
+    ]);
+  });
+
+  it.each([
+    { options: { host: 'cache', database: 0 } },
+    { options: { host: 'cache', database: 3, db: 3 } },
+    { url: 'redis://cache/3', options: { database: 3 } },
+    { url: 'redis://cache/3', options: { database: '' } },
+  ])("is silent if node-redis' database agrees or is unset, in %j", (settings) => {
+    const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation().mockClear();
+    redisLock(settings as never);
+    expect(warn).not.toHaveBeenCalled();
+  });
+
   it('reads rejectUnauthorized from text', () => {
     const current = readRedisOptions('options', { tls: { ca: 'x', rejectUnauthorized: 'false' } });
     expect(current().tls).toEqual({ ca: 'x', rejectUnauthorized: false });

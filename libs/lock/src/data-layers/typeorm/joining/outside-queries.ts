@@ -68,6 +68,7 @@ function warn(label: string, stillFor: number): void {
   new Logger('DistributedLock').warn(
     `${label} has a query in outsideLocks() that has run for ${Math.round(stillFor / 1_000)} s, while its transaction stood still. If the ` +
       'method awaits that query, and the query needs a row that the transaction has written or locked, they wait for each other. ' +
-      "Send the query from the method's caller, after the call, or don't await it.",
+      'Start the query with afterCommit() instead. ' +
+      "If it must also run after a rollback, send it from the method's caller, after the call, or don't await it.",
   );
 }
