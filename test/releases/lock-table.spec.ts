@@ -50,6 +50,8 @@ const Place = new EntitySchema({
   columns: { name: { type: 'varchar', length: 40, primary: true } },
 });
 
+const sinceVersion = (version: number) => RELEASES.filter((release) => SUPPORT[release].lockTable >= version);
+
 beforeAll(() => void Logger.overrideLogger(false));
 
 describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
@@ -256,33 +258,18 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     );
   });
 
-  it.each(
-    existing(
-      'nothing',
-      'fa1cf2c',
-      '062b516',
-      'c32f39a',
-      '401c7e78',
-      '4c344d34',
-      '06bc4913',
-      '4186a71a',
-      'ea441c92',
-      'e18fa41b',
-      '08f79189',
-      'fb96ccaa',
-      '6471fb06',
-      '27dc0f87',
-      '12db9459',
-    ),
-  )('locks mapped rows with any characters, installed on %s', async (origin) => {
-    await restore(origin);
-    const dataSource = await open({ entities: [Place], synchronize: true });
-    const names = ['서울', "it's $$ a \\ ?", 'é $$ \\'];
-    await dataSource.getRepository(Place).insert(names.map((name) => ({ name })));
-    const strategy = bench.strategy({ resources: { place: Place }, maxConnections: 1 }, dataSource);
-    const calls = [...names, '부산'].map((name) => outcome(tokenOf(strategy, `place:${name}`)));
-    expect(await Promise.all(calls)).toEqual(['fine', 'fine', 'fine', 'LOCK_TARGET_NOT_FOUND']);
-  });
+  it.each(existing('nothing', ...sinceVersion(2)))(
+    'locks mapped rows with any characters, installed on %s',
+    async (origin) => {
+      await restore(origin);
+      const dataSource = await open({ entities: [Place], synchronize: true });
+      const names = ['서울', "it's $$ a \\ ?", 'é $$ \\'];
+      await dataSource.getRepository(Place).insert(names.map((name) => ({ name })));
+      const strategy = bench.strategy({ resources: { place: Place }, maxConnections: 1 }, dataSource);
+      const calls = [...names, '부산'].map((name) => outcome(tokenOf(strategy, `place:${name}`)));
+      expect(await Promise.all(calls)).toEqual(['fine', 'fine', 'fine', 'LOCK_TARGET_NOT_FOUND']);
+    },
+  );
 
   describe.each(['nothing', 'five columns', ...releases])(
     'with the printed rights, on %s in latin1',
@@ -385,21 +372,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     expect(query.mock.calls).toEqual([[fencesOf('sequelize').creation]]);
   });
 
-  it.each([
-    '062b516',
-    'c32f39a',
-    '401c7e78',
-    '4c344d34',
-    '06bc4913',
-    '4186a71a',
-    'ea441c92',
-    'e18fa41b',
-    '08f79189',
-    'fb96ccaa',
-    '6471fb06',
-    '27dc0f87',
-    '12db9459',
-  ])('works as %s has left it, without a migration', async (origin) => {
+  it.each(sinceVersion(3))('works as %s has left it, without a migration', async (origin) => {
     await restore(origin);
     await expectIntact(origin, await rowsOf(url));
   });

@@ -21,6 +21,7 @@ export const RELEASES = [
   '6471fb06',
   '27dc0f87',
   '12db9459',
+  '4ad6a8c2',
 ] as const;
 
 export type Release = (typeof RELEASES)[number];
@@ -41,95 +42,23 @@ interface Support {
   readonly jobRecords?: number;
 }
 
-/** What each release runs on, and which tables it has there. */
-export const SUPPORT: Readonly<Record<Release, Support>> = {
+/** What a release has changed. One that is missing here has what the release before it has. */
+const CHANGES: Readonly<Partial<Record<Release, Partial<Support>>>> = {
   '098ebc2': { databases: ['postgres', 'mariadb'], lockTable: 1 },
-  fa1cf2c: { databases: ['postgres', 'mariadb'], lockTable: 2 },
+  fa1cf2c: { lockTable: 2 },
   '062b516': { databases: ['postgres', 'mariadb', 'mysql'], lockTable: 3, leaseTable: 1 },
-  c32f39a: {
-    databases: ['postgres', 'mariadb', 'mysql'],
-    lockTable: 4,
-    leaseTable: 1,
-    orms: ['mikro-orm', 'sequelize'],
-  },
-  '401c7e78': {
-    databases: ['postgres', 'mariadb', 'mysql'],
-    lockTable: 5,
-    leaseTable: 1,
-    orms: ['mikro-orm', 'sequelize'],
-    jobRecords: 1,
-  },
-  '4c344d34': {
-    databases: ['postgres', 'mariadb', 'mysql'],
-    lockTable: 6,
-    leaseTable: 1,
-    orms: ['mikro-orm', 'sequelize'],
-    jobRecords: 1,
-  },
-  '06bc4913': {
-    databases: ['postgres', 'mariadb', 'mysql'],
-    lockTable: 6,
-    leaseTable: 1,
-    orms: ['mikro-orm', 'sequelize'],
-    jobRecords: 1,
-  },
-  '4186a71a': {
-    databases: ['postgres', 'mariadb', 'mysql'],
-    lockTable: 6,
-    leaseTable: 1,
-    orms: ['mikro-orm', 'sequelize'],
-    jobRecords: 1,
-  },
-  ea441c92: {
-    databases: ['postgres', 'mariadb', 'mysql'],
-    lockTable: 6,
-    leaseTable: 1,
-    orms: ['mikro-orm', 'sequelize'],
-    jobRecords: 1,
-  },
-  e18fa41b: {
-    databases: ['postgres', 'mariadb', 'mysql'],
-    lockTable: 6,
-    leaseTable: 1,
-    orms: ['mikro-orm', 'sequelize'],
-    jobRecords: 1,
-  },
-  '08f79189': {
-    databases: ['postgres', 'mariadb', 'mysql'],
-    lockTable: 6,
-    leaseTable: 1,
-    orms: ['mikro-orm', 'sequelize'],
-    jobRecords: 1,
-  },
-  fb96ccaa: {
-    databases: ['postgres', 'mariadb', 'mysql'],
-    lockTable: 6,
-    leaseTable: 1,
-    orms: ['mikro-orm', 'sequelize'],
-    jobRecords: 1,
-  },
-  '6471fb06': {
-    databases: ['postgres', 'mariadb', 'mysql'],
-    lockTable: 6,
-    leaseTable: 1,
-    orms: ['mikro-orm', 'sequelize'],
-    jobRecords: 1,
-  },
-  '27dc0f87': {
-    databases: ['postgres', 'mariadb', 'mysql'],
-    lockTable: 6,
-    leaseTable: 1,
-    orms: ['mikro-orm', 'sequelize'],
-    jobRecords: 1,
-  },
-  '12db9459': {
-    databases: ['postgres', 'mariadb', 'mysql'],
-    lockTable: 6,
-    leaseTable: 1,
-    orms: ['mikro-orm', 'sequelize'],
-    jobRecords: 1,
-  },
+  c32f39a: { lockTable: 4, orms: ['mikro-orm', 'sequelize'] },
+  '401c7e78': { lockTable: 5, jobRecords: 1 },
+  '4c344d34': { lockTable: 6 },
 };
+
+/** What each release runs on, and which tables it has there. */
+export const SUPPORT = Object.fromEntries(
+  RELEASES.map((release, index) => [
+    release,
+    Object.assign({}, ...RELEASES.slice(0, index + 1).map((each) => CHANGES[each])),
+  ]),
+) as Readonly<Record<Release, Support>>;
 
 /** What a release has left in its stores. `npm run check:releases -- --record` writes it for a release that has none. */
 export interface StoredData extends Partial<Record<Database, StoredTable>> {
