@@ -4,7 +4,9 @@ import { withCurrentRows } from '../../libs/lock/src/sql/mysql-family/locking-re
 import { assignmentsOf } from '../../libs/lock/src/sql/mysql-family/user-variables';
 import {
   endingStatementOf,
+  hasUnquoted,
   isRead,
+  MAY_SELECT,
   mayRead,
   namesIn,
   plainEndOf,
@@ -18,6 +20,7 @@ function read(sql: string): boolean {
       reader(sql, family);
   assignmentsOf(sql);
   readsNothing(sql);
+  hasUnquoted(sql, MAY_SELECT, 'mysql');
   withCurrentRows(sql);
   mayRead(sql, tableWrittenBy(sql) ?? 'b');
   return isRead(sql);

@@ -10,7 +10,7 @@ import { int, mysqlTable } from 'drizzle-orm/mysql-core';
 import type { MySql2Database } from 'drizzle-orm/mysql2';
 import type { Knex } from 'knex';
 import type { IsolationLevel, Kysely } from 'kysely';
-import type { Connection } from 'mysql2';
+import { type Connection, format } from 'mysql2';
 import { ClsModule } from 'nestjs-cls';
 import { LockModule, LockService, outsideLocks } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
@@ -329,6 +329,23 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
           const cart = (own: Own) => shop.locks.run(['a', 'b', 'c'], () => read(own).then(lockRows));
           expect(await shop.transaction(cart)).toEqual([{ quantity: 0 }]);
         });
+
+        it.each(['/* route */ ', '-- route\n'])(
+          'adds none under nested keys if each statement begins with %j',
+          async (comment) => {
+            const runner = (shop.manager as EntityManager).dataSource.createQueryRunner();
+            const { config } = (await runner.connect()) as Connection;
+            config.queryFormat = (sql: string, values: never) => comment + format(sql, values);
+            const lockRows = () => outsideLocks(() => bench.dataSource.query(`${SELECT} FOR UPDATE NOWAIT`));
+            const nested = (manager: EntityManager) =>
+              shop.locks.run('a', () => shop.locks.run('b', () => manager.query(SELECT).then(lockRows)));
+            const rows = await runner.manager.transaction(nested).finally(() => {
+              config.queryFormat = undefined;
+              return runner.release();
+            });
+            expect(rows).toEqual([{ quantity: 0 }]);
+          },
+        );
 
         it('assumes a read before the second key of a cart if the driver hides its commands', async () => {
           const runner = (shop.manager as EntityManager).dataSource.createQueryRunner();
