@@ -1,13 +1,18 @@
 import { isCi, notRun } from '../not-run';
 
-const DATABASES = ['postgres', 'mariadb', 'mysql'] as const;
+const DATABASES: readonly string[] = ['postgres', 'mariadb', 'mysql'];
 
-/** Reports a test of the slow tier as not run if `TEST_DATABASES` leaves its database out. CI ignores that variable. */
-export function requireChosen(database: (typeof DATABASES)[number]): void {
+/** Whether it is a database that `TEST_DATABASES` leaves out of the slow tier. CI ignores that variable. */
+export function isLeftOut(server: string): boolean {
   const chosen: readonly string[] = process.env.TEST_DATABASES?.toLowerCase().match(/[^\s,]+/g) ?? DATABASES;
-  if (isCi() || !('IS_SLOW_TIER' in globalThis)) return;
-  const unknown = chosen.find((name) => !DATABASES.some((each) => each === name));
+  if (isCi() || !DATABASES.includes(server)) return false;
+  const unknown = chosen.find((name) => !DATABASES.includes(name));
   if (unknown !== undefined)
     throw new Error(`TEST_DATABASES has "${unknown}". Choose from ${DATABASES.join(', ')}.`);
-  if (!chosen.includes(database)) notRun(`TEST_DATABASES leaves out ${database}.`);
+  return !chosen.includes(server);
+}
+
+/** Reports a test of the slow tier as not run if its database is left out. */
+export function requireChosen(database: 'postgres' | 'mariadb' | 'mysql'): void {
+  if ('IS_SLOW_TIER' in globalThis && isLeftOut(database)) notRun(`TEST_DATABASES leaves out ${database}.`);
 }

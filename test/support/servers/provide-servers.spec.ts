@@ -65,6 +65,15 @@ function startNode(args: string[]) {
 }
 
 describe('a run without MySQL and MongoDB', () => {
+  it.each([[[]], [['needs-mysql.ts']]])(
+    'installs no database that TEST_DATABASES leaves out, with %j',
+    async (files) => {
+      env = { ...env, CI: '', TEST_DATABASES: 'postgres' };
+      expect(await runJest(...files)).toContain('TEST_DATABASES leaves out mysql');
+      expect(installed()).not.toContain('mysql');
+    },
+  );
+
   it('installs only the server that a named file needs', async () => {
     expect(await runJest('needs-mysql.ts')).toContain('1 passed, 0 failed');
     expect(installed()).toEqual(['mysql']);

@@ -4,6 +4,7 @@ import { homedir } from 'node:os';
 import { join } from 'node:path';
 import { findProgram, programFolders } from '../../../demo/databases/find-program';
 import { NotRun } from '../not-run';
+import { isLeftOut } from './chosen-databases';
 import { isInstalling } from './install-lock';
 
 /** A server or browser that the tests need. */
@@ -128,9 +129,9 @@ export function isInstalled(kind: ServerKind): boolean {
   return programOf(kind) !== undefined;
 }
 
-/** As {@link isInstalled}, for a test that wants to start the server. It first installs it, as {@link requireServer} does. */
+/** As {@link isInstalled}, for a test that wants to start the server. It first installs it, unless that database is left out. */
 export function canStart(kind: ServerKind): boolean {
-  installOnDemand(kind);
+  if (!isLeftOut(kind)) installOnDemand(kind);
   return isInstalled(kind);
 }
 
