@@ -1,11 +1,14 @@
+import { randomUUID } from 'node:crypto';
 import { Logger } from '@nestjs/common';
+import { LockError } from 'nestjs-distributed-lock';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { allSetupsOn, startApplication } from '../programs/applications';
 import { INJECTED } from '../support/orms/injected-clients';
-import { createStock, startWithOrm } from '../support/orms/orm-application';
+import { createStock, quantityOf, startWithOrm } from '../support/orms/orm-application';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { BadDay, FAULTS } from './bad-day';
 import { loaderOf } from './page';
 
 type Work = () => Promise<unknown>;
@@ -70,6 +73,26 @@ describeOnDatabases('the retry after a deadlock', (bench, isPostgres) => {
         (orm.client as PrismaClient).stock.update({ where: { id }, data: { quantity: { increment: 1 } } }),
     ).finally(() => app.module.close().then(() => orm.close()));
   });
+
+  if (isPostgres)
+    it.each(FAULTS)('repeats no call after %s', async (fault) => {
+      const badDay = await BadDay.open(bench.server.url);
+      const app = await startApplication(
+        { strategy: 'redisLock', client: 'TypeORM' },
+        { database: badDay.url, redis: redis.url },
+      );
+      const key = `retry:${randomUUID()}`;
+      const add = () => app.query(`UPDATE ${table()} SET quantity = quantity + 1 WHERE id = 1`);
+      const call = jest.fn(() => app.locks.run(key, add, { transaction: true, waitTime: 0 }));
+      const end = await badDay
+        .provoke(fault, { locks: app.locks, key, write: /quantity \+ 1/ }, () => retryDeadlocks(call))
+        .finally(() => app.close().then(() => badDay.close()));
+      expect([end, call.mock.calls.length, await quantityOf(bench)]).toEqual([
+        expect.any(LockError),
+        1,
+        Number(fault.includes('COMMIT')),
+      ]);
+    });
 
   it('repeats no call that has failed for another reason', async () => {
     const call = jest.fn(() => bench.dataSource.query(`INSERT INTO ${table()} VALUES (2, 0)`));
