@@ -113,7 +113,7 @@ class FormatCheck {
   }
 
   private environment() {
-    return this.surroundings.servers.environment();
+    return this.surroundings.servers.environment(this.project.consumer.servers);
   }
 
   private look(aspect: string, look: () => Promise<string>): Promise<boolean> {

@@ -3,9 +3,9 @@ import { createRequire } from 'node:module';
 import { join } from 'node:path';
 import { deadLinksOf, manualIn } from '../docs/links.js';
 import { snippetsOf } from '../docs/page.js';
-import type { Consumer, Format, Installer, Resolution } from './consumers.js';
+import type { Consumer, Format, FurtherServer, Installer, Resolution } from './consumers.js';
 import { ROOT } from './packed-library.js';
-import { generatePrismaClient } from './prisma-client.js';
+import { generatePrismaClient, generateRustClients } from './prisma-client.js';
 import { endingOf, type Program, run } from './program.js';
 import provideAll from '../support/servers/provide-all.js';
 
@@ -37,12 +37,10 @@ declare function it(title: string, test: () => Promise<void>, limit: number): vo
 it('plays', () => play(), 60_000);
 `;
 
-/** The files of the walk-through's first example. */
-const EXAMPLE_FILES = ['shop.controller.ts', 'locks.ts'];
-
 /** The addresses of the servers, and what only this scene uses on them. */
 export type SceneEnvironment = Readonly<
-  Record<'REDIS_URL' | 'QUORUM_URLS' | 'POSTGRES_URL' | 'LOCK_PREFIX', string>
+  Record<'REDIS_URL' | 'QUORUM_URLS' | 'POSTGRES_URL' | 'LOCK_PREFIX', string> &
+    Partial<Record<FurtherServer, string>>
 >;
 
 /** A consumer's project in a folder of its own: installed, compiled by its own tsc, run. */
@@ -65,7 +63,9 @@ export class ConsumerProject {
     await run({ file, args, cwd: this.folder, limit: 600_000 });
     const uninvited = without.filter((name) => existsSync(join(this.folder, 'node_modules', name)));
     if (uninvited.length > 0) throw new Error(`Installed without being asked for: ${uninvited.join(', ')}`);
-    if ('prisma' in dependencies) await generatePrismaClient(this.folder, this.manifestOf('prisma').version);
+    if (this.consumer.play === 'rust-engine') await generateRustClients(this.folder);
+    else if ('prisma' in dependencies)
+      await generatePrismaClient(this.folder, this.manifestOf('prisma').version);
     for (const format of formats) this.lay(format);
     const { version } = this.manifestOf('@nestjs/core');
     return version;
@@ -205,14 +205,12 @@ export class ConsumerProject {
     cpSync(join(__dirname, `consumer/${this.consumer.play}.play.ts`), join(folder, 'play.ts'));
     writeFileSync(join(folder, 'main.ts'), MAIN);
     writeFileSync(join(folder, 'play.jest.ts'), JEST);
-    for (const { file = '', code } of snippetsOf('docs/walk-through.md').slice(0, EXAMPLE_FILES.length)) {
-      if (!this.exampleFiles.includes(file)) continue;
-      writeFileSync(join(folder, file), code.replace("'redis://localhost:6379'", 'process.env.REDIS_URL'));
+    for (const [page, files] of Object.entries(this.consumer.examples ?? {})) {
+      for (const file of files) {
+        const code = snippetsOf(page).find((snippet) => snippet.file === file)?.code ?? '';
+        writeFileSync(join(folder, file), code.replace("'redis://localhost:6379'", 'process.env.REDIS_URL'));
+      }
     }
-  }
-
-  private get exampleFiles(): readonly string[] {
-    return this.consumer.play === 'old-packages' ? EXAMPLE_FILES : [];
   }
 
   private tsc(format: Format, resolution: Resolution, options: Readonly<Record<string, boolean>>): Program {
@@ -224,7 +222,7 @@ export class ConsumerProject {
         ...{ experimentalDecorators: true, emitDecoratorMetadata: true, esModuleInterop: true },
         ...options,
       },
-      files: ['main.ts', 'play.jest.ts', ...this.exampleFiles].map((file) => join(folderOf(format), file)),
+      files: ['main.ts', 'play.jest.ts'].map((file) => join(folderOf(format), file)),
     });
     const tsc = join(this.folder, 'node_modules/typescript/bin/tsc');
     return { file: process.execPath, args: [tsc, '-p', config], cwd: this.folder, limit: 180_000 };

@@ -1,5 +1,18 @@
 /** The application that a consumer runs: the file of that name in the folder `consumer`. */
-export type Play = 'redis' | 'typeorm' | 'every-entry' | 'old-packages' | 'events' | 'clients';
+export type Play =
+  | 'redis'
+  | 'typeorm'
+  | 'every-entry'
+  | 'old-packages'
+  | 'events'
+  | 'clients'
+  | 'rust-engine'
+  | 'old-mikro-orm'
+  | 'old-mysql'
+  | 'mongoose';
+
+/** A server that only some scenes need. Its address is in the variable of this name. */
+export type FurtherServer = 'MARIADB_URL' | 'MYSQL_URL' | 'MONGODB_URL';
 
 export type Format = 'CommonJS' | 'ESM';
 
@@ -40,6 +53,9 @@ export interface Consumer {
   readonly dependencies: Readonly<Record<string, string>>;
   /** Packages that must not be installed. */
   readonly without: readonly string[];
+  readonly servers?: readonly FurtherServer[];
+  /** The code of the manual that its scene imports: per page, the names of the files. */
+  readonly examples?: Readonly<Record<string, readonly string[]>>;
   /** Test files of the library, which run with this project's TypeORM instead of ours. */
   readonly specs?: readonly string[];
   /** Installs the repository by its git URL, instead of the tarball. */
@@ -93,6 +109,7 @@ const EVERYTHING: Consumer = {
 const OLD_PACKAGES: Consumer = {
   name: 'Nest 10, old packages',
   play: 'old-packages',
+  examples: { 'docs/walk-through.md': ['shop.controller.ts', 'locks.ts'] },
   formats: ['CommonJS', 'ESM'],
   resolutions: [NODE16, NODE10],
   dependencies: {
@@ -155,6 +172,53 @@ function withClients(
     without: [...NO_TYPEORM, 'nestjs-cls', '@nestjs-cls/transactional'],
   };
 }
+
+/** An application whose lock file is some years old. */
+function withOlder(
+  name: string,
+  play: Play,
+  packages: Consumer['dependencies'],
+  more?: Partial<Consumer>,
+): Consumer {
+  const dependencies = { ...NEST_10, ioredis: '^5.4.0', ...packages };
+  return { name, play, formats: ['CommonJS'], resolutions: [NODE10], dependencies, without: [], ...more };
+}
+
+const OLDER_NEIGHBOURS: readonly Consumer[] = [
+  withOlder(
+    'Prisma 6, Rust engine',
+    'rust-engine',
+    {
+      ...Object.fromEntries(
+        ['prisma', '@prisma/client', '@prisma/adapter-pg', '@prisma/adapter-mariadb'].map((name) => [
+          name,
+          '^6.19.0',
+        ]),
+      ),
+    },
+    { servers: ['MARIADB_URL', 'MYSQL_URL'], examples: { 'docs/recipes/deadlock-retry.md': ['retry.ts'] } },
+  ),
+  ...['5.9', '6.2'].map((version) =>
+    withOlder(`MikroORM ${version}`, 'old-mikro-orm', {
+      '@mikro-orm/core': `~${version}.0`,
+      '@mikro-orm/postgresql': `~${version}.0`,
+    }),
+  ),
+  withOlder(
+    'TypeORM 0.3, mysql beside mysql2',
+    'old-mysql',
+    { '@nestjs/typeorm': '^10.0.0', typeorm: '0.3.17', mysql: '^2.18.0', mysql2: '^3.0.0' },
+    { servers: ['MARIADB_URL'] },
+  ),
+  ...['6.12.3', '7.6.3'].map((mongoose) =>
+    withOlder(
+      `Mongoose ${mongoose}`,
+      'mongoose',
+      { mongoose },
+      { servers: ['MONGODB_URL'], examples: { 'docs/orms/mongoose.md': ['fenced.ts'] } },
+    ),
+  ),
+];
 
 /** Each Nest with Redis alone and with TypeORM alone. Then all optional packages, new and old. */
 export const CONSUMERS: readonly Consumer[] = [
@@ -242,6 +306,7 @@ export const CONSUMERS: readonly Consumer[] = [
   withEvents(12, NEST_12),
   withClients(6, '^0.36.0', NEST_11, 'CommonJS'),
   withClients(7, '^0.45.0', NEST_12, 'ESM'),
+  ...OLDER_NEIGHBOURS,
   EVERYTHING,
   { ...EVERYTHING, name: 'Nest 12, from git', fromGit: true, resolutions: [NODENEXT], without: NO_SHOP },
   OLD_PACKAGES,
