@@ -4,8 +4,8 @@ import type { AddressInfo } from 'node:net';
 import { BullModule, getQueueToken } from '@nestjs/bullmq';
 import type { INestApplicationContext, Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
-import type { Queue } from 'bullmq';
-import { LockService } from 'nestjs-distributed-lock';
+import { Job, type Queue } from 'bullmq';
+import { currentLease, LockService, outsideLocks } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
@@ -123,6 +123,18 @@ describe('the page about limits', () => {
     await eventually('the job is done', () => job.isCompleted());
     await apps.pop()?.close();
     await store.stop();
+  });
+
+  it('runs a job again that has lost its lock', async () => {
+    const app = await start();
+    const rendering = jest.spyOn(Job.prototype, 'updateProgress').mockImplementationOnce(async () => {
+      const signal = currentLease()?.signal;
+      await outsideLocks(() => app.get(LockService).forceRelease('video:acme'));
+      await eventually('the job is told', () => signal?.aborted === true);
+    });
+    const job = await app.get<Queue>(getQueueToken('videos')).add('render', { tenant: 'acme' });
+    await eventually('the job is done', () => job.isCompleted());
+    expect(rendering).toHaveBeenCalledTimes(2);
   });
 
   async function startCatalogue(): Promise<CatalogueOfPage> {

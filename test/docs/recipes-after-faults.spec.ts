@@ -107,9 +107,10 @@ describe.each(['redisLock', 'typeormLock'])('with %s', (strategy) => {
         });
         return { ...((await response.json()) as object), status: response.status };
       };
-      expect(await provoke('stock:1', /INSERT INTO "purchase"/, post)).toMatchObject({
-        code: expect.stringMatching(/^LOCK_/),
-      });
+      expect(await provoke('stock:1', /INSERT INTO "purchase"/, post)).toHaveProperty(
+        'code',
+        fault === 'a busy lock' ? 'LOCK_BUSY' : 'LOCK_LOST',
+      );
       expect([await post(), await post()]).toMatchObject([{ status: 201 }, { status: 201 }]);
       expect([await query('SELECT FROM purchase'), await stock()]).toEqual([[{}], [{ quantity: 4 }]]);
     });
@@ -151,7 +152,7 @@ describe.each(['redisLock', 'typeormLock'])('with %s', (strategy) => {
       async (_, name, method, key, table, list) => {
         await query(`INSERT INTO ${table} VALUES ('fig', 1)`);
         const rows = async () =>
-          (await query(`SELECT * FROM ${table}`)).map((row) => Object.values(row as object));
+          (await query(`SELECT * FROM ${table}`)).map((row) => Object.values(row as Record<string, unknown>));
         const call = () => of(name)[method](list);
         expect(await provoke(key, new RegExp(`INSERT INTO ${table} `), call)).toBeInstanceOf(LockError);
         expect(await rows()).toEqual([isStored ? ['pear', 2] : ['fig', 1]]);

@@ -17,6 +17,7 @@ import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 const QUEUES = 'docs/recipes/queues.md';
 const BATCHES = 'docs/batches.md';
 const load = loaderOf([QUEUES, BATCHES, WALK_THROUGH]);
+const Exports = load('./exports')['Exports'] as Type<{ start(account: number): Promise<void> }>;
 const environment = { ...process.env };
 
 let redis: SharedServer;
@@ -42,9 +43,14 @@ afterEach(async () => {
 });
 
 /** The servers synchronize their tables one after the other, and then start together. */
-async function start(page: string, count: number, strategy = STRATEGIES.redisLock): Promise<TestingModule> {
+async function start(
+  page: string,
+  count: number,
+  strategy = STRATEGIES.redisLock,
+  options = {},
+): Promise<TestingModule> {
   while (apps.length < count) {
-    const locks = { strategy: strategy(), transactions: typeormTransactions() };
+    const locks = { strategy: strategy(), transactions: typeormTransactions(), ...options };
     apps.push(await Test.createTestingModule(addedToWalkThrough(page, load, postgres.url, locks)).compile());
   }
   for (const app of apps) app.get(LockEvents).on('acquired', ({ key }) => lockedKeys.push(key));
@@ -82,13 +88,35 @@ it('runs a job that was waiting for its lock at a shutdown', async () => {
   await eventually('the job is done', async () => (await queue.getCompletedCount()) === 1);
 });
 
+it('adds an export with one attempt, whatever the queue’s default', async () => {
+  const app = await start(QUEUES, 1);
+  const queue = app.get<Queue>(getQueueToken('exports'));
+  queue.jobsOpts = { attempts: 3 };
+  await app.get(Exports).start(7);
+  await eventually('the job is done', async () => (await queue.getCompletedCount()) === 1);
+  expect(await queue.getCompleted()).toMatchObject([{ opts: { attempts: 1 } }]);
+});
+
+it('lets a second export start once the first one’s server has stopped', async () => {
+  const staying = await start(QUEUES, 2, STRATEGIES.redisLock, { shutdownTimeout: 100 });
+  const stopping = apps[1];
+  const queue = staying.get<Queue>(getQueueToken('exports'));
+  await queue.pause();
+  await stopping.get(Exports).start(7);
+  await expect(staying.get(Exports).start(7)).rejects.toThrow('An export is running.');
+  await apps.pop()?.close();
+  await staying.get(LockService).run('export:7', () => undefined);
+  await staying.get(Exports).start(7);
+  expect(await queue.count()).toBe(2);
+});
+
 it('releases the lock of an export that ends in an outage', async () => {
   const store = await startRedis();
   const app = await start(QUEUES, 1, () => redisLock({ url: store.url }));
   const [locks, queue] = [app.get(LockService), app.get<Queue>(getQueueToken('exports'))];
   const release = jest.spyOn(locks, 'forceRelease');
   await queue.pause();
-  await app.get(load('./exports')['Exports'] as Type<{ start(account: number): Promise<void> }>).start(7);
+  await app.get(Exports).start(7);
   await store.kill();
   await queue.resume();
   await eventually('the export has ended', () => release.mock.calls.length > 0);
