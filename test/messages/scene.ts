@@ -30,7 +30,7 @@ export async function play(title: string, fault: Fault): Promise<string> {
   const scene = new Scene();
   try {
     await fault(scene);
-    return `## ${title}\n\n${scene.transcript}`;
+    return `## ${title}\n\n${String(scene.transcript)}`;
   } finally {
     await scene.close();
   }

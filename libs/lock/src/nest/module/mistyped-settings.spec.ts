@@ -63,7 +63,7 @@ describe('settings as people mistype them', () => {
     { url: 'redis://cache/3', options: { database: '' } },
   ])("is silent if node-redis' database agrees or is unset, in %j", (settings) => {
     const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation().mockClear();
-    redisLock(settings as never);
+    redisLock(settings);
     expect(warn).not.toHaveBeenCalled();
   });
 
