@@ -50,7 +50,7 @@ export async function play(): Promise<void> {
         await shop.db.stock.deleteMany();
         await shop.db.stock.createMany({ data: [1, 2, 3].map((id) => ({ id, quantity: 100 })) });
         await scene(shop).catch((error: Error) => {
-          throw new Error(`${scene.name} has failed on ${url}: ${error.message}`, { cause: error });
+          throw new Error(`${scene.name} has failed on port ${new URL(url).port}: ${error.message}`, { cause: error });
         });
       }
     } finally {
@@ -65,13 +65,8 @@ async function raceTwoProcesses(shop: Shop): Promise<void> {
   const ended = once(other, 'exit');
   await Promise.race([once(other, 'message'), ended]);
   await shop.sellMany();
-  assert.deepEqual(
-    [await ended, await shop.stored()],
-    [
-      [0, null],
-      [100 - 2 * SALES, 100, 100],
-    ],
-  );
+  assert.equal((await ended)[0], 0);
+  assert.deepEqual(await shop.stored(), [100 - 2 * SALES, 100, 100]);
 }
 
 async function sellInThisProcess(url: string): Promise<void> {
