@@ -339,7 +339,7 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
             const lockRows = () => outsideLocks(() => bench.dataSource.query(`${SELECT} FOR UPDATE NOWAIT`));
             const nested = (manager: EntityManager) =>
               shop.locks.run('a', () => shop.locks.run('b', () => manager.query(SELECT).then(lockRows)));
-            const rows = await runner.manager.transaction(nested).finally(() => {
+            const rows: unknown = await runner.manager.transaction(nested).finally(() => {
               config.queryFormat = undefined;
               return runner.release();
             });
