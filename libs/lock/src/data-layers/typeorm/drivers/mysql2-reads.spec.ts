@@ -56,6 +56,20 @@ describe("the count of a connection's reads", () => {
     (sql) => expect(readsOf(sql)).toEqual({ possible: 1, selects: 0 }),
   );
 
+  it('needs no proxy after its checkout, and shows it no symbol', () => {
+    const connection = connect();
+    const { proxy, revoke } = Proxy.revocable(connection, {
+      get(target, name: string) {
+        const value: unknown = name.startsWith('_') ? undefined : Reflect.get(target, name);
+        return typeof value === 'function' ? (value as () => unknown).bind(target) : value;
+      },
+    });
+    const reads = countReads(proxy);
+    revoke();
+    connection.addCommand({ sql: 'SELECT 1' });
+    expect(reads).toEqual({ possible: 1, selects: 1 });
+  });
+
   it('wraps a connection once, also behind a new proxy at each checkout', () => {
     const connection = connect();
     countReads(new Proxy(connection, {}));
