@@ -106,3 +106,13 @@ describeOnDatabases('without a data layer', (bench) => {
     });
   });
 });
+
+it('a locked call runs beside a stub of MikroORM that has no context', async () => {
+  const stubOf = (members: object, ...methods: string[]): unknown =>
+    Object.create({ ...members, ...Object.fromEntries(methods.map((name) => [name, jest.fn()])) });
+  const getEventManager = () => ({ registerSubscriber: jest.fn() });
+  const em = stubOf({ getEventManager }, 'getContext', 'getTransactionContext', 'getConnection');
+  const orm = stubOf({ em }, 'getMetadata', 'discoverEntity', 'isConnected');
+  const { locks, module } = await startWithOrm({}, { providers: [{ provide: 'ORM', useValue: orm }] });
+  expect(await locks.run('mail', () => 'sent').finally(() => module.close())).toBe('sent');
+});
