@@ -4,7 +4,13 @@ import { Logger } from '../../../contracts/logger.js';
 import { withoutSecrets } from '../../../contracts/secrets.js';
 import { fieldsOf, type EvictionWatch } from '../../redis-server/evictions.js';
 import { checkShardedChannels } from '../../redis-server/ioredis.js';
-import { answerTo, CUT_OFF_CAUSES, isCutOff, MissingRights } from '../../redis-server/refusals.js';
+import {
+  answerTo,
+  CUT_OFF_CAUSES,
+  isCutOff,
+  isErrorReply,
+  MissingRights,
+} from '../../redis-server/refusals.js';
 import { ServerStart } from '../core/server-start.js';
 import type { LocalClock } from '../local-clock.js';
 import type { Server } from '../lock-route.types.js';
@@ -357,9 +363,8 @@ export class Connector implements Server {
       const { address } = this.settings;
       const reason =
         error.message.replace(/\.$/, '') + (isCutOff(error.message) ? ` (it ${CUT_OFF_CAUSES})` : '');
-      this.warnOfOutage(
-        error instanceof MissingRights ? reason : `Redis (${address}) can't be reached: ${reason}`,
-      );
+      const fault = isErrorReply(error) ? 'refuses the connection' : "can't be reached";
+      this.warnOfOutage(error instanceof MissingRights ? reason : `Redis (${address}) ${fault}: ${reason}`);
     }
     const pause = Math.min(MIN_PAUSE * 2 ** Math.min(this.failures - 1, 10), MAX_PAUSE);
     this.pause = setTimeout(() => this.attempt(), pause * (0.5 + Math.random() / 2));
