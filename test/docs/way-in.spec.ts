@@ -180,7 +180,7 @@ describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %
       for (const server of [0, 1]) Object.assign(of('Shipping', server), { mailer: { send } });
       await together(6, (index) => of('Shipping', index).ship(1));
       await eventually('the mail is sent', () => send.mock.calls.length > 0);
-      expect([await query('SELECT * FROM label_outbox'), send.mock.calls.length]).toEqual([
+      expect([await query('SELECT order_id FROM label_outbox'), send.mock.calls.length]).toEqual([
         [{ order_id: 1 }],
         1,
       ]);
