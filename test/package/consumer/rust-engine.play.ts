@@ -50,7 +50,9 @@ export async function play(): Promise<void> {
         await shop.db.stock.deleteMany();
         await shop.db.stock.createMany({ data: [1, 2, 3].map((id) => ({ id, quantity: 100 })) });
         await scene(shop).catch((error: Error) => {
-          throw new Error(`${scene.name} has failed on port ${new URL(url).port}: ${error.message}`, { cause: error });
+          throw new Error(`${scene.name} has failed on port ${new URL(url).port}: ${error.message}`, {
+            cause: error,
+          });
         });
       }
     } finally {
