@@ -1,7 +1,7 @@
 import { PerformanceObserver } from 'node:perf_hooks';
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { LockStrategy } from 'nestjs-distributed-lock';
-import { SpeedUpDistributedLockCommits1798416000000, typeormLock } from 'nestjs-distributed-lock/typeorm';
+import { SpeedUpDistributedLockRows1798329600000, typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, EntitySchema } from 'typeorm';
 import { quantile } from '../measuring/statistics';
 import { serve } from '../workers/worker';
@@ -82,7 +82,7 @@ async function open({ url, way, poolSize, maxConnections, prepare }: OpenInput):
     type: (['mariadb', 'mysql'] as const).find((type) => url.startsWith(type)) ?? 'postgres',
     url,
     entities: [StockEntity],
-    migrations: [SpeedUpDistributedLockCommits1798416000000],
+    migrations: [SpeedUpDistributedLockRows1798329600000],
     poolSize,
   }).initialize();
   if (prepare) {

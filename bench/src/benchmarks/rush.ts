@@ -1,5 +1,5 @@
 /** The second part of the benchmark `pool`: sales of one product on two servers, whose pools other queries fill. */
-import { SpeedUpDistributedLockCommits1798416000000 } from 'nestjs-distributed-lock/typeorm';
+import { SpeedUpDistributedLockRows1798329600000 } from 'nestjs-distributed-lock/typeorm';
 import type { DataSource } from 'typeorm';
 import { startPostgres } from '../../../test/support/servers/postgres-server';
 import type { Report, Settings } from '../benchmark';
@@ -21,7 +21,7 @@ export async function rush(settings: Settings): Promise<Report> {
   const server = await startPostgres();
   const results = new Map<RushWay, RushResult>();
   try {
-    const books = await openDataSource(server.url, [SpeedUpDistributedLockCommits1798416000000]);
+    const books = await openDataSource(server.url, [SpeedUpDistributedLockRows1798329600000]);
     await books.runMigrations();
     await books.synchronize();
     await books.manager.insert(StockEntity, { id: STOCK_ID, quantity: 1_000_000 });

@@ -1,4 +1,4 @@
-import { SpeedUpDistributedLockCommits1798416000000 } from 'nestjs-distributed-lock/typeorm';
+import { SpeedUpDistributedLockRows1798329600000 } from 'nestjs-distributed-lock/typeorm';
 import type { DataSource } from 'typeorm';
 import { openDataSource, OrderEntity, StockEntity } from './sale-shop';
 
@@ -6,7 +6,7 @@ const FULL = 1_000_000_000;
 
 /** Makes the tables, and articles from 1 on that no turn sells out. */
 export async function openBooks(url: string, articles = 1): Promise<DataSource> {
-  const books = await openDataSource(url, [SpeedUpDistributedLockCommits1798416000000]);
+  const books = await openDataSource(url, [SpeedUpDistributedLockRows1798329600000]);
   await books.runMigrations();
   await books.synchronize();
   const stocks = Array.from({ length: articles }, (_, index) => ({ id: index + 1, quantity: FULL }));

@@ -1,7 +1,7 @@
 import type { StrategyContext } from 'nestjs-distributed-lock';
 import {
   InstallDistributedLock1798156800000,
-  SpeedUpDistributedLockCommits1798416000000,
+  SpeedUpDistributedLockRows1798329600000,
 } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { Order, Stock } from './stock.entity';
@@ -19,7 +19,7 @@ export async function openDataSource(url: string, options: LockDataSourceOptions
     type: typeOf(url),
     url,
     entities: [Stock, Order],
-    migrations: [InstallDistributedLock1798156800000, SpeedUpDistributedLockCommits1798416000000],
+    migrations: [InstallDistributedLock1798156800000, SpeedUpDistributedLockRows1798329600000],
     poolSize: options.poolSize,
     ...options.more,
   });
