@@ -39,8 +39,6 @@ for (const page of [
   'libs/lock/src/README.md',
   'libs/lock/RELEASING.md',
   'libs/lock/CHANGELOG.md',
-  'libs/lock/UPGRADING.md',
-  'libs/lock/UPGRADING-older.md',
   'demo/README.md',
   'bench/features.md',
   'bench/figures.md',

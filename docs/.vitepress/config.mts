@@ -101,21 +101,14 @@ const CHAPTERS = {
   ],
   'Compare and migrate': ['docs/comparison', 'bench/features', 'bench/figures', 'docs/migrating'],
   Extend: ['docs/own-data-layer', 'docs/own-strategies', 'ARCHITECTURE'],
-  Upgrade: [
-    'libs/lock/UPGRADING',
-    'libs/lock/UPGRADING-older',
-    'libs/lock/CHANGELOG',
-    'docs/upgrading',
-    'docs/previews',
-    'docs/prisma-drizzle-knex-kysely',
-  ],
+  Upgrade: ['docs/upgrading', 'libs/lock/CHANGELOG'],
 };
 
 /** The chapters that a newcomer needs. The others are folded until one of their pages is open. */
 const UNFOLDED = ['Start', 'Locking', 'Transactions'];
 
 /** The pages whose first heading is the name of the package. */
-const TITLES: Readonly<Record<string, string>> = { README: 'Overview', 'libs/lock/CHANGELOG': 'Changelog' };
+const TITLES: Readonly<Record<string, string>> = { README: 'Overview' };
 
 const PAGES = new URL('../pages/', import.meta.url);
 

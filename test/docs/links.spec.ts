@@ -16,8 +16,6 @@ const DOCUMENTS = [
   ...FOR_CONTRIBUTORS,
   'SECURITY.md',
   'libs/lock/CHANGELOG.md',
-  'libs/lock/UPGRADING.md',
-  'libs/lock/UPGRADING-older.md',
   'demo/README.md',
   'bench/features.md',
   'bench/figures.md',
@@ -42,10 +40,7 @@ describe('a link', () => {
     const listed = ['docs/README.md', 'docs/edge-cases.md'].flatMap((list) =>
       linksOf(join(ROOT, list)).map((link) => relative(ROOT, targetOf(join(ROOT, list), link).file)),
     );
-    // The others stay only because released messages name them.
-    expect(pagesIn(ROOT, 'docs').filter((page) => !listed.includes(page))).toEqual(
-      ['README', 'previews', 'prisma-drizzle-knex-kysely', 'upgrading'].map((name) => `docs/${name}.md`),
-    );
+    expect(pagesIn(ROOT, 'docs').filter((page) => !listed.includes(page))).toEqual(['docs/README.md']);
   });
 
   it('leads to each guide from the sidebar of the site', () => {

@@ -2,8 +2,8 @@ import { existsSync, readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { ROOT } from './page';
 
-/** The pages that the messages of a release name, and what those messages promise there. */
-const RELEASED = {
+/** The pages that messages name, and what those messages promise there. */
+const PROMISED = {
   'data-layers': ['orms/prisma.md', 'orms/drizzle.md', 'transaction: false'],
   events: ['memory', 'shutdown', '`defaults`'],
   'five-rules': ['## 3. Await your work', '## 4. Put a query that may fail', '## 5. Take the lock before'],
@@ -14,8 +14,6 @@ const RELEASED = {
   mysql: ['Galera'],
   operations: ['InstallDistributedLock1798156800000', 'schema postgres'],
   'own-data-layer': ['dataLayerTransactions('],
-  previews: ['FinishDistributedLockUpgrade1798156800001'],
-  'prisma-drizzle-knex-kysely': ['orms/prisma.md#the-lock-table', 'orms/drizzle.md#the-lock-table'],
   'query-runners': ['shares queryRunner.data'],
   'recipes/tenants': ['onBegin: (tx)'],
   'redis-lock': ['namespace'],
@@ -30,20 +28,17 @@ const RELEASED = {
 
 const read = (path: string) => readFileSync(join(ROOT, path), 'utf8');
 
-it.each(Object.entries(RELEASED))('docs/%s.md has what released messages promise', (page, promised) => {
+it.each(Object.entries(PROMISED))('docs/%s.md has what messages promise', (page, promised) => {
   expect(promised.filter((text) => !read(`docs/${page}.md`).includes(text))).toEqual([]);
 });
 
-it('has every page that a message, a comment or the release notes name', () => {
+it('has every page that a message, a comment or the changelog names', () => {
   const sources = readdirSync(join(ROOT, 'libs/lock/src'), { recursive: true, encoding: 'utf8' })
     .filter((file) => /\.(ts|lua)$/.test(file))
     .map((file) => `libs/lock/src/${file}`);
-  const named = [
-    ...sources,
-    'libs/lock/CHANGELOG.md',
-    'libs/lock/UPGRADING.md',
-    'libs/lock/UPGRADING-older.md',
-  ].flatMap((file) => read(file).match(/\bdocs\/[\w/-]+\.md/g) ?? []);
+  const named = [...sources, 'libs/lock/CHANGELOG.md'].flatMap(
+    (file) => read(file).match(/\bdocs\/[\w/-]+\.md/g) ?? [],
+  );
   expect(named.length).toBeGreaterThan(30);
   expect(named.filter((page) => !existsSync(join(ROOT, page)))).toEqual([]);
 });

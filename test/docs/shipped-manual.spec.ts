@@ -6,7 +6,7 @@ import { deadLinksOf, linksOf, manualIn, targetOf, tokensOf } from './links';
 import { ROOT } from './page';
 
 const PAGES = manualIn(ROOT);
-const RELEASE_NOTES = ['libs/lock/CHANGELOG.md', 'libs/lock/UPGRADING.md', 'libs/lock/UPGRADING-older.md'];
+const CHANGELOG = 'libs/lock/CHANGELOG.md';
 
 let cache: string;
 beforeAll(() => (cache = mkdtempSync(join(tmpdir(), 'shipped-manual-'))));
@@ -17,7 +17,7 @@ describe.each(['the tarball', 'a git install'])('the manual in %s', (kind) => {
 
   beforeAll(() => {
     const root = mkdtempSync(join(cache, 'clone-'));
-    for (const file of [...PAGES, ...RELEASE_NOTES, 'docs/examples'])
+    for (const file of [...PAGES, CHANGELOG, 'docs/examples'])
       cpSync(join(ROOT, file), join(root, file), { recursive: true });
     folder = kind === 'the tarball' ? join(root, 'libs/lock') : root;
     // npm runs `prepare` twice.
@@ -28,12 +28,11 @@ describe.each(['the tarball', 'a git install'])('the manual in %s', (kind) => {
     expect(PAGES.flatMap((page) => deadLinksOf(join(folder, page)))).toEqual([]);
   });
 
-  it('leads to the steps of an upgrade, which link only to shipped files', () => {
+  it('leads to the changelog, which links to no other file', () => {
     const page = join(folder, 'docs/upgrading.md');
     const { file } = targetOf(page, linksOf(page)[0]);
-    expect(basename(file)).toBe('UPGRADING.md');
-    const notes = RELEASE_NOTES.flatMap((each) => linksOf(join(ROOT, each)));
-    expect(notes.filter((link) => !/^(#|UPGRADING(-older)?\.md)/.test(link))).toEqual([]);
+    expect(basename(file)).toBe('CHANGELOG.md');
+    expect(linksOf(join(ROOT, CHANGELOG)).filter((link) => !link.startsWith('#'))).toEqual([]);
   });
 
   it('keeps all text and code', () => {
