@@ -120,7 +120,7 @@ function wordsOf(sql: string, { start, end }: Select): ReadonlySet<string> {
   const words = withoutQuoted(from, 'mysql')
     .split(/[^\p{L}\p{N}_$]+/u)
     .filter((word) => Number.isNaN(Number(word)));
-  const names = quotedPartsOf(from, 'mysql').flatMap(([open, close]) => {
+  const names = [...quotedPartsOf(from, 'mysql')].flatMap(([open, close]) => {
     const mark = from.charAt(open);
     return mark === '`' || mark === '"'
       ? [from.slice(open + 1, close - 1).replaceAll(mark + mark, mark)]
