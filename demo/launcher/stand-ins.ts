@@ -6,7 +6,7 @@ import {
   type LockRequest,
   LockStrategy,
   type LockTraits,
-  LockTransactions,
+  type LockTransactions,
   type StrategyLease,
   type TransactionRequest,
 } from 'nestjs-distributed-lock';
@@ -63,9 +63,8 @@ class NoLock extends LockStrategy {
  * - The one that `save()` begins by itself breaks other queries. After its commit, PGlite's server takes the messages of the waiting
  *   connections in turns, so queries fail or get the wrong answer.
  */
-class NoTransactions extends LockTransactions {
+class NoTransactions implements LockTransactions {
   constructor(dataSource: DataSource) {
-    super();
     // `save()` begins no transaction if the driver says that it has none.
     dataSource.driver.transactionSupport = 'none';
   }

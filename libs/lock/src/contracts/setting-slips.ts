@@ -1,5 +1,5 @@
 /**
- * Finds settings that work, but most likely not as they were meant. They are no errors, because earlier releases start with them.
+ * Finds settings that work, but most likely not as they were meant. They are no errors, because each may also be right.
  *
  * A string without a unit gets a warning if it looks like seconds. For the number `waitTime: 30`, only the `LockBusyError` says so. Quotes
  * and spaces around a `prefix` or `schema` are part of the name, though `redisLock()` refuses spaces. Removing them moves the locks, so

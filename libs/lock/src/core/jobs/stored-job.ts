@@ -28,7 +28,7 @@ export interface StoredRun extends Pick<JobRun, 'server' | 'outcome' | 'error'> 
   readonly next?: Due | null;
   /** While it is running: when it counts as interrupted, by the store's clock. */
   readonly aliveUntil?: number;
-  /** From when on the run makes its job overdue. Absent with `holdAtMost`, without a next tick, and up to release 401c7e78. */
+  /** From when on the run makes its job overdue. Absent with `holdAtMost` or without a next tick, and optional in the stored format. */
   readonly overdueAt?: number;
 }
 

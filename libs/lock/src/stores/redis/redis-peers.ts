@@ -33,7 +33,6 @@ interface Inquiry {
  * - answer: `process number text`
  *
  * The text `release token key` takes a lock from the call with this token. Its process answers `true`, and others `false`.
- * Earlier releases don't know it.
  */
 export class RedisPeers implements LockPeers {
   readonly name: string;

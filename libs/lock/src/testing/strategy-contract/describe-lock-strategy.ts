@@ -9,6 +9,7 @@
  *                      ├─ in this process, if the strategy's scope is one process
  *                      └─ in the author's worker file, if processes share the lock: cases kill and pause it
  */
+import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { applicationCases } from './application.cases.js';
 import { Arena } from './arena.js';
 import { SCALE } from './checks.js';
@@ -48,6 +49,16 @@ export interface MochaSuite {
 /** A case gives up before its test times out, so that the error says what it waited for. */
 const LIMIT_PER_PATIENCE = 10;
 
+const OPTIONS: OptionNames<StrategyUnderTest> = {
+  name: true,
+  traits: true,
+  create: true,
+  worker: true,
+  leftovers: true,
+  patience: true,
+  ttl: true,
+};
+
 /**
  * Registers a test for each promise that a strategy with these traits makes. Strategies of your own that pass can be
  * given to `LockModule.forRoot`.
@@ -71,6 +82,7 @@ export function describeLockStrategy(
   subject: StrategyUnderTest,
   runner: TestRunner = globalRunner('describeLockStrategy'),
 ): void {
+  checkKnownOptions('describeLockStrategy', subject, OPTIONS, '');
   const arena = new Arena(subject);
   const limit = LIMIT_PER_PATIENCE * SCALE * arena.patience;
   runner.describe(`the contract of ${subject.name}`, function (this: MochaSuite | void): void {

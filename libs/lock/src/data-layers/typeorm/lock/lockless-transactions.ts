@@ -1,4 +1,3 @@
-import * as nestTypeorm from '@nestjs/typeorm';
 import type { DataSource } from 'typeorm';
 import { assertIntegration } from '../../../contracts/integrations.js';
 import type { StrategyContext } from '../../../contracts/lock-strategy.js';
@@ -57,7 +56,6 @@ export class LocklessTransactions extends LockTransactions {
 
   private get record(): DataSourceRecord {
     const record = patchDataSource(findDataSource(this.nest, this.name) as unknown as Source);
-    record.token = nestTypeorm.getDataSourceToken(this.name);
     record.createJoinedRunner ??= joinedRunnerFactory(record);
     passLateWrappers(record.dataSource);
     return record;

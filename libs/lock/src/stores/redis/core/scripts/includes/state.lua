@@ -11,10 +11,10 @@
 -- An entry is for `count` calls that have the lock in turn. `limit` says how many grants there may be together, its own
 -- included. With more than one, it is for a single call.
 --
--- A grant of NO_PROCESS has the token of the call whose holdAtLeast it is. Older scripts erase that token, but keep the entry.
+-- A grant of NO_PROCESS has the token of the call whose holdAtLeast it is. In stored state that token may be erased.
 -- So an exclusive grant also has the token as the id of its entry.
 --
--- With many grants there is a summary before them, which older scripts take for an expired grant: see summary.lua.
+-- With many grants there is a summary before them, which has the form of an expired grant: see summary.lua.
 --
 -- That is format 2. Format 1 has one exclusive grant, whose entries are lease:block;ids; with `block` tokens per id. It is
 -- read as a grant of format 2. Its queue entries have three numbers, and are dropped. Any other state is left as it is.

@@ -8,8 +8,7 @@
 --     limit   the lowest limit of all grants except a grace period, and `strict` how many have it
 -- A script reads the summary, and takes the few grants that it needs into lock.grants. It finds them by binary search.
 --
--- To older scripts the summary and the gaps are expired grants. Those that drop expired grants drop the summary, too. The one
--- that keeps them can only prolong a grant, which leaves the summary true, or add one, which `length` shows.
+-- The summary and the gaps have the form of expired grants. A summary counts only while its `length` is true.
 --
 -- Scripts include this only for a long state, because making these functions adds a third to a hand-off. It replaces save().
 local MIN_SUMMARIZED = 16
