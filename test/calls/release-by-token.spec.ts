@@ -144,7 +144,7 @@ describe('the token', () => {
   });
 });
 
-describe('a strategy or store of an earlier release', () => {
+describe('a strategy or store that checks no tokens', () => {
   it('is not given a token, even if it copies the traits of one that checks', async () => {
     const forceRelease = jest.fn(() => Promise.resolve(true));
     const wrapper: LockStrategyFactory = (nest) => {
@@ -218,7 +218,7 @@ describe('with redisLock()', () => {
   });
 
   it('frees only the last call of a batch whose process does not answer', async () => {
-    // Without an application it ignores questions, as earlier releases do.
+    // Without an application it ignores questions.
     const strategies = new RedisLocks(() => ({ url: redis.url }));
     ends.push(() => strategies.close());
     const [silent, other] = [await strategies.connected(), await open()];

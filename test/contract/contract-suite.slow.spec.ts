@@ -1,11 +1,8 @@
 import { join } from 'node:path';
 import type { LockTraits } from 'nestjs-distributed-lock';
-import {
-  Arena,
-  CONTRACT_CASES,
-  describeLockStrategy,
-  type StrategyUnderTest,
-} from 'nestjs-distributed-lock/testing';
+import { describeLockStrategy, type StrategyUnderTest } from 'nestjs-distributed-lock/testing';
+import { Arena } from '../../libs/lock/src/testing/strategy-contract/arena';
+import { CONTRACT_CASES } from '../../libs/lock/src/testing/strategy-contract/describe-lock-strategy';
 import { compiledWorker } from '../support/compiled-worker';
 import { referenceLock } from './reference/reference-lock';
 import { FLAWS, type Flaw, ReferenceStore } from './reference/reference-store';

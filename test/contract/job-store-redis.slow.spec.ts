@@ -9,8 +9,8 @@ import { startRedisCluster, type RedisCluster } from '../support/servers/redis-c
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { DAY, itKeepsJobRecords, newId, textsIn } from './job-store.cases';
 
-/** The ACL of the manual of c32f39a, which accounts have from before there were records. */
-const RELEASED_ACL = `on >secret &lock:* -@all +eval +evalsha +info +command|info +client|setname +select
+/** Only the commands that locks need. Records must need no others. */
+const LOCKS_ACL = `on >secret &lock:* -@all +eval +evalsha +info +command|info +client|setname +select
   +client|info +client|kill +time +wait
   +subscribe +unsubscribe +ssubscribe +sunsubscribe +publish +spublish +pubsub|numsub +pubsub|shardnumsub
   +get +set +getrange +setrange +pexpire +pttl +zadd +zpopmin +zrange +zrem +zscore`.split(/\s+/);
@@ -23,7 +23,7 @@ const storeOf = (options: RedisLockOptions): JobStore => jobStoreOf(locks.instan
 beforeAll(() => void Logger.overrideLogger(false));
 afterEach(() => locks.close());
 
-describe('the records of jobs in Redis, with the ACL of an earlier release', () => {
+describe('the records of jobs in Redis, with an ACL for locks alone', () => {
   let server: RedisServer;
   let redis: Redis;
   const urlOf = (user: string): string => `redis://${user}:secret@${server.host}:${server.port}`;
@@ -32,7 +32,7 @@ describe('the records of jobs in Redis, with the ACL of an earlier release', () 
   beforeAll(async () => {
     server = await startRedis();
     redis = new Redis(server.url);
-    await redis.call('ACL', 'SETUSER', 'locks', '~lock:*', ...RELEASED_ACL);
+    await redis.call('ACL', 'SETUSER', 'locks', '~lock:*', ...LOCKS_ACL);
   });
 
   beforeEach(() => redis.flushall());
@@ -82,7 +82,7 @@ describe('the records of jobs in Redis, with the ACL of an earlier release', () 
   });
 
   it('names the keys that an ACL refuses, and works once it allows the claims of ticks', async () => {
-    await redis.call('ACL', 'SETUSER', 'narrow', '~lock:{stock:*', ...RELEASED_ACL);
+    await redis.call('ACL', 'SETUSER', 'narrow', '~lock:{stock:*', ...LOCKS_ACL);
     const strategy = await locks.connected({ url: urlOf('narrow') });
     const store = jobStoreOf(strategy) as JobStore;
     const lease = await strategy.acquire(request());

@@ -1,6 +1,6 @@
 import { existsSync, readFileSync } from 'node:fs';
 import { join, posix } from 'node:path';
-import { CONTRACT_CASES } from 'nestjs-distributed-lock/testing';
+import { CONTRACT_CASES } from '../../libs/lock/src/testing/strategy-contract/describe-lock-strategy';
 import { ROOT } from './page';
 import type { Link, Section } from './readme-parts';
 

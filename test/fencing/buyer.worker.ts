@@ -1,4 +1,4 @@
-import { type LockStrategy, type LockTransactions, type KeyedLease } from 'nestjs-distributed-lock';
+import { type LockStrategy, type LockTransactions, type StrategyLease } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import type { DataSource } from 'typeorm';
@@ -8,7 +8,7 @@ import type { BuyerAnswer, BuyerCommand, Way } from './buyer-command';
 
 /** A process that buys one chair, step by step, as the test tells it to. */
 class Buyer {
-  private lease: KeyedLease | undefined;
+  private lease: StrategyLease | undefined;
   private goOn: () => void = () => undefined;
   private buying: Promise<void> | undefined;
 

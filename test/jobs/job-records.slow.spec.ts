@@ -421,7 +421,7 @@ describe('the record of a job', () => {
     expect(await record()).toMatchObject({ key: 'report:12', status: 'fine' });
   });
 
-  // An earlier release leaves that, and so does a server that dies just after its claim.
+  // A server that dies just after its claim leaves that.
   it('is overdue for a claim without a run, whose tick is not repeated', async () => {
     const tick = on(10, '02:00').getTime();
     await beDownUntil(10, '02:00', job(nightly()));

@@ -412,7 +412,7 @@ describe('a job with oncePerTick, when the clocks change', () => {
     expect(runs.map((time) => time.slice(11, 16))).toEqual(['06:00']);
   });
 
-  it('claims the keys that earlier releases claim', async () => {
+  it('claims the keys that the last release claims', async () => {
     const acquire = jest.spyOn(store, 'acquire');
     jest.setSystemTime(Date.parse('2027-11-06T05:00Z'));
     await start([job(Cron('0 2 * * *', { timeZone: 'America/New_York' }))]);

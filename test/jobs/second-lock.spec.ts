@@ -23,7 +23,7 @@ beforeAll(async () => (server = await sharedRedis()));
 afterEach(() => Promise.all(apps.splice(0).map((app) => app.close())));
 afterAll(() => server.stop());
 
-// The default strategy is in memory, and "jobs" has the keys `job:…`. Earlier releases claim in the lower lock's shared store, too.
+// The default strategy is in memory, and "jobs" has the keys `job:…`.
 it.each<[key: string, ofJob: object, ofLower: object, store: string | undefined]>([
   ['job:report', {}, { strategy: 'default', limit: 2 }, 'jobs'],
   ['job:report', {}, { strategy: 'default', whenBusy: 'skip' }, 'jobs'],
@@ -31,8 +31,7 @@ it.each<[key: string, ofJob: object, ofLower: object, store: string | undefined]
   ['job:report', {}, { strategy: 'other' }, 'other'],
   ['job:report', { strategy: 'other' }, {}, 'jobs'],
   ['job:report', { catchUp: '1h' }, { strategy: 'other', whenUnavailable: 'run' }, 'other'],
-  // Earlier releases start this job, although its own strategy keeps no records.
-  ['report', { strategy: 'bare', catchUp: '1h' }, {}, undefined],
+  ['report', { strategy: 'bare' }, {}, undefined],
 ])('runs a tick of %s with %j once above a lock with %j, by "%s"', async (key, ofJob, ofLower, store) => {
   let runs = 0;
   @Injectable()

@@ -13,14 +13,14 @@ const MOST_BYTES = 4_900_000;
 
 /** All files that belong in the package: code, types and texts. */
 const WANTED =
-  /^(dist\/(esm|cjs)\/.+\.(c?js|d\.c?ts)|dist\/esm\/package\.json|package\.json|README(\.ko)?\.md|docs(\/(orms|recipes|reference))?\/[\w-]+\.md|docs\/examples\/[\w.-]+\.ts|LICENSE|(CHANGELOG|UPGRADING(-older)?)\.md)$/;
+  /^(dist\/(esm|cjs)\/.+\.(c?js|d\.c?ts)|dist\/esm\/package\.json|package\.json|README(\.ko)?\.md|docs(\/(orms|recipes|reference))?\/[\w-]+\.md|docs\/examples\/[\w.-]+\.ts|LICENSE|CHANGELOG\.md)$/;
 const UNWANTED = /\.spec\.|-types\.test|__tests__/;
 const NEEDED = [
   'README.md',
   'docs/README.md',
   'docs/orms/prisma.md',
   'docs/examples/mongo-lock.ts',
-  'UPGRADING.md',
+  'CHANGELOG.md',
   'LICENSE',
   'dist/esm/package.json',
   'dist/esm/index.js',

@@ -72,7 +72,6 @@ describe('a duration without its unit', () => {
 
   it.each<[string, (time: string) => LockModuleSettings]>([
     ['shutdownTimeout', (shutdownTimeout) => ({ shutdownTimeout })],
-    ['shutdownTimeout', (shutdownTimeout) => ({ strategy: memoryLock({ shutdownTimeout }) })],
     ['waitTime', (waitTime) => ({ defaults: { waitTime } })],
     ['holdAtLeast', (holdAtLeast) => ({ defaults: { holdAtLeast } })],
     ['ttl', (ttl) => ({ defaults: { ttl } })],

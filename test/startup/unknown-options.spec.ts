@@ -7,6 +7,10 @@ import {
   memoryLock,
   type Locks,
 } from 'nestjs-distributed-lock';
+import { quorumLock } from 'nestjs-distributed-lock/quorum';
+import { redisLock } from 'nestjs-distributed-lock/redis';
+import { describeLockStrategy } from 'nestjs-distributed-lock/testing';
+import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { lastValueFrom, of } from 'rxjs';
 
 let locks: Locks;
@@ -66,4 +70,28 @@ describe('an unknown option', () => {
 it.each(Object.keys(PLACES) as Place[])('%s takes the options that calls of run() share', async (place) => {
   const shared = { waitTime: 1_000, whenBusy: 'throw', whenLost: 'ignore', limit: 1 };
   expect(await refusalOf(place, shared)).toBeUndefined();
+});
+
+describe('an option that would be ignored', () => {
+  const url = 'redis://redis.invalid';
+  const nodes = ['a', 'b', 'c'].map((host) => `redis://${host}.invalid`);
+  const factories: [string, (options: never) => unknown, object, string[]][] = [
+    ['memoryLock', memoryLock, {}, ['shutdownTimeout']],
+    ['redisLock', redisLock, { url }, ['token', 'shutdownTimeout']],
+    ['quorumLock', quorumLock, { nodes }, ['retryJitter', 'driftFactor', 'shutdownTimeout']],
+    ['typeormLock', typeormLock, {}, ['isolationLevel', 'currentManager', 'deadlockRetries', 'purgeAfter']],
+    ['typeormTransactions', typeormTransactions, {}, ['isolationLevel', 'currentManager']],
+    ['describeLockStrategy', describeLockStrategy, {}, ['lease']],
+  ];
+
+  it.each(factories)('is refused by its name in %s', (where, factory, valid, names) => {
+    for (const name of names)
+      expect(() => factory({ ...valid, [name]: 1 } as never)).toThrow(
+        `${where}: there is no option "${name}"`,
+      );
+  });
+
+  it('is refused by the interceptor, which names its place', () => {
+    expect(() => Reflect.construct(DistributedLockInterceptor, [{}]) as unknown).toThrow('forRoot({ http })');
+  });
 });

@@ -80,7 +80,6 @@ describe.each([
 
   it.each([
     ['no options', {}],
-    ['old options', { deadlockRetries: 1, shutdownTimeout: 500 }],
     ['a named data source', { dataSource: 'other' }],
   ])('rolls back only the calls that throw, with %s', async (_name, options: { dataSource?: string }) => {
     await startWith({ strategy: typeormLock(options) }, options.dataSource);

@@ -2,7 +2,7 @@ import { AsyncLocalStorage } from 'node:async_hooks';
 import { Test, type TestingModule } from '@nestjs/testing';
 import { afterCommit, LockModule, LockService, memoryLock, outsideLocks } from 'nestjs-distributed-lock';
 import { replaceLocks, type TestLocks } from 'nestjs-distributed-lock/testing';
-import { currentEntityManager, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type QueryRunner } from 'typeorm';
 import { eventually } from '../support/eventually';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
@@ -74,7 +74,7 @@ describeOnDatabases('transaction: true under replaceLocks()', (bench, isPostgres
         await save('a');
         await source.query("INSERT INTO stock_order (buyer) VALUES ('b')");
         await source.transaction((manager) => manager.save(Order, { buyer: 'c' }));
-        await currentEntityManager().insert(Order, { buyer: 'd' });
+        await source.createQueryRunner().manager.insert(Order, { buyer: 'd' });
         await outcome(call('inner', () => save('x').then(fail)));
       };
       const ends = [await request('key', writeAll), await request('key', () => writeAll().then(fail))];
@@ -93,7 +93,7 @@ describeOnDatabases('transaction: true under replaceLocks()', (bench, isPostgres
       'a read beside a save': (buyer) => Promise.all([stored(), save(buyer)]),
       'a transaction': (buyer) => source.transaction((manager) => manager.save(Order, { buyer })),
       'a nested call': (buyer) => call(`inner:${buyer}`, () => save(buyer)),
-      "the call's manager": (buyer) => currentEntityManager().insert(Order, { buyer }),
+      "a runner's manager": (buyer) => source.createQueryRunner().manager.insert(Order, { buyer }),
       'a runner': async (buyer) => {
         const own = source.createQueryRunner();
         await own.startTransaction();
@@ -127,7 +127,7 @@ describeOnDatabases('transaction: true under replaceLocks()', (bench, isPostgres
     it("keeps what other code wrote before a failed call's first write", async () => {
       await request('a', async () => {
         await stored();
-        await currentEntityManager().count(Order);
+        await source.createQueryRunner().manager.count(Order);
         await outsideLocks(() => save('audit'));
         await asRequest(() => source.transaction((manager) => manager.save(Order, { buyer: 'beside' })));
         await request('b', () => save('call'));

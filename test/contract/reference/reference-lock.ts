@@ -7,7 +7,7 @@ import {
   LockShutdownError,
   LockStrategy,
   LockUnavailableError,
-  type LockInspection,
+  type LockState,
   type LockRequest,
   type LockStrategyFactory,
   type LockTraits,
@@ -80,7 +80,7 @@ class ReferenceStrategy extends LockStrategy {
     return lease;
   }
 
-  override async inspect(key: string): Promise<LockInspection> {
+  override async inspect(key: string): Promise<LockState> {
     const { done, holders = [], waiters = 0 } = await this.store.ask({ do: 'inspect', key }).reply;
     return {
       key,

@@ -19,15 +19,14 @@ import { LockTableSchema, mikroOrmTransactions } from 'nestjs-distributed-lock/m
 import { openTelemetry } from 'nestjs-distributed-lock/opentelemetry';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { quorumLock } from 'nestjs-distributed-lock/quorum';
-import { quorumLock as aliasedQuorumLock } from 'nestjs-distributed-lock/redlock';
 import { drizzleTransactions } from 'nestjs-distributed-lock/drizzle';
 import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
 import { lockTableMigration, sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { LockHealthIndicator } from 'nestjs-distributed-lock/terminus';
-import { CONTRACT_CASES, describeLockStrategy, withoutLocks } from 'nestjs-distributed-lock/testing';
+import { describeLockStrategy, withoutLocks } from 'nestjs-distributed-lock/testing';
 import {
-  CreateDistributedLock1767225600000,
+  InstallDistributedLock1798156800000,
   typeormLock,
   typeormTransactions,
 } from 'nestjs-distributed-lock/typeorm';
@@ -65,7 +64,7 @@ class Books {
     TypeOrmModule.forRoot({
       type: 'postgres',
       url: process.env.POSTGRES_URL,
-      migrations: [CreateDistributedLock1767225600000],
+      migrations: [InstallDistributedLock1798156800000],
       migrationsRun: true,
       retryAttempts: 0,
     }),
@@ -127,8 +126,7 @@ export async function play(): Promise<void> {
     ])
       assert.equal(typeof made, 'function');
     assert.equal(LockTableSchema.meta.tableName, 'distributed_lock');
-    assert.equal(aliasedQuorumLock, quorumLock);
-    assert.ok(CONTRACT_CASES.length > 10 && typeof describeLockStrategy === 'function');
+    assert.equal(typeof describeLockStrategy, 'function');
     assert.equal(await withoutLocks(books).count('8'), '8');
     if (process.env.JEST_WORKER_ID === undefined) {
       hasOneCopyOfEachClass();

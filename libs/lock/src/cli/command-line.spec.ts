@@ -124,7 +124,7 @@ describe('the command line', () => {
     ['a schema without a database', ['schema'], /schema postgres, or schema mariadb/],
     ['a schema of an unknown database', ['schema', 'constructor'], /Name one database/],
     ['an option of Redis for a schema', ['schema', 'postgres', '--json'], /--json is not for/],
-    ['an option of a schema for Redis', ['list', '--finish'], /--finish is only for/],
+    ['an option of a schema for Redis', ['list', '--leases'], /--leases is only for/],
     ['a name that would end a block of SQL', ['schema', 'postgres', '--user', 'a$step$'], /need a name/],
     [
       'nothing to do',
@@ -146,7 +146,7 @@ describe('the command line', () => {
     ['a Cluster of Sentinels', ['inspect', 'a', '--cluster', '--sentinel', 'x'], /exclude each other/],
     ['a prefix for a database', ['list', '--url', 'mysql://:secret@db', '--prefix', 'a'], /only for Redis/],
     ['a schema for Redis', ['list', '--url', URL, '--schema', 'a'], /only for a database/],
-    ['a last step for leases', ['schema', 'mysql', '--leases', '--finish'], /Leave it out with --leases/],
+    ['an unknown option of schema', ['schema', 'mysql', '--finish'], /--finish/],
     ['Redis to clear', ['clear-typeorm', '--url', URL], /needs the database of the lock table/],
     ['a prefix to clear', ['clear-typeorm', '--url', DATABASE, '--prefix', 'a'], /nothing of Redis/],
     ['an address in the place of a key to clear', ['clear-typeorm', DATABASE], /Put .+ behind --url/],

@@ -10,7 +10,7 @@ import { LockService } from '../core/calls/lock.service.js';
 import { redisLock } from '../entries/redis.js';
 import { RedisLockStrategy } from '../stores/redis/redis-lock.strategy.js';
 import { escapeSegment } from '../contracts/lock-key.js';
-import type { LockInspection, LockRequest, LockStrategy } from '../contracts/lock-strategy.js';
+import type { LockState, LockRequest, LockStrategy } from '../contracts/lock-strategy.js';
 import { ExitCode } from './command-line.js';
 import { runCommand } from './command.js';
 import type { Surroundings } from './surroundings.js';
@@ -174,17 +174,7 @@ describe('the command', () => {
         '',
       ]);
       const { printed: json } = await run(['inspect', 'stock:42', '--json']);
-      expect((JSON.parse(json) as LockInspection).holders).toMatchObject([{ limit: 2 }, { shared: true }]);
-      // The fields of 098ebc2.
-      const [{ name, token, since, heldFor, remaining }] = (JSON.parse(json) as LockInspection).holders;
-      expect(JSON.parse(json)).toMatchObject({
-        name: 'stock:42',
-        holder: name,
-        token,
-        since,
-        heldFor,
-        remaining,
-      });
+      expect((JSON.parse(json) as LockState).holders).toMatchObject([{ limit: 2 }, { shared: true }]);
     });
 
     it('finds a lock whose value was escaped', async () => {
@@ -205,7 +195,7 @@ describe('the command', () => {
       const held = await holder.acquire(REQUEST);
       const { code, printed } = await run(['inspect', 'stock:42', '--json']);
       expect(printed.trimEnd().split('\n')).toHaveLength(1);
-      const { holders, waiters } = JSON.parse(printed) as LockInspection;
+      const { holders, waiters } = JSON.parse(printed) as LockState;
       const { token, remaining = 0, heldFor = -1 } = holders[0] ?? {};
       expect({ token, waiters }).toEqual({ token: held.token, waiters: [] });
       expect(remaining).toBeGreaterThan(0);

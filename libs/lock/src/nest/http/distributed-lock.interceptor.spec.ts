@@ -26,7 +26,7 @@ import {
   LockConfigurationError,
   LockModule,
   LockService,
-  LockTransactions,
+  type LockTransactions,
   currentLease,
 } from 'nestjs-distributed-lock';
 import { NEVER, Subject, concatWith, filter, finalize, firstValueFrom, map, of, tap, timeout } from 'rxjs';
@@ -203,7 +203,7 @@ class ImpatientController {
 }
 
 /** Begins each transaction when the test says so. */
-class GatedTransactions extends LockTransactions {
+class GatedTransactions implements LockTransactions {
   override async run<T>(_request: unknown, work: () => Promise<T>): Promise<T> {
     const begun = firstValueFrom(gates.leave);
     gates.entered.next('begin');

@@ -46,7 +46,7 @@ describe('the error of a first mistake', () => {
     ['{ guards: [AdminGuard] }', dashboard, 'none'],
     ['redisLock({ options: { host, port } })', redisLock, { host: 'cache' }],
     ['redisLock({ options: { host, port } })', redisLock, { url: REDIS, password: 's3cret' }],
-    ['redisLock({ options: { host, port } })', redisLock, { sentinels: [], shutdownTimeout: 1 }],
+    ['redisLock({ options: { host, port } })', redisLock, { sentinels: [] }],
     ['redisLock({ client })', redisLock, new Redis(REDIS, { lazyConnect: true })],
     ['redisLock({ url })', redisLock, REDIS],
     ['url, options, client', redisLock, undefined],
@@ -108,7 +108,7 @@ describe('the name of a strategy', () => {
   it('is in the start log as it was written, also behind a function', async () => {
     const { log } = await logOfStart({
       strategy: (nest) => leaseLock(() => store)(nest),
-      strategies: { local: memoryLock({ shutdownTimeout: 1 }) },
+      strategies: { local: memoryLock() },
     });
     expect(log).toMatch(/default = leaseLock\(\) .*; local = memoryLock\(\) /);
   });

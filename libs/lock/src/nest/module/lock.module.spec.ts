@@ -17,7 +17,7 @@ import {
   LockModule,
   LockService,
   LockStrategy,
-  LockTransactions,
+  type LockTransactions,
   currentLease,
   memoryLock,
   type LockKey,
@@ -209,7 +209,7 @@ describe('LockModule.forRoot', () => {
 
   it('runs methods in the transactions that it is given', async () => {
     const log: string[] = [];
-    class Transactions extends LockTransactions {
+    class Transactions implements LockTransactions {
       override async run<T>({ dataSource }: TransactionRequest, work: () => Promise<T>): Promise<T> {
         log.push(`begin ${dataSource ?? 'default'}`);
         return work().finally(() => log.push('end'));
@@ -614,22 +614,4 @@ describe('warnings at the start', () => {
       expect.stringContaining('Hasty.work has a ttl of 500 ms'),
     ]);
   });
-});
-
-it('starts a subclass of LockModule that passes on the released parameters', async () => {
-  class OwnLockModule extends LockModule {
-    constructor(...parts: ConstructorParameters<typeof LockModule>) {
-      super(...parts);
-      expect(parts[10]).toBeInstanceOf(LockEvents);
-    }
-  }
-  Inject(LockEvents)(OwnLockModule, undefined, 10);
-
-  const app = await core.NestFactory.createApplicationContext(OwnLockModule.forRoot(), {
-    logger: false,
-    abortOnError: false,
-  });
-
-  expect(await app.get(LockService).run('stock:1', () => 'done')).toBe('done');
-  await app.close();
 });

@@ -7,7 +7,7 @@ import {
   Leader,
   LockModule,
   LockService,
-  LockTransactions,
+  type LockTransactions,
   memoryLock,
   type TransactionRequest,
 } from 'nestjs-distributed-lock';
@@ -32,7 +32,7 @@ describe('transaction as text', () => {
   /** The data sources in which a method and a call of the service have had a transaction. */
   async function transactionsOf(options: object, defaults: object, providers: Provider[] = []) {
     const begun: string[] = [];
-    class Recorded extends LockTransactions {
+    class Recorded implements LockTransactions {
       run<T>({ dataSource = 'the default' }: TransactionRequest, work: () => Promise<T>) {
         begun.push(dataSource);
         return work();
@@ -123,12 +123,11 @@ describe.each(['', ' \r'])('the empty text %j', (empty) => {
   });
 
   it.each([
-    () =>
-      redisLock({ url: REDIS, ...all('bypass replicas afterRestart eviction takeAhead shutdownTimeout') }),
-    () => quorumLock({ nodes: NODES, ...all('eviction retryDelay nodeTimeout retryJitter driftFactor') }),
+    () => redisLock({ url: REDIS, ...all('bypass replicas afterRestart eviction takeAhead') }),
+    () => quorumLock({ nodes: NODES, ...all('eviction retryDelay nodeTimeout') }),
     () => sqlLock({ url: POSTGRES, ...all('type createTable idleTimeout retryDelay timeout') }),
-    () => typeormLock(all('maxConnections connectTimeout connectionWaitTime purgeAfter isolationLevel')),
-    () => typeormTransactions(all('ttl waitTime isolationLevel')),
+    () => typeormLock(all('maxConnections connectTimeout connectionWaitTime')),
+    () => typeormTransactions(all('ttl waitTime')),
   ])('is unset in %s', (make) => expect(make()).toBeInstanceOf(Function));
 
   it('is unset in modules and in the command', () => {
@@ -169,7 +168,6 @@ describe('choices in capitals', () => {
   it.each([
     () => redisLock({ url: REDIS, afterRestart: 'ALWAYS', eviction: 'Accept' }),
     () => quorumLock({ nodes: NODES, eviction: 'ACCEPT' }),
-    () => typeormLock({ isolationLevel: 'read committed' as never }),
     () => typeormLock({ resources: { stock: { entity: 'Stock', mode: 'PESSIMISTIC_WRITE' as never } } }),
     () => LockDashboardModule.forRoot({ guards: 'NONE' as never }).module,
   ])('are read in %s', (make) => expect(make()).toBeInstanceOf(Function));

@@ -1,10 +1,10 @@
 import { ContendedKey } from '../../core/calls/call-history.js';
 import type { LockEvent } from '../../contracts/lock-events.js';
-import type { LockInspection } from '../../contracts/lock-strategy.js';
+import type { LockState } from '../../contracts/lock-strategy.js';
 import { ClearedKeys } from './cleared-keys.js';
 
 it('clears only the keys that are free or newly held, without waiters', async () => {
-  const store: Record<string, Pick<LockInspection, 'holders' | 'waiters'>> = {
+  const store: Record<string, Pick<LockState, 'holders' | 'waiters'>> = {
     free: { holders: [], waiters: [] },
     new: { holders: [{ name: 'a', heldFor: 5 }], waiters: [] },
     old: { holders: [{ name: 'a', heldFor: 40_000 }], waiters: [] },

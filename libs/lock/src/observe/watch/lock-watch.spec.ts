@@ -6,7 +6,7 @@ import { eventually } from 'test/support/eventually';
 import { startRedis, type RedisServer } from 'test/support/servers/redis-server';
 import { LockModule } from '../../nest/module/lock.module.js';
 import { LockLostError, LockUnavailableError } from '../../contracts/lock-error.js';
-import type { LockInspection, LockStrategyFactory } from '../../contracts/lock-strategy.js';
+import type { LockState, LockStrategyFactory } from '../../contracts/lock-strategy.js';
 import { LockService } from '../../core/calls/lock.service.js';
 import { Transaction } from '../../transactions/transaction.js';
 import { memoryLock } from '../../stores/memory/index.js';
@@ -482,7 +482,7 @@ describe('the watch over all locks', () => {
       const endsAt = performance.now() + 600;
       while (performance.now() < endsAt);
     };
-    const inspect = async (key: string): Promise<LockInspection> => {
+    const inspect = async (key: string): Promise<LockState> => {
       setImmediate(block);
       await stat(__filename);
       return { key, held: false, holders: [], waiters: [] };

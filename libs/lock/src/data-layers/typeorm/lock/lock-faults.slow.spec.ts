@@ -1,6 +1,5 @@
 import { readFileSync } from 'node:fs';
 import type { Readable } from 'node:stream';
-import { Arena } from 'nestjs-distributed-lock/testing';
 import { type DataSource, EntitySchema, type TransactionCommitEvent } from 'typeorm';
 import { compiledWorker } from 'test/support/compiled-worker';
 import { eventually } from 'test/support/eventually';
@@ -10,6 +9,7 @@ import { Order, Stock } from 'test/support/typeorm/stock.entity';
 import { beforeTimer } from 'test/support/before-timer';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../../contracts/lock-strategy.js';
 import { lockIdentity } from '../../../sql/lock-table.js';
+import { Arena } from '../../../testing/strategy-contract/arena.js';
 import { typeormLock } from './typeorm-lock.js';
 import { needsLinux, notRun } from 'test/support/not-run';
 

@@ -111,8 +111,7 @@ describe('typeormLock on a data source that can’t lock', () => {
   });
 
   it('takes durations and numbers as text', () => {
-    const old = { purgeAfter: '7d', deadlockRetries: '2', shutdownTimeout: '5s' };
-    const settings = { maxConnections: '3', connectTimeout: '500', connectionWaitTime: '1m', ...old };
+    const settings = { maxConnections: '3', connectTimeout: '500', connectionWaitTime: '1m' };
     expect(() => typeormLock(settings)).not.toThrow();
     expect(() => typeormTransactions({ ttl: '30s', waitTime: '5000' })).not.toThrow();
   });
