@@ -139,7 +139,7 @@ describe('a shut-down', () => {
 describe('TestLocks.settled()', () => {
   it('follows work through all applications, also if some fails', async () => {
     const { order, testLocks } = await start();
-    const builder = Test.createTestingModule({ imports: [LockModule.forRoot()] });
+    const builder = Test.createTestingModule({ imports: [LockModule.forRoot({ strategy: memoryLock() })] });
     replaceLocks(builder, testLocks);
     const other = (await builder.compile()).get(LockService);
     await order(() => sleep(20).then(() => Promise.reject(new Error('no mail service'))));

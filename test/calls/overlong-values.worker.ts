@@ -5,6 +5,7 @@ import {
   DistributedLock,
   escapeSegment,
   LockModule,
+  memoryLock,
   LockService,
   type LockError,
 } from 'nestjs-distributed-lock';
@@ -20,7 +21,7 @@ class Ids {
   async raw(_id: string) {}
 }
 
-@Module({ imports: [LockModule.forRoot()], providers: [Ids] })
+@Module({ imports: [LockModule.forRoot({ strategy: memoryLock() })], providers: [Ids] })
 class App {}
 
 void NestFactory.createApplicationContext(App, { logger: false }).then(async (app) => {

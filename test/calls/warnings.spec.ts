@@ -1,7 +1,13 @@
 import { Injectable, Module, type LoggerService, type Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { WebSocketGateway } from '@nestjs/websockets';
-import { DistributedLock, LockModule, LockService, type LockModuleSettings } from 'nestjs-distributed-lock';
+import {
+  DistributedLock,
+  LockModule,
+  memoryLock,
+  LockService,
+  type LockModuleSettings,
+} from 'nestjs-distributed-lock';
 import { eventually } from '../support/eventually';
 
 /** The lines that the application logged, in one list. */
@@ -50,7 +56,7 @@ class Shop {
 }
 
 async function start(environment: string, shop: Type = Shop) {
-  @Module({ imports: [LockModule.forRoot()], providers: [shop] })
+  @Module({ imports: [LockModule.forRoot({ strategy: memoryLock() })], providers: [shop] })
   class App {}
   const logger = new LogLines();
   const before = process.env['NODE_ENV'];

@@ -2,7 +2,7 @@ import { Logger, Module, type INestMicroservice, type Type } from '@nestjs/commo
 import { NestFactory } from '@nestjs/core';
 import { EventEmitter2 } from '@nestjs/event-emitter';
 import { connect, type Channel } from 'amqplib';
-import { LockModule, LockService, type LockModuleOptions } from 'nestjs-distributed-lock';
+import { LockModule, memoryLock, LockService, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { InstallDistributedLock1798156800000, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
@@ -60,7 +60,7 @@ describe('the page about events', () => {
   }
 
   it('lets the events of one customer take turns', async () => {
-    const imports = [LockModule.forRoot(), ...metadataOf(PAGE, load).imports];
+    const imports = [LockModule.forRoot({ strategy: memoryLock() }), ...metadataOf(PAGE, load).imports];
     const app = await NestFactory.createApplicationContext(
       { module: class {}, imports },
       { abortOnError: false },

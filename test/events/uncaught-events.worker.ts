@@ -5,7 +5,7 @@ import { OnWorkerEvent } from '@nestjs/bullmq';
 import { Module } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { setImmediate as nextTurn } from 'node:timers/promises';
-import { currentLease, DistributedLock, LockModule, LockService } from 'nestjs-distributed-lock';
+import { currentLease, DistributedLock, LockModule, memoryLock, LockService } from 'nestjs-distributed-lock';
 
 const traced: MethodDecorator = (_target, _key, descriptor: PropertyDescriptor) => {
   const method = descriptor.value as (...args: unknown[]) => Promise<unknown>;
@@ -24,7 +24,7 @@ class Listener {
   }
 }
 
-@Module({ imports: [LockModule.forRoot()], providers: [Listener] })
+@Module({ imports: [LockModule.forRoot({ strategy: memoryLock() })], providers: [Listener] })
 class App {}
 
 async function main(): Promise<void> {

@@ -17,7 +17,7 @@ import {
 import { NestFactory, Reflector } from '@nestjs/core';
 import { ExpressAdapter } from '@nestjs/platform-express';
 import { FastifyAdapter } from '@nestjs/platform-fastify';
-import { DistributedLock, LockModule } from 'nestjs-distributed-lock';
+import { DistributedLock, LockModule, memoryLock } from 'nestjs-distributed-lock';
 import { map } from 'rxjs';
 import { expectTurns, Turnstile } from './turnstile';
 
@@ -61,7 +61,7 @@ class StockController {
   }
 }
 
-@Module({ imports: [LockModule.forRoot()], controllers: [StockController] })
+@Module({ imports: [LockModule.forRoot({ strategy: memoryLock() })], controllers: [StockController] })
 class App {}
 
 const ADAPTERS = { Express: () => new ExpressAdapter(), Fastify: () => new FastifyAdapter() };

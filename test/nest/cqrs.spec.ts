@@ -12,7 +12,7 @@ import {
   type IEventHandler,
   type IQueryHandler,
 } from '@nestjs/cqrs';
-import { DistributedLock, LockModule } from 'nestjs-distributed-lock';
+import { DistributedLock, LockModule, memoryLock } from 'nestjs-distributed-lock';
 import { expectTurns, Turnstile } from './turnstile';
 
 const turnstile = new Turnstile();
@@ -48,7 +48,7 @@ class StockSoldHandler implements IEventHandler<StockSold> {
 }
 
 @Module({
-  imports: [CqrsModule.forRoot(), LockModule.forRoot()],
+  imports: [CqrsModule.forRoot(), LockModule.forRoot({ strategy: memoryLock() })],
   providers: [SellStockHandler, CountStockHandler, StockSoldHandler],
 })
 class App {}

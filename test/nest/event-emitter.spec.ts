@@ -1,7 +1,7 @@
 import { Injectable, Module, type INestApplicationContext } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { EventEmitter2, EventEmitterModule, OnEvent } from '@nestjs/event-emitter';
-import { DistributedLock, LockModule } from 'nestjs-distributed-lock';
+import { DistributedLock, LockModule, memoryLock } from 'nestjs-distributed-lock';
 import { expectTurns, Turnstile } from './turnstile';
 
 const turnstile = new Turnstile();
@@ -21,7 +21,10 @@ class Listener {
   }
 }
 
-@Module({ imports: [EventEmitterModule.forRoot(), LockModule.forRoot()], providers: [Listener] })
+@Module({
+  imports: [EventEmitterModule.forRoot(), LockModule.forRoot({ strategy: memoryLock() })],
+  providers: [Listener],
+})
 class App {}
 
 describe('a locked listener of @nestjs/event-emitter', () => {

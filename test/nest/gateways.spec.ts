@@ -15,6 +15,7 @@ import {
   DistributedLockExceptionFilter,
   DistributedLockInterceptor,
   LockModule,
+  memoryLock,
   LockService,
 } from 'nestjs-distributed-lock';
 import { WebSocket, type WebSocketServer as WebSocketServerOfWs } from 'ws';
@@ -53,7 +54,7 @@ class StockGateway {
   }
 }
 
-@Module({ imports: [LockModule.forRoot()], providers: [StockGateway] })
+@Module({ imports: [LockModule.forRoot({ strategy: memoryLock() })], providers: [StockGateway] })
 class App {}
 
 describe('a locked handler of a gateway', () => {

@@ -7,6 +7,7 @@ import {
   DistributedLock,
   DistributedLockInterceptor,
   LockModule,
+  memoryLock,
   LockService,
 } from 'nestjs-distributed-lock';
 import { eventually } from '../support/eventually';
@@ -50,7 +51,7 @@ class StockResolver {
       autoSchemaFile: true,
       cache: false,
     }),
-    LockModule.forRoot(),
+    LockModule.forRoot({ strategy: memoryLock() }),
   ],
   providers: [StockResolver],
 })

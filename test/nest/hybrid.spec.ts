@@ -3,7 +3,7 @@ import type { AddressInfo, Server } from 'node:net';
 import { Controller, Module } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { ClientProxyFactory, MessagePattern, Transport } from '@nestjs/microservices';
-import { DistributedLock, LockModule, LockService } from 'nestjs-distributed-lock';
+import { DistributedLock, LockModule, memoryLock, LockService } from 'nestjs-distributed-lock';
 import { firstValueFrom } from 'rxjs';
 import { DataSource } from 'typeorm';
 import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
@@ -32,7 +32,7 @@ class Orders {
 
 it("keeps a consumer's lock until its commit, before onModuleInit", async () => {
   const providers = [{ provide: DataSource, useValue: bench.dataSource }];
-  @Module({ imports: [LockModule.forRoot()], controllers: [Orders], providers })
+  @Module({ imports: [LockModule.forRoot({ strategy: memoryLock() })], controllers: [Orders], providers })
   class Root {}
   const app = await NestFactory.create(Root, { abortOnError: false });
   const host = '127.0.0.1';

@@ -12,6 +12,7 @@ import {
   DistributedLock,
   DistributedLockInterceptor,
   LockModule,
+  memoryLock,
   LockService,
 } from 'nestjs-distributed-lock';
 import { firstValueFrom } from 'rxjs';
@@ -52,7 +53,7 @@ class StockMessages {
   }
 }
 
-@Module({ imports: [LockModule.forRoot()], controllers: [StockMessages] })
+@Module({ imports: [LockModule.forRoot({ strategy: memoryLock() })], controllers: [StockMessages] })
 class App {}
 
 describe('a locked handler of messages', () => {

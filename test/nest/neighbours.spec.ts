@@ -24,6 +24,7 @@ import {
   DistributedLockInterceptor,
   LockEvents,
   LockModule,
+  memoryLock,
   LockService,
 } from 'nestjs-distributed-lock';
 import { Logger as PinoNestLogger, PinoLogger, type Params } from 'nestjs-pino';
@@ -42,7 +43,10 @@ async function start(
   Adapter: Type<ExpressAdapter | FastifyAdapter> = ExpressAdapter,
   logger: LoggerService = { log() {}, warn: note, error: note },
 ) {
-  @Module({ ...metadata, imports: [LockModule.forRoot(), ...(metadata.imports ?? [])] })
+  @Module({
+    ...metadata,
+    imports: [LockModule.forRoot({ strategy: memoryLock() }), ...(metadata.imports ?? [])],
+  })
   class Root {}
   app = await NestFactory.create(Root, new Adapter(), { logger, abortOnError: false });
   await app.listen(0, '127.0.0.1');

@@ -6,7 +6,7 @@ import { ClientTCP, MessagePattern } from '@nestjs/microservices';
 import { WsAdapter } from '@nestjs/platform-ws';
 import { ScheduleModule, Timeout } from '@nestjs/schedule';
 import { SubscribeMessage, WebSocketGateway, type WsResponse } from '@nestjs/websockets';
-import { DistributedLock, LockModule, LockService } from 'nestjs-distributed-lock';
+import { DistributedLock, LockModule, memoryLock, LockService } from 'nestjs-distributed-lock';
 import { map, type Observable } from 'rxjs';
 import { WebSocket } from 'ws';
 import { eventually } from '../support/eventually';
@@ -67,7 +67,7 @@ class Rooms {
 }
 
 @Module({
-  imports: [LockModule.forRoot(), CqrsModule.forRoot(), ScheduleModule.forRoot()],
+  imports: [LockModule.forRoot({ strategy: memoryLock() }), CqrsModule.forRoot(), ScheduleModule.forRoot()],
   controllers: [Messages],
   providers: [BookHandler, Background, Rooms],
 })

@@ -293,7 +293,7 @@ describe('other wrappers of a data source', () => {
       },
     });
     const app = await Test.createTestingModule({
-      imports: [LockModule.forRoot()],
+      imports: [LockModule.forRoot({ strategy: memoryLock() })],
       providers: [{ provide: 'TENANT', useValue }],
     }).compile();
     expect(await outcome(app.init())).toBe('fine');

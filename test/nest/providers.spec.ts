@@ -1,6 +1,6 @@
 import { Inject, Injectable, Module, Scope, type INestApplicationContext } from '@nestjs/common';
 import { ContextIdFactory, ModuleRef, NestFactory, REQUEST } from '@nestjs/core';
-import { DistributedLock, LockModule } from 'nestjs-distributed-lock';
+import { DistributedLock, LockModule, memoryLock } from 'nestjs-distributed-lock';
 import { expectTurns, Turnstile } from './turnstile';
 
 const turnstile = new Turnstile();
@@ -89,7 +89,7 @@ class Child extends AbstractParent {
 }
 
 @Module({
-  imports: [LockModule.forRoot()],
+  imports: [LockModule.forRoot({ strategy: memoryLock() })],
   providers: [
     ...[Singleton, RequestScoped, Transient, Injecting, Child],
     { provide: 'factory', useFactory: () => new Made() },

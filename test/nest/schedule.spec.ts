@@ -1,7 +1,14 @@
 import { Injectable, Module, type INestApplicationContext } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { Cron, Interval, ScheduleModule } from '@nestjs/schedule';
-import { DistributedLock, ExclusiveJob, LockEvents, LockModule, LockService } from 'nestjs-distributed-lock';
+import {
+  DistributedLock,
+  ExclusiveJob,
+  LockEvents,
+  LockModule,
+  memoryLock,
+  LockService,
+} from 'nestjs-distributed-lock';
 import { eventually } from '../support/eventually';
 import { Turnstile } from './turnstile';
 
@@ -35,7 +42,10 @@ class Jobs {
   }
 }
 
-@Module({ imports: [ScheduleModule.forRoot(), LockModule.forRoot()], providers: [Jobs] })
+@Module({
+  imports: [ScheduleModule.forRoot(), LockModule.forRoot({ strategy: memoryLock() })],
+  providers: [Jobs],
+})
 class App {}
 
 describe('a locked job of @nestjs/schedule', () => {

@@ -71,7 +71,7 @@ it('a leader stops applying after a failed start', async () => {
 });
 
 it("the warning of a slow wait has no other request's context", async () => {
-  const app = await start([LockModule.forRoot()]);
+  const app = await start([LockModule.forRoot({ strategy: memoryLock() })]);
   const locks = app.get(LockService);
   const holder = await request.run('holder', () => locks.acquire('cart'));
   await eventually('the warning', async () => {

@@ -2,7 +2,7 @@ import { Injectable, Logger } from '@nestjs/common';
 import { Cron, Interval, ScheduleModule, SchedulerRegistry } from '@nestjs/schedule';
 import { Test, type TestingModule } from '@nestjs/testing';
 import { TransactionHost } from '@nestjs-cls/transactional';
-import { ExclusiveJob, LockModule, LockService } from 'nestjs-distributed-lock';
+import { ExclusiveJob, LockModule, memoryLock, LockService } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { lockedRow, typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { type DataSource, SelectQueryBuilder } from 'typeorm';
@@ -197,7 +197,7 @@ describe('a missing private member of @nestjs/schedule', () => {
       @ExclusiveJob('report', { oncePerTick: true })
       async report(): Promise<void> {}
     }
-    const imports = [ScheduleModule.forRoot(), LockModule.forRoot()];
+    const imports = [ScheduleModule.forRoot(), LockModule.forRoot({ strategy: memoryLock() })];
     change(Jobs.prototype.report);
     await start(await Test.createTestingModule({ imports, providers: [Jobs] }).compile());
   }

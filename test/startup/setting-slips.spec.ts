@@ -130,7 +130,10 @@ describe('a duration without its unit', () => {
       async run(): Promise<void> {}
     }
     DistributedLockInterceptor.of('stock', { waitTime: '5' });
-    const builder = Test.createTestingModule({ imports: [LockModule.forRoot()], providers: [Feed] });
+    const builder = Test.createTestingModule({
+      imports: [LockModule.forRoot({ strategy: memoryLock() })],
+      providers: [Feed],
+    });
     await (await (await builder.setLogger(new ConsoleLogger()).compile()).init()).close();
     expect(warnings()).toEqual(['retryDelay', 'waitTime', 'holdAtLeast']);
   });

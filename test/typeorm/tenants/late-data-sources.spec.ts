@@ -1,7 +1,7 @@
 /** Rule 5 for data sources that are no providers at the start. `tenants.slow.spec.ts` has the cases that need a fresh process. */
 import { Logger, type Provider } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
-import { LockModule, LockService, type LockModuleSettings } from 'nestjs-distributed-lock';
+import { LockModule, memoryLock, LockService, type LockModuleSettings } from 'nestjs-distributed-lock';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type DataSourceOptions, type EntityManager } from 'typeorm';
 import { anyPostgres, LockBench } from '../../support/typeorm/lock-bench';
@@ -95,7 +95,9 @@ it('keeps a lock in the onModuleInit of a global module that comes first', async
     global: true,
     providers: [{ provide: 'tenants', useValue: { onModuleInit } }],
   };
-  const app = await Test.createTestingModule({ imports: [tenants, LockModule.forRoot()] }).compile();
+  const app = await Test.createTestingModule({
+    imports: [tenants, LockModule.forRoot({ strategy: memoryLock() })],
+  }).compile();
   [locks, close] = [app.get(LockService), () => app.close()];
   await app.init();
   expect(wasKept).toBe(true);

@@ -7,6 +7,7 @@ import {
   LockConfigurationError,
   LockKeyError,
   LockModule,
+  memoryLock,
   LockService,
   currentLease,
 } from 'nestjs-distributed-lock';
@@ -16,7 +17,10 @@ import { defer, of, type Observable } from 'rxjs';
 const applications: INestApplicationContext[] = [];
 
 async function start(providers: Provider[]): Promise<INestApplicationContext> {
-  const testing = Test.createTestingModule({ imports: [LockModule.forRoot()], providers });
+  const testing = Test.createTestingModule({
+    imports: [LockModule.forRoot({ strategy: memoryLock() })],
+    providers,
+  });
   const app = await testing.compile();
   applications.push(app);
   return app.init();

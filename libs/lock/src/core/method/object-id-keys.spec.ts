@@ -7,6 +7,7 @@ import {
   DistributedLockInterceptor,
   LockKeyError,
   LockModule,
+  memoryLock,
   LockService,
 } from 'nestjs-distributed-lock';
 import { compileKey } from './method-key.js';
@@ -99,7 +100,7 @@ describe('an ObjectId in a key', () => {
       }
     }
     const module = await Test.createTestingModule({
-      imports: [LockModule.forRoot()],
+      imports: [LockModule.forRoot({ strategy: memoryLock() })],
       controllers: [Carts],
       providers: [Orders],
     }).compile();

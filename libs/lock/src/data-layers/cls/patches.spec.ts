@@ -6,7 +6,7 @@ import {
   type TransactionalAdapter,
 } from '@nestjs-cls/transactional';
 import { ClsModule } from 'nestjs-cls';
-import { afterCommit, LockModule, LockService } from '../../index.js';
+import { afterCommit, LockModule, memoryLock, LockService } from '../../index.js';
 
 describe('a transaction of an adapter that the library doesn’t know', () => {
   let app: TestingModule;
@@ -22,7 +22,7 @@ describe('a transaction of an adapter that the library doesn’t know', () => {
     };
     const imports = [
       ClsModule.forRoot({ plugins: [new ClsPluginTransactional({ adapter })] }),
-      LockModule.forRoot(),
+      LockModule.forRoot({ strategy: memoryLock() }),
     ];
     app = await (await Test.createTestingModule({ imports }).compile()).init();
     return { host: app.get<TransactionHost<typeof adapter>>(TransactionHost), locks: app.get(LockService) };

@@ -91,7 +91,9 @@ describe('the watch over all locks', () => {
   });
 
   it('counts no lock as in trouble only because a call waits for it', async () => {
-    const alone = await Test.createTestingModule({ imports: [LockModule.forRoot()] }).compile();
+    const alone = await Test.createTestingModule({
+      imports: [LockModule.forRoot({ strategy: memoryLock() })],
+    }).compile();
     const service = alone.get(LockService);
     const keys = Array.from({ length: 45 }, (_, number) => `stock:${number}`);
     const held = await service.acquire(keys);
@@ -241,7 +243,9 @@ describe('the watch over all locks', () => {
   });
 
   it('has a row for a template among hundreds of single keys', async () => {
-    const alone = await Test.createTestingModule({ imports: [LockModule.forRoot()] }).compile();
+    const alone = await Test.createTestingModule({
+      imports: [LockModule.forRoot({ strategy: memoryLock() })],
+    }).compile();
     await alone.init();
     const service = alone.get(LockService);
     for (let user = 1; user <= 250; user += 1) {
@@ -256,7 +260,9 @@ describe('the watch over all locks', () => {
   });
 
   it('finds a contended lock whose template shares a row', async () => {
-    const alone = await Test.createTestingModule({ imports: [LockModule.forRoot()] }).compile();
+    const alone = await Test.createTestingModule({
+      imports: [LockModule.forRoot({ strategy: memoryLock() })],
+    }).compile();
     await alone.init();
     const service = alone.get(LockService);
     for (let length = 1; length <= 60; length += 1) {
@@ -377,7 +383,9 @@ describe('the watch over all locks', () => {
     });
 
     it('lists one in memory, also beside more waiting calls than are checked', async () => {
-      const alone = await Test.createTestingModule({ imports: [LockModule.forRoot()] }).compile();
+      const alone = await Test.createTestingModule({
+        imports: [LockModule.forRoot({ strategy: memoryLock() })],
+      }).compile();
       const service = alone.get(LockService);
       const importing = await service.acquire('import', LONG);
       pass(31_000);
@@ -494,7 +502,9 @@ describe('the watch over all locks', () => {
   });
 
   it('says which locks are missing, and when a job last ran', async () => {
-    const alone = await Test.createTestingModule({ imports: [LockModule.forRoot()] }).compile();
+    const alone = await Test.createTestingModule({
+      imports: [LockModule.forRoot({ strategy: memoryLock() })],
+    }).compile();
     await alone.init();
     await alone.get(LockService).run('settle', () => undefined, { whenBusy: 'skip' });
     const { limitation, jobs, store } = await alone.get(LockWatch).overview();
@@ -505,7 +515,9 @@ describe('the watch over all locks', () => {
   });
 
   it('has the run of a job that lost its lock, also by holdAtMost', async () => {
-    const alone = await Test.createTestingModule({ imports: [LockModule.forRoot()] }).compile();
+    const alone = await Test.createTestingModule({
+      imports: [LockModule.forRoot({ strategy: memoryLock() })],
+    }).compile();
     const options = { whenBusy: 'skip', holdAtMost: 20 } as const;
     const run = alone.get(LockService).run('settle', ({ signal }) => once(signal, 'abort'), options);
     await expect(run).rejects.toBeInstanceOf(LockLostError);
@@ -516,7 +528,9 @@ describe('the watch over all locks', () => {
   });
 
   it('has every run of the last 15 minutes, or how many there were', async () => {
-    const alone = await Test.createTestingModule({ imports: [LockModule.forRoot()] }).compile();
+    const alone = await Test.createTestingModule({
+      imports: [LockModule.forRoot({ strategy: memoryLock() })],
+    }).compile();
     const run = (): Promise<void> =>
       alone.get(LockService).run('settle', () => undefined, { whenBusy: 'skip' });
     const look = async () => {

@@ -5,6 +5,7 @@ import { Test, type TestingModule } from '@nestjs/testing';
 import {
   ExclusiveJob,
   LockModule,
+  memoryLock,
   LockService,
   LockShutdownError,
   LockUnavailableError,
@@ -49,7 +50,7 @@ const BUILDERS = {
   'LockTestingModule.forTest()': (locks?: TestLocks) =>
     Test.createTestingModule({ imports: [LockTestingModule.forTest({ locks })], providers }),
   'replaceLocks()': (locks?: TestLocks) => {
-    const imports = [LockModule.forRoot(), ScheduleModule.forRoot()];
+    const imports = [LockModule.forRoot({ strategy: memoryLock() }), ScheduleModule.forRoot()];
     const builder = Test.createTestingModule({ imports, providers });
     replaceLocks(builder, locks);
     return builder;
