@@ -15,7 +15,7 @@ import { jsonOf } from './text.js';
 import { answerOf, withStore } from './with-store.js';
 
 const WHO_HAS_RECORDS =
-  'A job has a record if it has oncePerTick, uses redisLock() or sqlLock(), and a server has started with it.';
+  'A job has a record if it has @ExclusiveJob and a schedule, runs once per tick, uses redisLock() or sqlLock(), and a server has started with it.';
 
 /** Runs `jobs` or `forget-job`. */
 export function runOnJobs(command: JobCommand, surroundings: Surroundings): Promise<ExitCode> {

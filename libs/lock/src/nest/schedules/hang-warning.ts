@@ -1,7 +1,7 @@
 /**
  * One warning per run of a job that may hang. By a timer, because with `waitForCompletion` the scheduler fires no further tick.
  *
- * Every job with `@Cron` or `@Interval` gets the warning, even without `oncePerTick`.
+ * Every job with `@Cron` or `@Interval` gets the warning, even with `oncePerTick: false`.
  */
 import { hostname } from 'node:os';
 import { LONGEST_TIMER } from '../../contracts/lock-call-options.js';

@@ -1,8 +1,9 @@
 /*
- * Joins the records of jobs with `oncePerTick` to what their processes remember. The record has the last run and the verdict.
+ * Joins the records of jobs with ticks to what their processes remember. The record has the last run and the verdict.
  * The processes have the other runs of the last 15 minutes.
  */
 import type { JobRecord, JobRun, OwnJob } from '../../contracts/job-record.js';
+import { storedForms } from '../../contracts/lock-key.js';
 import { FIFTEEN_MINUTES } from '../../core/calls/call-history.js';
 import { jobOf, jobOfLane, latest } from './job-rows.js';
 import type { Lane, Template } from './lane.js';
@@ -10,7 +11,7 @@ import type { Hold, JobRow } from './picture.types.js';
 import type { Survey } from './survey.js';
 import { withPid } from './words.js';
 
-/** A job with `oncePerTick` that the store knows, or else this application. */
+/** A job with ticks that the store knows, or else this application. */
 export type ListedJob = JobRecord | OwnJob;
 
 /** Runs on one host that began closer together are one, by the clocks of two servers. */
@@ -41,9 +42,9 @@ export function allJobs(surveys: readonly Survey[], jobs: readonly ListedJob[]):
 /** The jobs that take one lock. */
 export function jobsOfLock(survey: Survey, lane: Lane, jobs: readonly ListedJob[]): readonly JobRow[] {
   const remembered = jobOfLane(lane, survey.templates.get(lane.template ?? lane.key));
-  // Spaces stand between the keys of a job, but one key may have spaces too.
+  // Spaces stand between the keys of a job, but one key may have spaces too. A record has them as they were typed.
   const takesLock = (key: string): boolean =>
-    key === lane.key || (remembered !== undefined && key.split(' ').includes(lane.key));
+    [key, ...(remembered === undefined ? [] : key.split(' '))].flatMap(storedForms).includes(lane.key);
   const own = jobs.filter(({ strategy, key }) => strategy === survey.strategy && takesLock(key));
   if (own.length === 0) return remembered === undefined ? [] : [remembered];
   return own.map((job) => joined(job, remembered, survey, jobs));

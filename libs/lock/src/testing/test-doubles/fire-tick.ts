@@ -22,7 +22,7 @@ export interface FireTickOptions {
 
 /**
  * Fires one new tick of a scheduled method on several applications, without waiting for the clock. They get it one after the other,
- * as servers whose clocks differ. So a job runs once only if `oncePerTick` or `holdAtLeast` protects it.
+ * as servers whose clocks differ. So a job runs once only if it claims its ticks, or `holdAtLeast` protects it.
  *
  * The applications must share their locks: one {@link TestLocks}, or a real store. The tick is none of the real schedule, and its
  * claim is tried once. The job's record shows the run, with the present as its tick.

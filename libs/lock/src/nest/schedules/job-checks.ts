@@ -1,0 +1,189 @@
+/**
+ * The checks of scheduled methods at the start. A lock alone only keeps runs from overlapping: a quick run is over before the next
+ * server's clock reaches its tick. So a scheduled method must claim its ticks, hold its key for longer than others wait, or say that
+ * every server may run it.
+ */
+import { isDeepStrictEqual } from 'node:util';
+import { resolveLockOptions, type LockDefaults } from '../../contracts/lock-call-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { storedKey } from '../../contracts/lock-key.js';
+import { missingMembersText } from '../../contracts/private-members.js';
+import { missingUnits } from '../../contracts/setting-slips.js';
+import { labelOf } from '../../core/method/distributed-lock.decorator.js';
+import type { DeclaredJob } from '../../core/method/exclusive-job.decorator.js';
+import { lockedMethodsOf, type LockedMethod } from '../../core/method/lock-host.js';
+import { callsParent, classOf, methodsOf, providedBy } from '../module/locked-methods.js';
+import { declarerOf, jobOf, locksOf, tickJobOf } from './method-jobs.js';
+import {
+  hasScheduler,
+  hasTimeout,
+  hasUnknownScheduler,
+  isScheduled,
+  missingForTicks,
+  writtenTimesOf,
+} from './nest-schedule.js';
+import { sameTicks } from './shared-ticks.js';
+import type { JobParts } from './tick-job.js';
+
+/** A locked method of one object, which may have a schedule. */
+interface Method {
+  readonly instance: object;
+  readonly propertyKey: string | symbol;
+  readonly label: string;
+  readonly locks: readonly LockedMethod[];
+  readonly job: DeclaredJob | undefined;
+  readonly hasTicks: boolean;
+}
+
+/** Durations that are rarely short in a job. `holdAtMost` is checked for all locked methods. */
+const JOB_DURATIONS = ['catchUp', 'holdAtLeast', 'waitTime'];
+
+/**
+ * Returns warnings, such as one for all jobs that no scheduler runs.
+ *
+ * @throws {LockConfigurationError} a method would run twice in a tick or displace another, or its ticks can't be claimed.
+ */
+export function checkJobs({ modules, defaults }: JobParts): readonly string[] {
+  // The scheduler itself warns of providers that are made per request.
+  const all = [...providedBy(modules)].filter((each) => typeof each === 'object').flatMap(lockedMethodsIn);
+  all.forEach(checkHasSchedule);
+  const scheduled = all.filter(
+    ({ instance, propertyKey }) => isScheduled(instance, propertyKey) || hasTimeout(instance, propertyKey),
+  );
+  const withTicks = scheduled.filter(({ hasTicks }) => hasTicks);
+  const warnings = scheduled.flatMap(({ locks, job }) =>
+    locks.flatMap(({ label, settings }) =>
+      missingUnits(label, { ...settings, catchUp: job?.writtenCatchUp }, JOB_DURATIONS),
+    ),
+  );
+  const isUnknown = hasUnknownScheduler(modules);
+  if (isUnknown && withTicks.length > 0) throw unknownScheduler(withTicks[0].label);
+  // Nothing runs by the clock, as in a unit test.
+  if (!isUnknown && !hasScheduler(modules))
+    return withTicks.length === 0 ? warnings : [...warnings, noScheduler(withTicks)];
+
+  for (const { instance, propertyKey, label } of withTicks) {
+    const missing = missingForTicks(modules, instance, propertyKey);
+    if (missing.length > 0) throw missesTicks(label, missing);
+  }
+  for (const method of scheduled) checkRunsOnce(method, defaults);
+  checkTwins(scheduled, defaults);
+  return warnings;
+}
+
+function lockedMethodsIn(instance: object): readonly Method[] {
+  const names = new Set(methodsOf(classOf(instance)).map(({ propertyKey }) => propertyKey));
+  return [...names].map((propertyKey) => ({
+    instance,
+    propertyKey,
+    label: labelOf(instance, propertyKey),
+    locks: locksOf(instance, propertyKey),
+    job: jobOf(instance, propertyKey),
+    hasTicks: tickJobOf(instance, propertyKey) !== undefined,
+  }));
+}
+
+function checkHasSchedule({ instance, propertyKey, label, job, hasTicks }: Method): void {
+  if (job?.ticks !== 'required' || hasTicks) return;
+  // A subclass switches a job off by an override without a schedule.
+  if (!lockedMethodsOf(declarerOf(instance, propertyKey)).includes(job.lock)) return;
+  const option = job.catchUp === undefined ? 'oncePerTick' : 'catchUp';
+  const cure = hasTimeout(instance, propertyKey)
+    ? `@Timeout has none, because each server counts from its own start. ${HOLD_THROUGH_STARTS}, and remove ${option}.`
+    : 'Add one of them. For a job that you add to SchedulerRegistry, change the time of a @Cron with setTime(), ' +
+      `or replace ${option} with holdAtLeast.`;
+  throw new LockConfigurationError(
+    `${label} has ${option}, but no @Cron or @Interval to read its ticks from. ${cure}`,
+  );
+}
+
+/** It judges a method's locks together, because one of them is enough to turn the other servers away. */
+function checkRunsOnce(method: Method, defaults: LockDefaults | undefined): void {
+  const { instance, propertyKey, label, locks, job, hasTicks } = method;
+  if (hasTicks || job?.ticks === 'never' || !takesLocks(method)) return;
+  if (locks.some(({ options }) => options.holdAtLeast === 0)) return;
+  const exclusive = locks
+    .map(({ options }) => resolveLockOptions(options, defaults))
+    .filter(({ limit }) => limit === undefined);
+  if (exclusive.length === 0 || exclusive.some(({ holdAtLeast, waitTime }) => holdAtLeast > waitTime)) return;
+  const why = exclusive.some(({ holdAtLeast }) => holdAtLeast > 0)
+    ? 'its waitTime outlasts its holdAtLeast'
+    : 'its lock is free again when a run ends';
+  if (isScheduled(instance, propertyKey)) throw runsOnEachServer(label, why);
+  // `@DistributedLock` under `@Timeout` is a seed, which the servers run in turn.
+  if (job !== undefined) throw runsAtEachStart(label, why);
+}
+
+/** False for an override without a lock that never calls its parent. */
+function takesLocks({ instance, propertyKey, locks }: Method): boolean {
+  const owner = declarerOf(instance, propertyKey);
+  return lockedMethodsOf(owner).some((lock) => locks.includes(lock)) || callsParent(owner, propertyKey);
+}
+
+/**
+ * Refuses two methods with one key and the same times that turn each other away. The library doesn't follow the schedule of a method
+ * without ticks, so it compares what the decorators say. `shared-ticks.ts` compares two jobs with ticks.
+ */
+function checkTwins(methods: readonly Method[], defaults: LockDefaults | undefined): void {
+  const wishes = methods.filter(takesLocks).flatMap((method) => {
+    const times = writtenTimesOf(method.instance, method.propertyKey);
+    return method.locks.flatMap(({ template, options }) => {
+      const { holdAtLeast, waitTime, whenBusy, limit, strategy } = resolveLockOptions(options, defaults);
+      const turnsAway = (holdAtLeast > 0 || whenBusy === 'skip') && waitTime <= holdAtLeast;
+      if (times === undefined || !turnsAway || limit !== undefined) return [];
+      const keys = template?.split(', ').filter((key) => !key.includes('<')) ?? [];
+      return keys.map((key) => ({ method, key, wish: { times, strategy, lock: storedKey(key, options) } }));
+    });
+  });
+  for (const [index, { method, key, wish }] of wishes.entries()) {
+    const twin = wishes
+      .slice(0, index)
+      .find(
+        (other) =>
+          other.method.label !== method.label &&
+          !(other.method.hasTicks && method.hasTicks) &&
+          isDeepStrictEqual(other.wish, wish),
+      );
+    if (twin !== undefined) throw sameTicks([twin.method.label, method.label], [twin.key, key]);
+  }
+}
+
+function runsOnEachServer(label: string, why: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} is scheduled, and would run once per server in each tick, because ${why}. ` +
+      'Use @ExclusiveJob(key), with a waitTime if other code takes that key. If every server may run it, set holdAtLeast: 0.',
+  );
+}
+
+const HOLD_THROUGH_STARTS = 'Set holdAtLeast to more than the time between the starts of your servers';
+
+function runsAtEachStart(label: string, why: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} has @Timeout, and would run once per server, because each counts from its own start, and ${why}. ` +
+      `${HOLD_THROUGH_STARTS}, and than its waitTime. If every server may run it, set holdAtLeast: 0.`,
+  );
+}
+
+const WITHOUT_TICKS =
+  "give the job oncePerTick: false, and a holdAtLeast above the difference of your servers' clocks";
+
+function missesTicks(label: string, missing: readonly string[]): LockConfigurationError {
+  const loss = `So ${label} would run on every server in each tick.`;
+  return new LockConfigurationError(
+    `${missingMembersText('@nestjs/schedule', missing, loss)} Or ${WITHOUT_TICKS}.`,
+  );
+}
+
+function unknownScheduler(label: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} can't read its ticks from this version of @nestjs/schedule. Use version 3 to 12, or ${WITHOUT_TICKS}.`,
+  );
+}
+
+function noScheduler(jobs: readonly Method[]): string {
+  const labels = [...new Set(jobs.map(({ label }) => label))];
+  return (
+    `No scheduler runs ${labels.join(', ')} in this application, because it doesn't import ScheduleModule.forRoot(). ` +
+    'Import it, unless only other processes should run these jobs.'
+  );
+}
