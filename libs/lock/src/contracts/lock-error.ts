@@ -110,7 +110,18 @@ export class LockBusyError extends LockError {
 const USUAL_ADVICE = 'Try again later, raise waitTime, or say with whenBusy what to do instead.';
 
 /** The cure for calls that take their keys in opposite orders. */
-export const ONE_ORDER = 'lock all keys in the outer call, as an array, or sort the ids as text';
+export const ONE_ORDER = 'lock all keys in the outer call, as an array';
+
+/** A strategy knows only its own part of a call's wait, such as that for the last of several keys. */
+export function tellWholeWait(error: LockBusyError, waited: number): void {
+  if (!(waited > error.waited)) return;
+  const [part, whole] = [error.waited, waited].map((time) => `(waited ${Math.round(time)} ms`);
+  Object.assign(error, {
+    waited,
+    message: error.message.replace(part, whole),
+    stack: error.stack?.replace(part, whole),
+  });
+}
 
 /** Replaces the advice to wait longer. The strategy that made the error doesn't know where the call has waited. */
 export function replaceAdvice(error: LockBusyError, advice: string | undefined): void {

@@ -115,7 +115,7 @@ export class LockOrderCheck {
     if (other === undefined || isCovered(order, other, frame) || !this.isFirstWarning(one, two)) return;
     this.logger.warn(
       `Two keys of "${one}"${one === two ? '' : ` and "${two}"`} are locked in opposite orders, so two calls can deadlock until they time ` +
-        'out. Lock all keys in the outer call, as an array, or sort the ids as text.\n' +
+        'out. Lock all keys in the outer call, as an array.\n' +
         `One order: ${other.label}\nThe other: ${here(use.label)}`,
     );
   }

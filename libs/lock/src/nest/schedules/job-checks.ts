@@ -6,7 +6,7 @@
 import { isDeepStrictEqual } from 'node:util';
 import { resolveLockOptions, type LockDefaults } from '../../contracts/lock-call-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { storedKey } from '../../contracts/lock-key.js';
+import { storedKey } from '../../contracts/stored-key.js';
 import { missingMembersText } from '../../contracts/private-members.js';
 import { missingUnits } from '../../contracts/setting-slips.js';
 import { labelOf } from '../../core/method/distributed-lock.decorator.js';

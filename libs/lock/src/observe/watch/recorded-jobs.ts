@@ -3,7 +3,7 @@
  * The processes have the other runs of the last 15 minutes.
  */
 import type { JobRecord, JobRun, OwnJob } from '../../contracts/job-record.js';
-import { storedForms } from '../../contracts/lock-key.js';
+import { storedForms } from '../../contracts/stored-key.js';
 import { FIFTEEN_MINUTES } from '../../core/calls/call-history.js';
 import { jobOf, jobOfLane, latest } from './job-rows.js';
 import type { Lane, Template } from './lane.js';

@@ -1,0 +1,80 @@
+/**
+ * One lock for all spellings of a key. A client chooses whether it sends `42` or `042`, and a database finds the same row for both.
+ *
+ * The stored key depends only on the key's text, so a placeholder, a function and `LockService` agree. It is stored data: a change moves
+ * locks, and servers before and after it don't exclude each other.
+ */
+import { escapeSegment, unescapeSegment } from './lock-key.js';
+
+/** What the store locks for a key. With `normalize: false`, that is the text as it was typed, but for the case of UUIDs. */
+export function storedKey(key: string, { normalize }: { readonly normalize?: boolean } = {}): string {
+  if (normalize === false) return withLowerCaseUuids(key);
+  if (PLAIN_KEY.test(key)) return key;
+  const [first = '', ...values] = unescaped(key).split(':');
+  // The first of several segments is a name, such as `userProfile`, and keeps its capitals.
+  const segments =
+    values.length === 0 ? [first.toLowerCase()] : [first, ...values.map((value) => value.toLowerCase())];
+  return segments.map((segment) => escapeSegment(plainSegment(segment))).join(':') || key;
+}
+
+/** What the store may have locked for a key whose call is unknown, the closest spelling first. */
+export function storedForms(key: string): readonly string[] {
+  return [...new Set([key, withLowerCaseUuids(key), storedKey(key)])];
+}
+
+const UUID = '[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}';
+const UUIDS = new RegExp(`(?<![0-9a-f])${UUID}(?![0-9a-f])`, 'gi');
+
+/** A UUID means the same in either case. */
+export function withLowerCaseUuids(key: string): string {
+  return key.length < 36 ? key : key.replace(UUIDS, (uuid) => uuid.toLowerCase());
+}
+
+/** Most keys, such as `stock:42`. They are stored as they are. */
+const PLAIN_KEY = new RegExp(`^[A-Za-z_.-]{1,31}(?::(?:[1-9]\\d*|[a-z]{1,31}|${UUID}))+$`);
+
+/** What `escapeSegment` writes. */
+const ESCAPES = /%(?:[0189][0-9a-f]|25|3[ace]|7[bdf])/gi;
+
+/** A placeholder has escaped its value, and a function hasn't. That value may have escapes of its own, as a URL does. */
+function unescaped(key: string): string {
+  const text = key.replace(ESCAPES, (escape) => unescapeSegment(escape.toUpperCase()));
+  return text === key ? key : unescaped(text);
+}
+
+/** As PostgreSQL reads them: in braces, and with or without a hyphen after any four digits. But 32 decimal digits are a padded number. */
+const SPELLED_UUIDS = new RegExp(
+  `\\{?(?<![0-9a-f])(?!\\d{32})(?:${UUID}|(?:[0-9a-f]{4}-?){7}[0-9a-f]{4}(?!-[0-9a-f]{4}))(?![0-9a-f])\\}?`,
+  'gi',
+);
+/** A number that is neither part of a word nor a fraction: `042` in `v2-042-items`. */
+const NUMBERS = /(?<![\p{L}\d]|\d\.)\+?\d+(?:\.0*$)?(?![\p{L}\d])/gu;
+/** A word that ends with its only number: `inv0042`. */
+const NUMBERED_WORD = /^(\D+)0+(?=\d+$)/;
+
+/** A template may have text around its placeholder, as in `order-<id>-items`, so the value can stand anywhere in its segment. */
+function plainSegment(segment: string): string {
+  const text = segment
+    .normalize()
+    .split(/([-_/])/)
+    .map((part) => part.trim())
+    .join('');
+  if (text.search(SPELLED_UUIDS) >= 0) return text.replace(SPELLED_UUIDS, plainUuid);
+  // Several numbers are a date or a version, whose zeros belong to it.
+  const plain =
+    text.match(NUMBERS)?.length === 1
+      ? text.replace(NUMBERS, plainNumber)
+      : text.replace(NUMBERED_WORD, '$1');
+  return plain === '-0' ? '0' : plain;
+}
+
+function plainUuid(uuid: string): string {
+  return uuid
+    .toLowerCase()
+    .replace(/[{}-]/g, '')
+    .replace(/(.{8})(.{4})(.{4})(.{4})/, '$1-$2-$3-$4-');
+}
+
+function plainNumber(number: string): string {
+  return number.replace(/^\+?0*(?=\d)|\.0*$/g, '');
+}
