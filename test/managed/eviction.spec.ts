@@ -76,13 +76,14 @@ describe('a Redis that evicts keys', () => {
     await lockOnce(strategy);
   });
 
-  it('lets a quorum start, which warns of the policy and of evictions', async () => {
+  it('stops the start of a quorum, unless that is accepted', async () => {
     await setPolicy('volatile-lru');
     const nodes = servers.map(({ url }) => url);
-    await lockOnce(await start(quorumLock({ nodes, nodeTimeout: '20s' })));
-    await warned(new RegExp(`${server.port}.*volatile-lru.*quorumLock\\(\\{ eviction: 'accept' \\}\\)`));
-    await start(quorumLock({ nodes, nodeTimeout: '20s', eviction: 'accept' }));
-    expect(warnings).toHaveLength(1);
+    await expect(start(quorumLock({ nodes, nodeTimeout: '20s' }))).rejects.toThrow(
+      new RegExp(`${server.port}.*volatile-lru.*quorumLock\\(\\{ eviction: 'accept' \\}\\)`),
+    );
+    await lockOnce(await start(quorumLock({ nodes, nodeTimeout: '20s', eviction: 'accept' })));
+    expect(warnings).toEqual([]);
     await fill();
     await warned(/has evicted \d+ keys/);
   });

@@ -34,13 +34,18 @@ describe('the settings of a store', () => {
     expect(build).toThrow(/is undefined.*onModuleInit.*constructor/);
   });
 
+  it.each<[string, object, string]>([
+    ['postgres://db.invalid', { database: 'shop', user: 'app' }, 'database'],
+    ['postgres:///shop', { host: 'db.invalid' }, 'host'],
+    ['postgres://db.invalid/shop', { port: 6432 }, 'port'],
+  ])('%s and %j are refused, because pg would ignore the %s', (url, options, name) => {
+    expect(() => sqlLock({ url, options })).toThrow(`pg ignores options.${name} beside a url`);
+  });
+
   it.each<[string, object, string[]]>([
-    ['postgres://db.invalid', { database: 'shop', user: 'app' }, ['options.user', 'options.database']],
-    ['postgres:///shop', { host: 'db.invalid', port: 6432 }, ['options.host', 'options.port']],
+    ['postgres://db.invalid/shop', { user: 'app' }, ['options.user']],
     ['postgres://db.invalid/shop?user=app', { database: 'shop', user: 'app', port: 5432 }, []],
-    ['mysql://db.invalid?ssl-mode=VERIFY_IDENTITY', { ssl: { ca: 'ours' } }, ['verifyIdentity']],
-    ['mysql://db.invalid?ssl-mode=VERIFY_IDENTITY', { ssl: { ca: 'ours', verifyIdentity: true } }, []],
-    ['mysql://db.invalid?ssl-mode=VERIFY_CA', { ssl: { ca: 'ours' } }, []],
+    ['postgres://db.invalid:6432/shop', { host: 'localhost', port: 5432, database: 'other' }, []],
   ])('%s and %j cause warnings of %j', async (url, options, names) => {
     const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
     await sqlLock({ url, options })({ strategy: 'sql', get: () => undefined as never }).close?.();

@@ -36,24 +36,18 @@ describe('settings as people mistype them', () => {
     expect(redisLock({ url: undefined, options: { host: 'cache' } })).toBeInstanceOf(Function);
   });
 
-  it('warns of an unset host of Redis', () => {
-    const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
-    redisLock({ options: { host: undefined } });
-    expect(warn.mock.calls).toEqual([
-      [expect.stringMatching(/options.host is not set.*\.env.*forRootAsync/)],
-    ]);
+  it('refuses an unset host of Redis', () => {
+    expect(() => redisLock({ options: { host: undefined } })).toThrow(
+      /options.host is not set.*\.env.*forRootAsync/,
+    );
   });
 
   it.each([
     [{ options: { host: 'cache', database: 3 } }, 0],
     [{ options: { url: 'redis://cache', database: '3' } }, 0],
     [{ url: 'redis://cache/2', options: { database: 3 } }, 2],
-  ])("warns once of node-redis' database in %j", (settings, db) => {
-    const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation().mockClear();
-    redisLock(settings as never);
-    expect(warn.mock.calls).toEqual([
-      [expect.stringContaining(`options.database is ignored, so the locks are in database ${db}.`)],
-    ]);
+  ])("refuses node-redis' database in %j", (settings, db) => {
+    expect(() => redisLock(settings as never)).toThrow(`so the locks would be in database ${db}.`);
   });
 
   it.each([

@@ -1,8 +1,8 @@
 /**
  * Notices a Redis that can delete locks to free memory.
  *
- * Even `volatile-lru` evicts locks, because they have an expiry. After the start, `redisLock()` and `quorumLock()` warn if the policy
- * changes, and if Redis evicts keys, the latter even with `eviction: 'accept'`. For that, each process sends `INFO` every 3 seconds, or
+ * Even `volatile-lru` evicts locks, because they have an expiry. So `redisLock()` and `quorumLock()` refuse to start. Later they warn
+ * if the policy changes, and if Redis evicts keys, the latter even with `eviction: 'accept'`. For that, each process sends `INFO` every 3 seconds, or
  * once a minute while it is idle and eviction is off.
  */
 import type { Logger } from '@nestjs/common';
@@ -51,7 +51,7 @@ export class EvictionWatch {
   }
 
   /** Logs no policy during the start of a strategy, which fails with the {@link problem}. */
-  holdWarnings(start: Promise<void>): Promise<void> {
+  holdWarnings<T>(start: Promise<T>): Promise<T> {
     this.isQuiet = true;
     return start.finally(() => (this.isQuiet = false));
   }

@@ -32,6 +32,15 @@ describe('the URL of a managed database', () => {
     });
   });
 
+  it.each([
+    ['VERIFY_IDENTITY', { ca: 'ours' }, { ca: 'ours', verifyIdentity: true }],
+    ['VERIFY_IDENTITY', { ca: 'ours', verifyIdentity: false }, { ca: 'ours', verifyIdentity: false }],
+    ['VERIFY_CA', { ca: 'ours' }, { ca: 'ours' }],
+    ['REQUIRED', 'Amazon RDS', 'Amazon RDS'],
+  ])('joins %s and the option ssl: %j', (mode, given, ssl) => {
+    expect(read(`mysql://127.0.0.1/shop?ssl-mode=${mode}`, { ssl: given }).options).toEqual({ ssl });
+  });
+
   it('makes mysql2 check the certificate with ssl=true', () => {
     expect(read('mysql://127.0.0.1/shop?ssl=true').options).toEqual({ ssl: {} });
   });

@@ -16,9 +16,7 @@ const MYSQL_TLS = new Map<string, object | undefined>([
  * Reads what the drivers would get wrong in the URLs of managed services. pg lets `sslmode` replace the option `ssl` with its
  * certificate, and ignores Prisma's `schema`. mysql2 ignores `ssl-mode`, and would connect without TLS.
  *
- * Some settings only get a warning, because obeying them would move the locks of running applications, or lock those out.
- *
- * @throws {LockConfigurationError} the TLS mode is unknown.
+ * @throws {LockConfigurationError} the TLS mode is unknown or can't be kept, or pg would ignore an option that says where the locks are.
  */
 export function sourceOfUrl(
   { kind, href, host, port, username, database }: StoreUrl,
@@ -34,16 +32,23 @@ export function sourceOfUrl(
   };
   if (kind === 'postgres') {
     const isDetailed = typeof ssl === 'object' && ssl !== null;
+    const user = query.get('user') || username;
+    const ignored = ignoredByPg(options, { host, port: query.get('port') || port, database, user });
+    // To obey it would move the locks in a rolling deployment.
+    const place = ignored.find((name) => name !== 'user');
+    if (place !== undefined) {
+      throw new LockConfigurationError(
+        `sqlLock: pg ignores options.${place} beside a url, so the locks would be elsewhere than it says. ` +
+          'Remove it, which leaves them there. Or stop all servers, and put it into the url.',
+      );
+    }
     return {
       url: without(isDetailed ? ['sslmode', 'ssl'] : []),
       options,
       schema: query.get('schema') || undefined,
-      warnings: ignoredByPg(options, {
-        host,
-        port: query.get('port') || port,
-        user: query.get('user') || username,
-        database,
-      }),
+      warnings: ignored.map(
+        (name) => `sqlLock: pg ignores options.${name} beside a url. Remove it, or put it into the url.`,
+      ),
     };
   }
   const names = ['ssl-mode', 'sslmode', 'sslMode', 'sslaccept'];
@@ -56,26 +61,24 @@ export function sourceOfUrl(
       'sqlLock: the ssl-mode of url must be DISABLED, REQUIRED, VERIFY_CA or VERIFY_IDENTITY.',
     );
   }
-  const ofMode = MYSQL_TLS.get(known);
-  const source = { url: without(names), options: { ...options, ssl: ssl || ofMode } };
-  if (!ssl || !('verifyIdentity' in Object(ofMode)) || 'verifyIdentity' in Object(ssl)) return source;
-  const warning =
-    "sqlLock: options.ssl replaces the TLS mode of the url, so the server's name is not checked. " +
-    "If its certificate names the url's host, write ssl: { ca, verifyIdentity: true }.";
-  return { ...source, warnings: [warning] };
+  return { url: without(names), options: { ...options, ssl: joinedTls(MYSQL_TLS.get(known), ssl) } };
 }
 
-/** Warns of each option for a part that the URL lacks, unless pg arrives at the same value without it. */
+/** The option `ssl` replaces the TLS mode of a URL, except for its check of the server's name. */
+function joinedTls(ofMode: object | undefined, ssl: unknown): unknown {
+  if (!ssl || !('verifyIdentity' in Object(ofMode))) return ssl || ofMode;
+  if (typeof ssl === 'object') return { ...ofMode, ...ssl };
+  throw new LockConfigurationError(
+    "sqlLock: the url asks to check the server's name, which mysql2 can't do with a named profile as options.ssl. " +
+      'Write ssl: { ca } with the certificate, or put ssl-mode=VERIFY_CA into the url.',
+  );
+}
+
+/** The options for parts that the URL lacks, unless pg arrives at the same value without them. */
 function ignoredByPg(options: object, parts: Readonly<Record<string, unknown>>): readonly string[] {
   const defaults: typeof parts = { host: 'localhost', port: '5432', database: parts['user'] };
-  return Object.keys(parts)
-    .filter((name) => {
-      const given = !parts[name] && (options as Record<string, string | number | undefined>)[name];
-      return given && String(given) !== (process.env[`PG${name.toUpperCase()}`] || defaults[name]);
-    })
-    .map(
-      (name) =>
-        `sqlLock: pg ignores options.${name} beside a url. Remove it, or put it into the url. ` +
-        'A changed url can move the locks, so stop all servers for that.',
-    );
+  return Object.keys(parts).filter((name) => {
+    const given = !parts[name] && (options as Record<string, string | number | undefined>)[name];
+    return given && String(given) !== (process.env[`PG${name.toUpperCase()}`] || defaults[name]);
+  });
 }
