@@ -524,8 +524,8 @@ it('takes ahead on a Cluster, where a silent node delays only its own keys', asy
   const nodeOf = (key: string): Promise<RedisServer> =>
     cluster.serverOf(new Command('get', [`{${key}}`]).getSlot() ?? 0);
   try {
-    const [locks, keys] = [await start({ url: undefined, client }), keysOf(30)];
-    const second = await start({ url: undefined, client });
+    const [locks, keys] = [await start({ url: undefined, client, replicas: 0 }), keysOf(30)];
+    const second = await start({ url: undefined, client, replicas: 0 });
     const lease = await locks.acquire(keys);
     for (const key of keys) expect(await second.tryAcquire(key)).toBeNull();
     await lease.release();

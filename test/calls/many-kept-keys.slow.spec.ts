@@ -56,7 +56,7 @@ describe.each(Object.entries(STORES))('thousands of ended calls with holdAtLeast
 
   beforeAll(async () => {
     store = await start();
-    const imports = [LockModule.forRoot({ strategy: redisLock(store.options) })];
+    const imports = [LockModule.forRoot({ strategy: redisLock({ ...store.options, replicas: 0 }) })];
     app = await (await Test.createTestingModule({ imports, providers: [Jobs] }).compile()).init();
     locks = app.get(LockService);
     for (let user = 0; user < 6_500; user += 100)

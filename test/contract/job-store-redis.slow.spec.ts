@@ -17,7 +17,7 @@ const LOCKS_ACL = `on >secret &lock:* -@all +eval +evalsha +info +command|info +
 
 const INDEX = 'lock:{@tick:jobs}:records';
 
-const locks = new RedisLocks(() => ({}));
+const locks = new RedisLocks(() => ({ replicas: 0 }));
 const storeOf = (options: RedisLockOptions): JobStore => jobStoreOf(locks.instance(options)) as JobStore;
 
 beforeAll(() => void Logger.overrideLogger(false));

@@ -21,7 +21,7 @@ describe.each([
     traits: { scope: 'shared', order: 'strict', fencing: true, limits: true },
     create: () => {
       const client = connect();
-      return { factory: redisLock({ client }), dispose: async () => client.disconnect() };
+      return { factory: redisLock({ client, replicas: 0 }), dispose: async () => client.disconnect() };
     },
     leftovers: () => locksIn(servers.servers.map(({ url }) => url)),
     worker: {

@@ -12,12 +12,12 @@ beforeAll(async () => (servers = await startSentinels()), 120_000);
 afterAll(() => servers.stop());
 
 describe.each<[string, () => StrategySetup]>([
-  ['a connection of our own', () => ({ factory: redisLock({ options: address() }) })],
+  ['a connection of our own', () => ({ factory: redisLock({ options: address(), replicas: 0 }) })],
   [
     'a client of ioredis 5',
     () => {
       const client = new Redis5(address());
-      return { factory: redisLock({ client }), dispose: async () => client.disconnect() };
+      return { factory: redisLock({ client, replicas: 0 }), dispose: async () => client.disconnect() };
     },
   ],
 ])('with %s', (what, create) => {

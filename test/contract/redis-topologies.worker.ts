@@ -20,7 +20,7 @@ runContractWorker(setup);
 function setup(): StrategySetup {
   const client = clientOf(process.env.LOCK_IOREDIS === '5' ? ioredis5 : ioredis6);
   return {
-    factory: redisLock({ client, prefix: process.env.LOCK_PREFIX }),
+    factory: redisLock({ client, replicas: 0, prefix: process.env.LOCK_PREFIX }),
     dispose: async () => client.disconnect(),
   };
 }

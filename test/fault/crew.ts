@@ -3,6 +3,7 @@ import { once } from 'node:events';
 import { join } from 'node:path';
 import { pauseProcess } from '../../libs/lock/src/testing/strategy-contract/process-contender';
 import { compiledWorker } from '../support/compiled-worker';
+import { OUTSIDE_TESTS } from '../support/outside-tests';
 import { TcpProxy } from '../support/tcp-proxy';
 import type { WorkerCommand, WorkerPlan } from './caller';
 
@@ -166,7 +167,7 @@ export class WorkerProcess {
     workerFile ??= compiledWorker(join(__dirname, 'fault-worker.ts'));
     const child = fork(workerFile, [JSON.stringify(plan)], {
       execArgv: ['--max-semi-space-size=4'],
-      env: { ...process.env, NODE_ENV: 'test', NO_COLOR: '1' },
+      env: { ...process.env, ...OUTSIDE_TESTS, NO_COLOR: '1' },
       stdio: ['ignore', 'pipe', 'pipe', 'ipc'],
     });
     const worker = new WorkerProcess(child, plan);

@@ -1,4 +1,4 @@
-import { createLocks } from 'nestjs-distributed-lock';
+import { createLocks, type LockStrategy } from 'nestjs-distributed-lock';
 import { contextOf, prepare } from '../../libs/lock/src/testing/strategy-contract/strategy-under-test';
 import { Arrivals, Caller, type WorkerCommand, type WorkerPlan, type WorkerSubject } from './caller';
 import { HistoryRecorder, watchForStalls } from './history-recorder';
@@ -14,7 +14,7 @@ async function main(plan: WorkerPlan): Promise<void> {
   const subject: WorkerSubject = await RECIPES[plan.recipe](plan.urls);
   const setup = await prepare(() => subject.strategy);
   const strategy = setup.factory(contextOf(setup, 'fault'));
-  await strategy.connect?.();
+  await connect(strategy, plan);
   const locks = plan.hasCarts ? await createLocks({ strategy: () => strategy }) : undefined;
   recorder.started();
   const unwatch = watchForStalls((since) => recorder.stalled(since));
@@ -40,6 +40,16 @@ async function main(plan: WorkerPlan): Promise<void> {
   // From now on, the process only keeps running if the strategy left something open.
   process.off('disconnect', leaveAtOnce);
   process.disconnect();
+}
+
+/**
+ * Doesn't await the ten seconds for which a start on a young Redis waits, because a round would be over by then. So the calls meet the
+ * grace period, as those of an application that has started before its Redis.
+ */
+async function connect(strategy: LockStrategy, plan: WorkerPlan): Promise<void> {
+  const starting = strategy.connect?.();
+  if (!plan.recipe.startsWith('redis')) return starting;
+  await Promise.race([starting, strategy.inspect?.('start').catch(() => undefined)]);
 }
 
 function leaveAtOnce(): void {

@@ -15,7 +15,7 @@ const SLOT = new Command('get', [STATE]).getSlot() ?? 0;
 /** No lease is renewed or swept during a test. */
 const PATIENT = request({ ttl: 600_000, waitTime: 90_000 });
 
-const locks = new RedisLocks(() => ({}));
+const locks = new RedisLocks(() => ({ replicas: 0 }));
 const cleanUps: (() => Promise<unknown>)[] = [];
 
 afterEach(async () => {

@@ -191,12 +191,16 @@ describe('a Cluster', () => {
     ])('names what %s takes from one of its nodes', async (rights, missing) => {
       await allow(cluster.servers, '');
       await allow(cluster.servers.slice(2), rights);
-      await expect(start(redisLock({ client: client() }))).rejects.toThrow(`refuses ${missing}, which`);
+      await expect(start(redisLock({ client: client(), replicas: 0 }))).rejects.toThrow(
+        `refuses ${missing}, which`,
+      );
     });
 
     it('names a forbidden CLUSTER SLOTS', async () => {
       await allow(cluster.servers, '-cluster');
-      await expect(start(redisLock({ client: client() }))).rejects.toThrow('refuses CLUSTER SLOTS');
+      await expect(start(redisLock({ client: client(), replicas: 0 }))).rejects.toThrow(
+        'refuses CLUSTER SLOTS',
+      );
     });
 
     it('refuses a node that evicts keys', async () => {
@@ -204,7 +208,7 @@ describe('a Cluster', () => {
       const set = (memory: string) =>
         cluster.servers[1]?.ask('CONFIG', 'SET', 'maxmemory', memory, 'maxmemory-policy', 'volatile-lru');
       await set('100mb');
-      await expect(start(redisLock({ client: client() }))).rejects.toThrow(/volatile-lru/);
+      await expect(start(redisLock({ client: client(), replicas: 0 }))).rejects.toThrow(/volatile-lru/);
       await set('0');
     });
 
@@ -212,7 +216,7 @@ describe('a Cluster', () => {
       await allow(cluster.servers, '');
       const given = client().on('error', () => undefined);
       await given.connect();
-      const strategy = await start(redisLock({ client: given }));
+      const strategy = await start(redisLock({ client: given, replicas: 0 }));
       const places =
         place === 'its nodes' ? given.nodes().map(({ options }) => options) : [given.options.redisOptions];
       for (const options of places) Object.assign(options ?? {}, { password: 'second' });

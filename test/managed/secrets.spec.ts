@@ -185,14 +185,14 @@ describe('a refused password', () => {
       ['meets a closed connection', () => deadEnd('redis'), /LockUnavailableError/],
     ])('stays secret when it %s', async (__, url, reason) => {
       const client = () => new Single(withLogin(url()), { lazyConnect: true });
-      await tryStrategy(() => redisLock({ client: client() }));
+      await tryStrategy(() => redisLock({ client: client(), replicas: 0 }));
       await tryStrategy(() => quorumLock({ nodes: [client(), client(), client()] }));
       expectNoSecret(reason);
     });
 
     it('stays secret on a Cluster', async () => {
       const client = new Many([...cluster.nodes], { lazyConnect: true, redisOptions: LOGIN });
-      await tryStrategy(() => redisLock({ client }));
+      await tryStrategy(() => redisLock({ client, replicas: 0 }));
       expectNoSecret(/LockUnavailableError/);
     });
   });
@@ -201,8 +201,8 @@ describe('a refused password', () => {
     const trio = await startSentinels();
     const place = { sentinels: trio.addresses, name: trio.name, lazyConnect: true };
     for (const login of [LOGIN, { sentinelUsername: 'nobody', sentinelPassword: PASSWORD }]) {
-      await tryStrategy(() => redisLock({ options: { ...place, ...login } }));
-      await tryStrategy(() => redisLock({ client: new Redis5({ ...place, ...login }) }));
+      await tryStrategy(() => redisLock({ options: { ...place, ...login }, replicas: 0 }));
+      await tryStrategy(() => redisLock({ client: new Redis5({ ...place, ...login }), replicas: 0 }));
     }
     const urls = trio.addresses.map(({ host, port }) => withLogin(`redis://${host}:${port}`)).join();
     output += inspect(await command(['list', '--url', urls, '--sentinel', trio.name]));

@@ -6,6 +6,7 @@ import { LEASE_MUTANTS } from './lease-mutants';
 import { INJECTED_MUTANTS } from './injected-mutants';
 import { LOST_WRITE_MUTANTS } from './lost-write-mutants';
 import { type Mutant, MUTANTS, type NamedTest } from './mutants';
+import { REDIS_MUTANTS } from './redis-mutants';
 import { TREE_MUTANTS } from './tree-mutants';
 import { type Verdict, Workshop } from './workshop';
 
@@ -67,6 +68,7 @@ function chosenMutants(): readonly Mutant[] {
     ...INJECTED_MUTANTS,
     ...LOST_WRITE_MUTANTS,
     ...LEASE_MUTANTS,
+    ...REDIS_MUTANTS,
   ];
   const mutants = all.filter(({ name }) => name.includes(values.only));
   if (mutants.length > 0) return mutants;

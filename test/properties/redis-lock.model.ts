@@ -259,10 +259,12 @@ export class LockModel {
   private answer(caller: string, notice: string): string {
     const { grants } = this.lock;
     const own = grants.filter(({ holder }) => holder === caller);
-    if (own.length > 0) return `G-${this.now}${own.map(textOf).join('')}`;
     const [first] = [...grants].sort(
       (one, other) => Number(other.holder === GRACE) - Number(one.holder === GRACE) || one.ends - other.ends,
     );
+    const isOtherFirst = this.lock.queued && first?.holder !== caller;
+    if (own.length > 0)
+      return `G-${this.now}${own.map(textOf).join('')}${isOtherFirst ? `<${thirteen(first?.ends ?? 0)}` : ''}`;
     return `Q${notice}${this.now}${thirteen(first?.ends ?? 0)}${first?.holder ?? NOBODY};`;
   }
 

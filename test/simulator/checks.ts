@@ -1,5 +1,5 @@
 import { Inspection, INSPECTION_PAUSE, isOf } from './inspection';
-import type { Settings } from './plan';
+import { YOUTH, type Settings } from './plan';
 import type { Call, Lock, Process } from './process';
 import { timeOf, type Server, type Slot } from './server';
 import type { World } from './world';
@@ -14,6 +14,8 @@ const SLACK = 50;
 interface Loss {
   readonly kind: 'restart' | 'flush' | 'fail-over' | 'force';
   readonly at: number;
+  /** Whether Redis still has all leases that calls rely on, because `replicas` has confirmed each. */
+  readonly keepsLeases?: boolean;
 }
 
 interface WastedGrant {
@@ -292,11 +294,15 @@ export class Checks {
     record.closing = [];
   }
 
-  lostData(kind: Loss['kind'], server: Server): void {
+  /** @param since - from when on the data is lost, if it is not all */
+  lostData(kind: Loss['kind'], server: Server, since = -Infinity): void {
     for (const [state, record] of this.records) {
       const owner = this.slots.get(state)?.owner ?? server;
       if (owner !== server) continue;
-      record.losses.push({ kind, at: this.world.now });
+      // Redis moves a slot without a confirmation of replicas.
+      const keepsLeases = this.settings.replicas > 0 && record.troubledAt < since;
+      record.losses.push({ kind, at: this.world.now, keepsLeases });
+      if (keepsLeases) this.checkConfirmed(record, since);
       record.closing = [];
       if (kind === 'fail-over') record.inspection.failedOver(server);
     }
@@ -345,6 +351,14 @@ export class Checks {
         if (lock === undefined) continue;
         if (!lock.route.isIdle) this.fail(`${process.name} is not done with ${state}`);
       }
+    }
+  }
+
+  /** The replica has heard nothing `since` then, so no later renewal may have counted. */
+  private checkConfirmed({ holding, longestLease }: LockRecord, since: number): void {
+    for (const { name, remaining } of holding) {
+      if (remaining > 0 && this.world.now + remaining > since + longestLease + SLACK)
+        this.fail(`${name} relies on a lease that the replica lacks, for ${remaining} ms more`);
     }
   }
 
@@ -556,6 +570,9 @@ export class Checks {
     }
     // Waiters notice data loss by their next sweep, and then the lock is closed for a lease.
     if (record.losses.some(({ at }) => at > call.askedAt - record.longestLease)) leases += 1;
+    // The scripts of fa1cf2c tell a process that shares the lock only when its own lease ends.
+    if (this.settings.scripts === 'mixed' && others.some(({ lock }) => lock.process === call.lock.process))
+      leases += 1;
     const allowed = leases * this.sweepOf(record);
     if (free > allowed)
       this.fail(`${call.name} waited for ${free} ms while the lock was free; ${allowed} ms are allowed`);
@@ -572,17 +589,21 @@ export class Checks {
   /** Whether Redis lost the older of two grants, in a way that the documentation allows. */
   private isExcused(record: LockRecord, older: Call, newer: Call): boolean {
     const [first, second] = [timeOf(older.token), timeOf(newer.token)];
-    return record.losses.some(({ kind, at }) => {
-      if (first > at + 1 || second < at - 1) return false;
+    return record.losses.some(({ kind, at, keepsLeases }) => {
+      if (keepsLeases === true || first > at + 1 || second < at - 1) return false;
       const isTroubled = older.lock.process.troubledAt >= at || !older.lock.process.isConnected;
       // Its next renewal tells the older holder.
       const isInTime = this.world.now < at + older.ttl / 3 + SLACK + 200 * this.settings.latency;
       if (!isTroubled && !isInTime) return false;
       if (kind !== 'restart') return true;
-      // Processes that know of the restart wait for one of their leases.
-      const isWarned = this.settings.afterRestart === 'always' || newer.lock.process.startedAt < at;
-      return !isWarned || older.remaining + this.world.now > at + newer.ttl;
+      return older.remaining + this.world.now > at + this.gracePeriodOf(newer, at);
     });
+  }
+
+  /** For how long a call leaves a lock closed after a restart: for its `ttl`, unless its process hasn't seen that restart. */
+  private gracePeriodOf({ ttl, lock }: Call, restartedAt: number): number {
+    if (lock.process.startedAt < restartedAt) return ttl;
+    return { seen: -Infinity, young: Math.min(ttl, YOUTH), always: ttl }[this.settings.afterRestart];
   }
 
   private serverOf(state: string): Server {

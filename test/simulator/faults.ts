@@ -164,7 +164,7 @@ const KINDS = {
         server.start(replica.data);
         // A replica has run for long, so processes don't expect data loss.
         server.startedAt = -1_000_000;
-        checks.lostData('fail-over', server);
+        checks.lostData('fail-over', server, replica.since);
         simulation.troubleAll(0);
       });
     },
@@ -246,8 +246,11 @@ export type FaultKind = keyof typeof KINDS;
 
 export const FAULTS: Readonly<Record<FaultKind, Fault>> = KINDS;
 
-/** The server is down for the fault's duration. Then its clock is `ahead` by these milliseconds, for as long again at most. */
-function restart(simulation: Simulation, { who, isHard, duration }: FaultPlan, ahead: number): void {
+/**
+ * The server is down for the fault's duration. Then its clock is `ahead` by these milliseconds, for as long again at most.
+ * After data loss, a new process asks for a lock before the holders have reconnected.
+ */
+function restart(simulation: Simulation, { who, isHard, duration, lock }: FaultPlan, ahead: number): void {
   const { world, checks } = simulation;
   const server = serverOf(simulation, who);
   if (!server.isUp) return;
@@ -255,6 +258,7 @@ function restart(simulation: Simulation, { who, isHard, duration }: FaultPlan, a
   simulation.troubleAll(duration);
   world.after(duration, () => {
     server.start(isHard ? new RedisData() : server.data, { ahead, until: world.now + duration });
+    if (isHard) simulation.addNewcomer(lock);
     simulation.troubleAll(0);
     if (isHard) checks.lostData('restart', server);
   });

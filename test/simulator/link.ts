@@ -1,16 +1,19 @@
+import type { RecentStart } from '../../libs/lock/src/stores/redis/core/lock-core.types';
 import { RedisClock } from '../../libs/lock/src/stores/redis/core/redis-clock';
-import { ServerStart } from '../../libs/lock/src/stores/redis/core/server-start';
+import type { RestartWatch } from '../../libs/lock/src/stores/redis/core/restart-watch';
 import type {
   ScriptName,
   Server as KnownServer,
   ServerConnection,
 } from '../../libs/lock/src/stores/redis/lock-route.types';
+import { YOUTH } from './plan';
 import type { Process } from './process';
 import { Connection, type ConnectionOwner, type Server } from './server';
 
 /** As in the real client (milliseconds). */
 const LONGEST_SILENCE = 2_000;
 const SUSPECT_SILENCE = 250;
+const REPLICATION_TIMEOUT = 500;
 const SHORTEST_PAUSE = 20;
 const LONGEST_PAUSE = 1_000;
 
@@ -24,6 +27,8 @@ class Session implements ServerConnection {
   private outstanding = 0;
   private heardAt = 0;
   private isWatched = false;
+  private isCounting = false;
+  private readonly uncounted: ((replicas: number) => void)[] = [];
 
   constructor(
     readonly link: Link,
@@ -72,7 +77,8 @@ class Session implements ServerConnection {
   }
 
   countReplicas(_wanted: number, answered: (replicas: number) => void): void {
-    this.request(() => this.link.server.replicas(this.commands), answered);
+    this.uncounted.push(answered);
+    if (!this.isCounting) this.count();
   }
 
   subscribe(channel: string, isAsking: boolean, answered: (reply: unknown) => void): void {
@@ -97,6 +103,25 @@ class Session implements ServerConnection {
       this.isSuspect = false;
       this.heardAt = process.now;
       answered(outcome);
+    });
+  }
+
+  /** One `WAIT` at a time. While the replica is behind, it blocks the connection until its timeout. */
+  private count(): void {
+    const { link, commands } = this;
+    const waiting = this.uncounted.splice(0);
+    this.isCounting = waiting.length > 0;
+    if (!this.isCounting) return;
+    const wait = (): number => {
+      if (link.server.replicas(commands) > 0) return 1;
+      commands.hold(REPLICATION_TIMEOUT);
+      commands.slow(REPLICATION_TIMEOUT);
+      link.process.troubled(REPLICATION_TIMEOUT);
+      return 0;
+    };
+    this.request(wait, (replicas) => {
+      for (const each of waiting) each(replicas);
+      this.count();
     });
   }
 
@@ -126,7 +151,7 @@ class Session implements ServerConnection {
   }
 
   private get limit(): number {
-    return this.isSuspect ? LONGEST_SILENCE : SUSPECT_SILENCE;
+    return this.isSuspect ? LONGEST_SILENCE : SUSPECT_SILENCE + (this.isCounting ? REPLICATION_TIMEOUT : 0);
   }
 }
 
@@ -138,14 +163,14 @@ export class Link implements ConnectionOwner, KnownServer {
   private previous: readonly Connection[] = [];
   private failures = 0;
   private isReplacement = false;
-  private runId: number | undefined;
-  /** The server may have lost the locks from before. */
-  private restart: ServerStart | undefined;
+  private readonly restarts: RestartWatch;
 
   constructor(
     readonly process: Process,
     readonly server: Server,
-  ) {}
+  ) {
+    this.restarts = new process.classes.RestartWatch(process.settings.afterRestart, YOUTH);
+  }
 
   get connections(): readonly Connection[] {
     const sessions = [this.connection, this.opening].filter((session) => session !== undefined);
@@ -182,13 +207,9 @@ export class Link implements ConnectionOwner, KnownServer {
         if (this.connection?.isSuspect === false) return this.end(session, new Error('it has answered'));
         if (this.connection !== undefined) this.end(this.connection, undefined);
         session.clock.observe(time, askedAt, process.now);
-        const hasRestarted = this.runId !== undefined && this.runId !== runId;
-        const isKnown = runId === this.runId && uptime < 0;
-        if (hasRestarted || (process.settings.afterRestart === 'always' && !isKnown)) {
-          this.restart = new ServerStart(time - uptime, time, process.now);
-          if (uptime < 0) server.seemedNewAt = server.world.now;
-        }
-        this.runId = runId;
+        const handshake = { runId: String(runId), startedAt: time - uptime, wasReplica: false, now: time };
+        this.restarts.see(handshake, process.now);
+        if (uptime < 0) server.seemedNewAt = server.world.now;
         // Commands of the old connection must not run any more. An ACL can forbid to end it.
         const { previous } = this;
         this.previous = [];
@@ -206,9 +227,8 @@ export class Link implements ConnectionOwner, KnownServer {
     );
   }
 
-  /** When the server started, in microseconds, if it is so young that it may have lost a lock with this `ttl`. */
-  recentStart(ttl: number, now: number): string | undefined {
-    return this.restart?.ifRecent(ttl, this.connection?.clock, now);
+  recentStart(gracePeriod: number, now: number): RecentStart | undefined {
+    return this.restarts.recentStart(gracePeriod, this.connection?.clock, now);
   }
 
   arrive(run: () => void): void {

@@ -1,9 +1,13 @@
 import type { Caller } from '../../libs/lock/src/stores/redis/core/lock-core.types';
+import type { AfterRestart } from '../../libs/lock/src/stores/redis/core/restart-watch';
 import { Random } from '../support/random';
 import { FAULTS, type FaultKind } from './faults';
 
 /** Milliseconds in which calls and faults begin. */
 export const SPAN = 15_000;
+
+/** Milliseconds for which a new process takes a server for young. As with the real limit, some calls have a longer `ttl`. */
+export const YOUTH = 2_000;
 
 /** The settings of a run. */
 export interface Settings {
@@ -14,7 +18,7 @@ export interface Settings {
   readonly processes: number;
   readonly bypass: number;
   readonly replicas: number;
-  readonly afterRestart: 'seen' | 'always';
+  readonly afterRestart: AfterRestart;
   /** Whether a process can end its old connection on the server. An ACL can forbid it. */
   readonly mayKill: boolean;
   /** As shipped, or with a summary from two grants on. With 'mixed', every other process has the scripts of fa1cf2c. */
@@ -109,7 +113,7 @@ export function planOf(seed: number): Plan {
     processes: random.between(2, 5),
     bypass: random.oneIn(5) ? random.between(1, 5) : 0,
     replicas: random.oneIn(5) ? 1 : 0,
-    afterRestart: random.oneIn(2) ? 'always' : 'seen',
+    afterRestart: random.oneIn(2) ? (seed % 11 < 5 ? 'always' : 'seen') : 'young',
     mayKill: !random.oneIn(3),
     latency: random.pick([0.3, 1, 5]),
     isOnlyStale: seed % 8 === 0,

@@ -108,6 +108,25 @@ export const PLANTED_BUGS: readonly PlantedBug[] = [
     name: 'does not sweep a lock whose holder died',
     edits: [core('this.sweepAt = Math.min(this.sweepAt, sweepAt);', '')],
   },
+  {
+    name: 'takes a lock on a young server whose start it has not seen',
+    edits: [
+      {
+        file: 'restart-watch.ts',
+        find: "this.afterRestart === 'young' && isFirst",
+        replace: 'false',
+      },
+    ],
+  },
+  // Replicas.
+  {
+    name: 'counts a renewal that no replica has',
+    edits: [core('if (!this.needsReplicas(grant, now)) grant.renewed', 'if (true) grant.renewed')],
+  },
+  {
+    name: 'counts an unconfirmed lease that a sweep reports',
+    edits: [core('this.needsReplicas(known, now) ?', 'false ?')],
+  },
   // The second try of a non-waiting call.
   {
     name: 'fails a non-waiting call whose connection was stale',
@@ -224,6 +243,10 @@ export const PLANTED_BUGS: readonly PlantedBug[] = [
         'if (this.waitingEntries === 0 || this.inHand > 0) return',
       ),
     ],
+  },
+  {
+    name: 'sweeps by the lease of its own process, though that of another ends first',
+    edits: [sync('if lock.queued and holder ~= sender then', 'if false then')],
   },
   // Many holders.
   {

@@ -1,5 +1,6 @@
 import type { Caller, Refusal } from '../../libs/lock/src/stores/redis/core/lock-core.types';
-import type { LockRoute, RouteSettings } from '../../libs/lock/src/stores/redis/lock-route';
+import type { RestartWatch } from '../../libs/lock/src/stores/redis/core/restart-watch';
+import type { LockRoute } from '../../libs/lock/src/stores/redis/lock-route';
 import type { Alarm, Clock, Servers, Sleeper } from '../../libs/lock/src/stores/redis/lock-route.types';
 import type { Checks } from './checks';
 import { Link } from './link';
@@ -17,7 +18,10 @@ const RETRY_PAUSE = 10;
 const STEP_PAUSE = 40;
 
 /** The code under test: the real one, or one with a planted bug. */
-export type RouteClass = new (state: string, settings: RouteSettings) => LockRoute;
+export interface Classes {
+  readonly Route: typeof LockRoute;
+  readonly RestartWatch: typeof RestartWatch;
+}
 
 /** One lock in one process. */
 export interface Lock {
@@ -164,7 +168,7 @@ export class Process {
     readonly checks: Checks,
     servers: readonly Server[],
     slots: ReadonlyMap<string, Slot>,
-    private readonly Route: RouteClass,
+    readonly classes: Classes,
   ) {
     this.startedAt = world.now;
     this.gate = new Gate(world, () => this.pausedUntil);
@@ -301,7 +305,7 @@ export class Process {
 
   private newRoute(state: string): LockRoute {
     const { bypass, replicas } = this.settings;
-    return new this.Route(state, {
+    return new this.classes.Route(state, {
       process: this.id,
       bypass,
       replicas,

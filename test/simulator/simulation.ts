@@ -3,13 +3,12 @@ import { FAULTS } from './faults';
 import { INSPECTION_PAUSE } from './inspection';
 import type { Scripts } from './lua';
 import { type CallPlan, type Plan, SPAN } from './plan';
-import { Process, type RouteClass } from './process';
+import { Process, type Classes } from './process';
 import { Server, type Slot } from './server';
 import { World } from './world';
 
 /** The code under test. */
-export interface Subject {
-  readonly Route: RouteClass;
+export interface Subject extends Classes {
   readonly scripts: Scripts;
 }
 
@@ -98,10 +97,19 @@ export class Simulation {
   addProcess(replaced: Process | undefined, place = replaced?.place ?? 1): void {
     const { world, plan, checks, servers, slots, subject } = this;
     const number = this.processes.length + 1;
-    const process = new Process(place, number, world, plan.settings, checks, servers, slots, subject.Route);
+    const process = new Process(place, number, world, plan.settings, checks, servers, slots, subject);
     // A new start does not end trouble that all processes have.
     if (replaced !== undefined) process.troubledAt = replaced.troubledAt;
     this.processes.push(process);
+  }
+
+  /** A further process starts, and makes one call like the first that was planned for this lock. */
+  addNewcomer(lock: string): void {
+    const call = this.plan.calls.find((each) => each.lock === lock);
+    if (call === undefined) return;
+    const place = this.processes.length + 1;
+    this.addProcess(undefined, place);
+    this.call([{ ...call, process: place, again: 0 }]);
   }
 
   /** All processes have trouble. */

@@ -5,7 +5,6 @@ import { basename, join } from 'node:path';
 import { compileFunction } from 'node:vm';
 import { RELEASED_SCRIPTS, withEarlySummary } from '../support/script-bench';
 import { Scripts } from './lua';
-import type { RouteClass } from './process';
 import type { Subject } from './simulation';
 
 const REDIS = join(__dirname, '../../libs/lock/src/stores/redis');
@@ -21,7 +20,8 @@ export interface Edit {
 
 /** Built from the sources, with edits that exist in memory only. */
 export async function loadSubject(edits: readonly Edit[] = []): Promise<Subject> {
-  const { LockRoute } = await load<{ LockRoute: RouteClass }>('lock-route.ts', edits);
+  const { LockRoute } = await load<{ LockRoute: Subject['Route'] }>('lock-route.ts', edits);
+  const { RestartWatch } = await load<Pick<Subject, 'RestartWatch'>>('core/restart-watch.ts', edits);
   const { SCRIPTS } = await load<{ SCRIPTS: Record<string, { source: string }> }>(
     'core/scripts/scripts.generated.ts',
     [],
@@ -37,7 +37,7 @@ export async function loadSubject(edits: readonly Edit[] = []): Promise<Subject>
       [`${name}, released`, RELEASED_SCRIPTS[name]],
     ] as const;
   });
-  return { Route: LockRoute, scripts: await Scripts.load(Object.fromEntries(sources)) };
+  return { Route: LockRoute, RestartWatch, scripts: await Scripts.load(Object.fromEntries(sources)) };
 }
 
 async function load<T>(file: string, edits: readonly Edit[]): Promise<T> {

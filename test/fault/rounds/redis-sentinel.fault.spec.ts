@@ -1,4 +1,5 @@
 import { describeFaults } from '../describe-faults';
-import { redisSentinelSubject } from '../subjects/redis.subject';
+import { redisReplicaSubject, redisSentinelSubject } from '../subjects/redis.subject';
 
 describeFaults(redisSentinelSubject);
+describeFaults(redisReplicaSubject);

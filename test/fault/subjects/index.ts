@@ -8,6 +8,7 @@ import {
   redisClusterAheadSubject,
   redisClusterSubject,
   redisIoredis5Subject,
+  redisReplicaSubject,
   redisSentinelSubject,
   redisSubject,
 } from './redis.subject';
@@ -21,6 +22,7 @@ export const FAULT_SUBJECTS: Readonly<Record<string, FaultSubject>> = {
   bypass: redisBypassSubject,
   ioredis5: redisIoredis5Subject,
   sentinel: redisSentinelSubject,
+  'sentinel-replica': redisReplicaSubject,
   cluster: redisClusterSubject,
   carts: redisCartsSubject,
   ahead: redisAheadSubject,

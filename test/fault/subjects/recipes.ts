@@ -1,7 +1,7 @@
 import type { DataSource } from 'typeorm';
 import type { WorkerRecipe, WorkerSubject } from '../caller';
 
-/** How workers make the strategies. Each loads only the packages that it needs, so that it starts sooner. */
+/** How workers make the strategies, with the default options unless a name says more. Each loads only the packages that it needs, so that it starts sooner. */
 export const RECIPES = {
   memory: async () => {
     const { memoryLock } = await import('nestjs-distributed-lock');
@@ -9,31 +9,28 @@ export const RECIPES = {
   },
   redis: async ([url = '']) => {
     const { redisLock } = await import('nestjs-distributed-lock/redis');
-    return { strategy: redisLock({ url, afterRestart: 'always' }) };
+    return { strategy: redisLock({ url }) };
   },
   'redis with bypass': async ([url = '']) => {
     const { redisLock } = await import('nestjs-distributed-lock/redis');
-    return { strategy: redisLock({ url, afterRestart: 'always', bypass: 8 }) };
+    return { strategy: redisLock({ url, bypass: 8 }) };
   },
   'redis with takeAhead': async ([url = '']) => {
     const { redisLock } = await import('nestjs-distributed-lock/redis');
-    return { strategy: redisLock({ url, afterRestart: 'always', takeAhead: true }) };
+    return { strategy: redisLock({ url, takeAhead: true }) };
   },
   'redis with ioredis 5': async ([url = '']) => {
     const { redisLock } = await import('nestjs-distributed-lock/redis');
     const { Redis } = await import('ioredis5');
     // The lock copies this client, which never connects itself.
     const client = new Redis(url, { lazyConnect: true });
-    const factory = redisLock({ client, afterRestart: 'always' });
+    const factory = redisLock({ client });
     return { strategy: { factory, dispose: async () => client.disconnect() } };
   },
   'redis in a Cluster': (urls) => inCluster(urls, false),
   'redis in a Cluster with takeAhead': (urls) => inCluster(urls, true),
-  'redis behind Sentinel': async (urls) => {
-    const { redisLock } = await import('nestjs-distributed-lock/redis');
-    const options = { sentinels: urls.map(addressOf), name: 'locks' };
-    return { strategy: redisLock({ options, afterRestart: 'always' }) };
-  },
+  'redis behind Sentinel': (urls) => behindSentinel(urls, 0),
+  'redis behind Sentinel with a replica': (urls) => behindSentinel(urls, 1),
   quorum: async (urls) => {
     const { quorumLock } = await import('nestjs-distributed-lock/quorum');
     return { strategy: quorumLock({ nodes: urls, retryDelay: 30 }) };
@@ -62,8 +59,13 @@ async function inCluster(urls: readonly string[], takeAhead: boolean): Promise<W
   const { redisLock } = await import('nestjs-distributed-lock/redis');
   const { Cluster } = await import('ioredis');
   const client = new Cluster(urls.map(addressOf), { lazyConnect: true });
-  const factory = redisLock({ client, afterRestart: 'always', takeAhead });
+  const factory = redisLock({ client, replicas: 0, takeAhead });
   return { strategy: { factory, dispose: async () => client.disconnect() } };
+}
+
+async function behindSentinel(urls: readonly string[], replicas: number): Promise<WorkerSubject> {
+  const { redisLock } = await import('nestjs-distributed-lock/redis');
+  return { strategy: redisLock({ options: { sentinels: urls.map(addressOf), name: 'locks' }, replicas }) };
 }
 
 function addressOf(url: string): { readonly host: string; readonly port: number } {

@@ -27,7 +27,7 @@ const ABSENCES = [
   'failover',
 ];
 
-/** One Redis. With `afterRestart: 'always'`, a restart without data never gives two holders. */
+/** One Redis. A restart without data never gives two holders. */
 export const redisSubject: FaultSubject = {
   name: 'redisLock on one Redis',
   recipe: 'redis',
@@ -240,6 +240,14 @@ export const redisSentinelSubject: FaultSubject = {
     excuses: { ...redisSubject.promises.excuses, exclusion: ['failover'] },
   },
   open: async () => new OpenSentinels(await startSentinels('locks')),
+};
+
+/** With `replicas: 1`, not even a fail-over gives two holders. */
+export const redisReplicaSubject: FaultSubject = {
+  ...redisSentinelSubject,
+  name: 'redisLock behind Sentinel, with replicas: 1',
+  recipe: 'redis behind Sentinel with a replica',
+  promises: redisSubject.promises,
 };
 
 class OpenSentinels implements OpenSubject {

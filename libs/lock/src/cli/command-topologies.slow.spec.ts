@@ -12,7 +12,7 @@ describe('the command', () => {
   it('finds and frees locks on every node of a Cluster, from any of them', async () => {
     const cluster = await startRedisCluster();
     const client = new Cluster([...cluster.nodes], { lazyConnect: true });
-    const strategy = redisLock({ client })(CONTEXT);
+    const strategy = redisLock({ client, replicas: 0 })(CONTEXT);
     // By their names these lie on different nodes.
     const names = ['stock:1', 'stock:2', 'stock:3', 'stock:4'];
     for (const name of names) await strategy.acquire(requestOf(name));
@@ -38,7 +38,9 @@ describe('the command', () => {
 
   it('finds and frees locks of the master that Sentinels name', async () => {
     const trio = await startSentinels();
-    const strategy = redisLock({ options: { sentinels: trio.addresses, name: trio.name } })(CONTEXT);
+    const strategy = redisLock({ options: { sentinels: trio.addresses, name: trio.name }, replicas: 0 })(
+      CONTEXT,
+    );
     await strategy.acquire(requestOf('stock:1'));
     const urls = trio.addresses.map(({ host, port }) => `redis://${host}:${port}`).join();
     const args = ['stock:1', '--redis', urls, '--sentinel', trio.name];

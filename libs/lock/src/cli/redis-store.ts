@@ -8,7 +8,8 @@ import { strategyOf, tlsOptionsOf, type Store } from './store.js';
 export function redisStore(address: StoreAddress, sentinelPassword: string | undefined): Store {
   const { prefix = 'lock:', hosts } = address;
   return {
-    strategy: strategyOf(redisLock({ ...connectionTo(address, sentinelPassword), prefix })),
+    // A command takes no lock, so no replica has anything to confirm.
+    strategy: strategyOf(redisLock({ ...connectionTo(address, sentinelPassword), prefix, replicas: 0 })),
     factory: 'redisLock()',
     name: 'Redis',
     settings: `--prefix (${prefix}), and the address and database\nof Redis (${hosts})`,

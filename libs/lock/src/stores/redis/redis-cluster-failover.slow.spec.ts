@@ -16,7 +16,7 @@ describe('the lock in a Cluster whose master dies', () => {
   let servers: RedisCluster;
   let replica: RedisServer;
   let client: Cluster;
-  const locks = new RedisLocks(() => ({ client }));
+  const locks = new RedisLocks(() => ({ client, replicas: 0 }));
 
   beforeAll(async () => {
     servers = await startRedisCluster();

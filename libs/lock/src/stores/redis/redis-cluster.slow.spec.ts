@@ -12,7 +12,7 @@ const SLOT = new Command('get', [KEY]).getSlot() ?? 0;
 describe('the lock in a Cluster', () => {
   let servers: RedisCluster;
   let client: Cluster;
-  const locks = new RedisLocks(() => ({ client }));
+  const locks = new RedisLocks(() => ({ client, replicas: 0 }));
 
   beforeAll(async () => {
     servers = await startRedisCluster();

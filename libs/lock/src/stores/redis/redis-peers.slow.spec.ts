@@ -76,7 +76,7 @@ describe.each([
 ])('processes at a Cluster with %s', (_version, Client) => {
   let servers: RedisCluster;
   let client: Cluster | Cluster5;
-  const locks = new RedisLocks(() => ({ client }));
+  const locks = new RedisLocks(() => ({ client, replicas: 0 }));
 
   beforeAll(async () => {
     servers = await startRedisCluster();

@@ -23,7 +23,10 @@ describe('the lock behind Sentinel', () => {
 
   async function connected(change: Partial<RedisLockOptions> = {}): Promise<LockStrategy> {
     const options = { sentinels: servers.addresses, name: servers.name };
-    const strategy = redisLock({ options, ...change })({ strategy: 'redis', get: () => undefined as never });
+    const strategy = redisLock({ options, replicas: 0, ...change })({
+      strategy: 'redis',
+      get: () => undefined as never,
+    });
     strategies.push(strategy);
     await strategy.connect?.();
     return strategy;

@@ -15,7 +15,7 @@ describe('a Cluster that is not whole', () => {
   beforeEach(async () => {
     servers = await startRedisCluster();
     client = new Cluster([...servers.nodes], { lazyConnect: true });
-    strategy = redisLock({ client })({ strategy: 'redis', get: () => undefined as never });
+    strategy = redisLock({ client, replicas: 0 })({ strategy: 'redis', get: () => undefined as never });
   });
 
   afterEach(async () => {
@@ -77,7 +77,7 @@ describe('a Cluster that is not whole', () => {
     const replica = await servers.addReplica(SLOT);
     const natMap = { [`${replica.host}:${replica.port}`]: { host: replica.host, port: 1 } };
     const here = new Cluster([...servers.nodes], { lazyConnect: true, natMap });
-    strategy = redisLock({ client: here })({ strategy: 'redis', get: () => undefined as never });
+    strategy = redisLock({ client: here, replicas: 0 })({ strategy: 'redis', get: () => undefined as never });
     const held = await strategy.acquire({ ...request('stock:1', 20_000), ttl: 120_000 });
     await replica.ask('CLUSTER', 'FAILOVER');
     await eventually('the replica is the master', async () =>
@@ -101,7 +101,7 @@ describe('a Cluster with a replica', () => {
 
   async function connect(seeds: readonly ClusterNode[], options?: ClusterOptions): Promise<void> {
     const client = new Cluster([...seeds], { ...options, lazyConnect: true });
-    strategy = redisLock({ client })({ strategy: 'redis', get: () => undefined as never });
+    strategy = redisLock({ client, replicas: 0 })({ strategy: 'redis', get: () => undefined as never });
     await strategy.connect?.();
   }
 

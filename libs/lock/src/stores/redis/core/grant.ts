@@ -222,6 +222,12 @@ export class Grant {
       this.endExtension(undefined);
   }
 
+  /** A renewal was refused, or too few replicas have it. The lease keeps its end. */
+  renewalFailed(error: Error, retryAt: number): void {
+    this.renewAt = retryAt;
+    this.endExtension(error);
+  }
+
   /** Answers the holder that asked for more time. */
   endExtension(failure: Error | undefined): void {
     const { holder } = this;

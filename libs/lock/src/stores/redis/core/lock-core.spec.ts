@@ -535,6 +535,16 @@ describe('the core of a lock', () => {
     expect(scene.giveUp('c')).toBe(true);
   });
 
+  it('sweeps when the lease of another process ends, though it shares the lock', () => {
+    const scene = new Scene();
+    scene.acquire('a', { limit: 2 });
+    scene.reply(scene.granted(5, '2:1:10000:2'));
+    scene.acquire('b', { limit: 2 });
+    scene.core.tick(scene.now);
+    scene.reply(`${scene.granted(5, '2:1:10000:2')}<${scene.now + 2_000}4:0000000000000007`);
+    expect(scene.core.wakeAt).toBe(scene.now + 2_001);
+  });
+
   it('releases a grant without waiters', () => {
     const scene = new Scene();
     scene.core.received(scene.granted(9, '2:1:10000:1'), scene.now);

@@ -65,9 +65,11 @@ export function readReport(whole: string): LockReport {
     }
   }
   const { now, ends } = readTimes(text);
+  const isOtherFirst = text[tickets] === '<';
+  if (isOtherFirst) tickets += 14;
   return {
     now,
-    ends,
+    ends: isOtherFirst ? Number(text.slice(tickets - 13, tickets)) : ends,
     hasMore: text[1] === '+',
     isGracePeriod: text[1] === '!',
     grants,

@@ -16,7 +16,8 @@
 --          not used since
 -- ARGV[7]  'again' if one of the entries was sent before
 --
--- Returns  'G' notice now grants tickets         the process has the lock by these grants, each: ends token entries;
+-- Returns  'G' notice now grants first tickets   the process has the lock by these grants, each: ends token entries;
+--                                                first: '<' ends, if there is a queue and the grant of another process ends first
 --          'Q' notice now ends holder;tickets    it has not; ends is in the past when the lock is free
 --          'R'                                   released, and the queue is empty
 --          notice: '+' stopped at a limit: send again, without entries, '!' closed for a grace period after data loss, else '-'
