@@ -10,6 +10,7 @@ import {
   type StrategyLease,
   type TransactionRequest,
 } from 'nestjs-distributed-lock';
+import { redisLock } from 'nestjs-distributed-lock/redis';
 import { DataSource } from 'typeorm';
 import type { Environment } from '../../src/config/environment.js';
 import { lockOptions } from '../../src/lock-options.js';
@@ -17,13 +18,18 @@ import { lockOptions } from '../../src/lock-options.js';
 export interface StandIns {
   readonly withoutLock: boolean;
   readonly withoutTransactions: boolean;
+  /** Skips the ten seconds that `redisLock()` waits for a Redis that has just started, as that of a demo has. */
+  readonly withoutRedisWait: boolean;
 }
 
 /**
  * Replaces the `LockModule` among the application's imports, as `overrideModule` does in a test. So the application needs no switch
  * for the demo, and the demo no copy of its root module.
  */
-export function useStandIns(application: Type, { withoutLock, withoutTransactions }: StandIns): void {
+export function useStandIns(
+  application: Type,
+  { withoutLock, withoutTransactions, withoutRedisWait }: StandIns,
+): void {
   const imports = Reflect.getMetadata('imports', application) as DynamicModule[];
   const index = imports.findIndex(({ module }) => module === LockModule);
   if (index === -1)
@@ -33,6 +39,9 @@ export function useStandIns(application: Type, { withoutLock, withoutTransaction
     useFactory: (config: ConfigService<Environment, true>, dataSource: DataSource): LockModuleOptions => ({
       ...lockOptions(config),
       ...(withoutLock && { strategy: () => new NoLock() }),
+      ...(withoutRedisWait && {
+        strategy: redisLock({ url: config.get('REDIS_URL'), afterRestart: 'seen' }),
+      }),
       ...(withoutTransactions && { transactions: () => new NoTransactions(dataSource) }),
     }),
   });

@@ -2,7 +2,7 @@
  * What `npm start` runs. The application in `src` needs a PostgreSQL, and always locks. This launcher lets it run on any machine:
  *
  * 1. Without POSTGRES_URL, it starts a database that ends with this process.
- * 2. For LOCK_STRATEGY=none and for the embedded database, it puts stand-ins into the options of `LockModule`.
+ * 2. For LOCK_STRATEGY=none or redis, and for the embedded database, it puts stand-ins into the options of `LockModule`.
  * 3. It runs `src/main.ts`.
  */
 import { Logger } from '@nestjs/common';
@@ -19,6 +19,7 @@ async function launch(): Promise<void> {
   await ConfigModule.forRoot(); // adds the variables of `.env` to `process.env`
   const { LOCK_STRATEGY, POSTGRES_URL, POSTGRES_KIND } = readLaunchSettings(process.env);
   const withoutLock = LOCK_STRATEGY === 'none';
+  const withoutRedisWait = LOCK_STRATEGY === 'redis';
   const isEmbedded = POSTGRES_KIND === 'embedded';
 
   process.env.POSTGRES_URL = POSTGRES_URL ?? (await startDatabase(isEmbedded));
@@ -26,9 +27,9 @@ async function launch(): Promise<void> {
   // The application reads the environment while it is imported, where a mistake could not be caught.
   validateEnvironment(process.env);
 
-  if (withoutLock || isEmbedded) {
+  if (withoutLock || withoutRedisWait || isEmbedded) {
     const { AppModule } = await import('../../src/app.module.js');
-    useStandIns(AppModule, { withoutLock, withoutTransactions: isEmbedded });
+    useStandIns(AppModule, { withoutLock, withoutRedisWait, withoutTransactions: isEmbedded });
   }
   await import('../../src/main.js');
 }

@@ -39,7 +39,10 @@ async function readRecord({
   POSTGRES_URL,
 }: SceneEnvironment): Promise<JobRecord | undefined> {
   if (LOCK_STRATEGY !== 'redis' && LOCK_STRATEGY !== 'sql') return undefined;
-  const strategy = LOCK_STRATEGY === 'redis' ? redisLock({ url: REDIS_URL }) : sqlLock({ url: POSTGRES_URL });
+  const strategy =
+    LOCK_STRATEGY === 'redis'
+      ? redisLock({ url: REDIS_URL, afterRestart: 'seen' })
+      : sqlLock({ url: POSTGRES_URL });
   await using locks = await createLocks({ strategy });
   return (await locks.jobs()).find(({ key }) => key === 'settle');
 }

@@ -23,7 +23,10 @@ serveCarts(async (stores) => ({
 }));
 
 function withRedis({ redis }: Stores, takeAhead: boolean): LockModuleOptions {
-  return { strategy: redisLock({ url: redis, takeAhead }), transactions: typeormTransactions() };
+  return {
+    strategy: redisLock({ url: redis, afterRestart: 'seen', takeAhead }),
+    transactions: typeormTransactions(),
+  };
 }
 
 function keyPerArticle(ids: readonly number[]): string[] {

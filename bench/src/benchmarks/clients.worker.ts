@@ -115,7 +115,9 @@ async function useLibrary(input: ClientsInput): Promise<void> {
   const { LockModule, LockService } = await import('nestjs-distributed-lock');
   const { redisLock } = await import('nestjs-distributed-lock/redis');
   const { transactions, providers, host } = await (input.way === 'cls' ? clsLayer : injectedLayer)(input);
-  const imports = [LockModule.forRoot({ strategy: redisLock({ url: input.redisUrl }), transactions })];
+  const imports = [
+    LockModule.forRoot({ strategy: redisLock({ url: input.redisUrl, afterRestart: 'seen' }), transactions }),
+  ];
   const locks = (
     await NestFactory.createApplicationContext({ module: class Shop {}, imports, providers }, QUIET)
   ).get(LockService);

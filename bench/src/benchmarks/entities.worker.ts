@@ -34,7 +34,12 @@ async function useLibrary(url: string): Promise<void> {
   const { redisLock } = await import('nestjs-distributed-lock/redis');
   const { mikroOrmTransactions } = await import('nestjs-distributed-lock/mikro-orm');
   @Module({
-    imports: [LockModule.forRoot({ strategy: redisLock({ url }), transactions: mikroOrmTransactions() })],
+    imports: [
+      LockModule.forRoot({
+        strategy: redisLock({ url, afterRestart: 'seen' }),
+        transactions: mikroOrmTransactions(),
+      }),
+    ],
     providers: [{ provide: MikroORM, useValue: orm }],
   })
   class Shop {}

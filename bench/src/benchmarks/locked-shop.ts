@@ -66,7 +66,7 @@ export async function openLockedShop(
 
 /** Locks may use the whole pool, as transactions by hand do. */
 function strategyOf(way: LockedWay, redis: string): LockStrategyFactory {
-  if (way === 'redisLock') return redisLock({ url: redis });
+  if (way === 'redisLock') return redisLock({ url: redis, afterRestart: 'seen' });
   return typeormLock({
     maxConnections: POOL_SIZE,
     resources: way === 'typeormLock' ? {} : { stock: StockEntity },

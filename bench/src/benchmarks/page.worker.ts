@@ -26,7 +26,7 @@ serve({
   async open({ url, locks }: ServerInput): Promise<string> {
     @Module({
       imports: [
-        LockModule.forRoot({ strategy: redisLock({ url }) }),
+        LockModule.forRoot({ strategy: redisLock({ url, afterRestart: 'seen' }) }),
         LockDashboardModule.forRoot({ guards: 'none' }),
       ],
       providers: [Stock],

@@ -66,7 +66,7 @@ async function run(settings: Settings): Promise<Report> {
 /** Plays the scene until {@link MANY} calls have had the lock. Redis takes each strategy for a process of its own. */
 async function measure(url: string, redis: Redis, scene: Scene, holders: number): Promise<Cost> {
   const processes = Array.from({ length: scene.processes }, () =>
-    redisLock({ url })({ strategy: 'redis', get: () => undefined as never }),
+    redisLock({ url, afterRestart: 'seen' })({ strategy: 'redis', get: () => undefined as never }),
   );
   try {
     // Connects, and loads the scripts.

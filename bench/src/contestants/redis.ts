@@ -3,7 +3,7 @@ import { type Contestant, type ContestantOptions, PATIENCE } from './contestant'
 
 /** The library's own: first come, first served, told by a message, with a fencing token, renewed while it is held. */
 export async function open({ url, ttl, bypass, limit }: ContestantOptions): Promise<Contestant> {
-  const strategy = redisLock({ url, bypass })({
+  const strategy = redisLock({ url, afterRestart: 'seen', bypass })({
     strategy: 'redis',
     get: () => {
       throw new Error('nothing is injected');
