@@ -127,6 +127,8 @@ function latestTick(schedule: Schedule, first: Due, time: number): Due {
 function shortestSpan(schedule: Schedule, from: number): number {
   let shortest = Infinity;
   const first = schedule.namedAfter(from);
+  // Such as 29 February. `cron` looks only eight years ahead, and would throw for the next one.
+  if (first - from > 2 * YEAR) return first - from;
   for (let count = 0, at = first; count < SAMPLED_TICKS && at < first + YEAR; count += 1) {
     const next = schedule.namedAfter(at);
     // It names one time of the day, so no span is shorter.
