@@ -52,7 +52,7 @@ class Shop {
 }
 
 async function start(options: LockModuleOptions = {}) {
-  const imports = [LockModule.forRoot({ shutdownTimeout: '100ms', ...options })];
+  const imports = [LockModule.forRoot({ strategy: memoryLock(), shutdownTimeout: '100ms', ...options })];
   app = await (await Test.createTestingModule({ imports, providers: [Shop] }).compile()).init();
   locks = app.get(LockService);
   return app.get(Shop);

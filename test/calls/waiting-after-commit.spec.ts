@@ -1,7 +1,7 @@
 import { Logger } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
 import { TypeOrmModule } from '@nestjs/typeorm';
-import { afterCommit, DistributedLock, LockModule, outsideLocks } from 'nestjs-distributed-lock';
+import { afterCommit, DistributedLock, LockModule, memoryLock, outsideLocks } from 'nestjs-distributed-lock';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { eventually } from '../support/eventually';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
@@ -33,7 +33,7 @@ class Orders {
 async function warningsOf(mails: number, program: (orders: Orders) => Promise<unknown>) {
   const imports = [
     TypeOrmModule.forRoot({ type: 'postgres', url: server.url }),
-    LockModule.forRoot({ transactions: typeormTransactions() }),
+    LockModule.forRoot({ strategy: memoryLock(), transactions: typeormTransactions() }),
   ];
   const app = await (await Test.createTestingModule({ imports, providers: [Orders] }).compile()).init();
   const warn = jest.spyOn(Logger.prototype, 'warn');

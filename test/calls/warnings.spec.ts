@@ -114,7 +114,10 @@ describe('an application warns', () => {
 
 describe('the start', () => {
   async function warningsOf(providers: Type[], settings: LockModuleSettings = {}): Promise<string[]> {
-    @Module({ imports: [LockModule.forRootAsync({ useFactory: () => settings })], providers })
+    @Module({
+      imports: [LockModule.forRootAsync({ useFactory: () => ({ strategy: memoryLock(), ...settings }) })],
+      providers,
+    })
     class App {}
     const logger = new LogLines();
     await (await NestFactory.createApplicationContext(App, { logger, abortOnError: false })).close();

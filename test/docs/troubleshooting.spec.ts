@@ -1,7 +1,7 @@
 import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { Logger, type Type } from '@nestjs/common';
-import { LockModule, LockService } from 'nestjs-distributed-lock';
+import { LockModule, LockService, memoryLock } from 'nestjs-distributed-lock';
 import { freePort } from '../../demo/databases/free-port';
 import { loaderOf, ROOT } from './page';
 
@@ -21,7 +21,7 @@ describe('a hot reload as the page shows it', () => {
     };
     const root = {
       module: class {} as Type,
-      imports: [LockModule.forRoot({ shutdownTimeout: 300 })],
+      imports: [LockModule.forRoot({ strategy: memoryLock(), shutdownTimeout: 300 })],
       providers: [job],
     };
     const port = await freePort();

@@ -1,6 +1,6 @@
 import type { ModuleMetadata, Type } from '@nestjs/common';
 import { TypeOrmModule } from '@nestjs/typeorm';
-import { LockModule, type LockModuleOptions } from 'nestjs-distributed-lock';
+import { LockModule, memoryLock, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { metadataOf } from './additions';
 
 export const WALK_THROUGH = 'docs/walk-through.md';
@@ -21,7 +21,7 @@ export function addedToWalkThrough(
   const own = [
     TypeOrmModule.forRoot({ type: 'postgres', url: database, autoLoadEntities: true, synchronize: true }),
     TypeOrmModule.forFeature([load('./stock.entity')['Stock'] as Type]),
-    LockModule.forRoot({ defaults: { waitTime: '1m' }, ...locks }),
+    LockModule.forRoot({ strategy: memoryLock(), defaults: { waitTime: '1m' }, ...locks }),
   ];
   return { imports: [...own, ...imports], controllers, providers };
 }

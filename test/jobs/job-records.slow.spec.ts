@@ -70,7 +70,7 @@ async function startWith(module: ReturnType<typeof LockModule.forRoot>, provider
 
 const start = (...providers: Provider[]) => startWith(LockTestingModule.forTest({ locks }), providers);
 const startOn = (settings: LockModuleSettings, ...providers: Provider[]) =>
-  startWith(LockModule.forRoot(settings), providers);
+  startWith(LockModule.forRoot({ strategy: memoryLock(), ...settings }), providers);
 const cronOf = (app: INestApplicationContext) => app.get(SchedulerRegistry).getCronJob('named');
 
 async function stop(app: INestApplicationContext): Promise<void> {
@@ -786,7 +786,7 @@ describe('catchUp', () => {
     [{ catchUp: 0 }, /catchUp must be/],
     [{ catchUp: true }, /catchUp must be/],
     [{ catchUp: '25d' }, /catchUp must be/],
-    [{ ...CATCH_UP, oncePerTick: false }, /Add oncePerTick/],
+    [{ ...CATCH_UP, oncePerTick: false }, /Remove oncePerTick: false/],
     [{ ...CATCH_UP, whenUnavailable: 'run' }, /contradict/],
   ])('is refused as %j', (options, message) => {
     expect(() => job(nightly(), options)).toThrow(message);
@@ -841,26 +841,27 @@ describe('the start', () => {
     expect(warnings(/Job\.run/)).toEqual([]);
   });
 
+  const [STARTS, REFUSED] = [/^starts$/, /Job\.run and Other\.run .*only one of them/];
+  const endOfStart = (...providers: Provider[]) => start(...providers).then(() => 'starts', String);
+
   it.each([
-    ['0 0 2 * * *', {}, 1],
-    ['0 2 * * *', { disabled: true }, 0],
-    ['0 * * * *', {}, 0],
-  ])('warns if a second method of %s %j displaces the first', async (time, options, count) => {
+    ['0 0 2 * * *', {}, REFUSED],
+    ['0 2 * * *', { disabled: true }, STARTS],
+    ['0 * * * *', {}, STARTS],
+  ])('judges whether a second method of %s %j displaces the first', async (time, options, end) => {
     class Other extends job(Cron(time, { timeZone: 'UTC', ...options })) {}
-    await start(job(nightly()), Other);
-    expect(warnings(/Job\.run and Other\.run .*only one of them/)).toHaveLength(count);
+    expect(await endOfStart(job(nightly()), Other)).toMatch(end);
   });
 
-  it.each<[string, () => MethodDecorator, object, number]>([
-    ['the same ticks', hourly, {}, 1],
-    ['the same ticks and oncePerTick', hourly, { oncePerTick: true }, 1],
-    ['other ticks', () => Cron('30 * * * *', { timeZone: 'UTC' }), {}, 0],
-    ['a disabled job', () => Cron('0 * * * *', { timeZone: 'UTC', disabled: true }), {}, 0],
-  ])('looks at the key of a job with holdAtLeast beside %s', async (_, schedule, options, count) => {
+  it.each<[string, () => MethodDecorator, object, RegExp]>([
+    ['the same ticks', hourly, {}, REFUSED],
+    ['the same ticks and oncePerTick', hourly, { oncePerTick: true }, REFUSED],
+    ['other ticks', () => Cron('30 * * * *', { timeZone: 'UTC' }), {}, STARTS],
+    ['a disabled job', () => Cron('0 * * * *', { timeZone: 'UTC', disabled: true }), {}, STARTS],
+  ])('looks at the key of a job with holdAtLeast beside %s', async (_, schedule, options, end) => {
     const held = { oncePerTick: false, holdAtLeast: '1m' };
     class Other extends job(schedule(), { ...held, ...options }) {}
-    await start(job(hourly(), held), Other);
-    expect(warnings(/Job\.run and Other\.run .*only one of them/)).toHaveLength(count);
+    expect(await endOfStart(job(hourly(), held), Other)).toMatch(end);
   });
 
   it('warns of a holdAtMost without a unit that a job gets from the defaults', async () => {

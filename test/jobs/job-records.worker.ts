@@ -29,7 +29,7 @@ function daily(at: number): string {
   return `${time.getUTCSeconds()} ${time.getUTCMinutes()} ${time.getUTCHours()} * * *`;
 }
 
-const CAUGHT_UP = { oncePerTick: true, catchUp: '2h' } as const;
+const CAUGHT_UP = { catchUp: '2h' } as const;
 
 class BankError extends Error {
   readonly code = 'E_BANK';

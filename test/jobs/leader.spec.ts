@@ -67,7 +67,7 @@ describe('@Leader', () => {
     const note = (line: string, error?: unknown): void =>
       void log.push(error instanceof Error ? `${line} ${error.message}` : line);
     return Test.createTestingModule({
-      imports: [LockModule.forRoot(settings)],
+      imports: [LockModule.forRoot({ strategy: memoryLock(), ...settings })],
       providers: [Feed],
       ...parts,
     }).setLogger({ log: note, warn: note, error: note });
@@ -395,6 +395,17 @@ describe('@Leader', () => {
       @Leader('feed')
       poll(): void {}
     }
+    class Respelt {
+      @Leader('FEED')
+      poll(): void {}
+    }
+    class Regional {
+      constructor(readonly region: string) {}
+
+      @Leader('feed:<this.region>')
+      poll(): void {}
+    }
+    const regions = ['EU', 'eu'].map((name) => ({ provide: name, useValue: new Regional(name) }));
     class Scheduled {
       @Cron('* * * * *')
       @Leader('job')
@@ -414,6 +425,12 @@ describe('@Leader', () => {
       ['on a transient provider', { providers: [Transient] }, /Transient.listen .* is transient/],
       ['on a controller per request', { controllers: [Dependent], providers: [Tenant] }, /made per request/],
       ['with one key on two methods', { providers: [Feed, Rival] }, /Feed.listen and Rival.poll both lead/],
+      [
+        'with two spellings of a key',
+        { providers: [Feed, Respelt] },
+        /both lead "feed" .*same lock as "FEED"/,
+      ],
+      ['with two spellings on two objects', { providers: regions }, /both lead "feed:EU"/],
       ['beside a schedule', { providers: [Scheduled] }, /Scheduled.run has @Leader and a schedule/],
       ['with an unknown strategy', { providers: [Unknown] }, /"nowhere", and LockModule has "default"/],
       ['with a property that is not set', { providers: [Unset] }, /this.region/],

@@ -11,7 +11,6 @@ import { Cron, Interval, ScheduleModule, SchedulerRegistry, Timeout } from '@nes
 import { Test } from '@nestjs/testing';
 import { CronTime } from 'cron';
 import {
-  DistributedLock,
   ExclusiveJob,
   LockBusyError,
   LockEvents,
@@ -28,7 +27,6 @@ import {
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 
 // Servers in virtual time, on one store. test/jobs/ticks.e2e.slow.spec.ts has processes and real stores.
-const ONCE = { oncePerTick: true };
 let store: LockStrategy;
 let apps: INestApplicationContext[];
 let runs: string[];
@@ -73,7 +71,7 @@ async function startThree(...providers: Provider[]): Promise<void> {
   }
 }
 
-function job(schedule: MethodDecorator, work = run, options: object = ONCE) {
+function job(schedule: MethodDecorator, work = run, options: object = {}) {
   @Injectable()
   class Job {
     @schedule
@@ -95,8 +93,8 @@ describe('a job with oncePerTick', () => {
     );
   });
 
-  it('runs three times per slot without the option', async () => {
-    await startThree(job(Interval(1_000), run, {}));
+  it('runs three times per slot with oncePerTick: false', async () => {
+    await startThree(job(Interval(1_000), run, { oncePerTick: false }));
     await pass(12_000);
 
     expect(runs).toHaveLength(36);
@@ -268,7 +266,7 @@ describe('a job with oncePerTick', () => {
       constructor(readonly name: string) {}
 
       @Cron('* * * * * *')
-      @ExclusiveJob('job:<this.name>', ONCE)
+      @ExclusiveJob('job:<this.name>')
       async run(): Promise<void> {
         runs.push(this.name[0]);
       }
@@ -285,13 +283,13 @@ describe('a job with oncePerTick', () => {
     @Injectable()
     class Two {
       @Cron('0 * * * * *')
-      @ExclusiveJob('job', { ...ONCE, waitTime: 5_000 })
+      @ExclusiveJob('job', { waitTime: 5_000 })
       async first(): Promise<void> {
         runs.push('first');
       }
 
       @Cron('0 1 * * * *')
-      @ExclusiveJob('job', { ...ONCE, waitTime: 5_000 })
+      @ExclusiveJob('job', { waitTime: 5_000 })
       async second(): Promise<void> {
         runs.push('second');
       }
@@ -302,11 +300,14 @@ describe('a job with oncePerTick', () => {
     expect(runs.sort()).toEqual(['first', 'second']);
   });
 
-  it.each([Timeout(5), () => undefined])('is refused without @Cron or @Interval', async (decorator) => {
-    await expect(start([job(decorator)])).rejects.toThrow(
-      /Job.run has oncePerTick, but no @Cron or @Interval/,
-    );
-  });
+  it.each([Timeout(5), () => undefined])(
+    'is refused if written without @Cron or @Interval',
+    async (decorator) => {
+      await expect(start([job(decorator, run, { oncePerTick: true })])).rejects.toThrow(
+        /Job.run has oncePerTick, but no @Cron or @Interval/,
+      );
+    },
+  );
 
   it('is refused when the option is no switch', () => {
     expect(() => job(Interval(5), run, { oncePerTick: 'often' })).toThrow(
@@ -570,7 +571,7 @@ describe.each([
     'runs once, late, with %j',
     async (options) => {
       opensAt = Date.now() + 45_000;
-      await startThree(job(HOURLY, run, { ...ONCE, ...options }));
+      await startThree(job(HOURLY, run, options));
       await pass(120_000);
 
       expect([runs.length, lostTicks()]).toEqual([1, []]);
@@ -611,7 +612,7 @@ describe.each([
     const work = async (): Promise<void> => {
       if (runs.push('run') === 1) await new Promise((resolve) => setTimeout(resolve, time));
     };
-    await startThree(job(schedule, work, { holdAtLeast: '1s', ...options }));
+    await startThree(job(schedule, work, { oncePerTick: false, holdAtLeast: '1s', ...options }));
     await pass(1_230_000);
 
     expect(hangs()).toHaveLength(count);
@@ -671,50 +672,6 @@ describe('an application without ScheduleModule', () => {
   });
 });
 
-describe('a scheduled job that can run twice in a tick', () => {
-  const warningsOf = async (provider: Provider, settings?: LockModuleSettings): Promise<unknown[]> => {
-    const warn = jest.spyOn(Logger.prototype, 'warn');
-    await start([provider], settings);
-    return warn.mock.calls.map(([line]): unknown => line);
-  };
-
-  it('is warned of at the start', async () => {
-    @Injectable()
-    class Jobs {
-      @Interval(1_000)
-      @ExclusiveJob('a')
-      async skipping(): Promise<void> {}
-
-      @DistributedLock('b')
-      @Cron('* * * * *')
-      async waiting(): Promise<void> {}
-
-      @ExclusiveJob('c')
-      async unscheduled(): Promise<void> {}
-    }
-
-    expect(await warningsOf(Jobs)).toEqual([
-      expect.stringMatching(/^Jobs.skipping is scheduled.*oncePerTick/),
-      expect.stringMatching(/^Jobs.waiting is scheduled/),
-    ]);
-  });
-
-  it('is warned of with @Timeout, unless it has holdAtLeast', async () => {
-    expect(await warningsOf(job(Timeout(5), run, { holdAtLeast: 0 }))).toEqual([]);
-    expect(await warningsOf(job(Timeout(5), run, {}))).toEqual([
-      expect.stringMatching(/^Job.run has @Timeout, and can run once per server.*Set holdAtLeast/),
-    ]);
-  });
-
-  it.each([
-    [ONCE, {}],
-    [{ holdAtLeast: 500 }, {}],
-    [{}, { holdAtLeast: 500 }],
-  ])('is not warned of with %j and the defaults %j', async (options, defaults) => {
-    expect(await warningsOf(job(Interval(1_000), run, options), { defaults })).toEqual([]);
-  });
-});
-
 describe('a tick whose key is held', () => {
   let skips: string[];
   beforeEach(() => {
@@ -733,7 +690,7 @@ describe('a tick whose key is held', () => {
     @Injectable()
     class Other {
       @Cron(time, options)
-      @ExclusiveJob(key, ONCE)
+      @ExclusiveJob(key)
       async run(): Promise<void> {}
     }
     return Other;
@@ -749,12 +706,15 @@ describe('a tick whose key is held', () => {
     expect(skips).toEqual([expect.stringContaining('T01:00:00'), expect.stringContaining('T02:00:00')]);
   });
 
-  it.each([['job'], [['job', 'more']]])('is logged if a more frequent job has the key %j', async (key) => {
-    await startThree(job(Cron('0 * * * * *')), other('5,25,45 * * * * *', key));
-    await hold();
-    await pass(61_000);
-    expect(skips).toEqual([expect.stringMatching(/^Job\.run skips .* because "job" is held/)]);
-  });
+  it.each([['job'], ['JOB'], [['job', 'more']]])(
+    'is logged if a more frequent job has the key %j',
+    async (key) => {
+      await startThree(job(Cron('0 * * * * *')), other('5,25,45 * * * * *', key));
+      await hold();
+      await pass(61_000);
+      expect(skips).toEqual([expect.stringMatching(/^Job\.run skips .* because "job" is held/)]);
+    },
+  );
 
   it('is logged if a job with the same key is as frequent', async () => {
     await startThree(job(Cron('0 * * * * *')), other('30 * * * * *', 'job'));
@@ -776,7 +736,7 @@ describe('a tick whose key is held', () => {
   });
 
   it('is not logged by a server that has no claim, because another may run it', async () => {
-    await start([job(Cron('0 0 * * * *'), run, { ...ONCE, whenUnavailable: 'run' })]);
+    await start([job(Cron('0 0 * * * *'), run, { whenUnavailable: 'run' })]);
     await hold();
     const acquire = jest.spyOn(store, 'acquire').mockRejectedValueOnce(new LockUnavailableError('down'));
     await pass(3_601_000);
@@ -788,31 +748,25 @@ describe('two jobs with one key', () => {
   const DAY = 86_400_000;
   const at = (time: string, name?: string) => job(Cron(time, { timeZone: 'UTC', name }));
 
-  it.each([0, 1, 2, 3, 4, 5, 6])('are warned of at a start on day %i of the week', async (day) => {
-    const warnings = watchWarnings(/same ticks/);
+  it.each([0, 1, 2, 3, 4, 5, 6])('are refused at a start on day %i of the week', async (day) => {
     jest.setSystemTime(Date.now() + day * DAY);
-    await start([at('0 2 * * *'), at('0 2 * * 1-5')]);
-    expect(warnings()).toHaveLength(1);
-    await pass(7 * DAY);
-    expect(warnings()).toHaveLength(1);
+    await expect(start([at('0 2 * * *'), at('0 2 * * 1-5')])).rejects.toThrow('same ticks');
   });
 
-  it('are warned of at their first common tick after setTime()', async () => {
-    const warnings = watchWarnings(/same ticks/);
+  it('fail each common tick after setTime()', async () => {
+    const error = jest.spyOn(Logger.prototype, 'error');
     const app = await start([at('0 2 * * *'), at('0 3 * * *', 'moved')]);
-    app.get(SchedulerRegistry).getCronJob('moved').setTime(new CronTime('0 2 * * 1-5', 'UTC'));
-    await pass(7 * DAY);
-    expect(warnings()).toHaveLength(1);
+    app.get(SchedulerRegistry).getCronJob('moved').setTime(new CronTime('0 2 * * *', 'UTC'));
+    await pass(3 * DAY);
+    expect(error.mock.calls.map(String)).toEqual(Array(3).fill(expect.stringContaining('same ticks')));
+    expect(runs).toHaveLength(3);
   });
 
-  it.each(['1 2 * * 1-5', '0 2 * * 1', '0 2,14 * * *'])(
-    'are silent as a nightly one and "%s"',
-    async (time) => {
-      const warnings = watchWarnings(/same ticks/);
-      const Nightly = at('0 2 * * *');
-      await start([Nightly, { provide: 'again', useClass: Nightly }, at(time)]);
-      await pass(7 * DAY);
-      expect(warnings()).toEqual([]);
-    },
-  );
+  it.each(['1 2 * * 1-5', '0 2 * * 1', '0 2,14 * * *'])('run as a nightly one and "%s"', async (time) => {
+    const error = jest.spyOn(Logger.prototype, 'error');
+    const Nightly = at('0 2 * * *');
+    await start([Nightly, { provide: 'again', useClass: Nightly }, at(time)]);
+    await pass(7 * DAY);
+    expect(error).not.toHaveBeenCalled();
+  });
 });

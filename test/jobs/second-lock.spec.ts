@@ -37,7 +37,7 @@ it.each<[key: string, ofJob: object, ofLower: object, store: string | undefined]
   @Injectable()
   class Reports {
     @Cron('0 2 1 7 *')
-    @ExclusiveJob(() => key, { oncePerTick: true, waitTime: '1m', ...ofJob })
+    @ExclusiveJob(() => key, { waitTime: '1m', ...ofJob })
     @DistributedLock(() => 'browser', { waitTime: '1m', ...ofLower })
     async send(): Promise<void> {
       runs += 1;
@@ -75,7 +75,7 @@ it("runs a job with whenUnavailable: 'run' in an outage, above a lock in memory"
   @Injectable()
   class Reports {
     @Cron('0 2 1 7 *')
-    @ExclusiveJob('report', { oncePerTick: true, strategy: 'down', whenUnavailable: 'run' })
+    @ExclusiveJob('report', { strategy: 'down', whenUnavailable: 'run' })
     @DistributedLock('browser')
     async send(): Promise<void> {
       runs += 1;

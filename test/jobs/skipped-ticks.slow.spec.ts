@@ -29,7 +29,7 @@ let ends: string[];
 @Injectable()
 class Ledger {
   @Cron('0 0 0 29 2 *', { name: 'close' })
-  @ExclusiveJob('ledger', { oncePerTick: true })
+  @ExclusiveJob('ledger')
   close(): Promise<void> {
     return Promise.resolve(void ends.push('ran'));
   }

@@ -37,7 +37,7 @@ globalThis.Date = class ShiftedDate extends Date {
 class Report {
   @Cron('0 * * * *', { name: 'report', timeZone: 'UTC', disabled: true })
   // On a busy machine, the run's own lock may need a second try.
-  @ExclusiveJob('report', { oncePerTick: true, waitTime: 60_000 })
+  @ExclusiveJob('report', { waitTime: 60_000 })
   async write(): Promise<void> {
     tell('runs', Date.now() - (Date.now() % 3_600_000));
   }

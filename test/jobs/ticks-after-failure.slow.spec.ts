@@ -23,7 +23,7 @@ let firstRun: (() => unknown) | undefined;
 @Injectable()
 class Reports {
   @Cron(EVERY_SECOND, { name: 'report', disabled: true, threshold: 600_000 })
-  @ExclusiveJob('report', { oncePerTick: true, transaction: true })
+  @ExclusiveJob('report', { transaction: true })
   async write(): Promise<void> {
     const work = firstRun;
     firstRun = undefined;

@@ -11,7 +11,7 @@ it('runs a tick once that is due in the grace period of a restarted Redis', asyn
   const outcomes: string[] = [];
   class Job {
     @Cron(new Date(Date.now() + 86_400_000), { name: 'job' })
-    @ExclusiveJob('job', { oncePerTick: true })
+    @ExclusiveJob('job')
     async run(): Promise<void> {
       outcomes.push('ran');
     }

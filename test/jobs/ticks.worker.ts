@@ -28,7 +28,7 @@ globalThis.Date = class LateDate extends Date {
 @Injectable()
 class Report {
   @Cron('* * * * * *', { name: 'report', disabled: true })
-  @ExclusiveJob('report', { oncePerTick: true })
+  @ExclusiveJob('report')
   async write(): Promise<void> {
     tell('runs');
     throw new Error('A failed run uses up its tick, too.');

@@ -22,6 +22,8 @@ import {
   currentLease,
   DistributedLock,
   DistributedLockInterceptor,
+  ExclusiveJob,
+  Leader,
   LockEvents,
   LockModule,
   memoryLock,
@@ -34,7 +36,8 @@ let app: INestApplication;
 let lines: string[];
 
 beforeEach(() => (lines = []));
-afterEach(() => app.close());
+// After a failed start, Nest's `close()` throws that error again.
+afterEach(() => app.close().catch(() => undefined));
 
 const note = (line: unknown) => void lines.push(String(line));
 
@@ -54,8 +57,7 @@ async function start(
   return (path: string) => fetch(`${url}/${path}`);
 }
 
-const requestOf = (context: ExecutionContext) =>
-  context.switchToHttp().getRequest<{ id: unknown; query: object; params: { id: string } }>();
+const requestOf = (context: ExecutionContext) => context.switchToHttp().getRequest<{ query: object }>();
 
 describe('a lock above a decorator of @toss/nestjs-aop', () => {
   it('keeps the guards below, and the aspect', async () => {
@@ -80,42 +82,82 @@ describe('a lock above a decorator of @toss/nestjs-aop', () => {
   });
 });
 
+describe('a decorator that reads target[key]', () => {
+  const methodOf = (target: object, key: string | symbol) => Reflect.get(target, key) as () => unknown;
+  const Admins: MethodDecorator = (target, key) =>
+    Reflect.defineMetadata('roles', ['admin'], methodOf(target, key));
+  const roles = {
+    canActivate: (context: ExecutionContext) => !Reflect.hasMetadata('roles', context.getHandler()),
+  };
+
+  it('keeps its roles above, between and below locks', async () => {
+    @Controller()
+    @UseGuards(roles)
+    class Refunds {
+      @Get('above')
+      @Admins
+      @DistributedLock('refunds')
+      async above() {}
+
+      @Get('between')
+      @DistributedLock('refunds')
+      @Admins
+      @ExclusiveJob('payout')
+      async between() {}
+
+      @Get('below')
+      @DistributedLock('refunds')
+      @Admins
+      async below() {}
+
+      @Admins
+      @Leader('feed')
+      lead() {}
+    }
+    const get = await start({ controllers: [Refunds] });
+    for (const path of ['above', 'between', 'below']) expect((await get(path)).status).toBe(403);
+    expect(Reflect.getMetadata('roles', methodOf(Refunds.prototype, 'lead'))).toEqual(['admin']);
+  });
+
+  it('subscribes the locked method from above the lock', async () => {
+    let subscriber!: () => unknown;
+    const Subscribe: MethodDecorator = (target, key) => void (subscriber = methodOf(target, key));
+    class Sales {
+      @Subscribe
+      @DistributedLock('stock')
+      sell() {
+        return Promise.resolve(currentLease()?.key);
+      }
+    }
+    await start({ providers: [Sales] });
+    expect(await subscriber.call(app.get(Sales))).toBe('stock');
+  });
+});
+
 describe('<id> in the key of of()', () => {
-  function routeOf(key: string, path = ':id', setsId = false): ModuleMetadata {
-    const canActivate = (context: ExecutionContext) => {
-      if (setsId) requestOf(context).id = Number(requestOf(context).params.id);
-      return true;
-    };
+  function routeOf(key: string, path = ':id'): ModuleMetadata {
     @Controller()
     class Shop {
       @Get(path)
-      @UseGuards({ canActivate })
       @UseInterceptors(DistributedLockInterceptor.of(key))
       buy() {}
     }
     return { controllers: [Shop] };
   }
 
-  it("warns once if the request's id is not that of the route", async () => {
-    const get = await start(routeOf('stock:<id>'), FastifyAdapter);
-    expect([(await get('7')).status, (await get('7')).status]).toEqual([200, 200]);
-    expect(lines).toEqual([expect.stringMatching(/^Shop.buy: <id> .* write <params.id>/)]);
+  it.each(['stock:<id>', 'stock:<params.id>:<id>'])('is refused when the class is defined: %s', (key) => {
+    expect(() => routeOf(key)).toThrow('write <params.id>');
   });
 
-  it.each([
-    ['the key has <params.id>', routeOf('stock:<params.id>')],
-    ['the key has both', routeOf('stock:<params.id>:<id>')],
-    ['the route has no :id', routeOf('request:<id>', ':sku')],
-    ['a guard has copied the id', routeOf('stock:<id>', ':id', true)],
-  ])("doesn't warn if %s", async (_title, route) => {
-    const get = await start(route, FastifyAdapter);
+  it('works as <params.id> on Fastify', async () => {
+    const get = await start(routeOf('stock:<params.id>'), FastifyAdapter);
     expect([(await get('7')).status, lines]).toEqual([200, []]);
   });
 
-  it.each(['id', 'sku'])('suggests <params.%s> if the request lacks that property', async (name) => {
-    const get = await start(routeOf(`stock:<${name}>`, `:${name}`));
+  it('suggests <params.sku> if the request lacks <sku>', async () => {
+    const get = await start(routeOf('stock:<sku>', ':sku'));
     expect((await get('7')).status).toBe(500);
-    expect(lines.join()).toContain(`write <params.${name}>`);
+    expect(lines.join()).toContain('write <params.sku>');
   });
 });
 
@@ -152,9 +194,20 @@ describe('ts-rest', () => {
     ['below a route', shopOf(one, TsRestHandler(api.buy), DistributedLock('stock'))],
     ['above a router', shopOf(all, DistributedLock('stock'), TsRestHandler(api))],
     ['below a router', shopOf(all, TsRestHandler(api), DistributedLock('stock'))],
-  ])('warns at the start of a lock %s', async (_title, shop) => {
-    await start(shop);
-    expect(lines).toEqual([expect.stringContaining('Shop.buy has @TsRestHandler')]);
+  ])('refuses at the start a lock %s', async (_title, shop) => {
+    await expect(start(shop)).rejects.toThrow('Shop.buy has @TsRestHandler');
+  });
+
+  it('locks a method that the handler calls', async () => {
+    class Sales {
+      @DistributedLock('stock')
+      sell() {
+        return answer();
+      }
+    }
+    const shop = shopOf(() => tsRestHandler(api.buy, () => app.get(Sales).sell()), TsRestHandler(api.buy));
+    const get = await start({ ...shop, providers: [Sales] });
+    expect(await (await get('buy')).text()).toBe('stock');
   });
 
   it.each([

@@ -35,7 +35,7 @@ class Jobs {
   }
 
   /** This lock waits instead of skipping, so ticks queue. */
-  @DistributedLock('interval-below')
+  @DistributedLock('interval-below', { holdAtLeast: 0 })
   @Interval(10)
   async intervalBelow(): Promise<void> {
     await turnstile.pass();

@@ -8,6 +8,7 @@ import {
   DistributedLock,
   LockModule,
   LockService,
+  memoryLock,
   type LockTransactionsFactory,
 } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
@@ -57,7 +58,7 @@ const start = async (transactions: LockTransactionsFactory, ...providers: Provid
 
 async function startReplaced(transactions: LockTransactionsFactory, client: unknown) {
   const builder = Test.createTestingModule({
-    imports: [LockModule.forRoot({ transactions })],
+    imports: [LockModule.forRoot({ strategy: memoryLock(), transactions })],
     providers: [Shop, provide(client)],
   });
   replaceLocks(builder);

@@ -33,15 +33,12 @@ describe('options with a getter in their class', () => {
     }
   }
 
-  it('cause a warning in forRoot, which reads no getter', async () => {
-    await (await start([LockModule.forRoot(new Config())])).close();
-    expect(warnings.map(({ text }) => text)).toEqual([
-      expect.stringMatching(/ignores strategy .* in memory .*forRootAsync/),
-    ]);
+  it('are refused by forRoot, which reads no getter', () => {
+    expect(() => LockModule.forRoot(new Config())).toThrow(/can't read strategy .*forRootAsync/);
     expect(read).not.toHaveBeenCalled();
   });
 
-  it('work as that warning advises', async () => {
+  it('work as that error advises', async () => {
     await (await start([LockModule.forRootAsync({ useFactory: () => new Config() })])).close();
     expect(warnings).toEqual([]);
     expect(read).toHaveBeenCalled();
@@ -51,7 +48,7 @@ describe('options with a getter in their class', () => {
 it('a leader stops applying after a failed start', async () => {
   class Jobs {
     @Cron('0 * * * * *', { unrefTimeout: true })
-    @ExclusiveJob('settle', { oncePerTick: true, catchUp: '2h' })
+    @ExclusiveJob('settle', { catchUp: '2h' })
     async settle() {}
 
     @Leader('feed')

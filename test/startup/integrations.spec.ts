@@ -3,7 +3,13 @@ import { Test, type TestingModule } from '@nestjs/testing';
 import { ClsPluginTransactional, TransactionHost } from '@nestjs-cls/transactional';
 import { TransactionalAdapterTypeOrm } from '@nestjs-cls/transactional-adapter-typeorm';
 import { ClsModule } from 'nestjs-cls';
-import { LockModule, LockService, outsideLocks, type LockModuleSettings } from 'nestjs-distributed-lock';
+import {
+  LockModule,
+  LockService,
+  memoryLock,
+  outsideLocks,
+  type LockModuleSettings,
+} from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
@@ -36,7 +42,11 @@ async function compile(options: LockModuleSettings): Promise<TestingModule> {
   class DataSourceModule {}
   const adapter = new TransactionalAdapterTypeOrm({ dataSourceToken: DataSource });
   const plugins = [new ClsPluginTransactional({ imports: [DataSourceModule], adapter })];
-  const imports = [ClsModule.forRoot({ plugins }), DataSourceModule, LockModule.forRoot(options)];
+  const imports = [
+    ClsModule.forRoot({ plugins }),
+    DataSourceModule,
+    LockModule.forRoot({ strategy: memoryLock(), ...options }),
+  ];
   return (app = await Test.createTestingModule({ imports }).compile());
 }
 

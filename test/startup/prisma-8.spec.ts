@@ -1,7 +1,7 @@
 /** Prisma 8 has no data layer, so this client has only the members by which the library tells clients apart. */
 import { Logger } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
-import { LockModule, LockService } from 'nestjs-distributed-lock';
+import { LockModule, LockService, memoryLock } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
 import { compileWithHost } from '../support/cls/application';
@@ -15,7 +15,7 @@ const adapter = {
 describe('a client of Prisma 8', () => {
   it('is named by prismaTransactions()', async () => {
     const app = await Test.createTestingModule({
-      imports: [LockModule.forRoot({ transactions: prismaTransactions('CLIENT') })],
+      imports: [LockModule.forRoot({ strategy: memoryLock(), transactions: prismaTransactions('CLIENT') })],
       providers: [{ provide: 'CLIENT', useValue: client }],
     }).compile();
     await expect(app.init()).rejects.toThrow('not with Prisma 8');

@@ -190,11 +190,15 @@ describeOnDatabases('a missing private member', (bench, isPostgres) => {
 });
 
 describe('a missing private member of @nestjs/schedule', () => {
-  async function startJob(schedule: MethodDecorator, change: (method: object) => void): Promise<void> {
+  async function startJob(
+    schedule: MethodDecorator,
+    change: (method: object) => void,
+    options = {},
+  ): Promise<void> {
     @Injectable()
     class Jobs {
       @schedule
-      @ExclusiveJob('report', { oncePerTick: true })
+      @ExclusiveJob('report', options)
       async report(): Promise<void> {}
     }
     const imports = [ScheduleModule.forRoot(), LockModule.forRoot({ strategy: memoryLock() })];
@@ -207,19 +211,26 @@ describe('a missing private member of @nestjs/schedule', () => {
     expect(warnings).toEqual([]);
   });
 
-  it('warns that each server runs a cron job if the registry hides its jobs', async () => {
-    await startJob(Cron('0 0 1 1 *'), () => remove(SchedulerRegistry.prototype, 'getCronJobs'));
+  it('fails the start of a cron job if the registry hides its jobs', async () => {
+    const starting = startJob(Cron('0 0 1 1 *'), () => remove(SchedulerRegistry.prototype, 'getCronJobs'));
+    await expect(starting).rejects.toThrow(
+      /@nestjs\/schedule has no SchedulerRegistry.getCronJobs.*Jobs.report would run on every server/,
+    );
     // The scheduler itself needs the method to stop its jobs.
     cleanUps.reverse();
-    expectWarning(
-      /@nestjs\/schedule has no SchedulerRegistry.getCronJobs.*Jobs.report can run on every server/,
+  });
+
+  const hidePeriod = (method: object): void =>
+    Reflect.defineMetadata('SCHEDULE_INTERVAL_OPTIONS', { period: 3_600_000 }, method);
+
+  it('fails the start of an interval whose period is hidden', async () => {
+    await expect(startJob(Interval(3_600_000), hidePeriod)).rejects.toThrow(
+      /@nestjs\/schedule has no .*timeout.*Jobs.report would run on every server/,
     );
   });
 
-  it('warns that each server runs an interval whose period is hidden', async () => {
-    await startJob(Interval(3_600_000), (method) =>
-      Reflect.defineMetadata('SCHEDULE_INTERVAL_OPTIONS', { period: 3_600_000 }, method),
-    );
-    expectWarning(/@nestjs\/schedule has no .*timeout.*Jobs.report can run on every server/);
+  it('starts with the options that this error advises', async () => {
+    await startJob(Interval(3_600_000), hidePeriod, { oncePerTick: false, holdAtLeast: '1m' });
+    expect(warnings).toEqual([]);
   });
 });

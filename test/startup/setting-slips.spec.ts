@@ -33,7 +33,10 @@ afterAll(() => Promise.all([masters.stop(), bench.close()]));
 
 async function start(settings: LockModuleSettings): Promise<void> {
   const providers = [{ provide: DataSource, useValue: await bench.openDataSource() }];
-  const builder = Test.createTestingModule({ imports: [LockModule.forRoot(settings)], providers });
+  const builder = Test.createTestingModule({
+    imports: [LockModule.forRoot({ strategy: memoryLock(), ...settings })],
+    providers,
+  });
   await (await (await builder.setLogger(new ConsoleLogger()).compile()).init()).close();
 }
 
@@ -101,6 +104,7 @@ describe('a duration without its unit', () => {
 
   it('is not looked for in other getters of a class of options', async () => {
     class Config {
+      readonly strategy = memoryLock();
       readonly shutdownTimeout = '9s';
 
       get timeout(): number {

@@ -1,6 +1,7 @@
-import { Controller, Get, Injectable, Logger, UseInterceptors, type INestApplication } from '@nestjs/common';
+import { Controller, Get, Injectable, UseInterceptors, type INestApplication } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
 import {
+  createLocks,
   DistributedLock,
   DistributedLockInterceptor,
   LockBusyError,
@@ -43,7 +44,7 @@ const recording =
   };
 
 async function start(settings: LockModuleSettings): Promise<INestApplication> {
-  const imports = [LockModule.forRootAsync({ useFactory: () => settings })];
+  const imports = [LockModule.forRootAsync({ useFactory: () => ({ strategy: memoryLock(), ...settings }) })];
   const module = await Test.createTestingModule({
     imports,
     providers: [Shop],
@@ -117,24 +118,15 @@ describe('settings as text', () => {
     await expect(start({ defaults })).rejects.toThrow(message);
   });
 
-  it.each(['stock:', 'stock:*', 'stock,cart'])(
-    'warn of the resource %s, which routes nothing',
+  it.each(['stock:', 'stock:*', 'stock,cart', '<tenant>'])(
+    'fail the start with the resource %s, also without a locked method',
     async (resource) => {
-      const warn = jest.spyOn(Logger.prototype, 'warn');
+      const strategies = { other: memoryLock({ resources: [resource] }) };
 
-      await (await start({ strategy: memoryLock({ resources: [resource] }) })).get(Shop).sell(1);
-
-      expect(warn.mock.calls).toEqual([[expect.stringContaining('first segment of a key')]]);
+      await expect(start({ strategies })).rejects.toThrow('first segment of the keys');
+      await expect(createLocks({ strategy: memoryLock(), strategies })).rejects.toThrow(
+        'first segment of the keys',
+      );
     },
   );
-
-  it('warn of a strategy that is undefined, and not of none', async () => {
-    const warn = jest.spyOn(Logger.prototype, 'warn');
-
-    await (await start({})).close();
-    expect(warn).not.toHaveBeenCalled();
-
-    await start({ strategy: undefined });
-    expect(warn.mock.calls).toEqual([[expect.stringMatching(/strategy is undefined.*one process only/)]]);
-  });
 });

@@ -3,7 +3,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
 import type { Knex } from 'knex';
-import { LockModule, LockService, type LockModuleOptions } from 'nestjs-distributed-lock';
+import { LockModule, LockService, memoryLock, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
@@ -40,7 +40,10 @@ describeOnDatabases('a wait for a lock', (bench, isPostgres) => {
     const dataSource = await bench.openDataSource({ poolSize });
     const providers = [{ provide: DataSource, useValue: dataSource }];
     const app = await (
-      await Test.createTestingModule({ imports: [LockModule.forRoot(options)], providers }).compile()
+      await Test.createTestingModule({
+        imports: [LockModule.forRoot({ strategy: memoryLock(), ...options })],
+        providers,
+      }).compile()
     ).init();
     closers.push(() => app.close());
     return { dataSource, locks: app.get(LockService) };

@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ConsoleLogger, Injectable } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
-import { DistributedLock, LockModule, outsideLocks } from 'nestjs-distributed-lock';
+import { DistributedLock, LockModule, memoryLock, outsideLocks } from 'nestjs-distributed-lock';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
@@ -69,7 +69,7 @@ it('names only the methods whose transaction and outside query both stand still'
     [1, 2, 3, 4].map((id) => ({ id, sku: `${id}`, quantity: 0 })),
   );
   const app = await Test.createTestingModule({
-    imports: [LockModule.forRoot({ transactions: typeormTransactions() })],
+    imports: [LockModule.forRoot({ strategy: memoryLock(), transactions: typeormTransactions() })],
     providers: [Payments, { provide: DataSource, useValue: dataSource }],
   }).compile();
   app.useLogger(new ConsoleLogger());

@@ -4,7 +4,14 @@ import { Test, type TestingModule } from '@nestjs/testing';
 import { ClsPluginTransactional, Transactional, TransactionHost } from '@nestjs-cls/transactional';
 import { TransactionalAdapterTypeOrm } from '@nestjs-cls/transactional-adapter-typeorm';
 import { ClsModule, UseCls } from 'nestjs-cls';
-import { afterCommit, DistributedLock, LockModule, LockService, outsideLocks } from 'nestjs-distributed-lock';
+import {
+  afterCommit,
+  DistributedLock,
+  LockModule,
+  LockService,
+  memoryLock,
+  outsideLocks,
+} from 'nestjs-distributed-lock';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import {
@@ -79,7 +86,9 @@ describe('beside @Transactional()', () => {
   }
 
   it('a lock inside the transaction loses no update', async () => {
-    const shop = await start(LockModule.forRoot({ defaults: { waitTime: Infinity } }));
+    const shop = await start(
+      LockModule.forRoot({ strategy: memoryLock(), defaults: { waitTime: Infinity } }),
+    );
     await Promise.all(Array.from({ length: 20 }, () => shop.buyInside(1)));
     expect(await bench.dataSource.getRepository(Stock).findOneBy({ id: 1 })).toMatchObject({ quantity: 0 });
   });
@@ -121,7 +130,9 @@ describe('beside @Transactional()', () => {
   });
 
   it('a lock around the transaction loses no update, and does not warn', async () => {
-    const shop = await start(LockModule.forRoot({ defaults: { waitTime: Infinity } }));
+    const shop = await start(
+      LockModule.forRoot({ strategy: memoryLock(), defaults: { waitTime: Infinity } }),
+    );
     await Promise.all(Array.from({ length: 20 }, () => shop.buyInOrder(1)));
     expect(await bench.dataSource.getRepository(Stock).findOneBy({ id: 1 })).toMatchObject({ quantity: 0 });
     expect(warn).not.toHaveBeenCalled();
@@ -129,7 +140,10 @@ describe('beside @Transactional()', () => {
 
   it('a lock inside a transaction of typeorm-transactional lasts until its commit', async () => {
     const dataSource = addTransactionalDataSource(await bench.openDataSource());
-    await start(LockModule.forRoot({ transactions: typeormTransactions() }), dataSource);
+    await start(
+      LockModule.forRoot({ strategy: memoryLock(), transactions: typeormTransactions() }),
+      dataSource,
+    );
     const locks = app?.get(LockService);
     await runInTransaction(async () => {
       await locks?.run('stock:1', async () => undefined);
@@ -164,7 +178,11 @@ describe('beside @Transactional()', () => {
     ['typeormLock()', LockModule.forRoot({ strategy: typeormLock() })],
     [
       'transaction: true',
-      LockModule.forRoot({ transactions: typeormTransactions(), defaults: { transaction: true } }),
+      LockModule.forRoot({
+        strategy: memoryLock(),
+        transactions: typeormTransactions(),
+        defaults: { transaction: true },
+      }),
     ],
   ])('hooks of typeorm-transactional read what was committed with %s', async (_, locks) => {
     const dataSource = addTransactionalDataSource(await bench.openDataSource());
@@ -187,7 +205,11 @@ describe('beside @Transactional()', () => {
     ['typeormLock()', LockModule.forRoot({ strategy: typeormLock() })],
     [
       'transaction: true',
-      LockModule.forRoot({ transactions: typeormTransactions(), defaults: { transaction: true } }),
+      LockModule.forRoot({
+        strategy: memoryLock(),
+        transactions: typeormTransactions(),
+        defaults: { transaction: true },
+      }),
     ],
   ])('with %s and typeorm-transactional', (_, locks) => {
     type Work = () => Promise<unknown>;

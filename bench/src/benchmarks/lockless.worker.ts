@@ -14,7 +14,8 @@ let dataSource: DataSource;
 serve({
   async open({ url, hasLibrary }: LocklessInput) {
     dataSource = await new DataSource({ type: 'postgres', url }).initialize();
-    const imports = hasLibrary ? [(await import('nestjs-distributed-lock')).LockModule.forRoot()] : [];
+    const library = hasLibrary ? await import('nestjs-distributed-lock') : undefined;
+    const imports = library ? [library.LockModule.forRoot({ strategy: library.memoryLock() })] : [];
     @Module({ imports, providers: [{ provide: DataSource, useValue: dataSource }] })
     class Shop {}
     await NestFactory.createApplicationContext(Shop, { logger: false, abortOnError: false });

@@ -7,7 +7,7 @@ import {
   type TransactionalAdapter,
 } from '@nestjs-cls/transactional';
 import { ClsModule } from 'nestjs-cls';
-import { LockModule } from 'nestjs-distributed-lock';
+import { LockModule, memoryLock } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
@@ -48,7 +48,9 @@ async function openTypeorm(url: string, hasLibrary: boolean): Promise<Client> {
   // Otherwise the application beside it would patch the yardstick.
   recordOf(dataSource as never).isSwitchedOff = !hasLibrary;
   const module = await start({
-    imports: hasLibrary ? [LockModule.forRoot({ transactions: typeormTransactions() })] : [],
+    imports: hasLibrary
+      ? [LockModule.forRoot({ strategy: memoryLock(), transactions: typeormTransactions() })]
+      : [],
     providers: [{ provide: DataSource, useValue: dataSource }],
   });
   const objectOf = (sql: string) =>
@@ -69,7 +71,9 @@ async function openOrm(
   hasLibrary: boolean,
 ): Promise<Client> {
   const orm = await { ...ORMS, ...INJECTED }[name](url);
-  const imports = hasLibrary ? [LockModule.forRoot({ transactions: orm.transactions() })] : [];
+  const imports = hasLibrary
+    ? [LockModule.forRoot({ strategy: memoryLock(), transactions: orm.transactions() })]
+    : [];
   const module = await start({ imports, providers: [orm.provider] });
   return {
     transaction: (work) => orm.transaction(work),
@@ -84,7 +88,9 @@ async function openHost(name: keyof typeof LAYERS, url: string, hasLibrary: bool
   @Module({ providers: [{ provide: 'CLIENT', useValue: layer.client }], exports: ['CLIENT'] })
   class ClientModule {}
   const plugins = [new ClsPluginTransactional({ imports: [ClientModule], adapter: layer.adapter })];
-  const locks = hasLibrary ? [LockModule.forRoot({ transactions: clsTransactions() })] : [];
+  const locks = hasLibrary
+    ? [LockModule.forRoot({ strategy: memoryLock(), transactions: clsTransactions() })]
+    : [];
   const module = await start({ imports: [ClsModule.forRoot({ plugins }), ...locks] });
   const host = module.get<TransactionHost<TransactionalAdapter<unknown, unknown, object>>>(TransactionHost);
   const method = name === 'Prisma' ? '$transaction' : 'transaction';

@@ -2,7 +2,7 @@ import { Module } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
 import { ClsPluginTransactional } from '@nestjs-cls/transactional';
 import { ClsModule } from 'nestjs-cls';
-import { LockModule, type LockModuleSettings } from 'nestjs-distributed-lock';
+import { LockModule, memoryLock, type LockModuleSettings } from 'nestjs-distributed-lock';
 import type { DataLayer } from './data-layers';
 
 /** An application with a transaction host over a client. It is compiled, and not started yet. */
@@ -14,6 +14,6 @@ export function compileWithHost(
   class ClientModule {}
   const plugins = [new ClsPluginTransactional({ imports: [ClientModule], adapter })];
   return Test.createTestingModule({
-    imports: [ClsModule.forRoot({ plugins }), LockModule.forRoot(locks)],
+    imports: [ClsModule.forRoot({ plugins }), LockModule.forRoot({ strategy: memoryLock(), ...locks })],
   }).compile();
 }

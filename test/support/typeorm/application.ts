@@ -1,5 +1,5 @@
 import { Test, type TestingModule } from '@nestjs/testing';
-import { LockModule, type LockModuleSettings } from 'nestjs-distributed-lock';
+import { LockModule, memoryLock, type LockModuleSettings } from 'nestjs-distributed-lock';
 import { DataSource } from 'typeorm';
 
 /** An application with a data source. It is compiled, and not started yet. */
@@ -8,7 +8,7 @@ export function compileWithDataSource(
   locks: LockModuleSettings,
 ): Promise<TestingModule> {
   return Test.createTestingModule({
-    imports: [LockModule.forRoot(locks)],
+    imports: [LockModule.forRoot({ strategy: memoryLock(), ...locks })],
     providers: [{ provide: DataSource, useValue: dataSource }],
   }).compile();
 }

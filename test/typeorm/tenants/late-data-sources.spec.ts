@@ -18,7 +18,7 @@ afterAll(() => bench.close());
 async function start(settings: LockModuleSettings = {}, main?: DataSource): Promise<void> {
   const providers: Provider[] = main ? [{ provide: DataSource, useValue: main }] : [];
   const app = await Test.createTestingModule({
-    imports: [LockModule.forRoot(settings)],
+    imports: [LockModule.forRoot({ strategy: memoryLock(), ...settings })],
     providers,
   }).compile();
   locks = (await app.init()).get(LockService);

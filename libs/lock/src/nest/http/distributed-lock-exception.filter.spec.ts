@@ -33,6 +33,7 @@ import {
   LockShutdownError,
   LockTargetNotFoundError,
   LockUnavailableError,
+  memoryLock,
   StaleLockError,
   type LockHttpOptions,
 } from 'nestjs-distributed-lock';
@@ -116,7 +117,7 @@ let log: Log;
 async function start(setup: Setup = {}): Promise<INestApplication> {
   const { platform = 'Express', http, controller = Stock, providers = [], configure } = setup;
   @Module({
-    imports: [LockModule.forRoot({ http })],
+    imports: [LockModule.forRoot({ strategy: memoryLock(), http })],
     controllers: [controller],
     providers: [...providers],
   })

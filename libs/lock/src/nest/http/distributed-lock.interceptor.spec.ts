@@ -26,6 +26,7 @@ import {
   LockConfigurationError,
   LockModule,
   LockService,
+  memoryLock,
   type LockTransactions,
   currentLease,
 } from 'nestjs-distributed-lock';
@@ -286,7 +287,7 @@ const ADAPTERS = { Express: () => new ExpressAdapter(), Fastify: () => new Fasti
 
 async function start(platform: keyof typeof ADAPTERS): Promise<INestApplication> {
   @Module({
-    imports: [LockModule.forRoot({ transactions: () => new GatedTransactions() })],
+    imports: [LockModule.forRoot({ strategy: memoryLock(), transactions: () => new GatedTransactions() })],
     controllers: [
       StockController,
       CartController,

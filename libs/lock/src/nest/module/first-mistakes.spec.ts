@@ -29,7 +29,8 @@ afterEach(() => jest.restoreAllMocks());
 async function logOfStart(options: LockModuleSettings, providers: Provider[] = []) {
   const log = jest.spyOn(Logger.prototype, 'log').mockImplementation();
   const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
-  const app = await Test.createTestingModule({ imports: [LockModule.forRoot(options)], providers }).compile();
+  const imports = [LockModule.forRoot({ strategy: memoryLock(), ...options })];
+  const app = await Test.createTestingModule({ imports, providers }).compile();
   await app.init();
   await app.close();
   return { log: log.mock.calls.join('\n'), warnings: warn.mock.calls.flat() };
@@ -65,7 +66,12 @@ describe('the error of a first mistake', () => {
     ['openTelemetry()', forRoot, { instrumentation: openTelemetry }],
     ['useFactory', forRootAsync, undefined],
     ['useFactory', forRootAsync, { strategy: memoryLock() }],
+    ['has no option strategy', forRootAsync, { useFactory: () => ({}), strategy: memoryLock() }],
+    ['isGlobal', forRootAsync, { useFactory: () => ({}), global: true }],
+    ['strategy is missing', forRoot, { strategy: undefined }],
+    ['strategy is missing', (options) => LockModule.forRoot(options), undefined],
     ['strategy is missing', createLocks, undefined],
+    ['strategy is missing', createLocks, { strategy: undefined }],
   ])('says %j (%#)', async (advice, call, options) => {
     const error = await (async () => call(options as never))().catch((thrown: unknown) => thrown);
     expect(error).toMatchObject({ code: 'LOCK_CONFIGURATION' });

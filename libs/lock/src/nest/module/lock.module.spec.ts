@@ -115,8 +115,8 @@ afterEach(async () => {
 });
 
 describe('LockModule.forRoot', () => {
-  it('locks every module of the application within this process when nothing is configured', async () => {
-    const app = await start(LockModule.forRoot(), providing(Stock));
+  it('locks every module of the application', async () => {
+    const app = await start(LockModule.forRoot({ strategy: memoryLock() }), providing(Stock));
     await expect(app.get(Stock).decrease(1)).resolves.toEqual(['stock:1', 1]);
     expect(app.get(LockService)).toBeInstanceOf(LockService);
   });
@@ -135,7 +135,10 @@ describe('LockModule.forRoot', () => {
         return fail();
       }
     }
-    const app = await start(LockModule.forRoot(), providing(Stock, UnitOfWork, Session));
+    const app = await start(
+      LockModule.forRoot({ strategy: memoryLock() }),
+      providing(Stock, UnitOfWork, Session),
+    );
     await expect(app.get(Stock).decrease(1)).resolves.toEqual(['stock:1', 1]);
   });
 
@@ -161,7 +164,7 @@ describe('LockModule.forRoot', () => {
       expect(output.ours('warn')).toEqual([
         expect.stringContaining('"own" only locks within this application and process'),
       ]);
-      await start(LockModule.forRoot());
+      await start(LockModule.forRoot({ strategy: memoryLock() }));
       expect(output.ours('warn')).toEqual([expect.stringContaining('redisLock')]);
     } finally {
       process.env['NODE_ENV'] = before;
@@ -199,7 +202,7 @@ describe('LockModule.forRoot', () => {
   });
 
   it('is available only where it is imported with isGlobal: false', async () => {
-    const local = LockModule.forRoot({ isGlobal: false });
+    const local = LockModule.forRoot({ strategy: memoryLock(), isGlobal: false });
     await expect(start(local, providing(Stock))).rejects.toThrow(
       'imports: [LockModule.forRoot({ strategy: … })]',
     );
@@ -210,11 +213,11 @@ describe('LockModule.forRoot', () => {
   it('runs methods in the transactions that it is given', async () => {
     const log: string[] = [];
     class Transactions implements LockTransactions {
-      override async run<T>({ dataSource }: TransactionRequest, work: () => Promise<T>): Promise<T> {
+      async run<T>({ dataSource }: TransactionRequest, work: () => Promise<T>): Promise<T> {
         log.push(`begin ${dataSource ?? 'default'}`);
         return work().finally(() => log.push('end'));
       }
-      override isActive(): boolean {
+      isActive(): boolean {
         return false;
       }
     }
@@ -226,7 +229,7 @@ describe('LockModule.forRoot', () => {
       }
     }
     const app = await start(
-      LockModule.forRoot({ transactions: () => new Transactions() }),
+      LockModule.forRoot({ strategy: memoryLock(), transactions: () => new Transactions() }),
       providing(Orders),
     );
     await app.get(Orders).place();
@@ -270,7 +273,7 @@ describe('LockModule.forRootAsync', () => {
     const lockModule = LockModule.forRootAsync({
       imports: [providing(Stock)],
       inject: [Stock],
-      useFactory: (stock: Stock) => (expect(stock).toBeInstanceOf(Stock), {}),
+      useFactory: (stock: Stock) => (expect(stock).toBeInstanceOf(Stock), { strategy: memoryLock() }),
     });
     const app = await start(lockModule);
     await expect(app.get(Stock).decrease(1)).resolves.toEqual(['stock:1', 1]);
@@ -312,7 +315,7 @@ describe('LockModule.forRootAsync', () => {
     const lockModule = LockModule.forRootAsync({
       useFactory: async () => {
         await eventually('the early call', () => calls.length > 0);
-        return {};
+        return { strategy: memoryLock() };
       },
     });
     await start(lockModule, providing(Early));
@@ -328,7 +331,10 @@ describe('LockModule.forRootAsync', () => {
         seen.push(currentLease()?.key);
       }
     }
-    await start(providing(Starter), LockModule.forRootAsync({ useFactory: async () => ({}) }));
+    await start(
+      providing(Starter),
+      LockModule.forRootAsync({ useFactory: async () => ({ strategy: memoryLock() }) }),
+    );
     expect(seen).toEqual(['starter']);
   });
 });
@@ -370,20 +376,29 @@ describe('an application that can not lock', () => {
       'strategies.a must be',
     ],
     ['transactions that are none', { transactions: true }, 'transactions must be'],
-    ['no default', { strategies: { a: memoryLock() } }, 'but no strategy is the default. Set strategy'],
+    ['no strategy', {}, 'strategy is missing or undefined'],
+    ['no default', { strategies: { a: memoryLock() } }, 'but no strategy is the default. Write strategy'],
     [
       'no default beside two',
       { strategies: { a: memoryLock(), b: memoryLock() } },
-      'memoryLock() holds in one process only',
+      'For a single process, write strategy: memoryLock()',
     ],
     ['two defaults', { strategy: memoryLock(), strategies: { default: memoryLock() } }, 'are the same place'],
-    ['a wrong default', { defaults: { ttl: -1 } }, 'LockModule.forRoot({ defaults }): ttl must be'],
+    [
+      'a wrong default',
+      { strategy: memoryLock(), defaults: { ttl: -1 } },
+      'LockModule.forRoot({ defaults }): ttl must be',
+    ],
     [
       'transactions by default that nothing can begin',
-      { defaults: { transaction: true } },
+      { strategy: memoryLock(), defaults: { transaction: true } },
       'Add transactions:',
     ],
-    ['a default that is for methods only', { defaults: { whenBusy: 'skip' } }, "whenBusy can't be a default"],
+    [
+      'a default that is for methods only',
+      { strategy: memoryLock(), defaults: { whenBusy: 'skip' } },
+      "whenBusy can't be a default",
+    ],
     ['no options at all', null, 'the options must be an object, got null'],
   ])('does not start with %s', async (_what, options, message) => {
     await refusal(LockModule.forRootAsync({ useFactory: () => options as LockModuleOptions })).toThrow(
@@ -401,9 +416,10 @@ describe('an application that can not lock', () => {
   });
 
   it('does not start with two LockModules', async () => {
-    await refusal(LockModule.forRoot(), LockModule.forRoot({ defaults: { ttl: 5_000 } })).toThrow(
-      'LockModule is configured 2 times in this application',
-    );
+    await refusal(
+      LockModule.forRoot({ strategy: memoryLock() }),
+      LockModule.forRoot({ strategy: memoryLock(), defaults: { ttl: 5_000 } }),
+    ).toThrow('LockModule is configured 2 times in this application');
   });
 
   it('does not start with the LockModule of another copy of the package', async () => {
@@ -411,14 +427,15 @@ describe('an application that can not lock', () => {
       jest.doMock('@nestjs/core', () => core);
       const copy = await import('./lock.module.js');
       expect(copy.LockModule).not.toBe(LockModule);
-      await refusal(LockModule.forRoot(), copy.LockModule.forRoot()).toThrow(
-        'LockModule is configured 2 times in this application',
-      );
+      await refusal(
+        LockModule.forRoot({ strategy: memoryLock() }),
+        copy.LockModule.forRoot({ strategy: memoryLock() }),
+      ).toThrow('LockModule is configured 2 times in this application');
     });
   });
 
   it('does not start with the bare LockModule, and says what to import', async () => {
-    await refusal(LockModule).toThrow('import LockModule.forRoot() instead of LockModule');
+    await refusal(LockModule).toThrow('import LockModule.forRoot({ strategy }) instead of LockModule');
   });
 
   it('does not start when a strategy needs a missing provider', async () => {
@@ -456,7 +473,7 @@ describe('an application that can not lock', () => {
 
   it('does not start when an interceptor names an unknown strategy', async () => {
     const interceptor = DistributedLockInterceptor.of(() => 'cart', { strategy: 'redis' });
-    await refusal(LockModule.forRoot(), providing(interceptor)).toThrow(
+    await refusal(LockModule.forRoot({ strategy: memoryLock() }), providing(interceptor)).toThrow(
       'DistributedLockInterceptor.of asks for the strategy',
     );
   });
@@ -467,7 +484,7 @@ describe('an application that can not lock', () => {
       @DistributedLock('order', { transaction: true })
       async place(): Promise<void> {}
     }
-    await refusal(LockModule.forRoot(), providing(Orders)).toThrow(
+    await refusal(LockModule.forRoot({ strategy: memoryLock() }), providing(Orders)).toThrow(
       /Orders\.place has transaction: true.*transactions: typeormTransactions\(\)/,
     );
   });
@@ -495,7 +512,7 @@ describe('an application that can not lock', () => {
         @DistributedLock(key, own)
         async render(_tenant: string): Promise<void> {}
       }
-      await refusal(LockModule.forRoot(options), providing(Jobs)).toThrow(
+      await refusal(LockModule.forRoot({ strategy: memoryLock(), ...options }), providing(Jobs)).toThrow(
         /Jobs\.render has limit or shared, and its strategy "(default|other)" lets one call .*redisLock\(\) or memoryLock\(\).*holds in one process only/,
       );
     },
@@ -526,10 +543,10 @@ describe('an application that can not lock', () => {
       @DistributedLock('order', own)
       async place(): Promise<void> {}
     }
-    await refusal(LockModule.forRoot(options), providing(Orders)).toThrow(
+    await refusal(LockModule.forRoot({ strategy: memoryLock(), ...options }), providing(Orders)).toThrow(
       `Orders.place, together with the defaults of LockModule: ${message}`,
     );
-    const app = await start(LockModule.forRoot(options));
+    const app = await start(LockModule.forRoot({ strategy: memoryLock(), ...options }));
     const call = app.get(LockService).run('order', () => 'placed', own as LockRunOptions<string>);
     await expect(call).rejects.toThrow(`LockService.run: ${message}`);
   });
@@ -551,8 +568,8 @@ describe('an application that can not lock', () => {
         return super.place();
       }
     }
-    await start(LockModule.forRoot(), providing(Replacing));
-    await refusal(LockModule.forRoot(), providing(Extending)).toThrow(
+    await start(LockModule.forRoot({ strategy: memoryLock() }), providing(Replacing));
+    await refusal(LockModule.forRoot({ strategy: memoryLock() }), providing(Extending)).toThrow(
       'Base.place asks for the strategy "missing"',
     );
   });
@@ -595,7 +612,7 @@ describe('warnings at the start', () => {
         return super.callsParent();
       }
     }
-    await start(LockModule.forRoot(), providing(Special));
+    await start(LockModule.forRoot({ strategy: memoryLock() }), providing(Special));
     expect(output.ours('warn')).toEqual([
       'Middle.lost overrides Base.lost, which is locked, and has no lock of its own: it runs without one. ' +
         'Decorate it as well, or call super from it.',
@@ -608,7 +625,10 @@ describe('warnings at the start', () => {
       @DistributedLock('hasty', { ttl: 500 })
       async work(): Promise<void> {}
     }
-    await start(LockModule.forRoot({ defaults: { ttl: 999 } }), providing(Hasty, Stock));
+    await start(
+      LockModule.forRoot({ strategy: memoryLock(), defaults: { ttl: 999 } }),
+      providing(Hasty, Stock),
+    );
     expect(output.ours('warn')).toEqual([
       expect.stringContaining('LockModule.forRoot({ defaults }) has a ttl of 999 ms'),
       expect.stringContaining('Hasty.work has a ttl of 500 ms'),

@@ -109,12 +109,19 @@ it('refuses two methods that name different strategies for one resource', async 
 it.each([
   ['its token', { provide, useClass: Lenient }],
   ['its class', Lenient],
-])('warns of a provider that another module lists under %s', async (_form, provider) => {
-  await (await start([], [provider])).close();
-  expect(warn.mock.calls).toEqual([[expect.stringMatching(/which no lock uses.*extraProviders/)]]);
+])('refuses a provider that another module lists under %s', async (_form, provider) => {
+  await expect(start([], [provider])).rejects.toThrow(/which no lock would use.*extraProviders/);
 });
 
-it('does not warn if LockModule has the provider too', async () => {
+it.each([
+  ['a subclass without a rule', class Inspector extends LockStrategyProvider {}],
+  ['a mock', { provide, useValue: { names: [] } }],
+  ['an alias', { provide: 'STRATEGIES', useExisting: LockStrategyProvider }],
+])('starts beside %s', async (_form, provider) => {
+  await (await start([], [provider])).close();
+});
+
+it('starts if LockModule has the provider too', async () => {
   await (await start([{ provide, useClass: Lenient }], [Lenient])).close();
   expect(warn).not.toHaveBeenCalled();
 });

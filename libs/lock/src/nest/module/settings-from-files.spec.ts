@@ -45,7 +45,7 @@ describe('transaction as text', () => {
       async sell() {}
     }
     const app = await Test.createTestingModule({
-      imports: [LockModule.forRoot({ transactions: () => new Recorded(), defaults })],
+      imports: [LockModule.forRoot({ strategy: memoryLock(), transactions: () => new Recorded(), defaults })],
       providers: [Sales, ...providers],
     }).compile();
     await app.init();
@@ -131,7 +131,7 @@ describe.each(['', ' \r'])('the empty text %j', (empty) => {
   ])('is unset in %s', (make) => expect(make()).toBeInstanceOf(Function));
 
   it('is unset in modules and in the command', () => {
-    expect(LockModule.forRoot({ isGlobal: empty }).global).toBe(true);
+    expect(LockModule.forRoot({ strategy: memoryLock(), isGlobal: empty }).global).toBe(true);
     expect(LockDashboardModule.forRoot({ guards: 'none', release: empty }).controllers).toHaveLength(1);
     expect(
       readCommandLine(['list', '--timeout', empty], { REDIS_URL: empty, DATABASE_URL: POSTGRES }),

@@ -18,13 +18,13 @@ const work = jest.fn<Promise<void>, []>();
 @Injectable()
 class Jobs {
   @Cron('0 0 1 1 *')
-  @ExclusiveJob('cron', { oncePerTick: true })
+  @ExclusiveJob('cron')
   cron(): Promise<void> {
     return work();
   }
 
   @Interval(86_400_000)
-  @ExclusiveJob('interval', { oncePerTick: true })
+  @ExclusiveJob('interval')
   interval(): Promise<void> {
     return work();
   }
@@ -36,7 +36,7 @@ class Jobs {
   }
 
   @Cron('0 0 1 1 *')
-  @ExclusiveJob('unprotected')
+  @ExclusiveJob('unprotected', { oncePerTick: false })
   unprotected(): Promise<void> {
     return work();
   }

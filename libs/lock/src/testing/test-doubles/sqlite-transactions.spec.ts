@@ -9,6 +9,7 @@ import {
   LockLostError,
   LockModule,
   LockService,
+  memoryLock,
   outsideLocks,
 } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
@@ -88,7 +89,7 @@ describe.each([
 });
 
 describe('transaction: true on SQLite', () => {
-  beforeEach(() => start([sqlite(), LockModule.forRoot({ transactions })]));
+  beforeEach(() => start([sqlite(), LockModule.forRoot({ strategy: memoryLock(), transactions })]));
 
   it('rolls back a call that has lost its lock', async () => {
     await expect(notes.write('a', () => locks.makeLost('note:a'))).rejects.toThrow(LockLostError);
@@ -173,7 +174,7 @@ describe('transaction: true on SQLite', () => {
     await start([
       sqlite(),
       sqlite('other'),
-      LockModule.forRoot({ transactions: typeormTransactions(options) }),
+      LockModule.forRoot({ strategy: memoryLock(), transactions: typeormTransactions(options) }),
     ]);
     const other = app.get<DataSource>(getDataSourceToken('other'));
     const write = (): Promise<never> => other.manager.save(Note, { text: 'a' }).then(fail);
@@ -182,7 +183,7 @@ describe('transaction: true on SQLite', () => {
   });
 
   it('is still refused outside tests', async () => {
-    await start([sqlite(), LockModule.forRoot({ transactions })], false);
+    await start([sqlite(), LockModule.forRoot({ strategy: memoryLock(), transactions })], false);
     await expect(notes.write('a')).rejects.toThrow(/can't use a data source of type "sqljs"/);
   });
 });
