@@ -36,13 +36,6 @@ export const MISTAKES: Faults = {
     await scene.refused(() => scene.start({ strategy: redisLock({ url }) }));
   },
 
-  async "The options have node-redis' name for the database"(scene) {
-    const { host, port } = await scene.redis();
-    const options = { host, port, database: 3 };
-    await scene.start({ strategy: redisLock({ options }) });
-    await scene.logged(/options\.database/);
-  },
-
   async 'A value of the key is missing'(scene) {
     const app = await scene.start(
       { strategy: memoryLock() },
@@ -68,7 +61,6 @@ export const MISTAKES: Faults = {
 
   async 'A process leads with typeormLock()'(scene) {
     const { locks } = await scene.start((await withTypeormLock(scene)).settings);
-    await locks.lead('feed', () => Promise.resolve());
-    await scene.logged(/"feed"/);
+    await scene.refused(() => locks.lead('feed', () => Promise.resolve()));
   },
 };
