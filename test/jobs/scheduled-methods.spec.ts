@@ -106,19 +106,10 @@ const titled = (cases: Case[]): [string, Case][] => cases.map((each) => [each[0]
 
 describe('a scheduled method', () => {
   it('runs once per second of a real @Cron', async () => {
-    const seconds: number[] = [];
-    class Clock {
-      @Cron('* * * * * *')
-      @ExclusiveJob('clock', { waitTime: '1m' })
-      async run(): Promise<void> {
-        seconds.push(Date.now());
-      }
-    }
-    await startTwo([Clock]);
-    const [from, before] = [Date.now(), seconds.length];
-    await eventually('it has run four times', () => seconds.length >= before + 4);
-    // Each server runs at most one earlier tick late.
-    expect(seconds[before + 3] - from).toBeGreaterThan(1_000);
+    const startedAt = Date.now();
+    await startTwo([job(Cron('* * * * * *'), exclusive({ waitTime: '1m' }, 'clock'))]);
+    await eventually('it has run four times', () => runs.length >= 4);
+    expect(runs.length).toBeLessThanOrEqual(Math.ceil((Date.now() - startedAt) / 1_000));
     expect(await apps[0].get(LockService).jobs()).toMatchObject([{ key: 'clock' }]);
   });
 

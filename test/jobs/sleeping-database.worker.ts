@@ -59,7 +59,7 @@ async function main(): Promise<void> {
 
   const store = app.get(LockStrategyProvider).get('default');
   const acquire = store.acquire.bind(store);
-  store.acquire = ((request: LockRequest): Promise<StrategyLease> => {
+  store.acquire = (request: LockRequest): Promise<StrategyLease> => {
     const tick = Number(/^@tick:(\d+)/.exec(request.key)?.[1]);
     const trying = acquire(request);
     trying.then(
@@ -67,7 +67,7 @@ async function main(): Promise<void> {
       (error) => tell(error instanceof LockBusyError ? 'answered' : 'unanswered', tick),
     );
     return trying;
-  }) as typeof acquire;
+  };
 
   const cron = app.get(SchedulerRegistry).getCronJob('report');
   process.on('message', (tick: number) => {

@@ -1,5 +1,4 @@
 import {
-  Inject,
   Injectable,
   Module,
   type DynamicModule,
@@ -13,7 +12,6 @@ import {
   DistributedLock,
   DistributedLockInterceptor,
   LockConfigurationError,
-  LockEvents,
   LockModule,
   LockService,
   LockStrategy,
