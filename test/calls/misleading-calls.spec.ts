@@ -75,25 +75,26 @@ describe('a lost lock', () => {
 describe('LockService', () => {
   it.each([
     'order:undefined',
-    'order:null:items',
     'order:NaN',
     'order:[object Object]',
-    'order:',
     'order::undefined',
     'order:<id>',
     'order-<order.id>',
-  ])('takes the key %s, and warns once', async (key) => {
-    expect(await Promise.all([locks.run(key, () => 1), locks.run(key, () => 2)])).toEqual([1, 2]);
-    expect(printed().split(`LockService.run got the key "${key}"`)).toHaveLength(2);
+  ])('refuses the key %s', async (key) => {
+    await expect(locks.run(key, () => 1)).rejects.toMatchObject({ code: 'LOCK_KEY', key });
   });
 
-  it('warns of one key among several', async () => {
-    await (await locks.acquire(['cart:1', 'order:undefined'])).release();
-    expect(printed()).toContain('LockService.acquire got the key "order:undefined"');
+  it('refuses one key among several', async () => {
+    await expect(locks.acquire(['cart:1', 'order:undefined'])).rejects.toThrow(
+      'got the key "order:undefined"',
+    );
   });
 
-  it('is silent about keys that only look alike', async () => {
-    await locks.run(['order:nullable', 'mail:<1@example.com>', 'tag:%3Cb%3E'], () => 1);
+  it('takes keys that only look alike', async () => {
+    await locks.run(
+      ['parent:null', 'order:', 'order:nullable', 'mail:<1@example.com>', 'tag:%3Cb%3E'],
+      () => 1,
+    );
     await locks.run(['login:::ffff:192.0.2.1', 'net:2001:db8::', '::1', 'Billing::Run'], () => 1);
     expect(printed()).toBe('');
   });

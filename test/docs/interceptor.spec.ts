@@ -42,7 +42,7 @@ describe('the page about the interceptor', () => {
     expect(await app.get(DataSource).query('SELECT * FROM stock')).toEqual([{ id: 1, quantity: 20 }]);
   });
 
-  it('keeps another interceptor outside the lock only with of() on the top line', async () => {
+  it('keeps another interceptor outside the lock with of() on the top line', async () => {
     const keys: unknown[] = [];
     const other: NestInterceptor = {
       intercept: (_, next) => (keys.push(currentLease()?.key), next.handle()),
@@ -53,11 +53,6 @@ describe('the page about the interceptor', () => {
       @UseInterceptors(DistributedLockInterceptor.of('top'))
       @UseInterceptors(other)
       async top(): Promise<void> {}
-
-      @Get('bottom')
-      @UseInterceptors(other)
-      @UseInterceptors(DistributedLockInterceptor.of('bottom'))
-      async bottom(): Promise<void> {}
     }
     const imports = [LockModule.forRoot({ strategy: redisLock({ url: redis.url }) })];
     const own = await NestFactory.create(
@@ -65,8 +60,8 @@ describe('the page about the interceptor', () => {
       { abortOnError: false },
     );
     await own.listen(0, '127.0.0.1');
-    for (const path of ['top', 'bottom']) await fetch(`${await own.getUrl()}/${path}`);
+    await fetch(`${await own.getUrl()}/top`);
     await own.close();
-    expect(keys).toEqual([undefined, 'bottom']);
+    expect(keys).toEqual([undefined]);
   });
 });

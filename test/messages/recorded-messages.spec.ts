@@ -11,7 +11,10 @@ import { join } from 'node:path';
 import { BUSY } from './faults/busy';
 import { LOST } from './faults/lost';
 import { MISTAKES } from './faults/mistakes';
+import { ROUTES } from './faults/routes';
 import { SHUTDOWN } from './faults/shutdown';
+import { START } from './faults/start';
+import { STORES } from './faults/stores';
 import { TRANSACTIONS } from './faults/transactions';
 import { UNAVAILABLE } from './faults/unavailable';
 import { play } from './scene';
@@ -27,6 +30,9 @@ describe.each(
     transactions: TRANSACTIONS,
     shutdown: SHUTDOWN,
     mistakes: MISTAKES,
+    routes: ROUTES,
+    start: START,
+    stores: STORES,
   }),
 )('the messages in %s.txt', (name, faults) => {
   const file = join(__dirname, 'recordings', `${name}.txt`);

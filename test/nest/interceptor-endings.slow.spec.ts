@@ -7,7 +7,7 @@ import { FastifyAdapter } from '@nestjs/platform-fastify';
 import { LockModule, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
-import { concat, firstValueFrom, NEVER, of, type Observable } from 'rxjs';
+import { concat, firstValueFrom, NEVER } from 'rxjs';
 import { DataSource } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
@@ -17,7 +17,6 @@ import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
 import { ENTRY_TABLE, Transfer, type Ending, type Shape } from './transfer-routes';
 
 const LINES = {
-  cut: /WARN.* was cut off before its end.* lock one async method of a service/,
   rollback: /WARN.* Its writes are rolled back/,
   commit: /ERROR.* The commit of .* failed/,
 };
@@ -35,35 +34,28 @@ const SINGLE: readonly Shape[] = ['a promise', 'one value', 'a download'];
 /** These answer when their work is done. */
 const COLLECTED: readonly Shape[] = [...SINGLE, 'several values'];
 const STREAMS: readonly Shape[] = ['a file', 'a Node stream', 'a web stream'];
-const GENERATORS: readonly Shape[] = ['a generator', 'a returned generator'];
-const BODIES: readonly Shape[] = [...GENERATORS, ...STREAMS];
+const BODIES: readonly Shape[] = ['a generator', 'a returned generator', ...STREAMS];
 
 const RIGHT: readonly Row[] = [
-  [[...COLLECTED, ...BODIES, '@Res()', 'events', 'observe()'], 'success', 200, 'debit credit'],
-  [[...COLLECTED, ...BODIES, '@Res()', 'observe()'], 'an early error', 500, ''],
-  [[...COLLECTED, '@Res()', 'observe()'], 'a late error', 500, ''],
-  [['events', 'a generator'], 'a late error', 200, ''],
-  [['a promise', 'one value', 'several values', 'observe()'], 'a failed commit', 500, ''],
-  [[...COLLECTED, '@Res()', 'observe()'], 'a lost lock', 409, ''],
-  [['events', 'a generator'], 'a lost lock', 200, ''],
-  [['a returned generator'], 'a lost lock', 200, '', 'commit'],
+  [[...COLLECTED, ...STREAMS, '@Res()'], 'success', 200, 'debit credit'],
+  [[...COLLECTED, ...STREAMS, '@Res()'], 'an early error', 500, ''],
+  [[...COLLECTED, '@Res()'], 'a late error', 500, ''],
+  [['a promise', 'one value', 'several values'], 'a failed commit', 500, ''],
+  [[...COLLECTED, '@Res()'], 'a lost lock', 409, ''],
   [COLLECTED, 'a hang-up', 0, 'debit credit'],
   [COLLECTED, 'a time-out', 408, 'debit credit'],
-  [BODIES, 'a time-out', 200, 'debit credit'],
+  [STREAMS, 'a time-out', 200, 'debit credit'],
   [SINGLE, 'a time-out and an error', 408, ''],
   [['several values'], 'a time-out and an error', 408, '', 'rollback'],
+  [['several values'], 'a time-out and a stall', 408, '', 'rollback'],
   [COLLECTED, 'catchError before of()', 200, ''],
-  [COLLECTED, 'timeout() after of()', 408, ''],
-  [['a generator'], 'take(1) and an error', 200, ''],
+  [COLLECTED, 'timeout() inside of()', 408, ''],
 ];
 
 /** The manual states each of these. */
 const LIMITS: Readonly<Record<string, readonly Row[]>> = {
-  'a later interceptor decides how the handler has ended': [
-    [COLLECTED, 'catchError after of()', 200, 'debit'],
-  ],
-  '@Res() and streams answer before the commit': [
-    [['@Res()', 'a download', 'events', ...GENERATORS], 'a failed commit', 200, '', 'commit'],
+  '@Res() and downloads answer before the commit': [
+    [['@Res()', 'a download'], 'a failed commit', 200, '', 'commit'],
   ],
   'the source of a file runs outside the transaction': [
     [['a file'], 'a failed commit', 200, 'credit', 'commit'],
@@ -72,18 +64,6 @@ const LIMITS: Readonly<Record<string, readonly Row[]>> = {
     [STREAMS, 'a late error', 200, 'debit'],
     [STREAMS, 'a hang-up', 200, 'debit'],
     [['a file'], 'take(1) and a stall', 200, 'debit'],
-    [['a returned generator'], 'a late error', 200, 'debit', 'cut'],
-  ],
-  'events, generators and observe() commit when they are cut off': [
-    [['events', ...GENERATORS], 'a hang-up', 200, 'debit', 'cut'],
-    [['events'], 'a time-out', 200, 'debit', 'cut'],
-    [['observe()'], 'a time-out', 408, 'debit', 'cut'],
-  ],
-  'so does another Observable, three seconds later': [
-    [['several values'], 'a time-out and a stall', 408, 'debit', 'cut'],
-  ],
-  'observe() commits when its subscriber has the value that it wanted': [
-    [['observe()'], 'take(1) and a stall', 200, 'debit'],
   ],
 };
 
@@ -105,23 +85,20 @@ describe.each([
 ])('a route with %s on %s', (strategy, platform) => {
   const cells = Object.entries({ 'all or nothing': RIGHT, ...LIMITS }).flatMap(([name, rows]) =>
     rows.flatMap(([shapes, ending, status, stored, line]) =>
-      shapes
-        // Otherwise it has no transaction.
-        .filter((shape) => shape !== 'observe()' || strategy === 'typeormLock')
-        .map((shape) => ({
-          name,
-          shape,
-          ending,
-          status,
-          stored,
-          line,
-          transfer: new Transfer(shape, ending),
-        })),
+      shapes.map((shape) => ({
+        name,
+        shape,
+        ending,
+        status,
+        stored,
+        line,
+        transfer: new Transfer(shape, ending),
+      })),
     ),
   );
-  const repeated = new Transfer('a generator', 'a hang-up');
+  const returned = new Transfer('a returned generator', 'success');
 
-  beforeAll(() => start([repeated, ...cells.map(({ transfer }) => transfer)], { strategy, platform }));
+  beforeAll(() => start([returned, ...cells.map(({ transfer }) => transfer)], { strategy, platform }));
   afterAll(() => app.close());
 
   it.each(cells)('$name: $shape, with $ending', async ({ transfer, status, stored, line }) => {
@@ -136,10 +113,19 @@ describe.each([
     expect([transfer.mails, logged(transfer.id)]).toEqual([mails, lines]);
   });
 
-  it('warns once of a handler that is cut off twice', async () => {
-    for (let run = 0; run < 2; run += 1) await play(repeated, strategy);
-    await eventually('both are committed', () => repeated.mails === 2);
-    expect(logged(repeated.id)).toEqual(['cut']);
+  it('refuses a returned generator, and stores nothing', async () => {
+    expect((await fetch(`${await app.getUrl()}/${returned.id}`)).status).toBe(500);
+    expect([await storedBy(returned.id), returned.mails]).toEqual(['', 0]);
+  });
+});
+
+describe.each(['redisLock', 'typeormLock'])('a stream in a transaction of %s', (strategy) => {
+  afterEach(() => app.close().catch(() => undefined));
+
+  it.each(['events', 'a generator'] as const)('stops the start if its route has %s', async (shape) => {
+    await expect(start([new Transfer(shape, 'success')], { strategy })).rejects.toThrow(
+      "would stream inside a lock's transaction",
+    );
   });
 });
 
@@ -167,28 +153,25 @@ describe('a route without a transaction', () => {
     (shape) => new Transfer(shape, 'a time-out'),
   );
 
-  beforeAll(() => start(transfers, { transaction: false }));
+  const streams = (['events', 'a generator', 'a returned generator'] as const).map(
+    (shape) => new Transfer(shape, 'success'),
+  );
+
+  beforeAll(() => start([...transfers, ...streams], { transaction: false }));
   afterAll(() => app.close());
 
   it.each(transfers)('stops $shape at a time-out, without a warning', async (transfer) => {
     await play(transfer);
     expect([await storedBy(transfer.id), logged(transfer.id)]).toEqual(['debit', []]);
   });
-});
 
-describe('a generator behind take(1)', () => {
-  const transfer = new Transfer('a generator', 'take(1) and an error');
-
-  beforeAll(() => start([transfer], {}));
-  afterAll(() => app.close());
-
-  it('is rolled back if it fails after the 3 s', async () => {
+  it.each(streams)('holds its lock until the end of $shape', async (transfer) => {
     const answer = await fetch(`${await app.getUrl()}/${transfer.id}`);
-    await new Promise((resolve) => setTimeout(resolve, 3_100));
+    await transfer.paused.passed;
+    expect(await locks.tryAcquire(transfer.id)).toBeNull();
     transfer.resumed.open();
-    await answer.text().catch(() => undefined);
-    await untilFree(transfer.id);
-    expect(await storedBy(transfer.id)).toBe('');
+    await answer.text();
+    expect(await storedBy(transfer.id)).toBe('debit credit');
   });
 });
 
@@ -196,32 +179,20 @@ describe('observe() with typeormLock', () => {
   beforeAll(() => start([], { strategy: 'typeormLock' }));
   afterAll(() => app.close());
 
-  async function cutOff(key: string, source: () => Observable<unknown>): Promise<void> {
-    const first = gate<unknown>();
-    const subscription = locks.observe(key, source).subscribe(first.open);
-    await first.passed;
-    subscription.unsubscribe();
-    await untilFree(key);
-  }
+  const write = (id: string) => () =>
+    concat(app.get(DataSource).query("INSERT INTO entry VALUES ($1, 'debit')", [id]), NEVER);
 
-  it('warns once per stream that is cut off, whatever its key', async () => {
-    for (const key of ['prices:1', 'prices:2']) await cutOff(key, () => concat(of('price'), NEVER));
-    await cutOff('rates', () => concat(of('rate'), NEVER));
-    await eventually('it has warned', () => logged('rates').length > 0);
-    expect([logged('prices'), logged('rates')]).toEqual([['cut'], ['cut']]);
+  it('is refused before its source runs', async () => {
+    await expect(firstValueFrom(locks.observe('first', write('first')))).rejects.toThrow(
+      "would stream inside a lock's transaction",
+    );
+    await untilFree('first');
+    expect(await storedBy('first')).toBe('');
   });
 
-  it('claims no commit inside the transaction of its caller', async () => {
-    await locks.run('outer', () => cutOff('inner', () => concat(of('inner'), NEVER)));
-    expect(logged('inner')).toEqual([]);
-  });
-
-  it('logs a commit that fails after firstValueFrom() has its value', async () => {
-    const source = () =>
-      concat(app.get(DataSource).query("INSERT INTO entry (once) VALUES ('a'), ('a')"), NEVER);
-    await firstValueFrom(locks.observe('first', source));
-    await eventually('it has logged', () => logged('"first"').length > 0);
-    expect(logged('"first"')).toEqual(['commit']);
+  it('joins the transaction of its caller', async () => {
+    await locks.run('outer', () => firstValueFrom(locks.observe('inner', write('inner'))));
+    expect(await storedBy('inner')).toBe('debit');
   });
 });
 

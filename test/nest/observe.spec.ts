@@ -167,7 +167,7 @@ describe('the transactions of an application with @nestjs/observe', () => {
     expect([seen, await quantities(), warnings]).toEqual([['fine', 'declined', true], [1, 0], []]);
   });
 
-  it('roll back a route that is an async generator, and throws', async () => {
+  it('are refused for a route that is an async generator', async () => {
     @Controller('export')
     class Export {
       constructor(private readonly source: DataSource) {}
@@ -179,14 +179,13 @@ describe('the transactions of an application with @nestjs/observe', () => {
         yield await decline();
       }
     }
-    const { url, sell } = await startShop(SETUPS.redisLock(), { controllers: [Export] });
-    expect((await fetch(`${url}/export`)).status).toBe(500);
-    await sell();
-    expect(await quantities()).toEqual([1, 0]);
+    await expect(startShop(SETUPS.redisLock(), { controllers: [Export] })).rejects.toThrow(
+      'Export.rows would stream',
+    );
   });
 
   it('are watched from the start, also without a data layer', async () => {
-    const { notes } = await startShop({});
+    const { notes } = await startShop({ strategy: memoryLock() });
     expect(notes).toContainEqual(expect.stringContaining('Patched TypeORM (1 data source)'));
   });
 

@@ -49,9 +49,7 @@ export type Ending =
   | 'a time-out and an error'
   | 'a time-out and a stall'
   | 'catchError before of()'
-  | 'catchError after of()'
-  | 'timeout() after of()'
-  | 'take(1) and an error'
+  | 'timeout() inside of()'
   | 'take(1) and a stall';
 
 const HANDLERS = {
@@ -103,13 +101,13 @@ export class Transfer {
     const descriptor = { value: Object.defineProperty(HANDLERS[shape](this), 'name', { value: id }) };
     Object.defineProperty(Bank.prototype, id, descriptor);
     if (shape === '@Res()') Res()(Bank.prototype, id, 0);
+    const others = this.others();
+    const inside = this.ending.endsWith('inside of()') ? others : [];
     const lock =
       shape === 'observe()'
         ? []
-        : [DistributedLockInterceptor.of(id, { transaction, waitTime: '1m', ttl: '1m' })];
-    const all = this.ending.endsWith('after of()')
-      ? [...lock, ...this.others()]
-      : [...this.others(), ...lock];
+        : [DistributedLockInterceptor.of(id, { transaction, waitTime: '1m', ttl: '1m', inside })];
+    const all = inside.length > 0 ? [...lock, ...others] : [...others, ...lock];
     Reflect.decorate(
       [(shape === 'events' ? Sse : Get)(id), UseInterceptors(...all)],
       Bank.prototype,

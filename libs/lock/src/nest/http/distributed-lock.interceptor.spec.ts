@@ -30,7 +30,20 @@ import {
   type LockTransactions,
   currentLease,
 } from 'nestjs-distributed-lock';
-import { NEVER, Subject, concatWith, filter, finalize, firstValueFrom, map, of, tap, timeout } from 'rxjs';
+import {
+  concatWith,
+  defaultIfEmpty,
+  filter,
+  finalize,
+  firstValueFrom,
+  map,
+  NEVER,
+  of,
+  Subject,
+  takeUntil,
+  tap,
+  timeout,
+} from 'rxjs';
 import { nodeResponse, type HttpResponse } from './http-response.js';
 import { eventually } from 'test/support/eventually';
 
@@ -205,25 +218,33 @@ class ImpatientController {
 
 /** Begins each transaction when the test says so. */
 class GatedTransactions implements LockTransactions {
-  override async run<T>(_request: unknown, work: () => Promise<T>): Promise<T> {
+  async run<T>(_request: unknown, work: () => Promise<T>): Promise<T> {
     const begun = firstValueFrom(gates.leave);
     gates.entered.next('begin');
     await begun;
     return work();
   }
 
-  override isActive(): boolean {
+  isActive(): boolean {
     return false;
   }
 }
 
 @Controller('feed')
 @UseInterceptors(
-  { intercept: (_context, next) => next.handle().pipe(finalize(() => gates.entered.next('left'))) },
+  {
+    intercept: (_context, next) =>
+      next
+        .handle()
+        .pipe(
+          takeUntil(gates.entered.pipe(filter((each) => each === 'time is up'))),
+          defaultIfEmpty('too late'),
+        ),
+  },
   DistributedLockInterceptor.of('feed', { transaction: true }),
 )
 class FeedController {
-  @Sse()
+  @Get()
   events() {
     return NEVER;
   }
@@ -416,14 +437,12 @@ describe.each(['Express', 'Fastify'] as const)('DistributedLockInterceptor on %s
     await until(async () => !(await locks.inspect('cart:sse')).held, 'the lock is free');
   });
 
-  it('frees a stream of events whose client leaves while its transaction begins', async () => {
-    const entered = (what: string): Promise<string> =>
-      firstValueFrom(gates.entered.pipe(filter((each) => each === what)));
-    const [begins, left] = [entered('begin'), entered('left')];
-    const events = get('/feed');
+  it('frees an endless Observable whose subscriber leaves while its transaction begins', async () => {
+    const begins = firstValueFrom(gates.entered.pipe(filter((each) => each === 'begin')));
+    const { answer } = get('/feed');
     await begins;
-    events.hangUp();
-    await left;
+    gates.entered.next('time is up');
+    await answer;
     gates.leave.next('begun');
     await until(async () => !(await locks.inspect('feed')).held, 'the lock is free');
   });

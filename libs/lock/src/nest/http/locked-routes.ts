@@ -1,0 +1,88 @@
+/** The checks at the start for routes with `DistributedLockInterceptor.of()`. */
+import { MetadataScanner, type ApplicationConfig } from '@nestjs/core';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { noStreamInTransaction } from '../../core/calls/stream-log.js';
+import { lockedMethodsOf, type LockedMethod } from '../../core/method/lock-host.js';
+import { allowedInside, isEventStream, isLockInterceptor } from './distributed-lock.interceptor.js';
+
+/** Nest's metadata of `@UseInterceptors()`, and of a route. */
+const INTERCEPTORS = '__interceptors__';
+const PATH = 'path';
+
+/** It calls the function that a method with `@TsRestHandler` returns, so it must be inside the lock. */
+const TS_REST = 'TsRestHandlerInterceptor';
+
+export interface RouteSurroundings {
+  /** The application's global interceptors in their order, as classes or instances. */
+  readonly globals: readonly object[];
+  readonly hasTransaction: (lock: LockedMethod) => boolean;
+}
+
+interface InterceptorClass {
+  readonly name: string;
+}
+
+/** @throws {LockConfigurationError} a handler of this controller or resolver could run without its lock, or store half of its writes. */
+export function checkLockedRoutes(owner: unknown, { globals, hasTransaction }: RouteSurroundings): void {
+  if (typeof owner !== 'function' || owner.prototype === undefined) return;
+  const prototype = owner.prototype as Readonly<Record<string, object>>;
+  for (const name of new MetadataScanner().getAllMethodNames(prototype)) {
+    const handler = prototype[name];
+    const isRoute = Reflect.hasMetadata(PATH, handler);
+    const classes = [isRoute ? globals : [], interceptorsOf(owner), interceptorsOf(handler)]
+      .flat()
+      .map(classOf);
+    const locks = classes.filter(isLocking);
+    if (locks.length === 0) continue;
+    const label = `${owner.name}.${name}`;
+    checkOrder(label, classes, locks[0]);
+    if (isRoute && streams(handler) && locks.flatMap(lockedMethodsOf).some(hasTransaction))
+      throw noStreamInTransaction(label);
+  }
+}
+
+/** Nest runs those that are made per request last. */
+export function globalInterceptorsOf(application: ApplicationConfig | undefined): readonly object[] {
+  const perRequest = application?.getGlobalRequestInterceptors().flatMap(({ metatype }) => metatype ?? []);
+  return [...(application?.getGlobalInterceptors() ?? []), ...(perRequest ?? [])];
+}
+
+/** An interceptor inside the lock decides when the handler has ended. */
+function checkOrder(label: string, classes: readonly InterceptorClass[], lock: InterceptorClass): void {
+  const at = classes.indexOf(lock);
+  if (classes.slice(0, at).some(({ name }) => name === TS_REST)) {
+    throw new LockConfigurationError(
+      `${label} has DistributedLockInterceptor.of() above @TsRestHandler, so the handler that it returns would run after the lock has ` +
+        'ended. Move @UseInterceptors below @TsRestHandler.',
+    );
+  }
+  const allowed = classes.filter(isLocking).flatMap(allowedInside).map(classOf);
+  const inner = classes
+    .slice(at)
+    .find((each) => !isLockInterceptor(each) && each.name !== TS_REST && !allowed.includes(each));
+  if (inner === undefined) return;
+  throw new LockConfigurationError(
+    `${label} has the interceptor ${inner.name} after DistributedLockInterceptor.of(), where a time-out would end the lock early, and a ` +
+      'caught error would commit half the writes. If it needs the lock, as one that commits a transaction does, name it in ' +
+      'of(key, { inside: […] }). Otherwise list of() last, on the method, in the top line of @UseInterceptors.',
+  );
+}
+
+function interceptorsOf(target: object): readonly object[] {
+  return (Reflect.getMetadata(INTERCEPTORS, target) ?? []) as readonly object[];
+}
+
+function classOf(interceptor: object): InterceptorClass {
+  return typeof interceptor === 'function' ? interceptor : interceptor.constructor;
+}
+
+function isLocking(type: InterceptorClass): boolean {
+  return isLockInterceptor(type) && lockedMethodsOf(type).length > 0;
+}
+
+/** Reads the tag, because `util.types` doesn't see through a proxy. */
+function streams(handler: object): boolean {
+  return (
+    isEventStream(handler) || Object.prototype.toString.call(handler) === '[object AsyncGeneratorFunction]'
+  );
+}
