@@ -1,10 +1,26 @@
 import { randomUUID } from 'node:crypto';
-import { createLocks, memoryLock, type Locks, type LockStrategyFactory } from 'nestjs-distributed-lock';
+import {
+  createLocks,
+  DistributedLock,
+  LockModule,
+  LockService,
+  memoryLock,
+  assertLocked,
+  outsideLocks,
+  type LockBusyError,
+  type Locks,
+  type LockStrategyFactory,
+} from 'nestjs-distributed-lock';
+import { Test, type TestingModule } from '@nestjs/testing';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
+import { typeormLock } from 'nestjs-distributed-lock/typeorm';
+import type { DataSource } from 'typeorm';
 import { command } from '../managed/support';
 import { startPostgres, type PostgresServer } from '../support/servers/postgres-server';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
+import { compileWithDataSource } from '../support/typeorm/application';
+import { openDataSource } from '../support/typeorm/lock-data-source';
 
 const LONG = { ttl: 60_000, waitTime: 20_000 };
 let redis: RedisServer;
@@ -24,7 +40,8 @@ describe.each<[string, () => LockStrategyFactory]>([
 
   describe.each([
     ['a UUID in capitals', () => `user:${randomUUID().toUpperCase()}`, {}],
-    ['normalize', () => `user:Ann:${randomUUID()}`, { normalize: true }],
+    ['a name in capitals', () => `user:Ann:${randomUUID()}`, {}],
+    ['normalize: false', () => `user:${randomUUID().toUpperCase()}`, { normalize: false }],
   ])('with %s', (_name, newKey, options) => {
     it.each([
       ['runs', true],
@@ -45,7 +62,7 @@ describe.each<[string, () => LockStrategyFactory]>([
       await (await next).extend(120_000);
     });
 
-    it('shows and frees a holder that has typed the normal form', async () => {
+    it('shows and frees a holder that has typed the stored key', async () => {
       const key = newKey();
       const { token } = await locks.acquire(key.toLowerCase(), { ...LONG, ...options });
       expect(await locks.inspect(key, options)).toMatchObject({ key, held: true, holders: [{ token }] });
@@ -54,12 +71,125 @@ describe.each<[string, () => LockStrategyFactory]>([
     });
   });
 
-  it('leaves the typed spelling to a call without normalize that holds it', async () => {
-    const key = `user:Ann:${randomUUID()}`;
-    const { token } = await locks.acquire(key.toLowerCase(), { ...LONG, normalize: true });
-    const stranger = await locks.acquire(key, LONG);
-    expect(await locks.forceRelease(key, { token, normalize: true })).toBe(true);
-    await stranger.extend(120_000);
+  it('takes one lock for all spellings in a call, and shows each as it was typed', async () => {
+    const keys = ['seat:007', 'seat:7', 'seat: 7'];
+    await using lease = await locks.acquire(keys, LONG);
+    expect((await locks.list()).locks.filter(({ key }) => key.startsWith('seat'))).toMatchObject([
+      { key: 'seat:7' },
+    ]);
+    expect([...lease.tokens].sort()).toEqual(keys.map((key) => [key, lease.token]).sort());
+    await lease.run(() => locks.run('seat:+7', () => assertLocked('seat:07'), { waitTime: 0 }));
+    await expect(locks.acquire('seat:0007', { waitTime: 0 })).rejects.toMatchObject({ key: 'seat:0007' });
+  });
+
+  it('keeps spellings apart with normalize: false', async () => {
+    const options = { ...LONG, normalize: false };
+    await using lease = await locks.acquire('code:aB', options);
+    await using other = await locks.tryAcquire('code:Ab', { ...options, waitTime: 0 });
+    expect([lease.key, other?.key]).toEqual(['code:aB', 'code:Ab']);
+  });
+
+  it('finishes carts that spell their ids differently', async () => {
+    const carts = [
+      ['sku:09', 'sku:10'],
+      ['sku:9', 'sku:10'],
+      ['sku:010', 'sku:9'],
+    ];
+    const done = Array.from({ length: 12 }, (_, index) => locks.run(carts[index % 3], () => 1, LONG));
+    expect(await Promise.all(done)).toHaveLength(12);
+  });
+
+  it('tells the whole wait of a call with two keys', async () => {
+    const first = await locks.acquire('account:1', LONG);
+    await using second = await locks.acquire('account:2', LONG);
+    setTimeout(() => void first.release(), 200);
+    const error = await locks
+      .acquire(['account:1', second.key], { waitTime: 400 })
+      .catch((each: LockBusyError) => each);
+    const { waited, message } = error as LockBusyError;
+    expect(waited).toBeGreaterThan(350);
+    expect(message).toContain(`(waited ${Math.round(waited)} ms`);
+  });
+});
+
+it('lets a placeholder, a function and LockService exclude each other', async () => {
+  class Shop {
+    @DistributedLock('item:<id>', { whenBusy: 'skip' })
+    async byPlaceholder(id: string): Promise<string | undefined> {
+      return Promise.resolve(id);
+    }
+
+    @DistributedLock((id: string) => `item:${id}`, { whenBusy: 'skip' })
+    async byFunction(id: string): Promise<string | undefined> {
+      return Promise.resolve(id);
+    }
+  }
+  const imports = [LockModule.forRoot({ strategy: redisLock({ url: redis.url }) })];
+  const app = await (await Test.createTestingModule({ imports, providers: [Shop] }).compile()).init();
+  const shop = app.get(Shop);
+  for (const [held, asked] of [
+    ['1', '01'],
+    ['SAVE10', 'save10'],
+    ['urn:isbn:1', 'urn:isbn:1'],
+    ['{100%}', '{100%}'],
+  ]) {
+    const answers = () => Promise.all([shop.byPlaceholder(asked), shop.byFunction(asked)]);
+    expect(await app.get(LockService).run(`item:${held}`, () => outsideLocks(answers))).toEqual([
+      undefined,
+      undefined,
+    ]);
+  }
+  await app.close();
+});
+
+describe.each<[string, () => LockStrategyFactory]>([
+  ['redisLock()', () => redisLock({ url: redis.url })],
+  ['sqlLock()', () => sqlLock({ url: postgres.url })],
+  ['typeormLock()', () => typeormLock()],
+])('a holdAtLeast that %s has stored under the typed spelling', (_, strategy) => {
+  let app: TestingModule;
+  let dataSource: DataSource;
+  let locks: LockService;
+  beforeAll(async () => {
+    dataSource = await openDataSource(postgres.url);
+    await dataSource.runMigrations();
+    app = await (await compileWithDataSource(dataSource, { strategy: strategy() })).init();
+    locks = app.get(LockService);
+  });
+  afterAll(() => app.close().then(() => dataSource.destroy()));
+
+  const store = (key: string, holdAtLeast: string) =>
+    locks.run(key, () => 'ran', { normalize: false, holdAtLeast });
+
+  it('keeps a call with holdAtLeast out', async () => {
+    await store('job:dailyReport', '1h');
+    await expect(
+      locks.run('job:dailyReport', () => 'ran', { holdAtLeast: '1h', waitTime: 0 }),
+    ).rejects.toMatchObject({
+      code: 'LOCK_BUSY',
+      key: 'job:dailyReport',
+    });
+    expect((await locks.inspect('job:dailyReport')).held).toBe(false);
+  });
+
+  it('lets it in at its end, and is not renewed', async () => {
+    await store('job:weeklyReport', '300ms');
+    expect(await locks.run('job:weeklyReport', () => 'ran', { ...LONG, holdAtLeast: '1h' })).toBe('ran');
+    expect((await locks.inspect('job:weeklyreport')).held).toBe(true);
+    expect(await locks.run('job:weeklyReport', () => 'free', { ...LONG, normalize: false })).toBe('free');
+  });
+
+  it('lets exactly one of several parallel calls run where there is none', async () => {
+    const call = () => locks.run('job:monthlyReport', () => 'ran', { holdAtLeast: '1h', whenBusy: 'skip' });
+    expect((await Promise.all([call(), call(), call(), call()])).filter(Boolean)).toEqual(['ran']);
+  });
+
+  it('counts inside another call, too', async () => {
+    await store('job:Inner', '1h');
+    const inner = (key: string) => locks.run(key, () => 'ran', { holdAtLeast: '1h', whenBusy: 'skip' });
+    expect(
+      await locks.run('outer', async () => [await inner('job:Inner'), await inner('job:Other')]),
+    ).toEqual([undefined, 'ran']);
   });
 });
 

@@ -118,6 +118,12 @@ describeOnDatabases('clear-typeorm', (bench, isPostgres, isMysql) => {
     expect([await fence('stock:1', 6), await fence('stock:1', 8)]).toEqual(['LOCK_STALE', 'fine']);
   });
 
+  it('finds the row of a key that is typed in another spelling', async () => {
+    await leaveRows('stock:1', 'stock:2');
+    expect(await clear('--yes', 'stock:01')).toMatchObject({ code: 0 });
+    expect(await names()).toEqual(['stock:2']);
+  });
+
   it('lets no token of typeormLock() fall', async () => {
     const before = await leaveRows('stock:1');
     await clear('--yes');

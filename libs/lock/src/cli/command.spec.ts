@@ -9,7 +9,6 @@ import { LockModule } from '../nest/module/lock.module.js';
 import { LockService } from '../core/calls/lock.service.js';
 import { redisLock } from '../entries/redis.js';
 import { RedisLockStrategy } from '../stores/redis/redis-lock.strategy.js';
-import { escapeSegment } from '../contracts/lock-key.js';
 import type { LockState, LockRequest, LockStrategy } from '../contracts/lock-strategy.js';
 import { ExitCode } from './command-line.js';
 import { runCommand } from './command.js';
@@ -177,14 +176,14 @@ describe('the command', () => {
       expect((JSON.parse(json) as LockState).holders).toMatchObject([{ limit: 2 }, { shared: true }]);
     });
 
-    it('finds a lock whose value was escaped', async () => {
-      await holder.acquire({ ...REQUEST, key: `event:${escapeSegment('c 1:x')}` });
-      const { code, printed } = await run(['inspect', 'event:c 1:x']);
-      expect(printed).toContain('event:c 1%3Ax is held');
+    it('finds a lock by another spelling of its key', async () => {
+      await holder.acquire({ ...REQUEST, key: 'event:%7Bc%7D:7' });
+      const { code, printed } = await run(['inspect', 'event:{C}:007']);
+      expect(printed).toContain('event:%7Bc%7D:7 is held');
       expect(code).toBe(ExitCode.DONE);
     });
 
-    it('releases no other spelling of a key with --yes', async () => {
+    it('releases no key that a call of this key would not take', async () => {
       const held = await holder.acquire({ ...REQUEST, key: 'event:a%3Ab' });
       const { code } = await run(['release', 'event:a:b', '--yes']);
       expect(code).toBe(ExitCode.FREE);
@@ -247,10 +246,10 @@ describe('the command', () => {
     });
 
     it('asks about the lock that it found, not the spelling that was typed', async () => {
-      const held = await holder.acquire({ ...REQUEST, key: `event:${escapeSegment('c 1:x')}` });
+      const held = await holder.acquire({ ...REQUEST, key: 'event:c:1' });
       const asked: string[] = [];
-      await run(['release', 'event:c 1:x'], { ask: async (question) => asked.push(question) > 0 });
-      expect(asked).toEqual([expect.stringMatching(/^Take event:c 1%3Ax away from 1 holder/)]);
+      await run(['release', 'event:C:01'], { ask: async (question) => asked.push(question) > 0 });
+      expect(asked).toEqual([expect.stringMatching(/^Take event:c:1 away from 1 holder/)]);
       await eventually('the holder hears of it', () => held.isLost === true);
     });
 

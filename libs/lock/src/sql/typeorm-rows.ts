@@ -7,6 +7,7 @@
  * - **No statement waits for a row.** Each looks at one page of the primary key, and commits by itself.
  */
 import { resourceOf } from '../contracts/lock-key.js';
+import { storedForms } from '../contracts/stored-key.js';
 import { hasCode } from './failures.js';
 import { asciiName, lockIdentity, type LockTable } from './lock-table.js';
 import { literal as mysqlLiteral } from './mysql-family/mysql-family.js';
@@ -128,7 +129,12 @@ export class TypeormRows {
     const resources = resource === undefined ? undefined : [resource, asciiName(resource)];
     const isChosen = ({ name }: Row): boolean =>
       name !== undefined && (resources?.includes(resourceOf(name)) ?? true);
-    let condition = key === undefined ? '1 = 1' : `id = '${lockIdentity(key).id}'`;
+    let condition =
+      key === undefined
+        ? '1 = 1'
+        : `id IN (${storedForms(key)
+            .map((form) => `'${lockIdentity(form).id}'`)
+            .join()})`;
     for (;;) {
       const rows = await this.read(condition);
       if (rows.some(isChosen)) yield rows.filter(isChosen);

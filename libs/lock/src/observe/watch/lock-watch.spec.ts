@@ -128,6 +128,13 @@ describe('the watch over all locks', () => {
     await Promise.all([nested, several, behind]);
   });
 
+  it('finds a lock by the key as its call has typed it', async () => {
+    await using held = await locks(0).acquire('report:EU');
+    expect(await watch(1).lock(held.key)).toMatchObject({
+      lane: { key: 'report:eu', holders: [{ token: held.token }] },
+    });
+  });
+
   it('releases a lock only from the holder that was shown, and shows it as released then', async () => {
     const held = await locks(0).acquire('stock:1');
     expect(await watch(1).release('stock:1', 1)).toBe('changed');

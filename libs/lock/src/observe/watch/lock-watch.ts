@@ -12,6 +12,7 @@ import {
 import { fromText } from '../../contracts/settings.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { HELD_AT_LEAST } from '../../contracts/lock-strategy.js';
+import { storedKey } from '../../contracts/stored-key.js';
 import type { RunningCalls } from '../../core/calls/running-calls.js';
 import { listJobs } from '../../core/jobs/job-records.js';
 import { ClearedKeys } from './cleared-keys.js';
@@ -108,7 +109,11 @@ export class LockWatch {
       this.listedJobs([name]),
     ]);
     const lane = lanesOf([survey]).find((each) => each.key === key);
-    if (lane === undefined) return undefined;
+    // A job or an error may show the key as it was typed.
+    const storedAs = storedKey(key);
+    const other =
+      storedAs === key || (lane && isUsed(lane)) ? undefined : await this.lock(storedAs, strategy);
+    if (other !== undefined || lane === undefined) return other;
     const jobs = jobsOfLock(survey, lane, stored.jobs);
     // Without its records, the store can't say that no job has the lock.
     const isKnown = survey.store.isAvailable && !stored.isPending;

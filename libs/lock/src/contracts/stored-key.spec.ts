@@ -1,0 +1,119 @@
+import fc from 'fast-check';
+import { checkKey, escapeSegment } from './lock-key.js';
+import { storedKey } from './stored-key.js';
+
+const check = <Values extends [unknown, ...unknown[]]>(property: fc.IProperty<Values>) =>
+  fc.assert(property, { seed: 20270104, numRuns: 3_000 });
+
+/** What a template makes of a value. */
+const template = fc
+  .constantFrom(
+    'stock:<>',
+    'userProfile:<>:cart',
+    '<>',
+    'order-<>',
+    'order:v2-<>',
+    'file:<>/parts',
+    'a:order_<>_items',
+  )
+  .map((text) => (value: string) => text.replace('<>', () => escapeSegment(value)));
+const spaces = fc.string({ unit: fc.constantFrom(' ', '\t', '\u00a0'), maxLength: 2 });
+const anyCase = (text: string) =>
+  fc
+    .array(fc.boolean(), { minLength: text.length, maxLength: text.length })
+    .map((upper) =>
+      [...text].map((letter, index) => (upper[index] ? letter.toUpperCase() : letter)).join(''),
+    );
+
+/** A value, and another spelling of it. */
+const integer = fc
+  .tuple(fc.bigInt({ min: 0n, max: 10n ** 20n }), fc.nat(40), fc.constantFrom('', '+'))
+  .map(([number, zeros, sign]) => [`${number}`, `${sign}${'0'.repeat(zeros)}${number}`]);
+const uuid = fc
+  .uuid()
+  .filter((id) => /[a-f]/.test(id))
+  .chain((id) => {
+    const solid = id.replaceAll('-', '');
+    const forms = fc.constantFrom(id, solid, `{${id}}`, `{${solid}}`, solid.replace(/.{4}(?!$)/g, '$&-'));
+    return fc.tuple(fc.constant(id), forms.chain(anyCase));
+  });
+const word = fc
+  .stringMatching(/^[a-zé][a-z0-9é@.]{0,12}$/)
+  .chain((text) => fc.tuple(fc.constant(text), anyCase(text)));
+const hostile = fc.string({
+  unit: fc.constantFrom(...' %:<>{}\n0023579aAbBfF-+._/'),
+  minLength: 1,
+  maxLength: 24,
+});
+
+describe('the stored key', () => {
+  it.each([
+    ['an integer', integer],
+    ['a UUID', uuid],
+    ['a word', word],
+  ])('is the same for all spellings of %s', (_, values: fc.Arbitrary<string[]>) =>
+    check(
+      fc.property(template, values, spaces, spaces, (keyOf, [value, other], before, after) => {
+        expect(storedKey(keyOf(before + other + after))).toBe(storedKey(keyOf(value)));
+      }),
+    ),
+  );
+
+  it('is the same whether or not a value is escaped', () =>
+    check(
+      fc.property(hostile, (value) => {
+        expect(storedKey(`item:${escapeSegment(value)}`)).toBe(storedKey(`item:${value}`));
+      }),
+    ));
+
+  it('can be locked, whatever the value', () =>
+    check(
+      fc.property(
+        template,
+        fc.oneof(hostile, fc.string({ unit: 'grapheme', minLength: 1 })),
+        (keyOf, value) => checkKey(storedKey(keyOf(value))),
+      ),
+    ));
+
+  it('is the key itself for a plain value, so that its lock stays in place', () => {
+    const plain = fc.oneof(
+      fc.bigInt().map(String),
+      fc.uuid(),
+      fc.stringMatching(/^6[0-9a-f]{2}[a-f][1-9][0-9a-f]{19}$/),
+      fc
+        .date({ min: new Date(0), max: new Date(4e12), noInvalidDate: true })
+        .map((date) => date.toISOString().slice(0, 10)),
+      fc.stringMatching(/^[a-z]{1,8}(?:[ +._-][a-z]{1,8})?(?:[1-9]\d?)?(?:@[a-z]{1,8}\.com)?$/),
+      fc.ipV4(),
+    );
+    check(
+      fc.property(template, plain, (keyOf, value) => void expect(storedKey(keyOf(value))).toBe(keyOf(value))),
+    );
+  });
+
+  it.each([
+    ['invoice:INV0042', 'invoice:inv42'],
+    ['stock:42.0', 'stock:42'],
+    ['stock:-007', 'stock:-7'],
+    ['stock:-0', 'stock:0'],
+    ['name:e\u0301', 'name:\u00e9'],
+    ['042:items', '42:items'],
+    ['3F2504E0-4F89-41D3-9A0C-0305E82C3301:items', '3f2504e0-4f89-41d3-9a0c-0305e82c3301:items'],
+    ['dailyReport', 'dailyreport'],
+  ])('of %s is %s', (key, stored) => expect(storedKey(key)).toBe(stored));
+
+  it.each([
+    'userProfile:7',
+    'price:1.05',
+    'api:v1.05',
+    'mail:ann007@example.com',
+    'page:a%2520b',
+    'id:00000000-0000-0000-0000-000000000042',
+    'ip:::1',
+  ])('of %s is that key', (key) => expect(storedKey(key)).toBe(key));
+
+  it('changes only the case of UUIDs with normalize: false', () => {
+    const key = 'a:007:Ann:3F2504E0-4F89-41D3-9A0C-0305E82C3301';
+    expect(storedKey(key, { normalize: false })).toBe('a:007:Ann:3f2504e0-4f89-41d3-9a0c-0305e82c3301');
+  });
+});
