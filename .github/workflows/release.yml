@@ -1,4 +1,4 @@
-# A version is made by `npm run changeset -- version` and a commit; its tag publishes it.
+# A version is made by a commit, as libs/lock/RELEASING.md says; its tag publishes it.
 name: Release
 
 on:

@@ -27,7 +27,7 @@ async function main(mode: string | undefined): Promise<void> {
   process.exitCode = 1;
   print(
     `The public face has changed: ${changed.join(', ')}.\nIf that is meant: npm run api:write, look at the ` +
-      'difference, commit it, and say in a change set (npm run changeset) what it means to users.',
+      'difference, commit it, and say in libs/lock/CHANGELOG.md what it means to users.',
   );
 }
 
