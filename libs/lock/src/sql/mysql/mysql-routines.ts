@@ -10,7 +10,8 @@ import { MICROSECONDS, NOW, upsertLock } from '../mysql-family/mysql-family.js';
  * - `join`: in the transaction of another locked call.
  * - `adopted`: in an application's transaction, which has locked the row already.
  *
- * The procedures also know `commit and try`, which only releases up to 0.3.0 send.
+ * The procedures also know `commit and try`, which commits first and doesn't wait. Only the check of the schema sends it,
+ * because it creates no row.
  */
 export type Way = 'begin' | 'again' | 'join' | 'adopted';
 

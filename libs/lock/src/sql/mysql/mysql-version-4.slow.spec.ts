@@ -132,7 +132,9 @@ describe('versions 4 and 5 on a MySQL that rolls back after waiting a second', (
     await bench.dataSource.query('CREATE DATABASE db_locks');
     await bench.dataSource.query('CREATE TABLE db_locks.stock AS SELECT 2 AS id');
     const { dataSource, strategy } = await openProcess({ schema: 'db_locks', synchronize: true });
-    expect(await dataSource.query('SHOW CREATE PROCEDURE db_locks.distributed_lock_acquire')).toHaveLength(1);
+    expect(await dataSource.query('SHOW CREATE PROCEDURE db_locks.distributed_lock_acquire_v5')).toHaveLength(
+      1,
+    );
     expect(await outcome(tokenOf(strategy, 'stock:1'))).toBe('fine');
     expect(await outcome(tokenOf(strategy, 'stock:2'))).toBe('LOCK_TARGET_NOT_FOUND');
   });
@@ -159,7 +161,7 @@ describe('versions 4 and 5 on a MySQL that rolls back after waiting a second', (
   });
 
   it('locks no row that its caller may not read', async () => {
-    const { strategy } = await createUser('new_app', ['acquire', 'fence', 'acquire_v5']);
+    const { strategy } = await createUser('new_app', ['fence', 'acquire_v5']);
     await expect(tokenOf(strategy, 'stock:1')).rejects.toThrow(/denied to user 'new_app'.*stock/);
   });
 
