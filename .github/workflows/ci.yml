@@ -137,15 +137,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        check:
-          - package
-          - releases -- --shard 1/4
-          - releases -- --shard 2/4
-          - releases -- --shard 3/4
-          - releases -- --shard 4/4
+        check: [package, releases]
     steps:
       - uses: actions/checkout@v4
-        with: { fetch-depth: 0 } # check:releases packs earlier commits
+        with: { fetch-depth: 0 } # check:releases packs the last release
       - uses: actions/setup-node@v4
         with: { node-version: '20.19', cache: npm }
       - uses: ./.github/actions/servers

@@ -119,7 +119,7 @@ describeOnDatabases('generated sales beside writers without a key', (bench, isPo
     for (const part of ['wait', 'grant'])
       await bench.dataSource.query(`DROP PROCEDURE distributed_lock_${part}`);
     await bench.dataSource.query('DROP TABLE distributed_lock, distributed_lock_token');
-    await runMigration(bench.server.url, (storedDataOf('fa1cf2c').mariadb as StoredTable).migration);
+    await runMigration(bench.server.url, (storedDataOf('preview-2').mariadb as StoredTable).migration);
   }
 
   const ofMariadb = ['innodb_snapshot_isolation', 'version 2 of the lock table'];

@@ -42,15 +42,6 @@ export class InstalledRelease {
     return new InstalledRelease(project);
   }
 
-  /** The file of the command `nestjs-distributed-lock`. */
-  get command(): string {
-    const installed = join(this.project, 'node_modules/nestjs-distributed-lock');
-    const { bin } = JSON.parse(readFileSync(join(installed, 'package.json'), 'utf8')) as {
-      bin: Record<string, string>;
-    };
-    return join(installed, bin['nestjs-distributed-lock']);
-  }
-
   /** Starts a process, and with a store its application. */
   async start(store?: Store): Promise<ReleaseProcess> {
     const started = new ReleaseProcess(
@@ -67,8 +58,8 @@ export class InstalledRelease {
   }
 
   /** Runs Node in the project, and resolves to what it printed. */
-  node(args: readonly string[], env?: NodeJS.ProcessEnv): Promise<string> {
-    return run({ file: process.execPath, args, cwd: this.project, env, limit: 300_000 });
+  node(args: readonly string[]): Promise<string> {
+    return run({ file: process.execPath, args, cwd: this.project, limit: 300_000 });
   }
 }
 

@@ -1,3 +1,4 @@
+import { Test } from '@nestjs/testing';
 import { Redis } from 'ioredis';
 import { LockModule, LockService, type LockStrategyFactory } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
@@ -5,7 +6,6 @@ import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { runCommand } from '../../libs/lock/src/cli/command';
 import { startRedis } from '../support/servers/redis-server';
 import { describeOnSql } from '../support/sql-locks';
-import { inApplication } from './scene';
 import {
   type Database,
   insertRow,
@@ -29,14 +29,18 @@ function jobsOf(release: string, store: Database | 'redis') {
   return JSON.parse(moved) as StoredJobs;
 }
 
-function expectRecords(strategy: LockStrategyFactory, records: StoredJobs['records']) {
-  return inApplication({ imports: [LockModule.forRoot({ strategy })] }, async (app) => {
+async function expectRecords(strategy: LockStrategyFactory, records: StoredJobs['records']) {
+  const app = await Test.createTestingModule({ imports: [LockModule.forRoot({ strategy })] }).compile();
+  try {
+    await app.init();
     const read = async (): Promise<unknown> => JSON.parse(JSON.stringify(await app.get(LockService).jobs()));
     expect(records.map(({ status }) => status)).toEqual(['interrupted', 'failed', 'fine', 'fine']);
     expect(await read()).toMatchObject(records);
     expect(await app.get(LockService).forgetJob(records[3].key)).toBe(true);
     expect(await read()).toMatchObject(records.slice(0, 3));
-  });
+  } finally {
+    await app.close();
+  }
 }
 
 it.each(releases)('reads and forgets the job records of %s in Redis', async (release) => {
@@ -59,10 +63,10 @@ describeOnSql('the job table', (scene) => {
     await expectRecords(sqlLock({ url: scene.url }), records);
   });
 
-  it('is printed with the statement that 401c7e78 sent', async () => {
+  it('is printed with the statement that 0.2.0 sent', async () => {
     let text = '';
     const print = (more: string) => void (text += more);
     await runCommand(['schema', scene.id, '--jobs'], { environment: {}, version: '', print, say: print });
-    expect(text.replace(/^--.*$/gm, '').trim()).toBe(`${jobsOf('401c7e78', scene.id).creation};`);
+    expect(text.replace(/^--.*$/gm, '').trim()).toBe(`${jobsOf('0.2.0', scene.id).creation};`);
   });
 });

@@ -28,14 +28,14 @@ describeOnSql('the lease table', (scene) => {
     return text;
   }
 
-  it('is created with the statement that 062b516 sent', async () => {
+  it('is created with the statement that preview-3 sent', async () => {
     const proxy = await scene.openProxy();
     await scene.locks.open({ url: proxy.url });
-    expect(creationIn(proxy.sent)).toBe(leasesOf('062b516').creation);
+    expect(creationIn(proxy.sent)).toBe(leasesOf('preview-3').creation);
   });
 
-  it('is printed with the statement that 062b516 sent', async () => {
-    expect((await script()).replace(/^--.*$/gm, '').trim()).toBe(`${leasesOf('062b516').creation};`);
+  it('is printed with the statement that preview-3 sent', async () => {
+    expect((await script()).replace(/^--.*$/gm, '').trim()).toBe(`${leasesOf('preview-3').creation};`);
   });
 
   describe.each(RELEASES.filter((release) => SUPPORT[release].leaseTable !== undefined))(

@@ -6,6 +6,7 @@ import type { InstalledRelease } from './installed-release';
 import type { Store } from './release.worker';
 import {
   creationIn,
+  databaseOf,
   leaseRowsOf,
   type Orm,
   rowsOf,
@@ -17,40 +18,22 @@ import {
   type StoredTable,
 } from './stored-data';
 
-/** The migration to each version of the lock table, from 1 on. */
-const MIGRATIONS = [
-  'CreateDistributedLock1767225600000',
-  'CreateDistributedLock1767225600000',
-  'InstallDistributedLock1798156800000',
-  'SpeedUpDistributedLock1798243200000',
-  'SpeedUpDistributedLockRows1798329600000',
-  'SpeedUpDistributedLockCommits1798416000000',
-] as const;
-const FINISH = 'FinishDistributedLockUpgrade1798156800001';
+/** The migration of the last release that creates the most. */
+const FULL_MIGRATION = 'SpeedUpDistributedLockCommits1798416000000';
 
 /** Lets a release create its table and use it, and kills its processes. */
 export async function leaveTable(
   release: InstalledRelease,
-  version: number,
   database: string,
   redis: string,
 ): Promise<StoredTable> {
   const locking = await release.start();
-  const name = MIGRATIONS[version - 1];
-  const migration = await locking.ask('migration', database, name);
-  const revert = version < 4 ? undefined : await locking.ask('migration', database, name, 'down');
-  const finish =
-    version < 3
-      ? undefined
-      : {
-          up: await locking.ask('migration', database, FINISH),
-          down: await locking.ask('migration', database, FINISH, 'down'),
-        };
+  const migration = await locking.ask('migration', databaseOf(database), FULL_MIGRATION);
   await runMigration(database, migration);
   await locking.ask('start', { database });
   const token = await locking.ask('run', 'job', { holdAtLeast: 3_600_000 });
   await fence(release, { database, redis });
-  return { migration, finish, revert, rows: await rowsOf(database), token };
+  return { migration, rows: await rowsOf(database), token };
 }
 
 /** Lets a release create the lock table with an ORM and write a fence, and kills its processes. */

@@ -5,11 +5,9 @@ import { Logger } from '@nestjs/common';
 import type { LockRequest, LockStrategy } from 'nestjs-distributed-lock';
 import { lockTableMigration } from 'nestjs-distributed-lock/sequelize';
 import {
-  CreateDistributedLock1767225600000 as Create,
   FinishDistributedLockUpgrade1798156800001 as Finish,
   InstallDistributedLock1798156800000 as Install,
   SpeedUpDistributedLock1798243200000 as SpeedUp,
-  SpeedUpDistributedLockCommits1798416000000 as SpeedUpCommits,
   SpeedUpDistributedLockRows1798329600000 as SpeedUpRows,
 } from 'nestjs-distributed-lock/typeorm';
 import { Sequelize } from 'sequelize';
@@ -26,7 +24,9 @@ import { requireServer } from '../support/servers/server-package';
 import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
 import {
   insertRow,
+  LAST_RELEASE,
   type Orm,
+  type Release,
   RELEASES,
   type Row,
   rowsOf,
@@ -38,7 +38,7 @@ import {
   SUPPORT,
 } from './stored-data';
 
-/** As the documentation of fa1cf2c has it. */
+/** As the documentation of preview-2 has it. */
 const FIVE_COLUMNS = `CREATE TABLE distributed_lock (id varchar(64) NOT NULL PRIMARY KEY, name varchar(1024) NOT NULL,
   token bigint NOT NULL, fenced_by varchar(16) NOT NULL, taken_at bigint NOT NULL)`;
 
@@ -50,6 +50,9 @@ const Place = new EntitySchema({
   columns: { name: { type: 'varchar', length: 40, primary: true } },
 });
 
+/** The migrations of 0.14.0 leave such a table at version 2, and add the routines of version 3. */
+const HALF_UPGRADED = 'preview-2 and then 0.14.0';
+
 const sinceVersion = (version: number) => RELEASES.filter((release) => SUPPORT[release].lockTable >= version);
 
 beforeAll(() => void Logger.overrideLogger(false));
@@ -57,13 +60,13 @@ beforeAll(() => void Logger.overrideLogger(false));
 describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
   const word = isPostgres ? 'postgres' : isMysql ? 'mysql' : 'mariadb';
   const releases: readonly string[] = RELEASES.filter((release) => SUPPORT[release].databases.includes(word));
-  /** Their tables have the routine that executes a text, until the last step. */
-  const unfinished: readonly string[] = RELEASES.filter((release) => SUPPORT[release].lockTable < 3);
+  const ofVersion2 = isMysql ? [] : ['preview-2', HALF_UPGRADED];
+  const origins = [...new Set([...releases, ...ofVersion2, 'five columns'])];
   const tableOf = (release: string) => storedDataOf(release)[word] as StoredTable;
-  const fencesOf = (orm: Orm, release = 'c32f39a') =>
+  const fencesOf = (orm: Orm, release = 'preview-4') =>
     storedDataOf(release).fences?.[`${orm} in ${word}`] as StoredFences;
-  const existing = (...origins: string[]) =>
-    origins.filter((origin) => ['nothing', 'five columns', ...releases].includes(origin));
+  const existing = (...wanted: string[]) =>
+    wanted.filter((origin) => ['nothing', ...origins].includes(origin));
   let url: string;
   const sql = (text: string) => runScript(url, text);
   const open = (more: object = {}) => bench.openDataSource({ more: { url, entities: [], ...more } });
@@ -119,8 +122,12 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     await (await open(more)).transaction((manager) => migration[way](manager.queryRunner as QueryRunner));
   }
 
-  async function restore(origin: string) {
+  async function restore(origin: string): Promise<void> {
     if (origin === 'nothing') return;
+    if (origin === HALF_UPGRADED) {
+      await restore('preview-2');
+      return runMigration(url, tableOf('0.14.0').migration);
+    }
     const insert = (row: Row) => insertRow(url, 'distributed_lock', row);
     if (origin === 'five columns') {
       await sql(FIVE_COLUMNS);
@@ -133,18 +140,24 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     await sql(`UPDATE distributed_lock SET held_until = ${Date.now() + 3_600_000} WHERE held_until > 0`);
     await sql(
       {
-        postgres: `SELECT setval('distributed_lock_${unfinished.includes(origin) ? 'token' : 'sequence'}', ${LAST_TOKEN})`,
+        postgres: `SELECT setval('distributed_lock_${SUPPORT[origin as Release].lockTable < 3 ? 'token' : 'sequence'}', ${LAST_TOKEN})`,
         mariadb: `SELECT setval(distributed_lock_token, ${LAST_TOKEN})`,
         mysql: `INSERT INTO distributed_lock_token VALUES (${LAST_TOKEN}, 0)`,
       }[word],
     );
   }
 
-  async function statementsOf(migration: MigrationInterface, way: 'up' | 'down' = 'up') {
-    const statements: string[] = [];
-    const printer = { connection: bench.dataSource, query: (text: string) => statements.push(text) };
-    await migration[way](printer as unknown as QueryRunner);
-    return statements;
+  /** The text of each routine as the server has stored it, by name. */
+  async function routines() {
+    const found = await sql(
+      isPostgres
+        ? "SELECT proname AS name, pg_get_functiondef(oid) AS text FROM pg_proc WHERE proname LIKE 'distributed_lock%'"
+        : 'SELECT ROUTINE_NAME AS name FROM information_schema.ROUTINES WHERE ROUTINE_SCHEMA = DATABASE()',
+    );
+    const texts: Row = {};
+    for (const { name, text } of found)
+      texts[name] = isPostgres ? text : (await sql(`SHOW CREATE PROCEDURE ${name}`))[0]['Create Procedure'];
+    return texts;
   }
 
   async function tokenOf(strategy: LockStrategy, key: string, request?: Partial<LockRequest>) {
@@ -159,13 +172,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     return outcome(bench.transactions({}, dataSource).run(request, () => Promise.resolve()));
   }
 
-  async function executesText() {
-    const schema = isPostgres ? 'current_schema()' : 'DATABASE()';
-    const found = await sql(
-      `SELECT 1 FROM information_schema.routines WHERE routine_schema = ${schema} AND routine_name = 'distributed_lock_take'`,
-    );
-    return found.length > 0;
-  }
+  const executesText = async () => 'distributed_lock_take' in (await routines());
 
   async function expectIntact(origin: string, rows: Row[]) {
     const kept = (await rowsOf(url)).filter(({ name }) => name !== 'other');
@@ -184,23 +191,22 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
   });
 
   const ways: Record<string, () => Promise<unknown>> = {
-    migration: () => migrate(new Install()),
-    'the migration to version 5': () => migrate(new SpeedUpRows()),
-    'the migration to version 6': () => migrate(new SpeedUpCommits()),
+    Install: () => migrate(new Install()),
+    Finish: () => migrate(new Finish()),
+    SpeedUpRows: () => migrate(new SpeedUpRows()),
     synchronize: async () => (await strategyOn({ synchronize: true })).connect?.(),
     script: async () => (isMysql ? runInConsole : sql)(await script()),
   };
 
   describe.each(Object.entries(ways))('by %s', (way, install) => {
-    if (isMysql && way !== 'migration') {
-      it('gets version 5, and still tells 062b516 that it has version 3', async () => {
-        await restore('062b516');
+    if (isMysql && way !== 'Install' && way !== 'Finish') {
+      it('gets the procedures of version 5, and still records version 3', async () => {
+        await restore('preview-3');
         await install();
         const recorded =
           await sql(`SELECT ROUTINE_NAME AS name, ROUTINE_COMMENT AS version FROM information_schema.ROUTINES
           WHERE ROUTINE_SCHEMA = DATABASE() AND ROUTINE_COMMENT <> '' AND SECURITY_TYPE = 'INVOKER' ORDER BY 1`);
         expect(recorded).toEqual([
-          { name: 'distributed_lock_acquire', version: '4' },
           { name: 'distributed_lock_acquire_v5', version: '5' },
           { name: 'distributed_lock_fence', version: '4' },
           { name: 'distributed_lock_grant', version: '3' },
@@ -208,29 +214,23 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
       });
     }
 
-    it.each([...releases, 'five columns'])(
-      'keeps the tokens and holdAtLeast of %s through all steps',
-      async (origin) => {
-        await restore(origin);
-        const rows = await rowsOf(url);
-        await install();
-        await install();
-        await expectIntact(origin, rows);
-        expect(await executesText()).toBe(unfinished.includes(origin));
-        await migrate(new Finish());
-        await install();
-        await expectIntact(origin, rows);
-        expect(await executesText()).toBe(false);
-      },
-    );
+    it.each(origins)('keeps the rows, tokens and holdAtLeast of %s', async (origin) => {
+      await restore(origin);
+      const rows = await rowsOf(url);
+      await install();
+      await install();
+      await expectIntact(origin, rows);
+      // `synchronize` leaves a table alone that records its version.
+      expect(await executesText()).toBe(way === 'synchronize' && origin === HALF_UPGRADED);
+    });
 
-    it.each(['nothing', isMysql ? 'five columns' : '098ebc2', '062b516'])(
+    it.each(['nothing', isMysql ? 'five columns' : 'preview-1', 'preview-3'])(
       'is installed on %s by ten servers at once',
       async (origin) => {
         await restore(origin);
         await Promise.all(Array.from({ length: 10 }, install));
         expect(await tokenOf(await strategyOn(), 'other')).toBeGreaterThan(0);
-        expect(await executesText()).toBe(unfinished.includes(origin));
+        expect(await executesText()).toBe(false);
       },
     );
 
@@ -248,7 +248,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
 
   it.each(
     [
-      ['098ebc2', 'version 1'],
+      ['preview-1', 'version 1'],
       ['five columns', 'only the columns'],
     ].filter(([origin]) => existing(origin).length > 0),
   )('names the missing step for %s', async (origin, problem) => {
@@ -271,34 +271,29 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     },
   );
 
-  describe.each(['nothing', 'five columns', ...releases])(
-    'with the printed rights, on %s in latin1',
-    (origin) => {
-      it('locks, fences and releases Korean keys, before and after the last step', async () => {
-        await createDatabase(
-          isPostgres
-            ? "ENCODING 'LATIN1' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0"
-            : 'CHARACTER SET latin1',
-        );
-        await restore(origin);
-        const user = await createUser();
-        for (const flags of [['--user', user.name], ['--finish']]) {
-          await runInConsole(await script(...flags));
-          const dataSource = await open({ url: user.url });
-          const strategy = bench.strategy({}, dataSource);
-          await strategy.connect?.();
-          await strategy.acquire(wish('정산:서울', { holdAtLeast: 60_000 }));
-          expect(await tokenOf(strategy, '정산:부산')).toBeGreaterThan(0);
-          expect((await strategy.inspect?.('정산:서울'))?.held).toBe(true);
-          expect(await strategy.forceRelease?.('정산:서울')).toBe(true);
-          expect([await fence(dataSource, '재고', 2), await fence(dataSource, '재고', 1)]).toEqual([
-            'fine',
-            'LOCK_STALE',
-          ]);
-        }
-      });
-    },
-  );
+  describe.each(['nothing', ...origins])('with the printed rights, on %s in latin1', (origin) => {
+    it('locks, fences and releases Korean keys', async () => {
+      await createDatabase(
+        isPostgres
+          ? "ENCODING 'LATIN1' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0"
+          : 'CHARACTER SET latin1',
+      );
+      await restore(origin);
+      const user = await createUser();
+      await runInConsole(await script('--user', user.name));
+      const dataSource = await open({ url: user.url });
+      const strategy = bench.strategy({}, dataSource);
+      await strategy.connect?.();
+      await strategy.acquire(wish('정산:서울', { holdAtLeast: 60_000 }));
+      expect(await tokenOf(strategy, '정산:부산')).toBeGreaterThan(0);
+      expect((await strategy.inspect?.('정산:서울'))?.held).toBe(true);
+      expect(await strategy.forceRelease?.('정산:서울')).toBe(true);
+      expect([await fence(dataSource, '재고', 2), await fence(dataSource, '재고', 1)]).toEqual([
+        'fine',
+        'LOCK_STALE',
+      ]);
+    });
+  });
 
   it('fences Korean keys in five columns of latin1, without a migration', async () => {
     await createDatabase(
@@ -323,8 +318,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
   if (!isPostgres) {
     it('follows the server when the data source has the other type', async () => {
       const other = { type: isMysql ? 'mariadb' : 'mysql' };
-      for (const migration of [new Create(), new Install(), new Finish()])
-        await migrate(migration, 'up', other);
+      await migrate(new Install(), 'up', other);
       await (await strategyOn(other)).acquire(wish('held'));
       expect((await (await strategyOn(other)).inspect?.('held'))?.held).toBe(true);
       expect(await (await strategyOn(other)).forceRelease?.('held')).toBe(true);
@@ -334,38 +328,36 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     });
   }
 
-  it('keeps the first migration as it was released', async () => {
-    // On MySQL, it has always created version 3.
-    expect(await statementsOf(new Create())).toEqual(tableOf(isMysql ? '062b516' : 'fa1cf2c').migration);
+  // MySQL keeps a procedure that exists, and processes of both releases call the same routines.
+  it(`creates routines with the text of ${LAST_RELEASE}`, async () => {
+    await restore(LAST_RELEASE);
+    const unused = ['distributed_lock_acquire', 'distributed_lock_try'];
+    const released = Object.entries(await routines()).filter(([name]) => !unused.includes(name));
+    await createDatabase();
+    await migrate(new SpeedUpRows());
+    expect(released.length).toBeGreaterThan(2);
+    expect(await routines()).toEqual(Object.fromEntries(released));
   });
 
-  it('keeps the migrations Install and Finish as they were released', async () => {
-    const { migration, finish } = tableOf('062b516');
-    expect(await statementsOf(new Install())).toEqual(migration);
-    expect(await statementsOf(new Install(), 'down')).toEqual([]);
-    expect(await statementsOf(new Finish())).toEqual(finish?.up);
-    expect(await statementsOf(new Finish(), 'down')).toEqual(finish?.down);
-  });
+  it.each(['CreateDistributedLock1767225600000', 'SpeedUpDistributedLockCommits1798416000000'])(
+    'runs migrations beside a record of %s, and reverts once that is deleted',
+    async (name) => {
+      await restore('0.3.0');
+      const rows = await rowsOf(url);
+      await (await open({ migrations: [Install] })).runMigrations();
+      await insertRow(url, 'migrations', { timestamp: name.slice(-13), name });
+      const dataSource = await open({ migrations: [Install, SpeedUpRows] });
+      expect(await dataSource.runMigrations()).toMatchObject([{ name: SpeedUpRows.name }]);
+      await dataSource.undoLastMigration();
+      await expect(dataSource.undoLastMigration()).rejects.toThrow(`No migration ${name} was found`);
+      await sql(`DELETE FROM migrations WHERE name = '${name}'`);
+      await dataSource.undoLastMigration();
+      expect(await sql('SELECT name FROM migrations')).toEqual([]);
+      await expectIntact('0.3.0', rows);
+    },
+  );
 
-  it('keeps the migration SpeedUp as it was released', async () => {
-    const { migration, revert } = tableOf('c32f39a');
-    expect(await statementsOf(new SpeedUp())).toEqual(migration);
-    expect(await statementsOf(new SpeedUp(), 'down')).toEqual(revert);
-  });
-
-  it('keeps the migration SpeedUpRows as it was released', async () => {
-    const { migration, revert } = tableOf('401c7e78');
-    expect(await statementsOf(new SpeedUpRows())).toEqual(migration);
-    expect(await statementsOf(new SpeedUpRows(), 'down')).toEqual(revert);
-  });
-
-  it('keeps the migration SpeedUpCommits as it was released', async () => {
-    const { migration, revert } = tableOf('4c344d34');
-    expect(await statementsOf(new SpeedUpCommits())).toEqual(migration);
-    expect(await statementsOf(new SpeedUpCommits(), 'down')).toEqual(revert);
-  });
-
-  it('keeps the migration for Sequelize as it was released', async () => {
+  it('creates the stored table with the migration for Sequelize', async () => {
     const sequelize = new Sequelize(url);
     const query = jest.spyOn(sequelize, 'query').mockResolvedValue([[], 0]);
     await lockTableMigration.up(sequelize);
@@ -391,21 +383,52 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
 
   if (isMysql) return;
 
-  it('works as fa1cf2c has left it, and after the last step was undone', async () => {
-    await restore('fa1cf2c');
-    const rows = await rowsOf(url);
-    await expectIntact('fa1cf2c', rows);
-    await migrate(new Finish());
-    await migrate(new Finish(), 'down');
-    await migrate(new Install(), 'down');
+  it.each(ofVersion2)('works as %s has left it, and warns of version 2', async (origin) => {
+    await restore(origin);
+    const warn = jest.spyOn(Logger.prototype, 'warn');
+    await (await strategyOn()).connect?.();
+    const warnings = warn.mock.calls.flat().join();
+    warn.mockRestore();
+    expect(warnings).toMatch(new RegExp(`has version 2.*${Finish.name}: see docs/upgrading.md`));
+    await expectIntact(origin, await rowsOf(url));
     expect(await executesText()).toBe(true);
-    await expectIntact('fa1cf2c', rows);
   });
 
-  it('excludes and serves running calls while its version changes', async () => {
-    await restore('fa1cf2c');
+  /** A user with the rights that locks need on version 2. */
+  async function createUserOfVersion2() {
     const user = await createUser();
-    await sql(await script('--user', user.name));
+    const rights = isPostgres
+      ? ['SELECT, UPDATE ON SEQUENCE distributed_lock_token', 'EXECUTE ON FUNCTION distributed_lock_take']
+      : [
+          'SELECT, INSERT ON distributed_lock_token',
+          ...['take', 'end'].map((part) => `EXECUTE ON PROCEDURE distributed_lock_${part}`),
+        ];
+    for (const right of ['SELECT, INSERT, UPDATE, DELETE ON distributed_lock', ...rights])
+      await sql(`GRANT ${right} TO ${isPostgres ? `"${user.name}"` : `'${user.name}'`}`);
+    return user;
+  }
+
+  if (!isPostgres) {
+    it('refuses a user of version 2 between the upgrade and the printed rights', async () => {
+      await restore('preview-2');
+      const user = await createUserOfVersion2();
+      const strategy = await strategyOn({ url: user.url });
+      await tokenOf(strategy, 'other');
+      await migrate(new Install());
+      await expect(tokenOf(strategy, 'other')).rejects.toMatchObject({
+        code: 'LOCK_CONFIGURATION',
+        message: expect.stringMatching(/grant this user EXECUTE.*schema mariadb --user NAME/) as string,
+      });
+      await sql(await script('--user', user.name));
+      expect(await tokenOf(strategy, 'other')).toBeGreaterThan(LAST_TOKEN);
+    });
+  }
+
+  it('excludes and serves running calls while its version changes', async () => {
+    await restore('preview-2');
+    const user = await createUserOfVersion2();
+    // MariaDB can't grant a procedure before it exists.
+    if (!isPostgres) await sql(`GRANT EXECUTE ON * TO '${user.name}'`);
     const tokens: number[] = [];
     let inside = 0;
     let isOver = false;
@@ -422,11 +445,10 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     };
     const strategies = await Promise.all([1, 2, 3].map(() => strategyOn({ url: user.url })));
     const change = async () => {
-      for (const way of ['up', 'down', 'up', undefined] as const) {
-        const before = tokens.length;
-        await eventually('calls get the lock', () => isOver || tokens.length > before + 20);
-        if (way !== undefined) await migrate(new Finish(), way);
-      }
+      await eventually('calls get the lock', () => isOver || tokens.length > 20);
+      await migrate(new Install());
+      const before = tokens.length;
+      await eventually('calls still get the lock', () => isOver || tokens.length > before + 20);
     };
     await Promise.all(
       [change(), ...[...strategies, ...strategies].map(contend)].map((part) =>
@@ -442,7 +464,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     ['the option schema', { schema: "Shop's" }],
     ['the search path', { extra: { options: `-c search_path="Shop's",public` } }],
   ])('shares no lock with another application, by %s', async (_way, own) => {
-    await restore('fa1cf2c');
+    await restore('preview-2');
     await sql(`CREATE SCHEMA "Shop's"; CREATE SCHEMA third; ${await script('--schema', 'third')}`);
     await migrate(new Install(), 'up', own);
     const strategies = await Promise.all([{}, { schema: 'third' }, own].map(strategyOn));
@@ -465,9 +487,9 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     expect(rights).toEqual(Array(3).fill({ may: false }));
   });
 
-  it('gives no token with the old keys after the first migration has run again', async () => {
+  it('gives no token with the old keys after the script of version 2 has run again', async () => {
     await migrate(new Install());
-    await migrate(new Create());
+    await runMigration(url, tableOf('preview-2').migration);
     await expect(sql("SELECT distributed_lock_take(1, 'id', '', 1, 1000, 0, 0, '')")).rejects.toThrow(
       'last_value',
     );

@@ -80,7 +80,7 @@ it.each(RELEASES)('counts on from a free lock of %s', async (release) => {
   expect((await locks.instance().acquire(request())).token).toBe(COUNTER + 1);
 });
 
-it('ends a holdAtLeast by the token that a script of 401c7e78 has erased', async () => {
+it('ends a holdAtLeast by the token that a script of 0.2.0 has erased', async () => {
   const holder = locks.instance();
   const { token = 0 } = await holder.acquire(request({ holdAtLeast: HOUR }));
   await holder.close?.();

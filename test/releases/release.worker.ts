@@ -1,17 +1,15 @@
-// An application on whichever release is installed beside this file. It loads later entry points only on demand.
-import { EventEmitter, once } from 'node:events';
+// An application on whichever release is installed beside this file. It loads the ORMs and the test helpers on demand, to start fast.
 import { appendFileSync, existsSync, mkdirSync, readdirSync, rmdirSync } from 'node:fs';
 import { createRequire, syncBuiltinESMExports } from 'node:module';
 import os from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { MikroORM } from '@mikro-orm/core';
-import type { DynamicModule, INestApplicationContext, Type } from '@nestjs/common';
+import type { DynamicModule, INestApplicationContext } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { Cron, ScheduleModule } from '@nestjs/schedule';
 import { TypeOrmModule } from '@nestjs/typeorm';
 import {
-  currentLease,
   ExclusiveJob,
   LockModule,
   type LockOptions,
@@ -19,11 +17,13 @@ import {
   type LockStrategyFactory,
   type LockTransactionsFactory,
 } from 'nestjs-distributed-lock';
+import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { redisLock } from 'nestjs-distributed-lock/redis';
+import { sqlLock } from 'nestjs-distributed-lock/sql';
 import * as typeorm from 'nestjs-distributed-lock/typeorm';
 import type { Sequelize } from 'sequelize';
-import { DataSource, EntitySchema, type QueryRunner } from 'typeorm';
-import type { Orm } from './stored-data';
+import { DataSource, EntitySchema, type MigrationInterface, type QueryRunner } from 'typeorm';
+import type { Database, Orm } from './stored-data';
 
 /** Beside `redis` or `leases`, which lock, the database fences. */
 export interface Store {
@@ -38,22 +38,6 @@ export interface Store {
   /** Schedules all methods of `Jobs` for a time that is half a day away, or `settle` for every second. */
   readonly jobs?: 'daily' | 'every second';
 }
-
-/** What a second copy brings beside its decorator: nothing, the data layer, or an application on the same data source. */
-export type Sharing = 'decorator' | 'data layer' | 'application';
-
-interface Shared {
-  readonly outcomes: readonly string[];
-  readonly rows: readonly number[];
-  /** The rows whose `afterCommit()` has run. */
-  readonly followed: readonly number[];
-}
-
-type Copy = typeof import('nestjs-distributed-lock') &
-  typeof import('nestjs-distributed-lock/redis') &
-  typeof typeorm;
-
-type Migration = Extract<keyof typeof typeorm, `${'Create' | 'Install' | 'Finish' | 'SpeedUp'}${string}`>;
 
 export type Actions = typeof actions;
 
@@ -83,7 +67,6 @@ class Jobs {
   }
 }
 
-/** Decorates on demand, because the first releases refuse these options. */
 function scheduleJobs(isDaily: boolean): DynamicModule {
   const time = isDaily ? `0 ${(new Date().getUTCHours() + 12) % 24} * * *` : '* * * * * *';
   for (const method of isDaily ? ['export', 'invoice', 'report', 'settle'] : ['settle']) {
@@ -98,22 +81,16 @@ function decorate(prototype: object, method: string, decorators: MethodDecorator
   Object.defineProperty(prototype, method, Reflect.decorate(decorators, prototype, method, plain));
 }
 
-function copyAt(loader: NodeJS.Require): Copy {
-  return Object.assign(
-    {},
-    ...['', '/redis', '/typeorm'].map((entry) => loader(`nestjs-distributed-lock${entry}`) as object),
-  ) as Copy;
-}
-
 const actions = {
   /** The statements that a migration sends. */
-  async migration(url: string, name: Migration, way: 'up' | 'down' = 'up'): Promise<string[]> {
+  async migration(type: Database, name: string): Promise<string[]> {
     const statements: string[] = [];
     const printer = {
-      connection: new DataSource({ type: typeOf(url) }),
+      connection: new DataSource({ type }),
       query: (sql: string) => statements.push(sql),
     };
-    await new typeorm[name]()[way](printer as unknown as QueryRunner);
+    const Migration = Reflect.get(typeorm, name) as new () => MigrationInterface;
+    await new Migration().up(printer as unknown as QueryRunner);
     return statements;
   },
 
@@ -152,91 +129,6 @@ const actions = {
   run: (key: string, options: LockOptions<number>) => locks.run(key, ({ token }) => token ?? 0, options),
 
   hold: async (key: string, options: LockOptions) => (await locks.acquire(key, options)).token ?? 0,
-
-  /**
-   * Loads the release of another project as a second copy, and uses its functions in a call that fails, and in one that succeeds.
-   * Resolves to what happened, in order.
-   */
-  async useCopy(project: string, transaction: boolean): Promise<string[]> {
-    const copy = createRequire(join(project, 'worker.cjs'))(
-      'nestjs-distributed-lock',
-    ) as typeof import('nestjs-distributed-lock');
-    if (copy.LockService === LockService) throw new Error('That is no second copy.');
-    const seen: string[] = [];
-    const followUps = new EventEmitter();
-    const transactionId = async (): Promise<unknown> =>
-      (await app.get(DataSource).query<{ id: string }[]>('SELECT txid_current() AS id'))[0].id;
-    const call = (outcome: 'fails' | 'succeeds'): Promise<void> =>
-      locks.run(
-        'copied',
-        async (lease) => {
-          copy.afterCommit(() =>
-            followUps.emit(outcome, seen.push(`afterCommit() of the call that ${outcome}`)),
-          );
-          if (copy.currentLease() !== lease) seen.push('currentLease() misses the lease');
-          if (copy.outsideLocks(currentLease) !== undefined) seen.push('outsideLocks() keeps the lease');
-          if ((await transactionId()) === (await copy.outsideLocks(transactionId)))
-            seen.push('outsideLocks() keeps the transaction');
-          seen.push(`the call ${outcome}`);
-          if (outcome === 'fails') throw new RangeError('declined');
-        },
-        { transaction, waitTime: 60_000 },
-      );
-    await call('fails').catch((error: unknown) => error instanceof RangeError || seen.push(String(error)));
-    const followed = once(followUps, 'succeeds', { signal: AbortSignal.timeout(30_000) }).catch(
-      () => undefined,
-    );
-    await call('succeeds');
-    await followed;
-    return seen;
-  },
-
-  /**
-   * Loads the release of another project as a second copy. A method with that copy's decorator writes inside a call that fails, and
-   * inside one that succeeds.
-   */
-  async shareTransactions(project: string, sharing: Sharing, redis: string, url: string): Promise<Shared> {
-    const [own, other] = [copyAt(load), copyAt(createRequire(join(project, 'worker.cjs')))];
-    if (other.LockService === LockService) throw new Error('That is no second copy.');
-    const migrations = [own.InstallDistributedLock1798156800000];
-    const source = new DataSource({ type: 'postgres', url, migrations, migrationsRun: true });
-    await (await source.initialize()).query('CREATE TABLE written (id int)');
-    const write = (id: number): Promise<unknown> => source.query('INSERT INTO written VALUES ($1)', [id]);
-    const options = { transaction: true, waitTime: 60_000 };
-    const followed: number[] = [];
-    class Inner {
-      async work(id: number): Promise<void> {
-        await write(id);
-        other.afterCommit(() => followed.push(id));
-      }
-    }
-    decorate(Inner.prototype, 'work', [other.DistributedLock('inner', options) as MethodDecorator]);
-    const start = (copy: Copy, layer: Copy, providers: Type[]): Promise<INestApplicationContext> => {
-      const strategy = copy.redisLock({ url: redis });
-      const root = {
-        module: class Root {},
-        imports: [copy.LockModule.forRoot({ strategy, transactions: layer.typeormTransactions() })],
-        providers: [{ provide: DataSource, useValue: source }, ...providers],
-      };
-      return NestFactory.createApplicationContext(root, { logger: false, abortOnError: false });
-    };
-    const isApart = sharing === 'application';
-    const outer = await start(own, sharing === 'data layer' ? other : own, isApart ? [] : [Inner]);
-    const inner = isApart ? await start(other, other, [Inner]) : outer;
-    const call = async (id: number, outcome: 'fails' | 'succeeds'): Promise<string> => {
-      const work = async (): Promise<string> => {
-        await write(id);
-        await inner.get(Inner).work(id + 1);
-        if (outcome === 'fails') throw new RangeError('declined');
-        return outcome;
-      };
-      return outer.get(LockService).run('outer', work, options).catch(String);
-    };
-    const outcomes = [await call(10, 'fails'), await call(20, 'succeeds')];
-    for (let turn = 0; turn < 600 && !followed.includes(21); turn += 1) await sleep(50);
-    const rows = await source.query<{ id: number }[]>('SELECT id FROM written ORDER BY id');
-    return { outcomes, rows: rows.map(({ id }) => id), followed };
-  },
 
   /** Each call makes a folder, which fails beside another holder, and notes its process and token. */
   async contend(key: string, options: LockOptions, calls: number, folder: string): Promise<void> {
@@ -315,22 +207,13 @@ async function clientOf({
 }
 
 function strategyOf({ redis, masters, leases }: Store): LockStrategyFactory {
-  if (leases !== undefined) {
-    const { sqlLock } = load('nestjs-distributed-lock/sql') as typeof import('nestjs-distributed-lock/sql');
-    return sqlLock({ url: leases, retryDelay: 5 });
-  }
+  if (leases !== undefined) return sqlLock({ url: leases, retryDelay: 5 });
   if (redis !== undefined) return redisLock({ url: redis });
   if (masters === undefined) return typeorm.typeormLock({ resources: { item: Item } });
-  const { exports: entries } = load('nestjs-distributed-lock/package.json') as { exports: object };
-  const entry = `nestjs-distributed-lock/${'./quorum' in entries ? 'quorum' : 'redlock'}`;
-  return (load(entry) as typeof import('nestjs-distributed-lock/quorum')).quorumLock({
-    nodes: masters,
-    retryDelay: 5,
-    nodeTimeout: 2_000,
-  });
+  return quorumLock({ nodes: masters, retryDelay: 5, nodeTimeout: 2_000 });
 }
 
-function typeOf(url: string): 'postgres' | 'mariadb' | 'mysql' {
+function typeOf(url: string): Database {
   if (url.startsWith('postgres')) return 'postgres';
   return url.startsWith('mysql') ? 'mysql' : 'mariadb';
 }

@@ -4,25 +4,18 @@ import { createConnection } from 'mysql2/promise';
 import type { JobRecord } from 'nestjs-distributed-lock';
 import { Client } from 'pg';
 
-/** The commits of all releases, the oldest first. Each has a folder here. */
+/** The first release of each stored format, and the last release. The oldest is first, and each has a folder here. */
 export const RELEASES = [
-  '098ebc2',
-  'fa1cf2c',
-  '062b516',
-  'c32f39a',
-  '401c7e78',
-  '4c344d34',
-  '06bc4913',
-  '4186a71a',
-  'ea441c92',
-  'e18fa41b',
-  '08f79189',
-  'fb96ccaa',
-  '6471fb06',
-  '27dc0f87',
-  '12db9459',
-  '4ad6a8c2',
+  'preview-1',
+  'preview-2',
+  'preview-3',
+  'preview-4',
+  '0.2.0',
+  '0.3.0',
+  '0.14.0',
 ] as const;
+
+export const LAST_RELEASE = RELEASES[RELEASES.length - 1];
 
 export type Release = (typeof RELEASES)[number];
 
@@ -32,6 +25,7 @@ export type Database = 'postgres' | 'mariadb' | 'mysql';
 export type Orm = 'mikro-orm' | 'sequelize';
 
 interface Support {
+  readonly commit: string;
   readonly databases: readonly Database[];
   /** The version of the lock table that it creates. */
   readonly lockTable: number;
@@ -42,14 +36,20 @@ interface Support {
   readonly jobRecords?: number;
 }
 
-/** What a release has changed. One that is missing here has what the release before it has. */
-const CHANGES: Readonly<Partial<Record<Release, Partial<Support>>>> = {
-  '098ebc2': { databases: ['postgres', 'mariadb'], lockTable: 1 },
-  fa1cf2c: { lockTable: 2 },
-  '062b516': { databases: ['postgres', 'mariadb', 'mysql'], lockTable: 3, leaseTable: 1 },
-  c32f39a: { lockTable: 4, orms: ['mikro-orm', 'sequelize'] },
-  '401c7e78': { lockTable: 5, jobRecords: 1 },
-  '4c344d34': { lockTable: 6 },
+/** What a release has changed. In all else it is like the release before it. */
+const CHANGES: Readonly<Record<Release, Pick<Support, 'commit'> & Partial<Support>>> = {
+  'preview-1': { commit: '098ebc2', databases: ['postgres', 'mariadb'], lockTable: 1 },
+  'preview-2': { commit: 'fa1cf2c', lockTable: 2 },
+  'preview-3': {
+    commit: '062b516',
+    databases: ['postgres', 'mariadb', 'mysql'],
+    lockTable: 3,
+    leaseTable: 1,
+  },
+  'preview-4': { commit: 'c32f39a', lockTable: 4, orms: ['mikro-orm', 'sequelize'] },
+  '0.2.0': { commit: '401c7e78', lockTable: 5, jobRecords: 1 },
+  '0.3.0': { commit: '4c344d34', lockTable: 6 },
+  '0.14.0': { commit: '9549024b' },
 };
 
 /** What each release runs on, and which tables it has there. */
@@ -60,7 +60,7 @@ export const SUPPORT = Object.fromEntries(
   ]),
 ) as Readonly<Record<Release, Support>>;
 
-/** What a release has left in its stores. `npm run check:releases -- --record` writes it for a release that has none. */
+/** What a release has left in its stores. `npm run check:releases -- --record` writes it for the last release. */
 export interface StoredData extends Partial<Record<Database, StoredTable>> {
   readonly redis: StoredLocks;
   readonly leases?: Partial<Record<Database, StoredLeases>>;
@@ -72,10 +72,6 @@ export interface StoredData extends Partial<Record<Database, StoredTable>> {
 export interface StoredTable {
   /** The statements that created it. */
   readonly migration: readonly string[];
-  /** The statements of the last step of an upgrade, since version 3. */
-  readonly finish?: { readonly up: readonly string[]; readonly down: readonly string[] };
-  /** The statements that undo its version, since version 4. */
-  readonly revert?: readonly string[];
   readonly rows: readonly Row[];
   /** The last token of `typeormLock()`. */
   readonly token: number;

@@ -17,7 +17,7 @@ export interface Settings {
   readonly afterRestart: 'seen' | 'always';
   /** Whether a process can end its old connection on the server. An ACL can forbid it. */
   readonly mayKill: boolean;
-  /** As shipped, or with a summary from two grants on. With 'mixed', every other process has the scripts of fa1cf2c. */
+  /** As shipped, or with a summary from two grants on. With 'mixed', every other process has the last release's scripts. */
   readonly scripts: 'shipped' | 'early summary' | 'mixed';
   /** Of a packet, in milliseconds. */
   readonly latency: number;

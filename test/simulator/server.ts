@@ -237,9 +237,9 @@ export class Server {
     const time = this.time;
     const now = Math.floor(time);
     this.data.begin();
-    const [version, told] = this.versionOf(script, args);
+    const version = this.versionOf(script, args);
     try {
-      return this.scripts.run(version, names, told, (command) => this.execute(command, now, time));
+      return this.scripts.run(version, names, args, (command) => this.execute(command, now, time));
     } catch (error) {
       return new Refused('ERR', (error as Error).message);
     }
@@ -257,8 +257,7 @@ export class Server {
   }
 
   start(data: RedisData, wrongClock = { ahead: 0, until: 0 }): void {
-    // The scripts of fa1cf2c count a grace period from a start in the future.
-    if (this.variant !== 'mixed') this.wrongClock = wrongClock;
+    this.wrongClock = wrongClock;
     this.isUp = true;
     this.data = data;
     this.runId += 1;
@@ -277,14 +276,11 @@ export class Server {
     return [...this.subscribers.keys()];
   }
 
-  /** The script that the sending process has, and the arguments as that process writes them. */
-  private versionOf(script: string, args: readonly string[]): readonly [string, readonly string[]] {
-    if (this.variant === 'shipped') return [script, args];
-    const [first = '', ...others] = args;
+  /** The script that the sending process has. */
+  private versionOf(script: string, [first = '']: readonly string[]): string {
+    if (this.variant === 'shipped') return script;
     const isReleased = this.variant === 'mixed' && /web-[02468]/.test(first);
-    if (!isReleased) return [`${script}, early summary`, args];
-    const wishes = script === 'sync' ? first.slice(0, 32) + first.slice(32).toUpperCase() : first;
-    return [`${script}, released`, [wishes, ...others]];
+    return `${script}, ${isReleased ? 'released' : 'early summary'}`;
   }
 
   /** As `getNodeByQuery` of Redis decides it. */

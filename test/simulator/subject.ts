@@ -34,7 +34,7 @@ export async function loadSubject(edits: readonly Edit[] = []): Promise<Subject>
     return [
       [name, edited],
       [`${name}, early summary`, withEarlySummary(edited)],
-      [`${name}, released`, RELEASED_SCRIPTS[name]],
+      [`${name}, released`, withEarlySummary(RELEASED_SCRIPTS[name])],
     ] as const;
   });
   return { Route: LockRoute, scripts: await Scripts.load(Object.fromEntries(sources)) };

@@ -42,7 +42,7 @@ interface SetUp extends ModuleMetadata {
   readonly close?: () => Promise<unknown>;
 }
 
-const released = storedDataOf('c32f39a');
+const released = storedDataOf('preview-4');
 const leases = ({ url }: SqlScene) => sqlLock({ url });
 const createFences = ({ url, id }: SqlScene) =>
   runScript(url, String(released.fences?.[`sequelize in ${id}`]?.creation));
@@ -304,7 +304,7 @@ describeOnSql('a migration in onModuleInit', (scene) => {
   });
 
   it('may upgrade a table of version 1', async () => {
-    await runScript(scene.url, String(storedDataOf('098ebc2').postgres?.migration.join(';')));
+    await runScript(scene.url, String(storedDataOf('preview-1').postgres?.migration.join(';')));
     await expect(start('typeormLock()', {})).rejects.toThrow('has version 1');
     await start('typeormLock()', { migratesIn: 'root' });
     expect(steps).toContain('call at bootstrap');

@@ -7,9 +7,9 @@ const INBOX = 'lock:inbox:';
 /** Microseconds. */
 export const START = 1_700_000_000_000_000;
 
-/** The scripts of the release fa1cf2c, by name. They run beside today's while an application is deployed. */
+/** The scripts of the last release, by name. They run beside today's while an application is deployed. */
 export const RELEASED_SCRIPTS = JSON.parse(
-  readFileSync(join(__dirname, '../releases/fa1cf2c/scripts.json'), 'utf8'),
+  readFileSync(join(__dirname, '../releases/0.14.0/scripts.json'), 'utf8'),
 ) as Readonly<Record<string, string>>;
 
 /** Makes a script treat two grants as many, so that small tests reach summary.lua. */
@@ -43,7 +43,7 @@ export class ScriptBench {
   readonly redis: Redis;
   /** Microseconds. The scripts read this clock instead of Redis' own. */
   clock = START;
-  /** Processes that run the scripts of the release fa1cf2c. */
+  /** Processes that run the scripts of the last release. */
   readonly released = new Set<string>();
   private readonly inboxes: Redis;
   private readonly received: string[] = [];

@@ -150,19 +150,13 @@ describeOnDatabases('the round trips of a sale', (bench, isPostgres, isMysql) =>
 
   if (!isMysql) return;
 
-  const revert = (migration: SpeedUp | SpeedUpRows) =>
-    bench.dataSource.transaction((manager) => migration.down(manager.queryRunner as QueryRunner));
-
-  describe('on the table of c32f39a', () => {
-    beforeAll(() => revert(new SpeedUpRows()));
-
-    it.each(WAYS)('are those of version 3 only for a mapped row, with $way', async (way) => {
-      expect(await tripsOf(way)).toEqual(way.options === MAPPED ? way.mysql3 : way.trips);
-    });
-  });
-
-  describe('on the table of 062b516', () => {
-    beforeAll(() => revert(new SpeedUp()));
+  describe.each([
+    [4, new SpeedUpRows()],
+    [3, new SpeedUp()],
+  ])('on a table of version %i', (_version, migration) => {
+    beforeAll(() =>
+      bench.dataSource.transaction((manager) => migration.down(manager.queryRunner as QueryRunner)),
+    );
 
     it.each(WAYS)('are $mysql3 with $way', async (way) => {
       expect(await tripsOf(way)).toEqual(way.mysql3);

@@ -355,7 +355,7 @@ describeOnDatabases('a row by several columns', (bench, isPostgres, isMysql) => 
       const refusal = await start(source, { card: { entity: Card, by: ['customer', 'code'] } }).catch(String);
       const paths = [...(refusal as string).matchAll(/'([\w.]+)'[,\]]/g)].map(([, path]) => path);
       expect(paths).toEqual(['tenant.id', 'customer.id']);
-      locks = await start(source, { card: { entity: Card, by: [...paths, 'code'] } } as never);
+      locks = await start(source, { card: { entity: Card, by: [...paths, 'code'] } });
       expect(await locks.run('card:7:2:1', () => lockedRow(Card))).toMatchObject({ id: 1 });
     });
 
@@ -421,7 +421,7 @@ describeOnDatabases('a row by several columns', (bench, isPostgres, isMysql) => 
         for (const part of ['wait', 'grant'])
           await bench.dataSource.query(`DROP PROCEDURE distributed_lock_${part}`);
         await bench.dataSource.query('DROP TABLE distributed_lock, distributed_lock_token');
-        await runMigration(bench.server.url, (storedDataOf('fa1cf2c').mariadb as StoredTable).migration);
+        await runMigration(bench.server.url, (storedDataOf('preview-2').mariadb as StoredTable).migration);
       });
 
       beforeEach(async () => {
