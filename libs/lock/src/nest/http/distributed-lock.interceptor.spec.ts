@@ -204,14 +204,14 @@ class ImpatientController {
 
 /** Begins each transaction when the test says so. */
 class GatedTransactions implements LockTransactions {
-  override async run<T>(_request: unknown, work: () => Promise<T>): Promise<T> {
+  async run<T>(_request: unknown, work: () => Promise<T>): Promise<T> {
     const begun = firstValueFrom(gates.leave);
     gates.entered.next('begin');
     await begun;
     return work();
   }
 
-  override isActive(): boolean {
+  isActive(): boolean {
     return false;
   }
 }

@@ -210,11 +210,11 @@ describe('LockModule.forRoot', () => {
   it('runs methods in the transactions that it is given', async () => {
     const log: string[] = [];
     class Transactions implements LockTransactions {
-      override async run<T>({ dataSource }: TransactionRequest, work: () => Promise<T>): Promise<T> {
+      async run<T>({ dataSource }: TransactionRequest, work: () => Promise<T>): Promise<T> {
         log.push(`begin ${dataSource ?? 'default'}`);
         return work().finally(() => log.push('end'));
       }
-      override isActive(): boolean {
+      isActive(): boolean {
         return false;
       }
     }
