@@ -36,7 +36,7 @@ export function candidatesOf(
   return new Map([...weights].sort(([, one], [, other]) => other - one));
 }
 
-/** A process with an earlier version sends none. */
+/** Checked here, because the report of another release may have another shape. */
 export function longKeysOf({ moreLongKeys }: Summary): readonly string[] {
   return isLike(moreLongKeys, ['']) ? moreLongKeys : [];
 }

@@ -493,6 +493,17 @@ describe('the watch over all locks', () => {
     await alone.close();
   });
 
+  it('lists a lock whose strategy throws at once in inspect', async () => {
+    const inspect = (): never => {
+      throw new Error('not implemented');
+    };
+    const strategy: LockStrategyFactory = (nest) => Object.assign(memoryLock()(nest), { inspect });
+    const alone = await Test.createTestingModule({ imports: [LockModule.forRoot({ strategy })] }).compile();
+    const service = alone.get(LockService);
+    expect((await service.run('import', () => service.list())).locks).toMatchObject([{ key: 'import' }]);
+    await alone.close();
+  });
+
   it('says which locks are missing, and when a job last ran', async () => {
     const alone = await Test.createTestingModule({ imports: [LockModule.forRoot()] }).compile();
     await alone.init();

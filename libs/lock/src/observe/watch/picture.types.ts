@@ -81,7 +81,7 @@ export interface Hold extends Span {
   /** The name of its process, where the host may have others: `vm (4711)`. */
   readonly server?: string;
   readonly label: string;
-  /** Of the run of a job. Absent while it runs, and where its process has an older version. */
+  /** Of the run of a job. Absent while it runs, and where its process tells none. */
   readonly outcome?: Exclude<JobOutcome, 'running'>;
 }
 

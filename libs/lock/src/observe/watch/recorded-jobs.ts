@@ -102,7 +102,7 @@ function joined(
   );
   // Without any bars the row has columns, which a single bar would replace.
   const hasColumns = runs.length === 0 && row.activity.taken.some((taken) => taken > 0);
-  // A process of an older version writes no record, and tells no outcome.
+  // A run without an outcome is not in the record.
   const unrecorded = runs.filter(({ to, outcome }) => to > 0 && outcome === undefined);
   return {
     ...row,
