@@ -433,7 +433,8 @@ export class Checks {
     // Grants that others released, or lost, may still have been in force.
     const others = this.processes.filter((other) => other !== process);
     const excusedUntil = Math.max(
-      record.keptUntil,
+      // Redis counts the rest of a `holdAtLeast` from when the release arrives, which can be late.
+      record.keptUntil + 100 * this.settings.latency,
       // The grant of its own first try is no excuse.
       this.settings.isOnlyStale && !call.waits ? 0 : this.untroubledSince(record, call),
       SLACK +
