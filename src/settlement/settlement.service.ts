@@ -17,7 +17,7 @@ export class SettlementService {
 
   /** Runs on one of the batch servers per tick, even if their clocks differ. */
   @Cron(CronExpression.EVERY_5_SECONDS)
-  @ExclusiveJob('settle', { oncePerTick: true, transaction: true })
+  @ExclusiveJob('settle', { transaction: true })
   async settle(): Promise<void> {
     const { id } = await this.settlements.save({ pid: process.pid });
     const { affected } = await this.orders.update({ settlementId: IsNull() }, { settlementId: id });

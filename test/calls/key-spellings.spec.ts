@@ -193,6 +193,19 @@ describe.each<[string, () => LockStrategyFactory]>([
   });
 });
 
+it.each([
+  ['dailyReport', 'claiming'],
+  ['DAILYREPORT', 'claiming'],
+  ['shard-007:stock:1', 'claiming'],
+  ['dailyReport:1', 'claiming'],
+  ['dailyreport:1', 'default'],
+])('gives %s to the strategy of its other spellings', async (key, expected) => {
+  const strategies = { claiming: memoryLock({ resources: ['dailyReport', 'shard-7'] }) };
+  await using locks = await createLocks({ strategy: memoryLock(), strategies });
+  const { locks: listed } = await locks.run(key, () => locks.list());
+  expect(listed).toMatchObject([{ strategy: expected }]);
+});
+
 it('lets the command find and end the holdAtLeast of a UUID in capitals', async () => {
   await using locks = await createLocks({ strategy: redisLock({ url: redis.url }) });
   const key = `user:${randomUUID().toUpperCase()}`;

@@ -255,7 +255,14 @@ describe('a call goes one by one', () => {
       'a subclass',
       (strategy) => Object.create(strategy, { close: { value: () => strategy.close?.() } }) as LockStrategy,
     ],
-    ['a spread', (strategy) => ({ ...strategy, close: () => strategy.close?.() }) as LockStrategy],
+    [
+      'a wrapper',
+      (strategy) => ({
+        traits: strategy.traits,
+        acquire: passing(strategy),
+        close: async () => strategy.close?.(),
+      }),
+    ],
     ['a replaced acquire', (strategy) => Object.assign(strategy, { acquire: passing(strategy) })],
   ])('through %s', async (_, wrap) => {
     const locks = await start({}, { wrap });

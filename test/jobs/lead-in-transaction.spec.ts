@@ -14,9 +14,7 @@ it('refuses lead() with a lock that is a transaction, and with no other', async 
   try {
     await locks.lead('feed', () => Promise.resolve(), { strategy: 'local' });
     const work = jest.fn();
-    await expect(locks.lead('poller:1', work)).rejects.toThrow(
-      "can't lead with a lock that is a transaction",
-    );
+    await expect(locks.lead('poller:1', work)).rejects.toThrow('whose lock is a transaction');
     expect(work).not.toHaveBeenCalled();
   } finally {
     await app.close();

@@ -45,7 +45,11 @@ export class InstalledRelease {
   /** Starts a process, and with a store its application. */
   async start(store?: Store): Promise<ReleaseProcess> {
     const started = new ReleaseProcess(
-      fork(join(this.project, 'worker.cjs'), { cwd: this.project, execArgv: [] }),
+      fork(join(this.project, 'worker.cjs'), {
+        cwd: this.project,
+        execArgv: [],
+        env: { ...process.env, NODE_ENV: 'test' },
+      }),
     );
     this.processes.push(started);
     if (store !== undefined) await started.ask('start', store);

@@ -95,7 +95,7 @@ export class LockBusyError extends LockError {
           'earlier holder may still be running';
     super(
       `"${key}" ${state} (waited ${Math.round(waited)} ms${facts.map((fact) => `, ${fact}`).join('')}). ` +
-        USUAL_ADVICE,
+        (remainingGracePeriod === undefined ? USUAL_ADVICE : 'Try again later, or raise waitTime.'),
       details,
     );
     this.waited = waited;
