@@ -142,6 +142,39 @@ it('lets a placeholder, a function and LockService exclude each other', async ()
   await app.close();
 });
 
+it.each([
+  ['invoice:2027-<0>', '42', '042'],
+  ['stock:v1.<0>', '42', '042'],
+  ['stock:item.<0>', '42', ' 42'],
+  ['seat:<0>x', '7', '07'],
+  ['<0>:stock', 'acme', 'Acme'],
+])('gives the template %s one lock for "%s" and "%s"', async (template, plain, other) => {
+  class Shop {
+    @DistributedLock(template, { whenBusy: 'skip' })
+    async run(_id: string, work = (): unknown => 'ran'): Promise<unknown> {
+      return await outsideLocks(work);
+    }
+
+    @DistributedLock(template, { whenBusy: 'skip', normalize: false })
+    async asTyped(_id: string): Promise<unknown> {
+      return Promise.resolve('ran');
+    }
+  }
+  const imports = [LockModule.forRoot({ strategy: memoryLock() })];
+  const app = await (await Test.createTestingModule({ imports, providers: [Shop] }).compile()).init();
+  const shop = app.get(Shop);
+  const byText = () =>
+    app.get(LockService).run(template.replace('<0>', other), () => 'ran', { whenBusy: 'skip' });
+  expect([
+    await shop.run(plain, async () => [await shop.run(other), await shop.asTyped(other)]),
+    await shop.run(other, async () => [await shop.run(plain), await byText()]),
+  ]).toEqual([
+    [undefined, 'ran'],
+    [undefined, undefined],
+  ]);
+  await app.close();
+});
+
 describe.each<[string, () => LockStrategyFactory]>([
   ['redisLock()', () => redisLock({ url: redis.url })],
   ['sqlLock()', () => sqlLock({ url: postgres.url })],
@@ -170,6 +203,22 @@ describe.each<[string, () => LockStrategyFactory]>([
       key: 'job:dailyReport',
     });
     expect((await locks.inspect('job:dailyReport')).held).toBe(false);
+  });
+
+  it('is found with its UUID in either case, and ends by forceRelease with normalize: false', async () => {
+    const key = `job:Mail:${randomUUID()}`;
+    const run = () =>
+      locks.run(
+        key.replace(/.{36}$/, (id) => id.toUpperCase()),
+        () => 'ran',
+        { holdAtLeast: '1h', whenBusy: 'skip' },
+      );
+    await store(key, '1h');
+    expect([await run(), await locks.forceRelease(key, { normalize: false }), await run()]).toEqual([
+      undefined,
+      true,
+      'ran',
+    ]);
   });
 
   it('lets it in at its end, and is not renewed', async () => {

@@ -41,7 +41,7 @@ describe.each([
     for (const args of [['jobs'], ['forget-job', 'settle', '--yes']]) {
       const { code, printed, said } = await run(...args);
       expect([code, printed]).toEqual([3, '']);
-      expect(said).toMatch(/misses the table.*distributed_lock_job.*--jobs.*oncePerTick/s);
+      expect(said).toMatch(/misses the table.*distributed_lock_job.*--jobs.*once per tick/s);
     }
   });
 

@@ -49,7 +49,7 @@ describe('an unknown option', () => {
   it.each<[Place, string]>([
     ['DistributedLock', `${WORK} whenBusy limit shared batch`],
     ['ExclusiveJob', `${WORK} oncePerTick catchUp`],
-    ['interceptor', `${WORK} limit shared`],
+    ['interceptor', `${WORK} limit shared inside`],
     ['run', `${WORK} whenBusy limit shared signal`],
     ['acquire', `${HOLD} limit shared signal`],
     ['tryAcquire', `${HOLD} limit shared signal`],

@@ -100,6 +100,7 @@ describe('the stored key', () => {
     ['042:items', '42:items'],
     ['3F2504E0-4F89-41D3-9A0C-0305E82C3301:items', '3f2504e0-4f89-41d3-9a0c-0305e82c3301:items'],
     ['dailyReport', 'dailyreport'],
+    ['a:3f2504e04f8941d39a0c0305e82c3301/042', 'a:3f2504e0-4f89-41d3-9a0c-0305e82c3301/42'],
   ])('of %s is %s', (key, stored) => expect(storedKey(key)).toBe(stored));
 
   it.each([
@@ -111,6 +112,13 @@ describe('the stored key', () => {
     'id:00000000-0000-0000-0000-000000000042',
     'ip:::1',
   ])('of %s is that key', (key) => expect(storedKey(key)).toBe(key));
+
+  it('fits into a store if the typed key does', () => {
+    const url = `page:${'%2F'.repeat(300)}`;
+    const stored = [url, url.toLowerCase(), `${url}x`].map((key) => storedKey(key));
+    stored.forEach(checkKey);
+    expect([stored[0] === stored[1], stored[0] === stored[2]]).toEqual([true, false]);
+  });
 
   it('changes only the case of UUIDs with normalize: false', () => {
     const key = 'a:007:Ann:3F2504E0-4F89-41D3-9A0C-0305E82C3301';

@@ -4,7 +4,8 @@
  * The stored key depends only on the key's text, so a placeholder, a function and `LockService` agree. It is stored data: a change moves
  * locks, and servers before and after it don't exclude each other.
  */
-import { escapeSegment, unescapeSegment } from './lock-key.js';
+import { createHash } from 'node:crypto';
+import { escapeSegment, MAX_KEY_BYTES, unescapeSegment } from './lock-key.js';
 
 /** What the store locks for a key. With `normalize: false`, that is the text as it was typed, but for the case of UUIDs. */
 export function storedKey(key: string, { normalize }: { readonly normalize?: boolean } = {}): string {
@@ -14,7 +15,10 @@ export function storedKey(key: string, { normalize }: { readonly normalize?: boo
   // The first of several segments is a name, such as `userProfile`, and keeps its capitals.
   const segments =
     values.length === 0 ? [first.toLowerCase()] : [first, ...values.map((value) => value.toLowerCase())];
-  return segments.map((segment) => escapeSegment(plainSegment(segment))).join(':') || key;
+  const stored = segments.map((segment) => escapeSegment(plainSegment(segment))).join(':') || key;
+  // Escapes can make it longer than the typed key.
+  if (Buffer.byteLength(stored) <= MAX_KEY_BYTES) return stored;
+  return `sha256:${createHash('sha256').update(stored).digest('hex')}`;
 }
 
 /** What the store may have locked for a key whose call is unknown, the closest spelling first. */
@@ -44,8 +48,8 @@ function unescaped(key: string): string {
 
 /** As PostgreSQL reads them: in braces, and with or without a hyphen after any four digits. But 32 decimal digits are a padded number. */
 const SPELLED_UUIDS = new RegExp(
-  `\\{?(?<![0-9a-f])(?!\\d{32})(?:${UUID}|(?:[0-9a-f]{4}-?){7}[0-9a-f]{4}(?!-[0-9a-f]{4}))(?![0-9a-f])\\}?`,
-  'gi',
+  `(\\{?(?<![0-9a-f])(?!\\d{32})(?:${UUID}|(?:[0-9a-f]{4}-?){7}[0-9a-f]{4}(?!-[0-9a-f]{4}))(?![0-9a-f])\\}?)`,
+  'i',
 );
 /** A number that is neither part of a word nor a fraction: `042` in `v2-042-items`. */
 const NUMBERS = /(?<![\p{L}\d]|\d\.)\+?\d+(?:\.0*$)?(?![\p{L}\d])/gu;
@@ -59,13 +63,19 @@ function plainSegment(segment: string): string {
     .split(/([-_/])/)
     .map((part) => part.trim())
     .join('');
-  if (text.search(SPELLED_UUIDS) >= 0) return text.replace(SPELLED_UUIDS, plainUuid);
-  // Several numbers are a date or a version, whose zeros belong to it.
-  const plain =
-    text.match(NUMBERS)?.length === 1
-      ? text.replace(NUMBERS, plainNumber)
-      : text.replace(NUMBERED_WORD, '$1');
+  // Every second part is a UUID.
+  const plain = text
+    .split(SPELLED_UUIDS)
+    .map((part, index) => (index % 2 === 1 ? plainUuid(part) : withPlainNumber(part)))
+    .join('');
   return plain === '-0' ? '0' : plain;
+}
+
+/** Several numbers are a date or a version, whose zeros belong to it. */
+function withPlainNumber(text: string): string {
+  return text.match(NUMBERS)?.length === 1
+    ? text.replace(NUMBERS, plainNumber)
+    : text.replace(NUMBERED_WORD, '$1');
 }
 
 function plainUuid(uuid: string): string {

@@ -79,6 +79,14 @@ it.each<[string, () => Places, string]>([
   expect(await answer(places())).toBe(expected);
 });
 
+it('tells interceptors that are plain objects apart', async () => {
+  const [named, other] = [1, 2].map(() => ({ intercept: new Other().intercept.bind(undefined) }));
+  await expect(answer({ method: [lock(named), named, other] })).rejects.toThrow(
+    /interceptor number 2 after.*in a constant/,
+  );
+  expect(await answer({ method: [lock(named), named] })).toBe('stock');
+});
+
 it.each([Other, [undefined], 'Other'])('refuses inside: %p', (inside) => {
   expect(() => DistributedLockInterceptor.of('stock', { inside } as never)).toThrow('inside must be a list');
 });

@@ -18,8 +18,9 @@ export interface RouteSurroundings {
   readonly hasTransaction: (lock: LockedMethod) => boolean;
 }
 
+/** A class, or an interceptor that is a plain object. */
 interface InterceptorClass {
-  readonly name: string;
+  readonly name?: string;
 }
 
 /** @throws {LockConfigurationError} a handler of this controller or resolver could run without its lock, or store half of its writes. */
@@ -61,10 +62,14 @@ function checkOrder(label: string, classes: readonly InterceptorClass[], lock: I
     .slice(at)
     .find((each) => !isLockInterceptor(each) && each.name !== TS_REST && !allowed.includes(each));
   if (inner === undefined) return;
+  const place = `number ${classes.indexOf(inner, at) - at}`;
+  // Nest gives the class of a mixin a random name.
+  const name = inner.name === undefined || /^[\da-f]{21}$/.test(inner.name) ? place : inner.name;
+  const advice = name === place ? ' Keep it in a constant for both places.' : '';
   throw new LockConfigurationError(
-    `${label} has the interceptor ${inner.name} after DistributedLockInterceptor.of(), where a time-out would end the lock early, and a ` +
+    `${label} has the interceptor ${name} after DistributedLockInterceptor.of(), where a time-out would end the lock early, and a ` +
       'caught error would commit half the writes. If it needs the lock, as one that commits a transaction does, name it in ' +
-      'of(key, { inside: […] }). Otherwise list of() last, on the method, in the top line of @UseInterceptors.',
+      `of(key, { inside: […] }).${advice} Otherwise list of() last, on the method, in the top line of @UseInterceptors.`,
   );
 }
 
@@ -73,7 +78,10 @@ function interceptorsOf(target: object): readonly object[] {
 }
 
 function classOf(interceptor: object): InterceptorClass {
-  return typeof interceptor === 'function' ? interceptor : interceptor.constructor;
+  const isPlain =
+    typeof interceptor === 'function' ||
+    (Object.hasOwn(interceptor, 'intercept') && interceptor.constructor.name === 'Object');
+  return isPlain ? interceptor : interceptor.constructor;
 }
 
 function isLocking(type: InterceptorClass): boolean {
