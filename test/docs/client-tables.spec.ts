@@ -38,7 +38,9 @@ describeOnDatabases('the table from such a model', (bench) => {
     const [one, other] = [await open(), await open()];
     const lease = await one.acquire('é:a');
     const attempt = (key: string) =>
-      other.run(key, () => Promise.resolve('free'), { waitTime: 0 }).catch((error: Error) => error.name);
+      other
+        .run(key, () => Promise.resolve('free'), { waitTime: 0, normalize: false })
+        .catch((error: Error) => error.name);
     const answers = [
       await attempt('é:a'),
       await attempt('é:A'),
