@@ -206,20 +206,17 @@ describe('another spelling of a key', () => {
     ['007', '7'],
     ['Ann ', 'ann'],
     [uuid, uuid.toLowerCase()],
-  ])('%j takes %j first, and shows as typed', async (typed, normal) => {
+  ])('%j takes %j, and shows as typed', async (typed, normal) => {
     const told: string[] = [];
     for (const name of ['waiting', 'acquired', 'released'] as const)
       app.get(LockEvents).on(name, ({ key }) => told.push(key));
     const key = `stock:byId:${typed}`;
     expect(await app.get(Shop).sell(typed)).toBe(key);
-    expect([taken(), told]).toEqual([
-      [`stock:byId:${normal}`, key],
-      [key, key, key],
-    ]);
+    expect([taken(), told]).toEqual([[`stock:byid:${normal}`], [key, key, key]]);
   });
 
-  it('is another lock without normalize', async () => {
-    await locks.run(['code:007', 'user:Ann'], () => 1);
+  it('is another lock with normalize: false', async () => {
+    await locks.run(['code:007', 'user:Ann'], () => 1, { normalize: false });
     expect(taken()).toEqual(['code:007', 'user:Ann']);
   });
 
