@@ -1,3 +1,4 @@
+import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { statementsOf } from '../../../sql/statements.js';
 import { carriers } from '../../../transactions/carriers.js';
 import { isEndEvent } from '../joining/pending-ends.js';
@@ -42,6 +43,8 @@ export class CallRunner {
   private readonly ownBroadcaster: Runner['broadcaster'];
   private readonly restoreQuery: (() => void) | undefined;
   private isRestored = false;
+  /** Set if a wrapper has asked for a stricter isolation level. It is thrown after the start, where no wrapper can catch it. */
+  private refusal: Error | undefined;
   /** One per running method. A lost lock is rolled back while the hooks of its start or commit still run. */
   private replacements: readonly Replacement[] = [];
 
@@ -82,6 +85,7 @@ export class CallRunner {
       this.replacements = this.replacements.filter((each) => each !== replacement);
     }
     await run();
+    if (method === 'startTransaction' && this.refusal !== undefined) throw this.refusal;
   }
 
   /**
@@ -130,11 +134,8 @@ export class CallRunner {
   private dropsIsolation(sql: string): boolean {
     if (this.replacements[0]?.statement !== STATEMENTS.startTransaction || !sql.startsWith(SET_ISOLATION))
       return false;
-    const { source } = this.link;
-    if (
-      !['READ COMMITTED', source.dataSource.options.isolationLevel].includes(sql.slice(SET_ISOLATION.length))
-    )
-      source.warnOnce(OTHER_ISOLATION);
+    if (STRICTER.test(sql))
+      this.refusal = new LockConfigurationError(OTHER_ISOLATION, { key: this.link.transaction.firstKey });
     return true;
   }
 
@@ -164,8 +165,10 @@ export class CallRunner {
   }
 }
 
+const STRICTER = /REPEATABLE|SERIALIZABLE/i;
+
 const OTHER_ISOLATION =
-  'A wrapper of startTransaction() asks for an isolation level, but the transaction of a locked call is READ COMMITTED. If you need ' +
-  'that level, take a lock without a transaction, and call dataSource.transaction() inside it.';
+  "A wrapper of startTransaction() asks for a stricter isolation level than the READ COMMITTED of a locked call's transaction. The method " +
+  'has not run. Remove that level, or take a lock without a transaction, and call dataSource.transaction() inside it.';
 
 const SET_ISOLATION = 'SET TRANSACTION ISOLATION LEVEL ';

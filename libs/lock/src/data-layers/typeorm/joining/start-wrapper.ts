@@ -1,0 +1,40 @@
+/**
+ * An application may set its tenant in a wrapper of `startTransaction()`. A joined runner has no such wrapper, so a transaction for a second
+ * tenant would run as the call's. Therefore the wrapper of a new runner, the **stand-in**, runs once that transaction's savepoint has begun.
+ *
+ * The stand-in begins nothing, and takes no connection. Its reads and settings go into the savepoint, and its other statements are left out.
+ */
+import { changesSettings } from '../../../sql/connection-settings.js';
+import { isRead } from '../../../sql/statements.js';
+import { isWrapped } from '../hooks.js';
+import { isConnected, runnerBehind, shadow, textOfQuery, type Runner } from '../private-members.js';
+import type { RunnerLink } from './runner-link.js';
+
+/** The stand-ins whose wrappers are running, and what replaces TypeORM's `query` for each. */
+export const standIns = new WeakMap<Runner, Runner['query']>();
+
+/** Not if the end is wrapped too. Those wrappers may count, and would wait for an end that the stand-in never has. */
+export function hasStartWrapper({ host, hasWrappedEnd }: RunnerLink): boolean {
+  return isWrapped(host, 'startTransaction') && !hasWrappedEnd;
+}
+
+/** @param runner - the one that has begun the savepoint */
+export async function runStartWrapper(link: RunnerLink, runner: Runner): Promise<void> {
+  const { source, family } = link;
+  const standIn = source.sampleRunner();
+  // In a test, all code may get one runner. The patches don't know a facade, and would begin a real transaction.
+  if (standIn === undefined || isConnected(standIn) || runnerBehind(standIn) !== standIn) return;
+  standIns.set(standIn, (query, ...more) => {
+    const sql = textOfQuery(query);
+    const isSetting = changesSettings(sql, family) && !/^SET TRANSACTION\b/i.test(sql);
+    return isSetting || isRead(sql) ? runner.query(query, ...more) : Promise.resolve([]);
+  });
+  const restoreConnect = shadow(standIn, 'connect', () => runner.connect());
+  standIn.data = { ...standIn.data, ...runner.data };
+  try {
+    await standIn.startTransaction();
+  } finally {
+    restoreConnect();
+    standIns.delete(standIn);
+  }
+}
