@@ -14,7 +14,6 @@ const PROMISED = {
   mysql: ['Galera'],
   operations: ['InstallDistributedLock1798156800000', 'schema postgres'],
   'own-data-layer': ['dataLayerTransactions('],
-  'query-runners': ['shares queryRunner.data'],
   'recipes/tenants': ['onBegin: (tx)'],
   'redis-lock': ['namespace'],
   'reference/tenants': ['## A tenant set in a nested transaction'],

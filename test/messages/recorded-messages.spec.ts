@@ -12,6 +12,7 @@ import { BUSY } from './faults/busy';
 import { LOST } from './faults/lost';
 import { MISTAKES } from './faults/mistakes';
 import { ROUTES } from './faults/routes';
+import { RUNNERS } from './faults/runners';
 import { SHUTDOWN } from './faults/shutdown';
 import { START } from './faults/start';
 import { STORES } from './faults/stores';
@@ -31,6 +32,7 @@ describe.each(
     shutdown: SHUTDOWN,
     mistakes: MISTAKES,
     routes: ROUTES,
+    runners: RUNNERS,
     start: START,
     stores: STORES,
   }),

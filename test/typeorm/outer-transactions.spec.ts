@@ -216,7 +216,7 @@ describe('beside @Transactional()', () => {
     const locked = async (work: Work) => app?.get(LockService).run('stock:1', work);
 
     it.each<[string, (work: Work) => Promise<unknown>, (hook: () => void) => void, number[]]>([
-      ['a hook below the lock runs despite a rollback', locked, runOnTransactionCommit, [1, 2]],
+      ['a hook below the lock waits for the real commit', locked, runOnTransactionCommit, [2]],
       [
         'a transaction above the lock delays that hook',
         (work) => runInTransaction(() => locked(work)),

@@ -154,27 +154,6 @@ describeRunners('The subscribers of several runners in a call', (bench) => {
     expect(heard).toEqual(Array(4).fill('ada'));
   });
 
-  it("keep the call's data in their own transaction, beside a save() with other data", async () => {
-    const sent: string[] = [];
-    bench.source.subscribers.push({
-      beforeInsert: ({ queryRunner, entity }) =>
-        (entity as { buyer: string }).buyer === 'a'
-          ? bench.write('b')
-          : queryRunner
-              .startTransaction()
-              .then(
-                () => (sent.push(...(queryRunner.data['list'] as string[])), queryRunner.commitTransaction()),
-              ),
-    });
-    await bench.call(async () => {
-      await bench.source.transaction(async ({ queryRunner }) =>
-        Object.assign(queryRunner?.data ?? {}, { list: ['first'] }),
-      );
-      await save('a', undefined, { user: 1 });
-    });
-    expect(sent).toEqual(['first']);
-  });
-
   it('get a new list or the same one, as the wrapper of runners gives it', async () => {
     const [all, sent]: string[][] = [[], []];
     onRunnersOf(bench.source.driver, ({ data }) => Object.assign(data, { list: [], all }));
@@ -184,34 +163,47 @@ describeRunners('The subscribers of several runners in a call', (bench) => {
     expect([sent.join(''), all.length]).toEqual(['abd', 4]);
   });
 
-  it('leave their events to a wrapper of commitTransaction()', async () => {
+  it.each([
+    ['a repository and then a runner', 'rq'],
+    ['a runner and then a repository', 'qr'],
+    ['transactions', 'tt'],
+    ['a transaction and then a repository', 'tr'],
+  ])('publish in order after the commit, with %s', async (_, steps) => {
     const sent: string[] = [];
-    onRunnersOf(bench.source.driver, (runner) =>
-      wrap(runner, 'commitTransaction', (commit: Work) => commit().then(() => sent.push(...listOf(runner)))),
-    );
-    bench.source.subscribers.push({ afterInsert: collect });
-    await bench.call(importTwo);
-    expect(sent).toEqual([...'ab']);
+    bench.source.subscribers.push({
+      afterInsert: collect,
+      afterTransactionCommit: ({ queryRunner }) => void sent.push(...listOf(queryRunner).splice(0)),
+    });
+    const ways: Record<string, (name: string) => Promise<unknown>> = {
+      r: save,
+      q: (name) => bench.transaction(({ manager }) => save(name, manager)),
+      t: (name) => bench.source.transaction((manager) => save(name, manager)),
+    };
+    await bench.call(async () => {
+      for (const [index, step] of [...steps].entries()) await ways[step](String(index));
+      expect(sent).toEqual([]);
+    });
+    expect(sent).toEqual(['0', '1']);
   });
 
-  it('cause a warning at a rollback only if they need one data for all runners', async () => {
-    const warn = jest.spyOn(recordOf(bench.source as never), 'warnOnce');
-    const hasWarned = () => warn.mock.calls.join().includes('shares queryRunner.data');
-    bench.source.subscribers.push({ afterInsert: collect });
-    await bench.call(importAll);
-    expect(hasWarned()).toBe(false);
-    class Outbox {
-      beforeTransactionCommit({ queryRunner }: { queryRunner: QueryRunner }) {
-        if (this.isOutermost(queryRunner)) listOf(queryRunner).splice(0);
-      }
-      isOutermost(runner: QueryRunner) {
-        return Reflect.get(runner, 'transactionDepth') === 1;
-      }
-    }
-    bench.source.subscribers.push(new Outbox());
-    await bench.call(importAll);
-    expect(hasWarned()).toBe(true);
-    warn.mockRestore();
+  it('publish in order with a transaction between two repositories', async () => {
+    const sent: string[] = [];
+    bench.source.subscribers.push(BUSES['a list that the end deletes'](sent));
+    await bench.call(async () => {
+      await save('a');
+      await bench.source.transaction((manager) => save('b', manager));
+      await save('c');
+    });
+    expect(sent).toEqual([...'abc']);
+  });
+
+  it("keep the data of a save() from their own repository's save()", async () => {
+    const heard = hear('beforeInsert', ({ data }) => data['user']);
+    bench.source.subscribers.push({
+      afterInsert: ({ entity }) => ((entity as { buyer: string }).buyer === 'a' ? save('log') : undefined),
+    });
+    await bench.call(() => save('a', undefined, { user: 'ada' }));
+    expect(heard).toEqual(['ada', undefined]);
   });
 
   it('lose no connection to a wrapper that connects each new runner', async () => {
@@ -243,13 +235,13 @@ describeRunners('The subscribers of several runners in a call', (bench) => {
     expect(heard).toEqual(['save', 'runner', undefined, 'repository']);
   });
 
-  it('see one runner and data in nested calls and transactions, and in their own', async () => {
+  it('see one runner and data for the call, and one for transaction()', async () => {
     const seen = hear('afterTransactionStart', (runner) => [runner, runner.data]);
     bench.source.subscribers.push({
       afterInsert: ({ queryRunner }) => bench.transaction(() => Promise.resolve(), queryRunner),
     });
     await bench.call(() => bench.call(() => bench.source.transaction(() => save('a'))));
-    expect([seen.length, new Set(seen.flat()).size]).toEqual([3, 2]);
+    expect([seen.length, new Set(seen.flat()).size]).toEqual([3, 4]);
   });
 
   it('may ask the flag and query at the start, and the runner still ends', async () => {

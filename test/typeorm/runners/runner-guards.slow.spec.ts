@@ -1,5 +1,5 @@
 import type { QueryRunner } from 'typeorm';
-import { onRunnersOf, tenant, unwrapAll, wrap } from '../tenants/hooks';
+import { onRunnersOf, tenant, unwrapAll } from '../tenants/hooks';
 import { addBuses, BUSES, unitOfWork } from './event-buses';
 import { describeRunners, type Work } from './runner-bench';
 
@@ -123,7 +123,7 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
       }
     });
 
-    it('give a runner its own tenant, in its hooks and its next transaction', async () => {
+    it("give a runner its own tenant, which its rollback hook can't replace", async () => {
       const seen: string[] = [];
       const look = async (runner?: QueryRunner) => void seen.push(await current(runner));
       bench.source.subscribers.push({
@@ -131,22 +131,22 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
         afterTransactionRollback: (event) => set(event, 'log').then(() => look(event.queryRunner)),
       });
       await call(async () => {
-        const runner = bench.source.createQueryRunner();
         for (const end of ['commitTransaction', 'rollbackTransaction'] as const) {
+          const runner = bench.source.createQueryRunner();
           await tenant.run('b', () => runner.startTransaction());
           await look(runner);
           await runner[end]();
           await look();
+          await runner.release();
         }
-        await runner.release();
       });
-      expect(seen).toEqual(['b', 'a', 'b', 'log', 'a']);
+      expect(seen).toEqual(['b', 'a', 'b', 'a', 'a']);
     });
 
     it('leave the call its tenant after a refused or parallel begin', async () => {
       const seen: string[] = [];
       bench.source.subscribers.push({
-        async beforeTransactionStart(event) {
+        async afterTransactionStart(event) {
           if (FLAGS['the tenant'](dataOf(event))) await set(event);
           if (tenant.getStore() === 'd') throw new RangeError();
         },
@@ -200,12 +200,12 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
       expect([await call(() => all().then(() => current())), seen.sort()]).toEqual(['a', ['bb', 'cc', 'dd']]);
     });
 
-    it("leave a runner's tenant set if they have no guard", async () => {
+    it("end a runner's tenant also if they have no guard", async () => {
       bench.source.subscribers.push({ afterTransactionStart: (event) => set(event) });
-      expect(await call(() => tenant.run('b', () => commit('a')).then(() => current()))).toBe('b');
+      expect(await call(() => tenant.run('b', () => commit('a')).then(() => current()))).toBe('a');
     });
 
-    it('find the tenant at each commit, although each resets it', async () => {
+    it('leave no tenant if each commit resets it, and the first finds it', async () => {
       const seen: string[] = [];
       bench.source.subscribers.push({
         afterTransactionStart: setOnce,
@@ -216,13 +216,13 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
         },
       });
       await call(() => commit('a'));
-      expect([...seen, await current()]).toEqual(['a', 'a', '']);
+      expect([...seen, await current()]).toEqual(['a', '', '']);
     });
 
     it("have set a runner's tenant when its begin returns", async () => {
       let seen: unknown;
       bench.source.subscribers.push({ afterTransactionStart: setOnce });
-      await call(() => tenant.run('b', () => bench.transaction(async () => (seen = await current()))));
+      await call(() => tenant.run('b', () => bench.transaction(async (own) => (seen = await current(own)))));
       expect(seen).toBe('b');
     });
 
@@ -251,12 +251,12 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
       expect(await current()).toBe('');
     });
 
-    it("fill the list that a runner's wrapper has made", async () => {
+    it("fill the lists that a runner's wrapper has made", async () => {
       const lists: string[][] = [];
       onRunnersOf(bench.source.driver, ({ data }) => lists.push((data['events'] = [])));
       bench.source.subscribers.push({ afterInsert });
       await call(importAll);
-      expect(lists.find((list) => list.includes('0'))).toEqual([...'0ac']);
+      expect(lists.flat().sort()).toEqual([...'0abc']);
     });
 
     if (isPostgres) {
@@ -275,7 +275,7 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
       });
     }
 
-    it('write once per transaction, by a flag or any count', async () => {
+    it('write once per runner, by a flag or any count', async () => {
       for (const isFirst of [
         ...Object.values(FLAGS),
         ...Object.values(COUNTS).map(
@@ -290,7 +290,7 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
             isFirst(dataOf(event)) ? bench.write('revision', event.manager) : undefined,
         });
         await call(() => commit('a'));
-        expect(await bench.stored()).toEqual(['a', 'revision']);
+        expect(await bench.stored()).toEqual(['a', 'revision', 'revision']);
       }
     });
 
@@ -320,23 +320,11 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
         },
         beforeTransactionCommit(event) {
           const { events, stack } = dataOf(event);
-          if (isLast(event)) written.push(events?.join(''), outboxOf(event).rows.join(''), stack.join());
+          if (isLast(event)) written.push([events, outboxOf(event).rows, stack].join(' '));
         },
       });
       await call(importAll);
-      await call(() => commit('d').then(() => commit('e')));
-      expect(written).toEqual(['0ac', '0ac', 'role', 'de', 'de', 'role']);
-    });
-
-    it("write an outbox of any structure if the helper's name tells of depth", async () => {
-      const isOutermost = ({ queryRunner }: Event) => Reflect.get(queryRunner, 'transactionDepth') === 1;
-      const written: number[] = [];
-      bench.source.subscribers.push({
-        afterInsert: (event) => void (dataOf(event).open = (dataOf(event).open ?? 0) + 1),
-        beforeTransactionCommit: (event) => void (isOutermost(event) && written.push(dataOf(event).open)),
-      });
-      await call(() => commit('a').then(() => commit('b')));
-      expect(written).toEqual([2]);
+      expect(written).toEqual(['a a role', 'c c role', '0 0 role']);
     });
 
     it('keep a collector with private fields beside a depth logger', async () => {
@@ -368,11 +356,8 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
         },
         afterInsert,
       });
-      await call(importAll);
-      expect(ofRequest.splice(0).join('')).toBe('0ac');
-      await expect(call(() => commit('x').then(() => Promise.reject(new RangeError())))).rejects.toThrow(
-        RangeError,
-      );
+      await call(() => save('0').then(() => commit('a')));
+      expect(ofRequest.splice(0).join('')).toBe('0a');
       await call(async () => {
         const runner = bench.source.createQueryRunner();
         await runner.startTransaction();
@@ -380,26 +365,6 @@ describeRunners('Hooks that keep their state in data', (bench, isPostgres) => {
         await bench.transaction(({ manager }) => save('d', manager), runner);
       });
       expect(ofRequest).toEqual(['d']);
-    });
-
-    it('leave their events to a wrapper of release()', async () => {
-      const sent: string[] = [];
-      onRunnersOf(bench.source.driver, (queryRunner) =>
-        wrap(queryRunner, 'release', (release: Work) =>
-          release().then(() => sent.push(...(dataOf({ queryRunner }).events ?? []))),
-        ),
-      );
-      bench.source.subscribers.push({ afterInsert });
-      await call(importAll);
-      expect(sent.join('')).toBe('0ac');
-    });
-
-    it('see later values if all runners get one object as data', async () => {
-      const [store, heard]: [object, unknown[]] = [{}, []];
-      onRunnersOf(bench.source.driver, (runner) => (runner.data = store));
-      bench.source.subscribers.push({ afterInsert: (event) => void heard.push(dataOf(event).tenant) });
-      await call(() => (Object.assign(store, { tenant: 'b' }), commit('a')));
-      expect(heard).toEqual(['b']);
     });
 
     it('see a default list that an earlier runner has set', async () => {

@@ -1,10 +1,16 @@
-import { Logger } from '@nestjs/common';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { LockLostError, outsideLocks } from 'nestjs-distributed-lock';
-import type { QueryRunner, TransactionCommitEvent } from 'typeorm';
+import {
+  type EntityManager,
+  type QueryRunner,
+  type TransactionCommitEvent,
+  TransactionNotStartedError,
+} from 'typeorm';
+import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../../support/eventually';
 import { describeRunners, type Work } from './runner-bench';
 
-describeRunners('A query runner inside a transactional call', (bench, isPostgres) => {
+describeRunners('A query runner inside a transactional call', (bench) => {
   const failure = new Error('declined');
   const fail = () => Promise.reject(failure);
   const ignore = () => undefined;
@@ -98,15 +104,47 @@ describeRunners('A query runner inside a transactional call', (bench, isPostgres
     expect(heard).toEqual(['rollback']);
   });
 
-  it('warns if its rollback overtakes the event of its earlier commit', async () => {
-    const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
-    await bench.call(async () => {
-      const runner = bench.source.createQueryRunner();
-      await runner.startTransaction();
-      await runner.commitTransaction();
-      await bench.transaction(fail, runner).catch(ignore);
+  it('undoes an insert with useTransaction(true) whose veto is caught', async () => {
+    bench.source.subscribers.push({ afterInsert: fail });
+    const insert = () => bench.source.createQueryBuilder().insert().into('Order').values({ buyer: 'a' });
+    await bench.call(() => insert().useTransaction(true).execute().catch(ignore));
+    expect(await bench.stored()).toEqual([]);
+  });
+
+  describe('and a locking read of a repository', () => {
+    const lockOrders = () => bench.source.manager.find('Order', { lock: { mode: 'pessimistic_write' } });
+    const isLocked = () =>
+      outsideLocks(() => bench.source.query('SELECT id FROM stock_order FOR UPDATE NOWAIT')).then(
+        () => false,
+        () => true,
+      );
+
+    beforeEach(() => bench.write('a'));
+
+    it('keeps the row or fails, if a transaction beside that read fails', async () => {
+      const begun = gate();
+      const failing = async ({ queryRunner }: EntityManager) => {
+        begun.open();
+        // Each pause is long enough for a read that doesn't wait.
+        for (let round = 0; round < 10; round += 1)
+          await sleep(20).then(() => queryRunner?.query('SELECT 1'));
+        throw failure;
+      };
+      const both = () =>
+        Promise.all([bench.source.transaction(failing).catch(ignore), begun.passed.then(lockOrders)]);
+      const end = await bench.call(() => both().then(isLocked)).catch(String);
+      expect(String(end)).toMatch(/^true$|Await the nested transaction first/);
     });
-    expect(warn).toHaveBeenCalledWith(expect.stringContaining('a new query runner for each'));
+
+    it("lets the method's own runner roll back around it", async () => {
+      await bench.call(() =>
+        bench
+          .transaction(() => lockOrders().then(fail))
+          .catch(ignore)
+          .then(() => bench.write('b')),
+      );
+      expect(await bench.stored()).toEqual(['a', 'b']);
+    });
   });
 
   it.each([1, 2])('rolls back after a loss has failed its commit at depth %i', async (depth) => {
@@ -122,56 +160,23 @@ describeRunners('A query runner inside a transactional call', (bench, isPostgres
   });
 
   describe('without a begin', () => {
-    const rollBackAfter = (work: (runner: QueryRunner) => Promise<unknown>) =>
-      bench.call(async () => {
-        await bench.write('other');
-        const runner = bench.source.createQueryRunner();
-        await work(runner);
-        await runner.rollbackTransaction();
-        await runner.release();
-      });
-
-    it('leaves the call alone if it rolls back after a read', async () => {
-      await rollBackAfter(({ manager }) => manager.count('Order'));
-      expect(await bench.stored()).toEqual(['other']);
-    });
-
-    it.each<[string, (runner: QueryRunner) => Promise<unknown>]>([
-      ['a write', publish],
-      ['a write in transaction()', ({ manager }) => manager.transaction((inner) => bench.write('a', inner))],
-    ])('fails the call if it rolls back after %s', async (_, work) => {
-      await expect(rollBackAfter(work)).rejects.toThrow('Call startTransaction()');
-      expect(await bench.stored()).toEqual([]);
-    });
-
-    it('leaves the call alone if its only write is undone already', async () => {
-      await rollBackAfter((runner) => bench.call(() => publish(runner).then(fail)).catch(ignore));
-      expect(await bench.stored()).toEqual(['other']);
-    });
-
-    if (isPostgres) {
-      it('fails the call if it rolls back after a function has written', async () => {
-        await bench.source.query(
-          "CREATE OR REPLACE FUNCTION sell() RETURNS void LANGUAGE sql AS $$ INSERT INTO stock_order (buyer) VALUES ('a') $$",
-        );
-        await expect(rollBackAfter((runner) => runner.query('SELECT 1, sell()'))).rejects.toThrow(
-          'Call startTransaction()',
-        );
-      });
-    } else {
-      it('leaves the call alone if the server has refused its only write', async () => {
-        await rollBackAfter(async (runner) => {
-          if (!runner.isTransactionActive) await runner.startTransaction();
-          await expect(runner.query('INSERT INTO stock_order (buyer) VALUES (NULL)')).rejects.toThrow('null');
+    it.each(['commitTransaction', 'rollbackTransaction'] as const)(
+      'is inactive, and its %s() throws',
+      async (end) => {
+        await bench.call(async () => {
+          const runner = bench.source.createQueryRunner();
+          await publish(runner);
+          expect(runner.isTransactionActive).toBe(false);
+          await expect(runner[end]()).rejects.toThrow(TransactionNotStartedError);
         });
-        expect(await bench.stored()).toEqual(['other']);
-      });
-    }
+        expect(await bench.stored()).toEqual(['a']);
+      },
+    );
 
-    it('tells the commit of a later transaction, though it never ends the first', async () => {
+    it('tells the commit of a transaction after its first query', async () => {
       await bench.call(async () => {
         const runner = bench.source.createQueryRunner();
-        if (runner.isTransactionActive) await runner.query('SELECT 1');
+        await runner.query('SELECT 1');
         await bench.transaction(publish, runner);
       });
       expect(heard).toEqual(['commit a']);

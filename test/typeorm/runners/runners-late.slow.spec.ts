@@ -49,7 +49,7 @@ describeRunners('A query runner at the edges of a call', (bench, isPostgres) => 
     late(fail, async (runner) => {
       expect(await streamed(runner)).toEqual([]);
       await expect(runner.connect()).rejects.toThrow(LockNotOwnedError);
-      await expect(runner.commitTransaction()).rejects.toThrow(LockNotOwnedError);
+      await expect(runner.commitTransaction()).rejects.toThrow(TransactionNotStartedError);
     }));
 
   it('keeps its own transaction if it was created outside', async () => {

@@ -114,6 +114,7 @@ describeOnDatabases('the connection of a call', (bench, isPostgres) => {
       source.transaction(async () => {
         await call('key', async () => {
           const runner = source.createQueryRunner();
+          await runner.startTransaction();
           await runner.manager.insert(Order, { buyer: 'a' });
           await runner.commitTransaction();
         });

@@ -119,18 +119,6 @@ describeOnDatabases('the hooks of an application', (bench, isPostgres) => {
     expect(await tenant.run('a', () => source.transaction(() => call('key', askAll)))).toEqual(right);
   });
 
-  it('get a warning if they ask for a stricter isolation level', async () => {
-    const source = await open();
-    const call = await startCalls(source, {});
-    onRunnersOf(source, (runner) =>
-      wrap(runner, 'startTransaction', (start: (level: string) => unknown) => start('SERIALIZABLE')),
-    );
-    const warn = jest.spyOn(Logger.prototype, 'warn');
-    await call('key', nothing);
-    expect(warn.mock.calls).toEqual([[expect.stringContaining('is READ COMMITTED')]]);
-    warn.mockRestore();
-  });
-
   it('leave a mapped row busy, missing or awaited as without them', async () => {
     const source = await open();
     const call = await startCalls(source, MAPPED);
