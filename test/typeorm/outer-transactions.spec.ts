@@ -123,10 +123,13 @@ describe('beside @Transactional()', () => {
       afterTransactionCommit: ({ queryRunner }) =>
         void (queryRunner.isTransactionActive || active.push(host.isTransactionActive())),
     });
-    await (app as TestingModule)
-      .get(LockService)
-      .run('stock:1', () => host.withTransaction(() => source.createQueryRunner().commitTransaction()));
-    expect(active).toEqual([false, false]);
+    const commit = async () => {
+      const runner = source.createQueryRunner();
+      await runner.startTransaction();
+      await runner.commitTransaction();
+    };
+    await (app as TestingModule).get(LockService).run('stock:1', () => host.withTransaction(commit));
+    expect(active).toEqual([false, false, false]);
   });
 
   it('a lock around the transaction loses no update, and does not warn', async () => {

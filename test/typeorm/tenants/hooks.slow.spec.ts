@@ -1,4 +1,3 @@
-import { Logger } from '@nestjs/common';
 import { DistributedLock } from 'nestjs-distributed-lock';
 import { lockedRow } from 'nestjs-distributed-lock/typeorm';
 import { type EntityManager, EntitySchema, type QueryRunner } from 'typeorm';

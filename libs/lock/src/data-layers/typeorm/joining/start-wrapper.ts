@@ -5,22 +5,19 @@
  * The stand-in begins nothing, and takes no connection. Its reads and settings go into the savepoint, and its other statements are left out.
  */
 import { changesSettings } from '../../../sql/connection-settings.js';
-import { isRead } from '../../../sql/statements.js';
-import { isWrapped } from '../hooks.js';
+import { isRead, type SqlFamily } from '../../../sql/statements.js';
+import type { DataSourceRecord } from '../data-source-record.js';
 import { isConnected, runnerBehind, shadow, textOfQuery, type Runner } from '../private-members.js';
-import type { RunnerLink } from './runner-link.js';
 
 /** The stand-ins whose wrappers are running, and what replaces TypeORM's `query` for each. */
 export const standIns = new WeakMap<Runner, Runner['query']>();
 
-/** Not if the end is wrapped too. Those wrappers may count, and would wait for an end that the stand-in never has. */
-export function hasStartWrapper({ host, hasWrappedEnd }: RunnerLink): boolean {
-  return isWrapped(host, 'startTransaction') && !hasWrappedEnd;
-}
-
 /** @param runner - the one that has begun the savepoint */
-export async function runStartWrapper(link: RunnerLink, runner: Runner): Promise<void> {
-  const { source, family } = link;
+export async function runStartWrapper(
+  source: DataSourceRecord,
+  family: SqlFamily,
+  runner: Runner,
+): Promise<void> {
   const standIn = source.sampleRunner();
   // In a test, all code may get one runner. The patches don't know a facade, and would begin a real transaction.
   if (standIn === undefined || isConnected(standIn) || runnerBehind(standIn) !== standIn) return;
