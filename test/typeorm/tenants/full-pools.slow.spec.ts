@@ -108,7 +108,12 @@ describeOnDatabases('calls on a full pool', (bench, isPostgres) => {
             await tenant.run('', () => (kind === 'a call' ? call('log', ask) : ask()));
           },
         });
-        const commitRunner = () => tenant.run('a', () => source.createQueryRunner().commitTransaction());
+        const commitRunner = () =>
+          tenant.run('a', async () => {
+            const runner = source.createQueryRunner();
+            await runner.startTransaction();
+            await runner.commitTransaction();
+          });
         const calls = times(2, (index) =>
           kind.includes('delayed')
             ? call(`key:${index}`, commitRunner)
