@@ -50,20 +50,13 @@ describe('the warning of a slow wait', () => {
     );
   });
 
-  it.each([false, true])('mentions a query only with transaction: true (%s)', async (transaction) => {
-    waits = new SlowWaits(calls.waiting, calls.holding, { transaction });
-    wait(busy, 5_000);
-    await jest.advanceTimersByTimeAsync(2_500);
-    expect(String(warn.mock.calls[0][0]).includes('query')).toBe(transaction);
-  });
-
   it.each([
     ['batch for a long queue behind a new holder', 20, ['a', 'b'], true, /queue moves.* option batch/],
     ['no batch for a single waiter behind a new holder', 20, ['a'], true, /calls fail sooner\.$/],
     ['nothing about the holder of a free lock', undefined, ['a', 'b'], false, /calls fail sooner\.$/],
-    ['no batch behind a holder that may hang', 2_400, ['a', 'b'], true, /sooner\. If the holder hangs/],
+    ['no batch behind a slow holder, and guesses no cause', 2_400, ['a', 'b'], true, /calls fail sooner\.$/],
   ])('advises %s', async (_, heldFor, waiters, held, advice) => {
-    waits = new SlowWaits(calls.waiting, calls.holding, { transaction: true });
+    waits = new SlowWaits(calls.waiting, calls.holding);
     const holders = () => (heldFor ? [{ name: 'server 1', since: new Date(Date.now() - heldFor) }] : []);
     wait(
       strategyThat((key) => Promise.resolve({ key, held, holders: holders(), waiters })),
