@@ -17,6 +17,7 @@ import { START } from './faults/start';
 import { STORES } from './faults/stores';
 import { TRANSACTIONS } from './faults/transactions';
 import { UNAVAILABLE } from './faults/unavailable';
+import { WRITES } from './faults/writes';
 import { play } from './scene';
 
 // If the machine stalls for a second, a fault with a short wait or lease can turn into another. A changed text fails each time.
@@ -28,6 +29,7 @@ describe.each(
     lost: LOST,
     unavailable: UNAVAILABLE,
     transactions: TRANSACTIONS,
+    writes: WRITES,
     shutdown: SHUTDOWN,
     mistakes: MISTAKES,
     routes: ROUTES,

@@ -319,7 +319,7 @@ describe('other wrappers of a data source', () => {
     ],
     ['a plain proxy', false, (source) => new Proxy(source, {})],
     ['a copy', false, (source): unknown => Object.create(source)],
-  ])('move no query, and roll back or warn at the start: %s', async (_title, joins, wrap) => {
+  ])('move no query, and roll back or refuse the write: %s', async (_title, joins, wrap) => {
     const source = await first.openDataSource();
     const warnings: string[] = [];
     const app = await Test.createTestingModule({
@@ -333,7 +333,7 @@ describe('other wrappers of a data source', () => {
     const end = await outcome(app.get(LockService).run('stock:1', () => add(source.manager).then(decline)));
     await second.dataSource.query('UPDATE stock SET quantity = 7');
     await app.close();
-    expect([end, await quantities()]).toEqual(['declined', [joins ? 0 : 1, 7]]);
+    expect([end, await quantities()]).toEqual([joins ? 'declined' : 'LOCK_CONFIGURATION', [0, 7]]);
     expect(atStart).toEqual(joins ? [] : [expect.stringContaining('a proxy or a copy')]);
   });
 });

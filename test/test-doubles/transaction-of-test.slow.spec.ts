@@ -222,7 +222,7 @@ describeOnDatabases('transaction: true under replaceLocks()', (bench, isPostgres
       await request('key', () =>
         times(2, () => source.transaction((manager) => manager.save(Order, { buyer: 'a' }))),
       );
-      expect([...active, await stored()]).toEqual([true, true, false, 'a,a,seed']);
+      expect([active.length, active.at(-1), await stored()]).toEqual([3, false, 'a,a,seed']);
     });
 
     if (way === 'on the manager') {
@@ -230,7 +230,7 @@ describeOnDatabases('transaction: true under replaceLocks()', (bench, isPostgres
         await call('key', async () => {
           const own = source.createQueryRunner();
           await own.manager.save(Order, { buyer: 'a' });
-          await own.commitTransaction();
+          await expect(own.commitTransaction()).rejects.toThrow('Transaction is not started');
         });
         expect([runner.isTransactionActive, await stored()]).toEqual([true, 'a,seed']);
       });

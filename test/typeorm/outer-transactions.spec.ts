@@ -123,10 +123,13 @@ describe('beside @Transactional()', () => {
       afterTransactionCommit: ({ queryRunner }) =>
         void (queryRunner.isTransactionActive || active.push(host.isTransactionActive())),
     });
-    await (app as TestingModule)
-      .get(LockService)
-      .run('stock:1', () => host.withTransaction(() => source.createQueryRunner().commitTransaction()));
-    expect(active).toEqual([false, false]);
+    const commit = async () => {
+      const runner = source.createQueryRunner();
+      await runner.startTransaction();
+      await runner.commitTransaction();
+    };
+    await (app as TestingModule).get(LockService).run('stock:1', () => host.withTransaction(commit));
+    expect(active).toEqual([false, false, false]);
   });
 
   it('a lock around the transaction loses no update, and does not warn', async () => {
@@ -216,7 +219,7 @@ describe('beside @Transactional()', () => {
     const locked = async (work: Work) => app?.get(LockService).run('stock:1', work);
 
     it.each<[string, (work: Work) => Promise<unknown>, (hook: () => void) => void, number[]]>([
-      ['a hook below the lock runs despite a rollback', locked, runOnTransactionCommit, [1, 2]],
+      ['a hook below the lock waits for the real commit', locked, runOnTransactionCommit, [2]],
       [
         'a transaction above the lock delays that hook',
         (work) => runInTransaction(() => locked(work)),

@@ -128,11 +128,10 @@ let redis: SharedServer;
 beforeAll(async () => (redis = await sharedRedis()));
 afterAll(() => redis.stop());
 
-describeOnDatabases('a lock in a transaction that was begun by hand', (bench, isPostgres) => {
+describeOnDatabases('a lock in a transaction that was begun by hand', (bench) => {
   let app: INestApplication;
   let dataSource: DataSource;
   let locks: LockService;
-  let warnings: string[];
 
   async function start(options: LockModuleOptions = {}): Promise<void> {
     await bench.dataSource.manager.save(Stock, { id: 1, sku: 'chair', quantity: 0 });
@@ -148,8 +147,7 @@ describeOnDatabases('a lock in a transaction that was begun by hand', (bench, is
     app = module.createNestApplication({ forceCloseConnections: true });
     await app.listen(0, '127.0.0.1');
     locks = app.get(LockService);
-    warnings = [];
-    jest.spyOn(Logger.prototype, 'warn').mockImplementation((warning) => void warnings.push(String(warning)));
+    jest.spyOn(Logger.prototype, 'warn').mockImplementation();
   }
 
   afterEach(async () => {
@@ -158,7 +156,6 @@ describeOnDatabases('a lock in a transaction that was begun by hand', (bench, is
   });
 
   const quantity = async () => (await bench.dataSource.manager.findOneByOrFail(Stock, { id: 1 })).quantity;
-  const unseen = () => warnings.filter((warning) => warning.includes('begun by hand before its lock'));
   const isHeld = async () => (await locks.inspect('stock:1')).held;
   const order = async (way: string) => {
     const url = `${await app.getUrl()}/${way}`;
@@ -170,10 +167,7 @@ describeOnDatabases('a lock in a transaction that was begun by hand', (bench, is
     const stored = (await order(way)).filter((status) => status === 201).length;
     // With its check, the server refuses each request whose read another one has overtaken.
     expect(stored).toBeGreaterThanOrEqual(way === 'after a read' && bench.checksSnapshots ? 1 : 6);
-    expect([await quantity(), unseen()]).toEqual([
-      way === 'once' || way === 'after a read' ? stored : 12,
-      [],
-    ]);
+    expect(await quantity()).toBe(way === 'once' || way === 'after a read' ? stored : 12);
   });
 
   it('loses no update if the method has a transaction of its own', async () => {
@@ -181,17 +175,10 @@ describeOnDatabases('a lock in a transaction that was begun by hand', (bench, is
     expect([await order('twice'), await quantity()]).toEqual([Array(6).fill(201), 12]);
   });
 
-  it('warns of the hang before a method writes its mapped row through that transaction', async () => {
+  it('refuses a write that would wait for the mapped row of its own call', async () => {
     await start({ strategy: typeormLock({ resources: { stock: Stock } }) });
-    const limit = isPostgres ? "SET LOCAL lock_timeout = '100ms'" : 'SET innodb_lock_wait_timeout = 1';
-    const hanging = byHand(dataSource, async (manager) => {
-      await manager.query(limit);
-      await locks.run('stock:1', () => count(manager));
-    });
-    expect(await outcome(hanging)).toBe(isPostgres ? '55P03' : 'ER_LOCK_WAIT_TIMEOUT');
-    expect(warnings).toEqual(
-      Array(2).fill(expect.stringContaining('waits for itself, on PostgreSQL for ever')),
-    );
+    const ended = byHand(dataSource, (manager) => locks.run('stock:1', () => count(manager)));
+    expect([await outcome(ended), await quantity()]).toEqual(['LOCK_CONFIGURATION', 0]);
   });
 
   it('keeps transactions apart that one caller begins side by side', async () => {
@@ -206,7 +193,7 @@ describeOnDatabases('a lock in a transaction that was begun by hand', (bench, is
     const add = (manager: EntityManager) =>
       locks.run('stock:1', () => manager.transaction((nested) => count(nested))).then(() => sleep(20));
     await Promise.all([1, 2, 3, 4].map(() => byHand(dataSource, add)));
-    expect([await quantity(), unseen()]).toEqual([4, []]);
+    expect(await quantity()).toBe(4);
   });
 
   it('lends a kept lock to a second transaction of the request', async () => {
@@ -387,19 +374,19 @@ describeOnDatabases('a lock in a transaction that was begun by hand', (bench, is
     expect([await outcome(byHand(dataSource, losing)), await quantity()]).toEqual(['LOCK_LOST', 0]);
   });
 
-  it('warns, and lets a second call run, if the begin has another async context', async () => {
+  it('refuses the write and the commit if the begin has another async context', async () => {
     await start();
     const runner = dataSource.createQueryRunner();
     await runner.connect().then(() => runner.startTransaction());
-    for (let call = 0; call < 2; call += 1) await locks.run('stock:1', () => count(runner.manager));
-    await runner.commitTransaction().finally(() => runner.release());
-    expect([await quantity(), unseen()]).toEqual([2, [expect.any(String)]]);
+    const call = await outcome(locks.run('stock:1', () => count(runner.manager)));
+    const commit = await outcome(runner.commitTransaction().finally(() => runner.release()));
+    expect([call, commit, await quantity()]).toEqual(['LOCK_CONFIGURATION', 'LOCK_CONFIGURATION', 0]);
   });
 
-  it('warns with typeormLock(), whose lock has a transaction of its own', async () => {
+  it('lets a call of typeormLock() read in that transaction', async () => {
     await bench.dataSource.query('DELETE FROM distributed_lock');
     await start({ strategy: typeormLock() });
-    await byHand(dataSource, (manager) => locks.run('cart', () => manager.find(Stock)));
-    expect(unseen()).toHaveLength(1);
+    const ended = byHand(dataSource, (manager) => locks.run('cart', () => manager.find(Stock)));
+    expect(await outcome(ended)).toBe('fine');
   });
 });

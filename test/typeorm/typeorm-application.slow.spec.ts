@@ -240,13 +240,13 @@ describeOnDatabases('an application with TypeORM', (bench, isPostgres) => {
       );
     });
 
-    it('lets a repository refer to the row of a call in the same transaction, and warns', async () => {
+    it('lets a repository refer to the row of a call in the same transaction', async () => {
       const { dataSource, locks } = await start(mode);
       await dataSource.transaction(async () => {
         await locks.run('cart', () => dataSource.manager.insert(Stock, { id: 2, sku: 'desk', quantity: 1 }));
         await dataSource.query("INSERT INTO stock_order VALUES (1, 'a', 2)");
       });
-      expect([await buyers(), warnings]).toEqual([['a'], [expect.stringContaining('has joined')]]);
+      expect([await buyers(), warnings]).toEqual([['a'], []]);
     });
 
     it('stores no part of a save whose error is caught', async () => {
@@ -420,7 +420,9 @@ describeOnDatabases('an application with TypeORM', (bench, isPostgres) => {
       );
       expect(await quantity()).toBe(end === 'fine' ? 2 : 1);
       expect([...warnings, end]).toContainEqual(
-        expect.stringMatching(/older than the lock|LOCK_UNAVAILABLE/),
+        expect.stringMatching(
+          isPostgres ? /LOCK_CONFIGURATION|LOCK_UNAVAILABLE/ : /older than the lock|LOCK_UNAVAILABLE/,
+        ),
       );
     });
   });

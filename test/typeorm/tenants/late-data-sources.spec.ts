@@ -116,11 +116,9 @@ it('keeps the lock of a call with a transaction elsewhere, and warns of its writ
   expect(warn.mock.calls).toEqual([[expect.stringContaining('neither fenced nor rolled back')]]);
 });
 
-it('warns that typeormLock() ends before the commit of another data source', async () => {
+it('refuses a write in its transaction under typeormLock() of another data source', async () => {
   await start({ strategy: typeormLock() }, bench.dataSource);
-  const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
-  await bench.dataSource.transaction(isKept);
-  expect(warn).not.toHaveBeenCalled();
-  await (await bench.openDataSource()).transaction(isKept);
-  expect(warn).toHaveBeenCalledWith(expect.stringContaining('see rule 5'));
+  const write = (manager: EntityManager) => locks.run('stock:1', () => manager.query('DELETE FROM stock'));
+  await bench.dataSource.transaction(write);
+  await expect((await bench.openDataSource()).transaction(write)).rejects.toThrow('before the commit');
 });

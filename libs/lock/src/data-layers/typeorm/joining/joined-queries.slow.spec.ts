@@ -152,6 +152,10 @@ describeOnDatabases('queries inside a lock', (bench, isPostgres) => {
     expect(await outside.getRepository(Order).find()).toMatchObject([{ buyer: 'stays' }]);
   });
 
+  /** After a repository's write, subscribers hear of a nested commit at once, and not only when the call has ended. */
+  const inSavepoint = (work: (manager: EntityManager) => Promise<unknown>) =>
+    dataSource.manager.delete(Order, -1).then(() => dataSource.transaction(work));
+
   it('go on after a nested transaction whose subscriber throws', async () => {
     const lease = await lock();
     await lease.transaction?.run(async () => {
@@ -161,7 +165,7 @@ describeOnDatabases('queries inside a lock', (bench, isPostgres) => {
           throw new Error('not sent');
         },
       });
-      const nested = dataSource.transaction((manager) => manager.insert(Order, { buyer: 'nested' }));
+      const nested = inSavepoint((manager) => manager.insert(Order, { buyer: 'nested' }));
       await expect(nested).rejects.toThrow('not sent');
       await dataSource.getRepository(Order).insert({ buyer: 'after' });
     });
@@ -179,7 +183,7 @@ describeOnDatabases('queries inside a lock', (bench, isPostgres) => {
           await manager.query('SELECT * FROM no_such_table');
         },
       });
-      await outcome(dataSource.transaction((manager) => manager.insert(Order, { buyer: 'nested' })));
+      await outcome(inSavepoint((manager) => manager.insert(Order, { buyer: 'nested' })));
       expect(lease.isLost).toBe(isPostgres);
     });
     await lease.release();
@@ -504,7 +508,7 @@ describeOnDatabases('queries inside a lock', (bench, isPostgres) => {
       const lease = await lock();
       await lease.transaction?.run(async () => {
         const runner = dataSource.createQueryRunner();
-        await runner.commitTransaction();
+        await expect(runner.commitTransaction()).rejects.toThrow('Transaction is not started');
         await expect(runner.rollbackTransaction()).rejects.toThrow('Transaction is not started');
         await runner.release();
         await dataSource.getRepository(Order).insert({ buyer: 'a' });
