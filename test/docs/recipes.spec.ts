@@ -5,7 +5,7 @@ import { ModuleRef } from '@nestjs/core';
 import { ScheduleModule } from '@nestjs/schedule';
 import { Test, type TestingModule } from '@nestjs/testing';
 import { PodSpec, type IPodSpec } from 'kubernetes-models/v1/PodSpec';
-import { LockEvents, LockService, outsideLocks } from 'nestjs-distributed-lock';
+import { currentLease, LockEvents, LockService, outsideLocks } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { LockTestingModule, TestLocks } from 'nestjs-distributed-lock/testing';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
@@ -270,7 +270,9 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
 
     it('keep the new token after a lost lock, except with typeormLock()', async () => {
       const slow = async (refresh: string) => {
+        const lease = currentLease();
         await outsideLocks(() => apps[1].get(LockService).forceRelease('oauth:crm'));
+        await eventually('the loss is known', () => lease?.isLost === true);
         return exchange(refresh);
       };
       // With typeormLock(), each attempt of the UPDATE fails.
