@@ -58,7 +58,7 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'with an injected client, shows a local setting to a guest',
-    ['injected/settings-gate', 'if (values.size === 0)', 'if (true)'],
+    ['../transactions/scoped-settings', 'if (values.size === 0)', 'if (true)'],
     test(SETTINGS, 'is hidden from a query'),
   ),
   layerThat(

@@ -66,16 +66,6 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
     ofReserve('leaves a call all of its wait time'),
   ),
   layerThat(
-    'counts the writes of an undone level',
-    ['typeorm/joining/assumed-transaction', 'level.isUndone || ', ''],
-    test(
-      'typeorm/runners/runners-inside.slow',
-      'leaves the call alone if its only write is undone',
-      'with typeormLock without a begin',
-      /has written without/,
-    ),
-  ),
-  layerThat(
     "releases a runner outside its caller's context",
     ['typeorm/connections/checkouts', 'context.runInAsyncScope(', '((work) => work())('],
     test('typeorm/tenants/clean-up.slow', "is released in its caller's context"),
@@ -84,20 +74,6 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
     'lets a wrapped copy join',
     ['typeorm/joining/source-methods', ' && copy.createQueryRunner === original.createQueryRunner', ''],
     test('typeorm/tenants/copies.slow', 'gives a wrapper of its own a connection'),
-  ),
-  layerThat(
-    'gives all runners one data',
-    ['typeorm/guesses/guesses', 'if (isInSave ||', 'if (true ||'],
-    EVENTS,
-  ),
-  layerThat(
-    "leaves a runner's tenant on the call's connection",
-    ['typeorm/guesses/runner-settings', 'if (changed.length > 0)', 'if (false)'],
-    test(
-      'typeorm/runners/runner-guards.slow',
-      'keep the tenants of parallel runners apart',
-      'with typeormLock in an outermost call',
-    ),
   ),
   layerThat(
     "tells a runner's commit in the call's context",

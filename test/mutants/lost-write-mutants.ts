@@ -15,6 +15,7 @@ function mutant(
 }
 
 const TYPEORM = ['typeorm/ordinary-programs.slow', 'MariaDB'] as const;
+const GUARDED = 'transactions/guarded-writes';
 const BATCHES = ['orms/prisma-batches', 'the injected client'] as const;
 
 export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
@@ -63,16 +64,52 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
     "undoes a runner's next transaction after its start hook has thrown",
   ),
   mutant(
+    'guards no write in a transaction that began unseen',
+    ['data-layers/typeorm/joining/application-link', 'stranger === undefined ||', 'true ||'],
+    [GUARDED, 'PostgreSQL in a transaction that began unseen, with a plain lock'],
+    'is refused, because the lock would end before the commit',
+  ),
+  mutant(
+    'guards no commit after a refusal that is caught',
+    ['transactions/level', 'this.living.flaw ??= refusal;', ''],
+    [GUARDED, 'PostgreSQL in a transaction that began unseen, with a plain lock'],
+    'fails that transaction, although the refusal is caught',
+  ),
+  mutant(
+    'guards no read from an old snapshot of PostgreSQL',
+    ['transactions/snapshot', 'MAY_READ_ROWS.test(sql) &&', 'false &&'],
+    [GUARDED, 'PostgreSQL that builds on a snapshot from before the lock'],
+    'is refused at its read, with a plain lock',
+  ),
+  mutant(
+    'guards no read through a stored function',
+    ['transactions/snapshot', 'await ask(ASK_ROUTINES)', '[] as Rows'],
+    [GUARDED, 'MariaDB that builds on a snapshot from before the lock'],
+    'is refused at its read, with a plain lock',
+  ),
+  mutant(
+    'guards no first write under a lost lock',
+    ['data-layers/typeorm/joining/first-writes', 'lost !== undefined &&', 'false &&'],
+    [GUARDED, 'PostgreSQL of a call without a transaction that has lost its lock'],
+    'is refused if it is its first',
+  ),
+  mutant(
+    'guards a second write under a lost lock, too',
+    ['data-layers/typeorm/joining/first-writes', 'writers.add(call)', 'void call'],
+    [GUARDED, 'PostgreSQL of a call without a transaction that has lost its lock'],
+    'is stored after an earlier write',
+  ),
+  mutant(
     "hides TypeORM's rollback",
-    ['data-layers/typeorm/joining/application-link', 'this.joinedFailures?.tellRollback()', 'void 0'],
+    ['data-layers/typeorm/joining/application-link', 'this.joinedFailures?.refuseCommit()', 'void 0'],
     ['transactions/joined-failures', 'with TypeORM'],
-    'logs each rollback with the locked method and the cure',
+    'rejects each rollback with the locked method and the cure',
   ),
   mutant(
     "hides a data layer's rollback",
     ['transactions/layers/layer-link', ' && this.joinedFailures?.mayLoseWrites !== true', ''],
     ['transactions/joined-failures', 'with Sequelize'],
-    'logs each rollback with the locked method and the cure',
+    'rejects each rollback with the locked method and the cure',
   ),
   mutant(
     "repeats a query's answer after its rollback",
