@@ -149,37 +149,35 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
 
       const count = (own: Own): Promise<unknown> => locked(() => own.count());
 
-      if (showsSql || isFenced) {
-        it('loses no update after an earlier read', async () => {
-          const resolved = await race(read, count);
-          if (showsSql) expect(resolved).toBe(CALLS);
-        });
+      it('loses no update after an earlier read', async () => {
+        const resolved = await race(read, count);
+        if (showsSql) expect(resolved).toBe(CALLS);
+      });
 
-        it('loses no update after the read of another locked call', async () => {
-          await race((own) => locked(() => read(own), `cart:${randomUUID()}`), count);
-        });
+      it('loses no update after the read of another locked call', async () => {
+        await race((own) => locked(() => read(own), `cart:${randomUUID()}`), count);
+      });
 
-        it('loses no update in a nested transaction', async () => {
-          if (client === 'Kysely') notRun('Kysely has no nested transactions.');
-          const nest = (tx: unknown, work: (inner: unknown) => Promise<unknown>): Promise<unknown> =>
-            client === 'Prisma' ? (tx as PrismaClient).$transaction(work) : (tx as Knex).transaction(work);
-          await race(read, ({ tx }) => {
-            let counting: Promise<unknown> | undefined;
-            const nested = () => nest(tx, (inner) => (counting = countBy(SELECT)(rawOwn(client, inner))));
-            // The server's refusal takes the savepoint along. Drizzle then throws the error of its rollback instead.
-            return locked(nested).finally(() => counting);
-          });
+      it('loses no update in a nested transaction', async () => {
+        if (client === 'Kysely') notRun('Kysely has no nested transactions.');
+        const nest = (tx: unknown, work: (inner: unknown) => Promise<unknown>): Promise<unknown> =>
+          client === 'Prisma' ? (tx as PrismaClient).$transaction(work) : (tx as Knex).transaction(work);
+        await race(read, ({ tx }) => {
+          let counting: Promise<unknown> | undefined;
+          const nested = () => nest(tx, (inner) => (counting = countBy(SELECT)(rawOwn(client, inner))));
+          // The server's refusal takes the savepoint along. Drizzle then throws the error of its rollback instead.
+          return locked(nested).finally(() => counting);
         });
+      });
 
-        it.each([
-          'SELECT quantity FROM Stock UNION ALL SELECT 0 ORDER BY quantity DESC',
-          'WITH s AS (SELECT * FROM Stock) SELECT min(quantity) AS quantity FROM (SELECT quantity FROM Stock UNION SELECT quantity FROM s) u',
-          'SELECT quantity FROM simple_view',
-        ])('loses no update by %s', async (select) => {
-          const resolved = await race(read, (own) => locked(() => countBy(select)(own)));
-          if (showsSql) expect(resolved).toBe(CALLS);
-        });
-      }
+      it.each([
+        'SELECT quantity FROM Stock UNION ALL SELECT 0 ORDER BY quantity DESC',
+        'WITH s AS (SELECT * FROM Stock) SELECT min(quantity) AS quantity FROM (SELECT quantity FROM Stock UNION SELECT quantity FROM s) u',
+        'SELECT quantity FROM simple_view',
+      ])('loses no update by %s', async (select) => {
+        const resolved = await race(read, (own) => locked(() => countBy(select)(own)));
+        if (showsSql) expect(resolved).toBe(CALLS);
+      });
 
       if (showsSql) {
         it('loses no update under a lease that was acquired by hand', async () => {
@@ -190,29 +188,28 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
         });
       }
 
-      it('runs a call that no holder has overtaken, whatever it reads', async () => {
-        await shop.transaction(async (own) => {
+      it('reads through a closed view only if a fence shows that no holder has overtaken it', async () => {
+        const ending = shop.transaction(async (own) => {
           await read(own);
           await locked(() => own.count().then(() => countBy(FROM_VIEW)(own)));
         });
-        expect(await quantity()).toBe(2);
+        await (isFenced ? ending : expect(ending).rejects.toThrow(REFUSAL));
+        expect(await quantity()).toBe(isFenced ? 2 : 0);
       });
 
-      if (isFenced) {
-        it.each(['sum_view', 'copied_view', 'union_view', 'subquery_view', 'outer_view'])(
-          'loses no update through %s',
-          async (view) => {
-            const resolved = await race(read, (own) =>
-              locked(() => countBy(`SELECT quantity FROM ${view}`)(own)),
-            );
-            if (showsSql && view === 'sum_view' && database === 'MySQL') expect(resolved).toBe(CALLS);
-          },
-        );
+      it.each(['sum_view', 'copied_view', 'union_view', 'subquery_view', 'outer_view'])(
+        'loses no update through %s',
+        async (view) => {
+          const resolved = await race(read, (own) =>
+            locked(() => countBy(`SELECT quantity FROM ${view}`)(own)),
+          );
+          if (showsSql && view === 'sum_view' && database === 'MySQL') expect(resolved).toBe(CALLS);
+        },
+      );
 
-        it('loses no update through a view that is read with a row lock', async () => {
-          await race(read, (own) => locked(() => countBy(`${FROM_VIEW} FOR UPDATE`)(own)));
-        });
-      }
+      it('loses no update through a view that is read with a row lock', async () => {
+        await race(read, (own) => locked(() => countBy(`${FROM_VIEW} FOR UPDATE`)(own)));
+      });
 
       it('runs every call that locks before its first read', async () => {
         expect(await race(write, count)).toBe(CALLS);
@@ -305,22 +302,19 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
       }
 
       if (client !== 'Prisma' && client !== 'TypeORM') {
-        it.each(isFenced ? ['Stock', 'union_view'] : ['Stock'])(
-          'loses no update by a stream of %s',
-          async (table) => {
-            const last = async ({ tx }: Own, from: string): Promise<number> => {
-              let quantity = NaN;
-              for await (const row of STREAMS[client](tx as never, from)) quantity = Number(row.quantity);
-              return quantity;
-            };
-            const resolved = await race(
-              (own) => last(own, 'Stock'),
-              (own) =>
-                locked(async () => own.query(`UPDATE Stock SET quantity = ${(await last(own, table)) + 1}`)),
-            );
-            if (table === 'Stock') expect(resolved).toBe(CALLS);
-          },
-        );
+        it.each(['Stock', 'union_view'])('loses no update by a stream of %s', async (table) => {
+          const last = async ({ tx }: Own, from: string): Promise<number> => {
+            let quantity = NaN;
+            for await (const row of STREAMS[client](tx as never, from)) quantity = Number(row.quantity);
+            return quantity;
+          };
+          const resolved = await race(
+            (own) => last(own, 'Stock'),
+            (own) =>
+              locked(async () => own.query(`UPDATE Stock SET quantity = ${(await last(own, table)) + 1}`)),
+          );
+          if (table === 'Stock') expect(resolved).toBe(CALLS);
+        });
       }
 
       if (mode === 'typeormLock') {
