@@ -16,7 +16,7 @@ import type { Lease } from './lease.js';
 import { currentLease } from './lease.js';
 import { LockExecutor } from './lock-executor.js';
 import { LockService } from './lock.service.js';
-import { TransactionCoordinator } from '../../transactions/coordinator.js';
+import { TransactionCoordinator } from '../../transactions/transaction-coordinator.js';
 
 describe('locks without the decorator', () => {
   let strategies: LockStrategyProvider;

@@ -8,7 +8,7 @@ import { LockStrategyProvider } from '../lock-strategy.provider.js';
 import { memoryLock } from '../../stores/memory/index.js';
 import { afterCommit } from '../tree/ways-out.js';
 import { LockExecutor } from './lock-executor.js';
-import { TransactionCoordinator } from '../../transactions/coordinator.js';
+import { TransactionCoordinator } from '../../transactions/transaction-coordinator.js';
 
 describe('the shut-down', () => {
   let executor: LockExecutor;

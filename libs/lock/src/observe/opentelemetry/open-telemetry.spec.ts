@@ -18,7 +18,7 @@ import { LockExecutor } from '../../core/calls/lock-executor.js';
 import { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import { memoryLock } from '../../stores/memory/index.js';
 import { openTelemetry } from './open-telemetry.js';
-import { TransactionCoordinator } from '../../transactions/coordinator.js';
+import { TransactionCoordinator } from '../../transactions/transaction-coordinator.js';
 
 describe('spans and metrics of locks', () => {
   const spans = new InMemorySpanExporter();
