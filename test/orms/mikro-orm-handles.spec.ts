@@ -6,7 +6,6 @@ import type { ControlledTransaction } from 'kysely';
 import { mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
 import { createStock, startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { mikroOrmOptions } from '../support/orms/orms';
-import { printed } from '../support/printed';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
 
 /** MikroORM leaves a missing id to the database. */
@@ -74,17 +73,15 @@ describeOnDatabases(`the handles of MikroORM ${Utils.getORMVersion()}`, (bench, 
     });
 
     if (isPostgres) {
-      it('log a rollback that the flush before a call has caused', async () => {
-        await lockless(async () => {
+      it('reject after a rollback that the flush before a call has caused', async () => {
+        const ending = lockless(async () => {
           await add(2);
           // It lacks its id, for which the table has no default.
           em.create(StockSchema, { quantity: 0 });
           await outcome(locked(() => add(3)));
         });
-        expect([await added(), printed()]).toEqual([
-          [],
-          expect.stringContaining('was rolled back at its COMMIT'),
-        ]);
+        await expect(ending).rejects.toThrow('was rolled back at its COMMIT');
+        expect(await added()).toEqual([]);
       });
     }
 

@@ -12,7 +12,7 @@ import { sharedRedis } from '../support/servers/shared-server';
 import { compileWithDataSource } from '../support/typeorm/application';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 
-const CURE = 'lock all keys in the outer call, as an array, or sort the ids as text';
+const CURE = 'lock all keys in the outer call, as an array';
 
 const nothing = (): void => undefined;
 

@@ -192,7 +192,7 @@ describeOnDatabases('a statement that the library misreads', (bench, isPostgres)
       );
     });
 
-    it('runs the query object of the driver inside a lock', async () => {
+    it('reads the text in the query object of the driver inside a lock', async () => {
       const query = (text: string, manager?: EntityManager) =>
         app.query(
           (isPostgres ? { text, values: [book] } : { sql: text.replace('$1', '?'), values: [book] }) as never,
@@ -203,7 +203,8 @@ describeOnDatabases('a statement that the library misreads', (bench, isPostgres)
         await app.rows('SELECT id FROM entries', manager);
         return locked(() => query('SELECT id FROM notes WHERE book = $1', manager), false);
       });
-      expect(await seen).toEqual([{ id: 1 }]);
+      if (isPostgres) await expect(seen).rejects.toThrow('older than the lock');
+      else expect(await seen).toEqual([{ id: 1 }]);
     });
   });
 });

@@ -158,7 +158,8 @@ export function insideCases(bench: ApplicationBench): void {
       await bump(manager);
       await locked(bump);
       await bump();
-      await bench.app.transaction(bump);
+      // TypeORM's data source would begin a second transaction, whose write is refused.
+      await bench.app.transaction(bump, bench.setup.client === 'TypeORM' ? manager : undefined);
     });
     expect(await counter()).toBe(4);
   });
