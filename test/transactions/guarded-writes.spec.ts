@@ -208,7 +208,8 @@ describeOnDatabases('a write', (bench, isPostgres) => {
       );
     });
 
-    const count = async (manager: EntityManager) => Number((await manager.query(ORDERS))[0].n);
+    const count = async (manager: EntityManager) =>
+      Number((await manager.query<{ n: unknown }[]>(ORDERS))[0].n);
 
     /** Books the only seat, after another call has booked it since the first read. */
     const book = (level: 'READ COMMITTED' | 'REPEATABLE READ', read = count) =>
@@ -349,6 +350,18 @@ describeOnDatabases('a write', (bench, isPostgres) => {
       expect(await after(ended)).toEqual(['fine', 5, 0]);
     });
 
+    it('is stored by a transaction that the method begins on that runner', async () => {
+      const ended = withRunner((runner) =>
+        locked(async () => {
+          await runner.manager.transaction(sell);
+          await runner.startTransaction();
+          await runner.manager.save(Order, { buyer: 'a' });
+          await runner.commitTransaction();
+        }),
+      );
+      expect(await after(ended)).toEqual(['fine', 4, 1]);
+    });
+
     it('outlives the rollback in outsideLocks()', async () => {
       const ended = withRunner(({ manager }) => locked(() => outsideLocks(() => order(manager)).then(fails)));
       expect(await after(ended)).toEqual(['no', 5, 1]);
@@ -369,7 +382,8 @@ describeOnDatabases('a write', (bench, isPostgres) => {
 
   it('of a repository is refused if Nest provides a copy of its data source', async () => {
     await start('typeormLock()', (source) => Object.create(source));
-    expect(await after(locked(() => order().then(fails)))).toEqual([REFUSED, 5, 0]);
+    for (const write of [() => order(), () => db.manager.save(Order, { buyer: 'a' })])
+      expect(await after(locked(() => write().then(fails)))).toEqual([REFUSED, 5, 0]);
   });
 
   describe.each(TRANSACTIONAL)('inside @Transactional() in a call with %s', (setup) => {

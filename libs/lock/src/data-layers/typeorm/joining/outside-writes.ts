@@ -1,10 +1,10 @@
 /** The writes of a transactional call that would run outside its transaction: on another connection, or after its end. */
 import { LockConfigurationError, LockNotOwnedError } from '../../../contracts/lock-error.js';
-import { currentFrame, holderAround } from '../../../core/tree/frames.js';
+import { currentFrame, holderAround, nodesOf, runInside, type TreeNode } from '../../../core/tree/frames.js';
 import { isRead, statementsOf } from '../../../sql/statements.js';
-import type { LevelFrame, Transaction } from '../../../transactions/transaction.js';
-import type { DataSourceRecord } from '../data-source-record.js';
-import { isApplicationLink } from './application-link.js';
+import { levelAround, type LevelFrame, type Transaction } from '../../../transactions/transaction.js';
+import { isJoined, recordOf, type DataSourceRecord } from '../data-source-record.js';
+import { sourceOf, type Manager } from '../private-members.js';
 import { isRunnerLink } from './runner-link.js';
 
 /** Other statements may belong to the runner's own session, as `SELECT GET_LOCK(…)` and `RESET ROLE` do. */
@@ -33,7 +33,8 @@ export function refusalOfOutsideWrite(
     link.source.dataSource.driver === driver &&
     // A subscriber may pass on the manager of its event. After `insert()` or `update()`, that has a runner without a transaction.
     subscribers.length === 0 &&
-    !isOlderThanCall(own) &&
+    // A transaction that the application has begun there has a rollback of its own.
+    (own?.isOpen !== true || nodesOf(currentFrame()).includes(SAVE_OUTSIDE)) &&
     statementsOf(sql, link.family).some((each) => WRITE.test(each));
   if (!isRefused) {
     // The data source of the write may be a copy that lives for one request, as that of `@avallone-io/rls` does.
@@ -54,9 +55,17 @@ export function refusalOfOutsideWrite(
   );
 }
 
-/** Such a transaction, as that of a request, has a rollback of its own. `unseen-calls.ts` has its rules. */
-function isOlderThanCall(own: Transaction | undefined): boolean {
-  return own?.isOpen === true && isApplicationLink(own.link) && own.link.snapshot.laterHolders.length > 0;
+const SAVE_OUTSIDE: TreeNode = { kind: 'step', isOver: false };
+
+/** Runs a `save()` or `remove()`. Outside the call's transaction it begins one, which must not count as the application's own. */
+export function markingSave<T>(manager: Manager, save: () => T): T {
+  if (levelAround()?.joinsAllQueries !== true) return save();
+  const runner = manager.queryRunner;
+  const begins =
+    runner === undefined
+      ? levelAround(recordOf(sourceOf(manager))) === undefined
+      : !isJoined(runner) && !runner.isTransactionActive;
+  return begins ? runInside(SAVE_OUTSIDE, save) : save();
 }
 
 /** The error of a write through the manager or runner of a transaction that has ended. */
