@@ -198,15 +198,16 @@ describeOnDatabases('a lock in a transaction that was begun by hand', (bench) =>
 
   it('lends a kept lock to a second transaction of the request', async () => {
     await start();
+    await dataSource.query('CREATE TABLE audit (id int PRIMARY KEY)');
     const runner = dataSource.createQueryRunner();
     await runner.connect();
     await runner.startTransaction();
     await locks.run('stock:1', () => count(runner.manager));
     await dataSource.transaction((audit) =>
-      locks.run('stock:1', () => audit.insert(Order, { buyer: 'audit' })),
+      locks.run('stock:1', () => audit.query('INSERT INTO audit VALUES (1)')),
     );
     await runner.commitTransaction().finally(() => runner.release());
-    expect([await quantity(), await dataSource.manager.countBy(Order, { buyer: 'audit' })]).toEqual([1, 1]);
+    expect([await quantity(), await dataSource.query('SELECT id FROM audit')]).toEqual([1, [{ id: 1 }]]);
   });
 
   it('refuses a borrower that counts in a query runner of its own', async () => {
