@@ -325,25 +325,10 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
       await layer.close();
     });
 
-    it('warns once when a method did not use the transaction', async () => {
-      layer = DATA_LAYERS.Kysely(bench.server.url);
-      app = await startApplication(layer);
-      const shop = app.get(Shop);
-      await shop.count();
-      expect(warn).not.toHaveBeenCalled();
-      await shop.countOutside();
-      await shop.countOutside();
-      expect(warn.mock.calls).toEqual([[expect.stringMatching(/on stock:1, did not use txHost\.tx/)]]);
-    });
-
-    it('warns when a failed method did not use the transaction', async () => {
-      layer = { ...DATA_LAYERS.Kysely(bench.server.url), count: () => Promise.reject(new Error('no')) };
-      app = await startApplication(layer);
-      await expect(app.get(Shop).countOutside()).rejects.toThrow('no');
-      expect(warn.mock.calls).toEqual([[expect.stringContaining('did not use txHost.tx')]]);
-      layer.count = () => Promise.resolve();
-      await app.get(Shop).countOutside();
-      expect(warn).toHaveBeenCalledTimes(2);
+    it('refuses a method that writes on the client itself', async () => {
+      app = await startApplication((layer = DATA_LAYERS.Kysely(bench.server.url)));
+      await expect(app.get(Shop).countOutside()).rejects.toThrow('Send it through txHost.tx');
+      expect([await quantity(), warn.mock.calls]).toEqual([0, []]);
     });
 
     it('warns once of a time-out below the lock', async () => {

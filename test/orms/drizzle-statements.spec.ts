@@ -52,7 +52,7 @@ describeOnDatabases('a statement', (bench, isPostgres) => {
     }
 
     const update = (db: Pick<NodePgDatabase, 'update'>) => db.update(stock).set({ quantity: 7 });
-    const ONE_WARNING = [expect.stringContaining('outside its transaction')];
+    const ONE_WARNING = [expect.stringContaining('through a second Drizzle client')];
 
     it.each<[string, (db: NodePgDatabase) => unknown]>([
       ['a query', update],
@@ -81,13 +81,15 @@ describeOnDatabases('a statement', (bench, isPostgres) => {
       },
     );
 
-    it('joins or gets a warning if it was prepared before the start', async () => {
+    it('joins or is refused if it was prepared before the start', async () => {
       const db = open();
       const early = update(db).prepare('early');
       const { locked, warnings } = await start(db);
-      await expect(locked(() => early.execute().then(() => Promise.reject(DECLINED)))).rejects.toBe(DECLINED);
       // Drizzle 1.0 hides the pool of a statement.
-      expect([await quantityOf(bench), warnings()]).toEqual('client' in early ? [0, []] : [7, ONE_WARNING]);
+      await expect(locked(() => early.execute().then(() => Promise.reject(DECLINED)))).rejects.toThrow(
+        'client' in early ? DECLINED : 'prepare statements on first use',
+      );
+      expect([await quantityOf(bench), warnings()]).toEqual([0, []]);
     });
 
     it('gets no warning if it reads, or has left the call', async () => {

@@ -23,7 +23,7 @@ type Run = (work: (send: Send) => Promise<unknown>) => Promise<unknown>;
 
 @Injectable()
 class Seats {
-  @DistributedLock('seats')
+  @DistributedLock('seats', { transaction: false })
   async book(_handle: unknown, work: () => Promise<unknown>): Promise<void> {
     await work();
   }

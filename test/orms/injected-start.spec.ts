@@ -227,32 +227,33 @@ it('starts with Drizzle 0.33, whose transactional calls name the version', async
 
 describe('another client of Prisma among the providers', () => {
   const open = () => closing(DATA_LAYERS.Prisma(bench.server.url)).client as PrismaClient;
-  async function warningsOf(options: Parameters<typeof prismaTransactions>[1], ...providers: Provider[]) {
-    const app = await startWithOrm({ transactions: prismaTransactions('CLIENT', options) }, { providers });
-    closing(app.module);
-    return app.warnings.filter((line) => line.includes('other clients'));
+  async function refusalOf(options: Parameters<typeof prismaTransactions>[1], ...providers: Provider[]) {
+    return startWithOrm({ transactions: prismaTransactions('CLIENT', options) }, { providers }).then(
+      (app) => (closing(app.module), []),
+      ({ message }: Error) => [message],
+    );
   }
 
-  it('gets one warning, also in its extended form', async () => {
+  it('stops the start, also in its extended form', async () => {
     const others = [provide(open(), 'PRODUCTS'), provide(open().$extends({}), 'ORDERS')];
-    expect(await warningsOf({}, provide(open()), ...others)).toEqual([
-      expect.stringMatching(/providers: PRODUCTS, ORDERS\..*another database, ignore this warning/),
+    expect(await refusalOf({}, provide(open()), ...others)).toEqual([
+      expect.stringMatching(/providers: PRODUCTS, ORDERS\..*name it in dataSources/),
     ]);
   });
 
   it('is found in the field that the options name', async () => {
     const providers = [provide({ db: open() }), provide({ db: open() }, 'PRODUCTS')];
-    expect(await warningsOf({ field: 'db' }, ...providers)).toEqual([expect.stringContaining('PRODUCTS.db')]);
+    expect(await refusalOf({ field: 'db' }, ...providers)).toEqual([expect.stringContaining('PRODUCTS.db')]);
   });
 
   it('is not looked for behind a getter', async () => {
     const get = jest.fn();
     const other = provide(Object.defineProperty({}, 'db', { get }), 'OTHER');
-    await warningsOf({ field: 'db' }, provide({ db: open() }), other);
+    await refusalOf({ field: 'db' }, provide({ db: open() }), other);
     expect(get).not.toHaveBeenCalled();
   });
 
-  it('gets no warning if it is named, or extends a named one', async () => {
+  it('is allowed if it is named, or extends a named one', async () => {
     const [main, reports] = [open(), open()];
     const providers = [
       provide(main.$extends({})),
@@ -260,7 +261,7 @@ describe('another client of Prisma among the providers', () => {
       provide(reports, 'REPORTS'),
       provide(reports.$extends({}), 'EXTENDED'),
     ];
-    expect(await warningsOf({ dataSources: { reports: 'REPORTS' } }, ...providers)).toEqual([]);
+    expect(await refusalOf({ dataSources: { reports: 'REPORTS' } }, ...providers)).toEqual([]);
   });
 
   it('is told from mocks, empty values and proxies that throw', async () => {
@@ -280,7 +281,7 @@ describe('another client of Prisma among the providers', () => {
     });
     const others = [deepMock(), { $transaction: jest.fn() }, null, 'text', strict, ofRequest];
     const providers = others.map((each, index) => provide(each, `OTHER_${index}`));
-    expect(await warningsOf({}, provide(open()), ...providers)).toEqual([]);
+    expect(await refusalOf({}, provide(open()), ...providers)).toEqual([]);
   });
 });
 

@@ -1,4 +1,3 @@
-import { Logger } from '@nestjs/common';
 import { sql } from 'drizzle-orm';
 import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
 import fc from 'fast-check';
@@ -167,12 +166,9 @@ describe.each(injectedOn(true))('a local setting with %s', (name) => {
     expect(await locked(() => orm.transaction(set).then(() => read('app.session')))).toBe('kept');
   });
 
-  it('warns once if its name is computed', async () => {
-    const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
+  it('is refused if its name is computed', async () => {
     const set = (tx: unknown) => orm.query("SELECT set_config('app.' || 'c', '1', true)", tx);
-    await locked(() => orm.transaction(set).then(() => orm.transaction(set)));
-    expect(warn.mock.calls).toEqual([[expect.stringContaining("whose name the library can't read")]]);
-    warn.mockRestore();
+    await expect(locked(() => orm.transaction(set))).rejects.toThrow("whose name the library can't read");
   });
 
   if (name === 'injected Prisma') {

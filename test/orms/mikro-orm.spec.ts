@@ -7,9 +7,7 @@ import {
   TransactionPropagation,
   Utils,
 } from '@mikro-orm/core';
-import { MikroOrmModule } from '@mikro-orm/nestjs';
 import type { EntityManager } from '@mikro-orm/postgresql';
-import { Scope } from '@nestjs/common';
 import { afterCommit, DistributedLock, outsideLocks } from 'nestjs-distributed-lock';
 import { LockTableSchema, mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
 import { outsideFailed } from '../../libs/lock/src/nest/schedules/tick-context';
@@ -441,33 +439,6 @@ describeOnDatabases(`mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench
       'the transaction was committed',
     );
     expect([await sold(), await seats()]).toEqual([1, [9]]);
-  });
-
-  describe('the set-up', () => {
-    const warningsWith = async (metadata: Parameters<typeof startWithOrm>[1]) => {
-      const { module, warnings } = await startWithOrm({ transactions: mikroOrmTransactions() }, metadata);
-      await module.close();
-      return warnings;
-    };
-    const withScope = (scope: Scope) => ({
-      imports: [
-        MikroOrmModule.forRoot({
-          ...mikroOrmOptions(bench.server.url),
-          scope,
-          registerRequestContext: false,
-        }),
-      ],
-    });
-
-    it('is warned of if it has a scope and no request context', async () => {
-      expect(await warningsWith(withScope(Scope.DEFAULT))).toEqual([]);
-      expect(await warningsWith(withScope(Scope.REQUEST))).toEqual([expect.stringContaining('Remove scope')]);
-    });
-
-    it('is warned of if a provider is a fork', async () => {
-      const providers = [...provide(orm).providers, { provide: 'em', useValue: em.fork() }];
-      expect(await warningsWith({ providers })).toEqual([expect.stringContaining('useContext: true')]);
-    });
   });
 
   describe('the lock table', () => {

@@ -21,23 +21,53 @@ import { LockBench } from '../support/typeorm/lock-bench';
 
 const SET = "SELECT set_config('app.tenant', 'a', true)";
 const READ = "SELECT coalesce(current_setting('app.tenant', true), '') AS tenant";
-const STAYS = { withoutLock: '', inCall: 'a', afterCall: '' };
+const SAFE = {
+  withoutLock: '',
+  inCall: 'refused',
+  afterNestedCall: 'refused',
+  caught: 'refused',
+  setAgain: 'b',
+  same: 'a',
+  afterCall: '',
+};
 
 const bench = new LockBench();
 beforeAll(() => bench.open(sharedPostgres));
 beforeEach(() => bench.dataSource.query('DELETE FROM distributed_lock'));
 afterAll(() => bench.close());
 
-async function tenants(locks: LockService, set: () => Promise<unknown>, query: () => Promise<unknown>) {
-  const read = async () => rowsOf(await query())[0]['tenant'];
+async function tenants(
+  locks: LockService,
+  set: () => Promise<unknown>,
+  query: (text: string) => Promise<unknown>,
+) {
+  const read = async () => rowsOf(await query(READ))[0]['tenant'];
+  const call = (work: () => Promise<unknown>, key = 'stock') => locks.run(key, work, { transaction: true });
+  const outcome = (work: () => Promise<unknown>) =>
+    call(work).catch((error: Error) =>
+      error.message.includes('has changed app.tenant') ? 'refused' : error,
+    );
+  const send = async (text: string) => await query(text);
   return {
     withoutLock: await set().then(read),
-    inCall: await locks.run('stock', () => set().then(read), { transaction: true }),
+    inCall: await outcome(() => set().then(read)),
+    afterNestedCall: await outcome(() => call(() => send(SET), 'inner').then(read)),
+    caught: await outcome(() =>
+      set()
+        .then(read)
+        .catch(() => 'went on'),
+    ),
+    setAgain: await outcome(() =>
+      set()
+        .then(() => send(SET.replace("'a'", "'b'")))
+        .then(read),
+    ),
+    same: await outcome(() => send(SET).then(set).then(read)),
     afterCall: await read(),
   };
 }
 
-describe('the tenant of a successful nested transaction stays for the rest of the call', () => {
+describe('a query is refused after a nested transaction or call has left another tenant', () => {
   it('with Sequelize', async () => {
     const sequelize = openSequelize(bench.server.url);
     const providers = [{ provide: Sequelize, useValue: sequelize }];
@@ -45,9 +75,9 @@ describe('the tenant of a successful nested transaction stays for the rest of th
     const seen = await tenants(
       app.locks,
       () => sequelize.transaction((transaction) => sequelize.query(SET, { transaction })),
-      () => sequelize.query(READ, { type: QueryTypes.SELECT }),
+      (text) => sequelize.query(text, { type: QueryTypes.SELECT }),
     ).finally(() => app.module.close().then(() => sequelize.close()));
-    expect(seen).toEqual(STAYS);
+    expect(seen).toEqual(SAFE);
   });
 
   it('with MikroORM', async () => {
@@ -59,9 +89,9 @@ describe('the tenant of a successful nested transaction stays for the rest of th
     const seen = await tenants(
       app.locks,
       () => orm.em.transactional((em) => execute(em, SET)),
-      () => execute(orm.em, READ),
+      (text) => execute(orm.em, text),
     ).finally(() => app.module.close().then(() => orm.close()));
-    expect(seen).toEqual(STAYS);
+    expect(seen).toEqual(SAFE);
   });
 
   it.each<[keyof typeof DATA_LAYERS, (tx: never, text: string) => Promise<unknown>]>([
@@ -79,8 +109,8 @@ describe('the tenant of a successful nested transaction stays for the rest of th
     const seen = await tenants(
       app.get(LockService),
       () => host.withTransaction(async () => await query(host.tx, SET)),
-      () => query(host.tx, READ),
+      (text) => query(host.tx, text),
     ).finally(() => app.close().then(() => layer.close()));
-    expect(seen).toEqual(STAYS);
+    expect(seen).toEqual(SAFE);
   });
 });

@@ -1,5 +1,4 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
-import { Logger } from '@nestjs/common';
 import { drizzleTransactions, type InjectedClientOptions } from 'nestjs-distributed-lock/drizzle';
 import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
 import { rowsOf } from '../../libs/lock/src/sql/rows';
@@ -130,11 +129,11 @@ describeOnDatabases('onBegin', (bench, isPostgres) => {
         ALTER TABLE "Stock" ENABLE ROW LEVEL SECURITY;
         CREATE POLICY own ON "Stock" USING (id = 1 AND current_setting('app.tenant', true) = 'acme')`);
 
-    async function warningsOf(work: (prisma: PrismaClient) => Promise<unknown>, options = {}) {
+    async function twice(work: (prisma: PrismaClient) => Promise<unknown>, options = {}) {
       const { orm, locked } = await start('injected Prisma', options);
-      const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
-      for (const key of ['a', 'b']) await locked(() => work(orm.client as PrismaClient), key);
-      return warn.mock.calls.map(([line]) => String(line));
+      const call = (key: string) =>
+        locked(() => work(orm.client as PrismaClient), key).then(() => 'ran', String);
+      return [await call('a'), await call('b')];
     }
 
     it.each<[string, (prisma: PrismaClient) => Promise<unknown>]>([
@@ -147,9 +146,9 @@ describeOnDatabases('onBegin', (bench, isPostgres) => {
             .stock.count()
             .then(() => skipping(prisma).stock.count()),
       ],
-    ])('warns once if an extension skips the tenant of %s', async (_, work) => {
+    ])('refuses each call in which an extension skips the tenant of %s', async (_, work) => {
       await secure();
-      expect(await warningsOf(work)).toEqual([expect.stringContaining('{ onBegin }')]);
+      expect(await twice(work)).toEqual(Array(2).fill(expect.stringContaining('{ onBegin }')));
     });
 
     it.each<[string, (prisma: PrismaClient) => Promise<unknown>, object?]>([
@@ -169,19 +168,18 @@ describeOnDatabases('onBegin', (bench, isPostgres) => {
         {},
       ],
       ['an empty onBegin', (prisma) => skipping(prisma).stock.count(), { onBegin: () => {} }],
-    ])('has no warning for %s', async (_, work, options) => {
+    ])('runs %s', async (_, work, options) => {
       await secure();
-      expect(await warningsOf(work, options)).toEqual([]);
+      expect(await twice(work, options)).toEqual(['ran', 'ran']);
     });
 
-    it('asks only once, and has no warning without row-level security', async () => {
+    it('asks only once, and refuses nothing beside a secured table without a policy', async () => {
       const count = (prisma: PrismaClient) => skipping(prisma).stock.count();
       const { orm, locked } = await start('injected Prisma', {});
-      const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
+      await bench.dataSource.query('ALTER TABLE "Stock" ENABLE ROW LEVEL SECURITY');
       await locked(() => count(orm.client as PrismaClient));
       await secure();
-      await locked(() => count(orm.client as PrismaClient));
-      expect(warn.mock.calls).toEqual([]);
+      expect(await locked(() => count(orm.client as PrismaClient))).toBe(2);
     });
 
     it('keeps the tenant of a write that passes its extension during the commit', async () => {

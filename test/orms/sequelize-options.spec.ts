@@ -12,7 +12,7 @@ describeOnDatabases('Sequelize', (bench, isPostgres) => {
   beforeEach(async () => {
     await createStock(bench);
     const options = isPostgres
-      ? { dialectOptions: { prependSearchPath: true } }
+      ? { dialectOptions: { prependSearchPath: true }, retry: { max: 3, backoffBase: 1 } }
       : { retry: { match: [/Deadlock/i], max: 3 } };
     sequelize = openSequelize(bench.server.url, options);
     app = await startWithOrm(
@@ -32,6 +32,21 @@ describeOnDatabases('Sequelize', (bench, isPostgres) => {
         await sequelize.query('UPDATE "Stock" SET quantity = 1');
       });
       expect(await quantityOf(bench)).toBe(1);
+    });
+
+    it("fails a call whose COMMIT is refused, and doesn't retry that", async () => {
+      await sequelize.query('ALTER TABLE "Stock" ADD UNIQUE (quantity) DEFERRABLE INITIALLY DEFERRED');
+      await expect(call(() => sequelize.query('INSERT INTO "Stock" VALUES (2, 0)'))).rejects.toThrow();
+    });
+
+    it("releases the savepoints of a call, which would fill the server's table of locks", async () => {
+      const held = await call(async () => {
+        for (let round = 0; round < 5; round += 1)
+          await sequelize.transaction(() => sequelize.query('UPDATE "Stock" SET quantity = 1'));
+        const sql = "SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid'";
+        return (await sequelize.query(sql))[0].length;
+      });
+      expect(held).toBe(1);
     });
     return;
   }

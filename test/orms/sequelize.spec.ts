@@ -1,7 +1,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Logger, Scope } from '@nestjs/common';
+import { Scope, type Provider } from '@nestjs/common';
 import { afterCommit, DistributedLock, outsideLocks } from 'nestjs-distributed-lock';
 import { lockTableMigration, sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
 import { DataTypes, Sequelize, type Model, type ModelStatic, type Transaction } from 'sequelize';
@@ -18,8 +18,8 @@ class Office {
   }
 }
 
-it.each(['ignore', false])('refuses hooks: %p', (hooks) => {
-  expect(() => sequelizeTransactions({ hooks } as never)).toThrow("hooks must be 'warn' or 'accept'");
+it.each(['warn', false])('refuses hooks: %p', (hooks) => {
+  expect(() => sequelizeTransactions({ hooks } as never)).toThrow("hooks must be 'accept', or left out");
 });
 
 describeOnDatabases('sequelizeTransactions', (bench) => {
@@ -225,7 +225,7 @@ describeOnDatabases('sequelizeTransactions', (bench) => {
     afterAll(() => void Reflect.deleteProperty(Sequelize, '_cls'));
 
     describe("and a model's hook", () => {
-      const WARNING = /hooks may get no options\.transaction/g;
+      const REFUSAL = 'hooks may get no options.transaction';
       let own: Sequelize;
       let Own: typeof Seat;
       let started: OrmApplication;
@@ -240,10 +240,9 @@ describeOnDatabases('sequelizeTransactions', (bench) => {
       });
       afterEach(() => started.module.close().then(() => own.close()));
 
-      async function warningsOfStart(hooks?: string) {
-        const providers = [{ provide: Sequelize, useValue: own }];
+      async function start(hooks?: string, ...more: Provider[]) {
+        const providers = [{ provide: Sequelize, useValue: own }, ...more];
         started = await startWithOrm({ transactions: sequelizeTransactions({ hooks }) }, { providers });
-        return started.warnings.join().match(WARNING)?.length ?? 0;
       }
       const create = (id: number, after = () => Promise.resolve()) =>
         started.locks.run(randomUUID(), () => Own.create({ id }).then(after), { transaction: true });
@@ -251,48 +250,40 @@ describeOnDatabases('sequelizeTransactions', (bench) => {
       it.each<[string, () => unknown]>([
         ['afterSave', () => Own.addHook('afterSave', () => undefined)],
         ['afterBulkDestroy of the instance', () => own.addHook('afterBulkDestroy', () => undefined)],
-      ])('warns at the start of %s', async (_, addHook) => {
+      ])('refuses the start of a transactional method, with %s', async (_, addHook) => {
+        class Seats {
+          @DistributedLock('seat', { transaction: true })
+          async book(): Promise<void> {}
+        }
         addHook();
-        expect(await warningsOfStart()).toBe(1);
+        await expect(start(undefined, Seats)).rejects.toThrow(REFUSAL);
+        await start();
+        expect(await started.locks.run('seat', () => 'ran')).toBe('ran');
       });
 
-      it('warns at the first call of a hook that was added later', async () => {
-        expect(await warningsOfStart()).toBe(0);
+      it('refuses the calls after a hook that was added later', async () => {
+        await start();
         Own.addHook('afterCreate', () => undefined);
-        const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
-        await create(1).then(() => create(2));
-        const lines = warn.mock.calls.join();
-        warn.mockRestore();
-        expect(lines.match(WARNING)).toHaveLength(1);
+        for (const id of [1, 2]) await expect(create(id)).rejects.toThrow(REFUSAL);
+        expect(await seats()).toEqual([]);
       });
 
-      it("doesn't warn of a hook before a write", async () => {
-        Own.addHook('beforeCreate', () => undefined);
-        expect(await warningsOfStart()).toBe(0);
+      it.each([
+        ['beforeCreate', undefined],
+        ['afterCreate', 'accept'],
+        ['afterCreate', ' Accept '],
+      ] as const)('runs a call beside %s, with hooks: %p', async (hook, hooks) => {
+        Own.addHook(hook, () => undefined);
+        await start(hooks).then(() => create(1));
+        expect(await seats()).toEqual([1]);
       });
 
-      it('warns without useCLS(), too', async () => {
-        Own.addHook('afterCreate', () => undefined);
-        Reflect.deleteProperty(Sequelize, '_cls');
-        expect(await warningsOfStart().finally(() => Sequelize.useCLS(namespace))).toBe(1);
-      });
-
-      it.each(['accept', ' Accept '])("doesn't warn with hooks: '%s'", async (hooks) => {
-        Own.addHook('afterCreate', () => undefined);
-        expect(await warningsOfStart(hooks)).toBe(0);
-        const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
-        await create(1);
-        const lines = warn.mock.calls.join();
-        warn.mockRestore();
-        expect(lines).not.toMatch(WARNING);
-      });
-
-      it('announces only stored rows through the afterCommit() that the warning names', async () => {
+      it('announces only stored rows through the afterCommit() that the refusal names', async () => {
         const heard: unknown[] = [];
         Own.addHook('afterCreate', (seat) =>
           afterCommit(async () => heard.push([seat.get('id'), await seats()])),
         );
-        await warningsOfStart();
+        await start('accept');
         await outcome(create(1, fails)).then(() => create(2));
         await eventually('a row is announced', () => heard.length > 0);
         expect(heard).toEqual([[2, [2]]]);

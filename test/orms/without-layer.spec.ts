@@ -14,13 +14,10 @@ import { describeOnDatabases } from '../support/typeorm/lock-bench';
 
 @Injectable()
 class Shop {
-  @DistributedLock('stock:1')
+  @DistributedLock('stock:1', { transaction: false })
   async sell(_handle: unknown, work: () => unknown): Promise<void> {
     await work();
   }
-
-  @DistributedLock('mail', { transaction: false })
-  async mail(): Promise<void> {}
 }
 
 describeOnDatabases('without a data layer', (bench) => {
@@ -75,14 +72,11 @@ describeOnDatabases('without a data layer', (bench) => {
       expect([await added.passed, await quantityOf(bench)]).toEqual([true, 2]);
     });
 
-    it('names the methods at risk and the mend in one line, and wraps nothing', async () => {
+    it('warns of nothing, and adds no member that a copy would get', async () => {
       const instance = (orm.provider as { useValue: object }).useValue;
       const before = { ...instance };
       await start();
-      expect(app.warnings).toEqual([
-        expect.stringMatching(`^Shop.sell can lose updates with ${name}: .*${option}Transactions`),
-      ]);
-      expect({ ...instance }).toEqual(before);
+      expect([app.warnings, { ...instance }]).toEqual([[], before]);
     });
 
     it('is left alone if it is switched off', async () => {
@@ -97,13 +91,6 @@ describeOnDatabases('without a data layer', (bench) => {
       );
       await expect(both).rejects.toThrow(`integrations: { ${option}: false }`);
     });
-
-    it('with its data layer, warns only of what is still at risk', async () => {
-      await start({ transactions: orm.transactions() });
-      const expected =
-        name === 'MikroORM' ? [expect.stringMatching(/^Shop.sell can lose.* Add transaction: true/)] : [];
-      expect(app.warnings).toEqual(expected);
-    });
   });
 });
 
@@ -114,5 +101,7 @@ it('a locked call runs beside a stub of MikroORM that has no context', async () 
   const em = stubOf({ getEventManager }, 'getContext', 'getTransactionContext', 'getConnection');
   const orm = stubOf({ em }, 'getMetadata', 'discoverEntity', 'isConnected');
   const { locks, module } = await startWithOrm({}, { providers: [{ provide: 'ORM', useValue: orm }] });
-  expect(await locks.run('mail', () => 'sent').finally(() => module.close())).toBe('sent');
+  expect(await locks.run('mail', () => 'sent', { transaction: false }).finally(() => module.close())).toBe(
+    'sent',
+  );
 });

@@ -17,7 +17,7 @@ class Stock {
 class Shop {
   constructor(@Inject(MikroORM) private readonly orm: MikroORM) {}
 
-  @DistributedLock('stock:1', { waitTime: '1m' })
+  @DistributedLock('stock:1', { waitTime: '1m', transaction: false })
   async sell(): Promise<void> {
     (await this.orm.em.findOneOrFail(Stock, 1)).sold += 1;
     await this.orm.em.flush();
@@ -52,7 +52,10 @@ export async function play(): Promise<void> {
   const inRequest = (work: () => Promise<unknown>) =>
     new Promise((resolve) => RequestContext.create(em, () => resolve(work())));
   try {
-    assert.match(warnings.join(), /Shop.sell can lose updates.*needs MikroORM 6\.4 or later/);
+    await assert.rejects(
+      app.get(LockService).run('a', () => 1),
+      /can lose updates.*needs MikroORM 6\.4 or later/,
+    );
     await em.execute(
       'CREATE TABLE stock (id int PRIMARY KEY, sold int); INSERT INTO stock VALUES (1, 0), (2, 0)',
     );
@@ -89,11 +92,14 @@ export async function play(): Promise<void> {
     // MikroORM 5 shows no way from a savepoint to its transaction.
     const sellNested = () => em.transactional(() => shop.sell());
     if (Utils.getORMVersion().startsWith('5.')) {
-      await inRequest(() => em.transactional(sellNested));
-      assert.match(warnings.join(), /released before the commit/);
+      await assert.rejects(
+        inRequest(() => em.transactional(sellNested)),
+        /whose commit the library can't see/,
+      );
     } else {
       await inRequest(() => em.transactional(() => sellAndGoOn(sellNested)));
     }
+    assert.deepEqual(warnings, []);
   } finally {
     await app.close();
     await orm.close(true);

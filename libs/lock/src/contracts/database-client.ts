@@ -46,7 +46,7 @@ export interface DatabaseClient {
 
 /** A client whose queries the library can see. Its package may be missing, so nothing of it is imported. */
 export interface KnownClient extends DatabaseClient {
-  readonly name: string;
+  readonly name: 'Prisma' | 'Drizzle' | 'Knex' | 'Kysely';
   /** Its method for raw SQL, by which it is recognised. */
   readonly rawMethod: string;
   /** Whether it sends the text that the gate gives it. If not, the gate can only refuse a query. */
@@ -71,8 +71,8 @@ export interface KnownClient extends DatabaseClient {
   readonly keepsLateBegin?: boolean;
   /** The most connections of its pool, if it shows that. */
   readonly poolSize?: (client: never) => number | undefined;
-  /** The private members that `isMysql` and `route` use, as paths from the client. They are checked at the start. */
-  readonly privateMembers: { readonly isMysql?: string; readonly route: readonly string[] };
+  /** The private members that the library uses, as paths from the client. They are checked at the start. */
+  readonly privateMembers: readonly string[];
 }
 
 /** How `pg` fails a statement after its `query_timeout`. The error has no code. */

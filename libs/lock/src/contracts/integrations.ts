@@ -48,11 +48,17 @@ export interface LockIntegrations {
    */
   readonly mikroOrm?: boolean;
   /**
-   * Sequelize, which gets a hook. `sequelizeTransactions()` needs it.
+   * Sequelize. `sequelizeTransactions()` needs it.
    *
    * @defaultValue true
    */
   readonly sequelize?: boolean;
+  /**
+   * The clients of Prisma, Drizzle, Knex and Kysely among the providers. Their data layers work without it.
+   *
+   * @defaultValue true
+   */
+  readonly clients?: boolean;
 }
 
 /** The injection token of an application's {@link LockIntegrations}. */

@@ -5,7 +5,7 @@
  * serialization errors.
  */
 import { LockConfigurationError } from '../contracts/lock-error.js';
-import type { SqlFamily } from '../sql/statements.js';
+import { MAY_SELECT, type SqlFamily } from '../sql/statements.js';
 import type { TransactionSource } from './transaction-source.js';
 
 /** Asks for the isolation level of transactions that name none. */
@@ -19,6 +19,34 @@ export function keepsSnapshot(isolation: unknown, family: SqlFamily): boolean {
   // With SERIALIZABLE, MariaDB and MySQL lock the rows that they read.
   return (family === 'postgres' ? /repeatable|serializable/i : /repeatable/i).test(
     JSON.stringify(isolation) ?? '',
+  );
+}
+
+/**
+ * For a transaction whose reads the library can't guard. With SERIALIZABLE, the database fails one of two conflicting transactions.
+ *
+ * @param isolation - as its options name it. Without one, MySQL and MariaDB are asked, whose default is REPEATABLE READ.
+ */
+export async function isRepeatableRead(
+  isolation: unknown,
+  isMysql: boolean,
+  ask: (sql: string) => Promise<unknown>,
+): Promise<boolean> {
+  return keepsSnapshot(isolation ?? (isMysql ? await ask(ASK_ISOLATION.mysql) : undefined), 'mysql');
+}
+
+/** Under REPEATABLE READ. On PostgreSQL, a write takes it too. */
+export function takesSnapshot(sql: string, isMysql: boolean): boolean {
+  return isMysql
+    ? MAY_SELECT.test(sql)
+    : !/^\s*(?:BEGIN|START|SET|SHOW|SAVEPOINT|RELEASE|ROLLBACK|LOCK)\b/i.test(sql);
+}
+
+export function oldSnapshot(label: string, key: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} is inside a transaction with REPEATABLE READ, whose snapshot may lack what the last holder of "${key}" has written. ` +
+      'Take the lock first, or begin that transaction with READ COMMITTED.',
+    { key },
   );
 }
 
@@ -50,14 +78,12 @@ function rankOf(isolation: unknown): number {
   return /serializable/i.test(isolation) ? 2 : Number(/repeatable/i.test(isolation));
 }
 
-/** @param locksReads - whether the reads of the call get `LOCK IN SHARE MODE` */
-export function warnOfSnapshot(source: TransactionSource, label: string, locksReads: boolean): void {
-  const deadlock = locksReads
-    ? 'So its reads lock rows and gaps, which can deadlock with calls for other keys. The server then rolls back ' +
-      'a whole transaction, even after its method has charged a card or sent a mail. '
-    : '';
+/** For a call whose reads get `LOCK IN SHARE MODE`. */
+export function warnOfSnapshot(source: TransactionSource, label: string): void {
   source.warnOnce(
     `${label} takes its lock inside a transaction that has read before, under REPEATABLE READ or stricter. That snapshot ` +
-      `is older than the lock, and lacks what the last holder wrote. ${deadlock}Take the lock first, or begin the transaction with READ COMMITTED.`,
+      'is older than the lock, and lacks what the last holder wrote. So its reads lock rows and gaps, which can deadlock with calls for ' +
+      'other keys. The server then rolls back a whole transaction, even after its method has charged a card or sent a mail. ' +
+      'Take the lock first, or begin the transaction with READ COMMITTED.',
   );
 }

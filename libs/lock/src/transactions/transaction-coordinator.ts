@@ -1,3 +1,4 @@
+import type { LockIntegrations } from '../contracts/integrations.js';
 import type { LockTransactions } from '../contracts/lock-transactions.js';
 import type { HoldingCall } from '../core/calls/calls-around.js';
 import type { CallTransactions, Coordinator } from '../core/calls/coordinator.js';
@@ -8,11 +9,15 @@ import { carriedBy, failedAmong, levelOf, type Carried } from './carriers.js';
 import { carriedInside } from './context-arguments.js';
 import { isLevelFrame } from './transaction.js';
 import { TransactionsOfCall } from './transactions-of-call.js';
+import { isTransaction, refusalInUnseen } from './unseen-transactions.js';
 
 /** Connects the calls of one application to its transactions. */
 export class TransactionCoordinator implements Coordinator {
   /** @param configured - the `transactions` of `LockModule.forRoot` */
-  constructor(private readonly configured?: LockTransactions) {}
+  constructor(
+    private readonly configured?: LockTransactions,
+    private readonly integrations: LockIntegrations = {},
+  ) {}
 
   isActive(dataSource?: string): boolean {
     return this.configured?.isActive(dataSource) === true;
@@ -30,8 +35,13 @@ export class TransactionCoordinator implements Coordinator {
     // The call would begin a transaction of its own, and store a part of the work that its caller has lost.
     const failed = call.args && failedAmong(call.args);
     if (failed !== undefined && isTransactional(call)) return Promise.reject(failed.refusal());
-    const placement = foreignPlacement(call.args);
-    const placed = placement === undefined ? start : (): Promise<T> => placement(start);
+    let mayBeUnseen = call.args?.some((arg) => isTransaction(arg, this.integrations)) === true;
+    const placement = foreignPlacement(call.args, () => (mayBeUnseen = true));
+    const checked = (): Promise<T> => {
+      const refusal = mayBeUnseen ? refusalInUnseen(call) : undefined;
+      return refusal === undefined ? start() : Promise.reject(refusal);
+    };
+    const placed = placement === undefined ? checked : (): Promise<T> => placement(checked);
     return enterAll(givenTo(call, isTransactional), placed);
   }
 

@@ -20,7 +20,7 @@ export const DRIZZLE: KnownClient = {
   route: (tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>) =>
     tx.session === client.session ? undefined : routeDrizzle(tx, client, gate),
   discard,
-  privateMembers: { isMysql: 'dialect.escapeName', route: ['session.prepareQuery'] },
+  privateMembers: ['dialect.escapeName', 'session.prepareQuery'],
 };
 
 async function send(tx: { execute: (sql: string) => PromiseLike<unknown> }, sql: string): Promise<unknown> {

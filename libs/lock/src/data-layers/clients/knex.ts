@@ -13,16 +13,12 @@ export const KNEX: KnownClient = {
   poolSize: (knex: { client?: { pool?: { max?: number } } }) => knex.client?.pool?.max,
   route: routeOuterKnex,
   discard: discardKnex,
-  privateMembers: {
-    isMysql: 'client.dialect',
-    route: [
-      'client.query',
-      'client.stream',
-      'client.acquireConnection',
-      'client.releaseConnection',
-      'context.transaction',
-    ],
-  },
+  privateMembers: [
+    ...['dialect', 'logger', 'query', 'stream', 'acquireConnection', 'releaseConnection'].map(
+      (name) => `client.${name}`,
+    ),
+    'context.transaction',
+  ],
 };
 
 type Work = (inner: Knex) => unknown;

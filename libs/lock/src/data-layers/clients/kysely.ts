@@ -15,11 +15,9 @@ export const KYSELY: KnownClient = {
     client.withoutPlugins().selectFrom('a').selectAll().compile().sql.includes('`a`'),
   route: routeKysely,
   keepsLateBegin: true,
-  privateMembers: {
-    route: ['executeQuery', 'stream', 'plugins', 'withPlugins', 'withoutPlugins'].map(
-      (name) => `getExecutor().${name}`,
-    ),
-  },
+  privateMembers: ['adapter', 'executeQuery', 'stream', 'plugins', 'withPlugins', 'withoutPlugins'].map(
+    (name) => `getExecutor().${name}`,
+  ),
 };
 
 interface Compiler {

@@ -1,3 +1,5 @@
+import { unbound } from '../../contracts/proxied-providers.js';
+
 /**
  * Replaces members of one object as a subclass would. Applications copy such objects, often to add a tenant. An own property would be
  * copied by `Object.assign()`, and hide the method of the copy's class. So a member that the object inherits goes into a prototype in
@@ -14,4 +16,25 @@ export function override<T extends object>(object: T, members: Partial<T> & This
   }
   if (Object.keys(inherited).length > 0)
     Object.setPrototypeOf(object, Object.create(Reflect.getPrototypeOf(object), inherited) as object);
+}
+
+type Method = (...args: unknown[]) => unknown;
+
+/**
+ * Wraps one method in a proxy, so that a spy stays one. The wrapper gets that method twice: bound to the `this` of its call, and as it is.
+ * Does nothing if there is no such method.
+ */
+export function wrapMethod<Self = object>(
+  object: object,
+  name: string,
+  wrapper: (bound: Method, args: unknown[], self: Self, native: Method) => unknown,
+): void {
+  const native: unknown = unbound(object, name as never);
+  if (typeof native !== 'function') return;
+  const value = new Proxy(native as Method, {
+    apply: (method, self: Self, args: unknown[]) =>
+      wrapper((...given) => Reflect.apply(method, self, given), args, self, method),
+  });
+  const enumerable = Object.getOwnPropertyDescriptor(object, name)?.enumerable === true;
+  Object.defineProperty(object, name, { value, enumerable, writable: true, configurable: true });
 }

@@ -17,7 +17,7 @@ export const PRISMA: KnownClient = {
   poolSize,
   route: routePrisma,
   guardRollbacks,
-  privateMembers: { isMysql: '_activeProvider', route: [] },
+  privateMembers: ['_activeProvider', '_originalClient._executeRequest'],
 };
 
 /** Only the adapter for `pg` shows the options of its pool. */

@@ -1,10 +1,12 @@
 /**
  * Everything that `mikroOrmTransactions()` changes in MikroORM. A patch is never removed. Without that data layer, only
- * the `commit` of the ORM's connection is wrapped, because no event tells that a COMMIT has failed (`commit-answers.ts`).
+ * the driver's row holds, and the connection's `commit` is wrapped, because no event tells that a COMMIT has failed (`commit-answers.ts`).
  *
  * | where                                    | what                                | file                                |
  * | ---------------------------------------- | ----------------------------------- | ----------------------------------- |
  * | the ORM's connection and result cache    | `begin`; `get` and `set`            | `mikro-orm-layer.ts`                |
+ * | the driver, if it has replicas           | `getConnection`                     | `mikro-orm-context.ts`              |
+ * | a class of Knex or Kysely                | the method that sends a statement   | `../stray-writes/senders.ts`        |
  * | the handle of each transaction           | the methods that send queries       | `route-knex.ts`, `route-kysely.ts`  |
  * | the entities that a call's caller has    | properties, collections and `Ref`s  | `entities/accessors.ts`             |
  * | the loader of a call's entity manager    | `populate`                          | `own-collections.ts`                |

@@ -11,6 +11,8 @@
  * | `$disconnect`              | waits for transactional calls. Nest runs `onModuleDestroy` before they end, and Prisma would undo them |
  * | the adapter's `startTransaction` | ends a connection whose ROLLBACK has timed out, for every client of the process: see `../clients/prisma-rollback.ts` |
  *
+ * With the extension for replicas, `_request` is wrapped once more: see `replicas.ts`.
+ *
  * A query that was in such an array gets its own `then`, `catch` and `finally`: see `batched-queries.ts`.
  *
  * Prisma has no public hook for this. A query extension makes a new client, which the services don't have. A proxy misses the delegates

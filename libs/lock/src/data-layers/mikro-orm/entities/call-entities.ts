@@ -41,7 +41,7 @@ export class CallEntities {
   refusal: Error | undefined;
   /** Runs when it has ended, before any waiter goes on. */
   readonly afterEnd: (() => void)[] = [];
-  /** Its caller's entities, if its code must not change them. */
+  /** The entities from before the lock that its code must not change. */
   private forbidden: WeakSet<object> | undefined;
   /** What parallel transactions have changed. Its flushes leave that out, because those transactions may have locked the rows. */
   private readonly ofOthers: SavedProperty[] = [];
@@ -77,8 +77,11 @@ export class CallEntities {
       : this.parent?.guardOf(entity);
   }
 
-  /** @param entities - all that its caller has */
-  begin(entities: readonly object[]): void {
+  /**
+   * @param entities - all that its caller has
+   * @param strangers - other entities among its arguments
+   */
+  begin(entities: readonly object[], strangers: readonly object[]): void {
     const { caller } = this;
     const isShared = this.whyAlone === undefined;
     const options = { cloneEventManager: true, disableContextResolution: true, disableTransactions: false };
@@ -90,11 +93,15 @@ export class CallEntities {
     this.orphans = [...this.em.getUnitOfWork(false).getOrphanRemoveStack()];
     let router: EntityManager | undefined;
     if (!isShared) this.checkedRows = new CheckedRows(entities);
-    if (!isShared) this.forbidden = new WeakSet(entities.filter((entity) => !isNew(entity)));
+    this.forbid(isShared ? strangers : [...entities.filter((entity) => !isNew(entity)), ...strangers]);
     for (const entity of this.saved.keys()) {
       // An entity loads its relations, and removes its orphans, through its entity manager. That must be the one of the running code.
       if (managerOf(entity)) setManager(entity, (router ??= caller.fork({ ...options, useContext: true })));
     }
+  }
+
+  private forbid(entities: Iterable<object>): void {
+    for (const entity of entities) (this.forbidden ??= new WeakSet()).add(entity);
   }
 
   /** Runs after the fence. */
@@ -264,7 +271,7 @@ export class CallEntities {
 
   end(state: 'kept' | 'undone'): void {
     this.state = state;
-    if (state === 'undone') this.forbidden ??= new WeakSet(this.saved.keys());
+    if (state === 'undone') this.forbid(this.saved.keys());
     this.saved.clear();
     this.ofOthers.length = 0;
     this.leftOut = [];

@@ -13,6 +13,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import {
   TransactionContext,
+  Utils,
   type EntityManager,
   type EntityProperty,
   type FlushEventArgs,
@@ -20,7 +21,7 @@ import {
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import type { JoinedFailures } from '../../../transactions/joined-failures.js';
 import type { Transaction } from '../../../transactions/transaction.js';
-import { metaOf, slotOf } from '../private-members.js';
+import { metaOf, nameOf, slotOf } from '../private-members.js';
 import { reportUses } from './accessors.js';
 import { CallEntities, type CallSurroundings } from './call-entities.js';
 import {
@@ -48,6 +49,9 @@ const ALONE = {
     'Pass its id, or take the lock before the transaction reads',
   busy: 'a parallel call, transaction or flush uses the entities of this request, and may be waiting for this call. Pass its id, or await one call after the other',
 } as const;
+
+const STRANGER =
+  "its caller's entity manager doesn't have it, as after em.clear() or in a new request context. Pass its id";
 
 /** The transaction that a call joins. */
 export interface Joined {
@@ -92,6 +96,7 @@ export class SharedEntities implements CallSurroundings {
   async run<T>(
     caller: EntityManager,
     joined: Joined | undefined,
+    args: readonly unknown[],
     work: (call: CallEntities) => Promise<T>,
   ): Promise<T> {
     const call = await this.admit(caller, joined);
@@ -101,7 +106,7 @@ export class SharedEntities implements CallSurroundings {
         // The call must see what its caller has changed in the same transaction.
         if (joined !== undefined && this.holderOf(membersOf(caller), call) === undefined)
           await flushBefore(call, joined);
-        this.begin(call, caller);
+        this.begin(call, caller, args);
         return work(call);
       });
       isKept = true;
@@ -161,12 +166,13 @@ export class SharedEntities implements CallSurroundings {
     return undefined;
   }
 
-  private begin(call: CallEntities, caller: EntityManager): void {
+  private begin(call: CallEntities, caller: EntityManager, args: readonly unknown[]): void {
     this.quietly(() => {
       const entities = entitiesFrom(caller);
       if (call.whyAlone === undefined) this.claim(call, entities);
-      call.begin(entities);
-      for (const entity of entities) reportUses(entity, this.noteUse);
+      const strangers = strangersAmong(args, caller, entities);
+      call.begin(entities, strangers);
+      for (const entity of [...entities, ...strangers]) reportUses(entity, this.noteUse);
     });
   }
 
@@ -340,8 +346,22 @@ function refusalOf(
   if (state === 'undone') return transaction?.refusal();
   return new LockConfigurationError(
     `The locked method has changed ${metaOf(entity).className}.${property.name} of an entity from before the lock, so ` +
-      `nothing was stored. That entity was not read again, because ${whyAlone}.`,
+      `nothing was stored. That entity was not read again, because ${whyAlone ?? STRANGER}.`,
   );
+}
+
+/** The loaded entities of this ORM among a method's arguments that its caller doesn't have. No flush would store their changes. */
+function strangersAmong(
+  args: readonly unknown[],
+  caller: EntityManager,
+  own: readonly object[],
+): readonly object[] {
+  const given = args
+    .flat()
+    .filter((arg): arg is object => Utils.isEntity(arg) && isLoaded(arg) && !isNew(arg))
+    .filter((entity) => caller.getMetadata().find(nameOf(metaOf(entity)) as never) === metaOf(entity));
+  const known = new Set(given.length === 0 ? [] : own);
+  return given.filter((entity) => !known.has(entity));
 }
 
 /** The entities from which a flush of an entity manager starts. */

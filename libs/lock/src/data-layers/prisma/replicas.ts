@@ -1,0 +1,28 @@
+/** Inside a lock, reads go to the primary, because a replica may lack what the last holder has written. */
+import { isInsideLock } from '../../transactions/transaction.js';
+import { wrapMethod } from '../clients/override.js';
+import { withQueryCallbacks, type Client } from './private-members.js';
+
+const patched = new WeakSet<Client>();
+
+/** `@prisma/extension-read-replicas` sends no query of a transaction to a replica. So it alone is told of one. */
+export function readPrismaFromPrimary(root: Client, client: object): void {
+  if (!('$primary' in client && '$replica' in client) || patched.has(root)) return;
+  patched.add(root);
+  wrapMethod(root, '_request', (send, args, self: Client, native) => {
+    // That is the client which the extension has extended.
+    const before =
+      isInsideLock() && self._extensions?.getAllClientExtensions?.()?.$primary?.call(self)._extensions;
+    if (!before) return send(...args);
+    const told = withQueryCallbacks(self, (callbacks, ...names) => {
+      const at = before.getAllQueryCallbacks?.(...names).length;
+      return callbacks.map((callback, index) =>
+        index === at
+          ? ({ model, operation, args: given, query }) =>
+              callback({ model, operation, args: given, query, __internalParams: { transaction: {} } })
+          : callback,
+      );
+    });
+    return native.apply(told, args);
+  });
+}

@@ -1,0 +1,283 @@
+/** A lock inside the application's own transaction, with `forRoot({ strategy })` alone. */
+import { setTimeout as sleep } from 'node:timers/promises';
+import { Injectable, type Provider } from '@nestjs/common';
+import type { Knex } from 'knex';
+import type { Kysely } from 'kysely';
+import { afterCommit, DistributedLock, outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
+import type { Transaction } from 'sequelize';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { DATA_LAYERS } from '../support/cls/data-layers';
+import { CLIENT_NAMES, OWN, type Isolation } from '../support/cls/own-transactions';
+import {
+  createStock,
+  quantityOf,
+  startWithOrm,
+  times,
+  type OrmApplication,
+} from '../support/orms/orm-application';
+import { openSequelize } from '../support/orms/orms';
+import { describeOnDatabases } from '../support/typeorm/lock-bench';
+
+@Injectable()
+class Shop {
+  @DistributedLock('stock:1')
+  async sell(work: () => unknown, _given?: unknown): Promise<unknown> {
+    return await work();
+  }
+}
+
+interface Client {
+  readonly client: unknown;
+  own<T>(work: (tx: unknown) => Promise<T>, isolation?: Isolation): PromiseLike<T>;
+  /** Reads the quantity, and writes one more. */
+  count(tx: unknown): Promise<unknown>;
+  manual?(): Promise<{ tx: unknown; end(how: 'commit' | 'rollback'): PromiseLike<unknown> }>;
+  close(): Promise<unknown>;
+}
+
+const NAMES = [...CLIENT_NAMES, 'Sequelize'] as const;
+const READ_COMMITTED = 'read committed';
+
+function open(name: (typeof NAMES)[number], url: string): Client {
+  if (name === 'Sequelize') return sequelizeOn(url);
+  const layer = DATA_LAYERS[name](url);
+  const manuals = {
+    async Knex() {
+      const tx = await (layer.client as Knex).transaction({ isolationLevel: READ_COMMITTED });
+      return { tx, end: (how: 'commit' | 'rollback') => tx[how]() };
+    },
+    async Kysely() {
+      const tx = await (layer.client as Kysely<object>).startTransaction().execute();
+      return { tx, end: (how: 'commit' | 'rollback') => tx[how]().execute() };
+    },
+  };
+  return {
+    ...layer,
+    own: (work, isolation) => OWN[name].transaction(layer.client as never, work, isolation),
+    manual: manuals[name as 'Knex'],
+  };
+}
+
+function sequelizeOn(url: string): Client {
+  const client = openSequelize(url);
+  const Stock = client.define('Stock', { quantity: 'integer' }, { tableName: 'Stock', timestamps: false });
+  return {
+    client,
+    own: (work, level) => client.transaction({ isolationLevel: level?.toUpperCase() as never }, work),
+    async count(tx) {
+      const transaction = tx === client ? undefined : (tx as Transaction);
+      const stock = await Stock.findByPk(1, { transaction, rejectOnEmpty: true });
+      await stock.update({ quantity: Number(stock.get('quantity')) + 1 }, { transaction });
+    },
+    async manual() {
+      const tx = await client.transaction({ isolationLevel: 'READ COMMITTED' as never });
+      return { tx, end: (how) => tx[how]() };
+    },
+    close: () => client.close(),
+  };
+}
+
+describeOnDatabases('an own transaction without a data layer', (bench, isPostgres) => {
+  describe.each(NAMES)('of %s', (name) => {
+    let db: Client;
+    let app: OrmApplication;
+    const start = async (options: LockModuleOptions = {}, provider?: Provider) => {
+      const providers = [provider ?? { provide: 'DB', useValue: db.client }, Shop];
+      app = await startWithOrm(options, { providers });
+      return app.module.get(Shop);
+    };
+    const own = async <T>(work: (tx: unknown) => Promise<T>) => await db.own(work, READ_COMMITTED);
+    const isHeld = () => app.isHeld('stock:1');
+    const heldAfterCall = (shop: Shop) => own((tx) => shop.sell(() => db.count(tx)).then(isHeld));
+
+    beforeEach(async () => {
+      await createStock(bench);
+      db = open(name, bench.server.url);
+    });
+    afterEach(() => app.module.close().then(() => db.close()));
+
+    it('keeps the lock until its commit, however the method gets it', async () => {
+      const shop = await start();
+      await times(4, () =>
+        own(async (tx) => {
+          await shop.sell(() => db.count(tx));
+          await shop.sell(() => db.count(tx), tx);
+          await outsideLocks(() => shop.sell(() => db.count(tx), tx));
+          await sleep(10);
+        }),
+      );
+      expect([await quantityOf(bench), isHeld(), app.warnings]).toEqual([12, false, []]);
+    });
+
+    it('is found in a field, which onModuleInit may fill', async () => {
+      const service = { db: undefined as unknown, onModuleInit: () => (service.db = db.client) };
+      const late = name === 'Sequelize' ? db.client : service;
+      expect(await heldAfterCall(await start({}, { provide: 'DB', useValue: late }))).toBe(true);
+    });
+
+    it('releases the lock with its rollback, drops afterCommit(), and rejects with the same error', async () => {
+      const shop = await start();
+      const [hook, error] = [jest.fn(), new Error('declined')];
+      const failing = own((tx) =>
+        shop.sell(() => db.count(tx).then(() => afterCommit(hook))).then(() => Promise.reject(error)),
+      );
+      await expect(failing).rejects.toBe(error);
+      const stored = gate<unknown>();
+      await own((tx) =>
+        shop.sell(() => db.count(tx).then(() => afterCommit(() => stored.open(quantityOf(bench))))),
+      );
+      expect([await stored.passed, hook.mock.calls]).toEqual([1, []]);
+    });
+
+    it('keeps the lock beyond the transaction that has started it', async () => {
+      const shop = await start();
+      const [locked, goOn] = [gate(), gate()];
+      let inner: Promise<unknown> | undefined;
+      await own(async () => {
+        inner = own((tx) => shop.sell(() => db.count(tx)).then(() => (locked.open(), goOn.passed)));
+        await locked.passed;
+      });
+      const wasHeld = isHeld();
+      goOn.open();
+      await inner;
+      expect([wasHeld, isHeld()]).toEqual([true, false]);
+    });
+
+    it('lends its lock to a transaction inside it', async () => {
+      const shop = await start({ defaults: { waitTime: 0 } });
+      await own(() => shop.sell(() => undefined).then(() => own((tx) => shop.sell(() => db.count(tx)))));
+      expect(await quantityOf(bench)).toBe(1);
+    });
+
+    it('lets outsideLocks() keep a lock short', async () => {
+      const shop = await start();
+      expect(
+        await own(() =>
+          outsideLocks(() => shop.sell(() => undefined))
+            .then(() => sleep(5))
+            .then(isHeld),
+        ),
+      ).toBe(false);
+    });
+
+    it('is refused as an argument if its client is no provider, unless the lock comes first', async () => {
+      const shop = await start({}, { provide: 'DB', useValue: {} });
+      // The builders of Kysely have one class, which an earlier test has patched.
+      const late = name === 'Kysely' ? await db.manual?.() : undefined;
+      const inside = (work: (tx: unknown) => Promise<unknown>) => (late ? work(late.tx) : own(work));
+      const sell = (tx: unknown) => shop.sell(() => db.count(tx), tx);
+      await expect(inside(sell)).rejects.toThrow("whose commit the library can't see");
+      await late?.end('rollback');
+      await shop.sell(() => own(sell));
+      await sell(db.client);
+      expect(await quantityOf(bench)).toBe(2);
+    });
+
+    it('refuses a lock after a read under REPEATABLE READ, and takes one under other levels', async () => {
+      const shop = await start();
+      const sell = async (isolation?: Isolation) =>
+        await db.own((tx) => db.count(tx).then(() => shop.sell(() => db.count(tx))), isolation);
+      const outcomes = [];
+      for (const isolation of ['repeatable read', undefined, READ_COMMITTED, 'serializable'] as const)
+        outcomes.push(
+          await sell(isolation).then(
+            () => 'stored',
+            ({ code }) => code as string,
+          ),
+        );
+      const refused = 'LOCK_CONFIGURATION';
+      expect(outcomes).toEqual([refused, isPostgres ? 'stored' : refused, 'stored', 'stored']);
+      expect([await quantityOf(bench), isHeld()]).toEqual([isPostgres ? 6 : 4, false]);
+    });
+
+    if (!isPostgres)
+      it("takes a lock if READ COMMITTED is the server's level", async () => {
+        const level = (to: string) => bench.dataSource.query(`SET GLOBAL TRANSACTION ISOLATION LEVEL ${to}`);
+        bench.needsOwnServer();
+        await db.close();
+        await level('READ COMMITTED');
+        db = open(name, bench.server.url);
+        const shop = await start();
+        await Promise.resolve(db.own((tx) => db.count(tx).then(() => shop.sell(() => db.count(tx))))).finally(
+          () => level('REPEATABLE READ'),
+        );
+        expect(await quantityOf(bench)).toBe(2);
+      });
+
+    if (name === 'Knex' || name === 'Sequelize') {
+      it('takes a lock before its first read under REPEATABLE READ', async () => {
+        const shop = await start();
+        await times(3, async () => await db.own((tx) => shop.sell(() => db.count(tx)), 'repeatable read'));
+        expect(await quantityOf(bench)).toBe(3);
+      });
+
+      it.each(['commit', 'rollback'] as const)('keeps the lock until a %s by hand', async (how) => {
+        const [shop, hook] = [await start(), jest.fn()];
+        const { tx, end } = (await db.manual?.()) as Awaited<ReturnType<NonNullable<Client['manual']>>>;
+        for (let call = 0; call < 2; call += 1)
+          await shop.sell(() => db.count(tx).then(() => afterCommit(hook)), tx);
+        const wasHeld = isHeld();
+        await end(how);
+        await shop.sell(() => sleep(5));
+        const stored = how === 'commit' ? 2 : 0;
+        expect([wasHeld, await quantityOf(bench), hook.mock.calls.length]).toEqual([true, stored, stored]);
+      });
+    }
+
+    if (name !== 'Prisma' && name !== 'Drizzle')
+      it('refuses the write of a method that has a manual one from a closure, unless the lock comes first', async () => {
+        const shop = await start();
+        const manually = async (work: (tx: unknown) => Promise<unknown>) => {
+          const manual = await db.manual?.();
+          await work(manual?.tx).finally(() => manual?.end('commit'));
+        };
+        const sell = (tx: unknown) => shop.sell(() => db.count(tx));
+        await expect(manually(sell)).rejects.toThrow(
+          'Shop.sell writes in a transaction that was begun before',
+        );
+        await manually((tx) => db.count(tx));
+        await shop.sell(() => manually(sell));
+        await manually(async (tx) => {
+          await using lease = await app.locks.acquire('stock:1');
+          await lease.run(() => db.count(tx));
+        });
+        expect(await quantityOf(bench)).toBe(3);
+      });
+
+    if (name !== 'Kysely')
+      it('is left alone if it is switched off', async () => {
+        const shop = await start({ integrations: { clients: false, sequelize: false } });
+        expect(
+          await own((tx) =>
+            shop
+              .sell(() => db.count(tx), tx)
+              .then(() => sleep(5))
+              .then(isHeld),
+          ),
+        ).toBe(false);
+      });
+
+    if (name === 'Prisma' || name === 'Sequelize')
+      it('leaves a spy a spy', async () => {
+        const method = name === 'Prisma' ? '$transaction' : 'transaction';
+        const client = db.client as Record<string, () => unknown>;
+        jest.spyOn(client, method);
+        expect(await heldAfterCall(await start())).toBe(true);
+        expect(client[method]).toHaveBeenCalledTimes(1);
+      });
+  });
+});
+
+it('takes mocks and data that look like a client or a transaction', async () => {
+  const deep: unknown = new Proxy(jest.fn(), { get: (_, name) => (name === 'then' ? undefined : deep) });
+  const mocks = [
+    { $transaction: jest.fn((work: () => unknown) => work()), $queryRaw: jest.fn() },
+    { transaction: jest.fn(), selectFrom: jest.fn(), isTransaction: true, rollback: true, nestedIndex: 0 },
+    Object.assign(jest.fn(), { transaction: jest.fn() }),
+  ];
+  const providers = mocks.map((useValue, index) => ({ provide: `DB${index}`, useValue }));
+  const { module } = await startWithOrm({}, { providers: [...providers, Shop] });
+  const answers = [...mocks, deep].map((mock) => module.get(Shop).sell(() => 'ran', mock));
+  expect(await Promise.all(answers).finally(() => module.close())).toEqual(['ran', 'ran', 'ran', 'ran']);
+  expect(mocks[1].transaction).not.toHaveBeenCalled();
+});
