@@ -409,6 +409,13 @@ describeOnDatabases('a write', (bench, isPostgres) => {
       ['a second @Transactional()', () => runInTransaction(() => order())],
       ['dataSource.transaction()', () => db.transaction(order)],
       ['dataSource.manager.transaction()', () => db.manager.transaction(order)],
+      [
+        'a REQUIRES_NEW that sets a tenant',
+        () =>
+          anew(() =>
+            db.manager.query(isPostgres ? "SELECT set_config('app.tenant', 'b', true)" : "SET @tenant = 'b'"),
+          ).then(() => order()),
+      ],
       ['a REQUIRES_NEW that only reads', () => anew(() => db.manager.count(Stock)).then(() => order())],
     ])('is stored beside %s', async (_what, work) => {
       expect(await after(inCall(work))).toEqual(['fine', 4, 1]);

@@ -24,7 +24,7 @@ export function unlessIndependent(transaction: Transaction, work: Work): Work {
     const running = work(manager);
     const isIndependent = context.manager() === manager;
     const result = await running;
-    if (!isIndependent || !level.hasWrites) return result;
+    if (!isIndependent || !level.hasStored) return result;
     throw around.refuse(
       new LockConfigurationError(
         `A transaction with REQUIRES_NEW or NESTED has written inside the ${transaction.name}, where it is only a savepoint that a ` +
