@@ -1,5 +1,6 @@
 import { Listr } from 'listr2';
 import { parseArgs } from 'node:util';
+import { CLIENT_MUTANTS } from './client-mutants';
 import { ENDING_MUTANTS } from './ending-mutants';
 import { LAYER_MUTANTS } from './layer-mutants';
 import { LEASE_MUTANTS } from './lease-mutants';
@@ -66,6 +67,7 @@ function chosenMutants(): readonly Mutant[] {
     ...ENDING_MUTANTS,
     ...LAYER_MUTANTS,
     ...INJECTED_MUTANTS,
+    ...CLIENT_MUTANTS,
     ...LOST_WRITE_MUTANTS,
     ...LEASE_MUTANTS,
     ...REDIS_MUTANTS,

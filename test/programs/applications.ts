@@ -219,7 +219,9 @@ export async function startApplication(
     const orm = await { ...ORMS, ...INJECTED }[setup.client](servers.database);
     const transactions = orm.transactions({ waitTime: limits.transaction?.waitTime });
     const module = await start({
-      imports: [LockModule.forRoot({ ...options, transactions })],
+      imports: [
+        LockModule.forRoot({ ...options, defaults: { transaction: false, ...limits.lock }, transactions }),
+      ],
       providers: [orm.provider],
     });
     return {

@@ -78,7 +78,13 @@ export class LayerBench extends TransactionBench {
   protected async start(): Promise<void> {
     const { imports = [], ...others } = await this.subject.module();
     const { transactions } = this.subject;
-    const locks = LockModule.forRoot({ strategy: () => this.strategy, transactions, shutdownTimeout: 1_000 });
+    const locks = LockModule.forRoot({
+      strategy: () => this.strategy,
+      transactions,
+      // Beside MikroORM, a lock must say it.
+      defaults: { transaction: false },
+      shutdownTimeout: 1_000,
+    });
 
     @Module({ ...others, imports: [...imports, locks] })
     class ContractModule {}
