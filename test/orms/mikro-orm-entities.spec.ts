@@ -553,7 +553,9 @@ describeOnDatabases(`the entities of a call on MikroORM ${Utils.getORMVersion()}
         () => Promise.resolve(),
         () => locked(take, 'product'),
       );
-      const waiter = app.locks.run('product', () => (held.open(), locked(take, 'product')));
+      const waiter = app.locks.run('product', () => (held.open(), locked(take, 'product')), {
+        transaction: false,
+      });
       await held.passed;
       await Promise.all([call.end(), waiter]);
       await em.flush();

@@ -77,7 +77,7 @@ function sequelizeOn(url: string): Client {
   };
 }
 
-describeOnDatabases('an own transaction without a data layer', (bench, isPostgres) => {
+describeOnDatabases('an own transaction without a data layer', (bench, isPostgres, isMysql) => {
   describe.each(NAMES)('of %s', (name) => {
     let db: Client;
     let app: OrmApplication;
@@ -190,7 +190,8 @@ describeOnDatabases('an own transaction without a data layer', (bench, isPostgre
       expect([await quantityOf(bench), isHeld()]).toEqual([isPostgres ? 6 : 4, false]);
     });
 
-    if (!isPostgres)
+    // The tests' user of MySQL may not set it.
+    if (!isPostgres && !isMysql)
       it("takes a lock if READ COMMITTED is the server's level", async () => {
         const level = (to: string) => bench.dataSource.query(`SET GLOBAL TRANSACTION ISOLATION LEVEL ${to}`);
         bench.needsOwnServer();

@@ -6,7 +6,6 @@ import { ExclusiveJob, LockModule, memoryLock, LockService } from 'nestjs-distri
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { lockedRow, typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { type DataSource, SelectQueryBuilder } from 'typeorm';
-import { clientOf } from '../../libs/lock/src/data-layers/clients/clients';
 import { compileWithHost } from '../support/cls/application';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { compileWithDataSource } from '../support/typeorm/application';
@@ -75,40 +74,46 @@ describeOnDatabases('a missing private member', (bench, isPostgres) => {
     it.each([
       ['_options', (host: Members) => remove(host, '_options')],
       ['_options.wrapWithTransaction', (host: Members) => remove(host['_options'], 'wrapWithTransaction')],
-    ])('warns of an early release, and refuses transaction: true, without %s', async (member, change) => {
+    ])('refuses transaction: true without %s', async (member, change) => {
       const app = await compileWithHost(open('Knex'), { transactions: clsTransactions() });
       const host = app.get(TransactionHost);
       Object.defineProperty(host, 'tx', { value: host.tx, configurable: true });
       change(host as never);
       await start(app);
-      expectWarning(new RegExp(`@nestjs-cls/transactional has no ${member}.*released before the commit`));
       await expect(app.get(LockService).run('a', () => 1, { transaction: true })).rejects.toMatchObject({
         code: 'LOCK_CONFIGURATION',
         message: expect.stringContaining(member) as string,
       });
     });
 
+    it('refuses a lock inside its transaction without cls', async () => {
+      const app = await compileWithHost(open('Knex'), { integrations: { clients: false } });
+      const host = app.get<TransactionHost>(TransactionHost);
+      const cls = Reflect.get(host, 'cls') as object;
+      Reflect.set(host, 'cls', hiding(cls, 'run'));
+      const locks = (await start(app)).get(LockService);
+      Reflect.set(host, 'cls', cls);
+      await expect(host.withTransaction(() => locks.run('a', () => 1))).rejects.toThrow(
+        "the library can't see",
+      );
+      expect(await locks.run('a', () => 1)).toBe(1);
+    });
+
     it.each([
-      ['Drizzle', 'session', /Drizzle has no session\.prepareQuery.*can't see its queries/],
-      ['Drizzle', 'dialect', /Drizzle has no dialect\.escapeName.*old snapshot/],
-      ['Prisma', '_activeProvider', /Prisma has no _activeProvider.*old snapshot/],
-      ['Knex', 'context', /Knex has no context\.transaction.*can't see its queries/],
-      ['Kysely', 'getExecutor', /Kysely has no getExecutor\(\).*can't see its queries/],
-    ] as const)('warns, and still commits, when %s has no %s', async (name, member, warning) => {
+      ['Drizzle', 'session'],
+      ['Drizzle', 'dialect'],
+      ['Prisma', '_activeProvider'],
+      ['Knex', 'context'],
+      ['Kysely', 'getExecutor'],
+    ] as const)('refuses only transactional calls when %s has no %s', async (name, member) => {
       const layer = open(name);
       const client = hiding(layer.client as object, member);
-      const app = await start(
-        await compileWithHost({ ...layer, client }, { transactions: clsTransactions() }),
+      const app = await compileWithHost({ ...layer, client }, { transactions: clsTransactions() });
+      const locks = (await start(app)).get(LockService);
+      await expect(locks.run('a', () => 1, { transaction: true })).rejects.toThrow(
+        `${name} has no ${member}`,
       );
-      expectWarning(warning);
-      const id = Math.floor(Math.random() * 1e9);
-      const insert = () =>
-        clientOf(client, undefined).query(
-          app.get(TransactionHost).tx,
-          `INSERT INTO stock (id, sku, quantity) VALUES (${id}, '${id}', 0)`,
-        );
-      await app.get(LockService).run('a', insert, { transaction: true });
-      expect(await bench.dataSource.manager.countBy(Stock, { id })).toBe(1);
+      expect(await locks.run('a', () => 1)).toBe(1);
     });
   });
 

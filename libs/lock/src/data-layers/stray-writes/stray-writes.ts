@@ -2,7 +2,6 @@
  * Refuses a **stray write**: one that a transactional call sends through its own client, but outside its transaction. It comes from a
  * fork, or from the client itself where only a `tx` joins. The gate sends each statement that joins, so any other is a suspect.
  */
-import { AsyncResource } from 'node:async_hooks';
 import type { Statement } from '../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { currentFrame, runAt } from '../../core/tree/frames.js';
@@ -45,21 +44,24 @@ export function refusalOf({ transaction }: LayerLink, statement: Statement): Err
 const LAZY_QUERIES: ForeignContext = {
   leave(work, from) {
     const result = work();
-    const query = Object(result) as Record<string, unknown>;
-    if (from === undefined || !levelsAround(undefined, from).some(isWatched)) return result;
-    for (const name of isLazyQuery(query) ? ['then', 'catch', 'finally', 'execute'] : []) {
-      const native = query[name];
-      if (typeof native !== 'function') continue;
-      Reflect.set(query, name, function (this: unknown, ...args: unknown[]): unknown {
-        const inPlace = args.map((each) =>
-          typeof each === 'function' ? AsyncResource.bind(each as never) : each,
-        );
-        return runAt(undefined, () => Reflect.apply(native, this ?? query, inPlace) as unknown);
-      });
-    }
+    const mayStray = from !== undefined && levelsAround(undefined, from).some(isWatched);
+    if (mayStray && isLazyQuery(Object(result) as object)) sendOutside(result as LazyQuery);
     return result;
   },
 };
+
+type LazyQuery = Promise<unknown> & { execute?(...args: unknown[]): unknown };
+
+/** Changes the query itself, because a builder returns itself from its further steps. Callbacks still run where they are given. */
+function sendOutside(query: LazyQuery): void {
+  const [then, execute] = [query.then.bind(query), query.execute?.bind(query)];
+  const send = (): Promise<unknown> =>
+    new Promise((resolve, reject) => void runAt(undefined, () => then(resolve, reject)));
+  for (const name of ['then', 'catch', 'finally'] as const)
+    Reflect.set(query, name, (...callbacks: [never]) => send()[name](...callbacks));
+  if (execute !== undefined)
+    Reflect.set(query, 'execute', (...args: unknown[]) => runAt(undefined, () => execute(...args)));
+}
 
 /** Of Prisma, Knex, Drizzle, MikroORM or Objection. */
 function isLazyQuery(value: object): boolean {
