@@ -255,6 +255,18 @@ describeOnDatabases('a write', (bench, isPostgres) => {
       ['follows a refusal that is caught', (lost) => lost().then(() => outcome(sell()).then(() => order()))],
       ['awaits its commit', (lost) => db.transaction((manager) => sell(manager).then(lost))],
       [
+        'is in a nested transactional call',
+        (lost) => lost().then(() => running().locks.run('other', () => sell(), { transaction: true })),
+      ],
+      [
+        "follows a server's own function",
+        (lost) =>
+          db
+            .query(`SELECT ${isPostgres ? 'txid_current' : 'UUID'}()`)
+            .then(lost)
+            .then(() => sell()),
+      ],
+      [
         'follows a transaction that has only read',
         (lost) =>
           db
@@ -341,6 +353,11 @@ describeOnDatabases('a write', (bench, isPostgres) => {
     ])('is refused for %s, and the call stores nothing', async (_how, write) => {
       const ended = withRunner(({ manager }) => locked(() => sell().then(() => write(manager))));
       expect(await after(ended)).toEqual([REFUSED, 5, 0]);
+    });
+
+    it('is refused beside a subscriber that hears only of transactions', async () => {
+      db.subscribers.push({ afterTransactionCommit: () => undefined });
+      expect(await after(withRunner(({ manager }) => locked(() => order(manager))))).toEqual([REFUSED, 5, 0]);
     });
 
     it("is undone with the call inside that runner's transaction()", async () => {

@@ -192,6 +192,27 @@ describeRunners('A tenant in a transactional call', (bench, isPostgres) => {
     ]);
   });
 
+  it('is set by a wrapper that needs the answers of its statements', async () => {
+    const answers: unknown[][] = [];
+    onRunnersOf(bench.source.driver, (runner) =>
+      wrap(runner, 'startTransaction', async (start: Work) => {
+        await start();
+        answers.push(await runner.query(`SELECT ${isPostgres ? 'length' : 'char_length'}('a') AS n`));
+      }),
+    );
+    await bench.call(() => nested(current));
+    expect(answers.map((rows) => rows.length)).toEqual([1, 1]);
+  });
+
+  it('fails with its refusal if a catch rolls back the refused begin', async () => {
+    subscribe({ beforeTransactionStart: set });
+    const work = async () => {
+      const runner = bench.source.createQueryRunner();
+      await tenant.run('b', () => runner.startTransaction()).catch(() => runner.rollbackTransaction());
+    };
+    await expect(tenant.run('a', () => bench.call(work))).rejects.toThrow(REFUSAL);
+  });
+
   it('is set by no wrapper that waits for the commit too', async () => {
     let open = 0;
     onRunnersOf(bench.source.driver, (runner) => {

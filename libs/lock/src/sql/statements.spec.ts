@@ -10,6 +10,8 @@ describe('a statement', () => {
     "/* delete */ select * from a where note = 'update; into'",
     'WITH b AS (SELECT 1) SELECT * FROM b FOR NO KEY UPDATE',
     'select * from a for /* why */\n update',
+    'SELECT UUID()',
+    'SELECT txid_current() AS id',
   ])('reads: %s', (sql) => expect(isRead(sql)).toBe(true));
 
   it.each([
@@ -19,6 +21,7 @@ describe('a statement', () => {
     'SELECT 1; UPDATE a SET n = 1',
     'SELECT credit(7, 100)',
     'SELECT * FROM credit(7, 100)',
+    'SELECT user.credit(7)',
     'CALL credit(7)',
   ])('may write: %s', (sql) => expect(isRead(sql)).toBe(false));
 

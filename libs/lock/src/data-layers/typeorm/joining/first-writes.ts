@@ -27,8 +27,9 @@ export function refusalOfFirstWrite(sql: string, runner: Runner): Error | undefi
     end === undefined ? mayStoreRows(sql, family) : withPendingWrite.delete(runner) && end === 'COMMIT';
   if (!isWrite) return undefined;
   const lost = calls.find(({ isLost, options }) => isLost && options.whenLost === 'throw');
-  // A joined runner is in a transactional call, which has a lock and a rollback of its own.
-  if (lost !== undefined && !isJoined(runner)) return refusalAfter(lost.signal.reason as Error);
+  // A transactional call fails by itself, and is rolled back.
+  if (lost !== undefined && (!isJoined(runner) || lost.options.transaction === false))
+    return refusalAfter(lost.signal.reason as Error);
   if (end === undefined && runner.isTransactionActive && !isJoined(runner)) withPendingWrite.add(runner);
   else for (const call of calls) writers.add(call);
   return undefined;

@@ -10,6 +10,11 @@ import { isRunnerLink } from './runner-link.js';
 /** Other statements may belong to the runner's own session, as `SELECT GET_LOCK(…)` and `RESET ROLE` do. */
 const WRITE = /^\s*(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|WITH|CALL)\b/i;
 
+const ENTITY_HOOKS = ['Insert', 'Update', 'Remove', 'SoftRemove', 'Recover', 'Load'].flatMap((event) => [
+  `before${event}`,
+  `after${event}`,
+]);
+
 /**
  * Refuses such a write if it could have run in the call's transaction: its runner is older than the call, or belongs to a copy of the
  * data source. Warns of the others, which miss an ordinary transaction too.
@@ -32,7 +37,7 @@ export function refusalOfOutsideWrite(
     isRunnerLink(link) &&
     link.source.dataSource.driver === driver &&
     // A subscriber may pass on the manager of its event. After `insert()` or `update()`, that has a runner without a transaction.
-    subscribers.length === 0 &&
+    !subscribers.some((subscriber) => ENTITY_HOOKS.some((hook) => hook in subscriber)) &&
     // A transaction that the application has begun there has a rollback of its own.
     (own?.isOpen !== true || nodesOf(currentFrame()).includes(SAVE_OUTSIDE)) &&
     statementsOf(sql, link.family).some((each) => WRITE.test(each));

@@ -2,10 +2,11 @@
  * An application may set its tenant in a wrapper of `startTransaction()`. A joined runner has no such wrapper, so a transaction for a second
  * tenant would run as the call's. Therefore the wrapper of a new runner, the **stand-in**, runs once that transaction's savepoint has begun.
  *
- * The stand-in begins nothing, and takes no connection. Its reads and settings go into the savepoint, and its other statements are left out.
+ * The stand-in begins nothing, and takes no connection. Its settings, and the statements that answer rows, go into the savepoint. The
+ * others, such as the creation of a temporary table, have run at the start of the call.
  */
 import { changesSettings } from '../../../sql/connection-settings.js';
-import { isRead, type SqlFamily } from '../../../sql/statements.js';
+import { answersRows, type SqlFamily } from '../../../sql/statements.js';
 import type { DataSourceRecord } from '../data-source-record.js';
 import { isConnected, runnerBehind, shadow, textOfQuery, type Runner } from '../private-members.js';
 
@@ -24,7 +25,7 @@ export async function runStartWrapper(
   standIns.set(standIn, (query, ...more) => {
     const sql = textOfQuery(query);
     const isSetting = changesSettings(sql, family) && !/^SET TRANSACTION\b/i.test(sql);
-    return isSetting || isRead(sql) ? runner.query(query, ...more) : Promise.resolve([]);
+    return isSetting || answersRows(sql, family) ? runner.query(query, ...more) : Promise.resolve([]);
   });
   const restoreConnect = shadow(standIn, 'connect', () => runner.connect());
   standIn.data = { ...standIn.data, ...runner.data };
