@@ -71,10 +71,9 @@ describe.each(injectedOn(true))('row-level security with %s', (name) => {
     ]);
   });
 
-  it('ends a nested call’s settings only with a transaction around it', async () => {
+  it('refuses the query after a nested call that leaves another tenant', async () => {
     const nested = () => locked('inner', () => enter('globex'));
-    expect(await asAcme(() => nested().then(() => seen()))).toBe('globex');
-    expect(await asAcme(() => orm.transaction(nested).then(() => seen()))).toBe('acme');
+    await expect(asAcme(() => nested().then(() => seen()))).rejects.toThrow('has changed app.tenant');
   });
 
   it('gives a batch only the tenant that its method sets', async () => {

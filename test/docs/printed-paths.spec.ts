@@ -4,7 +4,7 @@ import { ROOT } from './page';
 
 /** The pages that messages name, and what those messages promise there. */
 const PROMISED = {
-  'data-layers': ['orms/prisma.md', 'orms/drizzle.md', 'transaction: false'],
+  'data-layers': ['orms/prisma.md', 'orms/drizzle.md'],
   events: ['memory', 'shutdown'],
   'five-rules': ['## 3. Await your work', '## 4. Put a query that may fail', '## 5. Take the lock before'],
   guarantees: ['idle_in_transaction_session_timeout', 'idle_transaction_timeout', 'wait_timeout'],

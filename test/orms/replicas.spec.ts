@@ -27,7 +27,7 @@ interface Replicated {
   provide: unknown;
   useValue: unknown;
   transactions: LockTransactionsFactory;
-  read(): Promise<{ quantity: number }[]>;
+  read(): PromiseLike<{ quantity: number }[]>;
   close(): Promise<unknown>;
 }
 
@@ -53,7 +53,7 @@ const ORMS: Record<string, () => Replicated | Promise<Replicated>> = {
       provide: 'DB',
       useValue: client,
       transactions: prismaTransactions('DB'),
-      read: async () => await client.stock.findMany(),
+      read: () => client.stock.findMany(),
       close: () => Promise.all([first.$disconnect(), second.$disconnect()]),
     };
   },
@@ -64,7 +64,7 @@ const ORMS: Record<string, () => Replicated | Promise<Replicated>> = {
       provide: 'DB',
       useValue: client,
       transactions: drizzleTransactions('DB'),
-      read: async () => await client.select().from(pgTable('Stock', { quantity: integer().notNull() })),
+      read: () => client.select().from(pgTable('Stock', { quantity: integer().notNull() })),
       close: () => Promise.all([first.$client.end(), second.$client.end()]),
     };
   },
@@ -106,7 +106,10 @@ describe.each(Object.keys(ORMS))('%s with a replica', (name) => {
       const options = layer === 'with' ? { transactions } : {};
       const { locks, module } = await startWithOrm(options, { providers: [provider as never] });
       const quantity = async () => (await read()).map((row) => row.quantity);
-      const inside = async () => [await quantity(), await outsideLocks(quantity)];
+      const inside = async () => [
+        await quantity(),
+        await outsideLocks(read).then((rows) => rows.map((row) => row.quantity)),
+      ];
       const seen = [await quantity(), ...(await locks.run('stock', inside, { transaction: false }))];
       await module.close().then(close);
       expect(seen).toEqual([[7], [0], [7]]);

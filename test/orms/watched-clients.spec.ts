@@ -1,10 +1,11 @@
 /** A lock inside the application's own transaction, with `forRoot({ strategy })` alone. */
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Injectable, type Provider } from '@nestjs/common';
+import { EventEmitter2, EventEmitterModule, OnEvent } from '@nestjs/event-emitter';
 import type { Knex } from 'knex';
 import type { Kysely } from 'kysely';
 import { afterCommit, DistributedLock, outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
-import type { Transaction } from 'sequelize';
+import { Sequelize, type Transaction } from 'sequelize';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { CLIENT_NAMES, OWN, type Isolation } from '../support/cls/own-transactions';
@@ -22,6 +23,12 @@ import { describeOnDatabases } from '../support/typeorm/lock-bench';
 class Shop {
   @DistributedLock('stock:1')
   async sell(work: () => unknown, _given?: unknown): Promise<unknown> {
+    return await work();
+  }
+
+  @OnEvent('sold')
+  @DistributedLock('stock:1')
+  async onSold({ work }: { work: () => unknown; tx?: unknown }): Promise<unknown> {
     return await work();
   }
 }
@@ -83,7 +90,7 @@ describeOnDatabases('an own transaction without a data layer', (bench, isPostgre
     let app: OrmApplication;
     const start = async (options: LockModuleOptions = {}, provider?: Provider) => {
       const providers = [provider ?? { provide: 'DB', useValue: db.client }, Shop];
-      app = await startWithOrm(options, { providers });
+      app = await startWithOrm(options, { imports: [EventEmitterModule.forRoot()], providers });
       return app.module.get(Shop);
     };
     const own = async <T>(work: (tx: unknown) => Promise<T>) => await db.own(work, READ_COMMITTED);
@@ -147,6 +154,27 @@ describeOnDatabases('an own transaction without a data layer', (bench, isPostgre
       const shop = await start({ defaults: { waitTime: 0 } });
       await own(() => shop.sell(() => undefined).then(() => own((tx) => shop.sell(() => db.count(tx)))));
       expect(await quantityOf(bench)).toBe(1);
+    });
+
+    it('rolls back if the lock is lost before its commit', async () => {
+      const shop = await start();
+      const failing = own((tx) => shop.sell(() => db.count(tx)).then(() => app.lose('stock:1')));
+      await expect(failing).rejects.toMatchObject({ code: 'LOCK_LOST' });
+      expect(await quantityOf(bench)).toBe(0);
+    });
+
+    it('keeps the lock of an event handler only if the event has its tx', async () => {
+      await start();
+      const work = jest.fn(() => app.locks.run('inner', () => Promise.resolve('done')));
+      const emit = (tx?: unknown) =>
+        app.module
+          .get(EventEmitter2)
+          .emitAsync('sold', { work, tx })
+          .then(() => sleep(5))
+          .then(isHeld);
+      const without = await db.own((tx) => db.count(tx).then(() => emit()), 'repeatable read');
+      expect([without, await own(emit)]).toEqual([false, true]);
+      expect(await Promise.all(work.mock.results.map(({ value }) => value))).toEqual(['done', 'done']);
     });
 
     it('lets outsideLocks() keep a lock short', async () => {
@@ -236,13 +264,22 @@ describeOnDatabases('an own transaction without a data layer', (bench, isPostgre
         await expect(manually(sell)).rejects.toThrow(
           'Shop.sell writes in a transaction that was begun before',
         );
+        const swallow = (tx: unknown) =>
+          shop.sell(() =>
+            db.count(name === 'Kysely' ? (tx as Kysely<object>).withoutPlugins() : tx).catch(() => undefined),
+          );
+        await expect(manually(swallow)).rejects.toThrow('Shop.sell writes in a transaction');
         await manually((tx) => db.count(tx));
+        await shop.sell(async () => {
+          const manual = await outsideLocks(() => db.manual?.());
+          await db.count(manual?.tx).then(() => manual?.end('commit'));
+        });
         await shop.sell(() => manually(sell));
         await manually(async (tx) => {
           await using lease = await app.locks.acquire('stock:1');
           await lease.run(() => db.count(tx));
         });
-        expect(await quantityOf(bench)).toBe(3);
+        expect(await quantityOf(bench)).toBe(4);
       });
 
     if (name !== 'Kysely')
@@ -256,6 +293,54 @@ describeOnDatabases('an own transaction without a data layer', (bench, isPostgre
               .then(isHeld),
           ),
         ).toBe(false);
+      });
+
+    if (name === 'Knex') {
+      it('is seen on a copy of the client, and by a savepoint of a manual one', async () => {
+        const [shop, knex] = [await start(), db.client as Knex];
+        const options = { isolationLevel: READ_COMMITTED } as const;
+        const ofCopy = await knex.withUserParams({}).transaction(
+          () =>
+            shop
+              .sell(() => undefined)
+              .then(() => sleep(5))
+              .then(isHeld),
+          options,
+        );
+        const tx = await knex.transaction(options);
+        await tx.transaction((inner) => shop.sell(() => db.count(inner), inner));
+        const ofSavepoint = isHeld();
+        await tx.commit();
+        expect([ofCopy, ofSavepoint]).toEqual([true, true]);
+      });
+
+      it('leaves no unhandled rejection after asCallback()', async () => {
+        await start();
+        const failing = (db.client as Knex).transaction(() => Promise.reject(new Error('declined')));
+        const error = await new Promise((done) =>
+          (failing as unknown as { asCallback(done: unknown): void }).asCallback(done),
+        );
+        expect(await sleep(5, error)).toMatchObject({ message: 'declined' });
+      });
+    }
+
+    if (name === 'Prisma')
+      it("has the level of the client's transactionOptions", async () => {
+        const shop = await start();
+        const { transactionOptions } = Reflect.get(db.client as object, '_engineConfig') as {
+          transactionOptions: object;
+        };
+        Object.assign(transactionOptions, { isolationLevel: 'RepeatableRead' });
+        await expect(db.own(() => shop.sell(() => undefined))).rejects.toThrow('with REPEATABLE READ');
+      });
+
+    if (name === 'Sequelize')
+      it('reaches a later spy on the class', async () => {
+        await start();
+        const query = jest.spyOn(Sequelize.prototype, 'query').mockResolvedValue('mocked' as never);
+        expect(await (db.client as Sequelize).query('SELECT 1').finally(() => query.mockRestore())).toBe(
+          'mocked',
+        );
       });
 
     if (name === 'Prisma' || name === 'Sequelize')

@@ -60,6 +60,15 @@ describeOnDatabases('without a data layer', (bench) => {
       expect(hook).not.toHaveBeenCalled();
     });
 
+    it('rolls back if the lock is lost before the commit', async () => {
+      const shop = await start();
+      const failing = orm.transaction((handle) =>
+        shop.sell(handle, () => orm.add(1, handle)).then(() => app.lose('stock:1')),
+      );
+      await expect(failing).rejects.toMatchObject({ code: 'LOCK_LOST' });
+      expect(await quantityOf(bench)).toBe(0);
+    });
+
     it('runs afterCommit() after that commit, with queries that work', async () => {
       const shop = await start();
       const added = gate<unknown>();

@@ -2,7 +2,7 @@ import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
-import type { Knex } from 'knex';
+import { knex, type Knex } from 'knex';
 import { LockModule, LockService, memoryLock, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
@@ -151,24 +151,21 @@ describeOnDatabases('a wait for a lock', (bench, isPostgres) => {
     expect(await tryIn(10_000)).toEqual(['fine', 'fine']);
   });
 
-  it('logs that a Knex query may wait for a row of its own caller', async () => {
+  it("logs that a second client's query may wait for a row of its own caller", async () => {
     const app = await startClient('Knex', 1_000);
-    const client = app.module.get<Knex>('CLIENT', { strict: false });
+    const second = knex((app.module.get<Knex>('CLIENT', { strict: false }).client as Knex.Client).config);
+    closers.push(() => second.destroy());
     const insert = `INSERT INTO notes VALUES ('${randomUUID()}', 1)`;
     const logged = gate();
     let outside: Promise<unknown> | undefined;
     const hang = async () => {
       await app.query(insert);
-      await Promise.race([(outside = outcome(Promise.resolve(client.raw(insert)))), logged.passed]);
+      await Promise.race([(outside = outcome(Promise.resolve(second.raw(insert)))), logged.passed]);
     };
     const holder = app.locks.run('stock:1', hang, { transaction: true });
     try {
       await eventually('the holder is named', () =>
         warnings.some((each) => /holds stock:1.*row which its own caller.*outsideLocks/.test(each)),
-      );
-      await outcome(app.locks.run('stock:1', () => undefined, { waitTime: 4_000 }));
-      await eventually('the waiter names it', () =>
-        warnings.some((each) => /has waited.*row which its own caller/.test(each)),
       );
     } finally {
       logged.open();

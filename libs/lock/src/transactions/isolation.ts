@@ -45,7 +45,7 @@ export function takesSnapshot(sql: string, isMysql: boolean): boolean {
 export function oldSnapshot(label: string, key: string): LockConfigurationError {
   return new LockConfigurationError(
     `${label} is inside a transaction with REPEATABLE READ, whose snapshot may lack what the last holder of "${key}" has written. ` +
-      'Take the lock first, or begin that transaction with READ COMMITTED.',
+      "Take the lock first, or begin that transaction with READ COMMITTED. If the call doesn't use it, make the call in outsideLocks().",
     { key },
   );
 }

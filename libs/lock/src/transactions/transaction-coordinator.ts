@@ -35,10 +35,11 @@ export class TransactionCoordinator implements Coordinator {
     // The call would begin a transaction of its own, and store a part of the work that its caller has lost.
     const failed = call.args && failedAmong(call.args);
     if (failed !== undefined && isTransactional(call)) return Promise.reject(failed.refusal());
-    let mayBeUnseen = call.args?.some((arg) => isTransaction(arg, this.integrations)) === true;
-    const placement = foreignPlacement(call.args, () => (mayBeUnseen = true));
+    const mayBeUnseen = call.args?.some((arg) => isTransaction(arg, this.integrations)) === true;
+    const found = { isEvent: call.eventSource !== undefined, mayBeUnseen };
+    const placement = foreignPlacement(call.args, found);
     const checked = (): Promise<T> => {
-      const refusal = mayBeUnseen ? refusalInUnseen(call) : undefined;
+      const refusal = found.mayBeUnseen ? refusalInUnseen(call) : undefined;
       return refusal === undefined ? start() : Promise.reject(refusal);
     };
     const placed = placement === undefined ? checked : (): Promise<T> => placement(checked);

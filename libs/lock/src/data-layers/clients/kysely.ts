@@ -46,7 +46,7 @@ const COMMANDS = {
 } as const;
 
 /** The methods that copy a transaction. A copy of one of `startTransaction()` has a new executor. */
-const COPIES = [
+export const COPIES = [
   'withPlugin',
   'withoutPlugins',
   'withSchema',

@@ -1,4 +1,4 @@
-import { unbound } from '../../contracts/proxied-providers.js';
+import { ownerOf, unbound } from '../../contracts/proxied-providers.js';
 
 /**
  * Replaces members of one object as a subclass would. Applications copy such objects, often to add a tenant. An own property would be
@@ -31,10 +31,15 @@ export function wrapMethod<Self = object>(
 ): void {
   const native: unknown = unbound(object, name as never);
   if (typeof native !== 'function') return;
+  const own = Object.getOwnPropertyDescriptor(object, name);
+  const above = own === undefined ? ownerOf(object, name) : undefined;
   const value = new Proxy(native as Method, {
-    apply: (method, self: Self, args: unknown[]) =>
-      wrapper((...given) => Reflect.apply(method, self, given), args, self, method),
+    apply(first, self: Self, args: unknown[]) {
+      // A test may put a spy on the class later.
+      const method = (above === undefined ? first : Reflect.get(above, name)) as Method;
+      return wrapper((...given) => Reflect.apply(method, self, given), args, self, method);
+    },
   });
-  const enumerable = Object.getOwnPropertyDescriptor(object, name)?.enumerable === true;
+  const enumerable = own?.enumerable === true;
   Object.defineProperty(object, name, { value, enumerable, writable: true, configurable: true });
 }

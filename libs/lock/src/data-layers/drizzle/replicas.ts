@@ -1,5 +1,6 @@
 /** Inside a lock, reads go to the primary, because a replica may lack what the last holder has written. */
 import { isInsideLock } from '../../transactions/transaction.js';
+import { sendLazyQueriesOutside } from '../stray-writes/lazy-queries.js';
 import { moveStatements } from './patches.js';
 import type { Database, Session } from './private-members.js';
 
@@ -12,5 +13,6 @@ export function readDrizzleFromPrimary(root: Database, replicas: readonly Databa
     if (!primaries.has(session))
       moveStatements(session, () => (isInsideLock() ? primaries.get(session) : undefined));
     primaries.set(session, root);
+    sendLazyQueriesOutside();
   }
 }

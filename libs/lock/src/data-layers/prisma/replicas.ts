@@ -1,6 +1,7 @@
 /** Inside a lock, reads go to the primary, because a replica may lack what the last holder has written. */
 import { isInsideLock } from '../../transactions/transaction.js';
 import { wrapMethod } from '../clients/override.js';
+import { sendLazyQueriesOutside } from '../stray-writes/lazy-queries.js';
 import { withQueryCallbacks, type Client } from './private-members.js';
 
 const patched = new WeakSet<Client>();
@@ -9,6 +10,7 @@ const patched = new WeakSet<Client>();
 export function readPrismaFromPrimary(root: Client, client: object): void {
   if (!('$primary' in client && '$replica' in client) || patched.has(root)) return;
   patched.add(root);
+  sendLazyQueriesOutside();
   wrapMethod(root, '_request', (send, args, self: Client, native) => {
     // That is the client which the extension has extended.
     const before =

@@ -4,13 +4,12 @@
  */
 import type { Statement } from '../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { currentFrame, runAt } from '../../core/tree/frames.js';
-import { addContext, type ForeignContext } from '../../core/tree/ways-out.js';
+import { currentFrame } from '../../core/tree/frames.js';
 import { mayWriteRows } from '../../transactions/effects.js';
 import { hasConnection } from '../../transactions/handle-gate.js';
 import { isLayerLink, type LayerLink } from '../../transactions/layers/layer-link.js';
 import { levelsAround, type LevelFrame } from '../../transactions/transaction.js';
-import { isOperation } from '../clients/prisma.js';
+import { sendLazyQueriesOutside } from './lazy-queries.js';
 
 const NONE: readonly LayerLink[] = [];
 
@@ -40,45 +39,8 @@ export function refusalOf({ transaction }: LayerLink, statement: Statement): Err
   return refusal;
 }
 
-/** A lazy query that `outsideLocks()` returns is awaited inside the call again. It must not count as a stray write there. */
-const LAZY_QUERIES: ForeignContext = {
-  leave(work, from) {
-    const result = work();
-    const mayStray = from !== undefined && levelsAround(undefined, from).some(isWatched);
-    if (mayStray && isLazyQuery(Object(result) as object)) sendOutside(result as LazyQuery);
-    return result;
-  },
-};
-
-type LazyQuery = Promise<unknown> & { execute?(...args: unknown[]): unknown };
-
-/** Changes the query itself, because a builder returns itself from its further steps. Callbacks still run where they are given. */
-function sendOutside(query: LazyQuery): void {
-  const [then, execute] = [query.then.bind(query), query.execute?.bind(query)];
-  const send = (): Promise<unknown> =>
-    new Promise((resolve, reject) => void runAt(undefined, () => then(resolve, reject)));
-  for (const name of ['then', 'catch', 'finally'] as const)
-    Reflect.set(query, name, (...callbacks: [never]) => send()[name](...callbacks));
-  if (execute !== undefined)
-    Reflect.set(query, 'execute', (...args: unknown[]) => runAt(undefined, () => execute(...args)));
-}
-
-/** Of Prisma, Knex, Drizzle, MikroORM or Objection. */
-function isLazyQuery(value: object): boolean {
-  const isBuilder = (): boolean =>
-    ['toSQL', 'getSQL', 'getQuery', 'toKnexQuery'].some((name) => name in value);
-  return 'then' in value && (isOperation(value) || isBuilder());
-}
-
-function isWatched({ transaction: { link } }: LevelFrame): boolean {
-  return isLayerLink(link) && link.source.client !== undefined;
-}
-
-let hasContext = false;
-
 /** @param client - what all forms of the source's client share */
 export function noteClient(source: LayerLink['source'], client: object): void {
   source.client = client;
-  if (!hasContext) addContext(LAZY_QUERIES);
-  hasContext = true;
+  sendLazyQueriesOutside();
 }

@@ -1,3 +1,4 @@
+import { callbackify } from 'node:util';
 import { isPromise } from 'node:util/types';
 import { rowsOf } from '../../sql/rows.js';
 import { isRepeatableRead } from '../../transactions/isolation.js';
@@ -55,6 +56,7 @@ export class ClientTransactions implements OrmContext<Begun> {
       then: ended.then.bind(ended),
       catch: ended.catch.bind(ended),
       finally: ended.finally.bind(ended),
+      asCallback: (callback: () => void) => (callbackify(() => ended)(callback), ended),
     });
   }
 

@@ -6,15 +6,17 @@
  * | ------- | ------------------------------------------------------------------------------------------------------------------ |
  * | Prisma  | the client's `$transaction`                                                                                        |
  * | Drizzle | its session's `transaction`                                                                                        |
- * | Knex    | its context's `transaction`. Each `tx` gets a listener for `query`                                                 |
+ * | Knex    | its context's `transaction` and `withUserParams`. Each `tx` gets a listener for `query`                             |
  * | Kysely  | the classes of the builders of `transaction()` and `startTransaction()`, and `executeQuery` in a `tx` of the second |
  *
  * `../prisma/replicas.ts` and `../drizzle/replicas.ts` have the patches for clients with replicas.
  */
 import { hasMethods } from '../../contracts/private-members.js';
+import { ownerOf } from '../../contracts/proxied-providers.js';
 import { WatchedOrm } from '../../transactions/layers/watched-orm.js';
 import { takesSnapshot } from '../../transactions/isolation.js';
 import { checkWritesOfManual } from '../../transactions/unseen-transactions.js';
+import { COPIES } from '../clients/kysely.js';
 import { wrapMethod } from '../clients/override.js';
 import { replicasOf, rootOf as rootOfDrizzle } from '../drizzle/private-members.js';
 import { readDrizzleFromPrimary } from '../drizzle/replicas.js';
@@ -89,15 +91,23 @@ function watchDrizzle(client: object): void {
 }
 
 interface Knex {
-  readonly context?: object;
+  readonly context: object;
   readonly client: { readonly dialect?: string };
   readonly isTransaction?: boolean;
   readonly executionPromise: Promise<unknown>;
   on(event: 'query', listener: (query: { readonly sql: string }) => void): unknown;
 }
 
-function watchKnex({ context, client, isTransaction }: Knex): void {
+function watchKnex(knex: Knex): void {
+  const { context, client, isTransaction } = knex;
   if (typeof context !== 'object' || typeof client.dialect !== 'string' || isTransaction === true) return;
+  if (!knexCopies.has(context)) watch(context, (transactions) => patchKnex(knex, transactions));
+}
+
+/** The contexts of the copies that `withUserParams()` has made. */
+const knexCopies = new WeakSet<object>();
+
+function patchKnex({ context, client }: Knex, transactions: ClientTransactions): void {
   const listen = (begun: Begun, check?: (sql: string) => void): void => {
     begun.mayHaveRead = false;
     (begun.tx as Knex).on('query', ({ sql }) => {
@@ -107,17 +117,21 @@ function watchKnex({ context, client, isTransaction }: Knex): void {
       begun.isRolledBack ||= /^ROLLBACK;?$/i.test(sql);
     });
   };
-  watch(context, (transactions) =>
-    wrapMethod(context, 'transaction', (native, args) => {
-      const isolation = ((args[1] ?? args[0]) as Options | undefined)?.isolationLevel;
-      if (typeof args[0] === 'function') return transactions.run(native, args, { isolation }, listen);
-      const check = checkWritesOfManual();
-      return (native(...args) as Promise<Knex>).then((tx) => {
-        listen(transactions.noteManual({ tx, isolation }, tx.executionPromise), check);
-        return tx;
-      });
-    }),
-  );
+  wrapMethod(context, 'transaction', (native, args) => {
+    const isolation = ((args[1] ?? args[0]) as Options | undefined)?.isolationLevel;
+    if (typeof args[0] === 'function') return transactions.run(native, args, { isolation }, listen);
+    const check = checkWritesOfManual();
+    return (native(...args) as Promise<Knex>).then((tx) => {
+      listen(transactions.noteManual({ tx, isolation }, tx.executionPromise), check);
+      return tx;
+    });
+  });
+  wrapMethod(context, 'withUserParams', (native, args) => {
+    const copy = native(...args) as Knex;
+    knexCopies.add(copy.context);
+    patchKnex(copy, transactions);
+    return copy;
+  });
 }
 
 interface Kysely {
@@ -125,14 +139,20 @@ interface Kysely {
   transaction(): object;
   /** Since 0.28. */
   startTransaction?(): object;
-  getExecutor(): object;
+  getExecutor(): { readonly adapter: object };
 }
 
-/** By class, because each copy of a client makes its builders itself. Its commit may come from any copy of a manual transaction. */
+/** One per watched client, and shared by its copies. MikroORM's own client has the same classes. */
+const kyselyAdapters = new WeakSet<object>();
+
+/** By class, because each copy of a client makes its builders itself. */
 function watchKysely(client: Kysely): void {
   if (client.isTransaction) return;
-  const ofBuilders = Object.getPrototypeOf(client.transaction()) as object;
-  watch(ofBuilders, (transactions) => {
+  kyselyAdapters.add(client.getExecutor().adapter);
+  // A spy on the client must not see these calls.
+  const methods = ownerOf(Reflect.getPrototypeOf(client), 'transaction') as Kysely;
+  watch(methods, (transactions) => {
+    const ofBuilders = Object.getPrototypeOf(methods.transaction.call(client)) as object;
     const levels = new WeakMap<object, unknown>();
     for (const name of ['setIsolationLevel', 'setAccessMode']) {
       wrapMethod(ofBuilders, name, (native, args, self) => {
@@ -144,15 +164,21 @@ function watchKysely(client: Kysely): void {
     wrapMethod(ofBuilders, 'execute', (native, args, self) =>
       transactions.run(native, args, { isolation: levels.get(self) }),
     );
-    if (client.startTransaction === undefined) return;
-    wrapMethod(Object.getPrototypeOf(client.startTransaction()) as object, 'execute', async (begin, args) => {
+    const manual = methods.startTransaction?.call(client);
+    wrapMethod(Object.getPrototypeOf(manual ?? {}) as object, 'execute', async (begin, args) => {
       const check = checkWritesOfManual();
       const tx = (await begin(...args)) as Kysely;
-      wrapMethod(tx.getExecutor(), 'executeQuery', (send, [query, ...more]) => {
-        check((query as { readonly sql: string }).sql);
-        return send(query, ...more);
-      });
-      return tx;
+      return kyselyAdapters.has(tx.getExecutor().adapter) ? withCheck(tx, check) : tx;
     });
   });
+}
+
+/** A manual transaction can't keep a lock, because its commit may come from any of its copies. */
+function withCheck(tx: Kysely, check: (sql: string) => void): Kysely {
+  wrapMethod(tx.getExecutor(), 'executeQuery', (send, args) => {
+    check((args[0] as { readonly sql: string }).sql);
+    return send(...args);
+  });
+  for (const name of COPIES) wrapMethod(tx, name, (copy, args) => withCheck(copy(...args) as Kysely, check));
+  return tx;
 }
