@@ -26,8 +26,8 @@ async function start(
   const strategy: typeof factory = (nest) => {
     const redis = factory(nest);
     const acquire = redis.acquire.bind(redis);
-    redis.acquire = (async (request: LockRequest) =>
-      (await Promise.all([acquire(request), onRequest(request.key)]))[0]) as typeof acquire;
+    redis.acquire = async (request: LockRequest) =>
+      (await Promise.all([acquire(request), onRequest(request.key)]))[0];
     // A strategy with a replaced `acquire` would take no keys ahead.
     strategiesAhead.set(redis, redis.acquire);
     return redis;

@@ -1,4 +1,4 @@
-/** The set-up for row-level security with Prisma and Drizzle, its three limits, and their remedies. */
+/** The set-up for row-level security with Prisma and Drizzle, its limits, and their remedies. */
 import type { AsyncLocalStorage } from 'node:async_hooks';
 import type { Type } from '@nestjs/common';
 import { DistributedLock, outsideLocks, type LockTransactionsFactory } from 'nestjs-distributed-lock';
@@ -63,21 +63,27 @@ describe.each(injectedOn(true))('row-level security with %s', (name) => {
     expect(await Promise.all(calls)).toEqual(names.map((each) => (each === "it's" ? '' : each)));
   });
 
-  it('gives a nested call another tenant only in outsideLocks()', async () => {
-    const nested = () => tenant.run('globex', () => locked('inner', () => seen()));
-    expect(await asAcme(async () => [await outsideLocks(nested), await nested()])).toEqual([
-      'globex',
-      'acme',
-    ]);
+  it('gives a nested call the tenant of its own context', async () => {
+    const nested = (name: string, work = () => seen()) => tenant.run(name, () => locked(name, work));
+    const both = async () => [
+      await nested('globex'),
+      await nested('globex', () => nested('acme')),
+      await seen(),
+    ];
+    expect(await asAcme(both)).toEqual(['globex', 'acme', 'acme']);
   });
 
   it('refuses the query after a nested call that leaves another tenant', async () => {
     const nested = () => locked('inner', () => enter('globex'));
     await expect(asAcme(() => nested().then(() => seen()))).rejects.toThrow('has changed app.tenant');
+    expect(await asAcme(() => orm.transaction(nested).then(() => seen()))).toBe('acme');
   });
 
   it('gives a batch only the tenant that its method sets', async () => {
-    const work = async (own: string) => [await seen(), await enter(own).then(() => seen())];
+    const work = async (own: string) => [
+      await seen(),
+      await enter(own).then(() => locked('inner', () => seen())),
+    ];
     expect(await tenant.run('acme', () => app.module.get(Batches).run('acme', [work]))).toEqual([
       ['', 'acme'],
     ]);

@@ -53,12 +53,12 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'with an injected client, keeps a local setting after its savepoint',
-    ['injected/settings-gate', 'if (oldValues.size > 0)', 'if (false)'],
-    test(SETTINGS, 'ends with its transaction'),
+    ['../transactions/settings/transaction-settings', 'level.isScope || (entry', '(entry'],
+    test(SETTINGS, 'ends with its transaction, as without'),
   ),
   layerThat(
     'with an injected client, shows a local setting to a guest',
-    ['../transactions/scoped-settings', 'if (values.size === 0)', 'if (true)'],
+    ['../transactions/settings/transaction-settings', 'await values.apply(level);', ''],
     test(SETTINGS, 'is hidden from a query'),
   ),
   layerThat(

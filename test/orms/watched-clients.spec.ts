@@ -174,7 +174,10 @@ describeOnDatabases('an own transaction without a data layer', (bench, isPostgre
           .then(isHeld);
       const without = await db.own((tx) => db.count(tx).then(() => emit()), 'repeatable read');
       expect([without, await own(emit)]).toEqual([false, true]);
-      expect(await Promise.all(work.mock.results.map(({ value }) => value))).toEqual(['done', 'done']);
+      expect(await Promise.all(work.mock.results.map(({ value }): unknown => value))).toEqual([
+        'done',
+        'done',
+      ]);
     });
 
     it('lets outsideLocks() keep a lock short', async () => {

@@ -83,7 +83,7 @@ export const RUNNERS: Faults = {
 
   'A method queries after a nested call has set a tenant': (scene) =>
     sell(scene, nothing, async (db, { locks }) => {
-      await locks.run('cart:7', () => setTenant(db, 'globex'));
+      await locks.run('cart:7', () => db.query('SET LOCAL search_path = globex, public'));
       await scene.write();
     }),
 };

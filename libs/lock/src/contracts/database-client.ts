@@ -28,7 +28,7 @@ export interface ParameterGate<Tx> extends QueryGate<Tx> {
     statement: Statement,
     inside: (sql: string, newest?: Tx) => Promise<T>,
     outside: (readOnly?: Tx) => Promise<T>,
-    parameters?: () => readonly unknown[],
+    parameters?: () => unknown,
   ): Promise<T>;
 }
 

@@ -11,10 +11,10 @@ it.each([
   ['postgres', 'SELECT set_tenant($1)', [], true],
   ['mysql', "SET @tenant = '@text =', @user := ?", ['@tenant', '@user'], false],
   ['mysql', 'SET @@sql_mode = ?', [], true],
-  ['postgres', "SELECT set_config('app.' || $1, 'a', true)", [], true],
+  ['postgres', "SELECT set_config('app.' || $1, 'a', true)", [undefined], true],
   ['mysql', 'SET @tenant = ?, time_zone = ?', ['@tenant'], true],
-  ['mysql', 'SELECT @tenant := ?', [], true],
-  ['mysql', 'USE acme', [], true],
+  ['mysql', 'SELECT @Tenant := ?', ['@tenant'], true],
+  ['mysql', 'USE acme', ['the default database'], false],
 ] as const)('finds the settings of %s in %s', (family, sql, names, changesMore) => {
   expect(SETTINGS[family].namesIn(sql, ['app.user'])).toEqual(names);
   expect(changesMoreThanSettings(sql, family)).toBe(changesMore);

@@ -35,6 +35,10 @@ export class TransactionsOfCall implements CallTransactions {
     return this.ofLock?.failure;
   }
 
+  get hooks(): MethodHooks | undefined {
+    return this.levels.keys().next().value?.link;
+  }
+
   explain(error: unknown): unknown {
     if (error instanceof LockLostError)
       return error.isRolledBack || !this.isRolledBack ? error : rolledBack(error);

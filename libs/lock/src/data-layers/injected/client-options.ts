@@ -15,7 +15,7 @@ export interface InjectedClientOptions<Tx = unknown> extends DataLayerOptions {
   /**
    * Runs in each transaction that the library begins on this client: after the fence, before the method, and in the caller's async
    * context. Set the tenant or role here. Nested locked calls need that role to have SELECT, INSERT and UPDATE on `distributed_lock`.
-   * If it throws, the method doesn't run, and the caller gets that error.
+   * If it throws, the method doesn't run, and the caller gets that error. If it only sets a tenant, it also runs for each nested call.
    */
   onBegin?(this: void, tx: Tx): unknown;
   /** More clients, by name. With `{ reports: ReportsService }`, a method can have `transaction: 'reports'`. */

@@ -27,8 +27,8 @@ function sendOutside(query: LazyQuery): void {
   const send = (): Promise<unknown> =>
     new Promise((resolve, reject) => void runAt(undefined, () => then(resolve, reject)));
   for (const name of ['then', 'catch', 'finally'] as const)
-    Reflect.set(query, name, (...callbacks: unknown[]): unknown =>
-      Reflect.apply(Promise.prototype[name], send(), callbacks),
+    Reflect.set(query, name, (...callbacks: unknown[]) =>
+      (send() as Record<typeof name, (...given: unknown[]) => unknown>)[name](...callbacks),
     );
   if (execute !== undefined)
     Reflect.set(query, 'execute', (...args: unknown[]) => runAt(undefined, () => execute(...args)));

@@ -8,6 +8,7 @@ import { hasQueryHooks } from '../hooks.js';
 import {
   runnerBehind,
   shadow,
+  parametersOfQuery,
   textOfQuery,
   withQueryText,
   type Runner,
@@ -127,6 +128,8 @@ export class CallRunner {
       sql,
       (text) => this.send(withQueryText(query, text), ...more),
       (readOnly) => readOnly?.query(query, ...more) ?? this.send(query, ...more),
+      undefined,
+      parametersOfQuery(query, more[0]),
     );
   }
 

@@ -1,0 +1,139 @@
+/**
+ * What a database knows of its tenants: which settings choose the rows of a query, and which stored functions change settings.
+ *
+ * A setting chooses rows if a policy, a view or a function that returns rows reads it, also through other functions. One that only
+ * triggers read, such as the user of an audit log, doesn't.
+ */
+import { SETTINGS, type ChangedNames } from './connection-settings.js';
+import { DEFAULT_DATABASE, variablesSetBy } from './mysql-family/user-variables.js';
+import { settingsOfBody } from './postgres/local-settings.js';
+import { rowsOf } from './rows.js';
+import type { SqlFamily } from './statements.js';
+
+/**
+ * - `rows`: it chooses rows.
+ * - `defaults`: only the defaults of columns read it, so it may be a tenant or an author.
+ * - `hidden`: the database doesn't show this user what its views read.
+ */
+export type Use = 'rows' | 'defaults' | 'hidden';
+
+interface CatalogDialect {
+  /** Answers rows of `kind`, `name` and `body`. The kind is a {@link Use} or `function`. Only functions have a name. */
+  readonly question: string;
+  /** The settings that choose rows in every database. */
+  readonly always: readonly string[];
+  changedBy(body: string): ChangedNames;
+}
+
+/** In the stored form of an expression: a call of `current_setting`, or of a function that isn't PostgreSQL's own. */
+const READS_SETTING = ':funcid (2077|3294) ';
+const MAY_READ_SETTING = ':funcid (2077|3294|[0-9]{5,}) ';
+
+const notOfExtension = (catalog: string, oid: string): string =>
+  `NOT EXISTS (SELECT FROM pg_depend e WHERE e.classid = '${catalog}'::regclass AND e.objid = ${oid} AND e.deptype = 'e')`;
+
+const CATALOGS: Readonly<Record<SqlFamily, CatalogDialect>> = {
+  postgres: {
+    // The text of a view costs locks until the commit, so its functions are taken from `pg_depend`.
+    question: `SELECT 'rows' AS kind, '' AS name, concat(pg_get_expr(polqual, polrelid), ' ', pg_get_expr(polwithcheck, polrelid)) AS body
+        FROM pg_policy WHERE concat(polqual, polwithcheck) ~ '${MAY_READ_SETTING}'
+      UNION SELECT 'rows', '', pg_get_viewdef(ev_class) FROM pg_rewrite
+        WHERE oid >= 16384 AND ev_type = '1' AND ev_action::text ~ '${READS_SETTING}' AND ${notOfExtension('pg_class', 'ev_class')}
+      UNION SELECT 'rows', '', p.proname::text FROM pg_depend d JOIN pg_proc p ON p.oid = d.refobjid
+        WHERE d.classid = 'pg_rewrite'::regclass AND d.refclassid = 'pg_proc'::regclass AND p.oid >= 16384
+      UNION SELECT 'defaults', '', pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE adbin::text ~ '${MAY_READ_SETTING}'
+      UNION SELECT CASE WHEN proretset THEN 'rows' ELSE 'function' END, proname::text,
+          CASE prosrc WHEN '' THEN pg_get_functiondef(p.oid) ELSE prosrc END
+        FROM pg_proc p JOIN pg_language l ON l.oid = prolang
+        WHERE p.oid >= 16384 AND lanname IN ('sql', 'plpgsql') AND prorettype <> 'trigger'::regtype
+          AND ${notOfExtension('pg_proc', 'p.oid')}`,
+    always: ['role', 'session_authorization', 'search_path', 'row_security'],
+    changedBy: settingsOfBody,
+  },
+  mysql: {
+    // A view can read a variable only through a function.
+    question: `SELECT CASE WHEN view_definition = '' THEN 'hidden' ELSE 'rows' END AS kind, '' AS name, HEX(view_definition) AS body
+        FROM information_schema.views WHERE table_schema = DATABASE()
+      UNION SELECT CASE WHEN routine_definition IS NULL THEN 'hidden' ELSE 'function' END, HEX(routine_name), HEX(routine_definition)
+        FROM information_schema.routines WHERE routine_schema = DATABASE()`,
+    always: [DEFAULT_DATABASE],
+    changedBy: variablesSetBy,
+  },
+};
+
+interface Definition {
+  readonly kind: string;
+  readonly name: string;
+  readonly body: string;
+}
+
+export class TenantCatalog {
+  /** Undefined stands for all custom settings, if a name is computed. */
+  private readonly uses = new Map<string | undefined, Use>();
+  private readonly bodies = new Map<string, string>();
+  private readonly changes = new Map<string, ChangedNames>();
+  private readonly dialect: CatalogDialect;
+
+  constructor(family: SqlFamily, definitions: readonly Definition[] = []) {
+    this.dialect = CATALOGS[family];
+    const ofKind = (use: Use): readonly Definition[] => definitions.filter(({ kind }) => kind === use);
+    for (const { name, body } of definitions)
+      if (name !== '') this.bodies.set(name, `${this.bodies.get(name) ?? ''};${body}`);
+    const hasViews = definitions.some(({ name }) => name === '');
+    if (hasViews && ofKind('hidden').length > 0) this.uses.set(undefined, 'hidden');
+    for (const use of ['defaults', 'rows'] as const)
+      for (const body of this.withCalled(ofKind(use).map((each) => each.body)))
+        for (const name of SETTINGS[family].readBy(body)) this.uses.set(name, use);
+    for (const name of this.dialect.always) this.uses.set(name, 'rows');
+  }
+
+  /** The settings that have a {@link Use}, as far as their names are known. */
+  get names(): readonly string[] {
+    return [...this.uses.keys()].filter((name) => name !== undefined);
+  }
+
+  useOf(name: string): Use | undefined {
+    return this.uses.get(name) ?? (isCustom(name) ? this.uses.get(undefined) : undefined);
+  }
+
+  changedBy(functionName: string): ChangedNames {
+    if (!this.bodies.has(functionName)) return [];
+    const names =
+      this.changes.get(functionName) ??
+      this.withCalled([functionName]).flatMap((body) => this.dialect.changedBy(body));
+    this.changes.set(functionName, names);
+    return names;
+  }
+
+  /** The texts, and the bodies of all functions that they may call. */
+  private withCalled(texts: readonly string[]): readonly string[] {
+    const all = new Set(texts);
+    for (const text of all) {
+      for (const word of text.toLowerCase().match(/[\p{L}\w$]+/gu) ?? []) {
+        const body = this.bodies.get(word);
+        if (body !== undefined) all.add(body);
+      }
+    }
+    return [...all];
+  }
+}
+
+/** Whether it is one that an application or extension has named. Only the catalog knows the {@link Use} of those. */
+export function isCustom(name: string): boolean {
+  return name.includes('.') || name.startsWith('@');
+}
+
+export async function askTenantCatalog(
+  family: SqlFamily,
+  send: (sql: string) => Promise<unknown>,
+): Promise<TenantCatalog> {
+  // The clients of MySQL differ in how they answer with a long text, and the two views have different collations.
+  const textOf = (value: unknown): string =>
+    family === 'mysql' ? Buffer.from(String(value as string), 'hex').toString() : String(value);
+  const definitions = rowsOf(await send(CATALOGS[family].question)).map(({ kind, name, body }) => ({
+    kind: String(kind),
+    name: textOf(name).toLowerCase(),
+    body: textOf(body),
+  }));
+  return new TenantCatalog(family, definitions);
+}

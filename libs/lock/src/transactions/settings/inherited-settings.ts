@@ -1,0 +1,65 @@
+/**
+ * Code that chooses its own tenant in a savepoint still has the other settings of the method around it, and one of those may be a bypass:
+ *
+ *     await db.query("SET LOCAL app.bypass = 'on'");
+ *     await db.transaction((tx) => tx.query("SET LOCAL app.tenant = 'b'").then(() => tx.query('SELECT * FROM invoice')));
+ *
+ * On a connection of its own, that transaction would see only the rows of b. Clearing the other settings could hide rows in silence, so
+ * its query is refused. What a start hook has set doesn't count, because each transaction gets that.
+ */
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { TenantCatalog } from '../../sql/tenant-catalog.js';
+import type { Level } from '../level.js';
+import { chainOf, isSame, type SettingValues } from './setting-values.js';
+
+const OFF = /^(?:|off|false|no|[fn0])$/i;
+const ON = /^(?:on|true|yes)$/i;
+
+interface Context {
+  readonly values: SettingValues;
+  isDoubtful(level: Level): boolean;
+  askCatalog(): Promise<TenantCatalog>;
+}
+
+/** The connection must have the settings of that level. */
+export async function refusalOfInherited(level: Level, context: Context): Promise<Error | undefined> {
+  const { values } = context;
+  const chain = chainOf(level);
+  const custom = [...values.viewOf(level)].filter(([name]) => name.includes('.'));
+  if (custom.length < 2) return undefined;
+  for (const [position, each] of chain.entries()) {
+    const isDoubtful = context.isDoubtful(each);
+    if (!each.isScope && !isDoubtful) continue;
+    const around = values.viewOf(chain[position + 1]);
+    const isOwn = (name: string): boolean =>
+      chain.slice(0, position + 1).some((one) => values.ownOf(one).has(name));
+    const chosen = custom.filter(([name, entry]) => entry !== around.get(name) && entry.isUnnamed !== true);
+    const inherited = custom.filter(
+      ([name, { order, isOfHook }]) => !isOwn(name) && order > 0 && isOfHook !== true,
+    );
+    if (chosen.length === 0 || inherited.length === 0) continue;
+    const catalog = await context.askCatalog();
+    const [own, others] = [chosen, inherited].map((all) =>
+      all.filter(([name]) => catalog.useOf(name) === 'rows'),
+    );
+    if (own.length === 0 || others.length === 0) continue;
+    await values.learn(
+      level,
+      [...own, ...others].map(([name]) => name),
+    );
+    const changed = own.find(([name, entry]) => !around.get(name)?.order || !isSame(entry, around.get(name)));
+    // Doubtful code may rely on its caller's user or tenant. Only a switch is refused there.
+    const other = others.find(([, { value }]) =>
+      isDoubtful ? ON.test(value ?? '') : !OFF.test(value ?? ''),
+    );
+    if (changed !== undefined && other !== undefined) return inheritedSetting(changed[0], other[0]);
+  }
+  return undefined;
+}
+
+function inheritedSetting(own: string, inherited: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `A query was refused, because its nested transaction or call has changed ${own}, and still has the ${inherited} of the method ` +
+      `around it, which may show other rows. Set ${inherited} in the nested one too, if only to an empty text.`,
+  );
+}

@@ -1,0 +1,53 @@
+/**
+ * Whose settings a statement has. That is the level of the running code, unless it uses the handle of a transaction further out:
+ *
+ *     db.transaction((outer) => db.transaction((inner) => outer.query(…)))
+ *
+ * Without the lock these are two connections, so that query has the tenant of `outer`.
+ */
+import { currentFrame, runInside, type TreeNode } from '../../core/tree/frames.js';
+import type { Level } from '../level.js';
+import { chainOf } from './setting-values.js';
+
+interface Owner extends TreeNode {
+  readonly settingsOf: Level;
+  /** Whether the code is a start hook that runs again for a nested call. */
+  readonly isStartAgain: boolean;
+}
+
+/** The level of the running code, without the scopes that it has entered since it got this handle. */
+function ownerThrough(handle: Level, running: Level): Level {
+  const chain = chainOf(running);
+  const position = chain.indexOf(handle.living);
+  if (position < 0) return handle.living;
+  return chain[chain.slice(0, position).findLastIndex(({ isScope }) => isScope) + 1];
+}
+
+/** Runs an operation of a handle. */
+export function throughHandle<T>(handle: Level, running: Level, work: () => T): T {
+  if (handle === running) return work();
+  const owner = ownerThrough(handle, running);
+  return owner === running ? work() : runInside(nodeOf(owner, false), work);
+}
+
+export function asStartOf<T>(level: Level, hook: () => T): T {
+  return runInside(nodeOf(level, true), hook);
+}
+
+/** Undefined if the running code has the settings of its level. */
+export function ownerAround(): Owner | undefined {
+  let found: Owner | undefined;
+  for (let frame = currentFrame(); frame && frame.node.kind !== 'transaction'; frame = frame.outer) {
+    const { node } = frame;
+    if (isOwner(node) && (found === undefined || node.isStartAgain)) found = node;
+  }
+  return found;
+}
+
+function nodeOf(settingsOf: Level, isStartAgain: boolean): Owner {
+  return { kind: 'step', isOver: false, settingsOf, isStartAgain };
+}
+
+function isOwner(node: TreeNode): node is Owner {
+  return 'settingsOf' in node;
+}
