@@ -23,6 +23,9 @@ const POSTGRES = {
     "CREATE FUNCTION set_tenant(id text) RETURNS text LANGUAGE sql AS $$ SELECT set_config('app.tenant', id, true) $$",
     'CREATE FUNCTION log_in(id text) RETURNS text LANGUAGE plpgsql AS $$ BEGIN RETURN set_tenant(id); END $$',
     "CREATE TABLE note (author text DEFAULT current_setting('app.author'))",
+    'CREATE TABLE late (tenant text)',
+    'CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN UPDATE late SET tenant = tenant(); RETURN NULL; END $$',
+    'CREATE CONSTRAINT TRIGGER stamp AFTER INSERT ON late INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION stamp()',
     "CREATE SCHEMA other CREATE VIEW invoice AS SELECT 'other'::text AS tenant",
   ],
   set: (name: string, value: string) => `SELECT set_config('app.${name}', '${value}', true) AS done`,
@@ -272,6 +275,17 @@ describeOnDatabases('a tenant in a locked call', (bench, isPostgres) => {
       expect(await replaced(() => seen())).toBe('a');
       await expect(replaced(write)).rejects.toThrow('has changed app.author');
     });
+
+    if (!setup.client.startsWith('injected'))
+      it("reaches a deferred trigger from the method's last transaction", async () => {
+        await call(() =>
+          app.transaction((tx) => take('b', tx).then(() => app.query("INSERT INTO late VALUES ('')", tx))),
+        );
+        expect(await bench.dataSource.query('DELETE FROM late RETURNING tenant')).toEqual([
+          [{ tenant: 'b' }],
+          1,
+        ]);
+      });
 
     it("ends with a rollback to the application's own savepoint", async () => {
       const work = async (tx?: EntityManager) => {
