@@ -58,7 +58,11 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'with an injected client, shows a local setting to a guest',
-    ['../transactions/settings/transaction-settings', 'await values.apply(level);', ''],
+    [
+      '../transactions/settings/transaction-settings',
+      'await values.apply(level);\n      if (!(await',
+      'if (!(await',
+    ],
     test(SETTINGS, 'is hidden from a query'),
   ),
   layerThat(

@@ -1,6 +1,9 @@
 /** The rule for tenants, with every data layer. The view `invoice` shows only the row of the connection's tenant. */
 import { AsyncResource } from 'node:async_hooks';
+import { TransactionHost } from '@nestjs-cls/transactional';
 import fc from 'fast-check';
+import type { Knex } from 'knex';
+import { Sequelize } from 'sequelize';
 import type { EntityManager } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { allSetupsOn, startApplication, type Application } from '../programs/applications';
@@ -183,6 +186,20 @@ describeOnDatabases('a tenant in a locked call', (bench, isPostgres) => {
       expect(await asA(async () => [await asB(), await asB()])).toEqual(['b', 'b']);
     });
 
+    if (isPostgres && /^(?:Sequelize|Knex)$/.test(setup.client))
+      it('is told from another one that the same text has got as a parameter', async () => {
+        const sql = "SELECT set_config('app.tenant', ?, true)";
+        const bind = async (tenant: string) =>
+          setup.client === 'Knex'
+            ? await (app.module.get<TransactionHost>(TransactionHost).tx as Knex).raw<unknown>(sql, [tenant])
+            : await app.module.get(Sequelize).query(sql, { replacements: [tenant] });
+        const work = () =>
+          bind('a')
+            .then(() => call(() => bind('b')))
+            .then(() => seen());
+        await expect(call(work)).rejects.toThrow('has changed app.tenant');
+      });
+
     it("is refused in the application's own WHERE after a nested call has replaced it", async () => {
       const own = () => seen(undefined, `invoices WHERE tenant = ${database.get('shop')}`);
       const replace = () => call(() => set('shop', 'b'));
@@ -225,6 +242,14 @@ describeOnDatabases('a tenant in a locked call', (bench, isPostgres) => {
     }
 
     if (!isPostgres) {
+      if (setup.client === 'TypeORM')
+        it('commits after a last transaction in another database', async () => {
+          expect(
+            await call(() =>
+              app.transaction((tx) => app.query('USE information_schema', tx)).then(() => 'done'),
+            ),
+          ).toBe('done');
+        });
       if (standsAlone)
         it('gets its type back after an inner transaction', async () => {
           const values = ['9007199254740993', "_latin1'é\\\\?'", "x'00ff'", '1.50'];
@@ -256,6 +281,7 @@ describeOnDatabases('a tenant in a locked call', (bench, isPostgres) => {
       const asB = (work: (tx?: EntityManager) => Promise<unknown>) =>
         call(async () => {
           await set('bypass', 'on');
+          for (let count = 0; count < 101; count += 1) await set('step', String(count));
           return app.transaction((tx) =>
             take('b', tx)
               .then(() => work(tx))

@@ -1,6 +1,9 @@
 /** What only TypeORM's hooks and runners add to `test/transactions/tenants.spec.ts`, and what the rule costs. */
+import { promisify } from 'node:util';
+import { outsideLocks } from 'nestjs-distributed-lock';
 import { Client } from 'pg';
 import type { EntityManager, QueryRunner } from 'typeorm';
+import { rowsOf } from '../../../libs/lock/src/sql/rows';
 import { describeRunners, type Work } from '../runners/runner-bench';
 import { onRunnersOf, tenant, unwrapAll, wrap } from './hooks';
 
@@ -64,7 +67,75 @@ describeRunners('The tenant of a nested call', (bench, isPostgres) => {
     expect(await bench.stored()).toEqual(['start']);
   });
 
+  it('is the one of its caller, though the hook also sets a new value each time', async () => {
+    let count = 0;
+    const sql = isPostgres
+      ? "SELECT set_config('app.tenant', $1, true), set_config('audit.id', $2, true)"
+      : 'SET @app.tenant = ?, @id = ?';
+    subscribe({
+      afterTransactionStart: ({ manager }: Event) => manager.query(sql, [tenant.getStore(), String(++count)]),
+    });
+    expect(
+      await as('a', async () => [
+        await as('c', seen),
+        await set(bench.source, 'b').then(() => bench.call(seen)),
+      ]),
+    ).toEqual(['c', 'b']);
+  });
+
+  it('is set below a job for which the hook has set none', async () => {
+    subscribe({ afterTransactionStart: (event: Event) => tenant.getStore() && set(event) });
+    expect(await bench.call(() => as('b', seen))).toBe('b');
+  });
+
+  it("is gone at its caller's commit", async () => {
+    let atCommit: unknown;
+    subscribe({ afterTransactionStart: set });
+    await as('a', async () => {
+      const runner = bench.source.createQueryRunner();
+      const client = (await runner.connect()) as {
+        query(sql: string, done: (error: unknown, rows: unknown) => void): void;
+      };
+      await as('b', seen);
+      atCommit = await promisify(client.query.bind(client))('SELECT name FROM own');
+      await runner.release();
+    });
+    expect(rowsOf(atCommit)).toEqual([{ name: 'a' }]);
+  });
+
   if (!isPostgres) return;
+
+  it('lacks the bypass that the hook has given its caller', async () => {
+    await bench.source.query(
+      "CREATE OR REPLACE VIEW bypass AS SELECT current_setting('app.bypass', true) AS name",
+    );
+    const bypass = () => bench.source.query('SELECT name FROM bypass');
+    const forAdmin = (event: Event) => set(event, tenant.getStore() === 'admin' ? 'on' : '', 'app.bypass');
+    subscribe({
+      afterTransactionStart: (event: Event) =>
+        set(event).then(() => (tenant.getStore() === 'c' ? undefined : forAdmin(event))),
+    });
+    expect(await as('admin', () => as('b', bypass))).toEqual([{ name: '' }]);
+    await expect(as('admin', () => as('c', bypass))).rejects.toThrow('still has the app.bypass');
+  });
+
+  it('is watched once a new policy checks it, without a wait for the table of that policy', async () => {
+    const work = () => bench.call(() => bench.call(() => set(bench.source, 'b', 'app.shop')).then(seen));
+    await work();
+    await bench.source.query(`DROP TABLE IF EXISTS shops; CREATE TABLE shops (name text);
+      CREATE POLICY own ON shops FOR INSERT WITH CHECK (name = current_setting('app.shop'))`);
+    const now = performance.now.bind(performance);
+    jest.spyOn(performance, 'now').mockImplementation(() => now() + 600_000);
+    await bench.transaction(async ({ manager }) => {
+      await manager.query('DROP TABLE shops');
+      await expect(outsideLocks(work)).rejects.toThrow('has changed app.shop');
+    });
+  });
+
+  it('lets a parameter without a prototype pass', async () => {
+    const update = () => bench.source.query('UPDATE stock_order\n SET buyer = $1', [Object.create(null)]);
+    expect(await bench.call(update)).toEqual([[], 0]);
+  });
 
   it.each<[string, Work]>([
     ['a stream', () => bench.source.createQueryBuilder().select('name').from('own', 'own').stream()],

@@ -22,32 +22,34 @@ interface CatalogDialect {
   readonly question: string;
   /** The settings that choose rows in every database. */
   readonly always: readonly string[];
+  /** Takes a name or a body in the answer. */
+  textOf(value: string): string;
   changedBy(body: string): ChangedNames;
 }
-
-/** In the stored form of an expression: a call of `current_setting`, or of a function that isn't PostgreSQL's own. */
-const READS_SETTING = ':funcid (2077|3294) ';
-const MAY_READ_SETTING = ':funcid (2077|3294|[0-9]{5,}) ';
 
 const notOfExtension = (catalog: string, oid: string): string =>
   `NOT EXISTS (SELECT FROM pg_depend e WHERE e.classid = '${catalog}'::regclass AND e.objid = ${oid} AND e.deptype = 'e')`;
 
 const CATALOGS: Readonly<Record<SqlFamily, CatalogDialect>> = {
   postgres: {
-    // The text of a view costs locks until the commit, so its functions are taken from `pg_depend`.
-    question: `SELECT 'rows' AS kind, '' AS name, concat(pg_get_expr(polqual, polrelid), ' ', pg_get_expr(polwithcheck, polrelid)) AS body
-        FROM pg_policy WHERE concat(polqual, polwithcheck) ~ '${MAY_READ_SETTING}'
-      UNION SELECT 'rows', '', pg_get_viewdef(ev_class) FROM pg_rewrite
-        WHERE oid >= 16384 AND ev_type = '1' AND ev_action::text ~ '${READS_SETTING}' AND ${notOfExtension('pg_class', 'ev_class')}
-      UNION SELECT 'rows', '', p.proname::text FROM pg_depend d JOIN pg_proc p ON p.oid = d.refobjid
-        WHERE d.classid = 'pg_rewrite'::regclass AND d.refclassid = 'pg_proc'::regclass AND p.oid >= 16384
-      UNION SELECT 'defaults', '', pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE adbin::text ~ '${MAY_READ_SETTING}'
+    // The text of a policy, view or default would wait for a lock on its table. So this reads their stored form, in which the functions
+    // 2077 and 3294 are `current_setting`, and 2078 is `set_config`.
+    question: `SELECT kind, '' AS name, found[2] AS body FROM (
+          SELECT 'rows' AS kind, concat(polqual, polwithcheck) AS tree FROM pg_policy
+          UNION ALL SELECT 'rows', ev_action::text FROM pg_rewrite WHERE oid >= 16384 AND ${notOfExtension('pg_class', 'ev_class')}
+          UNION ALL SELECT 'defaults', adbin::text FROM pg_attrdef
+        ) rules, regexp_matches(tree, ':funcid (2077|3294) [^(]*[(]([^]}]*)', 'g') found
+      UNION SELECT CASE WHEN d.classid = 'pg_attrdef'::regclass THEN 'defaults' ELSE 'rows' END, '', p.proname::text
+        FROM pg_proc p JOIN pg_depend d ON d.refclassid = 'pg_proc'::regclass AND d.refobjid = p.oid
+        WHERE p.oid >= 16384 AND d.classid IN ('pg_policy'::regclass, 'pg_rewrite'::regclass, 'pg_attrdef'::regclass)
       UNION SELECT CASE WHEN proretset THEN 'rows' ELSE 'function' END, proname::text,
-          CASE prosrc WHEN '' THEN pg_get_functiondef(p.oid) ELSE prosrc END
+          CASE WHEN prosrc <> '' THEN prosrc
+            WHEN to_jsonb(p)->>'prosqlbody' ~ ':funcid (2077|2078|3294|[0-9]{5,}) ' THEN pg_get_functiondef(p.oid) ELSE '' END
         FROM pg_proc p JOIN pg_language l ON l.oid = prolang
         WHERE p.oid >= 16384 AND lanname IN ('sql', 'plpgsql') AND prorettype <> 'trigger'::regtype
           AND ${notOfExtension('pg_proc', 'p.oid')}`,
     always: ['role', 'session_authorization', 'search_path', 'row_security'],
+    textOf: (value) => (value.startsWith('{') ? callWith(value) : value),
     changedBy: settingsOfBody,
   },
   mysql: {
@@ -57,9 +59,21 @@ const CATALOGS: Readonly<Record<SqlFamily, CatalogDialect>> = {
       UNION SELECT CASE WHEN routine_definition IS NULL THEN 'hidden' ELSE 'function' END, HEX(routine_name), HEX(routine_definition)
         FROM information_schema.routines WHERE routine_schema = DATABASE()`,
     always: [DEFAULT_DATABASE],
+    // Its clients differ in how they answer with a long text, and the two views have different collations.
+    textOf: (value) => Buffer.from(value, 'hex').toString(),
     changedBy: variablesSetBy,
   },
 };
+
+/** @param node - the stored form of an argument of `current_setting`. A text is a list of bytes, of which four give its length. */
+function callWith(node: string): string {
+  const bytes = /^\{(?:RELABELTYPE :arg \{)?CONST .*\[ (.*) $/
+    .exec(node)?.[1]
+    .split(' ')
+    .slice(4)
+    .map(Number);
+  return `current_setting(${bytes === undefined ? 'computed' : `'${Buffer.from(bytes).toString()}'`})`;
+}
 
 interface Definition {
   readonly kind: string;
@@ -79,6 +93,7 @@ export class TenantCatalog {
     const ofKind = (use: Use): readonly Definition[] => definitions.filter(({ kind }) => kind === use);
     for (const { name, body } of definitions)
       if (name !== '') this.bodies.set(name, `${this.bodies.get(name) ?? ''};${body}`);
+    for (const { name } of ofKind('hidden')) this.changes.set(name, [undefined]);
     const hasViews = definitions.some(({ name }) => name === '');
     if (hasViews && ofKind('hidden').length > 0) this.uses.set(undefined, 'hidden');
     for (const use of ['defaults', 'rows'] as const)
@@ -87,13 +102,19 @@ export class TenantCatalog {
     for (const name of this.dialect.always) this.uses.set(name, 'rows');
   }
 
-  /** The settings that have a {@link Use}, as far as their names are known. */
+  /** The settings that have a {@link Use} and that a function can change, as far as their names are known. */
   get names(): readonly string[] {
-    return [...this.uses.keys()].filter((name) => name !== undefined);
+    return [...this.uses.keys()].filter(
+      (name): name is string => name !== undefined && name !== DEFAULT_DATABASE,
+    );
   }
 
   useOf(name: string): Use | undefined {
     return this.uses.get(name) ?? (isCustom(name) ? this.uses.get(undefined) : undefined);
+  }
+
+  has(functionName: string): boolean {
+    return this.bodies.has(functionName);
   }
 
   changedBy(functionName: string): ChangedNames {
@@ -127,9 +148,7 @@ export async function askTenantCatalog(
   family: SqlFamily,
   send: (sql: string) => Promise<unknown>,
 ): Promise<TenantCatalog> {
-  // The clients of MySQL differ in how they answer with a long text, and the two views have different collations.
-  const textOf = (value: unknown): string =>
-    family === 'mysql' ? Buffer.from(String(value as string), 'hex').toString() : String(value);
+  const textOf = (value: unknown): string => CATALOGS[family].textOf(String(value));
   const definitions = rowsOf(await send(CATALOGS[family].question)).map(({ kind, name, body }) => ({
     kind: String(kind),
     name: textOf(name).toLowerCase(),

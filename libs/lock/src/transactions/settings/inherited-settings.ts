@@ -5,7 +5,7 @@
  *     await db.transaction((tx) => tx.query("SET LOCAL app.tenant = 'b'").then(() => tx.query('SELECT * FROM invoice')));
  *
  * On a connection of its own, that transaction would see only the rows of b. Clearing the other settings could hide rows in silence, so
- * its query is refused. What a start hook has set doesn't count, because each transaction gets that.
+ * its query is refused.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { TenantCatalog } from '../../sql/tenant-catalog.js';
@@ -13,7 +13,10 @@ import type { Level } from '../level.js';
 import { chainOf, isSame, type SettingValues } from './setting-values.js';
 
 const OFF = /^(?:|off|false|no|[fn0])$/i;
-const ON = /^(?:on|true|yes)$/i;
+
+export function isOn(value: string | null | undefined): boolean {
+  return /^(?:on|true|yes)$/i.test(value ?? '');
+}
 
 interface Context {
   readonly values: SettingValues;
@@ -34,9 +37,7 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
     const isOwn = (name: string): boolean =>
       chain.slice(0, position + 1).some((one) => values.ownOf(one).has(name));
     const chosen = custom.filter(([name, entry]) => entry !== around.get(name) && entry.isUnnamed !== true);
-    const inherited = custom.filter(
-      ([name, { order, isOfHook }]) => !isOwn(name) && order > 0 && isOfHook !== true,
-    );
+    const inherited = custom.filter(([name, { order }]) => !isOwn(name) && order > 0);
     if (chosen.length === 0 || inherited.length === 0) continue;
     const catalog = await context.askCatalog();
     const [own, others] = [chosen, inherited].map((all) =>
@@ -48,9 +49,9 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
       [...own, ...others].map(([name]) => name),
     );
     const changed = own.find(([name, entry]) => !around.get(name)?.order || !isSame(entry, around.get(name)));
-    // Doubtful code may rely on its caller's user or tenant. Only a switch is refused there.
-    const other = others.find(([, { value }]) =>
-      isDoubtful ? ON.test(value ?? '') : !OFF.test(value ?? ''),
+    // Doubtful code may rely on its caller's user or tenant, and any code on those of a hook. Only a switch is refused then.
+    const other = others.find(([, { value, isOfHook }]) =>
+      isDoubtful || isOfHook === true ? isOn(value) : !OFF.test(value ?? ''),
     );
     if (changed !== undefined && other !== undefined) return inheritedSetting(changed[0], other[0]);
   }

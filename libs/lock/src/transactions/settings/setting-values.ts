@@ -22,8 +22,8 @@ export interface Entry {
   readonly isOfHook?: boolean;
   /** Whether the statement didn't name its settings. */
   readonly isUnnamed?: boolean;
-  /** The last statement with which a hook has made this setting, here or further out. */
-  readonly hookQuery?: Query | undefined;
+  /** What a hook had set before the method replaced it. */
+  readonly hookBefore?: Entry | undefined;
   /** Set if a nested call has made it, and it may be a tenant. */
   readonly use?: Use | undefined;
   /** Set once that call has ended, with whether its caller had made this setting too. */
@@ -35,6 +35,11 @@ export type Entries = Map<string, Entry>;
 /** PostgreSQL keeps an empty text of a custom setting that has ended. */
 export function isSame(one: Pick<Entry, 'value'>, other: Entry | undefined): boolean {
   return other?.value !== undefined && (one.value ?? '') === (other.value ?? '');
+}
+
+/** What a hook has last set. */
+export function hookBehind(entry: Entry | undefined): Entry | undefined {
+  return entry?.isOfHook === true ? entry : entry?.hookBefore;
 }
 
 /** The levels whose settings a level sees, its own first. */

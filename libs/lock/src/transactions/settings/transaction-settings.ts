@@ -30,8 +30,9 @@ import type { Level } from '../level.js';
 import type { TransactionSource } from '../transaction-source.js';
 import type { Transaction } from '../transaction.js';
 import { refusalOfInherited } from './inherited-settings.js';
-import { asStartOf, ownerAround } from './setting-owners.js';
-import { chainOf, isSame, SettingValues, type Entries, type Entry } from './setting-values.js';
+import { RepeatedStart } from './repeated-start.js';
+import { ownerAround } from './setting-owners.js';
+import { chainOf, hookBehind, isSame, SettingValues, type Entries, type Entry } from './setting-values.js';
 
 /** Who sends a statement: a hook of the transaction's start, a hook of an inner transaction or of the end, or else the method. */
 export type Origin = 'start' | 'hook' | 'method';
@@ -42,6 +43,8 @@ export interface SettingsLink {
   readonly family: SqlFamily | undefined;
   /** Of the running code. */
   readonly origin: Origin;
+  /** Whether any query may be a scope, as with an extension of Prisma, so that the call's deferred triggers need its own settings back. */
+  readonly endsScopesAtOnce?: boolean;
   /** Sends a statement at once, without the application's hooks. */
   sendUnheard(sql: string): Promise<unknown>;
   /** Whether this savepoint around the running code was begun only because its library doesn't know of the call's transaction. */
@@ -66,13 +69,14 @@ export class TransactionSettings {
   private catalog: TenantCatalog | undefined;
   /** The statements outside all savepoints that may have changed a setting, by their text. They are looked at only if a savepoint does so. */
   private unread: Map<string, Request> | undefined;
-  /** The statements of the start hooks, if one of them may have changed a setting. */
-  private ofStart: Request[] | undefined;
-  private hasStartWritten = false;
   /** See {@link SettingsLink.mayHaveJoined}, which needs the async context of a level's own code. */
   private joined: WeakSet<Level> | undefined;
 
-  constructor(private readonly link: SettingsLink) {}
+  readonly start: RepeatedStart;
+
+  constructor(private readonly link: SettingsLink) {
+    this.start = new RepeatedStart(link, this);
+  }
 
   get isSettled(): boolean {
     return this.ownValues?.isSettled !== false;
@@ -110,7 +114,9 @@ export class TransactionSettings {
       level: (owner?.settingsOf ?? running).living,
       origin: isInQuery ? 'query hook' : owner?.isStartAgain === true ? 'hook' : origin,
     };
-    if (!this.isSettled || transaction.newestLevel !== transaction.root)
+    // What a start hook has set must be read before the method replaces it.
+    const mayWait = !this.start.hasSetters && (this.unread?.size ?? 0) < MAX_UNREAD;
+    if (!mayWait || !this.isSettled || transaction.newestLevel !== transaction.root)
       return this.sendInLevel(request, send);
     this.putOff(request);
     return send();
@@ -119,12 +125,11 @@ export class TransactionSettings {
   /** Takes a statement of a start hook. */
   noteStart(statement: Statement, parameters: unknown): void {
     if (statement === 'START TRANSACTION') return;
-    this.hasStartWritten ||= mayWriteRows(statement);
-    if (typeof statement !== 'string' || !this.mayChange(statement)) return;
-    const { root: level } = this.link.transaction;
-    const request: Request = { statement, query: queryOf(statement, parameters), level, origin: 'start' };
-    (this.ofStart ??= []).push(request);
-    this.putOff(request);
+    const query =
+      typeof statement === 'string' && this.mayChange(statement) ? queryOf(statement, parameters) : undefined;
+    this.start.note(statement, query);
+    if (query !== undefined)
+      this.putOff({ statement, query, level: this.link.transaction.root, origin: 'start' });
   }
 
   /** Gives the connection the settings of a level, as for a statement of the library. */
@@ -138,47 +143,6 @@ export class TransactionSettings {
     return own === undefined || own.size === 0 ? undefined : this.endWith(level, own);
   }
 
-  /**
-   * A start hook may take the tenant from the async context, and a nested call may have another. So a hook that has only set a tenant
-   * runs again, for that call alone. Resolves to whether it has chosen another one.
-   */
-  startAgain(hook: () => Promise<unknown>): Promise<boolean> | undefined {
-    const { transaction } = this.link;
-    const { level } = transaction;
-    if (this.ofStart === undefined || this.hasStartWritten || level === transaction.root) return undefined;
-    return this.runStart(level, this.ofStart, hook);
-  }
-
-  private async runStart(
-    level: Level,
-    ofStart: readonly Request[],
-    hook: () => Promise<unknown>,
-  ): Promise<boolean> {
-    const { transaction } = this.link;
-    if (!(await transaction.sendQueued(() => this.onlySetsTenant(ofStart)))) return false;
-    await asStartOf(level, hook);
-    return transaction.sendQueued(async () => {
-      const [own, around] = [this.values.ownOf(level), this.values.viewOf(level.parent ?? level)];
-      // If the hook has nothing new to say, the caller may have chosen a tenant by hand since.
-      for (const [name, { hookQuery }] of own)
-        if (isDeepStrictEqual(hookQuery, around.get(name)?.hookQuery)) own.delete(name);
-      await this.values.learn(level, [...own.keys()]);
-      for (const [name, { value }] of own) if (!value || value === around.get(name)?.value) own.delete(name);
-      return [...own.keys()].some((name) => this.catalog?.useOf(name) ?? !isCustom(name));
-    });
-  }
-
-  /** A function that changes no setting may write. */
-  private async onlySetsTenant(requests: readonly Request[]): Promise<boolean> {
-    let setsTenant = false;
-    for (const { query } of requests) {
-      const names = await this.namesOf(query);
-      if (names.length === 0 && !changesSettings(query[0], this.family)) return false;
-      for (const name of names) setsTenant ||= (await this.useOf(name)) !== undefined;
-    }
-    return setsTenant;
-  }
-
   private mayChange(sql: string): boolean {
     return MAY_CHANGE_SETTINGS.test(sql) || functionsCalledBy(sql).length > 0 || this.undoesSettings(sql);
   }
@@ -188,13 +152,15 @@ export class TransactionSettings {
     return this.family === 'postgres' && /^\s*ROLLBACK\s+TO\b/i.test(sql);
   }
 
+  /** Keeps the last one of each kind. */
   private putOff(request: Request): void {
     const unread = (this.unread ??= new Map<string, Request>());
-    const key = `${request.origin} ${request.query[0]} ${String(request.query[1][0])}`;
-    unread.delete(key);
-    unread.set(key, request);
-    const [oldest] = unread.keys();
-    if (unread.size > MAX_UNREAD) unread.delete(oldest);
+    const [sql, [first]] = request.query;
+    const kind = MAY_CHANGE_SETTINGS.test(sql)
+      ? `${sql} ${typeof first === 'string' ? first : ''}`
+      : functionsCalledBy(sql).join();
+    unread.delete(request.origin + kind);
+    unread.set(request.origin + kind, request);
   }
 
   private async catchUp(): Promise<void> {
@@ -215,12 +181,15 @@ export class TransactionSettings {
     const { newestLevel, root } = this.link.transaction;
     if (this.undoesSettings(query[0])) return this.rollBack(request, send);
     const names = await this.namesOf(query);
-    if (names.length > 0) await this.catchUp();
+    if (names.length > 0 || (this.unread?.size ?? 0) >= MAX_UNREAD) await this.catchUp();
     if (origin !== 'query hook') {
       await values.apply(level);
       if (!(await this.needsNoTenant(request, names))) await this.check(request, names);
     }
     const answer = await (names.length === 0 ? send() : this.change(request, names, send));
+    // A stored function that might have set the tenant may have read rows instead.
+    if (names.includes(undefined) && this.callsSetter(query[0]) && origin !== 'query hook')
+      await this.check(request, []);
     const isAlone = origin !== 'query hook' && newestLevel === root;
     if (isAlone && ![...values.viewOf(root).values()].some(isInDoubt)) values.settle();
     return answer;
@@ -232,8 +201,13 @@ export class TransactionSettings {
     if (names.length === 0 || !(onlySets(statement, this.family) || /^\s*CALL\b/i.test(statement)))
       return false;
     // A stored function that only raises `work_mem` is there for its queries.
-    const isStored = functionsCalledBy(statement).some((each) => this.catalog?.changedBy(each).length);
-    return !isStored || (await Promise.all(names.map((name) => this.useOf(name)))).some(Boolean);
+    return (
+      !this.callsSetter(statement) || (await Promise.all(names.map((name) => this.useOf(name)))).some(Boolean)
+    );
+  }
+
+  private callsSetter(sql: string): boolean {
+    return functionsCalledBy(sql).some((each) => this.catalog?.changedBy(each).length);
   }
 
   /** @throws the statement may see rows that its code hasn't chosen. The call then fails, even if it catches the error. */
@@ -279,7 +253,13 @@ export class TransactionSettings {
     // The savepoint of other code may be rolled back, and this change with it.
     const isGuest = level !== link.transaction.newestLevel;
     const mustEnd = owner === level && (origin !== 'method' || chain.some(({ isScope }) => isScope));
-    await values.learn(level, [...named.filter((name) => mustEnd || isGuest || uses.get(name)), ...unnamed]);
+    const needed = [...unnamed];
+    for (const name of named) {
+      const replacesHook = origin === 'method' && view.get(name)?.isOfHook === true;
+      if (mustEnd || isGuest || uses.get(name) || (replacesHook && (await this.useOf(name))))
+        needed.push(name);
+    }
+    await values.learn(level, needed);
     // Otherwise nothing would show that it has ended a doubt, if it sets the same value.
     await values.clear(
       unnamed.filter((name) => isCustom(name) && view.get(name)?.left !== undefined && view.get(name)?.use),
@@ -325,9 +305,9 @@ export class TransactionSettings {
   private factsOf({ query, origin }: Request, before: Entry | undefined): Omit<Entry, 'order'> {
     const isOfHook = origin !== 'method';
     return {
-      query: setsConstants(query[0], this.family) ? query : undefined,
+      query: setsConstants(query, this.family) ? query : undefined,
       isOfHook,
-      hookQuery: isOfHook ? query : before?.hookQuery,
+      hookBefore: isOfHook ? undefined : hookBehind(before),
     };
   }
 
@@ -344,6 +324,7 @@ export class TransactionSettings {
           watched.map(([name]) => name),
         ),
       );
+    const count = own.size;
     for (const [name, entry] of own) {
       const before = around.get(name);
       const isWatched = watched.some(([each]) => each === name);
@@ -355,6 +336,9 @@ export class TransactionSettings {
       // The application's own transaction would have kept it without the lock, too.
       else if (outer.call === undefined) delete entry.left;
     }
+    // A method is often one transaction, whose deferred triggers read its user. Then the old values come back only with the next statement.
+    const mayStay = level.isScope && this.family === 'postgres' && this.link.endsScopesAtOnce !== true;
+    if (own.size < count && !mayStay) await values.apply(level);
   }
 
   isDoubtful(level: Level): boolean {
@@ -372,12 +356,12 @@ export class TransactionSettings {
   }
 
   /** @param name - undefined stands for any custom setting */
-  private async useOf(name: string | undefined): Promise<Use | undefined> {
+  async useOf(name: string | undefined): Promise<Use | undefined> {
     if (name === undefined) return 'rows';
     return (isCustom(name) ? await this.askCatalog() : new TenantCatalog(this.family)).useOf(name);
   }
 
-  private async namesOf(query: Query): Promise<ChangedNames> {
+  async namesOf(query: Query): Promise<ChangedNames> {
     const [sql] = query;
     if (this.undoesSettings(sql)) return [undefined];
     const inText = changesSettings(sql, this.family) ? SETTINGS[this.family].namesIn(...query) : [];
@@ -398,7 +382,7 @@ export class TransactionSettings {
 }
 
 function queryOf(sql: string, parameters: unknown): Query {
-  return [sql, Array.isArray(parameters) ? parameters : []];
+  return [sql, Array.isArray(parameters) ? [...(parameters as unknown[])] : []];
 }
 
 function isInDoubt({ left, use }: Entry): boolean {

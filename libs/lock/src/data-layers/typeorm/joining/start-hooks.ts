@@ -47,10 +47,17 @@ const END_HOOKS = ['Commit', 'Rollback'].flatMap((end) => [
 /**
  * Tells a start to the subscribers that may have set the tenant. One that also hears of the end may count transactions or collect
  * events, and the stand-in has no end. So it is left out, unless no other can have set the tenant.
+ *
+ * @param isSure - whether a hook has set a tenant in this transaction
  */
-export async function tellStartAgain({ dataSource }: DataSourceRecord, standIn: Runner): Promise<void> {
+export async function tellStartAgain(
+  { dataSource }: DataSourceRecord,
+  standIn: Runner,
+  isSure: boolean,
+): Promise<void> {
   const all = dataSource.subscribers.filter((each) => START_HOOKS.some((hook) => hook in each));
-  const subscribers = all.length === 1 ? all : all.filter((each) => !END_HOOKS.some((hook) => hook in each));
+  const subscribers =
+    isSure && all.length === 1 ? all : all.filter((each) => !END_HOOKS.some((hook) => hook in each));
   const event = { dataSource, connection: dataSource, queryRunner: standIn, manager: standIn.manager };
   for (const hook of START_HOOKS) {
     for (const subscriber of subscribers)
