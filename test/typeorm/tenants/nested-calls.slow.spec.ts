@@ -132,6 +132,18 @@ describeRunners('The tenant of a nested call', (bench, isPostgres) => {
     });
   });
 
+  it('is no reason to fail for a role that may not read the catalog', async () => {
+    await bench.source
+      .query(`GRANT ALL ON ALL TABLES IN SCHEMA public TO PUBLIC; GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO PUBLIC;
+      GRANT ALL ON ALL ROUTINES IN SCHEMA public TO PUBLIC; REVOKE SELECT ON pg_policy FROM PUBLIC`);
+    const work = () =>
+      bench.source
+        .query('SET LOCAL ROLE pg_monitor')
+        .then(() => bench.call(() => set(bench.source, 'u', 'audit.user')));
+    const restore = () => bench.source.query('GRANT SELECT ON pg_policy TO PUBLIC');
+    await expect(bench.call(work).finally(restore)).resolves.toHaveLength(1);
+  });
+
   it('lets a parameter without a prototype pass', async () => {
     const update = () => bench.source.query('UPDATE stock_order\n SET buyer = $1', [Object.create(null)]);
     expect(await bench.call(update)).toEqual([[], 0]);

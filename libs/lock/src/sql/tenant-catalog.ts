@@ -20,6 +20,8 @@ export type Use = 'rows' | 'defaults' | 'hidden';
 interface CatalogDialect {
   /** Answers rows of `kind`, `name` and `body`. The kind is a {@link Use} or `function`. Only functions have a name. */
   readonly question: string;
+  /** Answers a row if {@link question} would fail for lack of a right, and with it the transaction. */
+  readonly isDenied?: string;
   /** The settings that choose rows in every database. */
   readonly always: readonly string[];
   /** Takes a name or a body in the answer. */
@@ -48,6 +50,8 @@ const CATALOGS: Readonly<Record<SqlFamily, CatalogDialect>> = {
         FROM pg_proc p JOIN pg_language l ON l.oid = prolang
         WHERE p.oid >= 16384 AND lanname IN ('sql', 'plpgsql') AND prorettype <> 'trigger'::regtype
           AND ${notOfExtension('pg_proc', 'p.oid')}`,
+    isDenied: `SELECT 1 AS denied FROM unnest('{pg_policy,pg_rewrite,pg_attrdef,pg_proc,pg_depend,pg_language}'::text[]) name
+      WHERE NOT has_table_privilege(name, 'SELECT')`,
     always: ['role', 'session_authorization', 'search_path', 'row_security'],
     textOf: (value) => (value.startsWith('{') ? callWith(value) : value),
     changedBy: settingsOfBody,
@@ -148,6 +152,9 @@ export async function askTenantCatalog(
   family: SqlFamily,
   send: (sql: string) => Promise<unknown>,
 ): Promise<TenantCatalog> {
+  const { isDenied } = CATALOGS[family];
+  if (isDenied !== undefined && rowsOf(await send(isDenied)).length > 0)
+    return new TenantCatalog(family, [{ kind: 'hidden', name: '', body: '' }]);
   const textOf = (value: unknown): string => CATALOGS[family].textOf(String(value));
   const definitions = rowsOf(await send(CATALOGS[family].question)).map(({ kind, name, body }) => ({
     kind: String(kind),

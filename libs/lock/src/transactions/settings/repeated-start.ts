@@ -48,8 +48,9 @@ export class RepeatedStart {
 
   /** Call it before the method. Resolves to whether the hook has chosen another tenant. */
   run(hook: StartHook): Promise<boolean> | undefined {
-    const { level, root } = this.link.transaction;
-    return this.hasWritten || level === root ? undefined : this.runIn(level, hook);
+    const { level } = this.link.transaction;
+    // The application's own transaction has its tenant without the lock, too.
+    return this.hasWritten || level.parent?.call === undefined ? undefined : this.runIn(level, hook);
   }
 
   private async runIn(level: Level, hook: StartHook): Promise<boolean> {
