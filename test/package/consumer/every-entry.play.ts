@@ -43,7 +43,9 @@ class Books {
 
   @DistributedLock('account:<id>', { transaction: true })
   async post(id: string): Promise<boolean> {
-    return id !== '' && this.database.createQueryRunner().isTransactionActive;
+    const ask = async (): Promise<string> =>
+      JSON.stringify(await this.database.query('SELECT txid_current()'));
+    return id !== '' && (await ask()) === (await ask());
   }
 
   @DistributedLock('quorum:<id>', { strategy: 'quorum' })

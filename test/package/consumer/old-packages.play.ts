@@ -49,7 +49,9 @@ class Books {
 
   @DistributedLock('account:<id>')
   async post(id: string): Promise<boolean> {
-    return id !== '' && this.database.createQueryRunner().isTransactionActive;
+    const ask = async (): Promise<string> =>
+      JSON.stringify(await this.database.query('SELECT txid_current()'));
+    return id !== '' && (await ask()) === (await ask());
   }
 }
 
