@@ -157,7 +157,7 @@ async function expectCommands(work: () => Promise<unknown>, expected: readonly s
 }
 
 describe('a call takes ahead', () => {
-  it.each([true, 'true', 'ON'])('with takeAhead: %p', async (takeAhead) => {
+  it.each([undefined, '', true, 'true', 'ON'])('with takeAhead: %p', async (takeAhead) => {
     const locks = await start({ takeAhead });
     await expectCommands(() => locks.run(keysOf(4), nothing), ahead(keysOf(4)));
   });
@@ -225,7 +225,7 @@ describe('a call takes ahead', () => {
 });
 
 describe('a call goes one by one', () => {
-  it.each([undefined, false, 'off', ''])('with takeAhead: %p', async (takeAhead) => {
+  it.each([false, 'off'])('with takeAhead: %p', async (takeAhead) => {
     const locks = await start({ takeAhead });
     expect(await commandsOf(() => locks.run(CART, nothing))).toEqual(all('wait', CART));
   });

@@ -1,5 +1,5 @@
 /**
- * `redisLock({ takeAhead: true })`. A call still goes through its keys one by one, each with its own events, span and errors.
+ * The option `takeAhead` of `redisLock()`. A call still goes through its keys one by one, each with its own events, span and errors.
  *
  *     key 1    is asked for as always, and the same round trip **looks** whether it and the next keys are free.
  *              Then the call **tries** those that looked free, up to the first busy one: in parallel, as non-waiting requests.
