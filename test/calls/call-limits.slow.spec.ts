@@ -33,6 +33,12 @@ describe('the limits of a call', () => {
   });
 });
 
+it('keeps the result of a call that has lost its lock out of a log', async () => {
+  const work = () => locks.forceRelease('a').then(() => 'a secret');
+  const error = (await locks.run('a', work).catch((loss: unknown) => loss)) as { result: unknown };
+  expect([error.result, /secret/.test(inspect(error) + JSON.stringify(error))]).toEqual(['a secret', false]);
+});
+
 describe('a refused key', () => {
   const FORGED = 'a\nERROR forged\r\u001b[2J\u009b\u007f\u2028\u202e';
   class Shop {
@@ -49,6 +55,8 @@ describe('a refused key', () => {
 
     expect(error).toBeInstanceOf(LockKeyError);
     expect(error.message).toContain('a\\nERROR forged\\r\\u001b[2J\\u009b\\u007f\\u2028\\u202e');
+    expect(inspect(error).length).toBeLessThan(500 + (error.stack?.length ?? 0));
+    expect(JSON.stringify(error)).not.toMatch(/[\u009b\u2028\u202e]/);
     expect(inspect(error)).not.toMatch(/^ERROR|(?!\n)\p{Cc}/mu);
   });
 });

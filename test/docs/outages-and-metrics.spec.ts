@@ -66,6 +66,10 @@ it('serves the metrics that the page names to Prometheus', async () => {
     const scrape = async () => (await fetch(`http://127.0.0.1:${port}/metrics`)).text();
     await eventually('the exporter listens', () => scrape().then(Boolean, () => false));
     const text = await scrape();
+    const [gauge] = /\w+(?=\) >)/.exec(blocksOf(PAGE, 'text')[1]) ?? [];
+    expect(await locks.run('stock:1', scrape)).toMatch(
+      new RegExp(`^${gauge}\\{lock_resource="stock".*\\} \\d`, 'm'),
+    );
     const [queried] = /\w+(?=\[5m\])/.exec(blocksOf(PAGE, 'text')[0]) ?? [];
     expect(text).toMatch(/^lock_requests_total\{lock_resource="stock".*lock_outcome="busy".*\} 1$/m);
     expect(text).toMatch(/^lock_hold_duration_count\{.*lock_outcome="ok".*\} 1$/m);

@@ -2,7 +2,7 @@ import { maskSecrets, maskSettings, withoutSecrets } from './secrets.js';
 
 /** The call that failed, in every {@link LockError}. */
 export interface LockErrorContext {
-  /** The resolved key, for example `stock:42`. Absent where no key was made yet. */
+  /** The resolved key, for example `stock:42`. Absent where no key was made yet. One that is refused as too long or unprintable is cut and escaped. */
   readonly key?: string;
   /** The name of the strategy, as given in `forRoot`. */
   readonly strategy?: string;
@@ -153,8 +153,8 @@ export class LockLostError extends LockError {
   override readonly code = 'LOCK_LOST';
   /** How the lock was lost. */
   readonly reason: string;
-  /** The result of the method, where it ran to its end without the lock. */
-  readonly result: unknown;
+  /** The result of the method, where it ran to its end without the lock. Not enumerable, so that no logger writes it. */
+  declare readonly result: unknown;
   /** Whether it is certain that the call's transaction was rolled back. */
   readonly isRolledBack: boolean;
   /** What to do, where a plain retry is not the answer. The message ends with it. */
@@ -183,7 +183,7 @@ export class LockLostError extends LockError {
     this.remedy = remedy;
     this.isRolledBack = isRolledBack;
     this.reason = maskSecrets(reason);
-    this.result = context.result;
+    Object.defineProperty(this, 'result', { value: context.result, writable: true, configurable: true });
   }
 }
 

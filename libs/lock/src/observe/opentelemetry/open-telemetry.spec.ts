@@ -13,6 +13,7 @@ import {
   SimpleSpanProcessor,
 } from '@opentelemetry/sdk-trace-base';
 import { LockEvents } from '../../contracts/lock-events.js';
+import { LEADER } from '../../core/calls/call-history.js';
 import type { LockCall } from '../../core/calls/lock-call.js';
 import { LockExecutor } from '../../core/calls/lock-executor.js';
 import { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
@@ -133,6 +134,31 @@ describe('spans and metrics of locks', () => {
     ]);
   });
 
+  it('show a hang while it lasts, and zeros after it', async () => {
+    async function gauges(): Promise<Record<string, unknown>> {
+      const { resourceMetrics } = await reader.collect();
+      const all = resourceMetrics.scopeMetrics.flatMap((scope) => scope.metrics);
+      return Object.fromEntries(
+        all.flatMap((metric) =>
+          metric.dataPointType === DataPointType.GAUGE
+            ? metric.dataPoints.map(({ value }) => [metric.descriptor.name, value])
+            : [],
+        ),
+      );
+    }
+    const leader = await locks.acquireLeadership({ ...sell, keys: ['stock:leader'], label: LEADER });
+    const holder = await locks.acquire(sell);
+    const waiting = [1, 2].map(() => locks.run({ ...sell, options: { waitTime: 60_000 } }, () => undefined));
+    const clock = jest.spyOn(performance, 'now').mockReturnValue(performance.now() + 100_000);
+    const during = await gauges().finally(() => clock.mockRestore());
+    await Promise.all([holder.release(), ...waiting]);
+
+    expect(during).toMatchObject({ 'lock.holders': 1, 'lock.waiters': 2 });
+    expect(during['lock.hold.oldest']).toBeGreaterThanOrEqual(100);
+    expect(await gauges()).toEqual({ 'lock.holders': 0, 'lock.waiters': 0, 'lock.hold.oldest': 0 });
+    await leader.release();
+  });
+
   it('count requests and measure seconds, and never name a raw key', async () => {
     for (const key of ['stock:secret-customer', 'secret-customer']) {
       await locks.run({ ...sell, keys: [key], template: undefined }, () => Promise.resolve());
@@ -143,8 +169,11 @@ describe('spans and metrics of locks', () => {
       .flatMap(({ scopeMetrics }) => scopeMetrics.flatMap((scope) => scope.metrics));
     expect(exported.map(({ descriptor: { name, unit } }) => [name, unit]).sort()).toEqual([
       ['lock.hold.duration', 's'],
+      ['lock.hold.oldest', 's'],
+      ['lock.holders', ''],
       ['lock.requests', ''],
       ['lock.wait.duration', 's'],
+      ['lock.waiters', ''],
     ]);
     const attributes = exported.flatMap(({ dataPoints }) => dataPoints.map((point) => point.attributes));
     for (const resource of ['stock', '<other keys>']) {

@@ -5,9 +5,10 @@
 import * as api from '@opentelemetry/api';
 import type { Attributes, Histogram } from '@opentelemetry/api';
 import { LockBusyError, LockError, LockLostError, LockUnavailableError } from '../../contracts/lock-error.js';
-import { LockInstrumentation, type LockEvent } from '../../contracts/lock-events.js';
+import { LockInstrumentation, type LockEvent, type RunningLock } from '../../contracts/lock-events.js';
 import { OTHER_KEYS, resourceOf } from '../../contracts/lock-key.js';
 import { exportOf, unfitPackage } from '../../contracts/optional-packages.js';
+import { LockGauges } from './lock-gauges.js';
 
 const { SpanKind, SpanStatusCode, trace } = api;
 /** Undefined before version 1.3. */
@@ -30,7 +31,7 @@ const BUCKET_BOUNDS_S = [
  * OpenTelemetry SDK first.
  *
  * Spans `lock.wait` and `lock.hold`; histograms `lock.wait.duration` and `lock.hold.duration` in seconds; counter
- * `lock.requests`. Attributes: `lock.resource`, `lock.strategy`, `lock.caller`, and on metrics `lock.outcome`.
+ * `lock.requests`; gauges `lock.holders`, `lock.waiters` and `lock.hold.oldest`. Attributes: `lock.resource`, `lock.strategy`, `lock.caller`, and on metrics `lock.outcome`.
  * `lock.resource` is the key as it stands on the method, else the part of the key before the colon, else `<other keys>`. It
  * is never a raw key, for cardinality and privacy.
  *
@@ -60,6 +61,11 @@ class OpenTelemetryInstrumentation extends LockInstrumentation {
     unit: 's',
     advice: { explicitBucketBoundaries: BUCKET_BOUNDS_S },
   });
+  private readonly gauges = new LockGauges(this.meter, resourceOfCall);
+
+  override observe(locks: Iterable<RunningLock>): void {
+    this.gauges.add(locks);
+  }
 
   override wait<T>(call: LockEvent, waiting: () => Promise<T>): Promise<T> {
     return this.measure('lock.wait', call, waiting, this.waitDuration, (attributes) =>
@@ -106,9 +112,12 @@ class OpenTelemetryInstrumentation extends LockInstrumentation {
 
 const SUCCESS = 'ok';
 
-function attributesOf({ key, template, strategy, label }: LockEvent): Attributes {
-  const resource = template ?? (key.includes(':') ? resourceOf(key) : OTHER_KEYS);
-  return { 'lock.resource': resource, 'lock.strategy': strategy, 'lock.caller': label };
+function resourceOfCall({ key, template }: LockEvent): string {
+  return template ?? (key.includes(':') ? resourceOf(key) : OTHER_KEYS);
+}
+
+function attributesOf(call: LockEvent): Attributes {
+  return { 'lock.resource': resourceOfCall(call), 'lock.strategy': call.strategy, 'lock.caller': call.label };
 }
 
 function outcomeOf(error: unknown): string {

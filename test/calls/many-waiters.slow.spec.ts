@@ -1,0 +1,16 @@
+import { execFile } from 'node:child_process';
+import { join } from 'node:path';
+import { promisify } from 'node:util';
+import { compiledWorker } from '../support/compiled-worker';
+
+it('refuses calls before they fill the heap, and serves those that wait and other keys', async () => {
+  const worker = compiledWorker(join(__dirname, 'many-waiters.worker.ts'));
+  const { stdout } = await promisify(execFile)(process.execPath, ['--max-old-space-size=384', worker]);
+  const { ends, ...others } = JSON.parse(stdout.trim().split('\n').at(-1) ?? '') as {
+    ends: Record<string, number>;
+  };
+
+  expect(others).toEqual({ cold: 'served', later: 'served' });
+  expect(Object.keys(ends)).toEqual([expect.stringContaining('N calls are waiting'), 'served']);
+  expect(ends['served']).toBeGreaterThanOrEqual(50_000);
+});
