@@ -94,7 +94,9 @@ describe('the jobs on the live page', () => {
     await page.goto(url);
     await page.getByRole('heading', { level: 1, name: 'settle failed.' }).waitFor();
     expect(await page.locator('.card').innerText()).toMatch(/Jobs in trouble[^]*settle[^]*Jobs[^]*invoices/);
-    expect(await row('settle')).toContain(`ago on ${server}: BankError E_BANK no success known`);
+    expect(await row('settle')).toContain(
+      `ago on ${server}: BankError E_BANK message in the log of ${server}`,
+    );
     expect(await row('invoices')).toMatch(/0 2 1 7 \* \(UTC\) succeeded .* ago on web-1/);
     expect(await row('payouts')).toMatch(/no run yet (Ju|at |in |now)/);
     expect(await (await fetch(`${url}/overview`)).text()).not.toContain('refused');

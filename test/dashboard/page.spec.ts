@@ -53,17 +53,21 @@ describe('the live page', () => {
     [
       'failed',
       'invoices failed.',
-      /failed .*at \d\d:\d\d on worker-2: QueryFailedError 23505\s+last success .* on worker-1/,
+      /failed .*at \d\d:\d\d on worker-2: QueryFailedError 23505\s+message in the log of worker-2, around .*\s+last success .* on worker-1/,
     ],
     ['interrupted', 'invoices was interrupted.', /interrupted on worker-2, started 5 min ago\s+last success/],
     ['overdue', 'invoices is overdue.', /overdue by 2 h\s+last run succeeded .* on worker-1/],
   ] as const)('puts a job before a crowded lock: %s', async (trouble, answer, row) => {
     const [failed] = JOB.jobs ?? [];
-    const died = { ...failed.last, from: 300_000, to: 300_000, outcome: 'interrupted' };
+    const died = { ...failed.last, from: 300_000, to: 300_000, outcome: 'interrupted', error: undefined };
     const changes = {
       failed: {},
-      interrupted: { last: died, record: { isStopped: false } },
-      overdue: { last: failed.lastSuccess, record: { dueIn: -7_200_000, isStopped: false } },
+      interrupted: { last: died, failedRun: died, record: { isStopped: false } },
+      overdue: {
+        last: failed.lastSuccess,
+        failedRun: undefined,
+        record: { dueIn: -7_200_000, isStopped: false },
+      },
     };
     const jobs = [{ ...failed, ...changes[trouble], trouble }];
     pictures.show({ ...OVERVIEW, troubled: OVERVIEW.troubled.slice(2), jobs });
@@ -75,7 +79,15 @@ describe('the live page', () => {
   it('says how long the run of an overdue job has lasted', async () => {
     const [failed] = JOB.jobs ?? [];
     const last = { ...failed.last, from: 7_200_000, to: 0, outcome: undefined };
-    const jobs = [{ ...failed, last, record: { dueIn: 60_000, isStopped: false }, trouble: 'overdue' }];
+    const jobs = [
+      {
+        ...failed,
+        last,
+        failedRun: undefined,
+        record: { dueIn: 60_000, isStopped: false },
+        trouble: 'overdue',
+      },
+    ];
     pictures.show({ ...OVERVIEW, troubled: [], jobs });
     await page.goto(url);
     expect(await page.locator('.job .who').innerText()).toMatch(

@@ -20,6 +20,12 @@ const HOUR = 60 * MINUTE;
 
 const REDIS: StoreState = { name: 'Redis', isAvailable: true, latency: 0.6, failures: 0 };
 
+const FAILED_RUN: Hold = {
+  ...run('worker-2', 4_197, 250),
+  outcome: 'failed',
+  error: 'QueryFailedError 23505',
+};
+
 export const OVERVIEW: Overview = {
   name: 'shop-production',
   store: REDIS,
@@ -130,9 +136,9 @@ export const OVERVIEW: Overview = {
     }),
     job({
       ...{ template: 'invoices', label: 'Invoices.send', schedule: '0 2 * * * (UTC)', trouble: 'failed' },
-      last: { ...run('worker-2', 4_197, 250), outcome: 'failed' },
+      ...{ last: FAILED_RUN, failedRun: FAILED_RUN },
       lastSuccess: run('worker-1', 90_540, 307),
-      record: { dueIn: 81_953 * SECOND, isStopped: false, error: 'QueryFailedError 23505' },
+      record: { dueIn: 81_953 * SECOND, isStopped: false },
     }),
     job({
       ...{ template: 'payouts', label: 'Payouts.send', schedule: '0 6 1 * * (UTC)' },

@@ -1,4 +1,5 @@
 import type { JobRecord, JobRun } from '../contracts/job-record.js';
+import { errorText } from '../core/jobs/error-facts.js';
 import { count, duration } from '../observe/watch/words.js';
 import { textOf } from './text.js';
 
@@ -18,20 +19,22 @@ export function jobsText(jobs: readonly JobRecord[]): string {
   ]);
 }
 
-function troubleOf({ key, status, lastRun, nextDueAt }: JobRecord): string {
+function troubleOf({ key, lastRun, failedRun, nextDueAt }: JobRecord): string {
   const job = shortened(key);
-  if (lastRun === undefined || (status === 'overdue' && lastRun.outcome !== 'running'))
-    return `${job} is overdue since ${timeOf(nextDueAt)} UTC.`;
-  const server = `on ${lastRun.server.host} (process ${lastRun.server.pid})`;
-  if (status === 'overdue') return `${job} is overdue: its run ${server} has lasted ${lengthOf(lastRun)}.`;
-  return status === 'failed'
-    ? `${job} has failed ${server}${errorOf(lastRun)}.`
-    : `${job} was interrupted ${server}, which died or lost the lock.`;
+  if (failedRun === undefined) {
+    return lastRun?.outcome === 'running'
+      ? `${job} is overdue: its run ${onServer(lastRun)} has lasted ${lengthOf(lastRun)}.`
+      : `${job} is overdue since ${timeOf(nextDueAt)} UTC.`;
+  }
+  const { outcome, error, endedAt } = failedRun;
+  if (outcome === 'interrupted')
+    return `${job} was interrupted ${onServer(failedRun)}, which died or lost the lock.`;
+  const thrown = error === undefined ? '' : ` with ${errorText(error)}`;
+  return `${job} has failed ${onServer(failedRun)}${thrown}. See that server's log around ${timeOf(endedAt)} UTC.`;
 }
 
-function errorOf({ error }: JobRun): string {
-  if (error === undefined) return '';
-  return ` with ${error.class}${error.code === undefined ? '' : ` ${error.code}`}`;
+function onServer({ server }: JobRun): string {
+  return `on ${server.host} (process ${server.pid})`;
 }
 
 function cellsOf(job: JobRecord): readonly string[] {

@@ -16,6 +16,8 @@ export interface JobRecord {
   /** Absent before the first run. */
   readonly lastRun?: JobRun;
   readonly lastSuccess?: JobRun;
+  /** The run that makes the status `failed` or `interrupted`. It is `lastRun` until the next run begins. */
+  readonly failedRun?: JobRun;
   /** It stays in the past until a tick runs. Absent if the job is stopped, or has no further tick. */
   readonly nextDueAt?: Date;
   /** Whether the application has stopped or disabled the job. */
@@ -27,6 +29,7 @@ export interface JobRecord {
  * - `failed`, `interrupted`: the outcome of its last run.
  * - `overdue`: no run is recorded, a minute after a cron's tick or the end of an interval's slot. Or a run is still going a
  *   minute after the job's next tick, and the job has no `holdAtMost`.
+ * - `failed`, `interrupted`: its last run is still going, and the run before it had that outcome.
  * - `fine`: all else, also before its first run.
  *
  * Special cases:

@@ -6,7 +6,8 @@ import type { JobOutcome } from '../../contracts/job-record.js';
 import type { LockEvent } from '../../contracts/lock-events.js';
 import { OTHER_KEYS, resourceOf } from '../../contracts/lock-key.js';
 import type { LockRequest } from '../../contracts/lock-strategy.js';
-import type { PoolWait } from './calls-around.js';
+import { errorFacts, errorText } from '../jobs/error-facts.js';
+import type { HoldingCall, PoolWait } from './calls-around.js';
 import type { CallFacts } from './lock-call.js';
 
 /** Milliseconds of one step of {@link Activity}. */
@@ -51,6 +52,8 @@ export interface PastCall {
   readonly isForced?: boolean;
   /** Of a job whose method ran. */
   readonly outcome?: RunEnding;
+  /** Of a job that threw: the class and code. */
+  readonly error?: string;
   /** Of a call that waited in vain: the locks that it held meanwhile. Undefined for a non-waiting call. */
   readonly held?: readonly string[];
 }
@@ -62,7 +65,7 @@ interface TimedCall {
   readonly startedAt: number;
   readonly takenAt: number;
   readonly held?: readonly string[];
-  readonly work?: { readonly hasFailed?: boolean; readonly poolWait?: PoolWait | undefined };
+  readonly work?: Pick<HoldingCall, 'hasFailed' | 'failure' | 'poolWait'>;
 }
 
 /** What a template takes from its first call. */
@@ -115,7 +118,9 @@ export class CallHistory {
     if (isLost) this.losses.push({ key, label, from: takenAt, to: now, isForced });
     else template.holds.add(now - takenAt);
     const outcome = template.isJob ? outcomeOf(call, isLost) : undefined;
-    const run = { key, label, from: takenAt, to: now, closedUntil, outcome, poolWait: call.work?.poolWait };
+    const { failure, poolWait } = call.work ?? {};
+    const error = outcome && failure && errorText(errorFacts(failure.error));
+    const run = { key, label, from: takenAt, to: now, closedUntil, outcome, error, poolWait };
     template.past.push(run);
     if (outcome === 'succeeded') template.lastSuccess = run;
     else if (outcome !== undefined) template.failedRuns.push(run);

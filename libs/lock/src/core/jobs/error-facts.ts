@@ -13,6 +13,11 @@ export function errorFacts(thrown: unknown): NonNullable<JobRun['error']> {
   }
 }
 
+/** For people: `QueryFailedError 23505`. */
+export function errorText({ class: name, code }: NonNullable<JobRun['error']>): string {
+  return code === undefined ? name : `${name} ${code}`;
+}
+
 /** `ECONNRESET`, `23505` or `auth/user-not-found`. A sentence, an address or a long number may be users' data. */
 function isCode(code: unknown): code is string | number {
   if (typeof code !== 'string' && !Number.isInteger(code)) return false;

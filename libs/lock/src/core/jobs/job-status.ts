@@ -1,5 +1,5 @@
 /** What the record of a job means at a given time. `stored-job.ts` has the rules. */
-import type { JobOutcome, JobRecord, JobRun, JobStatus } from '../../contracts/job-record.js';
+import type { JobRecord, JobRun, JobStatus } from '../../contracts/job-record.js';
 import { dueOf, isAlive, type Clocks, type StoredJob, type StoredRun } from './stored-job.js';
 import { MAX_CLOCK_ERROR_MS, type Due } from './tick.js';
 
@@ -50,13 +50,14 @@ export function recordOf(key: string, job: StoredJob, now: Clocks): JobRecord {
   // Of several living runs, the oldest has the key. A later run whose server has died was only waiting for that key.
   const last = (newest?.outcome === 'running' && runs.find((run) => isAlive(run, now))) || newest;
   const lastRun = last && runOf(last, now);
+  const before = last && runs.slice(0, runs.indexOf(last)).findLast((run) => !isAlive(run, now));
   const due = awaitedTick(job);
   return {
     key,
     label,
     strategy,
     schedule,
-    status: statusOf(lastRun?.outcome, isOverdue(job, now)),
+    ...verdictOf(lastRun, before && runOf(before, now), isOverdue(job, now)),
     lastRun,
     lastSuccess: lastSuccess && runOf(lastSuccess, now),
     nextDueAt: due === null ? undefined : new Date(due.at),
@@ -64,9 +65,16 @@ export function recordOf(key: string, job: StoredJob, now: Clocks): JobRecord {
   };
 }
 
-function statusOf(outcome: JobOutcome | undefined, isLate: boolean): JobStatus {
-  if (outcome === 'failed' || outcome === 'interrupted') return outcome;
-  return isLate ? 'overdue' : 'fine';
+/** A run that has only begun doesn't end the trouble. Otherwise a job that always fails would be fine for most of the time. */
+function verdictOf(
+  last: JobRun | undefined,
+  before: JobRun | undefined,
+  isLate: boolean,
+): { readonly status: JobStatus; readonly failedRun?: JobRun } {
+  const run = last?.outcome === 'running' && !isLate ? before : last;
+  if (run?.outcome === 'failed' || run?.outcome === 'interrupted')
+    return { status: run.outcome, failedRun: run };
+  return { status: isLate ? 'overdue' : 'fine' };
 }
 
 function runOf(run: StoredRun, now: Clocks): JobRun {

@@ -1,6 +1,6 @@
 /**
- * The jobs of the live page. A job leaves "Jobs in trouble" when its next run begins. A job without a record, such as one without
- * `oncePerTick`, shows only the runs that the servers remember. After a failure, it stays in trouble until a run succeeds.
+ * The jobs of the live page. After a failure, a job stays in trouble until a run succeeds. A job without a record, such as one without
+ * `oncePerTick`, shows only the runs that the servers remember.
  */
 import { FIFTEEN_MINUTES } from '../../core/calls/call-history.js';
 import { activityOf, MAX_HOLDS, sum, type Lane, type Template } from './lane.js';
@@ -26,7 +26,7 @@ export function jobOf({
     last: latest(runs),
     lastSuccess,
     failures,
-    trouble: troubleOf(runs, elsewhere),
+    ...troubleOf(runs, elsewhere),
   };
 }
 
@@ -39,9 +39,7 @@ export function jobOfLane(
   if (template.template === key) return jobOf(template);
   const last = latest([...holds, ...past]);
   const lastSuccess = latest(past.filter(({ outcome }) => outcome === 'succeeded'));
-  return (
-    last && { strategy, template: key, runs: holds, activity, last, lastSuccess, trouble: troubleOf(past) }
-  );
+  return last && { strategy, template: key, runs: holds, activity, last, lastSuccess, ...troubleOf(past) };
 }
 
 /** The run that goes on, or else the one that ended last. */
@@ -54,9 +52,12 @@ export function latest(runs: readonly Hold[]): Hold | undefined {
 }
 
 /** How the last run that ended went wrong. A later run on a server that can't be asked may have gone well. */
-function troubleOf(runs: readonly Hold[], elsewhere: readonly number[] = []): JobRow['trouble'] {
+function troubleOf(
+  runs: readonly Hold[],
+  elsewhere: readonly number[] = [],
+): Pick<JobRow, 'trouble' | 'failedRun'> {
   const last = latest(runs.filter(({ to, outcome }) => to > 0 || outcome !== undefined));
-  if (last === undefined || last.outcome === 'succeeded' || elsewhere.some((age) => age < last.to))
-    return undefined;
-  return last.outcome;
+  if (last?.outcome === undefined || last.outcome === 'succeeded' || elsewhere.some((age) => age < last.to))
+    return { trouble: undefined };
+  return { trouble: last.outcome, failedRun: last };
 }

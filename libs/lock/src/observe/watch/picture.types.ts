@@ -83,6 +83,8 @@ export interface Hold extends Span {
   readonly label: string;
   /** Of the run of a job. Absent while it runs, and where its process tells none. */
   readonly outcome?: Exclude<JobOutcome, 'running'>;
+  /** The class and code of what the run threw, where its process tells them. */
+  readonly error?: string;
 }
 
 /** Fifteen minutes in 90 steps of ten seconds, the oldest first. */
@@ -131,13 +133,13 @@ export interface JobRow {
   /** When runs failed or were interrupted. */
   readonly failures?: readonly number[];
   readonly trouble?: JobTrouble;
+  /** The run that has failed or was interrupted, if that is its trouble. `last` may be a later one that still runs. */
+  readonly failedRun?: Hold;
   /** Present if the store has a record of it. */
   readonly record?: {
     /** Milliseconds until its next tick. Negative while that waits for its run, and absent if there is none. */
     readonly dueIn?: number;
     readonly isStopped: boolean;
-    /** The class and code of what its last run threw. */
-    readonly error?: string;
   };
 }
 

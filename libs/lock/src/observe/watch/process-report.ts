@@ -351,11 +351,12 @@ class ProcessReport {
   }
 
   private aged(calls: readonly PastCall[] = []): AgedCall[] {
-    return calls.map(({ label, from, to, outcome, held }) => ({
+    return calls.map(({ label, from, to, outcome, error, held }) => ({
       label,
       from: this.ageOf(from),
       to: this.ageOf(to),
       outcome,
+      error,
       held: held?.slice(0, MAX_AWAITED),
     }));
   }

@@ -108,6 +108,8 @@ export interface AgedCall {
   readonly to: number;
   /** Of the run of a job. */
   readonly outcome?: RunEnding;
+  /** Of a run that threw: the class and code, never the message. */
+  readonly error?: string;
   /** Of a call that was turned away: the locks that it held while it waited. Absent for a non-waiting call. */
   readonly held?: readonly string[];
 }

@@ -5,6 +5,7 @@
 import type { JobRecord, JobRun, OwnJob } from '../../contracts/job-record.js';
 import { storedForms } from '../../contracts/stored-key.js';
 import { FIFTEEN_MINUTES } from '../../core/calls/call-history.js';
+import { errorText } from '../../core/jobs/error-facts.js';
 import { jobOf, jobOfLane, latest } from './job-rows.js';
 import type { Lane, Template } from './lane.js';
 import type { Hold, JobRow } from './picture.types.js';
@@ -98,7 +99,7 @@ function joined(
   if (!('status' in job)) return row;
 
   const { status, lastRun, nextDueAt, isStopped } = job;
-  const [last, lastSuccess] = [lastRun, job.lastSuccess].map(
+  const [last, lastSuccess, failedRun] = [lastRun, job.lastSuccess, job.failedRun].map(
     (run) => run && holdOf(run, label, serverOf(run.server, survey, all)),
   );
   // Without any bars the row has columns, which a single bar would replace.
@@ -107,15 +108,18 @@ function joined(
   const unrecorded = runs.filter(({ to, outcome }) => to > 0 && outcome === undefined);
   return {
     ...row,
-    runs: hasColumns ? [] : withRuns(runs, [last, last?.outcome === 'succeeded' ? undefined : lastSuccess]),
+    runs: hasColumns
+      ? []
+      : withRuns(runs, [
+          last,
+          lastRun?.outcome === 'running' ? failedRun : undefined,
+          last?.outcome === 'succeeded' ? undefined : lastSuccess,
+        ]),
     last: status === 'fine' ? latest([...unrecorded, ...(last === undefined ? [] : [last])]) : last,
     lastSuccess,
     trouble: status === 'fine' ? undefined : status,
-    record: {
-      dueIn: nextDueAt && nextDueAt.getTime() - Date.now(),
-      isStopped,
-      error: lastRun?.error && [lastRun.error.class, lastRun.error.code].join(' ').trim(),
-    },
+    failedRun,
+    record: { dueIn: nextDueAt && nextDueAt.getTime() - Date.now(), isStopped },
   };
 }
 
@@ -130,7 +134,7 @@ export function withRuns(known: readonly Hold[], runs: readonly (Hold | undefine
 
 /** The run of a server that died has no length. Only a running one ends at 0, even if its server's clock is ahead. */
 function holdOf(
-  { startedAt, endedAt, outcome, server: { host } }: JobRun,
+  { startedAt, endedAt, outcome, error, server: { host } }: JobRun,
   label: string,
   server: string,
 ): Hold {
@@ -138,7 +142,7 @@ function holdOf(
   if (outcome === 'running') return { host, server, label, from: ageOf(startedAt), to: 0 };
   const to = ageOf(endedAt ?? startedAt);
   const took = endedAt === undefined ? 0 : Math.max(1, endedAt.getTime() - startedAt.getTime());
-  return { host, server, label, from: to + took, to, outcome };
+  return { host, server, label, from: to + took, to, outcome, error: error && errorText(error) };
 }
 
 /** The host, and the process id too where the host may have had several processes. */

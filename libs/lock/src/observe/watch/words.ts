@@ -47,6 +47,14 @@ export function clock(time: number): string {
   return [date.getHours(), date.getMinutes(), date.getSeconds()].map(twoDigits).join(':');
 }
 
+/** A time to look up in a log, which may have another time zone: "03:14:07 GMT+9", and from yesterday on with its day. */
+export function logTime(age: number, now: number): string {
+  const date = new Date(now - age);
+  const isToday = date.toDateString() === new Date(now).toDateString();
+  const time = date.toLocaleTimeString('en', { hourCycle: 'h23', timeZoneName: 'short' });
+  return isToday ? time : `${date.toLocaleDateString('en', { day: 'numeric', month: 'short' })}, ${time}`;
+}
+
 /** When a job last ended: "4 min ago" within the hour, then "at 02:00", and from yesterday on with its day. */
 export function lastTime(age: number, now: number): string {
   if (age < HOUR) return ago(age);

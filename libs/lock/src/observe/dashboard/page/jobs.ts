@@ -1,6 +1,6 @@
 import { html, nothing, type TemplateResult } from 'lit-html';
 import type { Hold, JobRow, LockLane } from '../../watch/picture.types.js';
-import { duration, lastTime, nextTime, stateOfJob, type Headline } from '../../watch/words.js';
+import { duration, lastTime, logTime, nextTime, stateOfJob, type Headline } from '../../watch/words.js';
 import { bar, classOf, fact, marks, outlines, time, usualActivity } from './drawing.js';
 
 /*
@@ -27,20 +27,22 @@ export function jobRow(job: JobRow, name: TemplateResult, now: number): Template
     runs.length === 0
       ? [usualActivity(job), marks(failures, { top: 10, height: 12, class: 'stuck' })]
       : runs.map((run) => bar(run, { top: 10, height: 12, class: classOf(run, 'usual') }));
-  const [first, second] = linesOf(job, now);
+  const [first, ...others] = linesOf(job, now);
   return html`<div class="row usual job">
     <span class="name"
       >${name}${schedule === undefined ? nothing : html`<span class="schedule" title=${schedule}>${schedule}</span>`}</span
     >
     ${time([drawing, outlines(elsewhere)])}
-    <span class="who"><span>${first}</span> <span class="second">${second}</span></span>
+    <span class="who"
+      ><span>${first}</span> ${others.map((line) => html`<span class="second">${line}</span>`)}</span
+    >
     <span class="held">${tookOf(job) ?? nothing}</span>
     <span class="next ${job.record?.dueIn === undefined ? '' : 'due'}">${dueOf(job, now) ?? nothing}</span>
   </div>`;
 }
 
-function linesOf(job: JobRow, now: number): readonly [first: unknown, second?: unknown] {
-  const { last, trouble, record } = job;
+function linesOf(job: JobRow, now: number): readonly unknown[] {
+  const { last, trouble, failedRun, record } = job;
   if (trouble === 'overdue' && last !== undefined && outcomeOf(last) === 'running')
     return [
       html`<b class="stuck-text">overdue</b>, still running`,
@@ -51,11 +53,29 @@ function linesOf(job: JobRow, now: number): readonly [first: unknown, second?: u
       last === undefined ? 'no run yet' : `last run ${outcomeOf(last)} ${whenAndWhere(last, now)}`;
     return [html`<b class="stuck-text">overdue</b> by ${duration(-(record?.dueIn ?? 0))}`, before];
   }
+  // Only trouble gets more lines, because the row would grow and shrink with each run.
+  if (failedRun === undefined) return [lastRunOf(job, now)];
   const success =
     job.lastSuccess === undefined ? 'no success known' : `last success ${whenAndWhere(job.lastSuccess, now)}`;
-  const error = record?.error === undefined ? nothing : html`: <span class="error">${record.error}</span>`;
-  // Only trouble gets a second line, because the row would grow and shrink with each run.
-  return [[lastRunOf(job, now), error], trouble === undefined ? undefined : success];
+  const error =
+    failedRun.error === undefined ? nothing : html`: <span class="error">${failedRun.error}</span>`;
+  const [message, next] = [messageOf(job, now), nextRunOf(job)];
+  const lines = [message && `message ${message}`, next && `running again ${next}`, success];
+  return [[lastRunOf(job, now), error], ...lines.filter(Boolean)];
+}
+
+/** Where to find the message of its error. That never leaves its server, because it can hold users' data. */
+function messageOf({ failedRun }: JobRow, now: number): string | undefined {
+  if (failedRun === undefined || (failedRun.outcome !== 'failed' && failedRun.error === undefined))
+    return undefined;
+  const { host, server = host, to } = failedRun;
+  return `in the log of ${server}, around ${logTime(to, now)}`;
+}
+
+/** The run that has begun since the failed one. */
+function nextRunOf({ last, failedRun }: JobRow): string | undefined {
+  if (failedRun === undefined || last === undefined || outcomeOf(last) !== 'running') return undefined;
+  return `on ${last.server ?? last.host}, for ${duration(last.from)}`;
 }
 
 /** The first line of a job's page. Undefined where the state of its lock says more. */
@@ -94,9 +114,11 @@ export function jobText(job: JobRow, now: number): readonly string[] {
 }
 
 function factsOf(job: JobRow, now: number): readonly (readonly [name: string, value: string])[] {
-  const { lastSuccess, record, label, schedule } = job;
+  const { lastSuccess, failedRun, label, schedule } = job;
   const facts = {
-    Error: record?.error,
+    Threw: failedRun?.error,
+    Message: messageOf(job, now),
+    'Running again': nextRunOf(job),
     Took: tookOf(job),
     'Last success': lastSuccess === undefined ? 'none known' : whenAndWhere(lastSuccess, now),
     'Next due': dueOf(job, now),
@@ -117,7 +139,8 @@ function skippedAt({ last, elsewhere = [], record }: JobRow): number | undefined
 }
 
 function lastRunWords(job: JobRow, now: number): readonly [outcome: string, rest: string] {
-  const { last, record } = job;
+  const { last, failedRun, record } = job;
+  if (failedRun !== undefined) return [outcomeOf(failedRun), whenAndWhere(failedRun, now)];
   const skipped = skippedAt(job);
   if (skipped !== undefined) return ['elsewhere,', lastTime(skipped, now)];
   if (last === undefined) return [record === undefined ? 'no run known' : 'no run yet', ''];
@@ -147,7 +170,7 @@ function hasEnd({ from, to, outcome }: Hold): boolean {
 }
 
 function tookOf(job: JobRow): string | undefined {
-  const { last } = job;
+  const last = job.failedRun ?? job.last;
   return last === undefined || !hasEnd(last) || skippedAt(job) !== undefined
     ? undefined
     : duration(last.from - last.to);

@@ -1,0 +1,105 @@
+import type { INestApplication, Provider } from '@nestjs/common';
+import { NestFactory } from '@nestjs/core';
+import { ScheduleModule } from '@nestjs/schedule';
+import { LockModule } from 'nestjs-distributed-lock';
+import { LockDashboardModule } from 'nestjs-distributed-lock/dashboard';
+import { redisLock } from 'nestjs-distributed-lock/redis';
+import { sqlLock } from 'nestjs-distributed-lock/sql';
+import { typeormLock } from 'nestjs-distributed-lock/typeorm';
+import type { Browser, Page } from 'playwright-core';
+import { DataSource } from 'typeorm';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { startPostgres } from '../support/servers/postgres-server';
+import { startRedis } from '../support/servers/redis-server';
+import { openDataSource } from '../support/typeorm/lock-data-source';
+import { startBrowser } from './browser';
+
+type StrategyName = 'redisLock' | 'sqlLock' | 'typeormLock';
+
+export const PHONE = { width: 390, height: 800 } as const;
+
+/** A browser, a store, and the servers of one test. Create it in a `describe`, whose hooks it uses. */
+export class LivePage {
+  page!: Page;
+  private browser!: Browser;
+  private store!: { readonly url: string; stop(): Promise<void> };
+  private readonly apps: INestApplication[] = [];
+  private readonly dataSources: DataSource[] = [];
+  private readonly gates: ReturnType<typeof gate>[] = [];
+  private readonly calls: Promise<unknown>[] = [];
+
+  constructor(private readonly strategy: StrategyName) {
+    beforeAll(async () => {
+      const store = strategy === 'redisLock' ? startRedis() : startPostgres();
+      [this.browser, this.store] = await Promise.all([startBrowser(), store]);
+    });
+    beforeEach(async () => {
+      this.page = await this.browser.newPage({ timezoneId: 'UTC' });
+      this.page.setDefaultTimeout(60_000);
+    });
+    afterEach(async () => {
+      await this.page.close();
+      for (const { open } of this.gates.splice(0)) open();
+      await Promise.all(this.calls.splice(0));
+      await Promise.all(this.apps.splice(0).map((app) => app.close()));
+      await Promise.all(this.dataSources.splice(0).map((dataSource) => dataSource.destroy()));
+      jest.restoreAllMocks();
+    });
+    afterAll(() => Promise.all([this.browser.close(), this.store.stop()]));
+  }
+
+  /** Starts a server with the page and its release button. */
+  async start(...providers: Provider[]): Promise<INestApplication> {
+    const { url } = this.store;
+    if (this.strategy === 'typeormLock') {
+      const dataSource = await openDataSource(url);
+      this.dataSources.push(dataSource);
+      await dataSource.runMigrations();
+      providers.push({ provide: DataSource, useValue: dataSource });
+    }
+    const factories = { redisLock: () => redisLock({ url }), sqlLock: () => sqlLock({ url }), typeormLock };
+    const imports = [
+      LockModule.forRoot({ strategy: factories[this.strategy]() }),
+      LockDashboardModule.forRoot({ guards: 'none', release: true }),
+      ScheduleModule.forRoot(),
+    ];
+    const module = { module: class Server {}, imports, providers };
+    const app = await NestFactory.create(module, { logger: false, abortOnError: false });
+    this.apps.push(app);
+    await app.listen(0, '127.0.0.1');
+    return app;
+  }
+
+  async open(app: INestApplication, hash = ''): Promise<void> {
+    await this.page.goto(`${await app.getUrl()}/locks${hash}`);
+  }
+
+  /** Starts a call whose work hangs until `end()`, or the end of the test. `entered` resolves when the work has begun. */
+  hang(call: (work: () => Promise<void>) => Promise<unknown>): {
+    readonly entered: Promise<void>;
+    end(): Promise<unknown>;
+  } {
+    const [entered, ended] = [gate(), gate()];
+    const done = call(() => {
+      entered.open();
+      return ended.passed;
+    }).catch(() => undefined);
+    this.gates.push(ended);
+    this.calls.push(done);
+    const end = (): Promise<unknown> => {
+      ended.open();
+      return done;
+    };
+    return { entered: entered.passed, end };
+  }
+
+  /** Waits for a headline. */
+  headline(name: string | RegExp): Promise<void> {
+    return this.page.getByRole('heading', { level: 1, name }).waitFor();
+  }
+
+  /** The visible text of an element, in one line. */
+  async text(selector: string): Promise<string> {
+    return (await this.page.locator(selector).first().innerText()).replace(/\s+/g, ' ');
+  }
+}
