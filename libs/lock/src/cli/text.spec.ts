@@ -46,7 +46,7 @@ describe('the list in the terminal', () => {
       '  LOCK               HOLDER                              HELD         WAITING   LONGEST',
       '! import:northwind   CatalogImport.run on worker-2       6 min 12 s         2   5 min 47 s',
       '  └ catalog          CatalogPublisher.publish on web-1   5 min 27 s         1   4.2 s',
-      '  stock:42           StockService.order, 12/s            110 ms             2   2.6 s',
+      '  stock:42           StockService.order on web-2, 12/s   30 ms              2   2.6 s',
       '  and 2 more without waiters: --all',
       '',
     ]);

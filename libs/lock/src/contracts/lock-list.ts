@@ -36,7 +36,7 @@ export interface LockList {
  * What is wrong with a lock.
  * - `stuck`: held far longer than usual while others want it.
  * - `stuck behind`: its holder waits for another lock that is stuck.
- * - `crowded`: held briefly each time, but calls wait for more than a second.
+ * - `crowded`: several calls wait for more than a second, or calls wait behind an unusually long hold that isn't stuck yet.
  * - `lost`: a holder lost it in the last 15 minutes, or still goes on without it.
  */
 export type LockTrouble = 'stuck' | 'stuck behind' | 'crowded' | 'lost';
@@ -55,7 +55,7 @@ export interface ListedLock {
   readonly waiting: number;
   /** In the order of the queue, at most 100. */
   readonly waiters: readonly ListedWaiter[];
-  /** Locks per second, lately. */
+  /** Locks per second, lately. 0 while its queue stands still. */
   readonly rate: number;
   /** The 99th percentile of how long locks of its template are held. */
   readonly usualHold?: number;

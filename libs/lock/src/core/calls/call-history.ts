@@ -386,8 +386,8 @@ export class Durations {
   }
 }
 
-/** The 99th percentile of {@link Durations.pairs}, those of several processes in a row. Undefined without any. */
-export function usualDuration(pairs: readonly number[] = []): number | undefined {
+/** The 99th percentile of {@link Durations.pairs}, those of several processes in a row. Undefined without any. It is never one of the `ignored` longest. */
+export function usualDuration(pairs: readonly number[] = [], ignored = 0): number | undefined {
   const counts = new Array<number>(BUCKETS).fill(0);
   let left = 0;
   for (let at = 0; at < pairs.length; at += 2) {
@@ -395,8 +395,8 @@ export function usualDuration(pairs: readonly number[] = []): number | undefined
     increase(counts, bucket, count);
     left += count;
   }
-  if (left === 0) return undefined;
-  left *= 0.99;
+  if (left <= ignored) return undefined;
+  left = Math.min(0.99 * left, left - ignored);
   const bucket = counts.findIndex((count) => (left -= count) <= 0);
   if (bucket < 8) return bucket / 16;
   const power = (bucket >> 3) - 1;

@@ -318,6 +318,7 @@ function pictureOf({
   siblings: _6,
   refusedFor: _7,
   isBrief: _8,
+  normalHold: _9,
   ...picture
 }: Lane): LockLane {
   return picture;

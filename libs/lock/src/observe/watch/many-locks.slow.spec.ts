@@ -100,9 +100,9 @@ describe('more locks than are shown', () => {
           ttl: LONG.ttl,
         });
       // Holds of this template usually take so long that its waits are no trouble.
-      const [usual] = await any().hold(['slow:usual']);
+      const usual = await any().hold(['slow:usual', 'slow:normal']);
       skipped += 600_000;
-      await usual.release();
+      for (const lease of usual) await lease.release();
       for (const keys of [hung, slow, waited, refused]) await any().hold(keys);
       await any().wait(slow);
       skipped += 10_000;

@@ -22,6 +22,7 @@ function lane(
     activity: { taken: [], waited: [] },
     rate: 0,
     usualHold: 1_000,
+    normalHold: 1_000,
     turnedAway: 0,
     past: [],
     queue: [],
@@ -40,7 +41,8 @@ describe('a lock', () => {
   it('is stuck when it is held far longer than usual while others want it', () => {
     expect(lookAt(lane('import', 5 * MINUTE, [200]))).toEqual(['import stuck']);
     expect(lookAt(lane('import', 5 * MINUTE, []))).toEqual([]);
-    expect(lookAt(lane('import', 5 * MINUTE, [200], { usualHold: 2 * MINUTE }))).toEqual([]);
+    expect(lookAt(lane('import', 5 * MINUTE, [200], { normalHold: 2 * MINUTE }))).toEqual(['import crowded']);
+    expect(lookAt(lane('import', 5 * MINUTE, [200], { normalHold: 6 * MINUTE }))).toEqual([]);
     expect(lookAt(lane('import', 29_000, [200]))).toEqual([]);
   });
 
@@ -69,7 +71,7 @@ describe('a lock', () => {
 
   it('is stuck behind the lock that its holder waits for, and listed below it', () => {
     const locks = [
-      lane('stock', 100, [2_100, 2_000, 1_900], { usualHold: 100 }),
+      lane('stock', 100, [2_100, 2_000, 1_900], { normalHold: 100 }),
       lane('catalog', 5 * MINUTE, [4_000, 3_000], { waitsFor: ['import'] }),
       lane('import', 6 * MINUTE, [5 * MINUTE]),
     ];
@@ -105,9 +107,9 @@ describe('a lock', () => {
   });
 
   it('is crowded when calls wait for longer than several holds take', () => {
-    expect(lookAt(lane('stock', 100, [2_600, 2_500], { usualHold: 110 }))).toEqual(['stock crowded']);
-    expect(lookAt(lane('stock', 100, [2_600, 2_500], { usualHold: 2_000 }))).toEqual([]);
-    expect(lookAt(lane('stock', 100, [900, 800], { usualHold: 110 }))).toEqual([]);
+    expect(lookAt(lane('stock', 100, [2_600, 2_500], { normalHold: 110 }))).toEqual(['stock crowded']);
+    expect(lookAt(lane('stock', 100, [2_600, 2_500], { normalHold: 2_000 }))).toEqual([]);
+    expect(lookAt(lane('stock', 100, [900, 800], { normalHold: 110 }))).toEqual([]);
   });
 
   it('is in trouble when it was lost, though no call wants it', () => {

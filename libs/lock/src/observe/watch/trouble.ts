@@ -7,7 +7,7 @@ import { isBehind, waitingBehind, type LockTrouble } from '../../contracts/lock-
 import { HELD_AT_LEAST } from '../../contracts/lock-strategy.js';
 import type { Lane } from './lane.js';
 
-/** A hold is stuck when it has lasted for longer than this (milliseconds), and longer than three usual ones. */
+/** A hold is stuck when it has lasted for longer than this (milliseconds), and longer than three normal ones. */
 export const MIN_STUCK = 30_000;
 const STUCK_FACTOR = 3;
 /** A lock is crowded when calls wait for longer than this (milliseconds), and longer than two usual holds. */
@@ -126,22 +126,27 @@ function isContended(lane: Lane): boolean {
 
 /** Of several holders the latest one counts, because others still get in while one is quick. A leader holds its lock for long on purpose. */
 function isStuck(lane: Lane): boolean {
-  const { holders, waiters, rate, usualHold = 0, refusedFor = 0 } = lane;
+  const { holders, waiters, past, rate, normalHold = 0, refusedFor = 0 } = lane;
   if (lane.isLed === true) return false;
   if (holders.length === 0 || holders.some(({ label }) => label === HELD_AT_LEAST)) return false;
   // Where the store doesn't know since when, the lock is held for as long as calls wait for it or are refused, and none gets it.
   // That is so for another server's holder with `quorumLock()`, and with `typeormLock()` on MySQL and MariaDB.
   // Skipped jobs don't count as refused.
-  const unchanged = Math.max(refusedFor, rate > 0 ? 0 : longestWait(waiters));
+  const unserved = rate > 0 ? 0 : Math.min(longestWait(waiters), ...past.map(({ to }) => to));
+  const unchanged = Math.max(refusedFor, unserved);
   const held = Math.min(...holders.map((holder) => holder.held ?? unchanged));
-  return held > MIN_STUCK && held > STUCK_FACTOR * usualHold;
+  return held > MIN_STUCK && held > STUCK_FACTOR * normalHold;
 }
 
 function isCrowded(lane: Lane): boolean {
-  const { waiters, waiting, usualHold = 0 } = lane;
+  const { holders, waiters, waiting, normalHold = 0 } = lane;
   if (lane.isLed === true) return false;
+  // Among slow calls, a hang takes minutes to count as stuck. Meanwhile its waiters must not read as an all-clear.
+  const isSlow =
+    holders.length > 0 && holders.every(({ held = 0 }) => held > Math.max(MIN_STUCK, normalHold));
+  if (waiting > 0 && isSlow) return true;
   const longest = longestWait(waiters);
-  return waiting > 1 && longest > MIN_CROWDED && longest > CROWDED_FACTOR * usualHold;
+  return waiting > 1 && longest > MIN_CROWDED && longest > CROWDED_FACTOR * normalHold;
 }
 
 function longestWait([first]: Lane['waiters']): number {

@@ -141,13 +141,17 @@ export function troubleOf(locks: readonly Lock[]): Headline | undefined {
   const rest = {
     stuck: `${waiting} behind it.`,
     'stuck behind': `${waiting} behind it.`,
-    crowded: worst.rate > 0 ? `${waiting}, but the queue is moving.` : `${waiting}.`,
+    crowded: worst.rate > 0 ? `${waiting}, but the queue is moving.` : `${waiting}${holdText(worst)}.`,
     lost:
       worst.isReleased === true
         ? 'Its holder may still be running.'
         : 'Its holder may have run at the same time as the next holder.',
   };
   return { mood, answer: `${answer}.`, rest: rest[worst.trouble] };
+}
+
+function holdText({ holders: [holder] }: Lock): string {
+  return holder?.held === undefined ? '' : `, and its holder has had it for ${duration(holder.held)}`;
 }
 
 function waitingText(calls: number): string {

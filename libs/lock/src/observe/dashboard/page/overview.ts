@@ -98,7 +98,7 @@ function openedLane(lane: LockLane): TemplateResult {
     <div class="title">
       <a href=${lockAddress(key, strategy)}>${key}</a>
       <span class="second">
-        ${trouble === 'stuck' ? nothing : troubleLine(lane)}
+        ${troubleLine(lane)}
         ${trace === undefined || trouble !== 'stuck' ? nothing : html`trace <code>${trace.slice(0, 8)}</code>`}
       </span>
     </div>
@@ -108,12 +108,15 @@ function openedLane(lane: LockLane): TemplateResult {
   </section>`;
 }
 
-/** The second line of a lock: its holder, or what is wrong. */
+/** What is wrong with a lock. Empty where the colour of its holder says it. */
 function troubleLine(lane: LockLane): string {
-  const { key, trouble, rate: perSecond, holders } = lane;
-  const [holder] = holders;
-  if (trouble === 'crowded') return ['crowded, but moving', rate(perSecond)].filter(Boolean).join(': ');
-  if (trouble === 'stuck behind' || trouble === 'lost') return stateOf(lane).answer.slice(key.length + 1);
+  const { key, trouble, rate: perSecond } = lane;
+  if (trouble === 'crowded')
+    return perSecond === 0 ? 'crowded' : ['crowded, but moving', rate(perSecond)].filter(Boolean).join(': ');
+  return trouble === 'stuck behind' || trouble === 'lost' ? stateOf(lane).answer.slice(key.length + 1) : '';
+}
+
+function holderLine({ holders: [holder] }: LockLane): string {
   if (holder === undefined) return 'free';
   const isKnown = holder.label !== undefined || holder.process.pid !== 0;
   return `${isKnown ? callerOf(holder) : 'held'}${onHost(holder.process)}`;
@@ -136,9 +139,10 @@ function groupRow({
 
 /** Any other lock, in one row: holders above its line, waiters below. */
 function laneRow(lane: LockLane): TemplateResult {
-  const { key, strategy, trouble, holders, holds, waiting, waiters, turnedAway, usualHold } = lane;
-  const isCrowded = trouble === 'crowded' || holds.length === 0;
-  const held = trouble === 'crowded' ? usualHold : holders[0]?.held;
+  const { key, strategy, trouble, holders, holds, waiting, waiters, turnedAway } = lane;
+  const isCrowded = (trouble === 'crowded' && lane.rate > 0) || holds.length === 0;
+  const held = holders[0]?.held;
+  const lines = [troubleLine(lane), holderLine(lane)].filter(Boolean);
   const longest = waiters[0]?.waits[0];
   const className = trouble === 'stuck' ? 'stuck' : trouble === 'stuck behind' ? 'hatched' : 'hold';
   const bars = holds.map((hold) =>
@@ -147,7 +151,8 @@ function laneRow(lane: LockLane): TemplateResult {
   const queue = isCrowded ? lane.activity : { taken: [], waited: lane.activity.waited };
   return html`<div class="row lane">
     <span class="name">
-      <a href=${lockAddress(key, strategy)}>${key}</a><span class="second">${troubleLine(lane)}</span>
+      <a href=${lockAddress(key, strategy)}>${key}</a
+      >${lines.map((line) => html`<span class="second" title=${line}>${line}</span>`)}
     </span>
     ${time([activity(queue, { height: 52, line: 25.5, above: 14, below: 19, class: 'hold' }), isCrowded ? nothing : bars], 52)}
     <span class="who">
