@@ -88,8 +88,8 @@ describe('the live page of two servers', () => {
     const { imported, synced, done } = await importAndSync();
     await page.getByRole('button', { name: 'Release…' }).click();
     await page.getByRole('button', { name: 'Release', exact: true }).click();
-    await page.getByText('Released.').waitFor();
-    await page.getByText(/^PriceSync\.apply on .+ has held it for/).waitFor();
+    await page.getByText('Released import:northwind from CatalogImport.run').waitFor();
+    await page.getByText(/PriceSync\.apply on .+ has held it for/).waitFor();
     imported.open();
     synced.open();
     await expect(done()).rejects.toThrow(/import:northwind/);

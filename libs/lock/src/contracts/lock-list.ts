@@ -48,6 +48,11 @@ export interface ListedLock {
   readonly trouble?: LockTrouble;
   /** 'lost': whether it was released by force, and did not expire. */
   readonly isReleased?: boolean;
+  /** The call that has lost the lock lately, or whose lock was released. `holders` came after it. */
+  readonly lostBy?: Pick<ListedHolder, 'label' | 'method' | 'process' | 'trace'> & {
+    /** Whether its method still runs, without the lock. */
+    readonly isRunning: boolean;
+  };
   /** 'stuck behind': the lock that its holder waits for. */
   readonly behind?: string;
   readonly holders: readonly ListedHolder[];

@@ -134,6 +134,7 @@ export class LockWatch {
       // Without a token the holder and the next one look the same.
       mayRelease:
         lane.holders[0]?.token !== undefined &&
+        !hasHealthySuccessor(lane) &&
         this.parts.strategies.get(survey.strategy).forceRelease !== undefined,
     };
   }
@@ -325,9 +326,28 @@ function pictureOf({
 }
 
 function listed(lane: Lane): ListedLock {
-  const { key, template, strategy, trouble, isReleased, behind, holders, waiting, rate, usualHold } = lane;
+  const { key, template, strategy, trouble, isReleased, lostBy, behind, holders, waiting, rate, usualHold } =
+    lane;
   const waiters = lane.queue.slice(0, MAX_QUEUED);
-  return { key, template, strategy, trouble, isReleased, behind, holders, waiting, waiters, rate, usualHold };
+  return {
+    key,
+    template,
+    strategy,
+    trouble,
+    isReleased,
+    lostBy,
+    behind,
+    holders,
+    waiting,
+    waiters,
+    rate,
+    usualHold,
+  };
+}
+
+/** Whether its only trouble is with an earlier holder. A second release would hit a call that has done nothing wrong. */
+function hasHealthySuccessor({ trouble, holders }: Lane): boolean {
+  return trouble === 'lost' && holders.every(({ held = 0 }) => held <= MIN_STUCK);
 }
 
 function isInUse({ holders, waiting }: Lane): boolean {

@@ -110,7 +110,7 @@ export interface Headline {
 
 type Lock = Pick<
   ListedLock,
-  'key' | 'strategy' | 'trouble' | 'isReleased' | 'behind' | 'holders' | 'waiting' | 'rate'
+  'key' | 'strategy' | 'trouble' | 'isReleased' | 'lostBy' | 'behind' | 'holders' | 'waiting' | 'rate'
 >;
 
 const STATES: Readonly<Record<LockTrouble, string>> = {
@@ -142,12 +142,17 @@ export function troubleOf(locks: readonly Lock[]): Headline | undefined {
     stuck: `${waiting} behind it.`,
     'stuck behind': `${waiting} behind it.`,
     crowded: worst.rate > 0 ? `${waiting}, but the queue is moving.` : `${waiting}${holdText(worst)}.`,
-    lost:
-      worst.isReleased === true
-        ? 'Its holder may still be running.'
-        : 'Its holder may have run at the same time as the next holder.',
+    lost: lossText(worst),
   };
   return { mood, answer: `${answer}.`, rest: rest[worst.trouble] };
+}
+
+/** What has become of the call that lost a lock. Empty if there is none. */
+export function lossText({ lostBy }: Pick<Lock, 'lostBy'>): string {
+  if (lostBy === undefined) return '';
+  return lostBy.isRunning
+    ? `${callText(lostBy)} still runs without it.`
+    : `${callText(lostBy)} has ended since, and may have run at the same time as the next holder.`;
 }
 
 function holdText({ holders: [holder] }: Lock): string {
@@ -190,6 +195,11 @@ export function isUrgent({ trouble }: Pick<Lock, 'trouble'>): boolean {
   return trouble !== undefined && trouble !== 'crowded';
 }
 
+/** Whether the present holder is the cause of a lock's trouble. After a loss, it is only the next one. */
+export function isHolderStuck({ trouble }: Pick<Lock, 'trouble'>): boolean {
+  return trouble === 'stuck' || trouble === 'stuck behind';
+}
+
 /** The worst lock or job, or that nothing is wrong. */
 export function headlineOf(overview: Locks): Headline {
   const { troubled, held = [], longestWait } = overview;
@@ -217,6 +227,11 @@ export function isUnused({ troubled, held = [], templates, jobs, found }: Locks)
 export function callerOf({ label, method = label, process }: Caller): string {
   if (method !== undefined) return method;
   return process === undefined || hasAnswered(process) ? 'unknown method' : `process ${process.pid}`;
+}
+
+/** A call and its server: "Orders.ship on web-1". */
+export function callText(call: Caller & { readonly process: ListedProcess }): string {
+  return `${callerOf(call)}${onHost(call.process)}`;
 }
 
 function hasAnswered({ answers, isAsked }: ListedProcess): boolean {

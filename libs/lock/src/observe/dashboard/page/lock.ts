@@ -3,12 +3,14 @@ import type { ListedHolder, ListedWaiter } from '../../../contracts/lock-list.js
 import type { LockLane, LockPicture } from '../../watch/picture.types.js';
 import {
   callerOf,
+  callText,
   clock,
   count,
   duration,
+  isHolderStuck,
   isUrgent,
-  onHost,
   limitText,
+  lossText,
   serverOf,
   stateOf,
   type Headline,
@@ -42,17 +44,23 @@ const PITCH = 28;
 
 /** The job speaks for its lock, unless the lock itself is the news. */
 export function lockHeadline({ lane, jobs = [] }: LockPicture): Headline {
-  return (isUrgent(lane) ? undefined : jobHeadline(jobs, lane)) ?? stateOf(lane);
+  const headline = (isUrgent(lane) ? undefined : jobHeadline(jobs, lane)) ?? stateOf(lane);
+  const rest = lane.trouble === 'lost' ? lossText(lane) : '';
+  return rest === '' ? headline : { ...headline, answer: `${headline.answer}.`, rest };
 }
 
 export function lockIntroduction(
   picture: LockPicture,
   headline: TemplateResult,
   actions: Actions,
-  now: number,
+  { drawnAt: now, releasedToken }: PageState,
 ): TemplateResult {
-  const { lane, jobs = [], mayRelease, store } = picture;
+  const { lane, jobs = [], store } = picture;
   const [holder] = lane.holders;
+  // The server doesn't learn of a release if the released call's process is dead, or can't be asked.
+  const mayRelease =
+    picture.mayRelease &&
+    (releasedToken === undefined || (holder?.token !== releasedToken && isHolderStuck(lane)));
   // While the store doesn't answer, the page can't know whether a call holds the lock.
   if (holder === undefined && !store.isAvailable)
     return html`${headline}${jobs.map((job) => jobFacts(job, now))}`;
@@ -69,7 +77,7 @@ export function lockIntroduction(
   `;
 }
 
-function holderSentence({ holders, holds, usualHold }: LockLane): TemplateResult {
+function holderSentence({ trouble, holders, holds, usualHold }: LockLane): TemplateResult {
   const [holder] = holders;
   const usually = usualHold === undefined ? '' : ` It usually takes ${duration(usualHold)}.`;
   if (holder === undefined) return html`It has no holder.${usually}`;
@@ -80,8 +88,7 @@ function holderSentence({ holders, holds, usualHold }: LockLane): TemplateResult
   /** Whether the card has a row for the holder, which says more about its process. Phones have no room for that. */
   const hasRow = holds.length > 0;
   const since = held === undefined ? ' holds it' : html` has held it for <b>${duration(held)}</b>`;
-  return html`<b>${callerOf(holder)}</b
-    >${name === '' ? nothing : html` on <b>${name}</b>`}${since}.${others}${usually}
+  return html`${trouble === 'lost' ? 'Now ' : nothing}<b>${callerOf(holder)}</b>${name === '' ? nothing : html` on <b>${name}</b>`}${since}.${others}${usually}
     <span class=${hasRow ? 'phone' : ''}>${healthOf(holder)}</span>`;
 }
 
@@ -167,7 +174,7 @@ function holderRows({ holds, holders, trouble }: LockLane): TemplateResult {
     return holds
       .filter((_, index) => names[index] === server)
       .map((hold) => {
-        const isStuck = hold.to === 0 && isUrgent({ trouble });
+        const isStuck = hold.to === 0 && isHolderStuck({ trouble });
         const drawn = bar(hold, { top, height: 20, class: isStuck ? 'stuck' : classOf(hold, 'hold') });
         // Shorter holds have no room for a label.
         const label =
@@ -193,7 +200,7 @@ function serverName(server: string): TemplateResult {
 
 /** A holder of now. Each renewal of its lease is an upstroke. */
 function holderNow({ held, process, remaining }: ListedHolder, trouble: LockLane['trouble']): TemplateResult {
-  const age = html`<b class=${isUrgent({ trouble }) ? 'stuck-text' : ''}
+  const age = html`<b class=${isHolderStuck({ trouble }) ? 'stuck-text' : ''}
     >${held === undefined ? 'held' : duration(held)}</b
   >`;
   if (process.pid === 0) return age;
@@ -264,7 +271,7 @@ export function releaseDialog(
       ${
         next === undefined
           ? 'No call waits for it.'
-          : `Next in line: ${callerOf(next)}${onHost(next.process)}. It may hang at the same place.`
+          : `Next in line: ${callText(next)}. It may hang at the same place.`
       }
     </p>
     <form method="dialog">
@@ -282,7 +289,7 @@ export function lockText(picture: LockPicture, now: number): string {
     const { process, held, trace, token } = holder;
     const pid = process.pid === 0 || process.name !== undefined ? '' : ` (process ${process.pid})`;
     return [
-      `Holder: ${callerOf(holder)}${onHost(process)}${pid}`,
+      `Holder: ${callText(holder)}${pid}`,
       ...(held === undefined ? [] : [`held since ${clock(now - held)}, for ${duration(held)}${usually}`]),
       ...(trace === undefined ? [] : [`trace ${trace}`]),
       ...(token === undefined ? [] : [`token ${token}`]),
@@ -290,11 +297,11 @@ export function lockText(picture: LockPicture, now: number): string {
     ].join(', ');
   });
   const waiters = queue.map(
-    (waiter, place) =>
-      `${place + 1}. ${callerOf(waiter)}${onHost(waiter.process)}, ${duration(waiter.waited)}`,
+    (waiter, place) => `${place + 1}. ${callText(waiter)}, ${duration(waiter.waited)}`,
   );
+  const { answer, rest } = lockHeadline(picture);
   return [
-    `${lockHeadline(picture).answer}.`,
+    rest === '' ? `${answer}.` : `${answer} ${rest}`,
     ...jobs.flatMap((job) => jobText(job, now)),
     ...holders,
     ...(waiters.length === 0 ? ['No call waits.'] : ['Waiting:', ...waiters]),

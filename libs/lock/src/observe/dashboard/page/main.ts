@@ -1,5 +1,6 @@
 import { render } from 'lit-html';
 import type { LockPicture, Overview } from '../../watch/picture.types.js';
+import { callText } from '../../watch/words.js';
 import { type Actions, keepPlaces, type PageState, readRoute, searchAddress } from './state.js';
 import { viewOf } from './view.js';
 
@@ -167,7 +168,6 @@ async function copy(text: string): Promise<void> {
 }
 
 const OUTCOMES: Readonly<Record<string, string>> = {
-  released: 'Released.',
   changed: 'Not released: another call holds it by now.',
   free: 'It was free already.',
   unavailable: 'The store did not answer. Check whether the lock was released.',
@@ -176,26 +176,33 @@ const OUTCOMES: Readonly<Record<string, string>> = {
 async function release(): Promise<void> {
   if (state.lock === undefined || state.lock === 'gone') return;
   const { key, strategy, holders } = state.lock.lane;
-  // Takes the button away: a second click could release the next holder.
-  update({ notice: 'Releasing …', isReleasing: false });
+  const [holder] = holders;
+  if (holder === undefined) return;
+  // Takes the button away, because a second click could release the next holder. A paused picture would hide the result.
+  update({ notice: 'Releasing …', isReleasing: false, isPaused: false, releasedToken: holder.token });
+  let isGone = false;
   let notice = 'The server did not answer. Check whether the lock was released.';
   try {
     const response = await fetch(addressOf('release'), {
       method: 'POST',
       headers: { 'content-type': 'application/json' },
       // Releases only the holder that was shown. A later one keeps the lock.
-      body: JSON.stringify({ key, strategy, token: holders[0]?.token }),
+      body: JSON.stringify({ key, strategy, token: holder.token }),
       signal: AbortSignal.timeout(TIMEOUT),
     });
     const { outcome = '', message } = (await response.json()) as {
       readonly outcome?: string;
       readonly message?: string;
     };
-    notice = OUTCOMES[outcome] ?? `Not released: ${message ?? response.status}`;
+    isGone = ['released', 'changed', 'free'].includes(outcome);
+    notice =
+      outcome === 'released'
+        ? `Released ${key} from ${callText(holder)}.`
+        : (OUTCOMES[outcome] ?? `Not released: ${message ?? response.status}`);
   } catch {
     // The notice says so already.
   }
-  update({ notice });
+  update(isGone ? { notice } : { notice, releasedToken: undefined });
   void ask();
 }
 
@@ -208,6 +215,7 @@ function follow(delay = 0): void {
     notice: undefined,
     isPaused: false,
     isReleasing: false,
+    releasedToken: undefined,
     places: undefined,
     lock: isSameLock ? state.lock : undefined,
   });

@@ -2,7 +2,7 @@ import { html, nothing, svg, type TemplateResult } from 'lit-html';
 import { repeat } from 'lit-html/directives/repeat.js';
 import type { ListedHolder } from '../../../contracts/lock-list.js';
 import type { JobRow, LockLane, Overview, TemplateRow, WaiterGroup } from '../../watch/picture.types.js';
-import { callerOf, duration, isUrgent, onHost, rate, stateOf } from '../../watch/words.js';
+import { callerOf, callText, duration, isUrgent, onHost, rate, stateOf } from '../../watch/words.js';
 import {
   activity,
   AXIS_LINES,
@@ -85,6 +85,7 @@ function openedLane(lane: LockLane): TemplateResult {
         ${peopleOf(1, className)}
         <span class="label">
           <b>${callerOf(holder)}</b><span>${onHost(holder.process)}</span>
+          ${trouble === 'lost' ? html`<span class="second">holds it now</span>` : nothing}
           ${holder.process.answers ? nothing : html`<span class="stuck-text">does not answer</span>`}
         </span>
       </span>
@@ -98,28 +99,45 @@ function openedLane(lane: LockLane): TemplateResult {
     <div class="title">
       <a href=${lockAddress(key, strategy)}>${key}</a>
       <span class="second">
-        ${troubleLine(lane)}
+        ${trouble === 'lost' && lane.lostBy !== undefined ? nothing : troubleLine(lane)}
         ${trace === undefined || trouble !== 'stuck' ? nothing : html`trace <code>${trace.slice(0, 8)}</code>`}
       </span>
     </div>
+    ${trouble === 'lost' ? lostRow(lane) : nothing}
     ${holders.length === 0 ? html`<div class="row holder">${time(past, 42)}</div>` : nothing}
     ${holders.slice(0, MAX_HOLDERS).map(holderRow)} ${more(holders.length - MAX_HOLDERS)}
     ${waiters.map(groupRow)}
   </section>`;
 }
 
+/** The call that has lost the lock, above the one that holds it now. */
+function lostRow({ lostBy, isReleased }: LockLane): TemplateResult | typeof nothing {
+  if (lostBy === undefined) return nothing;
+  const loss = isReleased === true ? 'released' : 'lost it';
+  return html`<div class="row holder lost">
+    <span class="who">
+      <span class="label">
+        <b>${callerOf(lostBy)}</b><span>${onHost(lostBy.process)}</span>
+        <span class="stuck-text">${loss}, ${lostBy.isRunning ? 'still runs' : 'has ended'}</span>
+      </span>
+    </span>
+  </div>`;
+}
+
 /** What is wrong with a lock. Empty where the colour of its holder says it. */
 function troubleLine(lane: LockLane): string {
-  const { key, trouble, rate: perSecond } = lane;
+  const { key, trouble, isReleased, lostBy, rate: perSecond } = lane;
+  if (trouble === 'lost' && lostBy !== undefined)
+    return `${isReleased === true ? 'released from' : 'lost by'} ${callText(lostBy)}`;
   if (trouble === 'crowded')
     return perSecond === 0 ? 'crowded' : ['crowded, but moving', rate(perSecond)].filter(Boolean).join(': ');
   return trouble === 'stuck behind' || trouble === 'lost' ? stateOf(lane).answer.slice(key.length + 1) : '';
 }
 
-function holderLine({ holders: [holder] }: LockLane): string {
+function holderLine({ trouble, holders: [holder] }: LockLane): string {
   if (holder === undefined) return 'free';
   const isKnown = holder.label !== undefined || holder.process.pid !== 0;
-  return `${isKnown ? callerOf(holder) : 'held'}${onHost(holder.process)}`;
+  return `${trouble === 'lost' ? 'now ' : ''}${isKnown ? callerOf(holder) : 'held'}${onHost(holder.process)}`;
 }
 
 function groupRow({

@@ -27,6 +27,8 @@ export interface PageState {
   readonly notice?: string;
   /** Whether the dialog that confirms a release is open. */
   readonly isReleasing: boolean;
+  /** The token of the holder that the visitor has released since they opened the lock. */
+  readonly releasedToken?: number;
 }
 
 /** What a visitor can do. */

@@ -88,7 +88,8 @@ function allContent({ route, overview, lanes, drawnAt }: PageState): Content {
   };
 }
 
-function lockContent({ route, lock, drawnAt }: PageState, actions: Actions): Content {
+function lockContent(state: PageState, actions: Actions): Content {
+  const { route, lock } = state;
   if (lock === undefined) return LOOKING;
   if (lock === 'gone') {
     const answer = `${route.lock?.key} is free.`;
@@ -99,7 +100,7 @@ function lockContent({ route, lock, drawnAt }: PageState, actions: Actions): Con
     store: lock.store,
     headline: lockHeadline(lock),
     draw: (headline) => [
-      lockIntroduction(lock, headline, actions, drawnAt),
+      lockIntroduction(lock, headline, actions, state),
       isIdleJob(lock) ? nothing : [lockCard(lock), legend(false)],
     ],
     footer: sources(lock),
