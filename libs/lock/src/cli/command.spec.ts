@@ -9,6 +9,7 @@ import { LockModule } from '../nest/module/lock.module.js';
 import { LockService } from '../core/calls/lock.service.js';
 import { redisLock } from '../entries/redis.js';
 import { RedisLockStrategy } from '../stores/redis/redis-lock.strategy.js';
+import type { LockList } from '../contracts/lock-list.js';
 import type { LockState, LockRequest, LockStrategy } from '../contracts/lock-strategy.js';
 import { ExitCode } from './command-line.js';
 import { runCommand } from './command.js';
@@ -88,6 +89,20 @@ describe('the command', () => {
       await application.init();
     });
     afterEach(() => application.close());
+
+    it('finds a key as a user types it, and so does inspect', async () => {
+      const locks = application.get(LockService);
+      await locks.acquire('account:urn:acct:77');
+      await locks.acquire('exact:urn%3Aacct%3A77', { normalize: false });
+      for (const text of ['urn:acct:77', ' urn:acct:77 ', 'URN%3Aacct%3A077']) {
+        const { locks: found } = JSON.parse((await run(['list', text, '--json'])).printed) as LockList;
+        expect(found.map(({ key }) => key).sort()).toEqual(['account:urn:acct:77', 'exact:urn%3Aacct%3A77']);
+      }
+      for (const key of [' Account:URN:acct:077 ', ' exact:urn:acct:77 '])
+        expect((await run(['inspect', key])).printed).toMatch(/^\S+77 is held/);
+      // Without a question, it takes no lock that a call would tell from the typed one.
+      expect((await run(['release', 'exact:urn:acct:77', '--yes'])).code).toBe(ExitCode.FREE);
+    });
 
     it('asks running processes which locks they hold and wait for', async () => {
       const locks = application.get(LockService);

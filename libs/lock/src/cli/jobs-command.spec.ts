@@ -93,6 +93,24 @@ describe('the commands for jobs', () => {
     expect(printed).toMatch(/\n {2}report .* running .* 2 d so far/);
   });
 
+  it('name the failed run and its log while the next run lasts', async () => {
+    const failed = {
+      ...{ id: 'a', tick: 0, startedAt: 0, endedAt: HOUR, server: { host: 'vm', pid: 7 } },
+      ...{ outcome: 'failed', error: { class: 'RangeError' } },
+    };
+    const running = {
+      ...{ id: 'b', tick: HOUR, startedAt: Date.now(), server: { host: 'other', pid: 8 } },
+      ...{ outcome: 'running', aliveUntil: Date.now() + HOUR },
+    };
+    await store('settle', ['Settlement.settle', HOUR, [failed, running]]);
+
+    const { code, printed } = await run(['jobs']);
+    expect([code, printed.split('\n')[0]]).toEqual([
+      ExitCode.JOB_IN_TROUBLE,
+      "settle has failed on vm (process 7) with RangeError. See that server's log around 1970-01-01 01:00:00 UTC.",
+    ]);
+  });
+
   it('report no success without a record, or without a store', async () => {
     await store('report', ['Reports.write', HOUR]);
 
@@ -101,6 +119,12 @@ describe('the commands for jobs', () => {
     expect([elsewhere.code, elsewhere.said]).toEqual([ExitCode.FREE, expect.stringContaining('(other:)')]);
     const refused = await run(['jobs', '--json', '--url', `${server.url}/99`]);
     expect(refused).toMatchObject({ code: ExitCode.UNREACHABLE, printed: '' });
+  });
+
+  it('show a job by another spelling of its key', async () => {
+    await store('job:dailyReport', ['Reports.write', HOUR]);
+
+    expect((await run(['jobs', ' job:dailyreport '])).code).toBe(ExitCode.DONE);
   });
 
   it('print no control character of the store', async () => {

@@ -5,6 +5,7 @@
 import type { JobRecord } from '../contracts/job-record.js';
 import { printable } from '../contracts/lock-key.js';
 import { maskSettings } from '../contracts/secrets.js';
+import { storedKey } from '../contracts/stored-key.js';
 import { forgetJob, listJobs } from '../core/jobs/job-records.js';
 import { count } from '../observe/watch/words.js';
 import { ExitCode, type JobCommand } from './command-line.js';
@@ -60,9 +61,13 @@ class JobsCommand {
 
   /** With `sqlLock()`, this needs only `SELECT` on `distributed_lock_job`, so a monitor can have a user that writes nothing. */
   private async find(): Promise<readonly JobRecord[]> {
-    const { key, label } = this.command;
+    const { action, key, label } = this.command;
     const all = await this.ask(listJobs(this.strategies, {}));
-    return all.filter((job) => (key ?? job.key) === job.key && (label ?? job.label) === job.label);
+    const labelled = all.filter((job) => (label ?? job.label) === job.label);
+    const exact = labelled.filter((job) => (key ?? job.key) === job.key);
+    // Each spelling has its own record, so only a look may take another one.
+    if (exact.length > 0 || key === undefined || action === 'forget-job') return exact;
+    return labelled.filter((job) => storedKey(job.key).toLowerCase() === storedKey(key).toLowerCase());
   }
 
   private async isConfirmed(jobs: readonly JobRecord[]): Promise<boolean> {

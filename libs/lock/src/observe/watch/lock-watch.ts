@@ -16,8 +16,10 @@ import { storedKey } from '../../contracts/stored-key.js';
 import type { RunningCalls } from '../../core/calls/running-calls.js';
 import { listJobs } from '../../core/jobs/job-records.js';
 import { ClearedKeys } from './cleared-keys.js';
+import { keyMatcher } from './key-search.js';
 import { activityOf, rateOf, sum, type Lane, type Template } from './lane.js';
 import type {
+  JobRow,
   LockLane,
   LockPicture,
   Overview,
@@ -170,7 +172,12 @@ export class LockWatch {
   /** The list, and why it may lack a stuck lock. */
   async listWithGap(options: LockListOptions): Promise<LockList & Pick<Survey, 'gap'>> {
     checkKnownOptions('LockService.list', options, LIST_OPTIONS, '');
-    const { search = '', limit = 100, strategy } = fromText<LockListOptions>(options, { limit: 'number' });
+    const {
+      search: typed = '',
+      limit = 100,
+      strategy,
+    } = fromText<LockListOptions>(options, { limit: 'number' });
+    const search = typed.trim();
     if (!Number.isInteger(limit) || limit < 1 || limit > MAX_LISTED) {
       throw new LockConfigurationError(
         `LockService.list: limit must be a whole number from 1 to ${MAX_LISTED}, got ${String(limit)}.`,
@@ -192,7 +199,8 @@ export class LockWatch {
   }
 
   /** The overview. With a text, also the locks that have it in their key, method, server or trace id. */
-  overview(search = ''): Promise<Overview> {
+  overview(typed = ''): Promise<Overview> {
+    const search = typed.trim();
     if (search !== '') return this.draw(search);
     const now = performance.now();
     if (this.shared === undefined || now - this.shared.at > SHARED_FOR) {
@@ -217,6 +225,7 @@ export class LockWatch {
       .filter(({ isJob }) => !isJob)
       .map((template) => rowOf(template, [...worst, ...held.slice(0, MAX_HELD)]))
       .sort((one, other) => useOf(other) - useOf(one));
+    const jobs = allJobs(surveys, stored.jobs).toSorted(byTemplate);
     return {
       name: nameOfApplication(),
       age: Math.max(...surveys.map(({ age }) => age)),
@@ -234,8 +243,10 @@ export class LockWatch {
       heldOver: surveys.some(({ isAlone }) => isAlone) ? undefined : MIN_STUCK,
       templates: rows.slice(0, MAX_TEMPLATES).sort(byTemplate),
       moreTemplates: Math.max(0, rows.length - MAX_TEMPLATES),
-      jobs: allJobs(surveys, stored.jobs).toSorted(byTemplate),
-      ...(found === undefined ? {} : foundIn(found, search)),
+      jobs,
+      ...(found === undefined
+        ? {}
+        : { ...foundIn(found, search), foundRows: foundRows([...rows, ...jobs], search) }),
     };
   }
 
@@ -362,6 +373,21 @@ function foundIn(surveys: readonly Survey[], search: string): Pick<Overview, 'fo
   const lanes = lanesOf(surveys, search).filter((lane) => lane.trouble !== undefined || isUsed(lane));
   const { shown, more } = cut(lanes, MAX_FOUND, surveys);
   return { found: shown.map(pictureOf), moreFound: more };
+}
+
+/** The names of the templates and jobs that have the text in their key, or in the method or server of their last run. */
+function foundRows(
+  rows: readonly Pick<JobRow, 'template' | 'label' | 'last'>[],
+  search: string,
+): readonly string[] {
+  const hasKey = keyMatcher(search);
+  const has = (text = ''): boolean => text.toLowerCase().includes(search.toLowerCase());
+  return rows
+    .filter(
+      ({ template, label, last }) =>
+        hasKey(template) || [label, last?.label, last?.server ?? last?.host].some(has),
+    )
+    .map(({ template }) => template);
 }
 
 /** A template without those of its lanes that have rows of their own. */

@@ -43,6 +43,8 @@ export interface Overview {
   /** Locks that match the search, at most 20; absent without one. */
   readonly found?: readonly LockLane[];
   readonly moreFound?: number;
+  /** The `template` of each of `templates` and `jobs` that matches the search. */
+  readonly foundRows?: readonly string[];
 }
 
 export interface StoreState {

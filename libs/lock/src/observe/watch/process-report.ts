@@ -17,6 +17,7 @@ import {
 import type { LockCall } from '../../core/calls/lock-call.js';
 import type { CallList, RunningCall, RunningCalls } from '../../core/calls/running-calls.js';
 import { LOST, MAY_BE_STUCK, WANTED, weightOfHold } from './candidates.js';
+import { keyMatcher } from './key-search.js';
 import { MAX_HOLDS, sum } from './lane.js';
 import type {
   AgedCall,
@@ -385,8 +386,10 @@ class ProcessReport {
   private matcher(search = ''): (call: Searched) => boolean {
     const text = search.toLowerCase();
     const has = (value = ''): boolean => value.toLowerCase().includes(text);
+    const hasKey = keyMatcher(search);
     const isHere = has(this.process.host) || text === withPid(this.process).toLowerCase();
-    return ({ key, label, method, trace }) => isHere || has(key) || has(label) || has(method) || has(trace);
+    return ({ key, label, method, trace }) =>
+      isHere || hasKey(key) || has(label) || has(method) || has(trace);
   }
 }
 

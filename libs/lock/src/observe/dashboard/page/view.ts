@@ -1,5 +1,5 @@
 import { html, nothing, svg, type TemplateResult } from 'lit-html';
-import type { JobRow, LockLane, Overview, StoreState } from '../../watch/picture.types.js';
+import type { LockLane, Overview, StoreState } from '../../watch/picture.types.js';
 import { ago, clock, count, headlineOf, isUnused, type Headline } from '../../watch/words.js';
 import { fitAxis, HATCHING, legend } from './drawing.js';
 import { isIdleJob, lockCard, lockHeadline, lockIntroduction, releaseDialog } from './lock.js';
@@ -66,7 +66,7 @@ export function viewOf(state: PageState, actions: Actions): PageView {
   return { title: fault?.answer ?? `${answer} ${rest}`.trim(), mood, body };
 }
 
-function allContent({ route, overview, lanes, drawnAt }: PageState): Content {
+function allContent({ overview, lanes, drawnAt }: PageState): Content {
   if (overview === undefined) return LOOKING;
   const { age, held = [], jobs, processes, limitation } = overview;
   fitAxis(oldestOf(age, [...lanes, ...held]));
@@ -79,7 +79,7 @@ function allContent({ route, overview, lanes, drawnAt }: PageState): Content {
       headline,
       isUnused(overview)
         ? html`<p class="second">A lock appears here as soon as a method takes it.</p>`
-        : [overviewCard(matching(overview, route.search), lanes, drawnAt), legend(hasElsewhere)],
+        : [overviewCard(matching(overview), lanes, drawnAt), legend(hasElsewhere)],
     ],
     footer: [
       processes === 1 && limitation ? nothing : html`<span>${count(processes, 'server')} connected</span>`,
@@ -112,14 +112,11 @@ function oldestOf(age: number | undefined, lanes: readonly LockLane[]): number {
   return Math.max(age ?? Infinity, ...lanes.flatMap(({ holders }) => holders.map(({ held = 0 }) => held)));
 }
 
-/** Searches templates and jobs. The server has searched the locks. */
-function matching(overview: Overview, search: string): Overview {
-  if (overview.found === undefined) return overview;
-  const matches = ({ template, label, last }: Pick<JobRow, 'template' | 'label' | 'last'>): boolean =>
-    [template, label, last?.label, last?.server ?? last?.host].some((text) =>
-      text?.toLowerCase().includes(search.toLowerCase()),
-    );
-  const { templates, jobs } = overview;
+/** Only the templates and jobs that a search has found. The headline still speaks of all. */
+function matching(overview: Overview): Overview {
+  const { templates, jobs, foundRows } = overview;
+  if (foundRows === undefined) return overview;
+  const matches = ({ template }: { readonly template: string }): boolean => foundRows.includes(template);
   return { ...overview, templates: templates.filter(matches), jobs: jobs.filter(matches) };
 }
 
