@@ -84,6 +84,22 @@ describe('the live page of two servers', () => {
     await done();
   });
 
+  it.each([
+    ['an unknown strategy', 'lock=a&strategy=gone', 'The application has no strategy of that name.'],
+    ['a key that no lock can have', `lock=${'a'.repeat(2_000)}`, 'The key is too long'],
+  ])('says what is wrong with a link to %s, and asks once', async (_what, hash, reason) => {
+    await page.clock.install();
+    await page.goto(`${await apps[0].getUrl()}/locks#${hash}`);
+    await page.getByRole('heading', { name: `This address can't be shown. ${reason}` }).waitFor();
+    await page.evaluate(
+      '{ const ask = fetch; window.asked = 0; window.fetch = (...all) => (asked++, ask(...all)); } 0',
+    );
+    await page.clock.runFor(10_000);
+    expect(await page.evaluate('asked')).toBe(0);
+    await page.getByRole('link', { name: 'All locks' }).click();
+    await page.getByText('Nothing is stuck.').waitFor();
+  });
+
   it('releases the lock of a running holder', async () => {
     const { imported, synced, done } = await importAndSync();
     await page.getByRole('button', { name: 'Release…' }).click();

@@ -53,7 +53,7 @@ export function lockIntroduction(
   picture: LockPicture,
   headline: TemplateResult,
   actions: Actions,
-  { drawnAt: now, releasedToken }: PageState,
+  { lockAt: now = 0, releasedToken }: PageState,
 ): TemplateResult {
   const { lane, jobs = [], store } = picture;
   const [holder] = lane.holders;

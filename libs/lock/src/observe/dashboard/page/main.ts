@@ -25,11 +25,12 @@ const RETRY_PAUSE = 500;
 /** Pause after each letter of a search, because each question goes to all servers (milliseconds). */
 const TYPING_PAUSE = 250;
 const TIMEOUT = 8_000;
+/** The statuses for an address that is wrong, or too long. */
+const REFUSALS: readonly number[] = [400, 414, 431];
 
 let state: PageState = {
   route: readRoute(location.hash),
   lanes: [],
-  drawnAt: 0,
   now: Date.now(),
   isPaused: false,
   isReleasing: false,
@@ -72,8 +73,8 @@ async function ask(): Promise<void> {
   const change = await answerTo(state.route, mine.signal);
   if (mine.signal.aborted || isStill()) return;
   update(change);
-  // After each 401 the browser would ask for the password again.
-  if (state.fault === 'signed out') return;
+  // After each 401 the browser would ask for the password again, and a wrong address stays wrong.
+  if (state.fault === 'signed out' || state.fault === 'refused') return;
   timer = window.setTimeout(() => void ask(), state.fault === undefined ? INTERVAL : RETRY_PAUSE);
 }
 
@@ -97,7 +98,9 @@ async function answerTo(
     // A proxy redirects to its login page.
     const isRedirected = response.type === 'opaqueredirect';
     if (isRedirected || response.status === 401 || response.status === 403) return { fault: 'signed out' };
-    if (response.status === 404 && lock !== undefined) return { lock: 'gone', ...newPicture() };
+    if (response.status === 404 && lock !== undefined)
+      return { lock: 'gone', fault: undefined, lockAt: Date.now() };
+    if (REFUSALS.includes(response.status)) return { fault: 'refused', refusal: await reasonOf(response) };
     if (!response.ok) return { fault: 'no answer' };
     return lock === undefined
       ? withOverview((await response.json()) as Overview)
@@ -119,18 +122,20 @@ function withOverview(overview: Overview): Partial<PageState> {
     state.places,
     Date.now(),
   );
-  return { overview, lanes: rows, places, ...newPicture() };
+  return { overview, lanes: rows, places, fault: undefined, overviewAt: Date.now() };
 }
 
 function withLock(lock: LockPicture): Partial<PageState> {
   if (!lock.store.isAvailable && state.lock !== undefined && state.lock !== 'gone') {
     return { lock: { ...state.lock, store: lock.store }, fault: undefined };
   }
-  return { lock, ...newPicture() };
+  return { lock, fault: undefined, lockAt: Date.now() };
 }
 
-function newPicture(): Partial<PageState> {
-  return { fault: undefined, drawnAt: Date.now() };
+/** A proxy or an exception filter may answer in any form. */
+async function reasonOf(response: Response): Promise<string> {
+  const body = (await response.json().catch(() => null)) as { readonly message?: unknown } | null;
+  return typeof body?.message === 'string' ? body.message : `The server answers with ${response.status}.`;
 }
 
 /** Relative to this script, so the page works below any prefix. */
@@ -217,7 +222,8 @@ function follow(delay = 0): void {
     isReleasing: false,
     releasedToken: undefined,
     places: undefined,
-    lock: isSameLock ? state.lock : undefined,
+    fault: state.fault === 'refused' ? undefined : state.fault,
+    ...(isSameLock ? {} : { lock: undefined, lockAt: undefined }),
   });
   question?.abort();
   clearTimeout(timer);

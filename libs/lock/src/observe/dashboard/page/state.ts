@@ -15,13 +15,16 @@ export interface PageState {
   readonly lanes: readonly LockLane[];
   /** One lock; 'gone' when it is free and was not used lately. */
   readonly lock?: LockPicture | 'gone';
-  /** When the picture was drawn, by the browser's clock. */
-  readonly drawnAt: number;
+  /** When each of the two pictures came, by the browser's clock. */
+  readonly overviewAt?: number;
+  readonly lockAt?: number;
   /** Now, by the same clock. */
   readonly now: number;
   readonly isPaused: boolean;
   /** Why there is no newer picture. */
-  readonly fault?: 'no answer' | 'signed out';
+  readonly fault?: 'no answer' | 'signed out' | 'refused';
+  /** 'refused': what the server finds wrong with the address. */
+  readonly refusal?: string;
   readonly places?: Places;
   /** The result of the visitor's last action. */
   readonly notice?: string;
@@ -39,6 +42,11 @@ export interface Actions {
   readonly askRelease: () => void;
   readonly keep: () => void;
   readonly release: () => void;
+}
+
+/** When the picture on the page came. 0 while there is none. */
+export function timeOfPicture({ route, overviewAt = 0, lockAt = 0 }: PageState): number {
+  return route.lock === undefined ? overviewAt : lockAt;
 }
 
 export function readRoute(hash: string): Route {

@@ -4,7 +4,7 @@ import { ago, clock, count, headlineOf, isUnused, type Headline } from '../../wa
 import { fitAxis, HATCHING, legend } from './drawing.js';
 import { isIdleJob, lockCard, lockHeadline, lockIntroduction, releaseDialog } from './lock.js';
 import { overviewCard } from './overview.js';
-import type { Actions, PageState } from './state.js';
+import { timeOfPicture, type Actions, type PageState } from './state.js';
 
 export interface PageView {
   /** The title of the browser's tab. */
@@ -66,7 +66,7 @@ export function viewOf(state: PageState, actions: Actions): PageView {
   return { title: fault?.answer ?? `${answer} ${rest}`.trim(), mood, body };
 }
 
-function allContent({ overview, lanes, drawnAt }: PageState): Content {
+function allContent({ overview, lanes, overviewAt = 0 }: PageState): Content {
   if (overview === undefined) return LOOKING;
   const { age, held = [], jobs, processes, limitation } = overview;
   fitAxis(oldestOf(age, [...lanes, ...held]));
@@ -79,7 +79,7 @@ function allContent({ overview, lanes, drawnAt }: PageState): Content {
       headline,
       isUnused(overview)
         ? html`<p class="second">A lock appears here as soon as a method takes it.</p>`
-        : [overviewCard(matching(overview), lanes, drawnAt), legend(hasElsewhere)],
+        : [overviewCard(matching(overview), lanes, overviewAt), legend(hasElsewhere)],
     ],
     footer: [
       processes === 1 && limitation ? nothing : html`<span>${count(processes, 'server')} connected</span>`,
@@ -121,7 +121,10 @@ function matching(overview: Overview): Overview {
 }
 
 /** The headline when the picture is an old one. */
-function faultOf({ fault, drawnAt, now }: PageState, store: StoreState | undefined): Headline | undefined {
+function faultOf(state: PageState, store: StoreState | undefined): Headline | undefined {
+  const { fault, refusal = '', now } = state;
+  const drawnAt = timeOfPicture(state);
+  if (fault === 'refused') return { mood: 'waiting', answer: "This address can't be shown.", rest: refusal };
   if (fault === 'signed out')
     return { mood: 'waiting', answer: 'You are not signed in any more.', rest: 'Load the page again.' };
   const silent = fault === 'no answer' ? 'The server' : store?.isAvailable === false ? store.name : undefined;
@@ -136,7 +139,8 @@ function headlineView({ mood, answer, rest }: Headline): TemplateResult {
 }
 
 function clockButton(state: PageState, { pause }: Actions, isOld: boolean): TemplateResult {
-  const { isPaused, isReleasing, drawnAt, now } = state;
+  const { isPaused, isReleasing, now } = state;
+  const drawnAt = timeOfPicture(state) || now;
   const isStill = isPaused || isReleasing;
   const dot = isOld ? 'away' : isStill ? 'still' : 'live';
   const age =
