@@ -1,7 +1,8 @@
 import { render } from 'lit-html';
 import type { LockPicture, Overview } from '../../watch/picture.types.js';
 import { callText } from '../../watch/words.js';
-import { type Actions, keepPlaces, type PageState, readRoute, searchAddress } from './state.js';
+import { keepingFocus } from './focus.js';
+import { type Actions, keepPlaces, lockAddress, type PageState, readRoute, searchAddress } from './state.js';
 import { viewOf } from './view.js';
 
 /*
@@ -9,6 +10,7 @@ import { viewOf } from './view.js';
  *
  *     main.ts             asks, and reacts to keys and clicks
  *       state.ts          what the page shows, and what a visitor can do
+ *       focus.ts          keeps the keyboard's focus when the page is drawn
  *       view.ts           the whole page, drawn from its state
  *         overview.ts     all locks
  *         lock.ts         one lock
@@ -40,11 +42,13 @@ let question: AbortController | undefined;
 let timer = 0;
 
 function update(change: Partial<PageState>): void {
+  const { lock } = state.route;
   state = { ...state, ...change, now: Date.now() };
+  const left = lock && state.route.lock === undefined ? lockAddress(lock.key, lock.strategy) : undefined;
   const { title, mood, body } = viewOf(state, actions);
   document.title = title;
   showIcon(mood);
-  render(body, document.body);
+  keepingFocus(() => render(body, document.body), left);
   const dialog = document.querySelector('dialog');
   if (dialog !== null && !dialog.open) dialog.showModal();
 }

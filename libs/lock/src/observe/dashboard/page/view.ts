@@ -135,7 +135,7 @@ function faultOf(state: PageState, store: StoreState | undefined): Headline | un
 
 function headlineView({ mood, answer, rest }: Headline): TemplateResult {
   // A screen reader reads out changes of the answer, not of the figures after it.
-  return html`<h1 class=${mood}><span aria-live="polite">${answer}</span> ${rest}</h1>`;
+  return html`<h1 class=${mood} tabindex="-1"><span aria-live="polite">${answer}</span> ${rest}</h1>`;
 }
 
 function clockButton(state: PageState, { pause }: Actions, isOld: boolean): TemplateResult {
