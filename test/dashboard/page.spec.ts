@@ -377,6 +377,40 @@ describe('the live page', () => {
     expect(await page.locator('body').innerText()).not.toContain('LockService.lead');
   });
 
+  it("gives an old overview its own time after a lock's newer picture", async () => {
+    await page.clock.setFixedTime(new Date(2027, 0, 5, 3, 0, 0));
+    await page.goto(url);
+    await page.getByRole('link', { name: 'import:northwind' }).click();
+    await page.getByText('alive, renews its lease').waitFor();
+    await page.clock.setFixedTime(new Date(2027, 0, 5, 3, 10, 0));
+    await page.getByText('03:03:48').waitFor();
+    await page.route(/\/(overview|lock)\?/, (route) => route.abort());
+    await page.getByText('Last updated at 03:10:00').waitFor();
+    await page.keyboard.press('Escape');
+    await page.getByRole('link', { name: 'catalog' }).waitFor();
+    expect(await page.locator('h1').innerText()).toContain('Last updated at 03:00:00, 10 min ago.');
+  });
+
+  it.each([1280, 390])('keeps long keys inside their rows at a width of %d', async (width) => {
+    const long = JSON.stringify([OVERVIEW, LOCK]).replace(/northwind|<supplier>|CatalogImport/g, (word) =>
+      word.padEnd(120, 'w'),
+    );
+    const [all, one] = JSON.parse(long) as [typeof OVERVIEW, typeof LOCK];
+    const [first, ...others] = all.troubled;
+    pictures.show({ ...all, troubled: [{ ...first, waiters: [] }, ...others] }, one);
+    await page.setViewportSize({ width, height: 800 });
+    await page.goto(url);
+    const [title, next] = [
+      await page.locator('.title').boundingBox(),
+      await page.locator('.lane').first().boundingBox(),
+    ];
+    expect(next?.y).toBeGreaterThanOrEqual((title?.y ?? Infinity) + (title?.height ?? 0));
+    expect(await page.evaluate('document.documentElement.scrollWidth')).toBeLessThanOrEqual(width);
+    await page.getByRole('link', { name: 'catalog', exact: true }).click();
+    await page.locator('.single').waitFor();
+    expect(await page.evaluate('document.documentElement.scrollWidth')).toBeLessThanOrEqual(width);
+  });
+
   it('fits on a phone', async () => {
     await page.setViewportSize({ width: 390, height: 800 });
     for (const address of [url, `${url}?again${opened}`]) {

@@ -97,16 +97,18 @@ function openedLane(lane: LockLane): TemplateResult {
   };
   return html`<section class="open">
     <div class="title">
-      <a href=${lockAddress(key, strategy)}>${key}</a>
+      <a href=${lockAddress(key, strategy)} title=${key}>${key}</a>
       <span class="second">
         ${trouble === 'lost' && lane.lostBy !== undefined ? nothing : troubleLine(lane)}
         ${trace === undefined || trouble !== 'stuck' ? nothing : html`trace <code>${trace.slice(0, 8)}</code>`}
       </span>
     </div>
-    ${trouble === 'lost' ? lostRow(lane) : nothing}
-    ${holders.length === 0 ? html`<div class="row holder">${time(past, 42)}</div>` : nothing}
-    ${holders.slice(0, MAX_HOLDERS).map(holderRow)} ${more(holders.length - MAX_HOLDERS)}
-    ${waiters.map(groupRow)}
+    <div>
+      ${trouble === 'lost' ? lostRow(lane) : nothing}
+      ${holders.length === 0 ? html`<div class="row holder">${time(past, 42)}</div>` : nothing}
+      ${holders.slice(0, MAX_HOLDERS).map(holderRow)} ${more(holders.length - MAX_HOLDERS)}
+      ${waiters.map(groupRow)}
+    </div>
   </section>`;
 }
 
