@@ -56,6 +56,7 @@ const pictures = new SamplePictures();
 async function start(
   platform: 'Express' | 'Fastify',
   options: Parameters<typeof LockDashboardModule.forRoot>[0],
+  fastify?: ConstructorParameters<typeof FastifyAdapter>[0],
 ): Promise<string> {
   const module = {
     module: class Application {},
@@ -65,7 +66,7 @@ async function start(
   const app =
     platform === 'Express'
       ? await NestFactory.create(module, settings)
-      : await NestFactory.create(module, new FastifyAdapter(), settings);
+      : await NestFactory.create(module, new FastifyAdapter(fastify), settings);
   apps.push(app);
   app.use(helmet());
   app.setGlobalPrefix('api');
@@ -91,8 +92,7 @@ describe.each(['Express', 'Fastify'] as const)('the live page on %s', (platform)
     page.on('pageerror', (error) => complaints.push(error.message));
     const policy = (await fetch(url)).headers.get('content-security-policy');
     expect(policy).toContain("script-src 'self';script-src-attr 'none'");
-    // Fastify has no route with a slash at its end.
-    for (const address of platform === 'Express' ? [`${url}/`, url] : [url]) {
+    for (const address of [`${url}/`, url]) {
       await page.goto(address);
       await page.getByText('northwind is stuck.').waitFor();
     }
@@ -103,7 +103,7 @@ describe.each(['Express', 'Fastify'] as const)('the live page on %s', (platform)
 
   it('shows nothing without the consent of the guards', async () => {
     const url = await start(platform, { ...GUARDED, release: true });
-    const paths = ['', '/page.js', '/page.css', '/overview', '/lock?key=a', '/release'];
+    const paths = ['', '/', '/page.js', '/page.css', '/overview', '/lock?key=a', '/release'];
     const answers = await Promise.all(
       paths.map((path) => fetch(`${url}${path}`, { method: path === '/release' ? 'POST' : 'GET' })),
     );
@@ -145,6 +145,11 @@ describe.each(['Express', 'Fastify'] as const)('the live page on %s', (platform)
     expect(await post(url, { 'sec-fetch-site': 'same-origin' })).toBe(200);
     expect(pictures.released).toHaveLength(asked + 2);
   });
+});
+
+it('is served with a slash by a Fastify that ignores trailing slashes', async () => {
+  const url = await start('Fastify', { guards: 'none' }, { routerOptions: { ignoreTrailingSlash: true } });
+  expect((await fetch(`${url}/`, { redirect: 'manual' })).status).toBe(200);
 });
 
 it('fails at the start without guards', () => {

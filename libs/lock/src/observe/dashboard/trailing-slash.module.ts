@@ -1,0 +1,61 @@
+import { Inject, Module, type NestModule, type OnModuleInit } from '@nestjs/common';
+import { HttpAdapterHost } from '@nestjs/core';
+import { DASHBOARD_SETTINGS, type DashboardSettings } from './lock-dashboard.controller.js';
+
+/** The part of Fastify that the redirect needs. */
+interface Fastify {
+  addHook(name: 'onRoute', hook: (route: { readonly url: string }) => void): unknown;
+  get(url: string, handler: (request: unknown, reply: Reply) => void): unknown;
+}
+
+interface Reply {
+  code(status: number): Reply;
+  header(name: string, value: string): Reply;
+  send(): unknown;
+}
+
+const SCRIPT = 'page.js';
+
+/**
+ * Redirects `/locks/` to `/locks` on Fastify, where those are two routes, and Nest strips the slash from the path of a controller.
+ * The page is served only at its own route, so the application's guards and middleware always apply.
+ */
+@Module({})
+export class TrailingSlashModule implements NestModule, OnModuleInit {
+  /** The addresses of the page with a slash, below the application's prefixes. */
+  private readonly folders = new Set<string>();
+  private readonly segments: readonly string[];
+
+  constructor(
+    @Inject(HttpAdapterHost) private readonly host: HttpAdapterHost,
+    @Inject(DASHBOARD_SETTINGS) { path }: DashboardSettings,
+  ) {
+    this.segments = path.split('/').filter(Boolean);
+  }
+
+  /** Nest calls this before it adds the routes. */
+  configure(): void {
+    const ending = `/${this.segments.join('/')}/${SCRIPT}`;
+    this.fastify?.addHook('onRoute', ({ url }) => {
+      if (url.endsWith(ending)) this.folders.add(url.slice(0, -SCRIPT.length));
+    });
+  }
+
+  onModuleInit(): void {
+    // Relative, so that it works behind a proxy.
+    const location = `../${this.segments.at(-1)}`;
+    for (const folder of this.folders) {
+      try {
+        this.fastify?.get(folder, (_, reply) => void reply.code(302).header('location', location).send());
+      } catch (error) {
+        // Fastify has the route already, as with `ignoreTrailingSlash`.
+        if (!/already declared/.test(String(error))) throw error;
+      }
+    }
+  }
+
+  private get fastify(): Fastify | undefined {
+    const { httpAdapter } = this.host;
+    return httpAdapter?.getType() === 'fastify' ? httpAdapter.getInstance<Fastify>() : undefined;
+  }
+}
