@@ -104,7 +104,7 @@ describe('the live page of two servers', () => {
     const { imported, synced, done } = await importAndSync();
     await page.getByRole('button', { name: 'Release…' }).click();
     await page.getByRole('button', { name: 'Release', exact: true }).click();
-    await page.getByText('Released import:northwind from CatalogImport.run').waitFor();
+    await page.getByText('Released the lock of CatalogImport.run').waitFor();
     await page.getByText(/PriceSync\.apply on .+ has held it for/).waitFor();
     imported.open();
     synced.open();

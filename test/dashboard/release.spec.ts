@@ -43,7 +43,7 @@ describe.each(['redisLock', 'sqlLock', 'typeormLock'] as const)('a release with 
   it('names the released call, and neither marks nor offers the next holder', async () => {
     const { app, shipping } = await hangAndOpen();
     await release();
-    expect(await live.text('.notice')).toMatch(/^Released order:7 from Orders\.ship on web-1/);
+    expect(await live.text('.notice')).toMatch(/^Released the lock of Orders\.ship on web-1/);
     await live.page.getByText(/Orders\.refund on .+ has held it for/).waitFor();
     expect(await button('Release…').count()).toBe(0);
 

@@ -206,7 +206,7 @@ async function release(): Promise<void> {
     isGone = ['released', 'changed', 'free'].includes(outcome);
     notice =
       outcome === 'released'
-        ? `Released ${key} from ${callText(holder)}.`
+        ? `Released the lock of ${callText(holder)}.`
         : (OUTCOMES[outcome] ?? `Not released: ${message ?? response.status}`);
   } catch {
     // The notice says so already.

@@ -84,8 +84,8 @@ function openedLane(lane: LockLane): TemplateResult {
       <span class="who">
         ${peopleOf(1, className)}
         <span class="label">
-          <b>${callerOf(holder)}</b><span>${onHost(holder.process)}</span>
-          ${trouble === 'lost' ? html`<span class="second">holds it now</span>` : nothing}
+          ${trouble === 'lost' ? 'now ' : nothing}<b>${callerOf(holder)}</b
+          ><span>${onHost(holder.process)}</span>
           ${holder.process.answers ? nothing : html`<span class="stuck-text">does not answer</span>`}
         </span>
       </span>
@@ -171,7 +171,7 @@ function laneRow(lane: LockLane): TemplateResult {
   const queue = isCrowded ? lane.activity : { taken: [], waited: lane.activity.waited };
   return html`<div class="row lane">
     <span class="name">
-      <a href=${lockAddress(key, strategy)}>${key}</a
+      <a href=${lockAddress(key, strategy)} title=${key}>${key}</a
       >${lines.map((line) => html`<span class="second" title=${line}>${line}</span>`)}
     </span>
     ${time([activity(queue, { height: 52, line: 25.5, above: 14, below: 19, class: 'hold' }), isCrowded ? nothing : bars], 52)}
