@@ -64,9 +64,8 @@ describe('the page about operations', () => {
         behind: 'import:northwind',
       },
       {
-        ...lock('stock:42', 'StockService.order', 'web-1', 0, 31, 2_600),
+        ...lock('stock:42', 'StockService.order', 'web-1', 80, 31, 2_600),
         trouble: 'crowded',
-        usualHold: 110,
       },
       ...Array.from({ length: 23 }, () => lock('calm', 'StockService.order', 'web-1', 0, 0, 0)),
     ];
@@ -102,6 +101,7 @@ describe('the page about operations', () => {
         label: 'Settlement.settle',
         status: 'failed',
         lastRun: failed,
+        failedRun: failed,
         lastSuccess: run(21),
       },
     ]);
