@@ -125,3 +125,9 @@ describe('the stored key', () => {
     expect(storedKey(key, { normalize: false })).toBe('a:007:Ann:3f2504e0-4f89-41d3-9a0c-0305e82c3301');
   });
 });
+
+it('is the same with a space at its end, which spares no step of the rule', () => {
+  const parts = fc.constantFrom(...'0012aF_-:Z', 'abcdef01', 'ABCD-', '0123456789abcdef', '007');
+  const keys = fc.array(parts, { minLength: 1, maxLength: 12 }).map((each) => each.join(''));
+  check(fc.property(keys, (key) => void expect(storedKey(key)).toBe(storedKey(`${key} `))));
+});

@@ -11,6 +11,10 @@ import { escapeSegment, MAX_KEY_BYTES, unescapeSegment } from './lock-key.js';
 export function storedKey(key: string, { normalize }: { readonly normalize?: boolean } = {}): string {
   if (normalize === false) return withLowerCaseUuids(key);
   if (PLAIN_KEY.test(key)) return key;
+  if (!MAY_BE_RESPELLED.test(key)) {
+    const start = key.indexOf(':') + 1;
+    return key.slice(0, start) + key.slice(start).toLowerCase();
+  }
   const [first = '', ...values] = unescaped(key).split(':');
   // The first of several segments is a name, such as `userProfile`, and keeps its capitals.
   const segments =
@@ -36,6 +40,12 @@ export function withLowerCaseUuids(key: string): string {
 
 /** Most keys, such as `stock:42`. They are stored as they are. */
 const PLAIN_KEY = new RegExp(`^[A-Za-z_.-]{1,31}(?::(?:[1-9]\\d*|[a-z]{1,31}|${UUID}))+$`);
+
+/**
+ * Misses the keys in which only capitals can differ, as in `cus_NffrFeUf`. The full rule would cost those a tenth of a free Redis lock.
+ * It finds other characters, what may be a UUID or a padded number, `-0`, and a key that may be too long.
+ */
+const MAY_BE_RESPELLED = /[^\w:-]|(?:[0-9a-f]-?){32}|(?<!\d)0\d+(?![a-z\d])|-0(?::|$)|^:*$|^.{1000}/i;
 
 /** What `escapeSegment` writes. */
 const ESCAPES = /%(?:[0189][0-9a-f]|25|3[ace]|7[bdf])/gi;
