@@ -5,9 +5,10 @@
 import * as api from '@opentelemetry/api';
 import type { Attributes, Histogram } from '@opentelemetry/api';
 import { LockBusyError, LockError, LockLostError, LockUnavailableError } from '../../contracts/lock-error.js';
-import { LockInstrumentation, type LockEvent, type RunningLock } from '../../contracts/lock-events.js';
+import { LockInstrumentation, type LockEvent } from '../../contracts/lock-events.js';
 import { OTHER_KEYS, resourceOf } from '../../contracts/lock-key.js';
 import { exportOf, unfitPackage } from '../../contracts/optional-packages.js';
+import { OBSERVE, type Observer, type RunningLock } from '../../contracts/running-locks.js';
 import { LockGauges } from './lock-gauges.js';
 
 const { SpanKind, SpanStatusCode, trace } = api;
@@ -45,7 +46,7 @@ export function openTelemetry(): LockInstrumentation {
   return new OpenTelemetryInstrumentation();
 }
 
-class OpenTelemetryInstrumentation extends LockInstrumentation {
+class OpenTelemetryInstrumentation extends LockInstrumentation implements Observer {
   private readonly tracer = trace.getTracer(SCOPE);
   private readonly meter = metrics.getMeter(SCOPE);
   private readonly requests = this.meter.createCounter('lock.requests', {
@@ -63,7 +64,7 @@ class OpenTelemetryInstrumentation extends LockInstrumentation {
   });
   private readonly gauges = new LockGauges(this.meter, resourceOfCall);
 
-  override observe(locks: Iterable<RunningLock>): void {
+  [OBSERVE](locks: Iterable<RunningLock>): void {
     this.gauges.add(locks);
   }
 
