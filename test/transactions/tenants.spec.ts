@@ -189,7 +189,7 @@ describeOnDatabases('a tenant in a locked call', (bench, isPostgres) => {
     if (isPostgres && /^(?:Sequelize|Knex)$/.test(setup.client))
       it('is told from another one that the same text has got as a parameter', async () => {
         const sql = "SELECT set_config('app.tenant', ?, true)";
-        const bind = async (tenant: string) =>
+        const bind = async (tenant: string): Promise<unknown> =>
           setup.client === 'Knex'
             ? await (app.module.get<TransactionHost>(TransactionHost).tx as Knex).raw<unknown>(sql, [tenant])
             : await app.module.get(Sequelize).query(sql, { replacements: [tenant] });
