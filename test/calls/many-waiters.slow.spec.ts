@@ -10,7 +10,7 @@ it('refuses calls before they fill the heap, and serves those that wait and othe
     ends: Record<string, number>;
   };
 
-  expect(others).toEqual({ cold: 'served', later: 'served' });
+  expect(others).toEqual({ cold: 'served', nested: 'served', later: 'served' });
   expect(Object.keys(ends)).toEqual([expect.stringContaining('N calls are waiting'), 'served']);
   expect(ends['served']).toBeGreaterThanOrEqual(50_000);
 });

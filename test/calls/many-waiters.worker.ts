@@ -19,9 +19,10 @@ async function main() {
     if (rest % 1_000 === 0) await new Promise(setImmediate);
   }
   const cold = await locks.run('cold', () => 'served').catch(String);
+  const nested = await holder.run(() => locks.run('hot', () => 'served')).catch(String);
   await holder.release();
   await Promise.all(calls);
-  console.log(JSON.stringify({ ends, cold, later: await locks.run('hot', () => 'served') }));
+  console.log(JSON.stringify({ ends, cold, nested, later: await locks.run('hot', () => 'served') }));
   await locks.close();
 }
 

@@ -2,6 +2,7 @@
 import { outsideLocks, type LockService } from 'nestjs-distributed-lock';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
+import { connectionsInUse, connectionsOf } from '../../libs/lock/src/data-layers/typeorm/pools';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
@@ -55,10 +56,36 @@ describeOnDatabases('the calls of typeormLock()', (bench) => {
     expect(depth).toBe(1_000);
   });
 
-  it.each([5, 7])('leave half of %d while they await work that needs two connections', async (poolSize) => {
-    await start(poolSize);
-    const work = () => outsideLocks(() => db.transaction(() => db.query('SELECT 1')));
-    await app.locks.run('first', () => undefined);
-    expect(await rush(30, work)).toHaveLength(30);
+  it('keep to half after work outside, until 20 calls have had none', async () => {
+    const locks = await start(10);
+    async function mostAtOnce(): Promise<number> {
+      const free = gate();
+      let running = 0;
+      const calls = rush(9, () => ((running += 1), free.passed));
+      await eventually('they run', () => running >= 5 && running === connectionsInUse(db as never));
+      const most = running;
+      free.open();
+      return calls.then(() => most);
+    }
+    await locks.run('first', () => outsideLocks(() => db.query('SELECT 1')));
+    const cautious = await mostAtOnce();
+    await rush(11, () => Promise.resolve());
+    expect([cautious, await mostAtOnce()]).toEqual([5, 8]);
   });
+
+  it.each([5, 7])(
+    'leave no work hanging that needs two connections of %d, and restore the pool',
+    async (poolSize) => {
+      await start(poolSize);
+      const all = gate();
+      let running = 0;
+      const work = async () => {
+        if ((running += 1) === poolSize - 2) all.open();
+        await all.passed;
+        return outsideLocks(() => db.transaction(() => db.query('SELECT 1')));
+      };
+      expect(await rush(20, work)).toHaveLength(20);
+      await eventually('the pool has its size', () => connectionsOf(db as never) <= poolSize);
+    },
+  );
 });

@@ -6,6 +6,7 @@
  */
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { Logger } from '../../contracts/logger.js';
+import { currentFrame, holderAround } from '../tree/frames.js';
 import { FILLING, FreeHeap } from './free-heap.js';
 import type { LockCall } from './lock-call.js';
 import type { CallList } from './running-calls.js';
@@ -36,7 +37,8 @@ export class WaitingRoom {
       this.heap.forget();
       return (this.full = undefined);
     }
-    if (eventSource !== undefined) return undefined;
+    // A holder must be able to finish.
+    if (eventSource !== undefined || holderAround(currentFrame()) !== undefined) return undefined;
     const full = (this.full ??= this.heap.usedShare() < FILLING ? undefined : this.close());
     return full && size >= full.size + (full.keys.has(keys[0]) ? 0 : RESERVE) ? full.refusal : undefined;
   }

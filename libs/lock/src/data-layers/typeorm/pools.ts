@@ -7,19 +7,22 @@ export interface PoolQueue {
   readonly 0?: object;
   peekFront?(): object | undefined;
   pop(): object | undefined;
+  shift?(): object | undefined;
   push(request: object): void;
 }
 
 interface PgPool {
-  readonly options?: { readonly max?: number | string };
+  readonly options?: { max?: number | string };
   readonly totalCount?: number;
   readonly idleCount?: number;
   readonly _clients?: readonly { readonly readyForQuery?: boolean }[];
   readonly _pendingQueue?: PoolQueue;
+  _pulseQueue?(): void;
 }
 
 interface Mysql2Pool {
-  readonly config?: { readonly connectionLimit?: number };
+  readonly config?: { connectionLimit?: number };
+  getConnection?(request: object | undefined): void;
   readonly _allConnections?: {
     readonly length: number;
     toArray?(): readonly { readonly _command?: object | null }[];
@@ -54,10 +57,15 @@ export function poolSizeInOptions({ options }: Source): number {
 }
 
 /** NaN for an unknown pool. */
+export function connectionsOf(source: Source): number {
+  const pool = poolOf(source);
+  return pool?.totalCount ?? pool?._allConnections?.length ?? NaN;
+}
+
+/** NaN for an unknown pool. */
 export function connectionsInUse(source: Source): number {
   const pool = poolOf(source);
-  const all = pool?.totalCount ?? pool?._allConnections?.length ?? NaN;
-  return all - (pool?.idleCount ?? pool?._freeConnections?.length ?? NaN);
+  return connectionsOf(source) - (pool?.idleCount ?? pool?._freeConnections?.length ?? NaN);
 }
 
 /** Undefined if it can't be found. */
@@ -72,6 +80,19 @@ export function poolQueueOf(source: Source): PoolQueue | undefined {
 export function nextRequestOf(source: Source): object | undefined {
   const queue = poolQueueOf(source);
   return queue?.peekFront?.() ?? queue?.[0];
+}
+
+/** Opens a connection for that request, although the pool is full. It stays in the pool until it is closed. */
+export function serveBeyondSize(source: Source): void {
+  const pool = poolOf(source);
+  const [limits, name] =
+    pool?.options === undefined ? [pool?.config, 'connectionLimit'] : [pool.options, 'max'];
+  if (pool === undefined || limits === undefined) return;
+  const size: unknown = Reflect.get(limits, name);
+  Reflect.set(limits, name, connectionsOf(source) + 1);
+  if (name === 'max') pool._pulseQueue?.();
+  else pool.getConnection?.(pool._connectionQueue?.shift?.());
+  Reflect.set(limits, name, size);
 }
 
 /** Only `pg` queues requests although it has an idle connection. */

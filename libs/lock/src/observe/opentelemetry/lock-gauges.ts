@@ -21,7 +21,7 @@ export class LockGauges {
     private readonly resourceOf: (event: LockEvent) => string,
   ) {
     const holders = meter.createObservableGauge('lock.holders', {
-      description: 'Calls that hold a lock now.',
+      description: 'Locks that calls hold now.',
     });
     const waiters = meter.createObservableGauge('lock.waiters', {
       description: 'Calls that wait for a lock now.',

@@ -147,7 +147,14 @@ describe('spans and metrics of locks', () => {
       );
     }
     const leader = await locks.acquireLeadership({ ...sell, keys: ['stock:leader'], label: LEADER });
-    const holder = await locks.acquire(sell);
+    const events = new LockEvents();
+    const second = new LockExecutor({
+      coordinator: new TransactionCoordinator(),
+      strategies,
+      events,
+      instrumentation: openTelemetry(),
+    });
+    const holder = await second.acquire(sell);
     const waiting = [1, 2].map(() => locks.run({ ...sell, options: { waitTime: 60_000 } }, () => undefined));
     const clock = jest.spyOn(performance, 'now').mockReturnValue(performance.now() + 100_000);
     const during = await gauges().finally(() => clock.mockRestore());

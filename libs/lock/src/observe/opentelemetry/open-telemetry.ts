@@ -46,6 +46,9 @@ export function openTelemetry(): LockInstrumentation {
   return new OpenTelemetryInstrumentation();
 }
 
+/** The applications of a process share them, because the second figure of a series would replace the first. */
+const gaugesOf = new WeakMap<api.Meter, LockGauges>();
+
 class OpenTelemetryInstrumentation extends LockInstrumentation implements Observer {
   private readonly tracer = trace.getTracer(SCOPE);
   private readonly meter = metrics.getMeter(SCOPE);
@@ -62,10 +65,11 @@ class OpenTelemetryInstrumentation extends LockInstrumentation implements Observ
     unit: 's',
     advice: { explicitBucketBoundaries: BUCKET_BOUNDS_S },
   });
-  private readonly gauges = new LockGauges(this.meter, resourceOfCall);
 
   [OBSERVE](locks: Iterable<RunningLock>): void {
-    this.gauges.add(locks);
+    const gauges = gaugesOf.get(this.meter) ?? new LockGauges(this.meter, resourceOfCall);
+    gaugesOf.set(this.meter, gauges);
+    gauges.add(locks);
   }
 
   override wait<T>(call: LockEvent, waiting: () => Promise<T>): Promise<T> {
