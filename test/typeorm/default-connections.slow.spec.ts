@@ -82,7 +82,7 @@ describeOnDatabases('the calls of typeormLock()', (bench) => {
       const work = async () => {
         if ((running += 1) === poolSize - 2) all.open();
         await all.passed;
-        return outsideLocks(() => db.transaction(() => db.query('SELECT 1')));
+        return outsideLocks(() => db.transaction(() => db.query<unknown>('SELECT 1')));
       };
       expect(await rush(20, work)).toHaveLength(20);
       await eventually('the pool has its size', () => connectionsOf(db as never) <= poolSize);
