@@ -1,4 +1,5 @@
 import { mkdir, readFile, writeFile } from 'node:fs/promises';
+import { loadavg } from 'node:os';
 import { basename, dirname, join, resolve } from 'node:path';
 import { parseArgs } from 'node:util';
 import { format, resolveConfig } from 'prettier';
@@ -23,7 +24,7 @@ async function main(): Promise<void> {
   const known = ALL_BENCHMARKS.map(({ name }) => name);
   const commandLine = readCommandLine(process.argv.slice(2), known);
   const { names, against } = commandLine;
-  const machine = describeMachine();
+  const loadBefore = loadavg()[0] ?? NaN;
   const isAll = names.length === 0 && against === undefined;
   const runs = ALL_BENCHMARKS.filter(({ name }) => isAll || names.includes(name));
   if (against !== undefined) runs.push(earlier(against));
@@ -52,6 +53,7 @@ async function main(): Promise<void> {
   if (Object.keys(errors).length > 0) process.exitCode = 1;
   // A part of the benchmarks, or of the contestants, is for looking at: the results are those of a whole run.
   if (commandLine.out === undefined && !isWhole(commandLine)) return;
+  const machine = describeMachine(loadBefore);
   await publish({ date: new Date().toISOString(), machine, reports, errors }, commandLine.out);
 }
 

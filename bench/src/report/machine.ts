@@ -1,5 +1,5 @@
 import { execFileSync } from 'node:child_process';
-import { cpus, loadavg, release, totalmem, type } from 'node:os';
+import { cpus, release, totalmem, type } from 'node:os';
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { postgresPrograms } from '../../../demo/databases/throwaway-postgres';
@@ -21,7 +21,8 @@ export interface Machine {
 
 const OTHER_PACKAGES = ['async-mutex', 'typeorm', 'typeorm-transactional', 'pg', 'mysql2'];
 
-export function describeMachine(): Machine {
+/** Call it after the run, because a benchmark installs the servers that it lacks. */
+export function describeMachine(loadBefore: number): Machine {
   const processors = cpus();
   return {
     cpu: processors[0]?.model.trim() ?? 'unknown',
@@ -29,7 +30,7 @@ export function describeMachine(): Machine {
     memory: `${Math.round(totalmem() / 2 ** 30)} GiB`,
     system: `${type()} ${release().split('-')[0]}`,
     node: process.version,
-    loadBefore: loadavg()[0] ?? NaN,
+    loadBefore,
     servers: {
       Redis: versionOf('redis-server', /v=(\S+)/),
       PostgreSQL: isInstalled('postgresql')
