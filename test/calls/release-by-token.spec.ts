@@ -304,9 +304,9 @@ describe('with redisLock()', () => {
   });
 });
 
-it('hands a lock over to a job, as docs/recipes/queues.md shows', async () => {
+it('hands a lock over to a job, as docs/guides/queues.md shows', async () => {
   const noPauses = { 'node:timers/promises': { setTimeout: () => undefined } };
-  const { Exports, ExportsProcessor } = loaderOf('docs/recipes/queues.md', noPauses)('./exports') as {
+  const { Exports, ExportsProcessor } = loaderOf('docs/guides/queues.md', noPauses)('./exports') as {
     Exports: new (locks: LockService, queue: Queue) => { start(account: number): Promise<void> };
     ExportsProcessor: new (locks: LockService) => { process(job: unknown): Promise<void> };
   };

@@ -7,7 +7,7 @@ import { PostgresLeaseTable } from '../../libs/lock/src/sql/postgres/postgres-le
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 import { drizzleTablesOf, prismaTablesOf } from './model-tables';
 
-const REFERENCE = 'docs/reference/prisma-drizzle.md';
+const REFERENCE = 'docs/edge-cases/prisma-drizzle.md';
 
 /** Without the collation, which neither ORM can declare. */
 const columnsIn = (create: string) =>

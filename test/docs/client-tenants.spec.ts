@@ -9,7 +9,7 @@ import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
 import { blocksOf, loaderOf } from './page';
 
-const PAGE = 'docs/recipes/tenants.md';
+const PAGE = 'docs/guides/tenants.md';
 const load = loaderOf([PAGE, 'docs/orms/prisma.md']);
 const tenant = load('./tenant')['tenant'] as AsyncLocalStorage<string>;
 

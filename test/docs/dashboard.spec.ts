@@ -9,7 +9,7 @@ import { metadataOf } from './additions';
 import { loaderOf } from './page';
 import * as auth from './usual-auth';
 
-const PAGE = 'docs/dashboard.md';
+const PAGE = 'docs/guides/dashboard.md';
 const load = loaderOf(PAGE, { './auth': auth });
 
 describe('the page about the live page', () => {

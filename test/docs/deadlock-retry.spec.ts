@@ -12,7 +12,7 @@ import { BadDay, FAULTS } from './bad-day';
 import { loaderOf } from './page';
 
 type Work = () => Promise<unknown>;
-const retryDeadlocks = loaderOf('docs/recipes/deadlock-retry.md')('./retry')['retryDeadlocks'] as (
+const retryDeadlocks = loaderOf('docs/guides/deadlock-retry.md')('./retry')['retryDeadlocks'] as (
   call: Work,
 ) => Promise<unknown>;
 

@@ -16,7 +16,7 @@ import { BadDay, FAULTS } from './bad-day';
 import { impatient } from './impatient';
 import { loaderOf } from './page';
 
-const PAGE = 'docs/events.md';
+const PAGE = 'docs/guides/events.md';
 const DEPOSITS = 200;
 
 function sendDeposit(channel: Channel, id: number | string): void {

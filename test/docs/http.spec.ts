@@ -46,7 +46,7 @@ describe('the filter beside Sentry', () => {
   let app: INestApplication;
 
   beforeAll(async () => {
-    const { ErrorsModule } = loaderOf('docs/http.md', {
+    const { ErrorsModule } = loaderOf('docs/guides/http.md', {
       '@sentry/nestjs': { captureException: (error: unknown) => reported.push(error) },
       '@sentry/nestjs/setup': { SentryGlobalFilter },
     })('./errors.module');
@@ -102,7 +102,7 @@ it('hides a busy lock behind a catch, unless that rethrows it or whenBusy answer
 
 it('answers 409 for a timer that a lost lock has cancelled', async () => {
   const locks = new TestLocks();
-  const { controllers } = metadataOf('docs/http.md', loaderOf('docs/http.md'));
+  const { controllers } = metadataOf('docs/guides/http.md', loaderOf('docs/guides/http.md'));
   const app = await listen(locks, controllers);
   const answer = fetch(`${await app.getUrl()}/exports`, { method: 'POST' });
   await eventually('the lock is held', () => locks.isHeld('export'));

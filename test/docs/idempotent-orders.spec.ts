@@ -10,7 +10,7 @@ import { sharedPostgres, type SharedServer } from '../support/servers/shared-ser
 import { compiled, loaderOf, ROOT } from './page';
 import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
-const PAGE = 'docs/recipes/idempotent-orders.md';
+const PAGE = 'docs/guides/repeated-requests.md';
 const BUYERS = 20;
 const ITEMS = 5;
 

@@ -15,7 +15,7 @@ import { sharedPostgres, type SharedServer } from '../support/servers/shared-ser
 import { loaderOf } from './page';
 import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
-const PAGE = 'docs/interceptor.md';
+const PAGE = 'docs/guides/interceptor.md';
 
 describe('the page about the interceptor', () => {
   let redis: RedisServer;

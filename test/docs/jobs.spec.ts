@@ -11,7 +11,7 @@ import { loaderOf } from './page';
 describe('the page about jobs', () => {
   let postgres: SharedServer;
   let apps: INestApplicationContext[] = [];
-  const load = loaderOf(['docs/jobs.md', 'docs/recipes/queues.md']);
+  const load = loaderOf(['docs/guides/jobs.md', 'docs/guides/queues.md']);
   const before = process.env.DATABASE_URL;
 
   beforeAll(async () => {
@@ -28,7 +28,10 @@ describe('the page about jobs', () => {
   it('shows a job that runs at most once per second on two servers', async () => {
     const start = () => {
       const locks = LockModule.forRoot({ strategy: sqlLock({ url: postgres.url }) });
-      return serverOf({ module: class {}, imports: [locks, ...metadataOf('docs/jobs.md', load).imports] });
+      return serverOf({
+        module: class {},
+        imports: [locks, ...metadataOf('docs/guides/jobs.md', load).imports],
+      });
     };
     const startedAt = Date.now();
     apps = await Promise.all([start(), start()]);

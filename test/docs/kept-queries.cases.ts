@@ -16,18 +16,12 @@ import { metadataOf } from './additions';
 import { compiled, loaderOf, snippetsOf } from './page';
 import type { WalletsFile } from './wallets.worker';
 
-const PAGE = 'docs/lock-a-row.md';
+const PAGE = 'docs/guides/lock-a-row.md';
 const load = loaderOf(PAGE);
 const { Product } = load('./products') as { Product: Type<{ id: number; quantity: number }> };
 const { Wallet, Wallets } = load('./wallets') as unknown as WalletsFile;
 const { Checkouts } = load('./checkouts') as {
   Checkouts: Type<{ checkOut(cartId: number, ids: unknown): Promise<void> }>;
-};
-const { Payouts } = load('./payouts') as {
-  Payouts: Type<{
-    receive(userId: number, cents: number): Promise<void>;
-    queue: { add(): Promise<unknown> };
-  }>;
 };
 
 const id = { type: 'int', primary: true } as const;
@@ -131,15 +125,18 @@ export function describeKeptQueries(bench: LockBench, isPostgres: boolean): void
       /** What the job's worker finds, and what stays if the caller then throws. `key` locks that caller. */
       async function payOut(key?: string, options?: LockModuleOptions): Promise<unknown> {
         const { module, locks, centsOf } = await startServer(options);
-        const [payouts, userId] = [module.get(Payouts), nextId()];
+        const userId = nextId();
         let found: number | undefined;
-        payouts.queue.add = async () => (found = await centsOf(userId));
-        const caller = () => payouts.receive(userId, 5).then(() => Promise.reject(new Error('refused')));
+        const caller = async () => {
+          await module.get(Wallets).deposit(userId, 5);
+          found = await centsOf(userId);
+          throw new Error('refused');
+        };
         await expect(key === undefined ? caller() : locks.run(key, caller)).rejects.toThrow('refused');
         return { found, stored: await centsOf(userId) };
       }
 
-      it('keep the job and the deposit, as pasted', async () => {
+      it('keep the job and the deposit if the caller has no lock', async () => {
         expect(await payOut()).toEqual({ found: 5, stored: 5 });
       });
 

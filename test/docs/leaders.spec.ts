@@ -8,14 +8,14 @@ import { metadataOf } from './additions';
 import { loaderOf } from './page';
 
 describe('the page about leaders', () => {
-  const load = loaderOf('docs/leaders.md');
+  const load = loaderOf('docs/guides/leaders.md');
 
   it('shows a leader, and its successor', async () => {
     const postgres = await sharedPostgres();
     const Ticker = load('./ticker')['Ticker'] as Type<{ readonly ticks: number }>;
     const start = async () => {
       const imports = [LockModule.forRoot({ strategy: sqlLock({ url: postgres.url }) })];
-      const module = { module: class {}, ...metadataOf('docs/leaders.md', load), imports };
+      const module = { module: class {}, ...metadataOf('docs/guides/leaders.md', load), imports };
       const app = await NestFactory.createApplicationContext(module, { logger: false, abortOnError: false });
       return { app, ticker: app.get(Ticker) };
     };

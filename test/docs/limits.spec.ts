@@ -17,7 +17,7 @@ import { tablesOf } from './additions';
 import { loaderOf } from './page';
 import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
-const PAGE = 'docs/limits.md';
+const PAGE = 'docs/guides/limits.md';
 
 describe('the page about limits', () => {
   const load = loaderOf([PAGE, WALK_THROUGH]);

@@ -36,10 +36,9 @@ describe('a link', () => {
     expect(examples.sort()).toEqual(readdirSync(join(ROOT, 'docs/examples')).sort());
   });
 
-  it('leads to each page from the index, or from its list of edge cases', () => {
-    const listed = ['docs/README.md', 'docs/edge-cases.md'].flatMap((list) =>
-      linksOf(join(ROOT, list)).map((link) => relative(ROOT, targetOf(join(ROOT, list), link).file)),
-    );
+  it('leads to each page from the index', () => {
+    const index = join(ROOT, 'docs/README.md');
+    const listed = linksOf(index).map((link) => relative(ROOT, targetOf(index, link).file));
     expect(pagesIn(ROOT, 'docs').filter((page) => !listed.includes(page))).toEqual(['docs/README.md']);
   });
 

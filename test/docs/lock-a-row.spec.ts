@@ -13,7 +13,7 @@ import { metadataOf } from './additions';
 import { describeKeptQueries } from './kept-queries.cases';
 import { loaderOf, ROOT } from './page';
 
-const PAGE = 'docs/lock-a-row.md';
+const PAGE = 'docs/guides/lock-a-row.md';
 const load = loaderOf(PAGE);
 
 describe('the guide to the row lock', () => {

@@ -7,7 +7,7 @@ import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { metadataOf } from './additions';
 import { loaderOf } from './page';
 
-export const PAGE = 'docs/recipes/long-work.md';
+export const PAGE = 'docs/guides/long-work.md';
 
 interface CatalogSync {
   run(pages: string[], announce: (page: string) => Promise<unknown>): Promise<void>;

@@ -21,7 +21,7 @@ type Work = () => Promise<unknown>;
 type Lock = (id: number, work: Work) => Promise<unknown>;
 type Shop = Record<'order' | 'sell', Work>;
 
-const page = readFileSync(join(ROOT, 'docs/migrating.md'), 'utf8');
+const page = readFileSync(join(ROOT, 'docs/guides/migrating.md'), 'utf8');
 const noLock: Lock = (_id, work) => work();
 
 /** An order changes product 1, and calls the nested method for product 2. Customers call that method directly, too. */

@@ -13,11 +13,11 @@ import { sharedPostgres } from '../support/servers/shared-server';
 import { contextOf, openDataSource, prepareDatabase } from '../support/typeorm/lock-data-source';
 import { blocksOf, ROOT } from './page';
 
-const PAGE = 'docs/operations.md';
+const PAGES = ['docs/guides/lock-table.md', 'docs/guides/stuck-locks.md'];
 const REFERENCE = 'docs/reference/command.md';
-const text = [PAGE, REFERENCE].map((page) => readFileSync(join(ROOT, page), 'utf8')).join('');
+const text = [...PAGES, REFERENCE].map((page) => readFileSync(join(ROOT, page), 'utf8')).join('');
 
-describe('the page about operations', () => {
+describe('the pages for operators', () => {
   let admin: Redis | undefined;
 
   afterEach(() => admin?.disconnect());
@@ -123,7 +123,7 @@ describe('the page about operations', () => {
   it('gives a Redis user the permissions that the lock needs', async () => {
     const server = await startRedis();
     admin = new Redis(server.url);
-    const [shown = ''] = blocksOf(PAGE, 'redis');
+    const [shown = ''] = blocksOf('docs/stores/redis-lock.md', 'redis');
     const words = shown.trim().split(/\s+/);
     expect(await admin.call(words[0] ?? '', ...words.slice(1))).toBe('OK');
     const url = `redis://locks:password@${server.host}:${server.port}`;

@@ -85,7 +85,7 @@ describe('the pages of data layers', () => {
   });
 
   it('sells five items to twelve buyers with your own data layer', async () => {
-    const page = 'docs/own-data-layer.md';
+    const page = 'docs/guides/own-data-layer.md';
     const sequelize = openSequelize(postgres.url);
     await lockTableMigration.up(sequelize).finally(() => sequelize.close());
     const load = loaderOf(page);
@@ -119,7 +119,7 @@ describe('the example of a data layer', () => {
   beforeAll(async () => (process.env['DATABASE_URL'] = (postgres = await sharedPostgres()).url));
   afterAll(() => postgres.stop());
 
-  const load = loaderOf('docs/own-data-layer.md');
+  const load = loaderOf('docs/guides/own-data-layer.md');
   load('./database.spec');
 
   const { Database } = load('./database') as {

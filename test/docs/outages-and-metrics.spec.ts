@@ -32,7 +32,7 @@ async function start(providers: Type[], { instrumentation }: LockModuleOptions =
 const providersOf = (page: string) => metadataOf(page, loaderOf(page)).providers;
 
 it('runs only the harmless method while Redis is down', async () => {
-  const [Previews] = providersOf('docs/recipes/redis-down.md') as Type<{
+  const [Previews] = providersOf('docs/guides/redis-down.md') as Type<{
     render(id: number): Promise<string>;
   }>[];
   await redis.kill();
@@ -48,7 +48,7 @@ it('runs only the harmless method while Redis is down', async () => {
 });
 
 it('serves the metrics that the page names to Prometheus', async () => {
-  const PAGE = 'docs/recipes/prometheus.md';
+  const PAGE = 'docs/guides/prometheus.md';
   const port = await freePort();
   class OnFreePort extends PrometheusExporter {
     constructor(options: object) {

@@ -10,7 +10,7 @@ import { addTo, additionsIn } from './additions';
 import { blocksOf, ROOT } from './page';
 import { type Section, sectionsOf } from './readme-parts';
 
-export const PAGE = 'docs/walk-through.md';
+export const PAGE = 'docs/guides/walk-through.md';
 const MODULES = join(ROOT, 'node_modules');
 const LIBRARY = join(ROOT, 'libs/lock');
 
@@ -43,9 +43,9 @@ export class PastedApplication extends ThrowawayServer {
     this.paste(section);
   }
 
-  /** Writes the files of a section, and makes its additions to `AppModule`. */
-  paste(section: Section | undefined): void {
-    const blocks = section?.code.filter((code) => !code.startsWith('sh')) ?? [];
+  /** Writes the files of a section, and makes its additions to `AppModule`. Those may be exports of `laterFiles`. */
+  paste(section: Section | undefined, laterFiles: readonly string[] = []): void {
+    const blocks = section?.code.filter((code) => /^(ts|ini)\n/.test(code)) ?? [];
     for (const block of blocks) {
       const [, code = '', file = ''] = /^\w+\n((?:\/\/|#) (\S+)\n[^]*)/.exec(block) ?? [];
       const own = code
@@ -53,7 +53,7 @@ export class PastedApplication extends ThrowawayServer {
         .replace(/postgres:\/\/[^\s']+/, this.databaseUrl);
       this.write(file === '.env' ? '../.env' : file, file === 'main.ts' ? onLoopback(own) : own);
     }
-    const files = blocks.map((block) => block.replace(/^\w+\n/, ''));
+    const files = [...blocks.map((block) => block.replace(/^\w+\n/, '')), ...laterFiles];
     this.write('app.module.ts', addTo(this.read('app.module.ts'), additionsIn(section?.source ?? ''), files));
   }
 

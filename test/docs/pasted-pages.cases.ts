@@ -1,5 +1,5 @@
 /**
- * Each guide and recipe gets a copy of the application that it names, with its files and additions. The copy must compile with the
+ * Each guide gets a copy of the application that it names, with its files and additions. The copy must compile with the
  * starter's settings and the packed library, and start. The other tests of this folder call the pages' methods.
  */
 import { cpSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs';
@@ -17,18 +17,17 @@ import { pagesIn } from './links';
 import { ROOT, snippetsOf, type Snippet } from './page';
 import { PAGE as WALK_THROUGH, PastedApplication } from './pasted-application';
 
-const GUIDES = [
-  ...['lock-a-method', 'lock-a-row', 'after-the-commit'],
-  ...['five-rules', 'fenced-transactions', 'jobs', 'leaders', 'events', 'http', 'limits', 'batches'],
-  ...['testing', 'observability', 'dashboard', 'interceptor', 'troubleshooting'],
-].map((name) => `docs/${name}.md`);
-const PAGES = [...GUIDES, ...pagesIn(ROOT, 'docs/recipes')].filter((page) => snippetsOf(page).length > 0);
+/** These replace the walk-through's files, or are projects of their own. */
+const NOT_ADDED = /walk-through|configuration|choosing-a-strategy|own-/;
+const PAGES = [...pagesIn(ROOT, 'docs/guides'), 'docs/orms/typeorm.md', 'docs/troubleshooting.md'].filter(
+  (page) => !NOT_ADDED.test(page) && snippetsOf(page).length > 0,
+);
 
 /** What a page can be added to. Each has the files and packages of the one before it. */
 const STAGES = ['starter', 'lock-a-route', 'add-a-typeorm-transaction'];
 
 /** How a page names what it is added to. */
-const BASE = /\[(?:an application with [^\]]+|the walk-through's application)\]\(([^)#]+)#?([^)]*)\)/g;
+const BASE = /\[an application with [^\]]+\]\(([^)#]+)#?([^)]*)\)/g;
 
 /** Its page says that it needs the authentication of the reader. */
 const LEFT_TO_THE_READER = ['FirstLogin'];
@@ -85,7 +84,7 @@ export class StartedPage extends ThrowawayServer {
 }
 
 export function describePastedPages(): void {
-  describe('a guide or recipe', () => {
+  describe('a guide', () => {
     let app: PastedApplication;
     let redis: RedisServer;
     let postgres: PostgresServer;
@@ -98,7 +97,6 @@ export function describePastedPages(): void {
       const source = join(app.project, 'src');
       const stages = [app.starter, join(app.folder, 'with-locks'), source];
       cpSync(source, stages[1], { recursive: true });
-      app.pasteNext('Write unit tests');
       app.pasteNext('Add a TypeORM transaction');
 
       for (const page of PAGES) {
@@ -148,7 +146,7 @@ export function describePastedPages(): void {
 
       it('imports only packages that the reader has installed', () => {
         const manifest = readFileSync(join(app.project, 'package.json'), 'utf8');
-        const ends = ['## Install', '## Write unit tests', '## Run a job on one server'];
+        const ends = ['## Install', '## Add a TypeORM transaction', '\0'];
         const text = read(WALK_THROUGH).split(ends[stage])[0] + pages.map(read).join('');
         const commands = (text.match(/npm i [^`\n]+/g) ?? []).join(' ').split(' ');
         const imported = code.match(/(?<=from ')(@[\w-]+\/)?\w[\w:-]*/g) ?? [];

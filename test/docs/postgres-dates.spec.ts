@@ -10,7 +10,7 @@ import { sharedPostgres, type SharedServer } from '../support/servers/shared-ser
 import { openDataSource } from '../support/typeorm/lock-data-source';
 import { ROOT, snippetsOf } from './page';
 
-const page = readFileSync(join(ROOT, 'docs/reference/transactions.md'), 'utf8');
+const page = readFileSync(join(ROOT, 'docs/edge-cases/transactions.md'), 'utf8');
 const [, shownDefault = ''] = /`default: \(\) => '(.+?)'`/.exec(page) ?? [];
 
 @Entity()
@@ -30,7 +30,7 @@ describe('the pages about PostgreSQL with TypeORM', () => {
   let migrated: readonly { name: string }[];
 
   beforeAll(async () => {
-    const line = snippetsOf('docs/operations.md').find(({ code }) => code.startsWith('export {'));
+    const line = snippetsOf('docs/lock-a-write.md').find(({ file }) => file === 'install-locks.ts');
     writeFileSync(join(folder, 'lock-table.ts'), line?.code ?? '');
     postgres = await sharedPostgres();
     database = await open();

@@ -55,7 +55,9 @@ const COUNT = {
 
 /** The SQL that the command prints to which the common page links. */
 async function lockTableByCommand(): Promise<string> {
-  const command = /^npx nestjs-distributed-lock (.*?) \| psql/.exec(blocksOf('docs/operations.md', 'sh')[0]);
+  const command = /^npx nestjs-distributed-lock (.*?) \| psql/.exec(
+    blocksOf('docs/guides/lock-table.md', 'sh')[0],
+  );
   let script = '';
   const print = (text: string) => void (script += text);
   expect(

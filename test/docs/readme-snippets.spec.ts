@@ -3,21 +3,22 @@ import { join } from 'node:path';
 import { problemsOf } from './compile-snippets';
 import { pagesIn } from './links';
 import { ROOT, snippetsOf, type Snippet } from './page';
+import { WAY_IN } from './way-in';
 
 /** These pages are projects of their own, or replace a project's files, so their own tests compile them. */
-const DOCUMENTS = pagesIn(ROOT, 'docs').filter(
-  (page) =>
-    !['production', 'walk-through', 'configuration', 'choosing-a-strategy'].map(pageOf).includes(page),
-);
+const PASTED = [
+  ...WAY_IN,
+  ...['production', 'guides/walk-through', 'guides/configuration', 'guides/choosing-a-strategy'].map(pageOf),
+];
+const DOCUMENTS = pagesIn(ROOT, 'docs').filter((page) => !PASTED.includes(page));
 
 /** These sections show how to use the library. The others say how it works, and how well. */
 const GUIDES = [
-  'docs/recipes/webhook.md',
-  ...['cluster-and-sentinel', 'fenced-transactions', 'recipes/idempotent-orders', 'jobs', 'limits'].map(
-    pageOf,
+  ...['repeated-requests', 'jobs', 'limits', 'observability', 'own-strategies', 'testing'].map(
+    (name) => `guides/${name}`,
   ),
-  ...['observability', 'own-strategies', 'orms/nestjs-cls', 'testing'].map(pageOf),
-];
+  ...['stores/cluster-and-sentinel', 'orms/typeorm', 'orms/nestjs-cls'],
+].map(pageOf);
 
 /** Code that the compiler must reject, with its message. */
 const REFUSED: readonly (readonly [what: string, member: string, says: RegExp])[] = [

@@ -16,14 +16,11 @@ import { impatient } from './impatient';
 import { loaderOf } from './page';
 import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
-const FOR_ALL = [
-  ...['reservation', 'webhook', 'idempotent-orders', 'double-click', 'upload', 'queues'].map(
-    (name) => `docs/recipes/${name}.md`,
-  ),
-  'docs/batches.md',
-];
+const FOR_ALL = ['reservation', 'repeated-requests', 'upload', 'queues', 'batches'].map(
+  (name) => `docs/guides/${name}.md`,
+);
 /** These two rule out `typeormLock()`. */
-const PAGES = [...FOR_ALL, 'docs/recipes/long-work.md', 'docs/limits.md'];
+const PAGES = [...FOR_ALL, 'docs/guides/long-work.md', 'docs/guides/limits.md'];
 const load = loaderOf([...PAGES, WALK_THROUGH], {}, impatient);
 const environment = { ...process.env };
 

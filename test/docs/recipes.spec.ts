@@ -22,10 +22,10 @@ import { blocksOf, loaderOf } from './page';
 import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
 const PAGES = [
-  ...['webhook', 'double-click', 'upload', 'gateway'],
-  ...['oauth-refresh', 'optional-key', 'failed-login'],
-].map((name) => `docs/recipes/${name}.md`);
-const ALERT = 'docs/recipes/job-alert.md';
+  ...['repeated-requests', 'waiting', 'upload', 'gateway'],
+  ...['oauth-refresh', 'keys', 'after-the-commit'],
+].map((name) => `docs/guides/${name}.md`);
+const ALERT = 'docs/guides/job-alert.md';
 const load = loaderOf([...PAGES, ALERT, WALK_THROUGH]);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
@@ -395,7 +395,7 @@ describe('the alert for a nightly job', () => {
 });
 
 describe('the settings of a pod', () => {
-  const [shown = ''] = blocksOf('docs/recipes/kubernetes.md', 'yaml');
+  const [shown = ''] = blocksOf('docs/production.md', 'yaml');
 
   it('fit the schema of Kubernetes', () => {
     const validate = (yaml: string) => () => new PodSpec(parse(yaml) as IPodSpec).validate();

@@ -15,15 +15,14 @@ import { BadDay, FAULTS, type Fault } from './bad-day';
 import { blocksOf, loaderOf } from './page';
 import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
-const ADDED = ['lock-a-method', 'five-rules', 'after-the-commit'].map((name) => `docs/${name}.md`);
-const PAGES = [...ADDED, 'docs/fenced-transactions.md', 'docs/lock-a-row.md', WALK_THROUGH];
+const ADDED = ['keys', 'after-the-commit'].map((name) => `docs/guides/${name}.md`);
+const PAGES = [...ADDED, 'docs/orms/typeorm.md', 'docs/guides/lock-a-row.md', WALK_THROUGH];
 const load = loaderOf(PAGES);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
 const classOf = (name: string) => load(`./${fileOf(name, PAGES)}`)[name] as Type<Methods>;
 
-const ROWS = `TRUNCATE member, bill, receipt, shop_order, label_outbox, customer, account, stock, product, wallet;
-  INSERT INTO bill VALUES (1, false);
+const ROWS = `TRUNCATE member, shop_order, label_outbox, customer, account, stock, product, wallet;
   INSERT INTO shop_order VALUES (1, 'open');
   INSERT INTO account VALUES (1, 9), (2, 0);
   INSERT INTO stock VALUES (1, 9), (2, 9);
@@ -42,7 +41,6 @@ const request = { user: { email: 'kim@example.test' } };
 /** These recognize a repeated request. */
 const ONCE: readonly Example[] = [
   { call: ['Teams', 'invite', 1, 'kim'], key: 'team:1', count: 'count(*) FROM member' },
-  { call: ['Bills', 'pay', 1], key: 'bill:1', count: 'count(*) FROM receipt' },
   { call: ['Shipping', 'ship', 1], key: 'order:1', count: 'count(*) FROM label_outbox' },
   {
     call: ['FirstLogin', 'use', request, {}, () => undefined],
@@ -63,13 +61,13 @@ const EACH_TIME: readonly Example[] = [
 const WITH_ROWS: readonly Example[] = [
   { call: ['Products', 'sell', 1], key: 'product:1', count: sold('product') },
   { call: ['Moves', 'moveOne', 1, 2], key: 'product:1', count: sold('product') },
-  { call: ['Payouts', 'receive', 1, 1], key: 'wallets:1', count: 'sum(cents) FROM wallet' },
+  { call: ['Wallets', 'deposit', 1, 1], key: 'wallets:1', count: 'sum(cents) FROM wallet' },
   { call: ['Checkouts', 'checkOut', 1, [1, 2]], key: 'checkout:1', count: sold('product') },
 ];
 
 const WRITE = /^(INSERT INTO|UPDATE) (?!\S*distributed_lock)/;
 
-/** The advice of the reference of errors, and of the guide to TypeORM's transactions. */
+/** The advice of the reference of errors. */
 const mayRepeat = (error: unknown) =>
   error instanceof LockBusyError || (error instanceof LockLostError && error.isRolledBack);
 
@@ -102,7 +100,7 @@ describe.each(['redisLock', 'typeormLock'])('with %s,', (strategy) => {
       defaults: { waitTime: 0 },
     });
     const entities = TypeOrmModule.forFeature(['Product', 'Wallet'].map(classOf));
-    const others = ['FirstLogin', 'StockController', 'Products', 'Moves', 'Wallets', 'Payouts', 'Checkouts'];
+    const others = ['FirstLogin', 'StockController', 'Products', 'Moves', 'Wallets', 'Checkouts'];
     const module = await Test.createTestingModule({
       imports: [...imports, entities, classOf('AccountsModule')],
       providers: [...providers, ...others.map(classOf)],
@@ -225,7 +223,7 @@ describe.each(['redisLock', 'typeormLock'])('with %s,', (strategy) => {
   });
 
   it('a caught duplicate is counted, as the edge cases show', async () => {
-    const [shown] = blocksOf('docs/reference/transactions.md', 'typescript');
+    const [shown] = blocksOf('docs/edge-cases/transactions.md', 'typescript');
     // eslint-disable-next-line @typescript-eslint/no-implied-eval -- the code is a page of ours
     const use = new Function('code', 'id', `return (async () => { ${shown} })()`) as Methods[string];
     await query(`CREATE TABLE used_code (code text PRIMARY KEY);

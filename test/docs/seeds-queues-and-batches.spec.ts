@@ -14,8 +14,8 @@ import { tablesOf } from './additions';
 import { loaderOf } from './page';
 import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
 
-const QUEUES = 'docs/recipes/queues.md';
-const BATCHES = 'docs/batches.md';
+const QUEUES = 'docs/guides/queues.md';
+const BATCHES = 'docs/guides/batches.md';
 const load = loaderOf([QUEUES, BATCHES, WALK_THROUGH]);
 const Exports = load('./exports')['Exports'] as Type<{ start(account: number): Promise<void> }>;
 const environment = { ...process.env };

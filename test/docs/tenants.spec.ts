@@ -8,7 +8,7 @@ import { DataSource } from 'typeorm';
 import { type PostgresServer, startPostgres } from '../support/servers/postgres-server';
 import { blocksOf, loaderOf } from './page';
 
-const PAGE = 'docs/recipes/tenants.md';
+const PAGE = 'docs/guides/tenants.md';
 const TENANTS = ['a', 'B', "c's, too"];
 
 describe('the page about tenants', () => {

@@ -1,5 +1,3 @@
-import { readFileSync } from 'node:fs';
-import { join } from 'node:path';
 import { Module } from '@nestjs/common';
 import type { INestApplicationContext } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
@@ -9,7 +7,7 @@ import { replaceLocks, type TestLocks } from 'nestjs-distributed-lock/testing';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { anyPostgres, LockBench, outcome } from '../support/typeorm/lock-bench';
-import { loaderOf, ROOT } from './page';
+import { loaderOf } from './page';
 
 /** There is no Redis at this address, so an application that needs one would get no lock. */
 const NOWHERE = 'redis://127.0.0.1:1';
@@ -17,7 +15,7 @@ const NOWHERE = 'redis://127.0.0.1:1';
 @Module({ imports: [LockModule.forRoot({ strategy: redisLock({ url: NOWHERE }) })] })
 class AppModule {}
 
-const load = loaderOf(['docs/testing.md', 'docs/reference/testing.md'], {
+const load = loaderOf(['docs/test-and-ship.md', 'docs/guides/testing.md', 'docs/edge-cases/testing.md'], {
   '../src/app.module': { AppModule },
 });
 
@@ -30,9 +28,7 @@ describe('the page about tests', () => {
       }
     }
     await expect(new Shop().buy()).rejects.toThrow("can't take its lock");
-    const [, path] =
-      /setupFiles: \['src(.+?)\.ts'\]/.exec(readFileSync(join(ROOT, 'docs/testing.md'), 'utf8')) ?? [];
-    load(`.${path}`);
+    load('./setup-locks');
     await expect(new Shop().buy()).resolves.toBe('sold');
   });
 

@@ -3,7 +3,7 @@ import { TypeOrmModule } from '@nestjs/typeorm';
 import { LockModule, memoryLock, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { metadataOf } from './additions';
 
-export const WALK_THROUGH = 'docs/walk-through.md';
+export const WALK_THROUGH = 'docs/guides/walk-through.md';
 
 /**
  * The walk-through's `AppModule` with the additions of some pages, for tests that call the pages' methods. It has the test's strategy,

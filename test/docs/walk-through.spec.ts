@@ -12,25 +12,26 @@ import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { TcpProxy } from '../support/tcp-proxy';
 import { blocksOf, ROOT } from './page';
-import { PAGE, PastedApplication, run, runNode } from './pasted-application';
-import { describePastedPages, StartedPage } from './pasted-pages.cases';
+import { PAGE, PastedApplication, run } from './pasted-application';
+import { describePastedPages } from './pasted-pages.cases';
+import { describePastedWayIn } from './pasted-way-in.cases';
 import { sectionsOf } from './readme-parts';
 
 jest.setTimeout(600_000);
 
-const CONFIGURATION = 'docs/configuration.md';
-const STRATEGIES = 'docs/choosing-a-strategy.md';
+const CONFIGURATION = 'docs/guides/configuration.md';
+const STRATEGIES = 'docs/guides/choosing-a-strategy.md';
 
 const sectionOf = (page: string, heading: string) =>
   sectionsOf(page).find((each) => each.heading === heading);
 
 it('has the install line of the README, and a tarball of the current version', () => {
-  const [fromGit] = blocksOf('README.md', 'sh');
+  const [, fromGit] = blocksOf('README.md', 'sh');
   const [fromTarball] = blocksOf('docs/production.md', 'sh');
   const { version } = JSON.parse(readFileSync(join(ROOT, 'libs/lock/package.json'), 'utf8')) as {
     version: string;
   };
-  expect(blocksOf(PAGE, 'sh')[0]).toContain(fromGit);
+  expect(blocksOf(PAGE, 'sh')[0]).toContain(/npm i \S+/.exec(fromGit)?.[0]);
   expect(fromTarball).toContain(`npm i ./nestjs-distributed-lock-${version}.tgz`);
   const tarballs = readFileSync(join(ROOT, 'docs/production.md'), 'utf8').match(/[\d.]+(?=\.tgz)/g);
   expect(new Set(tarballs)).toEqual(new Set([version]));
@@ -58,10 +59,10 @@ describe('the walk-through, pasted into one application,', () => {
   async function expectShopAndJob(store: string): Promise<void> {
     expect(await (await post('shop/42')).text()).toBe('Sold 42');
     expect(await (await fetch(`http://127.0.0.1:${app.port}`)).text()).toBe('Hello World!');
-    await eventually('the job has run', () => app.output.includes('Report written'));
+    await eventually('the job has run', () => app.output.includes('settling'));
     const command = 'node_modules/nestjs-distributed-lock/dist/cjs/cli/main.js';
     expect(await run(process.execPath, [command, 'jobs', '--url', store], app.project)).toContain(
-      'Jobs.report',
+      'Settlement.settle',
     );
     expect(app.output).not.toMatch(/WARN|ERROR/);
   }
@@ -82,20 +83,6 @@ describe('the walk-through, pasted into one application,', () => {
     expect(await (await post('shop/42')).text()).toBe('Sold 42');
   });
 
-  it('passes its unit test', async () => {
-    app.pasteNext('Write unit tests');
-    const { transform } = jest.requireActual<{ transform: object }>(join(ROOT, 'jest.config.js'));
-    const config = {
-      rootDir: join(app.project, 'src'),
-      testRegex: 'shop\\.spec\\.ts$',
-      transform,
-      transformIgnorePatterns: ['/node_modules/(?!@nestjs/)'],
-      moduleNameMapper: { '^(\\.{1,2}/.*)\\.js$': '$1' },
-    };
-    const output = await runNode('jest/bin/jest.js', ['--config', JSON.stringify(config)], app.project);
-    expect(output).toContain('1 passed');
-  });
-
   it('sells in a transaction, and keeps ObserveModule', async () => {
     app.pasteNext('Add a TypeORM transaction');
     await app.restart();
@@ -103,11 +90,11 @@ describe('the walk-through, pasted into one application,', () => {
     expect(app.read('app.module.ts') + app.read('main.ts')).toMatch(/ObserveModule.forRoot[^]*instrument:/);
   });
 
-  it('runs and records its job', async () => {
-    app.pasteNext('Run a job on one server');
+  it('runs and records the job of its guide', async () => {
+    expect(app.sections).toEqual([]);
+    paste('docs/guides/jobs.md', 'Run a cron job on one server');
     await app.restart();
     await expectShopAndJob(redis.url);
-    expect(app.sections).toEqual([]);
   });
 
   it('takes the prefix and status of the configuration, with .env', async () => {
@@ -177,6 +164,7 @@ describe('the walk-through, pasted into one application,', () => {
   });
 });
 
+describePastedWayIn();
 describePastedPages();
 
 describe('a new application', () => {
@@ -238,58 +226,12 @@ describe('a new application', () => {
     relay = await TcpProxy.open({ host, port: Number(port) });
     app = new PastedApplication(redis.url, postgres.url);
     await app.start();
+    app.reset();
   });
   afterAll(async () => {
     await app.stop();
     await relay.close();
     await postgres.stop();
-  });
-
-  it("runs the README's code", async () => {
-    app.reset();
-    app.paste(sectionsOf('README.md')[0]);
-    const buying = "await app.init(); console.log(await app.get(ShopService).buy('42')); $&";
-    app.write(
-      'main.ts',
-      `import { ShopService } from './shop.js';\n${app.read('main.ts').replace('await app.listen', buying)}`,
-    );
-    await app.restart();
-    expect(app.output).toContain('Sold 42');
-  });
-
-  it("sells exactly on two processes with the README's row lock", async () => {
-    const database = await sharedPostgres();
-    const client = new Client(database.url);
-    const second = new StartedPage(join(app.project, 'dist/main.js'), {
-      OBSERVE_ENDPOINT: String(app.collector?.endpoint),
-    });
-    app.reset();
-    app.paste(sectionOf('README.md', 'A Redis lock or a row lock'));
-    app.write('sales.ts', app.read('sales.ts').replace(postgres.url, database.url));
-    const route = `app.use('/sell', (_: unknown, response: { end(text: string): void }) =>
-      app.get(Sales).sell(1).then(() => 'Sold', (error) => error.message).then((text) => response.end(text))); $&`;
-    app.write(
-      'main.ts',
-      `import { Sales } from './sales.js';\n${app.read('main.ts').replace('await app.listen', route)}`,
-    );
-    try {
-      await app.restart();
-      await Promise.all([second.start(), client.connect()]);
-      await client.query('INSERT INTO stock VALUES (1, 30)');
-      const answers: string[] = [];
-      const sell = async ({ port }: { port: number }) =>
-        (await fetch(`http://127.0.0.1:${port}/sell`)).text();
-      while (answers.length < 40) answers.push(...(await Promise.all([app, second, app, second].map(sell))));
-      expect(answers.sort()).toEqual([
-        ...Array<string>(30).fill('Sold'),
-        ...Array<string>(10).fill('Sold out'),
-      ]);
-      expect((await client.query('SELECT quantity FROM stock')).rows).toEqual([{ quantity: 0 }]);
-      expect(app.output + second.output).not.toMatch(/WARN|ERROR/);
-    } finally {
-      await Promise.all([app.kill(), second.stop(), client.end()]);
-      await database.stop();
-    }
   });
 
   describe('with the production set-up', () => {

@@ -1,254 +1,191 @@
-/** The methods of the first guides, and of the recipe for a reservation, on two servers. */
+/** The methods of the README and its four pages, also on a bad day. `pasted-way-in.cases.ts` runs them in real processes. */
 import { once } from 'node:events';
-import { createServer, type IncomingMessage } from 'node:http';
+import { createServer } from 'node:http';
 import type { AddressInfo } from 'node:net';
-import {
-  ConflictException,
-  Controller,
-  Get,
-  Req,
-  type INestApplication,
-  type MiddlewareConsumer,
-  type Type,
-} from '@nestjs/common';
+import { Catch, Logger, type ArgumentsHost, type INestApplication, type Type } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
-import { LockBusyError, LockEvents, LockService } from 'nestjs-distributed-lock';
+import { TypeOrmModule } from '@nestjs/typeorm';
+import { DistributedLockExceptionFilter, LockError, LockModule, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
-import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { eventually } from '../support/eventually';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
-import { fileOf, tablesOf } from './additions';
+import { fileOf, metadataOf, tablesOf } from './additions';
+import { BadDay, FAULTS } from './bad-day';
 import { loaderOf } from './page';
-import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+import { WAY_IN } from './way-in';
 
-const PAGES = ['lock-a-method', 'after-the-commit', 'recipes/reservation'].map((name) => `docs/${name}.md`);
-const load = loaderOf([...PAGES, WALK_THROUGH]);
+const load = loaderOf(WAY_IN);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
-const classOf = (name: string) => load(`./${fileOf(name, PAGES)}`)[name] as Type<Methods>;
+const classOf = (name: string) => load(`./${fileOf(name, WAY_IN)}`)[name] as Type<Methods>;
 
-@Controller('me')
-class Me {
-  constructor(private readonly db: DataSource) {}
-
-  @Get()
-  find(@Req() { user }: { user: { email: string } }) {
-    return this.db.query<unknown[]>('SELECT email FROM customer WHERE email = $1', [user.email]);
+@Catch()
+class CatchAll {
+  catch(error: Error, host: ArgumentsHost) {
+    host
+      .switchToHttp()
+      .getResponse<{ status(code: number): { json(body: string): void } }>()
+      .status(500)
+      .json(error.message);
   }
 }
 
-class Logins {
-  configure(consumer: MiddlewareConsumer) {
-    const authenticate = (request: IncomingMessage, _response: unknown, next: () => void) => {
-      Object.assign(request, { user: { email: request.headers['x-email'] } });
-      next();
-    };
-    consumer.apply(authenticate, classOf('FirstLogin')).forRoutes(Me);
-  }
-}
-
-describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %s,', (strategy) => {
+describe.each(['typeormLock', 'redisLock'])('the way in with %s', (strategy) => {
   let redis: SharedServer;
   let postgres: SharedServer;
+  let badDay: BadDay;
+  /** The first is behind the proxy of the bad day, and doesn't wait for a lock. */
   let apps: INestApplication[];
 
-  const of = (name: string, server = 0) => apps[server % 2].get(classOf(name));
-  const query = (sql: string) => apps[0].get(DataSource).query<unknown[]>(sql);
-  const endOf = (call: Promise<unknown>) =>
-    call.then(
-      () => 'done',
-      (error: Error) => error.message,
+  const of = (name: string, server = 0) => apps[server].get(classOf(name));
+  const query = (sql: string) => apps[1].get(DataSource).query<Record<string, unknown>[]>(sql);
+  const left = async () => (await query('SELECT quantity FROM stock WHERE id = 1'))[0]['quantity'];
+  const untilFree = () => apps[0].get(LockService).run(['sale:a', 'stock:1'], () => {}, { waitTime: '1m' });
+  const provoke = (fault: (typeof FAULTS)[number], call: () => Promise<unknown>) =>
+    badDay.provoke(
+      fault,
+      { locks: apps[0].get(LockService), key: 'stock:1', write: /^UPDATE "?stock/ },
+      call,
     );
-  const together = (length: number, call: (index: number) => Promise<unknown>) =>
-    Promise.all(Array.from({ length }, (_, index) => endOf(call(index))));
-  const whileHeld = <T>(key: string, work: () => Promise<T>) =>
-    apps[1]
-      .get(LockService)
-      .acquire(key)
-      .then((lease) => work().finally(() => lease.release()));
+  const post = async (server: number, id: number) => {
+    const answer = await fetch(`${await apps[server].getUrl()}/sales/${id}`, { method: 'POST' });
+    return { status: answer.status, body: await answer.text() };
+  };
 
-  async function start(): Promise<INestApplication> {
-    const { imports = [], providers } = addedToWalkThrough(PAGES, load, postgres.url, {
-      strategy: strategy === 'sqlLock' ? sqlLock({ url: postgres.url }) : redisLock({ url: redis.url }),
-      transactions: typeormTransactions(),
-    });
-    const logins = { module: Logins, controllers: [Me] };
-    const module = await Test.createTestingModule({ imports: [...imports, logins], providers }).compile();
-    const app = module.createNestApplication();
+  async function start(url: string, waitTime: number, hasCatchAll = false): Promise<INestApplication> {
+    const { controllers, providers } = metadataOf(WAY_IN, load);
+    const Stock = classOf('Stock');
+    const jobs = sqlLock({ url: postgres.url, resources: ['job'] });
+    const imports = [
+      TypeOrmModule.forRoot({ type: 'postgres', url, entities: [Stock], synchronize: true }),
+      LockModule.forRoot({
+        strategy:
+          strategy === 'redisLock'
+            ? redisLock({ url: redis.url })
+            : typeormLock({ resources: { stock: Stock } }),
+        strategies: { jobs },
+        transactions: typeormTransactions(),
+        defaults: { waitTime },
+      }),
+      classOf('JobsModule'),
+    ];
+    const app = (
+      await Test.createTestingModule({ imports, controllers, providers }).compile()
+    ).createNestApplication();
+    if (hasCatchAll) app.useGlobalFilters(new CatchAll(), app.get(DistributedLockExceptionFilter));
     await app.listen(0, '127.0.0.1');
     return app;
   }
 
   beforeAll(async () => {
     [redis, postgres] = [await startRedis(), await sharedPostgres()];
-    apps = [await start(), await start()];
-    for (const sql of tablesOf(PAGES)) await query(sql);
+    badDay = await BadDay.open(postgres.url);
+    apps = [await start(badDay.url, 0), await start(postgres.url, 60_000), await start(postgres.url, 60_000)];
+    for (const sql of tablesOf(WAY_IN)) await query(sql);
   });
+  beforeEach(async () => {
+    await query('DELETE FROM sale; DELETE FROM stock; INSERT INTO stock VALUES (1, 20), (2, 0)');
+    await untilFree();
+  });
+  afterEach(() => jest.restoreAllMocks());
   afterAll(async () => {
     await Promise.all(apps.map((app) => app.close()));
+    await badDay.close();
     await Promise.all([redis.stop(), postgres.stop()]);
   });
 
-  it('admit five members, each once', async () => {
-    await together(16, (index) => of('Teams', index).invite(1, `member ${Math.floor(index / 2)}`));
-    expect(
-      await query('SELECT count(*)::int AS rows, count(DISTINCT email)::int AS members FROM member'),
-    ).toEqual([{ rows: 5, members: 5 }]);
+  it('places and refunds each order once, on two servers and without a deadlock', async () => {
+    const both = (server: number, id: string) =>
+      of('Orders', server)
+        .place({ id, stock: 1 })
+        .then(() => (Number(id) % 2 === 0 ? of('Refunds', server).refund(id) : undefined));
+    await Promise.all(
+      [1, 2, 1].flatMap((server) => Array.from({ length: 10 }, (_, id) => both(server, String(id)))),
+    );
+    expect([await left(), await query('SELECT count(*)::int FROM sale')]).toEqual([15, [{ count: 10 }]]);
   });
 
-  it('build keys from an argument, a DTO, two accounts and a date', async () => {
-    const keys: string[] = [];
-    apps[0].get(LockEvents).on('acquired', ({ key }) => keys.push(key));
-    await of('Bank').close('7');
-    await of('Bank').withdraw({ accountId: 7 });
-    await of('Bank').transfer(9, 8);
-    await of('Bank').writeStatement(new Date('2027-01-05T23:00Z'));
-    expect(keys).toEqual(['account:7', 'account:7', 'account:8', 'account:9', 'statement:2027-01-05']);
-    await expect(of('Bank').close(new Date())).rejects.toMatchObject({ code: 'LOCK_KEY' });
+  it.each(FAULTS)('places an order once if it is repeated after %s', async (fault) => {
+    const place = () => of('Orders').place({ id: 'a', stock: 1 });
+    expect(await provoke(fault, place)).toBeInstanceOf(LockError);
+    await untilFree();
+    await place();
+    expect(await left()).toBe(19);
   });
 
-  describe('with a cart,', () => {
-    const quantities = () => query('SELECT quantity FROM stock ORDER BY id');
+  it.each(FAULTS)('refunds once if that is repeated after %s', async (fault) => {
+    await query("INSERT INTO sale VALUES ('a', 1)");
+    const refund = () => of('Refunds').refund('a');
+    expect(await provoke(fault, refund)).toBeInstanceOf(LockError);
+    await untilFree();
+    await refund();
+    expect(await left()).toBe(21);
+  });
 
-    beforeEach(() => query('DELETE FROM stock; INSERT INTO stock VALUES (1, 30), (2, 30), (3, 30)'));
-
-    it('serve all carts, which come in opposite orders', async () => {
-      const ends = await together(24, (index) =>
-        of('Carts', index).checkOut(index % 2 ? [1, 2, 3] : [3, 2, 1]),
+  it('refunds nothing if the sale has changed its product after the first read', async () => {
+    await query("INSERT INTO sale VALUES ('a', 1)");
+    const db = apps[0].get(DataSource);
+    const send = db.query.bind(db);
+    jest
+      .spyOn(db, 'query')
+      .mockImplementationOnce((sql, values) =>
+        send(sql, values).finally(() => query('UPDATE sale SET stock = 2')),
       );
-      expect(new Set(ends)).toEqual(new Set(['done']));
-      expect(await quantities()).toEqual(Array(3).fill({ quantity: 6 }));
-    });
+    await expect(of('Refunds').refund('a')).rejects.toMatchObject({ status: 409 });
+    expect([await left(), await query('SELECT refunded FROM sale')]).toEqual([20, [{ refunded: false }]]);
+  });
 
-    it('take a product twice, or nothing if one is missing', async () => {
-      await of('Carts').checkOut([1, 1]);
-      await expect(of('Carts').checkOut([2, 4])).rejects.toMatchObject({ status: 409 });
-      expect(await quantities()).toEqual([28, 30, 30].map((quantity) => ({ quantity })));
-    });
+  it.each(FAULTS)('sends no receipt after %s, and one for the next sale', async (fault) => {
+    const log = jest.spyOn(Logger, 'log').mockReturnValue();
+    await provoke(fault, () => of('Receipts').sell(1));
+    await untilFree();
+    expect(log).not.toHaveBeenCalled();
+    await of('Receipts').sell(1);
+    await eventually('the mail is sent', () => log.mock.calls.length === 1);
+  });
 
-    it('answer 400 to more than 100 products', async () => {
-      const ids = Array.from({ length: 101 }, (_, id) => id);
-      await expect(of('Carts').checkOut(ids)).rejects.toMatchObject({ status: 400 });
-    });
-
-    it.each([[[]], [['01']], [[null]], [undefined], ['12']])('answer 400 to %j', async (ids) => {
-      await expect(of('Carts').checkOut(ids)).rejects.toMatchObject({ status: 400 });
+  it.each(FAULTS)("answers %s with the library's status, and without its key", async (fault) => {
+    const answer = await provoke(fault, () => post(0, 1));
+    expect(answer).toEqual({
+      status: fault === 'a busy lock' ? 423 : 409,
+      body: expect.not.stringContaining('stock') as string,
     });
   });
 
-  it('wait for, skip and refuse a busy report', async () => {
-    const { updated } = await whileHeld('report:1', async () => {
-      const updated = endOf(of('Reports').update(1));
-      await expect(of('Reports').refresh(1)).resolves.toBeUndefined();
-      await expect(of('Reports').export(1)).rejects.toThrow(LockBusyError);
-      await expect(of('Reports').startExport(1)).rejects.toMatchObject({ status: 409 });
-      return { updated };
+  it("keeps the method's own refusal, and hides any other error", async () => {
+    expect(await post(1, 2)).toMatchObject({
+      status: 409,
+      body: expect.stringContaining('Sold out') as string,
     });
-    expect(await updated).toBe('done');
+    jest.spyOn(of('Sales', 1), 'sell').mockRejectedValue(new Error('a secret'));
+    expect(await post(1, 1)).toEqual({ status: 500, body: expect.not.stringContaining('secret') as string });
   });
 
-  it('download a feed, and give up one that hangs', async () => {
+  it('answers a busy lock with 423 beside a catch-all filter', async () => {
+    apps.push(await start(postgres.url, 0, true));
+    expect(await provoke('a busy lock', () => post(3, 1))).toMatchObject({ status: 423 });
+  });
+
+  // Once is enough, because it takes the page's 30 seconds.
+  if (strategy === 'redisLock') return;
+
+  it('downloads a feed, and gives up one that hangs', async () => {
     const feed = createServer(({ url }, response) =>
       url === '/hangs' ? undefined : response.writeHead(Number(url?.slice(1))).end('news'),
     );
     await once(feed.listen(0, '127.0.0.1'), 'listening');
     const download = (path: string) =>
-      of('Feeds').download(`http://127.0.0.1:${(feed.address() as AddressInfo).port}/${path}`);
+      of('Jobs').download(`http://127.0.0.1:${(feed.address() as AddressInfo).port}/${path}`);
     try {
-      expect([await download('200'), await endOf(download('502'))]).toEqual([
-        'news',
-        'The feed answered 502.',
-      ]);
-      // Once is enough, because it takes the page's 30 seconds.
-      if (strategy === 'redisLock')
-        await expect(download('hangs')).rejects.toMatchObject({ code: 'LOCK_LOST' });
+      expect(await download('200')).toBe('news');
+      await expect(download('502')).rejects.toThrow('The feed answered 502.');
+      await expect(download('hangs')).rejects.toMatchObject({ code: 'LOCK_LOST' });
     } finally {
       feed.close().closeAllConnections();
     }
-  });
-
-  describe('with an order,', () => {
-    const status = () => query('SELECT status FROM shop_order');
-
-    beforeEach(() => query("TRUNCATE label_outbox, shop_order; INSERT INTO shop_order VALUES (1, 'open')"));
-
-    it('ship it once, with one label and one mail', async () => {
-      const send = jest.fn();
-      for (const server of [0, 1]) Object.assign(of('Shipping', server), { mailer: { send } });
-      await together(6, (index) => of('Shipping', index).ship(1));
-      await eventually('the mail is sent', () => send.mock.calls.length > 0);
-      expect([await query('SELECT order_id FROM label_outbox'), send.mock.calls.length]).toEqual([
-        [{ order_id: 1 }],
-        1,
-      ]);
-    });
-
-    it.each(['open', 'failed'])('debit once if it is %s', async (before) => {
-      await query(`UPDATE shop_order SET status = '${before}'`);
-      const debit = jest.fn();
-      await together(6, (index) => of('Billing', index).pay(1, debit));
-      expect([await status(), debit.mock.calls.length]).toEqual([[{ status: 'paid' }], 1]);
-    });
-
-    it('mark no order as failed that another call has paid', async () => {
-      const [db, asked] = [apps[0].get(DataSource), jest.fn()];
-      const send = db.query.bind(db);
-      const spy = jest.spyOn(db, 'query').mockImplementation(async (sql, values) => {
-        if (sql.includes("'failed'")) await of('Billing', 1).pay(1, asked);
-        return send(sql, values);
-      });
-      await endOf(of('Billing').pay(1, () => Promise.reject(new ConflictException())));
-      spy.mockRestore();
-      expect([await status(), asked.mock.calls.length]).toEqual([[{ status: 'paid' }], 1]);
-    });
-  });
-
-  it('show each first request its one customer', async () => {
-    const find = async (index: number) =>
-      (
-        await fetch(`${await apps[index % 2].getUrl()}/me`, { headers: { 'x-email': 'kim@example.test' } })
-      ).json();
-    const answers = await Promise.all(Array.from({ length: 8 }, (_, index) => find(index)));
-    expect(answers).toEqual(Array(8).fill([{ email: 'kim@example.test' }]));
-  });
-
-  describe('with a seat,', () => {
-    const expire = () => query("UPDATE reservation SET expires = expires - interval '10 minutes'");
-
-    beforeEach(() => query('DELETE FROM reservation'));
-
-    it('reserve it for one customer, also through a restart', async () => {
-      const ends = await together(8, (customer) =>
-        of('Seats', customer).reserve(customer % 3 ? 5 : '05', customer),
-      );
-      expect([...ends].sort()).toEqual([...Array<string>(7).fill('The seat is taken.'), 'done']);
-      await Promise.all(apps.map((app) => app.close()));
-      apps = [await start(), await start()];
-      const winner = ends.indexOf('done');
-      expect(await endOf(of('Seats').reserve(5, 99))).toBe('The seat is taken.');
-      await of('Seats').reserve(5, winner);
-      await of('Seats').confirm(5, winner);
-      await expire();
-      expect(await endOf(of('Seats').reserve(5, 99))).toBe('The seat is taken.');
-    });
-
-    it('confirm it under the lock of its reservation', async () => {
-      await of('Seats').reserve(5, 1);
-      const acquired = jest.fn();
-      apps[0].get(LockEvents).on('acquired', acquired);
-      await of('Seats').confirm(5, 1);
-      expect(acquired.mock.calls).toMatchObject([[{ key: 'seat:5' }]]);
-    });
-
-    it('give it to the next customer after ten minutes', async () => {
-      await of('Seats').reserve(5, 1);
-      await expire();
-      expect(await endOf(of('Seats').confirm(5, 1))).toBe('Your reservation has expired.');
-      await of('Seats').reserve(5, 2);
-      await expect(of('Seats').confirm(5, 1)).rejects.toMatchObject({ status: 409 });
-    });
   });
 });

@@ -409,7 +409,8 @@ it('sees two strategies for one resource, if an instrument passes its proxy on a
 });
 
 describe('the wrappers of providers', () => {
-  const [, classes = ''] = /LOCK_CLASSES = \/(.+)\/;/.exec(blocksOf('docs/integrations.md', 'ts')[0]) ?? [];
+  const [, classes = ''] =
+    /LOCK_CLASSES = \/(.+)\/;/.exec(blocksOf('docs/reference/integrations.md', 'ts')[0]) ?? [];
   const skipInstrumentation = (it: unknown): boolean => new RegExp(classes).test(it?.constructor.name ?? '');
 
   class Shop {

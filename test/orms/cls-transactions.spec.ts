@@ -250,7 +250,7 @@ describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) =
       expect(starting).toMatchObject({
         code: 'LOCK_CONFIGURATION',
         message: expect.stringMatching(
-          /needs the table distributed_lock.*exist.*docs\/operations\.md/,
+          /needs the table distributed_lock.*exist.*docs\/guides\/lock-table\.md/,
         ) as string,
       });
     });

@@ -6,6 +6,7 @@ import { Findings, tableOf } from './findings.js';
 import { checkLibrary } from './library-checks.js';
 import { checkNewApplication, NEW_APPLICATION } from './new-application.js';
 import { type NodeVersion, nodeVersions } from './node-versions.js';
+import { checkOldJest, OLD_JEST } from './old-jest.js';
 import { packLibrary, type PackedLibrary, removeWorkFolder, workFolder } from './packed-library.js';
 import { endPrograms } from './program.js';
 import { SceneServers, stopSceneServers } from './scene-servers.js';
@@ -90,6 +91,11 @@ function tasks(
             })),
             { concurrent: 2, rendererOptions: { collapseSubtasks: false } },
           ),
+      },
+      {
+        title: OLD_JEST,
+        enabled: isChosen(OLD_JEST),
+        task: (context) => checkOldJest({ ...context, folder, findings }),
       },
       {
         title: NEW_APPLICATION,

@@ -109,7 +109,7 @@ const EVERYTHING: Consumer = {
 const OLD_PACKAGES: Consumer = {
   name: 'Nest 10, old packages',
   play: 'old-packages',
-  examples: { 'docs/walk-through.md': ['shop.controller.ts', 'locks.ts'] },
+  examples: { 'docs/guides/walk-through.md': ['shop.controller.ts', 'locks.ts'] },
   formats: ['CommonJS', 'ESM'],
   resolutions: [NODE16, NODE10],
   dependencies: {
@@ -196,7 +196,7 @@ const OLDER_NEIGHBOURS: readonly Consumer[] = [
         ]),
       ),
     },
-    { servers: ['MARIADB_URL', 'MYSQL_URL'], examples: { 'docs/recipes/deadlock-retry.md': ['retry.ts'] } },
+    { servers: ['MARIADB_URL', 'MYSQL_URL'], examples: { 'docs/guides/deadlock-retry.md': ['retry.ts'] } },
   ),
   ...['5.9', '6.2'].map((version) =>
     withOlder(`MikroORM ${version}`, 'old-mikro-orm', {

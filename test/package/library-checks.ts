@@ -13,7 +13,7 @@ const MOST_BYTES = 5_000_000;
 
 /** All files that belong in the package: code, types and texts. */
 const WANTED =
-  /^(dist\/(esm|cjs)\/.+\.(c?js|d\.c?ts)|dist\/esm\/package\.json|package\.json|README(\.ko)?\.md|docs(\/(orms|recipes|reference))?\/[\w-]+\.md|docs\/examples\/[\w.-]+\.ts|LICENSE|CHANGELOG\.md)$/;
+  /^(dist\/(esm|cjs)\/.+\.(c?js|d\.c?ts)|dist\/esm\/package\.json|package\.json|README(\.ko)?\.md|docs(\/(guides|orms|stores|reference|edge-cases))?\/[\w-]+\.md|docs\/examples\/[\w.-]+\.ts|LICENSE|CHANGELOG\.md)$/;
 const UNWANTED = /\.spec\.|-types\.test|__tests__/;
 const NEEDED = [
   'README.md',

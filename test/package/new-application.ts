@@ -35,7 +35,7 @@ async function build(folder: string, tarball: string): Promise<string> {
 }
 
 function addSale(src: string): void {
-  const snippets = snippetsOf('docs/walk-through.md');
+  const snippets = snippetsOf('docs/guides/walk-through.md');
   const files = ['stock.entity.ts', 'stock.controller.ts', 'stock.module.ts', 'locks.ts'].map((name) => {
     const code = snippets.findLast(({ file }) => file === name)?.code ?? '';
     writeFileSync(join(src, name), code);

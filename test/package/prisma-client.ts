@@ -33,7 +33,7 @@ async function generate(folder: string, generator: string, datasource: string): 
   const schema = [
     `generator client {\nprovider = "prisma-client-js"\n${generator}\n}`,
     `datasource db {\n${datasource}\n}`,
-    ...['docs/orms/prisma.md', 'docs/reference/prisma-drizzle.md'].flatMap((page) =>
+    ...['docs/orms/prisma.md', 'docs/edge-cases/prisma-drizzle.md'].flatMap((page) =>
       blocksOf(page, 'prisma'),
     ),
   ];

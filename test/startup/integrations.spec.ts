@@ -123,7 +123,7 @@ describe('the start', () => {
     await start({});
     expect(patchLines()).toEqual([
       expect.stringMatching(
-        /TypeORM \(1 data source\) and @nestjs-cls\/transactional \(1 host\), so that [^.]+: see docs\/integrations\.md\.$/,
+        /TypeORM \(1 data source\) and @nestjs-cls\/transactional \(1 host\), so that [^.]+: see docs\/reference\/integrations\.md\.$/,
       ),
     ]);
   });

@@ -1,4 +1,4 @@
-/** Rules 1 and 4 of `docs/five-rules.md`: how a transaction ends, and what its error says of the data. */
+/** Rule 4 of `docs/rules.md`: how a transaction ends, and what its error says of the data. */
 import { inspect } from 'node:util';
 import { Logger } from '@nestjs/common';
 import { TransactionHost } from '@nestjs-cls/transactional';
@@ -314,7 +314,7 @@ const BY_HAND: Readonly<
   },
 };
 
-/** The settings that `docs/guarantees.md` recommends. */
+/** The settings that `docs/guides/transactions.md` recommends. */
 const IDLE_LIMITS: Readonly<Record<string, string>> = {
   PostgreSQL: 'idle_in_transaction_session_timeout',
   MariaDB: 'idle_transaction_timeout',

@@ -1,4 +1,4 @@
-/** Rules 2, 3 and 5 of `docs/five-rules.md`: nested calls, work that is not awaited, and the application's own transaction. */
+/** Rules 3 and 5 of `docs/rules.md`: nested calls, work that is not awaited, and the application's own transaction. */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';

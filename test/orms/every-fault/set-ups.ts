@@ -101,7 +101,7 @@ function typeorm(database: Database): SetUp {
     ...onDriver(database, [["type: 'postgres'", `type: '${database.toLowerCase()}', ${options}`]]),
     ...(database !== 'PostgreSQL' && { timeOuts: { enableQueryTimeout: { limit: LIMITS.perQuery } } }),
     name: 'TypeORM',
-    pages: ['docs/fenced-transactions.md'],
+    pages: ['docs/orms/typeorm.md'],
     imports: (load) => [load('./database.module')['DatabaseModule']],
     client: (app) => ({
       send: (sql) => app.get(DataSource).query(sql),
@@ -299,7 +299,7 @@ function ownLayer(): SetUp {
   return {
     ...onDriver('PostgreSQL', []),
     name: 'an own data layer',
-    pages: ['docs/own-data-layer.md'],
+    pages: ['docs/guides/own-data-layer.md'],
     imports: (load) => [load('./pg-stock.module')['StockModule']],
     client(app, load) {
       const db = app.get(load('./database')['Database'] as Type<Own>);

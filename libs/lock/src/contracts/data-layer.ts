@@ -5,7 +5,7 @@
 
 /**
  * Connects an ORM or database client to `transaction: true`, on PostgreSQL, MySQL or MariaDB. Give it to `dataLayerTransactions()`,
- * and check it with `describeDataLayer()`. `docs/own-data-layer.md` has an example.
+ * and check it with `describeDataLayer()`. `docs/guides/own-data-layer.md` has an example.
  *
  * If a connection breaks, its queries must reject, and the process must not crash.
  *

@@ -24,7 +24,7 @@ import type { StrategyContext } from './lock-strategy.js';
 
 /**
  * Which other packages `LockModule` patches or listens to, so that a lock inside one of their transactions lasts until that ends.
- * `docs/integrations.md` says what each patch does, and what is lost without it.
+ * `docs/reference/integrations.md` says what each patch does, and what is lost without it.
  *
  * @publicApi
  */
@@ -69,7 +69,7 @@ export function assertIntegration(nest: StrategyContext, name: keyof LockIntegra
   if (integrationsOf(nest)?.[name] !== false) return;
   const error = new LockConfigurationError(
     `${user} needs its patches, but LockModule has integrations: { ${name}: false }. Remove one of the two. ` +
-      'docs/integrations.md says what is patched.',
+      'docs/reference/integrations.md says what is patched.',
   );
   refusals.add(error);
   throw error;

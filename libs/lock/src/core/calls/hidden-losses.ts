@@ -33,7 +33,7 @@ export class HiddenLosses {
     // The template where there is one, because keys can have personal data.
     new Logger('DistributedLock').warn(
       `${label} lost its lock on ${template ?? printable(key)}: ${printable(reason, Infinity)}. ` +
-        "Its caller gets the method's own error instead of a LockLostError: see docs/http.md.",
+        "Its caller gets the method's own error instead of a LockLostError: see docs/guides/http.md.",
     );
   }
 }

@@ -12,7 +12,7 @@ export function explainGalera(error: unknown): unknown {
   return new LockConfigurationError(
     "The lock table can't be installed on a Galera cluster, which is not supported. Row locks don't reach the cluster's other " +
       'nodes, so two calls could hold one lock and lose updates. Use a MariaDB with one writable server, or redisLock() ' +
-      'without the option transaction: see docs/mysql.md.',
+      'without the option transaction: see docs/guides/mysql.md.',
     { cause: error },
   );
 }

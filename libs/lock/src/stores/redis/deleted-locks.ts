@@ -42,7 +42,7 @@ export class DeletedLocks {
     this.logger.warn(
       `The key "${printable(state, Infinity)}" was deleted from Redis while its lock was held, so two holders may have run at once. ` +
         'The likely cause is cache.clear() of a cache without a namespace on the same Redis, or else FLUSHDB or eviction. ' +
-        'Give the cache a namespace: see docs/redis-lock.md. ' +
+        'Give the cache a namespace: see docs/stores/redis-lock.md. ' +
         'A test that flushes Redis just after a call also causes this warning, because the release is still on its way. That is harmless.',
     );
   }

@@ -79,7 +79,7 @@ function checked<Tx extends object>(layer: DataLayer<Tx>): DataLayer {
   if (missing.length === 0) return layer as unknown as DataLayer;
   throw new LockConfigurationError(
     `dataLayerTransactions() got a layer without ${missing.join(', ')}. Its function must return the layer itself, not a promise. ` +
-      'docs/own-data-layer.md has an example.',
+      'docs/guides/own-data-layer.md has an example.',
   );
 }
 

@@ -49,7 +49,7 @@ export class DropLog {
       const dropped = count === 1 ? 'dropped an event for' : `dropped ${count} events for`;
       this.logger.error(
         `${label} ${dropped} ${keyList(keys)}, because ${why}. ` +
-          'A dropped event is lost unless its broker delivers it again: see docs/events.md.',
+          'A dropped event is lost unless its broker delivers it again: see docs/guides/events.md.',
       );
     }
     this.pending.clear();

@@ -174,8 +174,8 @@ function isRunningHook(node: TreeNode): node is InnerHook {
 
 const OTHER_TENANT =
   'A query runner or subscriber would change a setting, such as the tenant, for the rest of a transactional call, because both share ' +
-  'one connection. Make that setting after startTransaction(), or use that runner in outsideLocks(): see docs/reference/tenants.md.';
+  'one connection. Make that setting after startTransaction(), or use that runner in outsideLocks(): see docs/edge-cases/tenants.md.';
 
 const SETTING_STAYS =
   "A transaction inside a transactional call has changed a setting that the library can't put back. That transaction is only a " +
-  "savepoint on the call's connection, so the change stays for the rest of the call: see docs/reference/tenants.md.";
+  "savepoint on the call's connection, so the change stays for the rest of the call: see docs/edge-cases/tenants.md.";

@@ -62,7 +62,7 @@ export function warnIfLeftOpen(runner: Runner): void {
   if (unanswered.get(runner)?.isRepeated !== true) return;
   new Logger('DistributedLock').warn(
     "A nested rollback has timed out by pg's query_timeout, and TypeORM never ended the transaction around it. All its writes are " +
-      'rolled back, also later ones that seemed to succeed. Set statement_timeout with ALTER ROLE instead: see docs/reference/pools.md.',
+      'rolled back, also later ones that seemed to succeed. Set statement_timeout with ALTER ROLE instead: see docs/edge-cases/pools.md.',
   );
 }
 

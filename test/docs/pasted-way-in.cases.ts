@@ -1,0 +1,153 @@
+/** The README and its four pages, pasted into a new application that runs in two processes. */
+import { execFileSync } from 'node:child_process';
+import { join } from 'node:path';
+import { Client } from 'pg';
+import { eventually } from '../support/eventually';
+import { startRedis, type RedisServer } from '../support/servers/redis-server';
+import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
+import { tablesOf } from './additions';
+import { blocksOf } from './page';
+import { PastedApplication } from './pasted-application';
+import { StartedPage } from './pasted-pages.cases';
+import { sectionsOf } from './readme-parts';
+import { WAY_IN } from './way-in';
+
+/** `/sell` sells. With a signal in its query, the process sends itself that signal between the sale's read and its write. */
+const ROUTE = `let signal: string | undefined;
+  app.get(DataSource).subscribers.push({
+    beforeUpdate() {
+      const sent = signal;
+      signal = undefined;
+      if (sent === undefined) return;
+      writeSync(1, 'Before the write\\n');
+      process.kill(process.pid, sent);
+    },
+  });
+  app.use('/sell', (request: { url: string }, response: { end(text: string): void }) => {
+    signal = request.url.split('?')[1];
+    app.get(Sales).sell(1).then(() => 'Sold', (error) => error.code ?? error.message).then((text) => response.end(text));
+  });
+  $&`;
+const IMPORTS = `import { writeSync } from 'node:fs';
+  import { DataSource } from 'typeorm';
+  import { Sales } from './sales.js';`;
+
+const MIGRATE = `import { DataSource } from 'typeorm';
+  const source = new DataSource({ type: 'postgres', url: process.argv[1], migrations: ['dist/install-locks.js'] });
+  await (await source.initialize()).runMigrations();
+  await source.destroy();`;
+
+export function describePastedWayIn(): void {
+  describe('the way in, pasted into one application,', () => {
+    let app: PastedApplication;
+    let second: StartedPage | undefined;
+    let redis: RedisServer;
+    let postgres: SharedServer;
+    let client: Client;
+
+    const paste = (heading: string) =>
+      app.paste(sectionsOf('README.md').find((each) => each.heading === heading));
+    const sell = async ({ port }: { port: number }, signal = '') =>
+      (await fetch(`http://127.0.0.1:${port}/sell${signal && `?${signal}`}`)).text();
+    const left = async () =>
+      (await client.query<{ quantity: number }>('SELECT quantity FROM stock')).rows[0].quantity;
+
+    async function startSecond(env = {}): Promise<StartedPage> {
+      second = new StartedPage(join(app.project, 'dist/main.js'), {
+        ...env,
+        OBSERVE_ENDPOINT: String(app.collector?.endpoint),
+      });
+      await second.start();
+      return second;
+    }
+
+    beforeAll(async () => {
+      [redis, postgres] = [await startRedis(), await sharedPostgres()];
+      client = new Client(postgres.url);
+      app = new PastedApplication(redis.url, postgres.url);
+      await Promise.all([app.start(), client.connect()]);
+      app.reset();
+      app.write('main.ts', `${IMPORTS}\n${app.read('main.ts').replace('await app.listen', ROUTE)}`);
+    });
+    afterEach(async () => {
+      await second?.stop();
+      second = undefined;
+    });
+    afterAll(async () => {
+      await Promise.all([app.stop(), client.end()]);
+      await Promise.all([redis.stop(), postgres.stop()]);
+    });
+
+    describe.each(['Sell the last item once', 'The Redis lock'])('with "%s",', (heading) => {
+      beforeAll(() => {
+        paste(heading);
+        return app.restart();
+      });
+      beforeEach(() => client.query('DELETE FROM stock; INSERT INTO stock VALUES (1, 30)'));
+
+      it('sells exactly on two processes', async () => {
+        const other = await startSecond();
+        const answers: string[] = [];
+        while (answers.length < 40)
+          answers.push(...(await Promise.all([app, other, app, other].map((each) => sell(each)))));
+        expect(answers.sort()).toEqual([
+          ...Array<string>(30).fill('Sold'),
+          ...Array<string>(10).fill('Sold out'),
+        ]);
+        expect(await left()).toBe(0);
+        expect(app.output + other.output).not.toMatch(/WARN|ERROR/);
+      });
+
+      it.each([
+        ['is killed', 'SIGKILL', false],
+        ['is paused', 'SIGSTOP', false],
+        ['is paused while Redis restarts empty', 'SIGSTOP', true],
+      ])('keeps the stock right if a seller %s', async (_fault, signal, restartsRedis) => {
+        const victim = await startSecond();
+        const late = sell(victim, signal).catch(() => 'no answer');
+        await eventually('it has read the stock', () => victim.output.includes('Before the write'));
+        if (restartsRedis) await redis.restart({ keepData: false });
+        for (const sale of [1, 2])
+          await eventually(`sale ${sale} succeeds`, async () => (await sell(app)) === 'Sold', 120_000);
+        if (signal === 'SIGSTOP') victim.resume();
+        expect([await late, await left()]).toEqual([signal === 'SIGSTOP' ? 'LOCK_LOST' : 'no answer', 28]);
+      });
+    });
+
+    it('starts with all four pages, but only after their migration', async () => {
+      const database = await sharedPostgres();
+      const source = new Client(database.url);
+      try {
+        for (const page of WAY_IN.slice(1))
+          for (const section of sectionsOf(page)) app.paste(section, blocksOf(page, 'ts'));
+        app.write(
+          'sales.ts',
+          app
+            .read('sales.ts')
+            .replace(postgres.url, database.url)
+            .replace('synchronize: true', 'synchronize: false'),
+        );
+        app.write(
+          'locks.ts',
+          app.read('locks.ts').replace("process.env['DATABASE_URL']", `'${database.url}'`),
+        );
+        await expect(app.restart()).rejects.toThrow('InstallDistributedLock1798156800000');
+        execFileSync(process.execPath, ['--input-type=module', '--eval', MIGRATE, database.url], {
+          cwd: app.project,
+        });
+        await source.connect();
+        await source.query(
+          `${tablesOf(WAY_IN).join('')} CREATE TABLE stock AS SELECT 1 AS id, 1 AS quantity`,
+        );
+        await app.restart();
+        const post = async () =>
+          (await fetch(`http://127.0.0.1:${app.port}/sales/1`, { method: 'POST' })).status;
+        expect([await post(), await post()]).toEqual([201, 409]);
+        expect(app.output).not.toMatch(/WARN|ERROR/);
+      } finally {
+        await Promise.all([app.kill(), source.end()]);
+        await database.stop();
+      }
+    });
+  });
+}
