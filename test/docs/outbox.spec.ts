@@ -1,7 +1,7 @@
 import { Logger, type INestApplicationContext, type Type } from '@nestjs/common';
 import { SchedulerRegistry } from '@nestjs/schedule';
 import { Test } from '@nestjs/testing';
-import { LockError, LockService, outsideLocks } from 'nestjs-distributed-lock';
+import { currentLease, LockError, LockService, outsideLocks } from 'nestjs-distributed-lock';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
@@ -66,9 +66,10 @@ describe("the outbox's sender", () => {
 
   it('keeps a row that fails for the next run, and sends the others', async () => {
     await query('INSERT INTO label_outbox (order_id) VALUES (2)');
-    send.mockImplementation((_id, order) =>
-      order === 1 ? Promise.reject(new Error('down')) : Promise.resolve(),
-    );
+    send.mockImplementation((_id, order) => {
+      if (order === 1) throw new Error('down');
+      return Promise.resolve();
+    });
     await sendAll();
     expect(await waiting()).toEqual([{ order_id: 1 }]);
     send.mockResolvedValue();
@@ -86,9 +87,12 @@ describe("the outbox's sender", () => {
 
   it("stops when it has lost the job's lock", async () => {
     await query('INSERT INTO label_outbox (order_id) VALUES (2)');
-    send.mockImplementationOnce(
-      async () => void (await outsideLocks(() => app.get(LockService).forceRelease('job:labels'))),
-    );
+    send.mockImplementationOnce(async () => {
+      const signal = currentLease()?.signal;
+      await outsideLocks(() => app.get(LockService).forceRelease('job:labels'));
+      await eventually('the run knows of its loss', () => signal?.aborted === true);
+      throw new Error('down');
+    });
     await expect(sendAll()).rejects.toMatchObject({ code: 'LOCK_LOST' });
     expect(send).toHaveBeenCalledTimes(1);
     await sendAll();

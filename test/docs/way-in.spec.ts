@@ -5,7 +5,13 @@ import type { AddressInfo } from 'node:net';
 import { Catch, Logger, type ArgumentsHost, type INestApplication, type Type } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
 import { TypeOrmModule } from '@nestjs/typeorm';
-import { DistributedLockExceptionFilter, LockError, LockModule, LockService } from 'nestjs-distributed-lock';
+import {
+  DistributedLockExceptionFilter,
+  LockError,
+  LockModule,
+  LockService,
+  outsideLocks,
+} from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
@@ -109,6 +115,12 @@ describe.each(['typeormLock', 'redisLock'])('the way in with %s', (strategy) => 
     expect([await left(), await query('SELECT count(*)::int FROM sale')]).toEqual([15, [{ count: 10 }]]);
   });
 
+  it("waits for an order's id, also with another product", async () => {
+    const place = () => outsideLocks(() => of('Orders').place({ id: 'a', stock: 1 }));
+    await expect(apps[1].get(LockService).run('sale:a', place)).rejects.toMatchObject({ code: 'LOCK_BUSY' });
+    expect(await left()).toBe(20);
+  });
+
   it.each(FAULTS)('places an order once if it is repeated after %s', async (fault) => {
     const place = () => of('Orders').place({ id: 'a', stock: 1 });
     expect(await provoke(fault, place)).toBeInstanceOf(LockError);
@@ -168,6 +180,14 @@ describe.each(['typeormLock', 'redisLock'])('the way in with %s', (strategy) => 
   it('answers a busy lock with 423 beside a catch-all filter', async () => {
     apps.push(await start(postgres.url, 0, true));
     expect(await provoke('a busy lock', () => post(3, 1))).toMatchObject({ status: 423 });
+  });
+
+  it('skips the report while another server has its job', async () => {
+    const log = jest.spyOn(Logger, 'log').mockReturnValue();
+    await apps[1].get(LockService).run('job:report', () => outsideLocks(() => of('Jobs').report()));
+    expect(log).not.toHaveBeenCalled();
+    await of('Jobs', 1).report();
+    expect(log).toHaveBeenCalledTimes(1);
   });
 
   // Once is enough, because it takes the page's 30 seconds.
