@@ -14,7 +14,7 @@ describeOnDatabases('a call of typeormLock for a lock without a holder', (bench,
     );
     // They open all connections, and have the time for that on a busy machine.
     const holders = await Promise.all(
-      [0, 1, 2, 3, 4].map((index) => strategy.acquire(wish(`held:${index}`, { waitTime: 60_000 }))),
+      [0, 1, 2, 3, 4, 5, 6, 7].map((index) => strategy.acquire(wish(`held:${index}`, { waitTime: 60_000 }))),
     );
     const job = async (index: number): Promise<void> => {
       const lease = await strategy.acquire(wish(`job:${index}`, { ...TRY, holdAtLeast: index % 2 }));
