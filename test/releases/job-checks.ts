@@ -10,7 +10,7 @@ import { creationIn, JOB_KEYS, type Row, rowsOf, type StoredJobs } from './store
 const isRedis = (url: string): boolean => url.startsWith('redis');
 const storeAt = (url: string): Store => (isRedis(url) ? { redis: url } : { leases: url });
 
-/** Lets a release write a record of each kind, and kills it. The working tree must read them as the release does. */
+/** Lets a release write a record of each kind, and kills it. The working tree must read them as the release does, and name each failed run. */
 export async function openJobs(
   release: InstalledRelease,
   current: InstalledRelease,
@@ -30,7 +30,10 @@ export async function openJobs(
   const reader = await release.start(storeAt(url));
   await untilOutcomes(reader, 'interrupted,failed,,succeeded');
   const records = await reader.ask('jobs');
-  assert.deepEqual(await (await current.start(storeAt(url))).ask('jobs'), records);
+  assert.deepEqual(
+    await (await current.start(storeAt(url))).ask('jobs'),
+    records.map((record) => (record.status === 'fine' ? record : { ...record, failedRun: record.lastRun })),
+  );
   return {
     creation: proxy && creationIn(proxy.sent.filter((sent) => sent.includes('distributed_lock_job'))),
     rows: await (isRedis(url) ? rowsInRedis(url) : rowsOf(url, 'distributed_lock_job')),
