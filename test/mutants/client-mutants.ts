@@ -10,7 +10,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   layerThat(
     "without one, misses the callback of a client's transaction",
     ['../transactions/layers/watched-orm', '[...open, { orm: this, handle }]', 'open'],
-    test('watched-clients', 'of Prisma', 'keeps the lock until its commit'),
+    test('watched-clients', 'of Prisma', 'is found in a field'),
   ),
   layerThat(
     'without one, takes a lock after an old snapshot',

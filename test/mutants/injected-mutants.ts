@@ -24,7 +24,7 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
   layerThat(
     'with an injected client, misses a statement from before the start',
     ['drizzle/patches', '  patchEarlyStatements(session, layer);', ''],
-    test(DRIZZLE, 'undoes each kind of write'),
+    { ...test(DRIZZLE, 'undoes each kind of write'), because: /would run outside the transaction/ },
   ),
   layerThat(
     'with an injected client, sends queries past the gate',
@@ -45,6 +45,7 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
     'with an injected client, lets a lazy query join again',
     ['injected/injected-layer', 'return isLazy ?', 'return false ?'],
     test(DRIZZLE, 'lets a lazy query leave'),
+    ['stray-writes/lazy-queries', 'if (from !== undefined &&', 'if (false &&'],
   ),
   layerThat(
     'with an injected client, disconnects under a holder',

@@ -2,12 +2,17 @@ import type { Mutant, NamedTest } from './mutants';
 
 export function layerThat(
   name: string,
-  [file, find, replace]: readonly [string, string, string],
+  edit: readonly [string, string, string],
   caughtBy: NamedTest,
+  ...more: (readonly [string, string, string])[]
 ): Mutant {
   return {
     name: `layer: ${name}`,
-    edits: [{ file: `libs/lock/src/data-layers/${file}.ts`, find, replace }],
+    edits: [edit, ...more].map(([file, find, replace]) => ({
+      file: `libs/lock/src/data-layers/${file}.ts`,
+      find,
+      replace,
+    })),
     caughtBy,
   };
 }
@@ -73,7 +78,12 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   layerThat(
     'lets a wrapped copy join',
     ['typeorm/joining/source-methods', ' && copy.createQueryRunner === original.createQueryRunner', ''],
-    test('typeorm/tenants/copies.slow', 'gives a wrapper of its own a connection'),
+    test(
+      'typeorm/tenants/copies.slow',
+      'gives a wrapper of its own a connection',
+      '',
+      /share one connection/,
+    ),
   ),
   layerThat(
     "tells a runner's commit in the call's context",

@@ -96,7 +96,7 @@ export const TREE_MUTANTS: readonly Mutant[] = [
     'releases before the application’s commit',
     ['core/tree/lending', 'wish.limit === undefined || transaction.begunBy', 'transaction.begunBy'],
     'a lock lasts until the application',
-    /Expected: 8/,
+    /would release the lock before the commit/,
   ),
   without(
     'leaves the transaction of a lost lease open',
