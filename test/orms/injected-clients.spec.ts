@@ -114,6 +114,12 @@ describeOnDatabases('an injected client', (bench, isPostgres) => {
     it('lets a lazy query leave through outsideLocks()', () =>
       expectOfEach(7, (write) => failing(() => outsideLocks(write)).then(stored)));
 
+    it('sends a lazy query of outsideLocks() that the transaction does not await', async () => {
+      await failing(() => void outsideLocks(writes['query']));
+      await eventually('the write', async () => (await stored()) !== 0);
+      expect(await stored()).toBe(7);
+    });
+
     it('starts no thenable of another package in outsideLocks()', async () => {
       const builder = { then: jest.fn() };
       await locked(() => expect(outsideLocks(() => builder)).toBe(builder));
