@@ -2,8 +2,8 @@ const { default: Sequencer } = require('@jest/test-sequencer');
 
 /** Folders whose files are small, but take long: they run shared cases, generated programs or other processes. The longest come first. */
 const LONG = [
-  /\/test\/contract\/transactions\//,
-  /\/test\/(shop|orms\/entity-programs|fencing)\//,
+  /\/test\/(contract\/transactions\/|programs\/programs)/,
+  /\/test\/(shop|orms\/entity-programs|orms\/every-fault|fault\/rounds|fencing)\/|\.contract\./,
   /\/test\/(contract|releases|programs|transactions|typeorm\/runners|fault|orms|simulator)\/|\.e2e\.|\/test\/docs\/(tutorial|readme|walk-through|own-strategy)/,
 ];
 
