@@ -7,11 +7,11 @@ import { eventually } from '../support/eventually';
 import { ORM_NAMES } from '../support/orms/orms';
 import { createStock, quantityOf } from '../support/orms/orm-application';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { describeWithTwin } from '../support/typeorm/lock-bench';
 
 const WORKER = compiledWorker(require.resolve('./orm-seller.worker'));
 
-describeOnDatabases('two servers', (bench) => {
+describeWithTwin('MariaDB', 'two servers', (bench) => {
   describe.each(ORM_NAMES)('with %s', (name) => {
     let redis: RedisServer;
     let first: ChildProcess;

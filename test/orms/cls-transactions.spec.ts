@@ -19,7 +19,7 @@ import { DATA_LAYERS, type DataLayer } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { DATABASES, LockBench, outcome } from '../support/typeorm/lock-bench';
+import { databasesWith, LockBench, outcome } from '../support/typeorm/lock-bench';
 import { notRun } from '../support/not-run';
 
 /** Other files lock the same keys in the shared Redis. */
@@ -65,7 +65,7 @@ let redis: SharedServer;
 beforeAll(async () => (redis = await sharedRedis()));
 afterAll(() => redis.stop());
 
-describe.each(DATABASES)('clsTransactions on $database', ({ start, database }) => {
+describe.each(databasesWith('MySQL'))('clsTransactions on $database', ({ start, database }) => {
   let bench: LockBench;
   let layer: DataLayer;
   let app: TestingModule;

@@ -14,7 +14,7 @@ import { eventually } from '../support/eventually';
 import { INJECTED, injectedOn, type InjectedOrm } from '../support/orms/injected-clients';
 import { createStock, quantityOf, startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { PrismaClient } from '../support/prisma/generated/prisma/client';
-import { CONFLICT, describeOnDatabases, orConflict } from '../support/typeorm/lock-bench';
+import { CONFLICT, describeWithTwin, orConflict } from '../support/typeorm/lock-bench';
 
 class Shop {
   @DistributedLock('given')
@@ -59,7 +59,7 @@ function writesOfDrizzle(db: NodePgDatabase, stock: typeof STOCK): Record<string
 
 const STOCK = pgTable('Stock', { id: integer(), quantity: integer() });
 
-describeOnDatabases('an injected client', (bench, isPostgres) => {
+describeWithTwin('MariaDB', 'an injected client', (bench, isPostgres) => {
   const stock = isPostgres ? STOCK : (mysqlTable('Stock', { id: int(), quantity: int() }) as never);
   const reset = () =>
     bench.dataSource.query(`UPDATE ${bench.dataSource.driver.escape('Stock')} SET quantity = 0`);

@@ -15,7 +15,7 @@ import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { CreateRequestContext, Transactional } from '../support/orms/mikro-orm-decorators';
 import { startWithOrm, times, type OrmApplication } from '../support/orms/orm-application';
 import { mikroOrmOptions } from '../support/orms/orms';
-import { CONFLICT, describeOnDatabases, orConflict } from '../support/typeorm/lock-bench';
+import { CONFLICT, describeWithTwin, orConflict } from '../support/typeorm/lock-bench';
 
 class Price {
   amount = 10;
@@ -77,7 +77,7 @@ const schemas = () => [
   }),
 ];
 
-describeOnDatabases(`mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench) => {
+describeWithTwin('MariaDB', `mikroOrmTransactions with ${Utils.getORMVersion()}`, (bench) => {
   let orm: MikroORM;
   let em: EntityManager;
   let app: OrmApplication;

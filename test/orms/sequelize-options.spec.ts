@@ -3,9 +3,9 @@ import { sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
 import { Sequelize, type Transaction } from 'sequelize';
 import { createStock, quantityOf, startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { openSequelize } from '../support/orms/orms';
-import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
+import { describeWithTwin, outcome } from '../support/typeorm/lock-bench';
 
-describeOnDatabases('Sequelize', (bench, isPostgres) => {
+describeWithTwin('MariaDB', 'Sequelize', (bench, isPostgres) => {
   let sequelize: Sequelize;
   let app: OrmApplication;
 

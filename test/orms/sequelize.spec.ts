@@ -9,7 +9,7 @@ import { memoryStorage, Umzug } from 'umzug';
 import { eventually } from '../support/eventually';
 import { startWithOrm, times, type OrmApplication } from '../support/orms/orm-application';
 import { openSequelize } from '../support/orms/orms';
-import { CONFLICT, describeOnDatabases, orConflict, outcome } from '../support/typeorm/lock-bench';
+import { CONFLICT, describeWithTwin, orConflict, outcome } from '../support/typeorm/lock-bench';
 
 class Office {
   @DistributedLock('seats')
@@ -22,7 +22,7 @@ it.each(['warn', false])('refuses hooks: %p', (hooks) => {
   expect(() => sequelizeTransactions({ hooks } as never)).toThrow("hooks must be 'accept', or left out");
 });
 
-describeOnDatabases('sequelizeTransactions', (bench) => {
+describeWithTwin('MariaDB', 'sequelizeTransactions', (bench) => {
   let sequelize: Sequelize;
   let reports: Sequelize;
   let Seat: ModelStatic<Model<{ id: number }>>;

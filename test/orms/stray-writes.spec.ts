@@ -15,11 +15,11 @@ import { CLIENT_NAMES, OWN } from '../support/cls/own-transactions';
 import { createStock, startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { mikroOrmOptions, StockSchema } from '../support/orms/orms';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { describeWithTwin } from '../support/typeorm/lock-bench';
 
 const REFUSED = 'A write was refused, because it would run outside the transaction';
 
-describeOnDatabases('a write beside the transaction of a call', (bench) => {
+describeWithTwin('MariaDB', 'a write beside the transaction of a call', (bench) => {
   const table = () => bench.dataSource.driver.escape('Stock');
   const insert = (id: number) => `INSERT INTO ${table()} VALUES (${id}, 0)`;
   const ids = async () =>

@@ -17,7 +17,7 @@ import {
   type OrmApplication,
 } from '../support/orms/orm-application';
 import { openSequelize } from '../support/orms/orms';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { describeWithTwin } from '../support/typeorm/lock-bench';
 
 @Injectable()
 class Shop {
@@ -84,7 +84,7 @@ function sequelizeOn(url: string): Client {
   };
 }
 
-describeOnDatabases('an own transaction without a data layer', (bench, isPostgres, isMysql) => {
+describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, isPostgres, isMysql) => {
   describe.each(NAMES)('of %s', (name) => {
     let db: Client;
     let app: OrmApplication;

@@ -1,7 +1,8 @@
 import fc from 'fast-check';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
+import { dealtTo } from '../support/servers/twins';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
-import { CREATE_ENTRIES, allSetupsOn, startApplication } from './applications';
+import { CREATE_ENTRIES, allSetupsOn, needsBothTwins, startApplication } from './applications';
 import { programsOf, RARE_DUPLICATE_PROGRAMS, RARE_PROGRAMS, RARE_TYPEORM_PROGRAMS } from './program';
 import { ProgramRun } from './program-run';
 import { createSpellings, SPELLINGS, statementsOf, TAKEN_ENTRY } from './spellings';
@@ -21,7 +22,7 @@ export function describePrograms(title: string, isBlind: boolean): void {
   beforeAll(async () => (redis = await sharedRedis()));
   afterAll(() => redis.stop());
 
-  describeOnDatabases(title, (bench, isPostgres) => {
+  describeOnDatabases(title, (bench, isPostgres, _isMysql, database) => {
     const setups = allSetupsOn(isPostgres);
 
     beforeAll(async () => {
@@ -31,8 +32,9 @@ export function describePrograms(title: string, isBlind: boolean): void {
         await bench.dataSource.query(statementsOf(spelling, isPostgres).addEntry(...TAKEN_ENTRY));
     });
 
+    const own = dealtTo(database, setups, isBlind ? undefined : needsBothTwins);
     const samples = (isBlind ? [false] : [false, true]).flatMap((hasDuplicates) =>
-      setups.map((setup) => ({ setup, hasDuplicates, when: hasDuplicates ? ' after refused queries' : '' })),
+      own.map((setup) => ({ setup, hasDuplicates, when: hasDuplicates ? ' after refused queries' : '' })),
     );
 
     it.each(samples)(

@@ -10,7 +10,7 @@ import { lockedRow, typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
 import { runMigration, storedDataOf, type StoredTable } from '../releases/stored-data';
 import { eventually } from '../support/eventually';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { describeWithTwin } from '../support/typeorm/lock-bench';
 import { Order, Stock } from '../support/typeorm/stock.entity';
 import { byHand, MethodsWithManager } from './applications';
 import { endOnFailure, numRuns, seed } from './generated-programs';
@@ -75,7 +75,7 @@ const FIRST_SALES: readonly Sale[] = [
 /** Ids have six digits, so that their keys are sorted like their numbers. */
 let lastId = 100_000;
 
-describeOnDatabases('generated sales beside writers without a key', (bench, isPostgres, isMysql) => {
+describeWithTwin('MariaDB', 'generated sales beside writers without a key', (bench, isPostgres, isMysql) => {
   beforeAll(async () => {
     await bench.dataSource.query('CREATE TABLE audit (n int)');
     if (isPostgres) return;

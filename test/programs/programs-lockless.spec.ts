@@ -1,5 +1,6 @@
 /** Each program runs twice: on the bare client, and in an application that has imported `LockModule`. None takes a lock. */
 import fc from 'fast-check';
+import { dealtTo } from '../support/servers/twins';
 import { SqlRecorder } from '../support/sql-recorder';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 import { allSetupsOn } from './applications';
@@ -11,7 +12,7 @@ import { FIRST_ROW, ProgramRun } from './lockless/program-run';
 /** What clients send on a new connection. */
 const GREETING = /^\s*(?:select version|select b\.oid|SET NAMES|SET character_set|SELECT @@)/i;
 
-describeOnDatabases('generated programs without locks', (bench, isPostgres) => {
+describeOnDatabases('generated programs without locks', (bench, isPostgres, _isMysql, database) => {
   // Without nested transactions in its adapter, the host would begin a second transaction, and warn.
   const names = [...new Set(allSetupsOn(isPostgres).map(({ client }) => client))].filter(
     (name) => name !== 'Kysely',
@@ -21,7 +22,7 @@ describeOnDatabases('generated programs without locks', (bench, isPostgres) => {
     bench.dataSource.query('CREATE TABLE notes (book varchar(8), id varchar(80), PRIMARY KEY (book, id))'),
   );
 
-  describe.each(names)('with %s', (name) => {
+  describe.each(dealtTo(database, names))('with %s', (name) => {
     const sent: string[] = [];
     let recorder: SqlRecorder;
     let bare: Client;

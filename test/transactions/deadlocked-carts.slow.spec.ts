@@ -10,7 +10,7 @@ import { eventually } from '../support/eventually';
 import { printed } from '../support/printed';
 import { sharedRedis } from '../support/servers/shared-server';
 import { compileWithDataSource } from '../support/typeorm/application';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { describeWithTwin } from '../support/typeorm/lock-bench';
 
 const CURE = 'lock all keys in the outer call, as an array';
 
@@ -23,7 +23,7 @@ function messageOf(call: Promise<unknown>): Promise<string> {
   );
 }
 
-describeOnDatabases('opposite carts', (bench, isPostgres) => {
+describeWithTwin('MariaDB', 'opposite carts', (bench, isPostgres) => {
   const closers: (() => Promise<unknown>)[] = [];
 
   afterEach(async () => {

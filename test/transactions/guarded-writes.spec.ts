@@ -25,7 +25,7 @@ import { fails, later } from '../contract/transactions/application-bench';
 import { byHand, MethodsWithManager } from '../programs/applications';
 import { eventually } from '../support/eventually';
 import { type OrmApplication, startWithOrm } from '../support/orms/orm-application';
-import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
+import { describeWithTwin, outcome } from '../support/typeorm/lock-bench';
 import { typeOf } from '../support/typeorm/lock-data-source';
 import { Order, Stock } from '../support/typeorm/stock.entity';
 
@@ -49,7 +49,7 @@ type Setup = keyof typeof SETUPS;
 const ALL: readonly Setup[] = ['a plain lock', 'transaction: true', 'typeormLock()'];
 const TRANSACTIONAL: readonly Setup[] = ['transaction: true', 'typeormLock()'];
 
-describeOnDatabases('a write', (bench, isPostgres) => {
+describeWithTwin('MariaDB', 'a write', (bench, isPostgres) => {
   let db: DataSource;
   let app: OrmApplication | undefined;
 

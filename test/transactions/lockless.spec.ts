@@ -6,7 +6,7 @@ import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { notRun } from '../support/not-run';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
+import { describeWithTwin, outcome } from '../support/typeorm/lock-bench';
 import {
   CREATE_ENTRIES,
   RAW_QUERIES,
@@ -23,7 +23,7 @@ afterAll(() => redis.stop());
 
 const fails = () => Promise.reject(new Error('no'));
 
-describeOnDatabases('a transaction without a lock', (bench, isPostgres) => {
+describeWithTwin('MariaDB', 'a transaction without a lock', (bench, isPostgres) => {
   let app: Application;
 
   beforeAll(async () => {

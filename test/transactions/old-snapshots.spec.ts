@@ -24,6 +24,7 @@ import { DATA_LAYERS } from '../support/cls/data-layers';
 import { notRun } from '../support/not-run';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
+import { dealtTo } from '../support/servers/twins';
 import { CONFLICT, DATABASES, LockBench, orConflict } from '../support/typeorm/lock-bench';
 
 type ClientName = 'TypeORM' | keyof typeof DATA_LAYERS;
@@ -92,7 +93,7 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
 
     afterAll(() => bench.close());
 
-    describe.each(SETUPS)('with $client and $mode', ({ client, mode }) => {
+    describe.each(dealtTo(database, SETUPS))('with $client and $mode', ({ client, mode }) => {
       const showsSql = client !== 'Prisma';
       const isFenced = mode === 'transaction: true';
       const locked = (work: () => Promise<unknown>, key = 'stock:1'): Promise<unknown> =>

@@ -4,7 +4,7 @@ import { DistributedLock, LockModule, type LockModuleSettings } from 'nestjs-dis
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type QueryRunner } from 'typeorm';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { describeWithTwin } from '../support/typeorm/lock-bench';
 
 class Shop {
   @DistributedLock('stock')
@@ -13,7 +13,7 @@ class Shop {
   }
 }
 
-describeOnDatabases('a refused statement', (bench, isPostgres) => {
+describeWithTwin('MariaDB', 'a refused statement', (bench, isPostgres) => {
   describe.each<[string, () => LockModuleSettings]>([
     ['typeormLock', () => ({ strategy: typeormLock() })],
     [

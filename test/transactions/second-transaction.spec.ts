@@ -3,7 +3,7 @@ import { randomUUID } from 'node:crypto';
 import { DataSource, type EntityManager } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { CONFLICT, describeOnDatabases, orConflict } from '../support/typeorm/lock-bench';
+import { CONFLICT, describeWithTwin, orConflict } from '../support/typeorm/lock-bench';
 import { CREATE_ENTRIES, startApplication, type Application } from '../programs/applications';
 
 type Work = (manager: EntityManager) => Promise<unknown>;
@@ -12,7 +12,7 @@ let redis: SharedServer;
 beforeAll(async () => (redis = await sharedRedis()));
 afterAll(() => redis.stop());
 
-describeOnDatabases('a locked call in a second transaction', (bench) => {
+describeWithTwin('MariaDB', 'a locked call in a second transaction', (bench) => {
   let app: Application;
   let source: DataSource;
   let book: string;

@@ -8,6 +8,7 @@ import type { EntityManager } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { allSetupsOn, startApplication, type Application } from '../programs/applications';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
+import { dealtTo } from '../support/servers/twins';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 
 let redis: SharedServer;
@@ -58,7 +59,7 @@ const STANDS_ALONE = /^(?:TypeORM|Sequelize|injected)/;
 const outside = AsyncResource.bind(<T>(work: () => T) => work());
 const fail = () => Promise.reject(new RangeError('declined'));
 
-describeOnDatabases('a tenant in a locked call', (bench, isPostgres) => {
+describeOnDatabases('a tenant in a locked call', (bench, isPostgres, _isMysql, name) => {
   const database = isPostgres ? POSTGRES : MYSQL;
   const setups = allSetupsOn(isPostgres).filter(
     ({ strategy, client }) => strategy !== 'memoryLock' && client !== 'Kysely by hand',
@@ -68,7 +69,7 @@ describeOnDatabases('a tenant in a locked call', (bench, isPostgres) => {
     for (const sql of [...TABLES, ...database.schema]) await bench.dataSource.query(sql);
   });
 
-  describe.each(setups)('with $client and $strategy', (setup) => {
+  describe.each(dealtTo(name, setups))('with $client and $strategy', (setup) => {
     const standsAlone = STANDS_ALONE.test(setup.client);
     let app: Application;
     let keys = 0;

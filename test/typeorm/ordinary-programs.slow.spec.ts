@@ -6,7 +6,7 @@ import { Column, DataSource, Entity, ManyToOne, PrimaryColumn, type EntityManage
 import { fails, times } from '../contract/transactions/application-bench';
 import { MethodsWithManager } from '../programs/applications';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
-import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
+import { describeWithTwin, outcome } from '../support/typeorm/lock-bench';
 
 @Entity('employee')
 class Employee {
@@ -21,7 +21,7 @@ class Employee {
 }
 ManyToOne(() => Employee, { lazy: true })(Employee.prototype, 'manager');
 
-describeOnDatabases('TypeORM', (bench, isPostgres) => {
+describeWithTwin('MariaDB', 'TypeORM', (bench, isPostgres) => {
   let db: DataSource;
   let app: OrmApplication;
 

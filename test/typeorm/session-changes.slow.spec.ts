@@ -3,7 +3,7 @@ import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeor
 import { DataSource } from 'typeorm';
 import { fails } from '../contract/transactions/application-bench';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
-import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
+import { describeWithTwin, outcome } from '../support/typeorm/lock-bench';
 
 const OF_POSTGRES = [
   ['SELECT pg_advisory_lock(7)', 'SELECT pg_advisory_unlock(7)'],
@@ -21,7 +21,7 @@ const OF_MYSQL = [
 /** The rollback of a call's own transaction releases it anyway. */
 const NAMED_LOCK = ["SELECT GET_LOCK('import', 60)", "SELECT RELEASE_LOCK('import')"];
 
-describeOnDatabases("a failed call's connection", (bench, isPostgres) => {
+describeWithTwin('MySQL', "a failed call's connection", (bench, isPostgres) => {
   describe.each(['typeormLock', 'typeormTransactions'])('with %s', (mode) => {
     const changes = isPostgres ? OF_POSTGRES : OF_MYSQL;
     let db: DataSource;

@@ -35,7 +35,7 @@ import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { byHand } from '../programs/applications';
 import { eventually } from '../support/eventually';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
+import { describeWithTwin, outcome } from '../support/typeorm/lock-bench';
 import { Order, Stock } from '../support/typeorm/stock.entity';
 
 interface Request {
@@ -128,7 +128,7 @@ let redis: SharedServer;
 beforeAll(async () => (redis = await sharedRedis()));
 afterAll(() => redis.stop());
 
-describeOnDatabases('a lock in a transaction that was begun by hand', (bench) => {
+describeWithTwin('MySQL', 'a lock in a transaction that was begun by hand', (bench) => {
   let app: INestApplication;
   let dataSource: DataSource;
   let locks: LockService;

@@ -22,7 +22,7 @@ import { eventually } from '../support/eventually';
 import { notRun } from '../support/not-run';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { describeOnDatabases, orConflict, outcome } from '../support/typeorm/lock-bench';
+import { describeWithTwin, orConflict, outcome } from '../support/typeorm/lock-bench';
 import type { LockDataSourceOptions } from '../support/typeorm/lock-data-source';
 import { Order, Stock } from '../support/typeorm/stock.entity';
 
@@ -69,7 +69,7 @@ const MODES = {
   }),
 } satisfies Record<string, () => LockModuleOptions>;
 
-describeOnDatabases('an application with TypeORM', (bench, isPostgres) => {
+describeWithTwin('MariaDB', 'an application with TypeORM', (bench, isPostgres) => {
   let app: TestingModule | undefined;
   let warnings: unknown[];
 

@@ -15,7 +15,7 @@ import {
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { eventually } from '../support/eventually';
-import { DATABASES, LockBench, outcome } from '../support/typeorm/lock-bench';
+import { databasesWith, LockBench, outcome } from '../support/typeorm/lock-bench';
 import { Order, Stock } from '../support/typeorm/stock.entity';
 
 @Injectable()
@@ -70,7 +70,7 @@ class Shop {
   }
 }
 
-describe.each(DATABASES)('locked methods of a Nest application on $database', ({ start }) => {
+describe.each(databasesWith('MariaDB'))('locked methods of a Nest application on $database', ({ start }) => {
   let bench: LockBench;
   let applications: TestingModule[];
 

@@ -11,10 +11,11 @@ import {
   ROUTED_LAYERS,
   WATCHING_LAYERS,
 } from '../../../libs/lock/src/testing/layer-contract/layer.cases';
-import { allSetupsOn, type Setup } from '../../programs/applications';
+import { allSetupsOn, needsBothTwins, type Setup } from '../../programs/applications';
 import { notRun } from '../../support/not-run';
 import { createStock } from '../../support/orms/orm-application';
 import { sharedRedis, type SharedServer } from '../../support/servers/shared-server';
+import { dealtTo } from '../../support/servers/twins';
 import { LockBench } from '../../support/typeorm/lock-bench';
 import { ApplicationBench } from './application-bench';
 import { brokenConnectionCases, endingCases } from './ending.cases';
@@ -30,7 +31,8 @@ export function transactionCases(
   hasSetup: (setup: Setup) => boolean = () => true,
 ): void {
   const database = new LockBench();
-  const setups = allSetupsOn(name === 'PostgreSQL').filter(hasSetup);
+  const all = allSetupsOn(name === 'PostgreSQL').filter(({ strategy }) => strategy !== 'memoryLock');
+  const setups = dealtTo(name, all.filter(hasSetup), needsBothTwins);
   let redis: SharedServer;
 
   beforeAll(async () => {
@@ -41,27 +43,24 @@ export function transactionCases(
   });
   afterAll(() => Promise.all([database.close(), redis.stop()]));
 
-  describe.each(setups.filter(({ strategy }) => strategy !== 'memoryLock'))(
-    'with $strategy and $client',
-    (setup) => {
-      const bench = new ApplicationBench(setup, database, () => redis.url);
+  describe.each(setups)('with $strategy and $client', (setup) => {
+    const bench = new ApplicationBench(setup, database, () => redis.url);
 
-      beforeEach(() => bench.prepare());
-      afterEach(() => jest.restoreAllMocks());
-      afterAll(() => bench.close());
+    beforeEach(() => bench.prepare());
+    afterEach(() => jest.restoreAllMocks());
+    afterAll(() => bench.close());
 
-      it.each(Object.entries({ ...EVERY_LAYER, ...ROUTED_LAYERS, ...WATCHING_LAYERS }))(
-        '%s',
-        async (_title, run) => {
-          const reason = await run(bench);
-          if (reason !== undefined) notRun(reason);
-        },
-      );
-      insideCases(bench);
-      functionCases(bench);
-      endingCases(bench, name);
-      refusalCases(bench, name);
-      brokenConnectionCases(bench, name);
-    },
-  );
+    it.each(Object.entries({ ...EVERY_LAYER, ...ROUTED_LAYERS, ...WATCHING_LAYERS }))(
+      '%s',
+      async (_title, run) => {
+        const reason = await run(bench);
+        if (reason !== undefined) notRun(reason);
+      },
+    );
+    insideCases(bench);
+    functionCases(bench);
+    endingCases(bench, name);
+    refusalCases(bench, name);
+    brokenConnectionCases(bench, name);
+  });
 }

@@ -16,6 +16,7 @@ import {
 import { startMysql } from '../../support/servers/mysql-server';
 import { createPostgresDatabase, startPostgres } from '../../support/servers/postgres-server';
 import { sharedRedis, type SharedServer } from '../../support/servers/shared-server';
+import { dealtTo } from '../../support/servers/twins';
 import { MessageRelay } from './message-relay';
 import { type Client, type Database, readPages, type SetUp, setUpsOn } from './set-ups';
 import { LIMITS, TimeOuts } from './time-outs';
@@ -45,7 +46,7 @@ const START: Record<Database, () => Promise<Server>> = {
 export function describeSetUps(
   database: Database,
   define: (scene: Scene) => void,
-  setUps = setUpsOn(database),
+  setUps = dealtTo(database, setUpsOn(database), ({ name }) => /^typeorm/i.test(name)),
 ): void {
   const environment = { ...process.env };
   let [server, redis, timeOuts] = [] as unknown as [Server, SharedServer, TimeOuts];

@@ -19,6 +19,7 @@ import { startPostgres } from '../servers/postgres-server';
 import { canStart, MissingServer, requireServer, type ServerKind } from '../servers/server-package';
 import { sharedMariadb, sharedMysql, sharedPostgres, type SharedServer } from '../servers/shared-server';
 import type { ThrowawayServer } from '../servers/throwaway-server';
+import { runsCaseOf, type Twin } from '../servers/twins';
 import {
   contextOf,
   type LockDataSourceOptions,
@@ -71,6 +72,11 @@ export const DATABASES: readonly { readonly database: string; start(): Promise<D
   { database: 'MariaDB', start: anyMariadb },
   { database: 'MySQL', start: anyMysql },
 ];
+
+/** {@link DATABASES} for cases that need only one of the twins: see `twins.ts`. */
+export function databasesWith(twin: Twin): typeof DATABASES {
+  return DATABASES.filter(({ database }) => runsCaseOf(database, twin));
+}
 
 /** A database for one test file. Its strategies and data sources are closed after each test. */
 export class LockBench {
@@ -173,12 +179,16 @@ export class LockBench {
   }
 }
 
+type Tests = (bench: LockBench, isPostgres: boolean, isMysql: boolean, database: string) => void;
+
+/** {@link describeOnDatabases} for tests of hooks, runners and wrappers, which need only one of the twins. */
+export function describeWithTwin(twin: Twin, title: string, tests: Tests): void {
+  describeOnDatabases(title, tests, databasesWith(twin));
+}
+
 /** Runs tests on each database, with a bench that is open when they run, and cleared after each of them. */
-export function describeOnDatabases(
-  title: string,
-  tests: (bench: LockBench, isPostgres: boolean, isMysql: boolean) => void,
-): void {
-  describe.each(DATABASES)(`${title} on $database`, ({ database, start }) => {
+export function describeOnDatabases(title: string, tests: Tests, databases = DATABASES): void {
+  describe.each(databases)(`${title} on $database`, ({ database, start }) => {
     const bench = new LockBench();
 
     beforeAll(() => bench.open(start));
@@ -187,7 +197,7 @@ export function describeOnDatabases(
 
     afterAll(() => bench.close());
 
-    tests(bench, database === 'PostgreSQL', database === 'MySQL');
+    tests(bench, database === 'PostgreSQL', database === 'MySQL', database);
   });
 }
 

@@ -8,7 +8,7 @@ import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeor
 import { DataSource, type EntityManager, type QueryRunner } from 'typeorm';
 import { eventually } from '../../support/eventually';
 import { sharedRedis, type SharedServer } from '../../support/servers/shared-server';
-import { describeOnDatabases, type LockBench } from '../../support/typeorm/lock-bench';
+import { describeWithTwin, type LockBench } from '../../support/typeorm/lock-bench';
 import { openDataSource } from '../../support/typeorm/lock-data-source';
 import { Order } from '../../support/typeorm/stock.entity';
 
@@ -148,7 +148,7 @@ export function describeRunners(
   beforeAll(async () => (redis = await sharedRedis()));
   afterAll(() => redis.stop());
 
-  describeOnDatabases(title, (database, isPostgres) => {
+  describeWithTwin('MySQL', title, (database, isPostgres) => {
     describe.each(['typeormLock', 'redisLock'])('with %s', (strategy) => {
       const bench = new RunnerBench(database);
       beforeEach(async () => {

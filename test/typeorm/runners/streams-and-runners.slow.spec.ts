@@ -2,14 +2,14 @@ import { randomUUID } from 'node:crypto';
 import type { Readable } from 'node:stream';
 import { DataSource } from 'typeorm';
 import { sharedRedis, type SharedServer } from '../../support/servers/shared-server';
-import { describeOnDatabases } from '../../support/typeorm/lock-bench';
+import { describeWithTwin } from '../../support/typeorm/lock-bench';
 import { CREATE_ENTRIES, startApplication, type Application } from '../../programs/applications';
 
 let redis: SharedServer;
 beforeAll(async () => (redis = await sharedRedis()));
 afterAll(() => redis.stop());
 
-describeOnDatabases('TypeORM in a transactional call', (bench) => {
+describeWithTwin('MariaDB', 'TypeORM in a transactional call', (bench) => {
   let app: Application;
   let dataSource: DataSource;
   let book: string;

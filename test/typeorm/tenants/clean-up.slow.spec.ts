@@ -3,12 +3,12 @@ import type { Readable } from 'node:stream';
 import type { QueryRunner } from 'typeorm';
 import { eventually } from '../../support/eventually';
 import { StatementProxy } from '../../support/statement-proxy';
-import { describeOnDatabases, outcome } from '../../support/typeorm/lock-bench';
+import { describeWithTwin, outcome } from '../../support/typeorm/lock-bench';
 import { Order } from '../../support/typeorm/stock.entity';
 import { closeApplications, gate, startCalls } from './application';
 import { onRunnersOf, tenant, unwrapAll, wrap } from './hooks';
 
-describeOnDatabases('the connection of a call', (bench, isPostgres) => {
+describeWithTwin('MariaDB', 'the connection of a call', (bench, isPostgres) => {
   const set = `SET ${isPostgres ? 'app.' : '@'}tenant = 'a'`;
   const who = `SELECT ${isPostgres ? "nullif(current_setting('app.tenant', true), '')" : '@tenant'} AS name`;
   const nothing = () => Promise.resolve();

@@ -1,10 +1,10 @@
 import { DataSource, type QueryRunner } from 'typeorm';
-import { describeOnDatabases, outcome } from '../../support/typeorm/lock-bench';
+import { describeWithTwin, outcome } from '../../support/typeorm/lock-bench';
 import { Order } from '../../support/typeorm/stock.entity';
 import { closeApplications, startCalls } from './application';
 import { onRunnersOf, wrap } from './hooks';
 
-describeOnDatabases('a copy of a data source', (bench, isPostgres) => {
+describeWithTwin('MariaDB', 'a copy of a data source', (bench, isPostgres) => {
   const set = (name: string) => `SET ${isPostgres ? 'app.' : '@'}tenant = '${name}'`;
   const who = `SELECT ${isPostgres ? "current_setting('app.tenant', true)" : '@tenant'} AS name`;
 

@@ -4,11 +4,11 @@ import { Logger } from '@nestjs/common';
 import { outsideLocks } from 'nestjs-distributed-lock';
 import { beforeTimer } from '../../support/before-timer';
 import { eventually } from '../../support/eventually';
-import { describeOnDatabases } from '../../support/typeorm/lock-bench';
+import { describeWithTwin } from '../../support/typeorm/lock-bench';
 import { closeApplications, gate, startCalls, times } from './application';
 import { tenant } from './hooks';
 
-describeOnDatabases('calls on a full pool', (bench, isPostgres) => {
+describeWithTwin('MariaDB', 'calls on a full pool', (bench, isPostgres) => {
   afterEach(async () => {
     jest.restoreAllMocks();
     await closeApplications();

@@ -7,7 +7,7 @@ import {
   type InsertEvent,
 } from 'typeorm';
 import { eventually } from 'test/support/eventually';
-import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
+import { describeWithTwin, outcome, wish } from 'test/support/typeorm/lock-bench';
 import { Order, Stock } from 'test/support/typeorm/stock.entity';
 import type { StrategyLease } from '../../../contracts/lock-strategy.js';
 import { gate } from '../../../testing/strategy-contract/checks.js';
@@ -82,7 +82,7 @@ const WRITES: Readonly<Record<string, Write>> = {
   'many at once': ({ early }) => Promise.all([1, 2, 3, 4].map(() => early.orders.insert({ buyer: 'a' }))),
 };
 
-describeOnDatabases('queries inside a lock', (bench, isPostgres) => {
+describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
   let outside: DataSource;
   let dataSource: DataSource;
 

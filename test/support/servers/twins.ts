@@ -1,0 +1,26 @@
+/**
+ * MariaDB and MySQL are **twins**: the library's hooks, runners and wrappers are the same on both. With `ONE_TWIN=true`, as in
+ * `.ci/run`, a case that tests those runs on one of them. Without it, every case runs on both.
+ */
+export type Twin = 'MariaDB' | 'MySQL';
+
+/** Whether a database runs a case that is dealt to this twin. */
+export function runsCaseOf(database: string, twin: Twin): boolean {
+  return process.env.ONE_TWIN !== 'true' || database === 'PostgreSQL' || database === twin;
+}
+
+/**
+ * The set-ups that a database runs. They are dealt to the twins in turn.
+ *
+ * @param isOnBoth - for those whose SQL differs between the twins, as that of TypeORM's layer does
+ */
+export function dealtTo<Setup>(
+  database: string,
+  setups: readonly Setup[],
+  isOnBoth: (setup: Setup) => boolean = () => false,
+): readonly Setup[] {
+  const dealt = setups.filter((setup) => !isOnBoth(setup));
+  return setups.filter(
+    (setup) => isOnBoth(setup) || runsCaseOf(database, dealt.indexOf(setup) % 2 === 0 ? 'MariaDB' : 'MySQL'),
+  );
+}
