@@ -1,4 +1,5 @@
 import fc from 'fast-check';
+import { Random } from 'test/support/random';
 import { checkKey, escapeSegment } from './lock-key.js';
 import { storedKey } from './stored-key.js';
 
@@ -123,6 +124,71 @@ describe('the stored key', () => {
   it('changes only the case of UUIDs with normalize: false', () => {
     const key = 'a:007:Ann:3F2504E0-4F89-41D3-9A0C-0305E82C3301';
     expect(storedKey(key, { normalize: false })).toBe('a:007:Ann:3f2504e0-4f89-41d3-9a0c-0305e82c3301');
+  });
+});
+
+describe('a long generated id', () => {
+  const BASE62 = 'ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789';
+  const counted = (start: string, digits = BASE62) =>
+    [...digits].flatMap((high) => [...digits].map((low) => start + high + low));
+  const isKept = (key: string) => storedKey(key) === storedKey(key, { normalize: false });
+
+  it.each([
+    'cus_NffrFeUfNV2Hib',
+    'cus_NffrFeUfNVxHib',
+    'pi_3MtwBwLkdIwHu7ix28a3tqPa',
+    '001D000000IqhSL',
+    '001D000000IQHSLIAZ',
+    '001D000000AbCdE',
+    'AAMkAGI2THVSAAA-0042-x+/Q==',
+    '-NxYz3kQ9vLm_007-aBc',
+    'V1StGXR8_Z5jdHi6B-myT',
+    'AAMkAGI2THVSAAA-3F2504E0-4F89-41D3-9A0C-0305E82C3301',
+  ])('locks as with normalize: false: %s', (id) => {
+    const keys = ['mail:<>', '<>', '<>:mails', 'mail:7:<>:body', 'mail-<>', 'file:<>.eml'];
+    expect(keys.map((key) => key.replace('<>', id)).filter((key) => !isKept(key))).toEqual([]);
+    expect(storedKey(`mail:ACME:042: ${id} `)).toBe(storedKey(`mail:acme:42:${id}`));
+  });
+
+  it.each([
+    ['Salesforce', counted('0015g00000AbC')],
+    ['an old instance of Salesforce', counted('00130000003ab')],
+    ['Outlook', counted('AAMkAGVmMDEzMTM4LTZmYWUtNDdkNC1hMDZi', `${BASE62}+/`).map((id) => `${id}AAA=`)],
+    ['Firebase', counted('-NxYz3kQ9vLmTq7aBc', `${BASE62}-_`)],
+  ])('differs from the next ones of %s', (_, ids) =>
+    expect(new Set(ids.map((id) => storedKey(`mail:${id}`))).size).toBe(ids.length),
+  );
+
+  it.each([
+    ['cus_', 14, BASE62],
+    ['', 20, BASE62],
+    ['', 21, `${BASE62}-_`],
+  ])('is known in 97 of 100 random ones with "%s" and %d characters', (start, length, digits) => {
+    const random = new Random(20270105);
+    const idOf = () => Array.from({ length }, () => random.pick([...digits])).join('');
+    const keys = Array.from({ length: 2_000 }, () => `item:${start}${idOf()}`);
+    expect(keys.filter(isKept).length / keys.length).toBeGreaterThan(0.97);
+  });
+
+  it.each([
+    'Ann.McDonald1987xQ@Example.com',
+    'xK9mQ2vLp8RtZw4Yb@example.com',
+    'BlackFriday2027',
+    'Save20OffXmas2027',
+    'SUMMER-sale-2027-Vip',
+    'x7K9-m2P4-q8R3-t5V6',
+    'JohnSmithJr1985',
+    'ChristopherMcDonald',
+    'aB3dE6gH9',
+    '0x52908400098527886E0F7030069857D2E4169eE7',
+    'wallet-0x52908400098527886E0F7030069857D2E4169eE7',
+    '01ARZ3NDEKTSV4RRFFQ69G5FAV',
+    '01ArZ3NdEkTsV4RrFfQ69G5FaV',
+    'user_01ARZ3NDEKTSV4RRFFQ69G5FAV',
+    'Order-3F2504e0-4f89-41D3-9a0C-0305E82c3301',
+  ])('is not seen in %s, whose spellings are one lock', (value) => {
+    const spellings = [value, value.toLowerCase(), value.toUpperCase()];
+    expect(new Set(spellings.map((each) => storedKey(`item:${each}`))).size).toBe(1);
   });
 });
 
