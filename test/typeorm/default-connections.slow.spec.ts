@@ -1,14 +1,17 @@
 /** How much of its pool `typeormLock()` uses without `maxConnections`. */
+import { setTimeout as sleep } from 'node:timers/promises';
+import { ConsoleLogger } from '@nestjs/common';
 import { outsideLocks, type LockService } from 'nestjs-distributed-lock';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { connectionsInUse, connectionsOf } from '../../libs/lock/src/data-layers/typeorm/pools';
+import { connectionsInUse } from '../../libs/lock/src/data-layers/typeorm/pools';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
+import { printed } from '../support/printed';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 
-describeOnDatabases('the calls of typeormLock()', (bench) => {
+describeOnDatabases('the calls of typeormLock()', (bench, isPostgres) => {
   let app: OrmApplication;
   let db: DataSource;
 
@@ -56,36 +59,46 @@ describeOnDatabases('the calls of typeormLock()', (bench) => {
     expect(depth).toBe(1_000);
   });
 
-  it('keep to half after work outside, until 20 calls have had none', async () => {
+  /** Resolves when eight calls run, and a ninth waits. */
+  async function fill(work: () => Promise<unknown>): Promise<{ calls: Promise<unknown> }> {
+    let running = 0;
+    const calls = rush(9, () => ((running += 1), work()));
+    await eventually('eight run', () => running === 8);
+    return { calls };
+  }
+
+  it('keep to the size of a pool that stands still, and keep their limit afterwards', async () => {
     const locks = await start(10);
-    async function mostAtOnce(): Promise<number> {
-      const free = gate();
-      let running = 0;
-      const calls = rush(9, () => ((running += 1), free.passed));
-      await eventually('they run', () => running >= 5 && running === connectionsInUse(db as never));
-      const most = running;
-      free.open();
-      return calls.then(() => most);
-    }
+    const [first, second] = [gate(), gate()];
+    const { calls } = await fill(() => first.passed);
+    const others = Promise.all(Array.from({ length: 6 }, () => db.transaction(() => first.passed)));
+    await eventually('the pool is full', () => connectionsInUse(db as never) >= 10);
+    await sleep(1_500);
+    const inUse = connectionsInUse(db as never);
+    first.open();
+    await Promise.all([calls, others]);
+    expect(inUse).toBe(10);
+
     await locks.run('first', () => outsideLocks(() => db.query('SELECT 1')));
-    const cautious = await mostAtOnce();
-    await rush(11, () => Promise.resolve());
-    expect([cautious, await mostAtOnce()]).toEqual([5, 8]);
+    const again = await fill(() => second.passed);
+    second.open();
+    await again.calls;
   });
 
-  it.each([5, 7])(
-    'leave no work hanging that needs two connections of %d, and restore the pool',
-    async (poolSize) => {
-      await start(poolSize);
-      const all = gate();
-      let running = 0;
-      const work = async () => {
-        if ((running += 1) === poolSize - 2) all.open();
-        await all.passed;
-        return outsideLocks(() => db.transaction(() => db.query<unknown>('SELECT 1')));
-      };
-      expect(await rush(20, work)).toHaveLength(20);
-      await eventually('the pool has its size', () => connectionsOf(db as never) <= poolSize);
-    },
-  );
+  if (isPostgres)
+    it('log the cure if they wait for code that finds no connection', async () => {
+      await start(10);
+      app.module.useLogger(new ConsoleLogger());
+      const [asks, gaveUp] = [gate(), gate()];
+      const needsTwo = () => asks.passed.then(() => Promise.race([db.query('SELECT 1'), gaveUp.passed]));
+      const routes = Promise.all([db.transaction(needsTwo), db.transaction(needsTwo)]);
+      const { calls } = await fill(() => routes);
+      asks.open();
+      await eventually(
+        'it is logged',
+        () => printed().includes('set maxConnections to half'),
+        60_000,
+      ).finally(gaveUp.open);
+      await calls;
+    });
 });
