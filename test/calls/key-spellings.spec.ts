@@ -155,7 +155,8 @@ it.each([
       return await outsideLocks(work);
     }
 
-    @DistributedLock(template, { whenBusy: 'skip', normalize: false })
+    // The start refuses a second value of `normalize` for one template.
+    @DistributedLock((id: string) => template.replace('<0>', id), { whenBusy: 'skip', normalize: false })
     async asTyped(_id: string): Promise<unknown> {
       return Promise.resolve('ran');
     }

@@ -35,9 +35,9 @@ function bookings(options = {}, key = 'account:1', work = (): Promise<unknown> =
 }
 
 /** Starts a worker, and holds `account:1`. */
-async function start(Worker: Type, url = redis.url): Promise<void> {
+async function start(Worker: Type, url = redis.url, concurrency = 2): Promise<void> {
   const name = randomUUID();
-  Processor(name)(Worker);
+  Processor(name, { concurrency })(Worker);
   const imports = [
     LockModule.forRoot({ strategy: redisLock({ url, prefix: name }), defaults: { waitTime: 0 } }),
     BullModule.forRoot({ connection: { host: redis.host, port: redis.port } }),
@@ -116,14 +116,35 @@ describe('a job with one attempt', () => {
   });
 });
 
+describe('a worker with one job at a time', () => {
+  it.each([
+    ['one attempt', {}],
+    ['several attempts', { attempts: 3, backoff: 100 }],
+    ['a priority', { priority: 3 }],
+  ])('keeps the order of jobs with %s', async (_title, options) => {
+    const stored: string[] = [];
+    class Prices extends WorkerHost {
+      @DistributedLock('account:1')
+      override async process(job: Job, _token?: string): Promise<void> {
+        stored.push(await Promise.resolve(job.name));
+      }
+    }
+    await start(Prices, redis.url, 1);
+    const [older, newer] = [await queue.add('older', {}, options), await queue.add('newer', {}, options)];
+    await untilStartedTwice(older);
+    await holder.release();
+    expect([(await ended(newer)).attemptsStarted, stored]).toEqual([1, ['older', 'newer']]);
+  });
+});
+
 it('a job with attempts fails when they have run out', async () => {
   await start(bookings());
   const job = await ended(await queue.add('book', {}, { attempts: 2 }));
   expect([await job.getState(), job.attemptsStarted]).toEqual(['failed', 2]);
 });
 
-it('the repeats of a schedule fail, and do not pile up', async () => {
-  await start(bookings());
+it.each([1, 2])('the repeats of a schedule fail, and do not pile up, with %d at a time', async (atOnce) => {
+  await start(bookings(), redis.url, atOnce);
   await queue.upsertJobScheduler('sync', { every: 100 });
   await eventually('two have failed', async () => (await queue.getFailedCount()) >= 2);
   expect((await queue.getFailed()).filter(({ attemptsStarted }) => attemptsStarted > 1)).toEqual([]);

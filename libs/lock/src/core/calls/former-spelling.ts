@@ -10,13 +10,15 @@ import {
   type StrategyLease,
 } from '../../contracts/lock-strategy.js';
 import { withLowerCaseUuids } from '../../contracts/stored-key.js';
+import { currentFrame } from '../tree/frames.js';
+import { lenderOf } from '../tree/lending.js';
 import type { CallKey } from './call-keys.js';
 
-/** Undefined if it is the stored key, or if the store forgets its locks with the process. */
+/** Undefined if it is the stored key, if a call around holds it, or if the store forgets its locks with the process. */
 export function formerSpellingOf({ key, typed }: CallKey, strategy: LockStrategy): string | undefined {
   if (key === typed || strategy.traits.scope === 'process') return undefined;
   const former = withLowerCaseUuids(typed);
-  return former === key ? undefined : former;
+  return former === key || lenderOf(currentFrame(), strategy, former) !== undefined ? undefined : former;
 }
 
 /** Stands in for `strategy.acquire(request)`. Both spellings share its `waitTime`. */

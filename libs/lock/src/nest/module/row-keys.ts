@@ -1,17 +1,18 @@
-import type { LockStrategy } from '../../contracts/lock-strategy.js';
+import { resolveLockOptions, type LockDefaults } from '../../contracts/lock-call-options.js';
 import { resourceOf } from '../../contracts/lock-key.js';
+import { checkRowHold, type RowStrategy } from '../../core/calls/call-keys.js';
 import type { LockStrategyProvider } from '../../core/lock-strategy.provider.js';
 import type { LockedMethod } from '../../core/method/lock-host.js';
 
-/** `typeormLock()` has this method. It knows its columns once it is connected. */
-interface RowStrategy extends LockStrategy {
-  whyNeverLocked?(template: string): string | undefined;
-}
-
-/** Warnings about keys that can never name a row of their mapped resource. No error, because the other methods work. */
-export function impossibleRowKeys(
+/**
+ * Returns warnings about keys that can never name a row of their mapped resource. No error, because the other methods work.
+ *
+ * @throws {LockConfigurationError} as {@link checkRowHold}.
+ */
+export function checkRowKeys(
   strategies: LockStrategyProvider,
   methods: readonly LockedMethod[],
+  defaults: LockDefaults | undefined,
 ): readonly string[] {
   return methods.flatMap(({ label, template, resources, options }) =>
     (template?.split(', ') ?? []).flatMap((key) => {
@@ -21,6 +22,8 @@ export function impossibleRowKeys(
         : undefined;
       if (name === undefined) return [];
       const strategy: RowStrategy = strategies.get(name);
+      const { holdAtLeast, normalize } = resolveLockOptions(options, defaults);
+      if (holdAtLeast > 0 && normalize) checkRowHold(label, strategy, key);
       const reason = strategy.whyNeverLocked?.(key);
       return reason === undefined ? [] : `${label} can never lock "${key}": ${reason}`;
     }),

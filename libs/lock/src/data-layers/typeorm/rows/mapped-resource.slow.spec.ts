@@ -43,6 +43,37 @@ describeOnDatabases('a mapped resource', (bench, isPostgres) => {
     app = undefined;
   });
 
+  it('refuses holdAtLeast with a text column, unless each value has one spelling', async () => {
+    class Mails {
+      @DistributedLock('stock:<sku>', { holdAtLeast: '1h' })
+      async send(sku: string): Promise<string> {
+        return Promise.resolve(sku);
+      }
+    }
+    await expect(start({ by: 'sku' }, [Mails])).rejects.toThrow(/Mails.send has holdAtLeast.* Stock.sku/);
+    const locks = await start({ by: 'sku' });
+    const send = (key: string, options = {}) =>
+      outcome(locks.run(key, find, { holdAtLeast: '1h', waitTime: 0, ...options }));
+    expect(await send('stock:tea')).toBe('LOCK_CONFIGURATION');
+    expect([await send('mail:tea'), await send('mail:TEA')]).toEqual(['fine', 'LOCK_BUSY']);
+    const typed = () => send('stock:tea', { normalize: false });
+    expect([await typed(), await typed(), await locks.forceRelease('stock:tea')]).toEqual([
+      'fine',
+      'LOCK_BUSY',
+      true,
+    ]);
+  });
+
+  it('has one holdAtLeast for all spellings of a number', async () => {
+    const locks = await start({});
+    const send = (key: string) => outcome(locks.run(key, find, { holdAtLeast: '1h', waitTime: 0 }));
+    expect([await send('stock:1'), await send('stock:01'), await locks.forceRelease('stock:1')]).toEqual([
+      'fine',
+      'LOCK_BUSY',
+      true,
+    ]);
+  });
+
   it('locks by a unique column, and keeps a write without the key', async () => {
     const [locks, { manager }] = [await start({ by: 'sku' }), bench.dataSource];
     const { delivery } = await locks.run('stock:tea', async () => {
