@@ -8,6 +8,7 @@ import {
   ExclusiveJob,
   LockModule,
   LockService,
+  memoryLock,
   type LockModuleSettings,
 } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
@@ -183,6 +184,32 @@ describe('a scheduled method', () => {
     await expect(startTwo([Job], defaults)).rejects.toThrow('would run once per server');
   });
 
+  it('is told to keep its lock if each server must run it', async () => {
+    await expect(startTwo([job(NEVER, lock())])).rejects.toThrow(
+      'keep @DistributedLock and add holdAtLeast: 0',
+    );
+  });
+
+  it('starts with @DistributedLock if its schedule is disabled', async () => {
+    await startTwo([job(Cron('* * * * * *', { disabled: true }), lock())]);
+    expect(apps).toHaveLength(2);
+  });
+
+  it('starts under memoryLock(), which has no second server', async () => {
+    const providers = [
+      job(NEVER, lock()),
+      job(exclusive()),
+      job(
+        NEVER,
+        DistributedLock(() => 'stats'),
+      ),
+    ];
+    const imports = [ScheduleModule.forRoot(), LockModule.forRoot({ strategy: memoryLock() })];
+    apps.push(await (await Test.createTestingModule({ imports, providers }).compile()).init());
+    await fireTick(apps, providers[0], 'run');
+    expect(runs).toHaveLength(1);
+  });
+
   it('is switched off by an override without a schedule', async () => {
     await startTwo([replacing(job(NEVER, lock())), replacing(job(NEVER, exclusive({ catchUp: '1h' })))]);
     expect(await apps[0].get(LockService).jobs()).toEqual([]);
@@ -203,6 +230,52 @@ describe('a scheduled method', () => {
     }
     await runsOfOneTick(['', Regional]);
     expect(await apps[0].get(LockService).jobs()).toMatchObject([{ key }]);
+  });
+});
+
+describe('@ExclusiveJob without a schedule', () => {
+  it('fails the start, and names the cures', async () => {
+    await expect(startTwo([job(exclusive())])).rejects.toThrow(
+      /without @Cron or @Interval.*Move @ExclusiveJob.*holdAtLeast.*oncePerTick: false/,
+    );
+  });
+
+  it.each([
+    [1, { holdAtLeast: '1h' }],
+    [2, { oncePerTick: false }],
+  ])('runs %d of two calls with %j', async (count, options) => {
+    const Job = job(exclusive(options));
+    await startTwo([Job]);
+    for (const app of apps) await app.get(Job).run();
+    expect(runs).toHaveLength(count);
+  });
+});
+
+describe('a job whose key comes from a decorator above it', () => {
+  function forEachTenant(_target: object, _key: string, descriptor: PropertyDescriptor): void {
+    const method = descriptor.value as (tenant: string) => unknown;
+    descriptor.value = async function (this: unknown) {
+      for (const tenant of ['a', 'b']) await method.call(this, tenant);
+    };
+  }
+  const perTenant = (options = {}, key: unknown = 'report:<0>') =>
+    job(NEVER, forEachTenant, exclusive(options, key as string));
+
+  it.each([
+    ['a template', perTenant()],
+    ['a function', perTenant({}, (tenant: string) => `report:${tenant}`)],
+    ['holdAtLeast', perTenant({ holdAtLeast: '1h' })],
+  ])('runs once per tick and tenant with %s', async (_title, Job) => {
+    expect(await runsOfOneTick(['', Job])).toBe(2);
+  });
+
+  it('has a record under its template', async () => {
+    await runsOfOneTick(['', perTenant()]);
+    expect(await apps[0].get(LockService).jobs()).toMatchObject([{ key: 'report:<0>' }]);
+  });
+
+  it('is told to do without catchUp', async () => {
+    await expect(runsOfOneTick(['', perTenant({ catchUp: '1h' })])).rejects.toThrow('remove catchUp');
   });
 });
 
