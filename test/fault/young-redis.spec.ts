@@ -1,7 +1,7 @@
 /** A Redis that has just started may have forgotten held locks. The applications here don't look like tests, unless a title says so. */
 import { Module } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
-import { createLocks, LockModule, LockShutdownError, type Locks } from 'nestjs-distributed-lock';
+import { createLocks, LockModule, LockService, LockShutdownError, type Locks } from 'nestjs-distributed-lock';
 import { redisLock, type RedisLockOptions } from 'nestjs-distributed-lock/redis';
 import { eventually } from '../support/eventually';
 import { OUTSIDE_TESTS, withVariables } from '../support/outside-tests';
@@ -60,6 +60,23 @@ describe('a process that starts after a restart of Redis', () => {
     await server.restart({ keepData: false });
     await locks.run('import', work, { waitTime: '1m', ttl: '10m' });
     expect(await uptime()).toBeGreaterThanOrEqual(9);
+  });
+
+  it('lets the calls of a factory and of main.ts wait, each until its signal aborts', async () => {
+    const early = (locks: LockService, signal?: AbortSignal) =>
+      locks.run('seed', work, { waitTime: 0, ttl: '10m', signal }).catch(({ name }: Error) => name);
+    const useFactory = (locks: LockService) => early(locks, AbortSignal.timeout(50));
+    @Module({
+      imports: [LockModule.forRoot({ strategy: redisLock({ url: server.url }) })],
+      providers: [{ provide: 'SEED', inject: [LockService], useFactory }],
+    })
+    class AppModule {}
+    await withVariables(OUTSIDE_TESTS, async () => {
+      const app = await NestFactory.create(AppModule, { abortOnError: false });
+      const answers = [app.get<string>('SEED'), await early(app.get(LockService))];
+      await (await app.init()).close();
+      expect([answers, printed().match(WAITS)?.length]).toEqual([['TimeoutError', 'ran'], 1]);
+    });
   });
 
   it('ends its start if it is closed during the wait', async () => {
