@@ -104,7 +104,7 @@ jobs:
       - uses: actions/setup-node@v4
         with: { node-version: 22, cache: npm }
       - run: npm run tools
-      - run: npx jest test/contract/typeorm-postgres.contract.spec.ts
+      - run: npx jest test/contract/typeorm-postgres.contract.spec.ts libs/lock/src/sql/tenant-catalog.spec.ts
 
   mysql:
     name: Contract on MySQL ${{ matrix.version }}
