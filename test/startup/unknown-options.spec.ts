@@ -54,7 +54,7 @@ describe('an unknown option', () => {
     ['acquire', `${HOLD} limit shared signal`],
     ['tryAcquire', `${HOLD} limit shared signal`],
     ['observe', `${HOLD} limit shared signal transaction`],
-    ['lead', 'strategy ttl retryDelay signal'],
+    ['lead', 'strategy ttl retryDelay normalize signal'],
   ])('is answered with the options of %s', async (place, names) => {
     const list = /There are (.+)\.$/.exec((await refusalOf(place, { maxItems: 1 })) ?? '')?.[1];
     expect(list?.split(', ').sort()).toEqual(names.split(' ').sort());
