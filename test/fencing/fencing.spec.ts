@@ -1,5 +1,5 @@
 import { type RedisServer, startRedis } from '../support/servers/redis-server';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { describeWithTwin } from '../support/typeorm/lock-bench';
 import { Stock } from '../support/typeorm/stock.entity';
 import { Buyer } from './buyer';
 
@@ -8,7 +8,7 @@ const TTL = 1_000;
 /**
  * Redis queues the buyers, and the database rejects late writes. The tests cause the accidents that fencing prevents.
  */
-describeOnDatabases('two buyers with a Redis lock, and fenced transactions', (bench) => {
+describeWithTwin('MySQL', 'two buyers with a Redis lock, and fenced transactions', (bench) => {
   let redis: RedisServer;
   let buyers: Buyer[] = [];
 

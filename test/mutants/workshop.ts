@@ -132,7 +132,7 @@ export class Workshop {
         ['node_modules/jest/bin/jest.js', '--ci', '--runInBand', '--testTimeout=30000', ...args],
         {
           cwd: this.folder,
-          env: { ...process.env, ONE_TWIN: 'true' },
+          env: { ...process.env, SHORT_MATRIX: 'true' },
           stdio: ['ignore', 'pipe', 'pipe'],
         },
       );

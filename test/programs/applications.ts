@@ -63,11 +63,6 @@ export function allSetupsOn(isPostgres: boolean): readonly Setup[] {
   return [...setupsOn(isPostgres), ...ORM_SETUPS, ...injected];
 }
 
-/** TypeORM's layer has SQL of its own for MariaDB and for MySQL. */
-export function needsBothTwins({ client, strategy }: Setup): boolean {
-  return client === 'TypeORM' && strategy !== 'memoryLock';
-}
-
 /** An item of a batch. The first one of a run does the work of all. */
 export interface Item {
   run(items: readonly this[]): Promise<void>;

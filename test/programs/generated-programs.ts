@@ -1,14 +1,14 @@
 import fc from 'fast-check';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { dealtTo } from '../support/servers/twins';
+import { dealtTo, isShortMatrix } from '../support/servers/twins';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
-import { CREATE_ENTRIES, allSetupsOn, needsBothTwins, startApplication } from './applications';
+import { CREATE_ENTRIES, allSetupsOn, startApplication } from './applications';
 import { programsOf, RARE_DUPLICATE_PROGRAMS, RARE_PROGRAMS, RARE_TYPEORM_PROGRAMS } from './program';
 import { ProgramRun } from './program-run';
 import { createSpellings, SPELLINGS, statementsOf, TAKEN_ENTRY } from './spellings';
 
 /** `npm run test:programs` sets them. */
-export const numRuns = Number(process.env.PROGRAMS_PER_SETUP ?? 20);
+export const numRuns = Number(process.env.PROGRAMS_PER_SETUP ?? (isShortMatrix() ? 10 : 20));
 export const seed = Number(process.env.PROGRAMS_SEED ?? 1);
 export const endOnFailure = process.env.PROGRAMS_SHRINK !== 'true';
 
@@ -32,9 +32,12 @@ export function describePrograms(title: string, isBlind: boolean): void {
         await bench.dataSource.query(statementsOf(spelling, isPostgres).addEntry(...TAKEN_ENTRY));
     });
 
-    const own = dealtTo(database, setups, isBlind ? undefined : needsBothTwins);
     const samples = (isBlind ? [false] : [false, true]).flatMap((hasDuplicates) =>
-      own.map((setup) => ({ setup, hasDuplicates, when: hasDuplicates ? ' after refused queries' : '' })),
+      dealtTo(database, setups).map((setup) => ({
+        setup,
+        hasDuplicates,
+        when: hasDuplicates ? ' after refused queries' : '',
+      })),
     );
 
     it.each(samples)(

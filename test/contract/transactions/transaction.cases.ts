@@ -11,7 +11,7 @@ import {
   ROUTED_LAYERS,
   WATCHING_LAYERS,
 } from '../../../libs/lock/src/testing/layer-contract/layer.cases';
-import { allSetupsOn, needsBothTwins, type Setup } from '../../programs/applications';
+import { allSetupsOn, type Setup } from '../../programs/applications';
 import { notRun } from '../../support/not-run';
 import { createStock } from '../../support/orms/orm-application';
 import { sharedRedis, type SharedServer } from '../../support/servers/shared-server';
@@ -32,7 +32,7 @@ export function transactionCases(
 ): void {
   const database = new LockBench();
   const all = allSetupsOn(name === 'PostgreSQL').filter(({ strategy }) => strategy !== 'memoryLock');
-  const setups = dealtTo(name, all.filter(hasSetup), needsBothTwins);
+  const setups = dealtTo(name, all.filter(hasSetup), ({ client }) => client === 'TypeORM');
   let redis: SharedServer;
 
   beforeAll(async () => {

@@ -2,8 +2,8 @@ import { dealtTo } from './twins';
 
 const SETUPS = ['TypeORM', 'Prisma', 'Drizzle', 'Knex'];
 
-function dealWith(ONE_TWIN: string) {
-  jest.replaceProperty(process, 'env', { ...process.env, ONE_TWIN });
+function dealWith(SHORT_MATRIX: string) {
+  jest.replaceProperty(process, 'env', { ...process.env, SHORT_MATRIX });
   return ['PostgreSQL', 'MariaDB', 'MySQL'].map((database) =>
     dealtTo(database, SETUPS, (setup) => setup === 'TypeORM'),
   );
@@ -11,7 +11,7 @@ function dealWith(ONE_TWIN: string) {
 
 afterEach(() => jest.restoreAllMocks());
 
-it('runs each set-up on PostgreSQL and on one twin, with ONE_TWIN', () => {
+it('runs each set-up on PostgreSQL and on one twin, with SHORT_MATRIX', () => {
   expect(dealWith('true')).toEqual([SETUPS, ['TypeORM', 'Prisma', 'Knex'], ['TypeORM', 'Drizzle']]);
 });
 

@@ -1,12 +1,16 @@
 /**
- * MariaDB and MySQL are **twins**: the library's hooks, runners and wrappers are the same on both. With `ONE_TWIN=true`, as in
+ * MariaDB and MySQL are **twins**: the library's hooks, runners and wrappers are the same on both. With `SHORT_MATRIX=true`, as in
  * `.ci/run`, a case that tests those runs on one of them. Without it, every case runs on both.
  */
 export type Twin = 'MariaDB' | 'MySQL';
 
+export function isShortMatrix(): boolean {
+  return process.env.SHORT_MATRIX === 'true';
+}
+
 /** Whether a database runs a case that is dealt to this twin. */
 export function runsCaseOf(database: string, twin: Twin): boolean {
-  return process.env.ONE_TWIN !== 'true' || database === 'PostgreSQL' || database === twin;
+  return !isShortMatrix() || database === 'PostgreSQL' || database === twin;
 }
 
 /**
