@@ -1,6 +1,7 @@
 /** The option `normalize`: in the defaults, for leaders, and as the pair of locks by which a key moves without a stop. */
 import { randomUUID } from 'node:crypto';
 import { once } from 'node:events';
+import type { AddressInfo } from 'node:net';
 import { Controller, Post, UseInterceptors, type ModuleMetadata, type Type } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
 import {
@@ -47,8 +48,8 @@ function service(...decorators: unknown[]): Billing {
   return Billing;
 }
 
-const route = (...interceptors: Type[]) => {
-  const Route = service(Post(), UseInterceptors(...interceptors));
+const route = (interceptors: Type | Type[], ...locks: unknown[]) => {
+  const Route = service(Post(), UseInterceptors(...[interceptors].flat()), ...locks);
   Controller()(Route);
   return Route;
 };
@@ -81,6 +82,19 @@ describe('normalize: false in the defaults', () => {
       'ran',
       undefined,
     ]);
+  });
+
+  it('holds for a route', async () => {
+    const controllers = [route(DistributedLockInterceptor.of('<query.id>:link'))];
+    const strategy = redisLock({ url: redis.url, prefix: `${randomUUID()}:` });
+    const imports = [LockModule.forRoot({ strategy, defaults: { ...TYPED, waitTime: 0 } })];
+    const module = await Test.createTestingModule({ controllers, imports }).compile();
+    const http = await (app = module).createNestApplication().listen(0, '127.0.0.1');
+    await using _held = await module.get(LockService).acquire('ab:link');
+    const post = async (id: string) =>
+      (await fetch(`http://127.0.0.1:${(http.address() as AddressInfo).port}?id=${id}`, { method: 'POST' }))
+        .ok;
+    expect([await post('aB'), await post('ab').finally(() => http.close())]).toEqual([true, false]);
   });
 
   it('holds for LockService, unless a call says otherwise', async () => {
@@ -131,7 +145,8 @@ describe('two places with one key', () => {
 
   it.each<[string, ModuleMetadata]>([
     ['a pair on one method', { providers: [service(lock(TYPED), lock()), service(lock())] }],
-    ['a pair on one route', { controllers: [route(of(TYPED), of()), route(of(TYPED))] }],
+    ['a pair on one route', { controllers: [route([of(TYPED), of()]), route(of(TYPED))] }],
+    ['a pair of a route and its handler', { controllers: [route(of(), lock(TYPED)), route(of())] }],
     ['a key without spellings', { providers: [service(lock(TYPED, 'job:a')), service(lock({}, 'job:a'))] }],
     ['another template', { providers: [service(lock(TYPED)), service(lock({}, 'customer:<0>:cart'))] }],
   ])('start with %s', async (_, parts) => {

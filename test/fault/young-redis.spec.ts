@@ -1,4 +1,6 @@
 /** A Redis that has just started may have forgotten held locks. The applications here don't look like tests, unless a title says so. */
+import { getEventListeners, once } from 'node:events';
+import { createServer, type AddressInfo } from 'node:net';
 import { Module } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { createLocks, LockModule, LockService, LockShutdownError, type Locks } from 'nestjs-distributed-lock';
@@ -77,6 +79,25 @@ describe('a process that starts after a restart of Redis', () => {
       await (await app.init()).close();
       expect([answers, printed().match(WAITS)?.length]).toEqual([['TimeoutError', 'ran'], 1]);
     });
+  });
+
+  it('gives up an early call after its waitTime if Redis is silent, and leaves its signal alone', async () => {
+    const silent = createServer((socket) => socket.resume()).listen(0, '127.0.0.1');
+    await once(silent, 'listening');
+    const url = `redis://127.0.0.1:${(silent.address() as AddressInfo).port}`;
+    @Module({ imports: [LockModule.forRoot({ strategy: redisLock({ url }) })] })
+    class AppModule {}
+    await withVariables(OUTSIDE_TESTS, async () => {
+      const app = await NestFactory.create(AppModule, { abortOnError: false });
+      const { signal } = new AbortController();
+      const early = (waitTime: number) =>
+        app.get(LockService).run('seed', work, { waitTime, signal, whenUnavailable: 'run' });
+      const [patient, hasty] = [early(2_000), early(50)];
+      expect(await Promise.race([patient.then(() => 'patient'), hasty])).toBe('ran');
+      await patient;
+      expect(getEventListeners(signal, 'abort')).toEqual([]);
+      await app.close();
+    }).finally(() => silent.close());
   });
 
   it('ends its start if it is closed during the wait', async () => {

@@ -26,6 +26,9 @@ class Shop {
     return await work();
   }
 
+  @DistributedLock('stock:01')
+  async sellPadded(_given: unknown): Promise<void> {}
+
   @OnEvent('sold')
   @DistributedLock('stock:1')
   async onSold({ work }: { work: () => unknown; tx?: unknown }): Promise<unknown> {
@@ -203,6 +206,12 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
       await sell(db.client);
       expect(await quantityOf(bench)).toBe(2);
     });
+
+    if (name === 'Knex')
+      it('is refused as such an argument under another spelling, if the defaults keep that apart', async () => {
+        const shop = await start({ defaults: { normalize: false } }, { provide: 'DB', useValue: {} });
+        await expect(shop.sell(() => own((tx) => shop.sellPadded(tx)))).rejects.toThrow("can't see");
+      });
 
     it('refuses a lock after a read under REPEATABLE READ, and takes one under other levels', async () => {
       const shop = await start();

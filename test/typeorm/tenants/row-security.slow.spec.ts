@@ -23,6 +23,7 @@ beforeAll(async () => {
   bench.needsOwnServer();
   await bench.dataSource.query(`CREATE ROLE ${ROLE}; CREATE ROLE ${ROLE}_b;
     CREATE TABLE invoice (tenant text); INSERT INTO invoice VALUES ('a'), ('a'), ('b');
+    CREATE FUNCTION setting(name text) RETURNS text LANGUAGE sql AS $$ SELECT nullif(current_setting('app.' || name, true), '') $$;
     ALTER TABLE invoice ENABLE ROW LEVEL SECURITY;
     GRANT ALL ON ALL TABLES IN SCHEMA public TO PUBLIC; GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO PUBLIC;
     GRANT ALL ON ALL ROUTINES IN SCHEMA public TO PUBLIC; CREATE TABLE membership (tenant text)`);
@@ -68,6 +69,7 @@ describe('a transaction of the same tenant', () => {
     ['on', "= 'on'"],
     ['1', "= '1'"],
     ['admin', "IN ('admin', 'support')"],
+    ['root', "= ANY ('{root,administrator}')"],
     ['t', '::boolean'],
     ['1', '::boolean'],
   ])('is refused with the bypass %s of its method, by %s, unless it ends that', async (bypass, test) => {
@@ -77,8 +79,25 @@ describe('a transaction of the same tenant', () => {
     expect(await run({ bypass: '' })).toBe('aa');
   });
 
-  it.each(['ann', '1'])('keeps the user %s of its method', async (user) => {
-    await start(`${OWN_ROWS} AND current_setting('app.user', true) <> ''`);
+  it.each([
+    ['admin', "setting('bypass') = 'admin'"],
+    ['1', "setting('bypass')::boolean"],
+  ])('is refused with the bypass %s that a function reads', async (bypass, test) => {
+    await start(`tenant = setting('tenant') OR ${test}`);
+    const run = (own = {}) => method({ tenant: 'a', bypass }, () => inner({ tenant: 'a', ...own }));
+    await expect(run()).rejects.toThrow('still has the app.bypass');
+    expect(await run({ bypass: '' })).toBe('aa');
+  });
+
+  it.each([
+    ['ann', "current_setting('app.user', true) <> ''"],
+    ['ann', "setting('user') <> ''"],
+    [
+      '1',
+      "current_setting('app.user', true) <> '' OR nullif(current_setting('app.bypass', true), '')::boolean",
+    ],
+  ])('keeps the user %s of its method, by %s', async (user, test) => {
+    await start(`${OWN_ROWS} AND ${test}`);
     expect(await method({ tenant: 'a', user }, () => inner({ tenant: 'a' }))).toBe('aa');
   });
 });

@@ -29,5 +29,5 @@ const ANY_CASE = /^(?:(?:0x)?[\da-f]+|[0-7][\da-hjkmnp-tv-z]{25})$/i;
 const PIECES = /[A-Z]?[a-z]+|[A-Z]+(?![a-z])|\d+/g;
 const WORD = /^(?=.*[aeiouy]).{3}/i;
 
-/** Mostly digits, so the end of its counter can look like a word or hex text. */
-const SALESFORCE_ID = /^[\da]\w{5}000\w{6}(?:\w{3})?$/;
+/** Mostly digits, so the end of its counter can look like a word or hex text. Without a capital, it is a padded number. */
+const SALESFORCE_ID = /^(?=.*[A-Z])[\da]\w{5}000\w{6}(?:\w{3})?$/;

@@ -39,7 +39,11 @@ it('finds the settings of a policy, a view, a function and a default', async () 
     ...['rows', 'rows', 'rows', 'rows', 'defaults'],
     undefined,
   ]);
-  expect(['admin', 'ann', '1'].map((value) => catalog.singlesOut(value))).toEqual([true, false, false]);
+  expect(['admin', 'ann', '1'].map((value) => catalog.singlesOut('app.kind', value))).toEqual([
+    true,
+    false,
+    false,
+  ]);
 });
 
 it('finds no tenant in a database without any', async () => {

@@ -1,4 +1,5 @@
 import type { LockIntegrations } from '../contracts/integrations.js';
+import type { LockDefaults } from '../contracts/lock-call-options.js';
 import type { LockTransactions } from '../contracts/lock-transactions.js';
 import type { HoldingCall } from '../core/calls/calls-around.js';
 import type { CallTransactions, Coordinator } from '../core/calls/coordinator.js';
@@ -31,6 +32,7 @@ export class TransactionCoordinator implements Coordinator {
     call: LockCall,
     start: () => Promise<T>,
     isTransactional: (call: LockCall) => boolean,
+    defaults?: LockDefaults,
   ): Promise<T> {
     // The call would begin a transaction of its own, and store a part of the work that its caller has lost.
     const failed = call.args && failedAmong(call.args);
@@ -39,7 +41,7 @@ export class TransactionCoordinator implements Coordinator {
     const found = { isEvent: call.eventSource !== undefined, mayBeUnseen };
     const placement = foreignPlacement(call.args, found);
     const checked = (): Promise<T> => {
-      const refusal = found.mayBeUnseen ? refusalInUnseen(call) : undefined;
+      const refusal = found.mayBeUnseen ? refusalInUnseen(call, defaults) : undefined;
       return refusal === undefined ? start() : Promise.reject(refusal);
     };
     const placed = placement === undefined ? checked : (): Promise<T> => placement(checked);
