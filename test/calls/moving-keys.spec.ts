@@ -1,7 +1,6 @@
 /** The option `normalize`: in the defaults, for leaders, and as the pair of locks by which a key moves without a stop. */
 import { randomUUID } from 'node:crypto';
 import { once } from 'node:events';
-import type { AddressInfo } from 'node:net';
 import { Controller, Post, UseInterceptors, type ModuleMetadata, type Type } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
 import {
@@ -89,12 +88,15 @@ describe('normalize: false in the defaults', () => {
     const strategy = redisLock({ url: redis.url, prefix: `${randomUUID()}:` });
     const imports = [LockModule.forRoot({ strategy, defaults: { ...TYPED, waitTime: 0 } })];
     const module = await Test.createTestingModule({ controllers, imports }).compile();
-    const http = await (app = module).createNestApplication().listen(0, '127.0.0.1');
-    await using _held = await module.get(LockService).acquire('ab:link');
+    const http = module.createNestApplication();
+    await http.listen(0, '127.0.0.1');
+    await module.get(LockService).acquire('ab:link');
     const post = async (id: string) =>
-      (await fetch(`http://127.0.0.1:${(http.address() as AddressInfo).port}?id=${id}`, { method: 'POST' }))
-        .ok;
-    expect([await post('aB'), await post('ab').finally(() => http.close())]).toEqual([true, false]);
+      (await fetch(`${await http.getUrl()}?id=${id}`, { method: 'POST' })).ok;
+    const answers = [await post('aB'), await post('ab')];
+    await module.get(LockService).forceRelease('ab:link');
+    await http.close();
+    expect(answers).toEqual([true, false]);
   });
 
   it('holds for LockService, unless a call says otherwise', async () => {

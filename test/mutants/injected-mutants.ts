@@ -54,7 +54,7 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'with an injected client, keeps a local setting after its savepoint',
-    ['../transactions/settings/transaction-settings', 'level.isScope || (entry', '(entry'],
+    ['../transactions/settings/transaction-settings', 'level.isScope || entry.isHidden', 'entry.isHidden'],
     test(SETTINGS, 'ends with its transaction, as without'),
   ),
   layerThat(

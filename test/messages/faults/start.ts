@@ -14,6 +14,7 @@ import {
   memoryLock,
 } from 'nestjs-distributed-lock';
 import type { Fault, Faults } from '../scene';
+import { withRedisLock } from '../strategies';
 
 const nightly = (): MethodDecorator => Cron('0 2 * * *', { timeZone: 'UTC' });
 
@@ -35,8 +36,8 @@ function importing(locks: () => DynamicModule): Fault {
 }
 
 function providing(providers: () => Provider[], scheduler = () => [ScheduleModule.forRoot()]): Fault {
-  return (scene) => {
-    const imports = [LockModule.forRoot({ strategy: memoryLock() }), ...scheduler()];
+  return async (scene) => {
+    const imports = [LockModule.forRoot((await withRedisLock(scene)).settings), ...scheduler()];
     return scene.refused(() => scene.start(undefined, {}, { imports, providers: providers() }));
   };
 }
