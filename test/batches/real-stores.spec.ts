@@ -80,6 +80,7 @@ describe('batch on real stores', () => {
         LockModule.forRoot({
           strategy,
           transactions: typeormTransactions(),
+          defaults: { transaction: false },
           instrumentation: openTelemetry(),
         }),
       ],

@@ -55,19 +55,16 @@ it.each([CALLS.acquire, CALLS.tryAcquire])('takes the option where there is a tr
   ).resolves.toBeUndefined();
 });
 
-it.each([{ transaction: true }, { strategy: 'row', transaction: false }])(
-  'observe joins a caller with %j',
-  async (options) => {
-    await start({ strategies: { row: typeormLock() }, defaults: { transaction: true } });
-    const transactionId = () => app.get(DataSource).query<unknown>('SELECT txid_current()');
-    const work = async () => [
-      await transactionId(),
-      await lastValueFrom(locks.observe('stock', () => from(transactionId()))),
-    ];
-    const [outer, inner] = await locks.run('order', work, options);
-    expect(inner).toEqual(outer);
-  },
-);
+it.each([{ transaction: true }, { strategy: 'row' }])('observe joins a caller with %j', async (options) => {
+  await start({ strategies: { row: typeormLock() }, defaults: { transaction: true } });
+  const transactionId = () => app.get(DataSource).query<unknown>('SELECT txid_current()');
+  const work = async () => [
+    await transactionId(),
+    await lastValueFrom(locks.observe('stock', () => from(transactionId()))),
+  ];
+  const [outer, inner] = await locks.run('order', work, options);
+  expect(inner).toEqual(outer);
+});
 
 it.each<[string, () => Promise<unknown>]>([
   ['a call without a transaction', () => locks.run('order', () => CALLS.observe({ transaction: true }))],

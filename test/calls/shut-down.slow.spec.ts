@@ -75,6 +75,7 @@ describe.each(DATABASES)('the shut-down of an application with data on $database
         LockModule.forRoot({
           strategy: redisLock({ url: redis.url }),
           transactions: typeormTransactions(),
+          defaults: { transaction: false },
         }),
         // Nest closes the last module first.
         ScheduleModule.forRoot(),

@@ -166,13 +166,3 @@ it('removes the listeners of a borrower whose other lock has ended before', asyn
   await turn();
   expect(signals.flatMap((signal) => getEventListeners(signal, 'abort'))).toEqual([]);
 });
-
-it('warns once if many ended borrowers have left a listener', async () => {
-  await locks.run('a', async () => {
-    for (let call = 0; call < 10_100; call += 1) {
-      await using lease = await locks.acquire(['a', 'b']);
-      lease.signal.addEventListener('abort', () => undefined);
-    }
-  });
-  expect(printed().match(/LockService.acquire has ended with a listener/g)).toHaveLength(1);
-});

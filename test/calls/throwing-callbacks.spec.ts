@@ -52,7 +52,14 @@ class Shop {
 }
 
 async function start(options: LockModuleOptions = {}) {
-  const imports = [LockModule.forRoot({ strategy: memoryLock(), shutdownTimeout: '100ms', ...options })];
+  const imports = [
+    LockModule.forRoot({
+      strategy: memoryLock(),
+      shutdownTimeout: '100ms',
+      defaults: { transaction: false },
+      ...options,
+    }),
+  ];
   app = await (await Test.createTestingModule({ imports, providers: [Shop] }).compile()).init();
   locks = app.get(LockService);
   return app.get(Shop);
@@ -184,13 +191,6 @@ const SYNCHRONOUS_PLACES: readonly Place[] = [
     1,
     logging(() => locks.lead(KEYS[0], async () => void (await work()))),
   ],
-  [
-    'the logger of a lock in a transaction',
-    'fulfilled',
-    1,
-    logging(one),
-    { transactions: () => ({ run: pass, isActive: () => true }) as never },
-  ],
 ];
 
 describe.each<[string, () => unknown]>([
@@ -251,22 +251,19 @@ describe('an instrumentation', () => {
     await expectFreeKeys();
   });
 
-  it('that answers before it calls the work keeps the lock for it, with a warning', async () => {
+  it('that answers before it calls the work keeps the lock for it', async () => {
     let queued!: () => Promise<unknown>;
-    const warn = jest.spyOn(Logger.prototype, 'warn');
     await start(around({ hold: async (_call, half) => ((queued = half), 'accepted' as never) }));
     expect(await locks.run(KEYS, work)).toBe('accepted');
     expect(await locks.tryAcquire(KEYS)).toBeNull();
-    expect(warn.mock.calls).toEqual([[expect.stringContaining('The lock stays held')]]);
     expect(await queued()).toBe(1);
     await expectFreeKeys();
   });
 
-  it('that answers for a batch keeps no lock, and gets no warning', async () => {
-    const warn = jest.spyOn(Logger.prototype, 'warn');
+  it('that answers for a batch keeps no lock', async () => {
     expect(await batch(await start(around({ hold: async () => 'accepted' as never })))).toBe('accepted');
     await expectFreeKeys();
-    expect([runs, warn.mock.calls]).toEqual([1, []]);
+    expect(runs).toBe(1);
   });
 
   it('that fails after the grant leaves no holdAtLeast behind', async () => {

@@ -33,7 +33,11 @@ class Orders {
 async function warningsOf(mails: number, program: (orders: Orders) => Promise<unknown>) {
   const imports = [
     TypeOrmModule.forRoot({ type: 'postgres', url: server.url }),
-    LockModule.forRoot({ strategy: memoryLock(), transactions: typeormTransactions() }),
+    LockModule.forRoot({
+      strategy: memoryLock(),
+      transactions: typeormTransactions(),
+      defaults: { transaction: false },
+    }),
   ];
   const app = await (await Test.createTestingModule({ imports, providers: [Orders] }).compile()).init();
   const warn = jest.spyOn(Logger.prototype, 'warn');

@@ -106,7 +106,11 @@ export const TREE_MUTANTS: readonly Mutant[] = [
   ),
   without(
     'keeps outsideLocks inside',
-    ['core/tree/ways-out', 'runAt(undefined, outside)', 'work()'],
+    [
+      'core/tree/ways-out',
+      'runAt(undefined, senders.getStore() ? () => senders.run(undefined, outside) : outside)',
+      'work()',
+    ],
     'outsideLocks leaves',
     OTHER_ROWS,
   ),

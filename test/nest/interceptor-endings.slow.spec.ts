@@ -210,7 +210,9 @@ async function start(
       }),
     ],
     providers: [{ provide: DataSource, useValue: dataSource }],
-    controllers: transfers.map((transfer) => transfer.controller(transaction && strategy === 'redisLock')),
+    controllers: transfers.map((transfer) =>
+      transfer.controller(strategy === 'redisLock' ? transaction : undefined),
+    ),
   };
   const adapter =
     platform === 'Express' ? new ExpressAdapter() : new FastifyAdapter({ forceCloseConnections: true });

@@ -237,7 +237,7 @@ describe('a proxy for the current tenant, with @nestjs/observe around it', () =>
     const useValue = new Proxy(main, {
       get: (_main, name): unknown => Reflect.get(tenant.getStore() ?? main, name),
     });
-    const { locks, warnings } = await startObserved({
+    const { locks } = await startObserved({
       imports: [LockModule.forRoot(SETUPS.typeormLock())],
       providers: [{ provide: DataSource, useValue }],
     });
@@ -248,7 +248,6 @@ describe('a proxy for the current tenant, with @nestjs/observe around it', () =>
     expect(await tenant.run(oak, () => locks.run('stock:1', work))).toEqual([false, true]);
     expect(await quantities()).toEqual([5, 0]);
     expect(await locks.run('stock:1', work)).toEqual([true, false]);
-    expect(warnings).toContainEqual(expect.stringContaining('a proxy or a copy'));
   });
 
   /** As a proxy provider of nestjs-cls, it also shows the properties of the current tenant. */
@@ -334,7 +333,7 @@ describe('other wrappers of a data source', () => {
     await second.dataSource.query('UPDATE stock SET quantity = 7');
     await app.close();
     expect([end, await quantities()]).toEqual([joins ? 'declined' : 'LOCK_CONFIGURATION', [0, 7]]);
-    expect(atStart).toEqual(joins ? [] : [expect.stringContaining('a proxy or a copy')]);
+    expect(atStart).toEqual([]);
   });
 });
 

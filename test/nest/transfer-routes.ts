@@ -94,7 +94,7 @@ export class Transfer {
     readonly ending: Ending,
   ) {}
 
-  controller(transaction: boolean): Type {
+  controller(transaction: boolean | undefined): Type {
     const { id, shape } = this;
     @Controller()
     class Bank {}

@@ -8,13 +8,12 @@ import { int, mysqlTable } from 'drizzle-orm/mysql-core';
 import type { MySql2Database } from 'drizzle-orm/mysql2';
 import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
 import { migrate } from 'drizzle-orm/node-postgres/migrator';
-import { integer, pgTable, withReplicas } from 'drizzle-orm/pg-core';
-import { afterCommit, outsideLocks } from 'nestjs-distributed-lock';
+import { integer, pgTable } from 'drizzle-orm/pg-core';
+import { outsideLocks } from 'nestjs-distributed-lock';
 import { drizzleTransactions } from 'nestjs-distributed-lock/drizzle';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { INJECTED, injectedOn } from '../support/orms/injected-clients';
 import { createStock, quantityOf, startWithOrm } from '../support/orms/orm-application';
-import { sharedMariadb, sharedPostgres } from '../support/servers/shared-server';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 
 const PG_STOCK = pgTable('Stock', { id: integer(), quantity: integer() });
@@ -52,7 +51,6 @@ describeOnDatabases('a statement', (bench, isPostgres) => {
     }
 
     const update = (db: Pick<NodePgDatabase, 'update'>) => db.update(stock).set({ quantity: 7 });
-    const ONE_WARNING = [expect.stringContaining('through a second Drizzle client')];
 
     it.each<[string, (db: NodePgDatabase) => unknown]>([
       ['a query', update],
@@ -61,25 +59,15 @@ describeOnDatabases('a statement', (bench, isPostgres) => {
       ['a transaction', (db) => db.transaction((tx) => update(tx))],
       ['a savepoint', (db) => db.transaction((tx) => tx.transaction((inner) => update(inner)))],
       ['a query after one in outsideLocks()', (db) => outsideLocks(() => update(db)).then(() => update(db))],
-    ])('gets one warning if a second client writes by %s', async (_, write) => {
+    ])('of a second client outlives the rollback, by %s', async (_, write) => {
       const url = new URL(bench.server.url);
       if (isPostgres) url.searchParams.set('application_name', 'second');
       const second = open(url.href);
-      const { locked, warnings } = await start(open());
-      for (let count = 0; count < 2; count += 1) await locked(() => write(second));
-      expect([warnings(), await quantityOf(bench)]).toEqual([ONE_WARNING, 7]);
+      const { locked } = await start(open());
+      const failing = locked(() => Promise.resolve(write(second)).then(() => Promise.reject(DECLINED)));
+      await expect(failing).rejects.toThrow(DECLINED);
+      expect(await quantityOf(bench)).toBe(7);
     });
-
-    it.each(['execute', 'all'])(
-      'gets one warning by %s() of a second client’s kept statement',
-      async (method) => {
-        const second = open();
-        const { locked, warnings } = await start(open());
-        const kept = update(second).prepare('kept') as unknown as Record<string, () => unknown>;
-        await locked(() => kept[method in kept ? method : 'execute']());
-        expect(warnings()).toEqual(ONE_WARNING);
-      },
-    );
 
     it('joins or is refused if it was prepared before the start', async () => {
       const db = open();
@@ -92,77 +80,7 @@ describeOnDatabases('a statement', (bench, isPostgres) => {
       expect([await quantityOf(bench), warnings()]).toEqual([0, []]);
     });
 
-    it('gets no warning if it reads, or has left the call', async () => {
-      const second = open();
-      const { locked, warnings } = await start(open());
-      const written = gate();
-      await update(second);
-      await locked(() => update(second), false);
-      await locked(async () => {
-        await second.select().from(stock);
-        await second.execute(isPostgres ? 'SET search_path = public' : 'SET @tenant = 1');
-        await second.transaction((tx) => tx.select().from(stock), { isolationLevel: 'read committed' });
-        await outsideLocks(() => update(second));
-        await outsideLocks(() => second.transaction((tx) => update(tx)));
-        afterCommit(() => update(second).then(written.open));
-      });
-      await written.passed;
-      expect(warnings()).toEqual([]);
-    });
-
-    if (isPostgres)
-      it('gets the warning if a write follows a SELECT in one text', async () => {
-        const second = open();
-        const { locked, warnings } = await start(open());
-        await locked(() => second.execute(sql`select 1; UPDATE ${stock} SET quantity = 7`));
-        expect(warnings()).toHaveLength(1);
-      });
-
-    it('gets no warning if it selects from a function', async () => {
-      const second = open();
-      const { locked, warnings } = await start(open());
-      const call = isPostgres ? "set_config('app.tenant', 'acme', true)" : 'abs(1)';
-      for (const text of [`select ${call}`, `/* traced */ SELECT ${call}`])
-        await locked(() => second.transaction((tx) => tx.execute(sql.raw(text))));
-      expect(warnings()).toEqual([]);
-    });
-
-    it('gets no warning if it joins, also beside a named client', async () => {
-      const [db, reports] = [open(), open()];
-      const { locked, warnings } = await start(db, reports);
-      await locked(() => db.transaction((tx) => update(tx).then(() => update(db))));
-      await locked(() => locked(() => update(db), 'reports'));
-      expect(warnings()).toEqual([]);
-    });
-
-    it('gets no warning if it writes to another database', async () => {
-      const server = await (isPostgres ? sharedPostgres() : sharedMariadb());
-      cleanUps.push(() => server.stop());
-      const other = open(server.url);
-      await other.execute(sql`CREATE TABLE ${stock} (id int, quantity int)`);
-      const early = update(other).prepare('early');
-      const { locked, warnings } = await start(open());
-      await locked(() =>
-        Promise.all([update(other), early.execute(), other.transaction((tx) => update(tx))]),
-      );
-      expect(warnings()).toEqual([]);
-    });
-
     if (isPostgres) {
-      it('gets no warning if it writes to another database of the same server', async () => {
-        const other = open(Object.assign(new URL(bench.server.url), { pathname: '/template1' }).href);
-        const { locked, warnings } = await start(open());
-        await locked(() => other.execute('CREATE TEMPORARY TABLE note (id int)'));
-        expect(warnings()).toEqual([]);
-      });
-
-      it('gets no warning with replicas', async () => {
-        const db = withReplicas(open(), [open()]);
-        const { locked, warnings } = await start(db);
-        await locked(() => update(db).then(() => db.select().from(stock)));
-        expect(warnings()).toEqual([]);
-      });
-
       it('joins by all() as by execute(), and is refused after the rollback', async () => {
         const db = open();
         type Statement = { all?(): Promise<unknown>; execute(): Promise<unknown> };

@@ -77,7 +77,10 @@ describeWithTwin('MariaDB', 'an injected client', (bench, isPostgres) => {
       orm = INJECTED[name](bench.server.url);
       writes = isPrisma ? writesOfPrisma(orm.client as never) : writesOfDrizzle(orm.client as never, stock);
       if (!isPrisma) earlyRead = (orm.client as NodePgDatabase).select().from(stock).prepare('all') as never;
-      app = await startWithOrm({ transactions: orm.transactions() }, { providers: [orm.provider, Shop] });
+      app = await startWithOrm(
+        { transactions: orm.transactions(), defaults: { transaction: false } },
+        { providers: [orm.provider, Shop] },
+      );
     });
     afterAll(() => app.module.close().then(() => orm.close()));
 

@@ -50,7 +50,10 @@ describeWithTwin('MariaDB', 'sequelizeTransactions', (bench) => {
       { provide: Sequelize, useValue: sequelize },
       { provide: 'reportsConnection', useValue: reports },
     ];
-    app = await startWithOrm({ transactions: sequelizeTransactions() }, { providers });
+    app = await startWithOrm(
+      { transactions: sequelizeTransactions(), defaults: { transaction: false } },
+      { providers },
+    );
   });
   afterAll(() => app.module.close().then(() => Promise.all([sequelize.close(), reports.close()])));
   beforeEach(() => bench.dataSource.query('DELETE FROM seats'));

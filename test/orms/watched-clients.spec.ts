@@ -5,7 +5,9 @@ import { EventEmitter2, EventEmitterModule, OnEvent } from '@nestjs/event-emitte
 import type { Knex } from 'knex';
 import type { Kysely } from 'kysely';
 import { afterCommit, DistributedLock, outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
+import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { Sequelize, type Transaction } from 'sequelize';
+import { DataSource } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { CLIENT_NAMES, OWN, type Isolation } from '../support/cls/own-transactions';
@@ -17,7 +19,7 @@ import {
   type OrmApplication,
 } from '../support/orms/orm-application';
 import { openSequelize } from '../support/orms/orms';
-import { describeWithTwin } from '../support/typeorm/lock-bench';
+import { describeWithTwin, outcome } from '../support/typeorm/lock-bench';
 
 @Injectable()
 class Shop {
@@ -117,6 +119,49 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         }),
       );
       expect([await quantityOf(bench), isHeld(), app.warnings]).toEqual([12, false, []]);
+    });
+
+    it('ends before a listener gets its key, unless the event has it', async () => {
+      const shop = await start();
+      const emitter = app.module.get(EventEmitter2);
+      const sales: Promise<unknown>[] = [];
+      emitter.on(
+        'ordered',
+        ({ tx }: { tx?: unknown }) => void sales.push(shop.sell(() => db.count(tx ?? db.client))),
+      );
+      await own(async (tx) => {
+        await shop.sell(() => db.count(tx), tx);
+        emitter.emit('ordered', { tx });
+        await sales[0];
+        emitter.emit('ordered', {});
+        await sleep(50);
+      });
+      await Promise.all(sales);
+      expect(await quantityOf(bench)).toBe(3);
+    });
+
+    it('lets a call that nobody awaits run after it, at the default level', async () => {
+      const shop = await start();
+      let mail: Promise<unknown> | undefined;
+      await db.own(async (tx) => {
+        await db.count(tx);
+        mail = shop.sell(() => 'sent');
+        await db.count(tx);
+      });
+      expect([await mail, await quantityOf(bench)]).toEqual(['sent', 2]);
+    });
+
+    it('refuses typeormLock(), unless that runs outside it or after it', async () => {
+      const source = { provide: DataSource, useValue: bench.dataSource };
+      const providers = [{ provide: 'DB', useValue: db.client }, source, Shop];
+      app = await startWithOrm({ strategy: typeormLock() }, { providers });
+      const sell = () => outcome(app.module.get(Shop).sell(() => 'sold'));
+      const { later } = await own(() => Promise.resolve({ later: sell() }));
+      expect([await later, await own(sell), await own(() => outsideLocks(sell))]).toEqual([
+        'fine',
+        'LOCK_CONFIGURATION',
+        'fine',
+      ]);
     });
 
     it('is found in a field, which onModuleInit may fill', async () => {

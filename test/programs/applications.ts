@@ -189,7 +189,7 @@ export async function startApplication(
     return made;
   };
   const strategy = watch === undefined ? make : watched;
-  const options = { strategy, shutdownTimeout: 100, defaults: limits.lock };
+  const options = { strategy, shutdownTimeout: 100, defaults: { transaction: false, ...limits.lock } };
   if (setup.client === 'TypeORM') {
     const more = { entities: [Counter, Note, Line] };
     const dataSource = await openDataSource(servers.database, { poolSize: 30, more });
@@ -219,9 +219,7 @@ export async function startApplication(
     const orm = await { ...ORMS, ...INJECTED }[setup.client](servers.database);
     const transactions = orm.transactions({ waitTime: limits.transaction?.waitTime });
     const module = await start({
-      imports: [
-        LockModule.forRoot({ ...options, defaults: { transaction: false, ...limits.lock }, transactions }),
-      ],
+      imports: [LockModule.forRoot({ ...options, transactions })],
       providers: [orm.provider],
     });
     return {

@@ -324,7 +324,8 @@ export class ProgramRun {
     transaction: boolean,
     work: () => Promise<void>,
   ): Promise<void> {
-    if (manager === undefined || isByHand !== true) return application.locks.run(keys, work, { transaction });
+    if (manager === undefined || isByHand !== true)
+      return application.locks.run(keys, work, transaction ? { transaction } : {});
     const methods = application.module.get(MethodsWithManager);
     return methods[transaction ? 'transactional' : 'plain'](keys.join(' '), manager, work);
   }

@@ -145,14 +145,6 @@ describeOnDatabases('a missing private member', (bench, isPostgres) => {
       expectWarning(/TypeORM has no transactionDepth.*Nested transactions/);
     });
 
-    it('warns if another package provides the manager in an unknown way', async () => {
-      await startWith((dataSource) => {
-        const { manager } = dataSource;
-        Object.defineProperty(dataSource, 'manager', { get: () => manager });
-      });
-      expectWarning(/typeorm-transactional.*outsideLocks/);
-    });
-
     it('warns, and reads the right row, if query builders have no loadRawResults', async () => {
       await bench.dataSource.manager.save(
         Stock,

@@ -36,7 +36,10 @@ type Work = (manager: EntityManager) => Promise<unknown>;
 const REFUSED = 'LOCK_CONFIGURATION';
 
 const SETUPS = {
-  'a plain lock': (): LockModuleOptions => ({ transactions: typeormTransactions() }),
+  'a plain lock': (): LockModuleOptions => ({
+    transactions: typeormTransactions(),
+    defaults: { transaction: false },
+  }),
   'transaction: true': (): LockModuleOptions => ({
     transactions: typeormTransactions(),
     defaults: { transaction: true, waitTime: 60_000 },

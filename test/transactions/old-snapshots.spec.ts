@@ -97,7 +97,7 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
       const showsSql = client !== 'Prisma';
       const isFenced = mode === 'transaction: true';
       const locked = (work: () => Promise<unknown>, key = 'stock:1'): Promise<unknown> =>
-        shop.locks.run(key, work, { transaction: isFenced });
+        shop.locks.run(key, work, { transaction: isFenced || undefined });
       const read = (own: Own): Promise<unknown> => own.query('SELECT quantity FROM Stock');
       const write = (own: Own): Promise<unknown> =>
         client === 'Prisma'

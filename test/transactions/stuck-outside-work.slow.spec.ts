@@ -69,7 +69,13 @@ it('names only the methods whose transaction and outside query both stand still'
     [1, 2, 3, 4].map((id) => ({ id, sku: `${id}`, quantity: 0 })),
   );
   const app = await Test.createTestingModule({
-    imports: [LockModule.forRoot({ strategy: memoryLock(), transactions: typeormTransactions() })],
+    imports: [
+      LockModule.forRoot({
+        strategy: memoryLock(),
+        transactions: typeormTransactions(),
+        defaults: { transaction: false },
+      }),
+    ],
     providers: [Payments, { provide: DataSource, useValue: dataSource }],
   }).compile();
   app.useLogger(new ConsoleLogger());

@@ -144,7 +144,11 @@ describe('beside @Transactional()', () => {
   it('a lock inside a transaction of typeorm-transactional lasts until its commit', async () => {
     const dataSource = addTransactionalDataSource(await bench.openDataSource());
     await start(
-      LockModule.forRoot({ strategy: memoryLock(), transactions: typeormTransactions() }),
+      LockModule.forRoot({
+        strategy: memoryLock(),
+        transactions: typeormTransactions(),
+        defaults: { transaction: false },
+      }),
       dataSource,
     );
     const locks = app?.get(LockService);

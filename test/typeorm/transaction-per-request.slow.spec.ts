@@ -259,7 +259,7 @@ describeWithTwin('MySQL', 'a lock in a transaction that was begun by hand', (ben
   it.each([false, true])(
     'refuses a second call that would miss the first one’s write (transaction: %s)',
     async (transaction) => {
-      await start({ transactions: typeormTransactions() });
+      await start({ transactions: typeormTransactions(), defaults: { transaction: false } });
       await byHand(dataSource, async (manager) => {
         await locks.run('stock:1', () => count(manager));
         await expect(locks.run('stock:1', () => count(dataSource.manager), { transaction })).rejects.toThrow(

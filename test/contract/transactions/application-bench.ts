@@ -32,6 +32,11 @@ export class ApplicationBench extends TransactionBench {
     return this.database.dataSource.driver.escape('Stock');
   }
 
+  /** A call of `typeormLock()` can't be without a transaction. */
+  override locked<T>(work: () => Promise<T> | T, key?: string, options: CallOptions = {}): Promise<T> {
+    return super.locked(work, key, this.isFenced ? options : { ...options, transaction: true });
+  }
+
   query(sql: string): Promise<unknown> {
     return this.app.query(sql);
   }

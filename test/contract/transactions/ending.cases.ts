@@ -1,6 +1,5 @@
 /** Rule 4 of `docs/rules.md`: how a transaction ends, and what its error says of the data. */
 import { inspect } from 'node:util';
-import { Logger } from '@nestjs/common';
 import { TransactionHost } from '@nestjs-cls/transactional';
 import type { Knex } from 'knex';
 import { afterCommit, LockLostError, type LockTransactions } from 'nestjs-distributed-lock';
@@ -240,14 +239,10 @@ export function endingCases(bench: ApplicationBench, database: string): void {
 
   const commitByHand = BY_HAND[client];
   if (commitByHand !== undefined) {
-    it('warns once when its rollback undoes a commit by hand', async () => {
-      const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
+    it('undoes a commit by hand with its rollback', async () => {
       const audit = (id: number) => commitByHand(bench, `INSERT INTO ${bench.table} VALUES (${id})`);
       await locked(() => audit(1));
-      await outcome(locked(() => bench.app.transaction(() => note(2)).then(fails)));
-      expect(warn).not.toHaveBeenCalled();
-      for (const id of [3, 4]) await outcome(locked(() => audit(id).then(fails)));
-      expect(warn.mock.calls).toEqual([[expect.stringMatching(/^LockService\.run .*outsideLocks\(\)/)]]);
+      await outcome(locked(() => audit(2).then(fails)));
       expect(await notes()).toEqual([1]);
     });
   }

@@ -48,6 +48,7 @@ export const LOST: Faults = {
       await scene.write();
     };
     const app = await scene.start(settings, {
+      options: { transaction: false },
       work: () => app.locks.run('stock:42', step, { transaction: true }),
     });
     await app.sell();

@@ -34,6 +34,15 @@ export class Shop {
   }
 }
 
+/** A lock of `typeormLock()` is always a transaction. */
+@Injectable()
+class ShopOfTypeormLock extends Shop {
+  @DistributedLock('stock:<key>', { waitTime: '1m' })
+  override async withoutTransaction(key: string, method: () => Promise<unknown>): Promise<void> {
+    await method();
+  }
+}
+
 type Server = Pick<MariadbServer, 'url' | 'restart' | 'stop'>;
 
 const START: Record<Database, () => Promise<Server>> = {
@@ -132,7 +141,8 @@ export class Scene {
     process.env['DATABASE_URL'] =
       this.relay.url + (setUp.hasPg ? `?query_timeout=${LIMITS.query_timeout}` : '');
     const { load, modules } = readPages(setUp);
-    const root = { module: class {}, imports: modules, providers: [Shop] };
+    const useClass = setUp.name === 'typeormLock()' ? ShopOfTypeormLock : Shop;
+    const root = { module: class {}, imports: modules, providers: [{ provide: Shop, useClass }] };
     this.app = await NestFactory.createApplicationContext(root, { logger: ['warn'], abortOnError: false });
     this.load = load;
     this.shop = this.app.get(Shop);

@@ -83,6 +83,7 @@ class Books {
           quorum: quorumLock({ nodes: (process.env.QUORUM_URLS ?? '').split(',') }),
         },
         transactions: typeormTransactions(),
+        defaults: { transaction: false },
         instrumentation: openTelemetry(),
       }),
     }),

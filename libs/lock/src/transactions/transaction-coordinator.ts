@@ -48,6 +48,10 @@ export class TransactionCoordinator implements Coordinator {
     return enterAll(givenTo(call, isTransactional), placed);
   }
 
+  carriedBy(values: readonly unknown[]): object | undefined {
+    return carriedBy(values)?.transaction;
+  }
+
   placeInPool(dataSource?: string): object | undefined {
     return this.configured?.placeInPool?.(dataSource);
   }

@@ -35,6 +35,12 @@ export class TransactionsOfCall implements CallTransactions {
     return this.ofLock?.failure;
   }
 
+  get hasWritten(): boolean {
+    return [...this.levels].some(
+      ([{ hasWritten, root }, level]) => hasWritten && (level === root || level.hasWrites),
+    );
+  }
+
   get hooks(): MethodHooks | undefined {
     return this.levels.keys().next().value?.link;
   }

@@ -5,7 +5,6 @@
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockEvent, LockInstrumentation } from '../../contracts/lock-events.js';
 import { releaseLease, type StrategyLease } from '../../contracts/lock-strategy.js';
-import { Logger } from '../../contracts/logger.js';
 
 /** Releases the leases that `wait()` doesn't pass on, also one that the store grants after a time-out. */
 export async function waitThrough(
@@ -42,36 +41,21 @@ export async function waitThrough(
  * queued it, so the locks stay then, too.
  *
  * @param refused - gives the call's outcome if `hold()` has failed before it began the work
- * @param answeredEarly - called if `hold()` has resolved before it began the work
  */
 export async function holdThrough<T>(
   instrumentation: LockInstrumentation,
   event: LockEvent,
   work: () => Promise<T>,
   refused: (error: unknown) => Promise<T>,
-  answeredEarly?: typeof warnOfEarlyAnswer,
 ): Promise<T> {
   let running: Promise<T> | undefined;
   try {
-    const outcome = await instrumentation.hold(event, () => (running = work()));
-    if (running === undefined) answeredEarly?.(instrumentation, event);
-    return outcome;
+    return await instrumentation.hold(event, () => (running = work()));
   } catch (error) {
     if (running === undefined) return refused(error);
     void handled(running);
     throw error;
   }
-}
-
-const warned = new WeakSet<LockInstrumentation>();
-
-export function warnOfEarlyAnswer(instrumentation: LockInstrumentation, { label }: LockEvent): void {
-  if (warned.has(instrumentation)) return;
-  warned.add(instrumentation);
-  new Logger('DistributedLock').warn(
-    `hold() of the instrumentation has answered for ${label} without calling its work. The lock stays held until that work has run, ` +
-      'which may be never. To refuse a call, throw an error.',
-  );
 }
 
 /** An instrumentation may throw before it awaits a half. The rejection of that half must not end the process. */

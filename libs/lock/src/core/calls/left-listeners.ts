@@ -3,15 +3,12 @@
  * signal itself, which Node keeps for as long as it has a listener. This file removes those listeners when no lock is left to lose.
  */
 import { getEventListeners } from 'node:events';
-import { Logger } from '../../contracts/logger.js';
 import type { Hold } from '../tree/hold.js';
-import { Throttle } from './throttle.js';
 
 /** High, because `fetch()` leaves its listeners until a garbage collection. */
 const MANY_CALLS = 5_000;
 
 interface EndedCall {
-  readonly label: string;
   /** Weak, because Node still lists a listener after `onabort = null`. */
   readonly signal: WeakRef<AbortSignal>;
   /** Its locks that may still be held. */
@@ -19,15 +16,14 @@ interface EndedCall {
 }
 
 const callsByLock = new WeakMap<Hold, EndedCalls>();
-const warnings = new Throttle(Infinity);
 
 /** Called when a borrower is done. */
-export function removeListenersAfter(holds: readonly Hold[], signal: AbortSignal, label: string): void {
+export function removeListenersAfter(holds: readonly Hold[], signal: AbortSignal): void {
   if (!isHeard(signal)) return;
   // It waits for its own locks first, because they keep it in memory.
   const own = holds.filter(({ lender }) => lender === undefined);
   const borrowed = holds.filter(({ lender }) => lender !== undefined).map(({ first }) => first);
-  waitForNextLock({ label, signal: new WeakRef(signal), locks: [...borrowed, ...own] });
+  waitForNextLock({ signal: new WeakRef(signal), locks: [...borrowed, ...own] });
 }
 
 function waitForNextLock(call: EndedCall): void {
@@ -54,11 +50,6 @@ class EndedCalls {
     if (this.calls.push(call) < this.sweepAt) return;
     this.calls = this.calls.filter(({ signal }) => isHeard(signal.deref()));
     this.sweepAt = Math.max(MANY_CALLS, 2 * this.calls.length);
-    if (this.calls.length < MANY_CALLS || !warnings.allows(call.label)) return;
-    new Logger('DistributedLock').warn(
-      `${call.label} has ended with a listener on its lease.signal. ${this.calls.length} such calls have borrowed one lock, and may stay ` +
-        'in memory until its release. If your code adds these listeners, remove each when it is no longer needed.',
-    );
   }
 }
 

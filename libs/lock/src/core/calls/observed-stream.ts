@@ -19,7 +19,7 @@ export function observeLocked<T>(executor: LockExecutor, call: LockCall, stream:
     if (![undefined, outer].includes(lockTransactionAround())) throw noStreamInTransaction(call.label);
     await drain(stream, lease);
   };
-  executor.run(call, work).then(
+  executor.run({ ...call, isStream: true }, work).then(
     () => subscriber.complete(),
     (error: unknown) => subscriber.error(error),
   );

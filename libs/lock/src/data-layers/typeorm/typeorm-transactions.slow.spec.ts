@@ -1,4 +1,3 @@
-import { Logger } from '@nestjs/common';
 import { eventually } from 'test/support/eventually';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
 import { Order, Stock } from 'test/support/typeorm/stock.entity';
@@ -32,17 +31,6 @@ describeOnDatabases('typeormTransactions', (bench, isPostgres) => {
     expect(result).toBe('done');
     expect(await orders()).toBe(1);
     expect(transactions.isActive()).toBe(false);
-  });
-
-  it('warns that the pool is used up when a holder waits long for a connection', async () => {
-    const dataSource = await bench.openDataSource({ poolSize: 1 });
-    const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation(() => undefined);
-    const runner = dataSource.createQueryRunner();
-    await runner.connect();
-    setTimeout(() => void runner.release(), 2_500);
-    await bench.transactions({ waitTime: 60_000 }, dataSource).run(request(), () => Promise.resolve());
-    expect(warn).toHaveBeenCalledWith(expect.stringContaining('the pool may be used up'));
-    warn.mockRestore();
   });
 
   it('refuses the token of an earlier holder, and writes nothing', async () => {

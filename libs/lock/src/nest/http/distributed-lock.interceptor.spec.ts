@@ -308,7 +308,13 @@ const ADAPTERS = { Express: () => new ExpressAdapter(), Fastify: () => new Fasti
 
 async function start(platform: keyof typeof ADAPTERS): Promise<INestApplication> {
   @Module({
-    imports: [LockModule.forRoot({ strategy: memoryLock(), transactions: () => new GatedTransactions() })],
+    imports: [
+      LockModule.forRoot({
+        strategy: memoryLock(),
+        transactions: () => new GatedTransactions(),
+        defaults: { transaction: false },
+      }),
+    ],
     controllers: [
       StockController,
       CartController,

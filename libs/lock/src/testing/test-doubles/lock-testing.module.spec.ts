@@ -60,6 +60,7 @@ class Stock {
       strategy: redisLock({ url: 'redis://127.0.0.1:1' }),
       strategies: { local: redisLock({ url: 'redis://127.0.0.1:1', resources: ['carefree'] }) },
       transactions: () => ({ run: (_request, work) => work(), isActive: () => false }),
+      defaults: { transaction: false },
     }),
   ],
   providers: [Stock],

@@ -126,12 +126,10 @@ describe('a method with batch', () => {
       expect(shop.runs.toSorted()).toEqual(['02', '1', '3']);
     });
 
-    it('no calls with fresh objects, and warns of that once', async () => {
+    it('no calls with fresh objects', async () => {
       const shop = await open({});
       await Promise.all(Array.from({ length: 30 }, () => shop.sell({ id: 1 }, ['a'])));
-      expect(warn.mock.calls).toEqual([
-        [expect.stringContaining('Shop.sell has batch, but 10 waiting calls')],
-      ]);
+      expect(shop.runs).toHaveLength(30);
     });
 
     it('only calls with the same keys, where those depend on the list', async () => {

@@ -24,9 +24,6 @@ export interface BatchParts {
   answerBusy(error: LockBusyError, call: LockCall, options: ResolvedLockOptions): Promise<unknown>;
 }
 
-/** From this number of queues that differ only in objects, these are most likely made per call. */
-const MANY_QUEUES = 10;
-
 /**
  * The waiting calls of the methods with `batch`. `batch-queue.ts` has the rules.
  *
@@ -36,7 +33,6 @@ export class Batches {
   private readonly logger = new Logger('DistributedLock');
   /** By the two parts of their kind. A line exists only while it has calls. */
   private readonly lines = new Map<string, Map<string, Line>>();
-  private readonly warned = new Set<string>();
 
   constructor(private readonly app: BatchParts) {}
 
@@ -83,17 +79,7 @@ export class Batches {
       if (alike.size === 0) this.lines.delete(values);
     });
     this.lines.set(values, alike.set(objects, line));
-    if (alike.size === MANY_QUEUES) this.warnOfObjects(call.label);
     return line;
-  }
-
-  private warnOfObjects(label: string): void {
-    if (this.warned.has(label)) return;
-    this.warned.add(label);
-    this.logger.warn(
-      `${label} has batch, but ${MANY_QUEUES} waiting calls can't share a run, because they pass different objects. ` +
-        'Pass ids, text and numbers beside the list, also for a date. Put what differs per call into the items.',
-    );
   }
 }
 

@@ -169,20 +169,11 @@ export class Checkouts {
     try {
       await runAt(undefined, () => runner.release());
     } catch {
-      await this.discard(runner);
+      // A wrapper has failed. The connection may still have its tenant, and the pool must not lose it for good.
+      await releasePastWrappers(runner, (client) => this.database.driver.wrap(client).destroy());
     }
     this.used.delete(runner);
     admitNext?.();
-  }
-
-  /** A wrapper of `release()` has failed. The connection may still have its tenant, and the pool must not lose it for good. */
-  private async discard(runner: Runner): Promise<void> {
-    const connection = this.used.get(runner);
-    if (connection !== undefined && connection.endReason === undefined)
-      this.record.warnOnce(
-        "A wrapper of a query runner's release() has thrown after a locked call, which keeps its result. Catch the error in that wrapper.",
-      );
-    await releasePastWrappers(runner, (client) => this.database.driver.wrap(client).destroy());
   }
 
   /**

@@ -1,0 +1,260 @@
+/** A BullMQ job that a transactional call adds after a write. Apart from its start, it must behave as without the library. */
+import { randomUUID } from 'node:crypto';
+import * as bullmq6 from 'bullmq';
+import * as bullmq5 from 'bullmq5';
+import { getQueueToken } from '@nestjs/bullmq';
+import { outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
+import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import { DataSource } from 'typeorm';
+import { eventually } from '../support/eventually';
+import { startWithOrm } from '../support/orms/orm-application';
+import { startRedis, type RedisServer } from '../support/servers/redis-server';
+import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
+import { Order } from '../support/typeorm/stock.entity';
+
+type Job = bullmq6.Job;
+
+let bench: LockBench;
+let redis: RedisServer;
+const opened: { close(): Promise<unknown> }[] = [];
+
+beforeAll(async () => ([bench, redis] = await Promise.all([LockBench.open(anyPostgres), startRedis()])));
+beforeEach(async () => {
+  await bench.dataSource.createQueryBuilder().delete().from(Order).execute();
+  // Each test has a new store, whose tokens begin again.
+  await bench.dataSource.query('DELETE FROM distributed_lock');
+});
+afterEach(async () => {
+  jest.restoreAllMocks();
+  for (const each of opened.splice(0).reverse()) await each.close();
+});
+afterAll(() => Promise.all([bench.close(), redis.stop()]));
+
+const ROW_LOCK = { strategy: typeormLock() };
+const FENCED = { transactions: typeormTransactions() };
+const fail = () => Promise.reject(new RangeError('declined'));
+const write = () => bench.dataSource.manager.insert(Order, { buyer: 'ann' });
+const namesOf = (jobs: readonly Job[]) => jobs.map(({ name }) => name).join();
+
+describe.each([
+  [6, bullmq6],
+  [5, bullmq5 as unknown as typeof bullmq6],
+])('with BullMQ %d', (version, { Queue, QueueEvents, Worker }) => {
+  const keep = <T extends (typeof opened)[number]>(each: T) => (opened.push(each), each);
+
+  async function start(options: LockModuleOptions = ROW_LOCK, wrap = (queue: object) => queue) {
+    const address = { connection: { host: redis.host, port: redis.port }, prefix: randomUUID() };
+    const queue = wrap(keep(new Queue('mails', address))) as bullmq6.Queue;
+    const providers = [
+      { provide: getQueueToken('mails'), useValue: queue },
+      { provide: DataSource, useValue: bench.dataSource },
+    ];
+    const { module, locks } = await startWithOrm(options, { providers });
+    keep(module);
+    const ran: string[] = [];
+    const call = <T>(work: () => Promise<T>) => locks.run('order:1', work, { transaction: true });
+    return {
+      queue,
+      ran,
+      call,
+      /** What another process sees. */
+      other: keep(new Queue('mails', address)),
+      sell: <T>(work: () => Promise<T>) => call(() => write().then(work)),
+      events: () => keep(new QueueEvents('mails', address)),
+      work(process: (job: Job) => Promise<unknown> = () => Promise.resolve(), more = {}) {
+        keep(new Worker('mails', (job) => (ran.push(job.name), process(job)), { ...address, ...more }));
+      },
+      hasRun: (names: string) => eventually(`${names} have run`, () => ran.join() === names, 30_000),
+    };
+  }
+  type App = Awaited<ReturnType<typeof start>>;
+  const waiting = async ({ other }: App) => namesOf(await other.getJobs(['waiting'], 0, -1, true));
+
+  describe.each<[string, LockModuleOptions]>([
+    ['typeormLock()', ROW_LOCK],
+    ['a fenced transaction', FENCED],
+  ])('under %s', (_, options) => {
+    it.each<[string, (app: App) => Promise<unknown>]>([
+      ['add()', ({ queue }) => queue.add('a', {})],
+      ['an id', ({ queue }) => queue.add('a', {}, { jobId: 'x' })],
+      ['a throttle', ({ queue }) => queue.add('a', {}, { deduplication: { id: 'x', ttl: 9_000 } })],
+      ['addBulk()', ({ queue }) => queue.addBulk([{ name: 'a', data: {} }])],
+      ['a nested call', ({ queue, sell }) => sell(() => queue.add('a', {}))],
+    ])('a job of %s waits for the commit, and no longer', async (_title, add) => {
+      const app = await start(options);
+      const before = await app.sell(() => add(app).then(() => waiting(app)));
+      expect([before, await waiting(app)]).toEqual(['', 'a']);
+    });
+
+    it('each worker finds the row of its job', async () => {
+      const app = await start(options);
+      const missed: number[] = [];
+      app.work(async ({ data }) => {
+        if ((await bench.dataSource.manager.count(Order)) < data) missed.push(data as number);
+      });
+      for (let count = 1; count <= 10; count += 1)
+        await app.sell(() =>
+          app.queue.add('a', count).then(() => bench.dataSource.query('SELECT pg_sleep(0.02)')),
+        );
+      await app.hasRun(Array(10).fill('a').join());
+      expect(missed).toEqual([]);
+    });
+
+    it('a rollback starts the job too', async () => {
+      const app = await start(options);
+      await expect(app.sell(() => app.queue.add('a', {}).then(fail))).rejects.toThrow('declined');
+      expect(await waiting(app)).toBe('a');
+    });
+  });
+
+  it('a held job is in Redis already, so a crash only delays it', async () => {
+    const { sell, queue, other } = await start();
+    const stored = await sell(() => queue.add('a', {}).then(() => other.getDelayed()));
+    expect(stored.map(({ name, delay }) => [name, delay])).toEqual([['a', 59_993]]);
+  });
+
+  it.each<[string, LockModuleOptions, (app: App, add: () => Promise<string>) => Promise<string>]>([
+    ['before any write', ROW_LOCK, ({ call }, add) => call(add)],
+    ['in outsideLocks()', ROW_LOCK, ({ sell }, add) => sell(() => outsideLocks(add))],
+    ['with bullmq: false', { ...ROW_LOCK, integrations: { bullmq: false } }, ({ sell }, add) => sell(add)],
+    ['after a look into the queue', ROW_LOCK, ({ sell, queue }, add) => sell(() => queue.count().then(add))],
+    ['without a lock', ROW_LOCK, (_app, add) => bench.dataSource.transaction(add)],
+  ])('a job is not held %s', async (_, options, program) => {
+    const app = await start(options);
+    expect(await program(app, () => app.queue.add('a', {}).then(() => waiting(app)))).toBe('a');
+  });
+
+  it('keeps the order of jobs, also with lifo', async () => {
+    const app = await start();
+    await app.queue.add('a', {});
+    await app.sell(async () => {
+      for (const name of 'bcd') await app.queue.add(name, {});
+      await app.queue.add('first', {}, { lifo: true });
+    });
+    expect(await waiting(app)).toBe('first,a,b,c,d');
+  });
+
+  it('keeps the delay of a job that has replaced a held one', async () => {
+    const app = await start();
+    await app.sell(async () => {
+      await app.queue.add('now', {}, { jobId: 'x' });
+      await app.queue.remove('x');
+      await app.queue.add('later', {}, { jobId: 'x', delay: 600_000 });
+    });
+    expect([await waiting(app), namesOf(await app.other.getDelayed())]).toEqual(['', 'later']);
+  });
+
+  it('keeps a delay, a priority and a repeated id in a bulk', async () => {
+    const app = await start();
+    await app.queue.add('later', {}, { jobId: 'y', delay: 600_000 });
+    const options = {
+      a: { jobId: 'x' },
+      b: { delay: 600_000 },
+      c: { priority: 2 },
+      d: { jobId: 'x' },
+      e: { jobId: 'y' },
+    };
+    await app.sell(() =>
+      app.queue.addBulk(Object.entries(options).map(([name, opts]) => ({ name, opts, data: {} }))),
+    );
+    const [delayed, prioritized] = [await app.other.getDelayed(), await app.other.getPrioritized()];
+    expect([await waiting(app), namesOf(prioritized), delayed.length]).toEqual(['a', 'c', 2]);
+  });
+
+  it('leaves a waiting job alone that a deduplication would replace', async () => {
+    const app = await start();
+    const add = (name: string) => app.queue.add(name, {}, { deduplication: { id: 'x', replace: true } });
+    await app.sell(() => add('a').then(() => add('b')));
+    expect(await waiting(app)).toBe('a');
+  });
+
+  it('runs the next job of keepLastIfActive without a delay', async () => {
+    const app = await start();
+    const add = (name: string) =>
+      app.queue.add(name, {}, { deduplication: { id: 'x', keepLastIfActive: true } });
+    app.work(async ({ name }) => void (name === 'a' && (await app.sell(() => add('b')))));
+    await add('a');
+    await app.hasRun('a,b');
+    expect(app.ran).toHaveLength(2);
+  });
+
+  if (version > 5)
+    it('lets reschedule bring a delayed job forward', async () => {
+      const app = await start();
+      const options = { deduplication: { id: 'x', reschedule: true } };
+      await app.queue.add('a', {}, { ...options, delay: 600_000 });
+      await app.sell(() => app.queue.add('a', {}, options));
+      app.work();
+      await app.hasRun('a');
+      expect(await app.other.getDelayedCount()).toBe(0);
+    });
+
+  it('runs a job at once that a worker adds again with its stored options', async () => {
+    const app = await start();
+    app.work(async ({ name, opts }) => void (name === 'a' && (await app.queue.add('again', {}, opts))));
+    await app.sell(() => app.queue.add('a', {}));
+    await app.hasRun('a,again');
+    expect(await app.other.getDelayedCount()).toBe(0);
+  });
+
+  it('answers with a job that shows no delay', async () => {
+    const { sell, queue } = await start();
+    const job = JSON.parse(JSON.stringify(await sell(() => queue.add('a', { id: 7 })))) as Job;
+    expect([job.data, job.delay ?? 0, job.opts.delay]).toEqual([{ id: 7 }, 0, undefined]);
+  });
+
+  it('lets the method await its job, ask its state, and count it', async () => {
+    const app = await start();
+    const asked = await app.sell(async () => [
+      await (await app.queue.add('a', {})).getState(),
+      await app.queue.add('b', {}).then(() => app.queue.getWaitingCount()),
+    ]);
+    app.work(() => Promise.resolve('done'));
+    const events = app.events();
+    const result: unknown = await app.sell(
+      async () => (await app.queue.add('c', {})).waitUntilFinished(events, 30_000) as Promise<string>,
+    );
+    expect([asked, result]).toEqual([['waiting', 2], 'done']);
+  });
+
+  it('keeps the backoff of a job that has failed before the commit', async () => {
+    const app = await start();
+    app.work(fail);
+    await app.sell(async () => {
+      const job = await app.queue.add('a', {}, { attempts: 2, backoff: 600_000 });
+      await eventually('it waits for its next attempt', async () => (await job.getState()) === 'delayed');
+    });
+    expect([await app.other.getDelayedCount(), app.ran]).toEqual([1, ['a']]);
+  });
+
+  it('leaves a paused queue paused', async () => {
+    const app = await start();
+    await app.queue.pause();
+    app.work();
+    await app.sell(() => app.queue.add('a', {}));
+    const before = [...app.ran];
+    await app.queue.resume();
+    await app.hasRun('a');
+    expect(before).toEqual([]);
+  });
+
+  it('shows a spy the arguments of the application', async () => {
+    const { sell, queue } = await start();
+    const add = jest.spyOn(queue, 'add');
+    await sell(() => queue.add('a', {}));
+    expect(add.mock.calls).toEqual([['a', {}]]);
+  });
+
+  it('leaves the mock of a queue alone', async () => {
+    const add = jest.fn();
+    const { sell, queue } = await start(ROW_LOCK, () => ({ add }));
+    await sell(async () => queue.add('a', {}));
+    expect(add.mock.calls).toEqual([['a', {}]]);
+  });
+
+  it('commits although Redis falls silent after add()', async () => {
+    const { sell, queue } = await start();
+    await sell(() => queue.add('a', {}).then(() => redis.pause())).finally(() => redis.resume());
+    expect(await bench.dataSource.manager.count(Order)).toBe(1);
+  });
+});
