@@ -24,7 +24,12 @@ describe('the way in', () => {
     );
     const writing = methods.filter((method) => /INSERT|UPDATE|\.(update|sell)\(/.test(method));
     expect(writing).toHaveLength(4);
-    expect(writing.filter((method) => !method.includes('transaction: true'))).toEqual([]);
+    expect(writing.filter((method) => method.includes('transaction: false'))).toEqual([]);
+    expect(
+      snippetsOf('README.md')
+        .map(({ code }) => code)
+        .join(),
+    ).toContain('defaults: { transaction: true }');
   });
 });
 

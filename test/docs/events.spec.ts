@@ -49,7 +49,7 @@ describe('the page about events', () => {
         LockModule.forRoot({
           strategy: redisLock({ url: redis }),
           transactions: typeormTransactions(),
-          defaults: { waitTime: '1m', ...defaults },
+          defaults: { transaction: false, waitTime: '1m', ...defaults },
         }),
       ],
       controllers,

@@ -24,7 +24,10 @@ describe('the page about the interceptor', () => {
 
   beforeAll(async () => {
     [redis, postgres] = await Promise.all([startRedis(), sharedPostgres()]);
-    const locks = { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
+    const locks = {
+      strategy: redisLock({ url: redis.url }),
+      transactions: typeormTransactions(),
+    };
     const metadata = addedToWalkThrough(PAGE, loaderOf([PAGE, WALK_THROUGH]), postgres.url, locks);
     app = await NestFactory.create({ module: class {}, ...metadata }, { abortOnError: false });
     await app.listen(0, '127.0.0.1');

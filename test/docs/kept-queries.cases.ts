@@ -155,7 +155,11 @@ export function describeKeptQueries(bench: LockBench, isPostgres: boolean): void
       });
 
       it('keep both under a lock without a transaction', async () => {
-        const options = { strategy: sqlLock({ url: bench.server.url }), transactions: typeormTransactions() };
+        const options = {
+          strategy: sqlLock({ url: bench.server.url }),
+          transactions: typeormTransactions(),
+          defaults: { transaction: false },
+        };
         expect(await payOut('payouts', options)).toEqual({ found: 5, stored: 5 });
       });
     });

@@ -20,7 +20,11 @@ export async function startCatalog(database: string, store: string) {
   const strategy = store === database ? sqlLock({ url: store }) : redisLock({ url: store });
   const imports = [
     TypeOrmModule.forRoot({ type: 'postgres', url: database, autoLoadEntities: true, synchronize: true }),
-    library.LockModule.forRoot({ strategy, transactions: typeormTransactions() }),
+    library.LockModule.forRoot({
+      strategy,
+      transactions: typeormTransactions(),
+      defaults: { transaction: true },
+    }),
   ];
   const app = await (await Test.createTestingModule({ imports, providers }).compile()).init();
   return { app, locks: app.get(library.LockService), sync: app.get<CatalogSync>(providers[0]) };

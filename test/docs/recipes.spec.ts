@@ -1,12 +1,12 @@
 import type { IncomingMessage } from 'node:http';
 import { PassThrough, Readable } from 'node:stream';
 import type { INestApplication, Type } from '@nestjs/common';
-import { ModuleRef } from '@nestjs/core';
 import { ScheduleModule } from '@nestjs/schedule';
 import { Test, type TestingModule } from '@nestjs/testing';
 import { PodSpec, type IPodSpec } from 'kubernetes-models/v1/PodSpec';
 import { currentLease, LockEvents, LockService, outsideLocks } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
+import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { LockTestingModule, TestLocks } from 'nestjs-distributed-lock/testing';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { io } from 'socket.io-client';
@@ -50,7 +50,10 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
     while (apps.length < 2) {
       const locks =
         strategy === 'typeormLock'
-          ? { strategy: typeormLock({ connectTimeout: '1m' }) }
+          ? {
+              strategy: typeormLock({ connectTimeout: '1m' }),
+              strategies: { oauth: sqlLock({ url: postgres.url, resources: ['oauth'] }) },
+            }
           : { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
       const module = await Test.createTestingModule(
         addedToWalkThrough(PAGES, load, postgres.url, locks),
@@ -268,21 +271,15 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
       expect(used).toEqual(['r0']);
     });
 
-    it('keep the new token after a lost lock, except with typeormLock()', async () => {
+    it('keep the new token after a lost lock', async () => {
       const slow = async (refresh: string) => {
         const lease = currentLease();
         await outsideLocks(() => apps[1].get(LockService).forceRelease('oauth:crm'));
         await eventually('the loss is known', () => lease?.isLost === true);
         return exchange(refresh);
       };
-      // With typeormLock(), each attempt of the UPDATE fails.
-      const noPauses = { 'node:timers/promises': { setTimeout: () => undefined } };
-      const Hasty = loaderOf(PAGES, noPauses)('./tokens')['Tokens'] as Type<Methods>;
-      const tokens = await apps[0].get(ModuleRef).create(Hasty);
-      await tokens.get('crm', slow).catch(String);
-      expect(await db.query('SELECT refresh FROM oauth')).toEqual([
-        { refresh: strategy === 'typeormLock' ? 'r0' : 'r1' },
-      ]);
+      await apps[0].get(Tokens).get('crm', slow);
+      expect(await db.query('SELECT refresh FROM oauth')).toEqual([{ refresh: 'r1' }]);
     });
 
     // The page advises against typeormLock().

@@ -242,14 +242,14 @@ describe.each(['redisLock', 'typeormLock'])('with %s,', (strategy) => {
       await untilFree('stock:1');
       throw new Error('A later row fails.');
     };
-    await expect(locks.run('job', job)).rejects.toThrow('A later row');
+    await expect(locks.run('job', job, { transaction: false })).rejects.toThrow('A later row');
     expect(await countOf(sold('stock'))).toBe(1);
   });
 
   it('the earlier steps of a run stay stored, although its error has isRolledBack', async () => {
     const step = (team: number) =>
       locks.run('run', () => query(`INSERT INTO member VALUES (${team})`), { transaction: true });
-    const run = () => locks.run('run', () => step(1).then(() => step(2)));
+    const run = () => locks.run('run', () => step(1).then(() => step(2)), { transaction: false });
     expect(await provoke('a lost lock', 'run', run, /VALUES \(2\)/)).toMatchObject({ isRolledBack: true });
     expect(await query('SELECT team FROM member')).toEqual([{ team: 1 }]);
   });

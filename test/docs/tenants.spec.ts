@@ -38,7 +38,11 @@ describe('the page about tenants', () => {
   async function serve(source: DataSource, strategy: LockStrategyFactory, ...providers: Provider[]) {
     const app = await Test.createTestingModule({
       imports: [
-        LockModule.forRoot({ strategy, transactions: typeormTransactions(), defaults: { waitTime: 60_000 } }),
+        LockModule.forRoot({
+          strategy,
+          transactions: typeormTransactions(),
+          defaults: { transaction: true, waitTime: 60_000 },
+        }),
       ],
       providers: [{ provide: DataSource, useValue: source }, ...providers],
     }).compile();

@@ -51,7 +51,11 @@ describe('the page about tests', () => {
     const { manager } = bench.dataSource;
     const builder = Test.createTestingModule({
       imports: [
-        LockModule.forRoot({ strategy: redisLock({ url: NOWHERE }), transactions: typeormTransactions() }),
+        LockModule.forRoot({
+          strategy: redisLock({ url: NOWHERE }),
+          transactions: typeormTransactions(),
+          defaults: { transaction: false },
+        }),
       ],
       providers: [{ provide: DataSource, useValue: bench.dataSource }],
     });

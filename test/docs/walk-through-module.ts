@@ -18,10 +18,14 @@ export function addedToWalkThrough(
   locks: LockModuleOptions,
 ): ModuleMetadata {
   const { imports, controllers, providers } = metadataOf(pages, load);
+  const defaults = {
+    transaction: locks.transactions !== undefined,
+    ...(locks.defaults ?? { waitTime: '1m' }),
+  };
   const own = [
     TypeOrmModule.forRoot({ type: 'postgres', url: database, autoLoadEntities: true, synchronize: true }),
     TypeOrmModule.forFeature([load('./stock.entity')['Stock'] as Type]),
-    LockModule.forRoot({ strategy: memoryLock(), defaults: { waitTime: '1m' }, ...locks }),
+    LockModule.forRoot({ strategy: memoryLock(), ...locks, defaults }),
   ];
   return { imports: [...own, ...imports], controllers, providers };
 }

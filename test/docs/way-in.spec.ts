@@ -75,7 +75,7 @@ describe.each(['typeormLock', 'redisLock'])('the way in with %s', (strategy) => 
             : typeormLock({ resources: { stock: Stock } }),
         strategies: { jobs },
         transactions: typeormTransactions(),
-        defaults: { waitTime },
+        defaults: { transaction: true, waitTime },
       }),
       classOf('JobsModule'),
     ];
