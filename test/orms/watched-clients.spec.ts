@@ -140,7 +140,7 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
       expect(await quantityOf(bench)).toBe(3);
     });
 
-    it('lets a call that nobody awaits run after it, at the default level', async () => {
+    it('runs a call after it if its code does not await that, at the default level', async () => {
       const shop = await start();
       let mail: Promise<unknown> | undefined;
       await db.own(async (tx) => {

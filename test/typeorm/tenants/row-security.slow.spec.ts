@@ -65,25 +65,20 @@ const inner = (settings: Record<string, string>, work: (tx: Sender) => Promise<s
   db.transaction((tx) => set(tx, settings).then(() => work(tx)));
 
 describe('a transaction of the same tenant', () => {
-  it.each([
-    ['on', "= 'on'"],
-    ['1', "= '1'"],
-    ['admin', "IN ('admin', 'support')"],
-    ['root', "= ANY ('{root,administrator}')"],
-    ['t', '::boolean'],
-    ['1', '::boolean'],
-  ])('is refused with the bypass %s of its method, by %s, unless it ends that', async (bypass, test) => {
-    await start(`${OWN_ROWS} OR nullif(current_setting('app.bypass', true), '') ${test}`);
-    const run = (own = {}) => method({ tenant: 'a', bypass }, () => inner({ tenant: 'a', ...own }));
-    await expect(run()).rejects.toThrow('still has the app.bypass');
-    expect(await run({ bypass: '' })).toBe('aa');
-  });
+  const direct = (test: string) => `${OWN_ROWS} OR nullif(current_setting('app.bypass', true), '') ${test}`;
+  const byFunction = (test: string) => `tenant = setting('tenant') OR setting('bypass') ${test}`;
 
   it.each([
-    ['admin', "setting('bypass') = 'admin'"],
-    ['1', "setting('bypass')::boolean"],
-  ])('is refused with the bypass %s that a function reads', async (bypass, test) => {
-    await start(`tenant = setting('tenant') OR ${test}`);
+    ['on', direct("= 'on'")],
+    ['1', direct("= '1'")],
+    ['admin', direct("IN ('admin', 'support')")],
+    ['root', direct("= ANY ('{root,administrator}')")],
+    ['t', direct('::boolean')],
+    ['1', direct('::boolean')],
+    ['admin', byFunction("= 'admin'")],
+    ['1', byFunction('::boolean')],
+  ])('is refused with the bypass %s of its method, by %s, unless it ends that', async (bypass, policy) => {
+    await start(policy);
     const run = (own = {}) => method({ tenant: 'a', bypass }, () => inner({ tenant: 'a', ...own }));
     await expect(run()).rejects.toThrow('still has the app.bypass');
     expect(await run({ bypass: '' })).toBe('aa');

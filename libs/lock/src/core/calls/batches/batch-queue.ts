@@ -136,15 +136,9 @@ function joinsRun(maxItems: number): (call: BatchCandidate) => boolean {
   };
 }
 
-/** What calls must have in common to share a run. */
-export interface Kind {
-  /** The method, the keys, and the arguments that are values. */
-  readonly values: string;
-  /** The object of the method, and the other arguments. */
-  readonly objects: string;
-}
-
 /**
+ * What calls must have in common to share a run.
+ *
  * Values are the same as for `Object.is`. Objects count by identity, also dates: a method may compare them with `===`, write into
  * them, or read them after a caller has changed its own. An ObjectId is a value, because each request makes its own.
  */
@@ -153,15 +147,10 @@ export function kindOf(
   self: object,
   keys: readonly string[],
   args: readonly unknown[],
-): Kind {
-  let values = `${identityOf(method)}${JSON.stringify(keys)}`;
-  let objects = String(identityOf(self));
-  for (const arg of args) {
-    const text = textOf(arg);
-    values += `,${text ?? ''}`;
-    if (text === undefined) objects += `,${identityOf(arg as object)}`;
-  }
-  return { values, objects };
+): string {
+  let kind = `${identityOf(method)},${identityOf(self)}${JSON.stringify(keys)}`;
+  for (const arg of args) kind += `,${textOf(arg) ?? `@${identityOf(arg as object)}`}`;
+  return kind;
 }
 
 /** Undefined for what has an identity. */

@@ -31,8 +31,8 @@ export interface BatchParts {
  */
 export class Batches {
   private readonly logger = new Logger('DistributedLock');
-  /** By the two parts of their kind. A line exists only while it has calls. */
-  private readonly lines = new Map<string, Map<string, Line>>();
+  /** By their kind. A line exists only while it has calls. */
+  private readonly lines = new Map<string, Line>();
 
   constructor(private readonly app: BatchParts) {}
 
@@ -70,15 +70,13 @@ export class Batches {
 
   private lineOf(call: LockCall, batch: BatchPart, options: ResolvedLockOptions, event: LockEvent): Line {
     const keys = call.keys.length === 1 ? call.keys : [...new Set(call.keys)].sort();
-    const { values, objects } = kindOf(batch.method, batch.self, keys, batch.others);
-    const alike = this.lines.get(values) ?? new Map<string, Line>();
-    const known = alike.get(objects);
+    const kind = kindOf(batch.method, batch.self, keys, batch.others);
+    const known = this.lines.get(kind);
     if (known !== undefined) return known;
-    const line = new Line(this.app, call, options, event, batch.method.maxItems, () => {
-      alike.delete(objects);
-      if (alike.size === 0) this.lines.delete(values);
-    });
-    this.lines.set(values, alike.set(objects, line));
+    const line = new Line(this.app, call, options, event, batch.method.maxItems, () =>
+      this.lines.delete(kind),
+    );
+    this.lines.set(kind, line);
     return line;
   }
 }
