@@ -1,6 +1,6 @@
 import { Injectable } from '@nestjs/common';
 import { DistributedLock } from 'nestjs-distributed-lock';
-import { LivePage, PHONE } from './live-page';
+import { LivePage, pass, PHONE } from './live-page';
 
 @Injectable()
 class Orders {
@@ -9,14 +9,6 @@ class Orders {
   ship(id: number, work: () => Promise<void>): Promise<void> {
     return id > 0 ? work() : Promise.resolve();
   }
-}
-
-function pass(seconds: number): void {
-  const now = jest.isMockFunction(performance.now)
-    ? jest.mocked(performance.now).getMockImplementation()
-    : undefined;
-  const before = now ?? performance.now.bind(performance);
-  jest.spyOn(performance, 'now').mockImplementation(() => before() + seconds * 1_000);
 }
 
 describe.each(['redisLock', 'typeormLock'] as const)('a hung lock with %s', (strategy) => {

@@ -9,8 +9,8 @@ import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import type { Browser, Page } from 'playwright-core';
 import { DataSource } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
-import { startPostgres } from '../support/servers/postgres-server';
-import { startRedis } from '../support/servers/redis-server';
+import { type PostgresServer, startPostgres } from '../support/servers/postgres-server';
+import { type RedisServer, startRedis } from '../support/servers/redis-server';
 import { openDataSource } from '../support/typeorm/lock-data-source';
 import { startBrowser } from './browser';
 
@@ -18,11 +18,20 @@ type StrategyName = 'redisLock' | 'sqlLock' | 'typeormLock';
 
 export const PHONE = { width: 390, height: 800 } as const;
 
+/** Moves the clock of the calls and their history, and no timer. */
+export function pass(seconds: number): void {
+  const now = jest.isMockFunction(performance.now)
+    ? jest.mocked(performance.now).getMockImplementation()
+    : undefined;
+  const before = now ?? performance.now.bind(performance);
+  jest.spyOn(performance, 'now').mockImplementation(() => before() + seconds * 1_000);
+}
+
 /** A browser, a store, and the servers of one test. Create it in a `describe`, whose hooks it uses. */
 export class LivePage {
   page!: Page;
+  store!: RedisServer | PostgresServer;
   private browser!: Browser;
-  private store!: { readonly url: string; stop(): Promise<void> };
   private readonly apps: INestApplication[] = [];
   private readonly dataSources: DataSource[] = [];
   private readonly gates: ReturnType<typeof gate>[] = [];
@@ -48,7 +57,11 @@ export class LivePage {
     afterAll(() => Promise.all([this.browser.close(), this.store.stop()]));
   }
 
-  /** Starts a server with the page and its release button. */
+  restartStore(): Promise<void> {
+    return this.store.restart({ keepData: true });
+  }
+
+  /** Starts a server with the page and its release button, and at `/viewer` without the button. */
   async start(...providers: Provider[]): Promise<INestApplication> {
     const { url } = this.store;
     if (this.strategy === 'typeormLock') {
@@ -61,6 +74,7 @@ export class LivePage {
     const imports = [
       LockModule.forRoot({ strategy: factories[this.strategy]() }),
       LockDashboardModule.forRoot({ guards: 'none', release: true }),
+      LockDashboardModule.forRoot({ guards: 'none', path: 'viewer' }),
       ScheduleModule.forRoot(),
     ];
     const module = { module: class Server {}, imports, providers };
@@ -70,8 +84,8 @@ export class LivePage {
     return app;
   }
 
-  async open(app: INestApplication, hash = ''): Promise<void> {
-    await this.page.goto(`${await app.getUrl()}/locks${hash}`);
+  async open(app: INestApplication, hash = '', path = 'locks'): Promise<void> {
+    await this.page.goto(`${await app.getUrl()}/${path}${hash}`);
   }
 
   /** Starts a call whose work hangs until `end()`, or the end of the test. `entered` resolves when the work has begun. */

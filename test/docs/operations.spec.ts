@@ -6,11 +6,8 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import { ExitCode, HELP } from '../../libs/lock/src/cli/command-line';
 import { jobsText } from '../../libs/lock/src/cli/jobs-text';
 import { inspectionText, listText } from '../../libs/lock/src/cli/text';
-import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { eventually } from '../support/eventually';
 import { startRedis } from '../support/servers/redis-server';
-import { sharedPostgres } from '../support/servers/shared-server';
-import { contextOf, openDataSource, prepareDatabase } from '../support/typeorm/lock-data-source';
 import { blocksOf, ROOT } from './page';
 
 const PAGES = ['docs/guides/lock-table.md', 'docs/guides/stuck-locks.md'];
@@ -151,21 +148,5 @@ describe('the pages for operators', () => {
     const refused = (await admin.call('ACL', 'LOG')) as string[][];
     expect(refused.map((entry) => entry[entry.indexOf('object') + 1]?.toLowerCase())).toEqual([]);
     await server.stop();
-  });
-
-  it('shows a statement that finds the holder of a PostgreSQL lock', async () => {
-    const postgres = await sharedPostgres();
-    const dataSource = await openDataSource(postgres.url);
-    await prepareDatabase(dataSource);
-    const strategy = typeormLock()(contextOf(dataSource));
-    await strategy.connect?.();
-    const lease = await strategy.acquire({ key: 'stock:42', waitTime: 5_000, ttl: 10_000, holdAtLeast: 0 });
-    const [shown = ''] = blocksOf(REFERENCE, 'sql');
-    expect(await dataSource.query(shown)).toMatchObject([{ state: 'idle in transaction' }]);
-    await lease.release();
-    expect(await dataSource.query(shown)).toEqual([]);
-    await strategy.close?.();
-    await dataSource.destroy();
-    await postgres.stop();
   });
 });

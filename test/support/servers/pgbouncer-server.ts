@@ -6,8 +6,8 @@ import type { ServerCommand } from './server-process';
 import { ThrowawayServer } from './throwaway-server';
 
 /** A throwaway PgBouncer in transaction mode before this database. Its clients take turns on two sessions. */
-export async function startPgbouncer(url: string): Promise<PgbouncerServer> {
-  const server = new PgbouncerServer(requireServer('pgbouncer'), new URL(url));
+export async function startPgbouncer(url: string, poolSize = 2): Promise<PgbouncerServer> {
+  const server = new PgbouncerServer(requireServer('pgbouncer'), new URL(url), poolSize);
   await server.start();
   return server;
 }
@@ -16,6 +16,7 @@ export class PgbouncerServer extends ThrowawayServer {
   constructor(
     private readonly program: string,
     private readonly target: URL,
+    private readonly poolSize: number,
     private readonly systemUser = unprivilegedUser('postgres'),
   ) {
     super(throwawayFolder('pgbouncer', systemUser));
@@ -33,7 +34,7 @@ export class PgbouncerServer extends ThrowawayServer {
       ...['[databases]', `* = host=${target.hostname} port=${target.port || 5432}`, '[pgbouncer]'],
       ...[`listen_addr = ${this.host}`, `listen_port = ${port}`, 'unix_socket_dir ='],
       ...['auth_type = plain', 'auth_file = users.txt'],
-      ...['pool_mode = transaction', 'default_pool_size = 2', 'server_round_robin = 1'],
+      ...['pool_mode = transaction', `default_pool_size = ${this.poolSize}`, 'server_round_robin = 1'],
     ];
     writeFileSync(join(folder, 'pgbouncer.ini'), `${settings.join('\n')}\n`, { mode: 0o644 });
     return {

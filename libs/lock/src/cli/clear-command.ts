@@ -6,9 +6,6 @@
  */
 import { printable } from '../contracts/lock-key.js';
 import { errorText } from '../sql/failures.js';
-import { lockTableIn } from '../sql/lock-table.js';
-import { MYSQL } from '../sql/mysql/mysql.js';
-import { POSTGRES } from '../sql/postgres/postgres.js';
 import { TypeormRows } from '../sql/typeorm-rows.js';
 import {
   failureIn,
@@ -16,12 +13,9 @@ import {
   type SqlDriver,
   type SqlResult,
 } from '../stores/sql/drivers/driver.js';
-import { mysqlDriver } from '../stores/sql/drivers/mysql2.js';
-import { pgDriver } from '../stores/sql/drivers/pg.js';
-import { sourceOfUrl } from '../stores/sql/drivers/url-source.js';
 import { count, duration } from '../observe/watch/words.js';
-import { type ClearCommand, ExitCode, UsageError } from './command-line.js';
-import { databaseAt } from './store.js';
+import { type ClearCommand, ExitCode } from './command-line.js';
+import { lockTableAt, type LockTableAccess } from './lock-table-access.js';
 import type { Surroundings } from './surroundings.js';
 import { inTime, UnreachableError, unusable } from './unreachable.js';
 
@@ -111,27 +105,20 @@ function whatToCheck({ key, resource }: ClearCommand): string {
 /** How often a statement is sent if it conflicts with other transactions. */
 const MAX_TRIES = 3;
 
-/** One connection to the database of the lock table, by a driver of `sqlLock()`. */
+/** One connection to the database of the lock table. */
 class Database {
-  readonly sql;
-  readonly table;
+  readonly sql: LockTableAccess['sql'];
+  readonly table: LockTableAccess['table'];
   private readonly driver: SqlDriver;
   private connection: SqlConnection | undefined;
 
   /** @throws {UsageError} the driver is not installed, or refuses the address. */
   constructor(private readonly command: ClearCommand) {
-    const { address } = command;
-    const { url, options } = databaseAt(address);
-    const isPostgres = address.urls[0].kind === 'postgres';
-    // What is used here is the same on MariaDB.
-    this.sql = isPostgres ? POSTGRES : MYSQL;
-    try {
-      const source = sourceOfUrl({ ...address.urls[0], href: url }, options);
-      this.driver = (isPostgres ? pgDriver : mysqlDriver)(source);
-      this.table = lockTableIn(this.sql, address.schema ?? source.schema);
-    } catch (error) {
-      throw new UsageError(errorText(error).replace(/^sqlLock/, 'clear-typeorm'));
-    }
+    ({
+      sql: this.sql,
+      table: this.table,
+      driver: this.driver,
+    } = lockTableAt(command.address, command.action));
   }
 
   async run(statement: string): Promise<SqlResult> {

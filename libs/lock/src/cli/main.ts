@@ -7,7 +7,7 @@ import { ExitCode } from './command-line.js';
 import type { Surroundings } from './surroundings.js';
 
 /*
- * The program `nestjs-distributed-lock` shows and releases the locks of `redisLock()` and `sqlLock()`, without an application:
+ * The program `nestjs-distributed-lock` shows and releases the locks of `redisLock()`, `sqlLock()` and `typeormLock()`, without an application:
  *
  *     main.ts               the process: its output, its terminal, its exit code
  *       command.ts          chooses the command
@@ -20,6 +20,7 @@ import type { Surroundings } from './surroundings.js';
  *         with-store.ts     opens the store for those two, and explains its failures
  *           store.ts        what they need of it: redis-store.ts or sql-store.ts
  *         clear-command.ts  clear-typeorm: deletes the rows that typeormLock() has left
+ *         lock-table-access.ts  the way to the lock table, for that and sql-store.ts
  *         unreachable.ts    time-outs and failures of a store
  */
 

@@ -1,23 +1,68 @@
+import { LockUnavailableError } from '../contracts/lock-error.js';
+import { isTableError } from '../contracts/table-errors.js';
+import { postersOf, stateFrom } from '../observe/watch/notices.js';
+import { errorText } from '../sql/failures.js';
+import { NoticeTable } from '../sql/notice-table.js';
+import type { PurgedDatabase } from '../sql/table-purge.js';
+import { failureIn } from '../stores/sql/drivers/driver.js';
+import { SerialConnection } from '../stores/sql/serial-connection.js';
 import { sqlLock } from '../stores/sql/sql-lock.js';
 import type { StoreAddress } from './command-line.js';
+import { lockTableAt } from './lock-table-access.js';
 import { databaseAt, strategyOf, type Store } from './store.js';
 
 /** The least that the strategy takes (milliseconds). */
 const MIN_TIMEOUT = 100;
 
-/** The locks of `sqlLock()`. The command never creates their table. */
-export function sqlStore(address: StoreAddress, timeout: number): Store {
+/** The locks of `sqlLock()`, and the notices of `typeormLock()`. One of their tables is enough, and the command creates none. */
+export function sqlStore(address: StoreAddress, timeLimit: number): Store {
   const { hosts, schema } = address;
   const { url, options } = databaseAt(address);
+  const timeout = Math.max(timeLimit, MIN_TIMEOUT);
+  const leases = strategyOf(sqlLock({ url, options, schema, timeout, createTable: false }));
+  const { sql, table, driver } = lockTableAt(address, 'The command');
+  const connection = new SerialConnection(driver, timeout);
+  let hasLockTable = true;
+  const query: PurgedDatabase['query'] = async (statement) => {
+    try {
+      const { rows } = await connection.do((run) => run(statement));
+      hasLockTable = true;
+      return rows;
+    } catch (cause) {
+      const failure = failureIn(driver, cause);
+      // A user who may only read must learn that its release has failed.
+      if (statement.includes('UPDATE ') || (failure !== 'no table' && failure !== 'schema'))
+        throw new LockUnavailableError(errorText(cause), { cause });
+      hasLockTable = false;
+      return [];
+    }
+  };
+  const notices = new NoticeTable(() => ({ sql, table, query }));
+  /** Call it after a look at the notices, which finds out whether the lock table is there. */
+  const orElse = async <Result>(answer: Promise<Result> | undefined, none: Result): Promise<Result> =>
+    (await answer?.catch((error: Error) =>
+      hasLockTable && isTableError(error) ? none : Promise.reject(error),
+    )) ?? none;
+  const [inspect, list] = [leases.inspect.bind(leases), leases.list?.bind(leases)];
+  const [forceRelease, close] = [leases.forceRelease.bind(leases), leases.close.bind(leases)];
+  const both: Partial<Store['strategy']> = {
+    notices,
+    list: (wanted) => orElse(list?.(wanted), []),
+    async inspect(key) {
+      const noticed = stateFrom(postersOf(await notices.read()), key);
+      return noticed.held || noticed.waiters.length > 0 ? noticed : orElse(inspect(key), noticed);
+    },
+    forceRelease: async (key, token) =>
+      (await notices.release(key, token ?? 0)) || orElse(forceRelease(key, token), false),
+    close: () => Promise.resolve(connection.close()).then(close),
+  };
   return {
-    strategy: strategyOf(
-      sqlLock({ url, options, schema, timeout: Math.max(timeout, MIN_TIMEOUT), createTable: false }),
-    ),
-    factory: 'sqlLock()',
+    // The records of jobs belong to this very object.
+    strategy: Object.assign(leases, both),
+    factory: 'sqlLock() and typeormLock()',
     name: 'The database',
     settings: `--schema (${schema ?? "the connection's own"}), and the address and name\nof the database (${hosts})`,
     limitation:
-      'Only locks of sqlLock() are shown, each with its next waiter at most. ' +
-      'Those of typeormLock() are open transactions: use the live page or LockService.inspect for them.',
+      'A lock of typeormLock() shows once it is held or awaited for about five seconds. One of sqlLock() shows its next waiter at most.',
   };
 }

@@ -11,7 +11,7 @@ export interface Store {
   readonly name: string;
   /** What to check when a lock is free that should be held. */
   readonly settings: string;
-  /** The only strategy whose locks the command sees there: `sqlLock()`. */
+  /** The only strategies whose locks the command sees there: `redisLock()`. */
   readonly factory: string;
   /** What else the command can't see there, and where to find it. */
   readonly limitation?: string;

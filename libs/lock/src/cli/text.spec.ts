@@ -82,10 +82,12 @@ describe('the list in the terminal', () => {
   });
 
   it('warns that leaders look stuck where no process can be asked', () => {
-    const stuck = list({ ...STUCK, trouble: 'stuck' });
-    expect(listText(stuck, false, { asksProcesses: false })).toContain(
-      'A leader with a follower looks stuck',
-    );
+    const textOf = (holders: ListedLock['holders']) =>
+      listText(list({ ...STUCK, holders, trouble: 'stuck' }), false, { asksProcesses: false });
+    const unnamed = STUCK.holders.map((holder) => ({ ...holder, label: undefined }));
+    expect(textOf(unnamed)).toContain('A leader with a follower looks stuck');
+    // A notice names its holder, and no leader posts one.
+    expect(textOf(STUCK.holders)).not.toContain('leader');
   });
 
   it('names a process that does not answer, and says when none does', () => {

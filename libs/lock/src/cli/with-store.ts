@@ -52,12 +52,11 @@ export async function answerOf<T>(
     const cause = error instanceof LockUnavailableError ? (error.cause as Error | undefined) : undefined;
     // That option is the command's, and not the application's.
     const reason = cause?.message || error.message.replace('has createTable: false, and ', '');
-    // A database without the table may have locks of another strategy.
-    const advice = error instanceof LockConfigurationError ? limitation : undefined;
+    const advice = error instanceof LockConfigurationError && factory === undefined ? limitation : undefined;
     // It comes before the advice to create the table, which would show no lock of another strategy.
     const scope =
       factory !== undefined && isTableError(error)
-        ? `the command sees only the locks of ${factory}, not those of typeormLock(). `
+        ? `it has no usable table of sqlLock() or typeormLock(). `
         : '';
     throw unusable(name, command.address.hosts, scope + reason, advice);
   }

@@ -36,7 +36,7 @@ export interface LockList {
  * What is wrong with a lock.
  * - `stuck`: held far longer than usual while others want it.
  * - `stuck behind`: its holder waits for another lock that is stuck.
- * - `crowded`: several calls wait for more than a second, or calls wait behind an unusually long hold that isn't stuck yet.
+ * - `crowded`: several calls wait for more than a second, or calls wait or fail behind a hold that isn't stuck yet.
  * - `lost`: a holder lost it in the last 15 minutes, or still goes on without it.
  */
 export type LockTrouble = 'stuck' | 'stuck behind' | 'crowded' | 'lost';
@@ -58,6 +58,10 @@ export interface ListedLock {
   readonly holders: readonly ListedHolder[];
   /** How many calls wait. */
   readonly waiting: number;
+  /** Whether more calls may wait, because the store knows only one of another process. */
+  readonly isUndercounted?: boolean;
+  /** Set if slow `holders`, with this lock's, keep the connections of their process, so that other `calls` wait or fail. */
+  readonly starves?: { readonly holders: number; readonly calls: number };
   /** In the order of the queue, at most 100. */
   readonly waiters: readonly ListedWaiter[];
   /** Locks per second, lately. 0 while its queue stands still. */

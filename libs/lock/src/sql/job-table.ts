@@ -93,7 +93,7 @@ export function recordOf({ record, clock }: Readonly<Record<string, unknown>> = 
 }
 
 /** As in a URL, for all but printable ASCII, and for `%`, `'` and `\`. So no character set or mode of the server changes it. */
-function encodeRecord(text: string): string {
+export function encodeRecord(text: string): string {
   return text.replace(/(?:[^ -~]|[%'\\])+/g, (part) =>
     Buffer.from(part).toString('hex').toUpperCase().replace(/../g, '%$&'),
   );

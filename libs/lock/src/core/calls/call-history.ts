@@ -2,7 +2,9 @@
  * What the calls of this process did lately, for `LockService.list` and the live page. `RunningCalls` writes it, and
  * `observe/watch/process-report.ts` reads it. Read `CallHistory` first, then `TemplateHistory` and `ContendedKey`.
  */
+import { HttpException } from '@nestjs/common';
 import type { JobOutcome } from '../../contracts/job-record.js';
+import { LockUnavailableError } from '../../contracts/lock-error.js';
 import type { LockEvent } from '../../contracts/lock-events.js';
 import { OTHER_KEYS, resourceOf } from '../../contracts/lock-key.js';
 import type { LockRequest } from '../../contracts/lock-strategy.js';
@@ -85,6 +87,10 @@ export class CallHistory {
   readonly losses = new Ring<PastCall>(MAX_LOSSES);
   /** Number of calls that got a `LockUnavailableError` since a call last got a lock. */
   failures = 0;
+  /** All calls that got one. */
+  readonly unavailable = new Activity();
+  /** An error also ends the calls around its own, and is counted once. */
+  private readonly counted = new WeakSet<Error>();
   private singleKeys = 0;
 
   templateHistoryOf(facts: TemplateFacts): TemplateHistory {
@@ -119,6 +125,8 @@ export class CallHistory {
     else template.holds.add(now - takenAt);
     const outcome = template.isJob ? outcomeOf(call, isLost) : undefined;
     const { failure, poolWait } = call.work ?? {};
+    // The lock of another store may be granted, and its transaction then get no connection.
+    if (failure?.error instanceof LockUnavailableError) this.count(failure.error, now);
     const error = outcome && failure && errorText(errorFacts(failure.error));
     const run = { key, label, from: takenAt, to: now, closedUntil, outcome, error, poolWait };
     template.past.push(run);
@@ -140,6 +148,18 @@ export class CallHistory {
       contended.missed(call.startedAt, call.facts.request.holdAtLeast, now);
   }
 
+  failed(call: TimedCall, error: LockUnavailableError): void {
+    const now = performance.now();
+    this.failures += 1;
+    call.template.refused(call.startedAt, now);
+    this.count(error, now);
+  }
+
+  private count(error: LockUnavailableError, now: number): void {
+    if (!this.counted.has(error)) this.unavailable.refused(now, now);
+    this.counted.add(error);
+  }
+
   /** A job was skipped without a call for its key, because another server has claimed its tick. */
   skipped(event: LockEvent): void {
     const { key, label } = event;
@@ -149,10 +169,12 @@ export class CallHistory {
   }
 }
 
-function outcomeOf({ work }: TimedCall, isLost: boolean): RunEnding | undefined {
+/** The error of a call that is no job is its caller's answer, such as a route's 409. No log has it. */
+function outcomeOf({ work, facts }: TimedCall, isLost: boolean): RunEnding | undefined {
   if (work === undefined) return undefined;
   if (isLost) return 'interrupted';
-  return work.hasFailed === true ? 'failed' : 'succeeded';
+  if (work.hasFailed !== true) return 'succeeded';
+  return (facts.call.isJob ?? !(work.failure?.error instanceof HttpException)) ? 'failed' : undefined;
 }
 
 /** The key as it stands on the method. Keys of `LockService` have none: `stock:7` counts as `stock:<…>`, `user-7` as `user-<…>`. */
@@ -181,6 +203,12 @@ export class Activity {
   refused(startedAt: number, now: number): void {
     increase(this.refusedIn, this.goTo(now), 1);
     this.waited(startedAt, now);
+  }
+
+  /** How many calls were refused in the last minute. */
+  recentRefusals(now: number): number {
+    const steps = this.steps(now).turnedAway.slice(-RECENT / STEP);
+    return steps.reduce((total, calls) => total + calls, 0);
   }
 
   /** The oldest step first; empty when all are 0. `waited` is how many calls waited at one time, on average. */

@@ -4,6 +4,20 @@
  */
 import { escapeSegment, isOverlong, unescapeSegment } from '../../contracts/lock-key.js';
 import { storedForms, storedKey } from '../../contracts/stored-key.js';
+import type { Answer, WaiterReport } from './question.js';
+import { withPid } from './words.js';
+
+export type Searched = { readonly key: string } & Partial<Pick<WaiterReport, 'label' | 'method' | 'trace'>>;
+
+/** Returns a test of whether a call has the text in its key, method or trace id, or runs on a server of that name. */
+export function callMatcher(search: string, process: Answer): (call: Searched) => boolean {
+  const text = search.toLowerCase();
+  const has = (value = ''): boolean => value.toLowerCase().includes(text);
+  const hasKey = keyMatcher(search);
+  const isServer = has(process.host) || text === withPid(process).toLowerCase();
+  return ({ key, label, method, trace }) =>
+    isServer || hasKey(key) || has(label) || has(method) || has(trace);
+}
 
 /** Returns a test of whether a key has the text in any spelling. */
 export function keyMatcher(search: string): (key: string) => boolean {

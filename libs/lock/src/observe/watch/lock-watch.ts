@@ -1,7 +1,9 @@
+import { strategyNameOf } from '../../contracts/factory-facts.js';
 import type { OwnJob } from '../../contracts/job-record.js';
 import { jobStoreOf } from '../../contracts/job-store.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
 import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
+import { isOverlong } from '../../contracts/lock-key.js';
 import {
   MAX_LISTED,
   type ListedHolder,
@@ -16,8 +18,9 @@ import { storedKey } from '../../contracts/stored-key.js';
 import type { RunningCalls } from '../../core/calls/running-calls.js';
 import { listJobs } from '../../core/jobs/job-records.js';
 import { ClearedKeys } from './cleared-keys.js';
-import { keyMatcher } from './key-search.js';
+import { keyMatcher, likelyKeys } from './key-search.js';
 import { activityOf, rateOf, sum, type Lane, type Template } from './lane.js';
+import { noticesOf } from './notices.js';
 import type {
   JobRow,
   LockLane,
@@ -47,6 +50,8 @@ const MAX_CHECKED = 500;
 
 /** How long all viewers get the same overview (milliseconds). */
 const SHARED_FOR = 1_000;
+/** The strategies whose locks the command can release. */
+const OF_COMMAND: readonly string[] = ['redisLock()', 'sqlLock()', 'typeormLock()'];
 const LIST_OPTIONS: OptionNames<LockListOptions> = { search: true, limit: true, strategy: true };
 
 interface LockWatchParts extends Pick<SurveyRequest, 'listTimeout'> {
@@ -68,6 +73,7 @@ interface ListedJobs extends Omit<Records, 'records'> {
  *     RunningCalls        what this process waits for, holds, and did in 15 minutes        calls/
  *       ProcessReport     answers questions about them                                     process-report.ts
  *         LockPeers       carries questions and answers between processes                  strategies/redis/
+ *         LockNotices     or else stores the answers about troubled locks                  notices.ts
  *           Survey        asks all: which keys matter? Then: what of these?                survey.ts
  *             Lane        one key, merged with the report of the store                     lane.ts
  *               trouble   stuck, behind, lost or crowded                                   trouble.ts
@@ -75,7 +81,7 @@ interface ListedJobs extends Omit<Records, 'records'> {
  *                         joined to its record, which a RecordReader gets from the store   recorded-jobs.ts
  *                 words   the same on the page and in the terminal                         words.ts
  *
- * Nothing is written to the store, and no key is looked for in it. Times are ages, so no two clocks are compared, except to
+ * Nothing but notices is written to the store, and no key is looked for in it. Times are ages, so no two clocks are compared, except to
  * show the times of a record.
  */
 export class LockWatch {
@@ -85,12 +91,13 @@ export class LockWatch {
 
   constructor(private readonly parts: LockWatchParts) {}
 
-  /** Lets other processes ask this one. */
+  /** Lets other processes ask this one, or read its notices. */
   join(): void {
     const { strategies, calls } = this.parts;
     if (calls === undefined) return;
     for (const name of strategies.names) {
-      const { peers } = strategies.get(name);
+      const { peers, notices } = strategies.get(name);
+      notices?.join?.(() => noticesOf(calls, name));
       peers?.join((question) => {
         return JSON.stringify(answerTo(JSON.parse(question) as Question, calls, name, peers));
       });
@@ -122,7 +129,11 @@ export class LockWatch {
     if (isKnown && !isUsed(lane) && jobs.length === 0) return undefined;
     const ended = jobs.flatMap(({ runs }) => runs.filter(({ to }) => to > 0));
     const hasColumns = lane.holds.length === 0 && sum(lane.activity.taken) > 0;
-    const { queue, siblings } = lane;
+    const queue = lane.queue.slice(0, MAX_QUEUED);
+    const store = this.parts.strategies.get(survey.strategy);
+    // Without a token the holder and the next one look the same.
+    const hasToken = lane.holders[0]?.token !== undefined;
+    const isInCommand = hasToken && OF_COMMAND.includes(strategyNameOf(store));
     return {
       name: nameOfApplication(),
       age: survey.age,
@@ -130,14 +141,11 @@ export class LockWatch {
       limitation: limitationOf([survey, stored]),
       lane: pictureOf(hasColumns ? lane : { ...lane, holds: withRuns(lane.holds, ended) }),
       jobs,
-      queue: queue.slice(0, MAX_QUEUED),
-      moreQueued: Math.max(0, lane.waiting - MAX_QUEUED),
-      siblings,
-      // Without a token the holder and the next one look the same.
-      mayRelease:
-        lane.holders[0]?.token !== undefined &&
-        !hasHealthySuccessor(lane) &&
-        this.parts.strategies.get(survey.strategy).forceRelease !== undefined,
+      queue,
+      moreQueued: lane.waiting - queue.length,
+      siblings: lane.siblings,
+      mayRelease: hasToken && !hasHealthySuccessor(lane) && store.forceRelease !== undefined,
+      releasedBy: store.forceRelease === undefined ? undefined : isInCommand ? 'command' : 'forceRelease',
     };
   }
 
@@ -156,7 +164,11 @@ export class LockWatch {
         if (await this.parts.strategies.get(name).forceRelease?.(key, token)) return 'released';
         holders = await look();
       }
-      return holders.length === 0 ? 'free' : 'changed';
+      if (holders.length === 0) return 'free';
+      const isUnknown = holders.every(
+        (holder) => holder.token === undefined && holder.label !== HELD_AT_LEAST,
+      );
+      return isUnknown ? 'unknown' : 'changed';
     } catch (error) {
       if (error instanceof LockUnavailableError) return 'unavailable';
       throw error;
@@ -233,6 +245,8 @@ export class LockWatch {
       processes: processesOf(surveys),
       limitation: limitationOf([...surveys, stored]),
       isPartial: surveys.some(({ gap }) => gap !== undefined),
+      outage: surveys.find(({ store }) => !store.isAvailable)?.store.name,
+      recentFailures: sum(surveys.map(({ recentFailures }) => recentFailures)),
       longestWait: Math.max(0, ...templates.map(({ longestWait }) => longestWait)),
       troubled: worst.slice(0, MAX_TROUBLED).map(pictureOf),
       moreTroubled: Math.max(0, worst.length - MAX_TROUBLED),
@@ -289,11 +303,15 @@ export class LockWatch {
   }
 }
 
-/** The worst first. A search leaves out the lanes that only explain the trouble of those that match. */
+/** The worst first, but a whole key that is searched for comes before them. A search leaves out the lanes that only explain the trouble of those that match. */
 function lanesOf(surveys: readonly Survey[], search = ''): readonly Lane[] {
   const matches = (lane: Lane): boolean =>
     surveys.some(({ strategy, candidates }) => strategy === lane.strategy && candidates.has(lane.key));
-  return worstFirst(...surveys.map(({ lanes }) => lanes)).filter((lane) => search === '' || matches(lane));
+  const all = worstFirst(...surveys.map(({ lanes }) => lanes));
+  if (search === '') return all;
+  const whole = isOverlong(search) ? [] : likelyKeys(search);
+  const rankOf = ({ key }: Lane): number => (whole.includes(key) ? whole.indexOf(key) : whole.length);
+  return all.filter(matches).sort((one, other) => rankOf(one) - rankOf(other));
 }
 
 function cut(
@@ -331,6 +349,7 @@ function pictureOf({
   refusedFor: _7,
   isBrief: _8,
   normalHold: _9,
+  isStarved: _10,
   ...picture
 }: Lane): LockLane {
   return picture;
@@ -350,6 +369,8 @@ function listed(lane: Lane): ListedLock {
     behind,
     holders,
     waiting,
+    isUndercounted: lane.isUndercounted,
+    starves: lane.starves,
     waiters,
     rate,
     usualHold,
@@ -366,7 +387,8 @@ function isInUse({ holders, waiting }: Lane): boolean {
 }
 
 function isUsed(lane: Lane): boolean {
-  return isInUse(lane) || lane.holds.length > 0 || lane.turnedAway > 0 || sum(lane.activity.taken) > 0;
+  const { isLost, holds, turnedAway, activity } = lane;
+  return isInUse(lane) || isLost || holds.length > 0 || turnedAway > 0 || sum(activity.taken) > 0;
 }
 
 function foundIn(surveys: readonly Survey[], search: string): Pick<Overview, 'found' | 'moreFound'> {

@@ -99,15 +99,15 @@ describe('more locks than are shown', () => {
         void any().locks.lead(key, async (signal) => void (await once(signal, 'abort')), {
           ttl: LONG.ttl,
         });
-      // Holds of this template usually take so long that its waits are no trouble.
+      // Holds of this template usually take so long that its short waits are no trouble.
       const usual = await any().hold(['slow:usual', 'slow:normal']);
       skipped += 600_000;
       for (const lease of usual) await lease.release();
       for (const keys of [hung, slow, waited, refused]) await any().hold(keys);
-      await any().wait(slow);
       skipped += 10_000;
       for (const each of [...servers, any()]) await each.hold(shared, true);
       skipped += 31_000;
+      await any().wait(slow);
       const leases = await any().hold(lost);
       await Promise.all(lost.map((key) => any().locks.forceRelease(key)));
       await eventually('all are lost', () => leases.every(({ isLost }) => isLost));

@@ -25,6 +25,10 @@ export interface Overview {
   readonly limitation?: string;
   /** Whether a stuck lock may have been missed. `limitation` says why. */
   readonly isPartial?: boolean;
+  /** The name of a store that doesn't answer. */
+  readonly outage?: string;
+  /** Calls of the last minute that got a `LockUnavailableError`. */
+  readonly recentFailures?: number;
   /** The longest wait of all waiters. */
   readonly longestWait: number;
   /** The worst first, at most 20. */
@@ -163,6 +167,8 @@ export interface LockPicture {
   readonly siblings: readonly Sibling[];
   /** Whether this page may release it. */
   readonly mayRelease: boolean;
+  /** What else can release its holder. */
+  readonly releasedBy?: 'command' | 'forceRelease';
 }
 
 export interface Sibling {
@@ -175,6 +181,7 @@ export interface Sibling {
 /**
  * How a release from the page ended.
  * - `changed`: another call holds the lock by now, and keeps it.
+ * - `unknown`: the store names a holder without a token, as when its process has not reported it yet.
  * - `unavailable`: the store did not answer, so the lock may have been released or not.
  */
-export type ReleaseOutcome = 'released' | 'changed' | 'free' | 'unavailable';
+export type ReleaseOutcome = 'released' | 'changed' | 'unknown' | 'free' | 'unavailable';

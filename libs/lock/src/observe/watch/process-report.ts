@@ -17,7 +17,7 @@ import {
 import type { LockCall } from '../../core/calls/lock-call.js';
 import type { CallList, RunningCall, RunningCalls } from '../../core/calls/running-calls.js';
 import { LOST, MAY_BE_STUCK, WANTED, weightOfHold } from './candidates.js';
-import { keyMatcher } from './key-search.js';
+import { callMatcher, type Searched } from './key-search.js';
 import { MAX_HOLDS, sum } from './lane.js';
 import type {
   AgedCall,
@@ -34,8 +34,8 @@ import type {
   TemplateSummary,
   WaiterReport,
 } from './question.js';
+import { starvationOf, type Starvation } from './starvation.js';
 import { MIN_CROWDED, MIN_STUCK } from './trouble.js';
-import { withPid } from './words.js';
 
 const MAX_CALLS = 100;
 const MAX_SIBLINGS = 8;
@@ -63,16 +63,18 @@ interface Group {
 }
 
 /** Goes through all calls once per question, because there may be 10,000 of them. */
-class ProcessReport {
+export class ProcessReport {
   private readonly now = performance.now();
   private readonly process: Answer;
   private readonly history: CallHistory;
+  private readonly starvation: Starvation | undefined;
 
   constructor(
     private readonly calls: RunningCalls,
     strategy: string,
   ) {
     this.history = calls.historyOf(strategy);
+    this.starvation = starvationOf(calls, this.history, this.now);
     this.process = { host: hostname(), pid: process.pid, application: calls.application };
   }
 
@@ -88,7 +90,7 @@ class ProcessReport {
     const weights = new Map<string, number>();
     const weigh = (key: string, weight: number): void =>
       void weights.set(key, (weights.get(key) ?? 0) + weight);
-    const matches = this.matcher(search);
+    const matches = callMatcher(search ?? '', this.process);
     const waiting = new Map<TemplateHistory, RunningCall[]>();
     const running = new Map<TemplateHistory, RunningCall[]>();
     this.each(calls.waiting, (call) => {
@@ -118,6 +120,7 @@ class ProcessReport {
       for (const call of past) if (matches(call)) weigh(call.key, 0);
     }
     if (which === 'troubled') {
+      for (const key of this.starvation?.causes ?? []) weigh(key, LOST);
       for (const { key } of this.recent(history.losses)) weigh(key, LOST);
       for (const [key, { turnedAway, openRefusalAt }] of history.contended.all()) {
         // After a double click, this process has released the lock, so the refusal is no sign of trouble.
@@ -130,6 +133,7 @@ class ProcessReport {
       ...this.process,
       age: this.ageOf(calls.startedAt),
       failures: history.failures,
+      recentFailures: history.unavailable.recentRefusals(now),
       keys: keys.slice(0, limit),
       moreKeys: Math.max(0, keys.length - limit),
       hasDroppedKeys: which === 'troubled' && now - history.contended.droppedRefusalAt < RECENT,
@@ -145,7 +149,7 @@ class ProcessReport {
     };
   }
 
-  keys({ keys, siblings, isBrief = false }: KeysQuestion, peers: LockPeers | undefined): KeysAnswer {
+  keys({ keys, siblings, isBrief = false }: KeysQuestion, peers?: LockPeers): KeysAnswer {
     // The history has only the last calls, and a `holdAtLeast` can outlast them.
     const groups = new Map(
       keys.map((key): [string, Group] => [
@@ -202,12 +206,10 @@ class ProcessReport {
 
   /** They come with the summary, because a second question and a look into the store would double the cost of the page. */
   private longHolds(limit: number): Pick<Summary, 'longHolds' | 'moreLongHolds' | 'moreLongKeys'> {
-    const before = this.now - MIN_STUCK;
     const longHolds: LongHold[] = [];
     const keys = new Set<string>();
     let unnamed = 0;
-    // The list is in the order of taking.
-    for (let call = this.calls.holding.first; call !== undefined && call.takenAt < before; call = call.next) {
+    for (const call of this.calls.holding.before(this.now - MIN_STUCK)) {
       const { event, request } = call.facts;
       if (call.history !== this.history || isLeader(call)) continue;
       if (keys.size < limit && !keys.has(event.key)) longHolds.push(this.longHold(call));
@@ -330,6 +332,8 @@ class ProcessReport {
       refusedFor: isClosed === true ? undefined : own?.refusedFor(this.now),
       lost: this.aged(lost).at(-1),
       isForced: allLost.length === 0 ? undefined : allLost.every(({ isForced }) => isForced === true),
+      starves: this.starvation?.causes.has(key) === true ? this.starvation.counts : undefined,
+      isStarved: this.starvation?.victims.has(key) === true || undefined,
       siblings: [...siblings].slice(-MAX_SIBLINGS).map(([sibling, calls]) => [sibling, this.aged(calls)]),
     };
   }
@@ -381,19 +385,7 @@ class ProcessReport {
     }
     return { ...steps, waited };
   }
-
-  /** Whether a call has the text in its key, method or trace id, or runs on a server of that name. */
-  private matcher(search = ''): (call: Searched) => boolean {
-    const text = search.toLowerCase();
-    const has = (value = ''): boolean => value.toLowerCase().includes(text);
-    const hasKey = keyMatcher(search);
-    const isHere = has(this.process.host) || text === withPid(this.process).toLowerCase();
-    return ({ key, label, method, trace }) =>
-      isHere || hasKey(key) || has(label) || has(method) || has(trace);
-  }
 }
-
-type Searched = Pick<PastCall, 'key' | 'label'> & Pick<WaiterReport, 'method' | 'trace'>;
 
 function searchedOf({ facts: { event, call, trace } }: RunningCall): Searched {
   return { key: event.key, label: event.label, method: call.method, trace };

@@ -1,11 +1,12 @@
 import type { RunEnding } from '../../core/calls/call-history.js';
+import type { ListedLock } from '../../contracts/lock-list.js';
 import type { LockHolder } from '../../contracts/lock-strategy.js';
 
 /*
  * Questions and answers between processes, as JSON. The first question is which keys matter, the second is about those. All
  * times are ages: milliseconds before the answer, by the clock of the process that gives it.
  *
- * Processes of different versions answer each other. So a new field is optional, and an old one keeps its meaning.
+ * Processes of different versions answer each other, and notices store a `KeysAnswer`. So a new field is optional, and an old one keeps its meaning.
  */
 
 export type Question = SummaryQuestion | KeysQuestion;
@@ -47,6 +48,8 @@ export interface Summary extends Answer {
   readonly age?: number;
   /** Calls that failed since the store stopped answering. */
   readonly failures: number;
+  /** Calls of the last minute that got a `LockUnavailableError`. */
+  readonly recentFailures?: number;
   /** Keys and how much they matter, the worst first. */
   readonly keys: readonly (readonly [key: string, weight: number])[];
   readonly moreKeys: number;
@@ -142,6 +145,13 @@ export interface KeyReport {
   readonly lost?: AgedCall;
   /** Whether all its losses were forced releases. */
   readonly isForced?: boolean;
+  readonly starves?: ListedLock['starves'];
+  /** Whether its calls wait for a connection that slow holders of other keys keep. */
+  readonly isStarved?: boolean;
+  /** Only in a notice, whose reader may not know the template: see `Template.normalHold`. */
+  readonly normalHold?: number;
+  /** Set by the reader of a notice, which is some seconds old. */
+  readonly isNotice?: boolean;
   readonly siblings: readonly (readonly [key: string, past: readonly AgedCall[]])[];
 }
 
@@ -196,6 +206,15 @@ export const KEYS_ANSWER: KeysAnswer = {
 };
 
 export const LONG_HOLD: LongHold = { key: '', template: '', holder: { label: '', held: 0, isLost: false } };
+
+/** Undefined unless it is JSON: any client of the store can send an answer. */
+export function parse(text: string): unknown {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return undefined;
+  }
+}
 
 /** Whether an answer has the fields of its example. A process with another version of the library may send others. */
 export function isLike<Example>(answer: unknown, example: Example): answer is Example {

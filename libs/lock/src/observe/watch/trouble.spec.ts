@@ -46,10 +46,12 @@ describe('a lock', () => {
     expect(lookAt(lane('import', 29_000, [200]))).toEqual([]);
   });
 
-  it('is stuck when calls are turned away, but not in the first run of a job', () => {
+  it('is stuck when calls are turned away, but only crowded in the first run of a job', () => {
     const skipping = { waiters: [{ count: 0, waits: [], turnedAway: [9_000], turnedAwayCount: 1 }] };
     expect(lookAt(lane('settle', 5 * MINUTE, [], skipping))).toEqual(['settle stuck']);
-    expect(lookAt(lane('settle', 5 * MINUTE, [], { ...skipping, usualHold: undefined }))).toEqual([]);
+    const firstRun = { ...skipping, usualHold: undefined, normalHold: undefined };
+    expect(lookAt(lane('settle', 5 * MINUTE, [], firstRun))).toEqual(['settle crowded']);
+    expect(lookAt(lane('settle', 35_000, [], firstRun))).toEqual([]);
   });
 
   it('is stuck when calls wait for minutes and none gets it, if the store does not know since when it is held', () => {

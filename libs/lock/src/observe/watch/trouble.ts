@@ -33,6 +33,7 @@ export function troubled(...strategies: readonly ReadonlyMap<string, Lane>[]): r
   const sorted = found.sort(
     (one, other) =>
       RANKS.indexOf(one.trouble) - RANKS.indexOf(other.trouble) ||
+      starvingFor(other) - starvingFor(one) ||
       (calls.get(other) ?? 0) - (calls.get(one) ?? 0) ||
       // The locks of a deadlock are all alike, and would take turns at the top.
       (one.behind === undefined ? 0 : one.key.localeCompare(other.key)),
@@ -81,6 +82,11 @@ export function needsStore(lane: Lane, isAlone: boolean): boolean {
   return isWanted(lane) && !isMoving && !isFollowed(lane);
 }
 
+/** For how long its holder has kept a connection that other calls lack. Otherwise 0. */
+function starvingFor({ starves, holders }: Lane): number {
+  return starves === undefined ? 0 : (holders[0]?.held ?? 0);
+}
+
 function isFollowed({ queue }: Lane): boolean {
   return queue[0]?.label === LEADER;
 }
@@ -112,11 +118,17 @@ function stuckBehind(
   return behind;
 }
 
-/** Whether a call waits for the lock, or has timed out or been skipped within the last minute. Only such a lock is shown as stuck. */
-function isWanted({ waiting, waiters, usualHold, timeouts = [] }: Lane): boolean {
-  if (waiting > 0 || timeouts.some(({ to }) => to < RECENT)) return true;
+/**
+ * Whether a call waits for the lock or its holder's connection, or has timed out or been skipped within the last minute. Only such a lock
+ * is shown as stuck.
+ */
+function isWanted({ waiting, starves, waiters, usualHold, normalHold, timeouts = [] }: Lane): boolean {
+  if (waiting > 0 || starves !== undefined || timeouts.some(({ to }) => to < RECENT)) return true;
   // Non-waiting calls count only if the job's usual duration is known. In its first run after a deployment it isn't.
-  return usualHold !== undefined && waiters.some(({ turnedAway }) => turnedAway.some((age) => age < RECENT));
+  return (
+    (usualHold ?? normalHold) !== undefined &&
+    waiters.some(({ turnedAway }) => turnedAway.some((age) => age < RECENT))
+  );
 }
 
 /** Also true from when one waiter has become the holder until the next one comes. */
@@ -139,14 +151,24 @@ function isStuck(lane: Lane): boolean {
 }
 
 function isCrowded(lane: Lane): boolean {
-  const { holders, waiters, waiting, normalHold = 0 } = lane;
-  if (lane.isLed === true) return false;
-  // Among slow calls, a hang takes minutes to count as stuck. Meanwhile its waiters must not read as an all-clear.
-  const isSlow =
-    holders.length > 0 && holders.every(({ held = 0 }) => held > Math.max(MIN_STUCK, normalHold));
-  if (waiting > 0 && isSlow) return true;
+  const { waiters, waiting, normalHold = 0 } = lane;
+  if (lane.isLed === true || lane.isStarved === true) return false;
+  if (lane.starves !== undefined || isBlocking(lane)) return true;
   const longest = longestWait(waiters);
   return waiting > 1 && longest > MIN_CROWDED && longest > CROWDED_FACTOR * normalHold;
+}
+
+/** After slow calls, and in the first run of a job, a hang takes minutes to count as stuck. Meanwhile it must not read as an all-clear. */
+function isBlocking({ holders, waiters, waiting, usualHold, normalHold = 0, timeouts = [] }: Lane): boolean {
+  const held = Math.min(
+    ...holders.map((holder) => (holder.label === HELD_AT_LEAST ? 0 : (holder.held ?? 0))),
+  );
+  if (holders.length === 0 || held <= MIN_CROWDED) return false;
+  if (timeouts.some(({ to }) => to < Math.min(held, RECENT))) return true;
+  if (waiting > 0 && held > MIN_STUCK && (held > normalHold || longestWait(waiters) > MIN_STUCK)) return true;
+  // Other servers skip the tick that began the run. Only a later tick is a sign of a hang.
+  const skips = usualHold === undefined ? waiters.flatMap(({ turnedAway }) => turnedAway) : [];
+  return skips.some((age) => age < Math.min(held - MIN_STUCK, RECENT));
 }
 
 function longestWait([first]: Lane['waiters']): number {

@@ -5,7 +5,7 @@ import {
   type LockTrouble,
 } from '../../contracts/lock-list.js';
 import type { LockHolder } from '../../contracts/lock-strategy.js';
-import type { JobRow, JobTrouble, Overview } from './picture.types.js';
+import type { JobRow, JobTrouble, LockLane, Overview } from './picture.types.js';
 
 /*
  * What people read about locks, on the live page and in the terminal.
@@ -108,10 +108,7 @@ export interface Headline {
   readonly rest: string;
 }
 
-type Lock = Pick<
-  ListedLock,
-  'key' | 'strategy' | 'trouble' | 'isReleased' | 'lostBy' | 'behind' | 'holders' | 'waiting' | 'rate'
->;
+type Lock = Omit<ListedLock, 'waiters'> & Partial<Pick<LockLane, 'turnedAway'>>;
 
 const STATES: Readonly<Record<LockTrouble, string>> = {
   stuck: 'is stuck',
@@ -137,14 +134,39 @@ export function troubleOf(locks: readonly Lock[]): Headline | undefined {
   const [worst] = locks;
   if (worst?.trouble === undefined) return undefined;
   const { mood, answer } = stateOf(worst);
-  const waiting = waitingText(waitingBehind(worst, locks));
+  const starvation = worst.trouble === 'stuck behind' ? undefined : starvationText(worst);
+  if (starvation !== undefined) return { mood, ...starvation };
+  const calls = waitingBehind(worst, locks);
+  const { turnedAway = 0, isUndercounted = false } = worst;
+  const isRefusing = calls === 0 && turnedAway > 0;
+  const waiting = isRefusing
+    ? `${count(turnedAway, 'call was', 'calls were')} turned away`
+    : waitingText(calls, isUndercounted);
+  const behind = isRefusing ? `${waiting}.` : `${waiting} behind it.`;
   const rest = {
-    stuck: `${waiting} behind it.`,
-    'stuck behind': `${waiting} behind it.`,
-    crowded: worst.rate > 0 ? `${waiting}, but the queue is moving.` : `${waiting}${holdText(worst)}.`,
+    stuck: behind,
+    'stuck behind': behind,
+    crowded:
+      worst.rate > 0 && !isRefusing
+        ? `${waiting}, but the queue is moving.`
+        : `${waiting}${holdText(worst)}.`,
     lost: lossText(worst),
   };
   return { mood, answer: `${answer}.`, rest: rest[worst.trouble] };
+}
+
+/** The slow holders that keep the connections of a process, if this lock's is among them. */
+export function starvationText({
+  key,
+  starves,
+  holders: [holder],
+}: Lock): Omit<Headline, 'mood'> | undefined {
+  if (starves === undefined || holder === undefined) return undefined;
+  const held = `${callerOf(holder)} has held ${key} for ${duration(holder.held ?? 0)}.`;
+  return {
+    answer: `${count(starves.holders, 'slow call keeps', 'slow calls keep')} the connections${onHost(holder.process)}.`,
+    rest: `${count(starves.calls, 'other call')} got none. ${held}`,
+  };
 }
 
 /** What has become of the call that lost a lock. Empty if there is none. */
@@ -159,13 +181,22 @@ function holdText({ holders: [holder] }: Lock): string {
   return holder?.held === undefined ? '' : `, and its holder has had it for ${duration(holder.held)}`;
 }
 
-function waitingText(calls: number): string {
-  return calls === 0 ? 'No call waits' : count(calls, 'call waits', 'calls wait');
+function waitingText(calls: number, isUndercounted = false): string {
+  if (calls === 0) return 'No call waits';
+  return `${isUndercounted ? 'At least ' : ''}${count(calls, 'call waits', 'calls wait')}`;
 }
 
 type Locks = Pick<
   Overview,
-  'troubled' | 'held' | 'templates' | 'jobs' | 'found' | 'longestWait' | 'isPartial'
+  | 'troubled'
+  | 'held'
+  | 'templates'
+  | 'jobs'
+  | 'found'
+  | 'longestWait'
+  | 'isPartial'
+  | 'outage'
+  | 'recentFailures'
 >;
 
 const JOB_STATES: Readonly<Record<JobTrouble, string>> = {
@@ -200,7 +231,15 @@ export function isHolderStuck({ trouble }: Pick<Lock, 'trouble'>): boolean {
   return trouble === 'stuck' || trouble === 'stuck behind';
 }
 
-/** The worst lock or job, or that nothing is wrong. */
+/** Calls that fail without a lock to blame. */
+function failuresOf({ outage, recentFailures = 0 }: Locks): Headline | undefined {
+  const calls = `${count(recentFailures, 'call')} failed with LOCK_UNAVAILABLE in the last minute.`;
+  if (outage !== undefined)
+    return { mood: 'stuck', answer: `${outage} does not answer.`, rest: recentFailures === 0 ? '' : calls };
+  return recentFailures === 0 ? undefined : { mood: 'stuck', answer: calls, rest: 'Their errors say why.' };
+}
+
+/** The worst lock, failure or job, or that nothing is wrong. */
 export function headlineOf(overview: Locks): Headline {
   const { troubled, held = [], longestWait } = overview;
   // The store counts the waiters of other servers, but doesn't say how long they have waited.
@@ -208,14 +247,18 @@ export function headlineOf(overview: Locks): Headline {
   const rest = isUnused(overview)
     ? 'No lock was used in the last 15 minutes.'
     : longestWait < 50
-      ? `${waitingText(calls)}.`
+      ? `${waitingText(
+          calls,
+          held.some(({ isUndercounted }) => isUndercounted),
+        )}.`
       : `The longest wait is ${duration(longestWait)}.`;
-  const job = troubled.some(isUrgent) ? undefined : troubleOfJobs(overview.jobs);
+  const isCause = troubled.some(isUrgent) || troubled[0]?.starves !== undefined;
+  const other = isCause ? undefined : (failuresOf(overview) ?? troubleOfJobs(overview.jobs));
   const calm: Headline =
     overview.isPartial === true
       ? { mood: 'waiting', answer: UNCHECKED, rest: 'No stuck lock was found.' }
       : { mood: 'calm', answer: 'Nothing is stuck.', rest };
-  return job ?? troubleOf(troubled) ?? calm;
+  return other ?? troubleOf(troubled) ?? calm;
 }
 
 /** Whether there is nothing to show. */

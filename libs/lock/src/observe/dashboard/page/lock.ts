@@ -11,7 +11,9 @@ import {
   isUrgent,
   limitText,
   lossText,
+  sentences,
   serverOf,
+  starvationText,
   stateOf,
   type Headline,
 } from '../../watch/words.js';
@@ -45,7 +47,9 @@ const PITCH = 28;
 /** The job speaks for its lock, unless the lock itself is the news. */
 export function lockHeadline({ lane, jobs = [] }: LockPicture): Headline {
   const headline = (isUrgent(lane) ? undefined : jobHeadline(jobs, lane)) ?? stateOf(lane);
-  const rest = lane.trouble === 'lost' ? lossText(lane) : '';
+  const starvation = starvationText(lane);
+  const loss = lane.trouble === 'lost' || lane.lostBy?.isRunning ? lossText(lane) : '';
+  const rest = sentences([starvation?.answer, loss]) ?? '';
   return rest === '' ? headline : { ...headline, answer: `${headline.answer}.`, rest };
 }
 
@@ -69,12 +73,21 @@ export function lockIntroduction(
       <div>
         ${headline}
         ${holder === undefined && jobs.length > 0 ? nothing : html`<p>${holderSentence(lane)}</p>`}
+        ${picture.mayRelease || !isHolderStuck(lane) ? nothing : nextStep(picture)}
       </div>
       <button @click=${() => actions.copy(lockText(picture, now))}>Copy as text</button>
       ${mayRelease && holder !== undefined ? html`<button @click=${actions.askRelease}>Release…</button>` : nothing}
     </div>
     ${jobs.map((job) => jobFacts(job, now))} ${holder === undefined ? nothing : facts(holder, actions, now)}
   `;
+}
+
+/** For a stuck holder that has no button. */
+function nextStep({ lane, releasedBy }: LockPicture): TemplateResult | typeof nothing {
+  if (releasedBy === undefined) return nothing;
+  const step =
+    releasedBy === 'command' ? 'npx nestjs-distributed-lock release' : 'LockService.forceRelease()';
+  return html`<p>To release it, use <code>${step}</code> with the key <code>${lane.key}</code>.</p>`;
 }
 
 function holderSentence({ trouble, holders, holds, usualHold }: LockLane): TemplateResult {

@@ -2,7 +2,15 @@ import { render } from 'lit-html';
 import type { LockPicture, Overview } from '../../watch/picture.types.js';
 import { callText } from '../../watch/words.js';
 import { keepingFocus } from './focus.js';
-import { type Actions, keepPlaces, lockAddress, type PageState, readRoute, searchAddress } from './state.js';
+import {
+  type Actions,
+  idOf,
+  keepPlaces,
+  lockAddress,
+  type PageState,
+  readRoute,
+  searchAddress,
+} from './state.js';
 import { viewOf } from './view.js';
 
 /*
@@ -27,6 +35,8 @@ const RETRY_PAUSE = 500;
 /** Pause after each letter of a search, because each question goes to all servers (milliseconds). */
 const TYPING_PAUSE = 250;
 const TIMEOUT = 8_000;
+/** How long the result of an action is shown (milliseconds). */
+const NOTICE_TIME = 10_000;
 /** The statuses for an address that is wrong, or too long. */
 const REFUSALS: readonly number[] = [400, 414, 431];
 
@@ -40,10 +50,14 @@ let state: PageState = {
 /** The question that is open, if any. */
 let question: AbortController | undefined;
 let timer = 0;
+/** The search from which the open lock was reached. */
+let lastSearch = state.route.search;
 
 function update(change: Partial<PageState>): void {
   const { lock } = state.route;
-  state = { ...state, ...change, now: Date.now() };
+  const now = Date.now();
+  state = { ...state, ...('notice' in change && { noticeUntil: now + NOTICE_TIME }), ...change, now };
+  if (now > (state.noticeUntil ?? 0)) state = { ...state, notice: undefined };
   const left = lock && state.route.lock === undefined ? lockAddress(lock.key, lock.strategy) : undefined;
   const { title, mood, body } = viewOf(state, actions);
   document.title = title;
@@ -120,12 +134,7 @@ function withOverview(overview: Overview): Partial<PageState> {
     return { overview: { ...state.overview, store: overview.store }, fault: undefined };
   }
   const lanes = overview.found ?? overview.troubled;
-  const { rows, places } = keepPlaces(
-    lanes,
-    ({ strategy, key }) => `${strategy} ${key}`,
-    state.places,
-    Date.now(),
-  );
+  const { rows, places } = keepPlaces(lanes, idOf, state.places, Date.now());
   return { overview, lanes: rows, places, fault: undefined, overviewAt: Date.now() };
 }
 
@@ -172,14 +181,16 @@ async function copy(text: string): Promise<void> {
     update({ notice: 'Copied.' });
   } catch {
     // Over plain HTTP there is no clipboard, so the visitor copies the text from the page.
-    update({ notice: text });
+    update({ notice: text, noticeUntil: Date.now() + 6 * NOTICE_TIME });
   }
 }
 
 const OUTCOMES: Readonly<Record<string, string>> = {
   changed: 'Not released: another call holds it by now.',
+  unknown:
+    'Not released: another server holds it, and has not reported that yet. Try again in a few seconds.',
   free: 'It was free already.',
-  unavailable: 'The store did not answer. Check whether the lock was released.',
+  unavailable: "The store or the holder's server did not answer. Check whether the lock was released.",
 };
 
 async function release(): Promise<void> {
@@ -218,6 +229,7 @@ async function release(): Promise<void> {
 /** @param delay - milliseconds until the server is asked */
 function follow(delay = 0): void {
   const route = readRoute(location.hash);
+  if (route.lock === undefined) lastSearch = route.search;
   const isSameLock = JSON.stringify(route.lock) === JSON.stringify(state.route.lock);
   update({
     route,
@@ -242,7 +254,7 @@ function press(event: KeyboardEvent): void {
   const search = document.querySelector<HTMLInputElement>('input[type=search]');
   if (key === 'Escape') {
     search?.blur();
-    location.hash = '';
+    location.hash = state.route.lock === undefined || lastSearch === '' ? '' : searchAddress(lastSearch);
     return;
   }
   // In the search field a key is text, and on a button the space bar presses it.

@@ -19,7 +19,7 @@ import {
   waits,
 } from './drawing.js';
 import { jobRow, jobsHeading } from './jobs.js';
-import { lockAddress, searchAddress } from './state.js';
+import { idOf, lockAddress, searchAddress } from './state.js';
 
 /*
  * All locks. "As usual" has one row per template of the healthy locks. "Held now" lists the healthy locks that are held.
@@ -46,14 +46,10 @@ export function overviewCard(overview: Overview, lanes: readonly LockLane[], now
   const turnsAway = [...lanes, ...templates].some(({ turnedAway }) => turnedAway > 0);
   return html`<section class="card" aria-label="Locks">
     ${AXIS_LINES} ${axis(turnsAway)}
-    ${repeat(
-      lanes,
-      ({ strategy, key }) => `${strategy} ${key}`,
-      (lane, place) => (place === 0 && isUrgent(lane) ? openedLane(lane) : laneRow(lane)),
-    )}
+    ${repeat(lanes, idOf, (lane, place) => (place === 0 && isUrgent(lane) ? openedLane(lane) : laneRow(lane)))}
     ${more(isSearch ? moreFound : moreTroubled)} ${jobRows('Jobs in trouble', troubledJobs)}
     ${isSearch && lanes.length + jobs.length === 0 ? html`<p class="row head"><span class="name">No lock matches.</span></p>` : nothing}
-    ${held.length > 0 ? [heading(heldTitle), held.map(laneRow), more(moreHeld)] : nothing}
+    ${held.length > 0 ? [heading(heldTitle), repeat(held, idOf, laneRow), more(moreHeld)] : nothing}
     ${(hasTrouble || held.length > 0) && templates.length > 0 ? heading('As usual') : nothing}
     ${repeat(templates, nameOf, templateRow)} ${more(moreTemplates)} ${jobRows('Jobs', otherJobs)}
   </section>`;
@@ -104,7 +100,7 @@ function openedLane(lane: LockLane): TemplateResult {
       </span>
     </div>
     <div>
-      ${trouble === 'lost' ? lostRow(lane) : nothing}
+      ${trouble === 'lost' || lane.lostBy?.isRunning ? lostRow(lane) : nothing}
       ${holders.length === 0 ? html`<div class="row holder">${time(past, 42)}</div>` : nothing}
       ${holders.slice(0, MAX_HOLDERS).map(holderRow)} ${more(holders.length - MAX_HOLDERS)}
       ${waiters.map(groupRow)}
@@ -126,14 +122,21 @@ function lostRow({ lostBy, isReleased }: LockLane): TemplateResult | typeof noth
   </div>`;
 }
 
-/** What is wrong with a lock. Empty where the colour of its holder says it. */
+/** What is wrong with a lock. */
 function troubleLine(lane: LockLane): string {
-  const { key, trouble, isReleased, lostBy, rate: perSecond } = lane;
-  if (trouble === 'lost' && lostBy !== undefined)
-    return `${isReleased === true ? 'released from' : 'lost by'} ${callText(lostBy)}`;
+  const { key, trouble, lostBy, starves, rate: perSecond } = lane;
+  if (trouble === 'lost' && lostBy !== undefined) return lossLine(lane);
+  if (trouble === 'stuck') return starves === undefined ? 'stuck' : 'stuck, and keeps a connection';
+  if (trouble === 'crowded' && starves !== undefined) return 'keeps a connection';
   if (trouble === 'crowded')
     return perSecond === 0 ? 'crowded' : ['crowded, but moving', rate(perSecond)].filter(Boolean).join(': ');
   return trouble === 'stuck behind' || trouble === 'lost' ? stateOf(lane).answer.slice(key.length + 1) : '';
+}
+
+function lossLine({ isReleased, lostBy }: LockLane): string {
+  return lostBy === undefined
+    ? ''
+    : `${isReleased === true ? 'released from' : 'lost by'} ${callText(lostBy)}`;
 }
 
 function holderLine({ trouble, holders: [holder] }: LockLane): string {
@@ -162,7 +165,8 @@ function laneRow(lane: LockLane): TemplateResult {
   const { key, strategy, trouble, holders, holds, waiting, waiters, turnedAway } = lane;
   const isCrowded = (trouble === 'crowded' && lane.rate > 0) || holds.length === 0;
   const held = holders[0]?.held;
-  const lines = [troubleLine(lane), holderLine(lane)].filter(Boolean);
+  const loss = trouble !== 'lost' && lane.lostBy?.isRunning ? lossLine(lane) : '';
+  const lines = [troubleLine(lane), loss, holderLine(lane)].filter(Boolean);
   const longest = waiters[0]?.waits[0];
   const className = trouble === 'stuck' ? 'stuck' : trouble === 'stuck behind' ? 'hatched' : 'hold';
   const bars = holds.map((hold) =>

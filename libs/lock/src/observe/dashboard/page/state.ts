@@ -28,6 +28,8 @@ export interface PageState {
   readonly places?: Places;
   /** The result of the visitor's last action. */
   readonly notice?: string;
+  /** When that goes, by the browser's clock. */
+  readonly noticeUntil?: number;
   /** Whether the dialog that confirms a release is open. */
   readonly isReleasing: boolean;
   /** The token of the holder that the visitor has released since they opened the lock. */
@@ -54,6 +56,11 @@ export function readRoute(hash: string): Route {
   const key = wanted.get('lock');
   const search = wanted.get('find') ?? '';
   return key === null ? { search } : { search, lock: { key, strategy: wanted.get('strategy') ?? 'default' } };
+}
+
+/** Unique, because two strategies can have the same key. */
+export function idOf({ strategy, key }: LockLane): string {
+  return `${strategy} ${key}`;
 }
 
 export function lockAddress(key: string, strategy = 'default'): string {

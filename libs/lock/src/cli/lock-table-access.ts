@@ -1,0 +1,36 @@
+import { errorText } from '../sql/failures.js';
+import { type LockTable, lockTableIn } from '../sql/lock-table.js';
+import { MYSQL } from '../sql/mysql/mysql.js';
+import { POSTGRES } from '../sql/postgres/postgres.js';
+import type { SqlDatabase } from '../sql/sql-database.js';
+import type { SqlDriver } from '../stores/sql/drivers/driver.js';
+import { mysqlDriver } from '../stores/sql/drivers/mysql2.js';
+import { pgDriver } from '../stores/sql/drivers/pg.js';
+import { sourceOfUrl } from '../stores/sql/drivers/url-source.js';
+import { type StoreAddress, UsageError } from './command-line.js';
+import { databaseAt } from './store.js';
+
+/** The way to the lock table, by a driver of `sqlLock()`. */
+export interface LockTableAccess {
+  readonly sql: SqlDatabase;
+  readonly table: LockTable;
+  readonly driver: SqlDriver;
+}
+
+/**
+ * @param user - begins the message of an error
+ * @throws {UsageError} the driver is not installed, or refuses the address.
+ */
+export function lockTableAt(address: StoreAddress, user: string): LockTableAccess {
+  const { url, options } = databaseAt(address);
+  const isPostgres = address.urls[0].kind === 'postgres';
+  // What the command uses is the same on MariaDB.
+  const sql = isPostgres ? POSTGRES : MYSQL;
+  try {
+    const source = sourceOfUrl({ ...address.urls[0], href: url }, options);
+    const driver = (isPostgres ? pgDriver : mysqlDriver)(source);
+    return { sql, driver, table: lockTableIn(sql, address.schema ?? source.schema) };
+  } catch (error) {
+    throw new UsageError(errorText(error).replace(/^sqlLock/, user));
+  }
+}

@@ -1,0 +1,145 @@
+/**
+ * Notices stand in for the answers of processes that can't be asked. The text of one is a `KeysAnswer` about one key, as JSON, with only
+ * what shows trouble. A key gets one when it has been held, awaited or refused for seconds, so a normal call costs nothing.
+ */
+import { MAX_LISTED } from '../../contracts/lock-list.js';
+import type { Notice, PostedNotice } from '../../contracts/lock-notices.js';
+import type { LockState } from '../../contracts/lock-strategy.js';
+import { FIFTEEN_MINUTES, LEADER, usualDuration } from '../../core/calls/call-history.js';
+import type { CallList, RunningCall, RunningCalls } from '../../core/calls/running-calls.js';
+import { LOST, WANTED, weightOfHold } from './candidates.js';
+import { callMatcher } from './key-search.js';
+import { sum } from './lane.js';
+import { addTo, ProcessReport } from './process-report.js';
+import {
+  isLike,
+  KEYS_ANSWER,
+  parse,
+  type AgedCall,
+  type KeyReport,
+  type KeysAnswer,
+  type Question,
+  type Summary,
+  type WaiterReport,
+} from './question.js';
+
+/** Less than the default `waitTime`, so that a call that has timed out counts. */
+const MIN_TROUBLE_MS = 4_000;
+/** Maximum number of notices of a process for its holders, and again for its waiters. */
+const MAX_NOTICES = 50;
+/** Maximum number of waiters, and of past calls, that a notice names. */
+const MAX_CALLS = 5;
+
+/** What this process has to post about its locks of one strategy. */
+export function noticesOf(calls: RunningCalls, strategy: string): readonly Notice[] {
+  const history = calls.historyOf(strategy);
+  const now = performance.now();
+  const since = now - MIN_TROUBLE_MS;
+  // A leader and its followers hold and wait for ever on purpose.
+  const lasting = (list: CallList): readonly RunningCall[] =>
+    [...list.before(since)].filter((call) => call.history === history && call.facts.event.label !== LEADER);
+  const keyOf = ({ facts }: RunningCall): string => facts.event.key;
+  const some = (...keys: readonly string[][]): readonly string[] =>
+    [...new Set(keys.flat())].slice(0, MAX_NOTICES);
+  const holders = lasting(calls.holding);
+  const refused = [...history.contended.all()].filter(([, key]) => key.refusedFor(now) > MIN_TROUBLE_MS);
+  const wanted = some(
+    lasting(calls.waiting).map(keyOf),
+    refused.map(([key]) => key),
+  );
+  // The first keys of calls come first, so that one cart of hundreds hides no other holder.
+  const firsts = holders.filter(({ lease }) => lease?.transaction?.isForeign !== true);
+  const lost = history.losses.all().filter(({ from, to }) => from < since && now - to < FIFTEEN_MINUTES);
+  const keys = [
+    ...new Set([...some(firsts.map(keyOf), holders.map(keyOf)), ...wanted, ...lost.map(({ key }) => key)]),
+  ];
+  if (keys.length === 0) return [];
+  const answer = new ProcessReport(calls, strategy).keys({ about: 'keys', keys, siblings: false });
+  return answer.keys.map(({ waiters, past, turnedAway, steps, ...report }) => {
+    const template = history.templates.get(report.template ?? '');
+    const brief: KeyReport = {
+      ...report,
+      waiters: waiters
+        .slice(0, MAX_CALLS)
+        .map((call) => ({ ...call, holds: call.holds.slice(0, MAX_CALLS) })),
+      past: past.slice(-MAX_CALLS),
+      isComplete: true,
+      turnedAway: turnedAway.slice(-1),
+      steps: { taken: [], waited: [], turnedAway: [sum(steps?.turnedAway ?? [])] },
+      normalHold: usualDuration(template?.holds.pairs(), template?.isJob === true ? 0 : 1),
+    };
+    const token = report.holders.find(({ isLost }) => !isLost)?.token;
+    return { key: report.key, token, text: JSON.stringify({ ...answer, keys: [brief] }) };
+  });
+}
+
+/** The notices of other processes, each process with all its keys. Those of an unknown shape are skipped. */
+export function postersOf(posted: readonly PostedNotice[], own?: RunningCalls): readonly KeysAnswer[] {
+  const byProcess = new Map<string, KeysAnswer[]>();
+  for (const { text, age } of posted) {
+    const answer = parse(text);
+    if (!isLike(answer, KEYS_ANSWER) || answer.application === own?.application) continue;
+    addTo(byProcess, answer.application, { ...answer, keys: answer.keys.map((report) => aged(report, age)) });
+  }
+  return [...byProcess.values()].map((all) => ({ ...all[0], keys: all.flatMap(({ keys }) => keys) }));
+}
+
+/** What a process would have answered, as far as its notices tell. */
+export function answerFrom({ keys, ...process }: KeysAnswer, question: Question): Summary | KeysAnswer {
+  if (question.about === 'keys')
+    return { ...process, keys: keys.filter(({ key }) => question.keys.includes(key)) };
+  const matches = callMatcher(question.search ?? '', process);
+  const weights = keys
+    .filter(({ key, holders, waiters }) =>
+      [{}, ...holders, ...waiters].some((call) => matches({ ...call, key })),
+    )
+    .map((report): [string, number] => [report.key, weightOf(report)]);
+  return {
+    ...process,
+    age: 0,
+    failures: 0,
+    keys: weights.slice(0, question.limit),
+    moreKeys: 0,
+    templates: [],
+  };
+}
+
+/** One lock, for a reader that has only notices. Of several holders, the one with the highest token has come last. */
+export function stateFrom(posters: readonly KeysAnswer[], key: string): LockState {
+  const reports = posters.flatMap(({ keys, pid, host }) => {
+    const nameOf = ({ label }: Pick<WaiterReport, 'label'>): string =>
+      `${label} in process ${pid} on ${host}`;
+    return keys.filter((report) => report.key === key).map((report) => ({ ...report, nameOf }));
+  });
+  const holders = reports
+    .flatMap(({ holders: all, nameOf }) => all.map((holder) => ({ ...holder, name: nameOf(holder) })))
+    .sort((one, other) => (other.token ?? 0) - (one.token ?? 0))
+    .slice(0, 1)
+    .filter(({ isLost }) => !isLost)
+    .map(({ name, held, token }) => ({ name, since: new Date(Date.now() - held), heldFor: held, token }));
+  const waiters = reports.flatMap(({ waiting, waiters: named, nameOf }) =>
+    Array.from({ length: Math.min(waiting, MAX_LISTED) }, (_, at) =>
+      nameOf(named.at(at) ?? { label: 'a call' }),
+    ),
+  );
+  return { key, held: holders.length > 0, holders, waiters };
+}
+
+function weightOf({ holders, waiters, turnedAway, lost, starves }: KeyReport): number {
+  if (lost !== undefined || starves !== undefined || holders.some(({ isLost }) => isLost)) return LOST;
+  if (waiters.length + turnedAway.length > 0) return WANTED + (waiters.at(0)?.waited ?? 0);
+  return weightOfHold(holders.at(0)?.held ?? 0);
+}
+
+function aged(report: KeyReport, age: number): KeyReport {
+  const older = (call: AgedCall): AgedCall => ({ ...call, from: call.from + age, to: call.to + age });
+  return {
+    ...report,
+    isNotice: true,
+    holders: report.holders.map((holder) => ({ ...holder, held: holder.held + age })),
+    waiters: report.waiters.map((waiter) => ({ ...waiter, waited: waiter.waited + age })),
+    past: report.past.map(older),
+    turnedAway: report.turnedAway.map(older),
+    lost: report.lost && older(report.lost),
+  };
+}
