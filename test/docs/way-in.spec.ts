@@ -2,16 +2,10 @@
 import { once } from 'node:events';
 import { createServer } from 'node:http';
 import type { AddressInfo } from 'node:net';
-import { Catch, Logger, type ArgumentsHost, type INestApplication, type Type } from '@nestjs/common';
+import { Logger, type ExceptionFilter, type INestApplication, type Type } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
 import { TypeOrmModule } from '@nestjs/typeorm';
-import {
-  DistributedLockExceptionFilter,
-  LockError,
-  LockModule,
-  LockService,
-  outsideLocks,
-} from 'nestjs-distributed-lock';
+import { LockError, LockModule, LockService, outsideLocks } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
@@ -29,16 +23,10 @@ const load = loaderOf(WAY_IN);
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
 const classOf = (name: string) => load(`./${fileOf(name, WAY_IN)}`)[name] as Type<Methods>;
 
-@Catch()
-class CatchAll {
-  catch(error: Error, host: ArgumentsHost) {
-    host
-      .switchToHttp()
-      .getResponse<{ status(code: number): { json(body: string): void } }>()
-      .status(500)
-      .json(error.message);
-  }
-}
+const { EnvelopeFilter } = loaderOf('docs/guides/http.md')('./envelope.filter') as Record<
+  string,
+  Type<ExceptionFilter>
+>;
 
 describe.each(['typeormLock', 'redisLock'])('the way in with %s', (strategy) => {
   let redis: SharedServer;
@@ -82,7 +70,7 @@ describe.each(['typeormLock', 'redisLock'])('the way in with %s', (strategy) => 
     const app = (
       await Test.createTestingModule({ imports, controllers, providers }).compile()
     ).createNestApplication();
-    if (hasCatchAll) app.useGlobalFilters(new CatchAll(), app.get(DistributedLockExceptionFilter));
+    if (hasCatchAll) app.useGlobalFilters(new EnvelopeFilter());
     await app.listen(0, '127.0.0.1');
     return app;
   }
@@ -179,7 +167,10 @@ describe.each(['typeormLock', 'redisLock'])('the way in with %s', (strategy) => 
 
   it('answers a busy lock with 423 beside a catch-all filter', async () => {
     apps.push(await start(postgres.url, 0, true));
-    expect(await provoke('a busy lock', () => post(3, 1))).toMatchObject({ status: 423 });
+    expect(await provoke('a busy lock', () => post(3, 1))).toEqual({
+      status: 423,
+      body: '{"code":423,"data":null}',
+    });
   });
 
   it('skips the report while another server has its job', async () => {

@@ -1,8 +1,10 @@
 import type { IncomingMessage, ServerResponse } from 'node:http';
+import { inspect } from 'node:util';
 import {
   Catch,
   Controller,
   Get,
+  HttpException,
   Injectable,
   Module,
   Param,
@@ -18,7 +20,7 @@ import {
   type Provider,
   type Type,
 } from '@nestjs/common';
-import { APP_FILTER, ExternalContextCreator, NestFactory } from '@nestjs/core';
+import { APP_FILTER, BaseExceptionFilter, ExternalContextCreator, NestFactory } from '@nestjs/core';
 import { ExpressAdapter } from '@nestjs/platform-express';
 import { FastifyAdapter } from '@nestjs/platform-fastify';
 import {
@@ -35,6 +37,7 @@ import {
   LockUnavailableError,
   memoryLock,
   StaleLockError,
+  toHttpException,
   type LockHttpOptions,
 } from 'nestjs-distributed-lock';
 import { nodeResponse, type HttpResponse } from './http-response.js';
@@ -329,6 +332,72 @@ describe('a filter of the application', () => {
     const app = await start({ ...setup, http: { busy: 429 } });
     expect(await get(app, '/fails/busy')).toMatchObject({ status: 429, body: { code: 'LOCK_BUSY' } });
     expect(await get(app, '/unknown')).toMatchObject({ status: 418 });
+  });
+});
+
+/** Gives every error the application's own format. */
+@Catch()
+class Envelope implements ExceptionFilter {
+  catch(caught: unknown, host: ArgumentsHost): void {
+    const error = toHttpException(caught, host);
+    const code = error instanceof HttpException ? error.getStatus() : 500;
+    const response = host.switchToHttp().getResponse<Required<HttpResponse>>();
+    response.status(code).send({ code, isSame: error === caught, all: inspect(error, { showHidden: true }) });
+  }
+}
+
+@Catch()
+class LikeNest extends BaseExceptionFilter {
+  override catch(error: unknown, host: ArgumentsHost): void {
+    super.catch(toHttpException(error, host), host);
+  }
+}
+
+describe.each(['Express', 'Fastify'] as const)('toHttpException in a catch-all filter on %s', (platform) => {
+  const configure = (app: INestApplication): void => void app.useGlobalFilters(new Envelope());
+
+  it("gives the answers and the log of the library's filter", async () => {
+    const paths = [...Object.keys(ERRORS).map((kind) => `/fails/${kind}`), '/guard', '/middleware'];
+    const seen: object[] = [];
+    for (const providers of [[], [{ provide: APP_FILTER, useClass: LikeNest }]]) {
+      const app = await start({ platform, providers, http: { busy: 429, retryAfter: 7 } });
+      const answers: object[] = [];
+      for (const path of paths) answers.push(await get(app, path));
+      seen.push({ answers, lines: log.lines, errors: log.errors });
+    }
+    expect(seen[1]).toEqual(seen[0]);
+  });
+
+  it("keeps the filter's format, and shows it no key", async () => {
+    const app = await start({ platform, configure });
+    const answers = await Promise.all(Object.keys(ERRORS).map((kind) => get(app, `/fails/${kind}`)));
+    expect(answers[0]).toMatchObject({ status: 423, retryAfter: '1', body: { code: 423 } });
+    expect(JSON.stringify(answers)).not.toMatch(SECRET);
+  });
+
+  it('returns other errors as they are', async () => {
+    const app = await start({ platform, configure });
+    expect(await get(app, '/unknown')).toMatchObject({
+      status: 404,
+      retryAfter: null,
+      body: { isSame: true },
+    });
+  });
+
+  it('follows the options of the application that has the request', async () => {
+    const apps = [
+      await start({ platform, configure, http: { busy: 409 } }),
+      await start({ platform, configure }),
+    ];
+    const answers = await Promise.all(apps.map((app) => get(app, '/fails/busy')));
+    expect(answers).toMatchObject([{ status: 409 }, { status: 423 }]);
+  });
+
+  it('sets no header on an answer that had begun', async () => {
+    const app = await start({ platform, providers: [{ provide: APP_FILTER, useClass: LikeNest }] });
+    await (await fetch(`${await app.getUrl()}/late`)).body?.cancel();
+    expect(log.lines[0]).toMatch(/^warn LockBusyError/);
+    expect(log.lines.join()).not.toContain('Cannot set headers');
   });
 });
 

@@ -1,4 +1,11 @@
-import { Catch, Inject, Optional, type ArgumentsHost, type ExceptionFilter } from '@nestjs/common';
+import {
+  Catch,
+  HttpException,
+  Inject,
+  Optional,
+  type ArgumentsHost,
+  type ExceptionFilter,
+} from '@nestjs/common';
 import { HttpAdapterHost } from '@nestjs/core';
 import { throwError } from 'rxjs';
 import { LockError } from '../../contracts/lock-error.js';
@@ -20,16 +27,7 @@ const OUTAGE_STACK_INTERVAL_MS = 60_000;
  * `LockModule` registers it for HTTP, GraphQL and microservices. Nest applies no global filter to gateways, so add
  * `@UseFilters(DistributedLockExceptionFilter)` to yours.
  *
- * Filters of the application come first. To keep these answers beside a filter that catches all errors, register this
- * one after it, because Nest asks the last one first.
- *
- * @example
- * ```ts
- * providers: [
- *   { provide: APP_FILTER, useClass: AllExceptionsFilter },
- *   { provide: APP_FILTER, useClass: DistributedLockExceptionFilter },
- * ]
- * ```
+ * Filters of the application come first. One that catches all errors gets these answers from `toHttpException()`.
  *
  * @publicApi
  */
@@ -49,7 +47,7 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
     const answer = answerTo(error, this.options);
     switch (host.getType<string>()) {
       case 'http':
-        return this.reply(error, answer, host.switchToHttp().getResponse<HttpResponse>());
+        return this.reply(error, host.switchToHttp().getResponse<HttpResponse>());
       case 'graphql':
         this.log(error, answer.level);
         return graphqlError(error, answer);
@@ -66,18 +64,30 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
     }
   }
 
-  private reply(error: LockError, answer: LockHttpAnswer, response: HttpResponse): void {
-    const { status, message, retryAfter } = answer;
+  /** @internal The application's instance of Express or Fastify, if it has one. */
+  get httpServer(): object | undefined {
+    return this.server?.httpAdapter?.getInstance<object | undefined>();
+  }
+
+  /** @internal The HTTP answer to an error. Logs the error, and sets `Retry-After` on the response. */
+  exceptionOf(error: LockError, response: HttpResponse | undefined): HttpException {
+    const { status, message, retryAfter, level } = answerTo(error, this.options);
+    const raw = response && nodeResponse(response);
+    const isLate = raw?.headersSent === true;
+    this.log(error, isLate ? (level ?? 'warn') : level);
+    if (retryAfter !== undefined && !isLate) raw?.setHeader('Retry-After', retryAfter);
+    return new HttpException({ statusCode: status, code: error.code, message }, status);
+  }
+
+  private reply(error: LockError, response: HttpResponse): void {
+    const exception = this.exceptionOf(error, response);
     const raw = nodeResponse(response);
     if (raw.headersSent) {
-      this.log(error, answer.level ?? 'warn');
       // The status was sent already. Ending the connection tells the client that the answer is incomplete.
       if (!raw.writableEnded) raw.destroy();
       return;
     }
-    this.log(error, answer.level);
-    if (retryAfter !== undefined) raw.setHeader('Retry-After', retryAfter);
-    const body = { statusCode: status, code: error.code, message };
+    const [status, body] = [exception.getStatus(), exception.getResponse()];
     // A filter that was made with `new` has no adapter.
     if (this.server !== undefined) this.server.httpAdapter.reply(response, body, status);
     else if (response.status !== undefined) response.status(status).send(body);

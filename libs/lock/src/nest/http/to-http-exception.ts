@@ -1,0 +1,51 @@
+import type { ArgumentsHost, HttpException } from '@nestjs/common';
+import { LockError } from '../../contracts/lock-error.js';
+import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { DistributedLockExceptionFilter } from './distributed-lock-exception.filter.js';
+import type { HttpResponse } from './http-response.js';
+
+/** The filters of the started applications, which have their option `http`. A filter that is made with `new` can't inject that. */
+interface Filters {
+  /** By the application's instance of Express or Fastify. */
+  readonly byServer: WeakMap<object, DistributedLockExceptionFilter>;
+  /** For a request that doesn't show its server, as in the middleware of Fastify. */
+  latest?: DistributedLockExceptionFilter;
+}
+
+const filters = sharedByCopies('http-filters', (): Filters => ({ byServer: new WeakMap() }));
+
+/** Lets {@link toHttpException} answer with the options of this application. */
+export function noteFilter(filter: DistributedLockExceptionFilter): void {
+  const server = filter.httpServer;
+  if (server !== undefined) filters.byServer.set(server, (filters.latest = filter));
+}
+
+/**
+ * For a filter that catches all errors: turns a `LockError` into the `HttpException` that the library would answer with, and returns
+ * any other error as it is. It sets `Retry-After` on the response, and follows the option `http` of `LockModule`.
+ *
+ * The exception has no key, and so no `cause`. The details go to the server's log.
+ *
+ * @example
+ * ```ts
+ * catch(caught: unknown, host: ArgumentsHost) {
+ *   const error = toHttpException(caught, host);
+ *   // …
+ * }
+ * ```
+ *
+ * @publicApi
+ */
+export function toHttpException<Caught>(
+  error: Caught,
+  host: ArgumentsHost,
+): Caught extends LockError ? HttpException : Caught | HttpException;
+export function toHttpException(error: unknown, host: ArgumentsHost): unknown {
+  if (!(error instanceof LockError)) return error;
+  const http = host.getType() === 'http' ? host.switchToHttp() : undefined;
+  const request = http?.getRequest<{ readonly app?: object; readonly server?: object } | undefined>();
+  const server = request?.app ?? request?.server;
+  const filter =
+    (server && filters.byServer.get(server)) ?? (filters.latest ??= new DistributedLockExceptionFilter());
+  return filter.exceptionOf(error, http?.getResponse<HttpResponse>());
+}
