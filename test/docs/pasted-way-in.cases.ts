@@ -127,10 +127,6 @@ export function describePastedWayIn(): void {
             .replace(postgres.url, database.url)
             .replace('synchronize: true', 'synchronize: false'),
         );
-        app.write(
-          'locks.ts',
-          app.read('locks.ts').replace("process.env['DATABASE_URL']", `'${database.url}'`),
-        );
         await expect(app.restart()).rejects.toThrow('InstallDistributedLock1798156800000');
         execFileSync(process.execPath, ['--input-type=module', '--eval', MIGRATE, database.url], {
           cwd: app.project,

@@ -33,6 +33,9 @@ describe('sqlLock', () => {
     ['an unknown type', { type: 'sqlite', options: {} }, /type must be/],
     ['a type against the URL', { url, type: 'mysql' }, /type is 'mysql', but url begins with postgres/],
     ['a pool beside a URL', { url, pool: new Pool() }, /either pool, or url/],
+    ['a data source beside a URL', { url, dataSource: 'default' }, /dataSource without url/],
+    ['a URL as the name of a data source', { dataSource: url }, /or its name, .* A URL goes into url/],
+    ['a data source that is not set', { dataSource: undefined }, /dataSource is undefined/],
     ['an unknown option', { url, ttl: 5 }, /no option "ttl"/],
     ['a switch that is none', { url, createTable: 'perhaps' }, /createTable must be true or false/],
     ['an empty schema', { url, schema: '' }, /schema must be a name/],
@@ -48,6 +51,14 @@ describe('sqlLock', () => {
   it('rejects a client as a pool when it is built', () => {
     const factory = sqlLock({ pool: new Client() });
     expect(() => factory({ strategy: 'sql', get: () => undefined as never })).toThrow(/pool must be a Pool/);
+  });
+
+  it.each([
+    ['a pool', new Pool(), /must be a DataSource of TypeORM/],
+    ['one of SQLite', { driver: { options: { type: 'sqljs' } } }, /has the type 'sqljs', but locks need/],
+  ])('rejects %s as a data source when it is built', (_, dataSource, message) => {
+    const factory = sqlLock({ dataSource });
+    expect(() => factory({ strategy: 'sql', get: () => undefined as never })).toThrow(message);
   });
 
   it.each<[SqlLockOptions, object]>([
@@ -82,6 +93,9 @@ describe('sqlLock', () => {
   it('needs only the driver of its database, and names a missing one', async () => {
     jest.doMock('mysql2', () => {
       throw new Error("Cannot find module 'mysql2'");
+    });
+    jest.doMock('typeorm', () => {
+      throw new Error("Cannot find module 'typeorm'");
     });
     await jest.isolateModulesAsync(async () => {
       const { sqlLock: withoutMysql } = await import('./sql-lock.js');

@@ -40,7 +40,7 @@ export async function setUpTable(driver: SqlDriver, settings: TableSettings, run
   // Only for a missing table, because other servers may have their locks in one that exists.
   const elsewhere =
     settings.schema === undefined && driver.id === 'postgres'
-      ? " If it belongs in another schema, give sqlLock() the option schema on all servers, because it doesn't read your ORM's."
+      ? ' If it belongs in another schema, give sqlLock() the option schema on all servers.'
       : '';
   const unusable = (problem: string, cause: unknown, more: string): LockConfigurationError =>
     new LockConfigurationError(

@@ -46,7 +46,7 @@ export interface SqlDriver {
   open(timeout: number, onBreak: () => void): SqlConnection;
 }
 
-/** Where the settings of connections come from. With a pool, the others are absent. */
+/** Where the settings of connections come from. They are read for each connection, and a pool comes before the others. */
 export interface DriverSource {
   readonly url?: string;
   readonly options?: object;

@@ -64,11 +64,15 @@ export function isMysqlPool(pool: object): boolean {
 }
 
 /** @throws {LockConfigurationError} the package is not installed. */
-export function mysqlDriver({ url, options, password, pool }: DriverSource): SqlDriver {
+export function mysqlDriver(source: DriverSource): SqlDriver {
   const mysql = loaded<Mysql2>('mysql2', loadMysql2);
   // Read for each connection, because the password may be renewed.
-  const readSource = (): MysqlPool =>
-    pool ? corePool(pool) : unusedPool(mysql, password ? { ...options, password: password() } : options, url);
+  const readSource = (): MysqlPool => {
+    const { pool } = source;
+    if (pool) return corePool(pool);
+    const { url, options, password } = source;
+    return unusedPool(mysql, password ? { ...options, password: password() } : options, url);
+  };
   // Refuses wrong options at the start.
   readSource();
   return {

@@ -43,3 +43,12 @@ export function loadMysql2(): Loading {
     return { cause };
   }
 }
+
+/** Only for the default data source, whose token in Nest is TypeORM's class. */
+export function loadTypeorm(): Loading {
+  try {
+    return { exports: require('typeorm') };
+  } catch (cause) {
+    return { cause };
+  }
+}

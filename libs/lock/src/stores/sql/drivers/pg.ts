@@ -25,8 +25,7 @@ export function isPgPool(pool: object): boolean {
 
 /** @throws {LockConfigurationError} the package is not installed, or too old. */
 export function pgDriver(source: DriverSource): SqlDriver {
-  const pool = source.pool as PgPool | undefined;
-  const PgClient = pool?.Client ?? installedClient();
+  const FirstClient = (source.pool as PgPool | undefined)?.Client ?? installedClient();
   // Whether statements bring their own settings, which cost a free lock a tenth more. They do so once one has conflicted under
   // a stricter isolation level, or was given up: it may still wait for a row, and keep its session.
   let isGuarded = false;
@@ -44,6 +43,8 @@ export function pgDriver(source: DriverSource): SqlDriver {
     tableIn: (schema) => new PostgresLeaseTable(schema),
     jobTableIn: (schema) => new PostgresJobTable(schema),
     open(timeout, onBreak) {
+      const pool = source.pool as PgPool | undefined;
+      const PgClient = pool?.Client ?? FirstClient;
       const given: PgPool['options'] = pool?.options ?? source.options ?? {};
       // A pool hides it from enumeration.
       const password = (source.password ? source.password() : given.password) as ClientConfig['password'];
