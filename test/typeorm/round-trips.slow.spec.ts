@@ -65,7 +65,7 @@ describeOnDatabases('the round trips of a sale', (bench, isPostgres, isMysql) =>
     const transactions = typeormTransactions({ ttl: HOUR });
     application = await (await compileWithDataSource(dataSource, { strategy, transactions })).init();
     const locks = application.get(LockService);
-    const sell = (key = 'stock:1') =>
+    const sell = (key: string | string[] = 'stock:1') =>
       locks.run(key, () => sale(dataSource.manager, read), { transaction: true, ttl: HOUR, waitTime: HOUR });
     await sell();
     return sell;
@@ -78,18 +78,22 @@ describeOnDatabases('the round trips of a sale', (bench, isPostgres, isMysql) =>
   }
 
   /** Alone, and from the commit of another server's holder to its own. */
-  async function tripsOf({ options, read }: (typeof WAYS)[number]) {
+  async function tripsOf({ options, read }: (typeof WAYS)[number], keys?: string[]) {
     const sell = await openShop(typeormLock(options), read);
     const alone = await count(sell);
     const other = bench.strategy(options);
     const holder = await other.acquire(wish('stock:1', { ttl: HOUR }));
-    const waiting = sell();
+    const waiting = sell(keys);
     await eventually('the sale waits', async () => (await other.inspect?.('stock:1'))?.waiters.length === 1);
     return [alone, await count(() => Promise.all([holder.transaction?.commit(), waiting]))];
   }
 
   it.each(WAYS)('are $trips with $way: alone, and after a wait', async (way) => {
     expect(await tripsOf(way)).toEqual(way.trips);
+  });
+
+  it.each(WAYS)('are as few with $way after a wait for the second key', async (way) => {
+    expect(await tripsOf(way, ['sale:1', 'stock:1'])).toEqual(way.trips);
   });
 
   it('are no more for a call that follows another in its process', async () => {

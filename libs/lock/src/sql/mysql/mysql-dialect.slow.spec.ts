@@ -39,6 +39,24 @@ describe('typeormLock on a MySQL that rolls back after waiting a second', () => 
     }
   }
 
+  it.each(['stock:1', 'a new key'])('keeps the first key of a call while it waits for %s', async (key) => {
+    const { strategy } = await openProcess();
+    const other = bench.strategy({ resources: { stock: Stock } });
+    // A new key's row goes with this rollback, while the call waits for it.
+    const outer = await other.acquire(wish('outer'));
+    const holder = await outer.transaction?.run(() => other.acquire(wish(key)));
+    const later = { keys: [key], waitsFor: () => undefined };
+    const first = await strategy.acquire(wish('a', { later }));
+    const second = first.transaction?.run(() => strategy.acquire(wish(key, { waitTime: 100_000 })));
+    await bench.untilWaiting('FOR UPDATE');
+    const rivals = [await outcome(other.acquire(wish('a', { waitTime: 1_500 })))];
+    await holder?.release();
+    await outer.release();
+    expect((await second)?.token).toBeGreaterThan(Number(holder?.token));
+    for (const held of ['a', key]) rivals.push(await outcome(other.acquire(wish(held, { waitTime: 0 }))));
+    expect(rivals).toEqual(Array(3).fill('LOCK_BUSY'));
+  });
+
   type Process = { dataSource: DataSource; strategy: LockStrategy };
   const AROUND = {
     'a lock': ({ dataSource, strategy }: Process, work: () => Promise<void>) =>

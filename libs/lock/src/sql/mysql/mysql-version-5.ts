@@ -62,6 +62,12 @@ function waitForOwnRow(table: LockTable): string {
       SET taken = IF(held > ${NOW}, ${NOW} - held, held IS NOT NULL)`;
 }
 
+/**
+ * Stands for NULL as the `way` of {@link acquireV5Procedure}. No comparison with NULL is true, so the procedure then neither begins,
+ * commits nor creates a row. It only waits for an existing one, and the open transaction keeps its other locks.
+ */
+export const ONLY_WAIT = 'only wait';
+
 /** The settings that {@link acquireV5Procedure} takes. A procedure would read a text with those of its creator. */
 export const OWN_SETTINGS_V5 = '@@sql_mode, @@character_set_connection, @@collation_connection';
 
