@@ -7,7 +7,7 @@ import { TypeOrmModule } from '@nestjs/typeorm';
 import { createConnection } from 'mysql2/promise';
 import { LockModule, LockService, memoryLock, type LockStrategy } from 'nestjs-distributed-lock';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
-import { DataSource, type DataSourceOptions } from 'typeorm';
+import { DataSource } from 'typeorm';
 import { startMariadb } from 'test/support/servers/mariadb-server';
 import { startMysql } from 'test/support/servers/mysql-server';
 import { startPostgres } from 'test/support/servers/postgres-server';
@@ -25,7 +25,7 @@ describeOnSql('sqlLock with a data source', (scene) => {
   });
 
   function sourceWith(options: object): DataSource {
-    const dataSource = new DataSource({ type, ...options } as DataSourceOptions);
+    const dataSource = new DataSource({ type, ...options });
     cleanUps.push(() => dataSource.isInitialized && dataSource.destroy());
     return dataSource;
   }
