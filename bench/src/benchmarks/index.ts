@@ -1,5 +1,6 @@
 import type { Benchmark } from '../benchmark';
 import { cart } from './cart';
+import { checkout } from './checkout';
 import { clients } from './clients';
 import { cost } from './cost';
 import { database } from './database';
@@ -26,6 +27,7 @@ export const ALL_BENCHMARKS: readonly Benchmark[] = [
   trips,
   cost,
   cart,
+  checkout,
   uncontended,
   hot,
   herd,

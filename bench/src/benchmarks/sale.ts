@@ -14,7 +14,7 @@ import { openNetwork, type Store } from './sale-network';
 import { PEER, type SaleRun, type TurnInput, type TurnResult } from './sale-shop';
 
 /** All with durable commits. */
-const DATABASES = [
+export const DATABASES = [
   { name: 'PostgreSQL', start: () => startPostgres({ settings: { fsync: 'on', full_page_writes: 'on' } }) },
   {
     name: 'MySQL',
