@@ -30,7 +30,7 @@ export function starvationOf(calls: RunningCalls, history: CallHistory, now: num
   for (const { facts, history: own } of calls.waiting.before(now - MIN_CROWDED)) {
     const { key } = facts.event;
     if (own !== history || causes.has(key)) continue;
-    if (!victims.has(key) && strategy?.adviceOnPool?.(key) === undefined) continue;
+    if (!victims.has(key) && strategy?.lacksConnection?.(key) !== true) continue;
     victims.add(key);
     starved += 1;
   }
