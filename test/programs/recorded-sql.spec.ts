@@ -10,6 +10,7 @@ import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import type { DataSource } from 'typeorm';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
+import { dealtTo } from '../support/servers/twins';
 import { anyMariadb, DATABASES } from '../support/typeorm/lock-bench';
 import { openDataSource, prepareDatabase } from '../support/typeorm/lock-data-source';
 import { CREATE_ENTRIES, SETUPS } from './applications';
@@ -43,7 +44,9 @@ describe.each(DATABASES)('the SQL on $database', ({ database, start }) => {
     await server.stop();
   });
 
-  it.each(SETUPS.filter(({ strategy }) => strategy !== 'memoryLock'))(
+  const setups = SETUPS.filter(({ strategy }) => strategy !== 'memoryLock');
+
+  it.each(dealtTo(database, setups, ({ client }) => client === 'TypeORM'))(
     'is as recorded with $strategy and $client',
     async (setup) => {
       const layer = setup.strategy === 'typeormLock' ? 'typeorm-lock' : setup.client;
