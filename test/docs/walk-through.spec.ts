@@ -294,8 +294,25 @@ describe('a new application', () => {
       expect(await post('last')).toBe('4');
     });
 
-    it('is unhealthy while Redis is down, and names its address', async () => {
+    it('sells with Redis too, and is then unhealthy while Redis is down', async () => {
+      paste('With Redis');
+      const [, check = ''] =
+        /end `check\(\)` with `(.+?)`/.exec(readFileSync(join(ROOT, PRODUCTION), 'utf8')) ?? [];
+      const indicator = "import { LockHealthIndicator } from 'nestjs-distributed-lock/terminus';\n";
+      const edit = (file: string, ...changes: (readonly [string, string])[]) =>
+        app.write(
+          file,
+          indicator + changes.reduce((text, change) => text.replace(...change), app.read(file)),
+        );
+      edit('app.module.ts', ['controllers:', 'providers: [LockHealthIndicator], controllers:']);
+      edit(
+        'health.controller.ts',
+        ['db: DataSource,', 'db: DataSource, private readonly locks: LockHealthIndicator,'],
+        ['return this.health.check([])', check],
+      );
       await app.restart();
+      await untilHealth(200);
+      expect(await post('sales')).toBe('5');
       await redis.stop();
       await untilHealth(503);
       expect(await (await fetch(`http://127.0.0.1:${app.port}/health`)).text()).toContain(
