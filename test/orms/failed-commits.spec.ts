@@ -9,7 +9,7 @@ import { TransactionalAdapterTypeOrm } from '@nestjs-cls/transactional-adapter-t
 import { afterCommit, DistributedLock, LockService, memoryLock } from 'nestjs-distributed-lock';
 import { Sequelize, type Transaction } from 'sequelize';
 import { DataSource } from 'typeorm';
-import { clientOf } from '../../libs/lock/src/data-layers/clients/clients';
+import { clientOf } from '../../libs/lock/src/data-layers/known-clients';
 import { compileWithHost } from '../support/cls/application';
 import { DATA_LAYERS, VARIANTS } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';

@@ -10,7 +10,7 @@ import { currentLease, outsideLocks, type LockOptions } from 'nestjs-distributed
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { clientOf } from '../../libs/lock/src/data-layers/clients/clients';
+import { clientOf } from '../../libs/lock/src/data-layers/known-clients';
 import { rowsOf } from '../../libs/lock/src/sql/rows';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';

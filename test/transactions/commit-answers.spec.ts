@@ -10,7 +10,7 @@ import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { Client } from 'pg';
 import type { DataSource, QueryRunner } from 'typeorm';
-import { clientOf } from '../../libs/lock/src/data-layers/clients/clients';
+import { clientOf } from '../../libs/lock/src/data-layers/known-clients';
 import { compileWithHost } from '../support/cls/application';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';

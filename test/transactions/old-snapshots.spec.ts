@@ -17,7 +17,7 @@ import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
-import { clientOf } from '../../libs/lock/src/data-layers/clients/clients';
+import { clientOf } from '../../libs/lock/src/data-layers/known-clients';
 import { rowsOf } from '../../libs/lock/src/sql/rows';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { DATA_LAYERS } from '../support/cls/data-layers';

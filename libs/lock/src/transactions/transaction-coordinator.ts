@@ -10,7 +10,7 @@ import { carriedBy, failedAmong, levelOf, type Carried } from './carriers.js';
 import { carriedInside } from './context-arguments.js';
 import { isLevelFrame } from './transaction.js';
 import { TransactionsOfCall } from './transactions-of-call.js';
-import { isTransaction, refusalInUnseen } from './unseen-transactions.js';
+import { isTransaction, refusalInUnseen } from './guards/unseen-transactions.js';
 
 /** Connects the calls of one application to its transactions. */
 export class TransactionCoordinator implements Coordinator {

@@ -2,8 +2,8 @@ import type { InjectionToken } from '@nestjs/common';
 import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
 import type { Settings } from '../../contracts/settings.js';
 import { unsupportedDatabase } from '../../sql/databases.js';
-import type { InjectedClientOptions } from '../injected/client-options.js';
-import { injectedTransactions, type ClientKind } from '../injected/injected-transactions.js';
+import type { InjectedClientOptions } from '../shared/client-options.js';
+import { injectedTransactions, type ClientKind } from '../shared/injected-transactions.js';
 import { DrizzleLayer } from './drizzle-layer.js';
 import {
   entityKindOf,

@@ -3,7 +3,7 @@
  * version 7 skips that if PostgreSQL answers a COMMIT with a rollback, and code that commits by hand may never call `rollback()`.
  */
 import { hasMethods } from '../../contracts/private-members.js';
-import { override } from '../clients/override.js';
+import { override } from '../../contracts/wrap-method.js';
 
 interface Broadcaster {
   dispatchEvent(event: string, tx: object): Promise<void>;

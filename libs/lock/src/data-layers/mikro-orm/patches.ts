@@ -6,7 +6,7 @@
  * | ---------------------------------------- | ----------------------------------- | ----------------------------------- |
  * | the ORM's connection and result cache    | `begin`; `get` and `set`            | `mikro-orm-layer.ts`                |
  * | the driver, if it has replicas           | `getConnection`                     | `mikro-orm-context.ts`              |
- * | a class of Knex or Kysely                | the method that sends a statement   | `../stray-writes/senders.ts`        |
+ * | a class of Knex or Kysely                | the method that sends a statement   | `../senders.ts`        |
  * | the handle of each transaction           | the methods that send queries       | `route-knex.ts`, `route-kysely.ts`  |
  * | the entities that a call's caller has    | properties, collections and `Ref`s  | `entities/accessors.ts`             |
  * | the loader of a call's entity manager    | `populate`                          | `own-collections.ts`                |

@@ -2,8 +2,8 @@
 import type { QueryGate } from '../../contracts/data-layer.js';
 import type { ClientGate } from '../../contracts/database-client.js';
 import { carriers } from '../../transactions/carriers.js';
-import { routeKysely, type Kysely } from '../clients/kysely.js';
-import { endAfter, openSavepoint, type OpenSavepoint } from '../clients/open-savepoint.js';
+import { routeKysely, type Kysely } from '../kysely/client.js';
+import { endAfter, openSavepoint, type OpenSavepoint } from '../shared/open-savepoint.js';
 
 export type KyselyTx = Required<Kysely>;
 

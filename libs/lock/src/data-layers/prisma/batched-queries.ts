@@ -1,12 +1,12 @@
 /**
- * Sends the queries of a `$transaction([...])` that has become a savepoint, by the rules of `../clients/prisma-runs.ts`.
+ * Sends the queries of a `$transaction([...])` that has become a savepoint, by the rules of `./query-runs.ts`.
  *
  * A query remembers its first answer, also after a rollback. Prisma sends it again only for a handle of the kind `batch`. So a repeat
  * gets a {@link Repeat} as its handle, and the layer replaces that before Prisma or an extension reads it.
  */
 import { carriers, levelOf } from '../../transactions/carriers.js';
 import type { Level } from '../../transactions/level.js';
-import { QueryRuns, type Run } from '../clients/prisma-runs.js';
+import { QueryRuns, type Run } from './query-runs.js';
 import type { Handle, LazyQuery, Request } from './private-members.js';
 
 interface Repeat extends Handle {

@@ -9,7 +9,7 @@
  * | `_transactionWithCallback` | makes a savepoint in a locked call. Elsewhere it makes a lock inside last until the commit          |
  * | `_transactionWithArray`    | makes a savepoint in a locked call                                                                  |
  * | `$disconnect`              | waits for transactional calls. Nest runs `onModuleDestroy` before they end, and Prisma would undo them |
- * | the adapter's `startTransaction` | ends a connection whose ROLLBACK has timed out, for every client of the process: see `../clients/prisma-rollback.ts` |
+ * | the adapter's `startTransaction` | ends a connection whose ROLLBACK has timed out, for every client of the process: see `./rollback.ts` |
  *
  * With the extension for replicas, `_request` is wrapped once more: see `replicas.ts`.
  *

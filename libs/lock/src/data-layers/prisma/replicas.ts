@@ -1,7 +1,7 @@
 /** Inside a lock, reads go to the primary, because a replica may lack what the last holder has written. */
 import { isInsideLock } from '../../transactions/transaction.js';
-import { wrapMethod } from '../clients/override.js';
-import { sendLazyQueriesOutside } from '../stray-writes/lazy-queries.js';
+import { wrapMethod } from '../../contracts/wrap-method.js';
+import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
 import { withQueryCallbacks, type Client } from './private-members.js';
 
 const patched = new WeakSet<Client>();

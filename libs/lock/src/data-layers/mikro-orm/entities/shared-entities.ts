@@ -19,7 +19,7 @@ import {
   type FlushEventArgs,
 } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
-import type { JoinedFailures } from '../../../transactions/joined-failures.js';
+import type { JoinedFailures } from '../../../transactions/guards/joined-failures.js';
 import type { Transaction } from '../../../transactions/transaction.js';
 import { metaOf, nameOf, slotOf } from '../private-members.js';
 import { reportUses } from './accessors.js';

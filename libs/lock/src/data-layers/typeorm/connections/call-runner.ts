@@ -1,8 +1,8 @@
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { statementsOf } from '../../../sql/statements.js';
 import { carriers } from '../../../transactions/carriers.js';
-import { isEndEvent } from '../joining/pending-ends.js';
-import { senderOf } from '../joining/relay.js';
+import { isEndEvent } from '../runners/pending-ends.js';
+import { senderOf } from '../runners/relay.js';
 import type { RunnerLink } from '../joining/runner-link.js';
 import { hasQueryHooks } from '../hooks.js';
 import {

@@ -6,7 +6,7 @@ import { joinFenced } from '../../../transactions/fences.js';
 import { levelAround } from '../../../transactions/transaction.js';
 import { findDataSource } from '../connections/lock-database.js';
 import type { DataSourceRecord } from '../data-source-record.js';
-import { joinedRunnerFactory } from '../joining/joined-runner.js';
+import { joinedRunnerFactory } from '../runners/joined-runner.js';
 import { passLateWrappers, patchDataSource } from '../patches.js';
 import { isDataSource, type Source } from '../private-members.js';
 

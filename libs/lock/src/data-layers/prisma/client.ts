@@ -1,0 +1,160 @@
+import type { Effects, Statement } from '../../contracts/data-layer.js';
+import type { KnownClient, LevelGate, Undoable } from '../../contracts/database-client.js';
+import { guardRollbacks } from './rollback.js';
+import { QueryRuns, type Run } from './query-runs.js';
+
+export const PRISMA: KnownClient = {
+  name: 'Prisma',
+  rawMethod: '$queryRawUnsafe',
+  query: async (tx: { $queryRawUnsafe: (sql: string) => Promise<unknown> }, sql) => tx.$queryRawUnsafe(sql),
+  readCommitted: { isolationLevel: 'ReadCommitted' },
+  waitOption: 'maxWait',
+  sendsGivenText: false,
+  routesCopy: true,
+  // It sends parallel queries as one list. After a failed one, it resolves the rest without running them.
+  needsOrder: true,
+  isMysql: (client: { _activeProvider?: string }) => client._activeProvider === 'mysql',
+  poolSize,
+  route: routePrisma,
+  guardRollbacks,
+  privateMembers: ['_activeProvider', '_originalClient._executeRequest'],
+};
+
+/** Only the adapter for `pg` shows the options of its pool. */
+function poolSize(client: {
+  _engineConfig?: { adapter?: { adapterName?: string; config?: { max?: number } } };
+}): number | undefined {
+  const { adapterName, config } = client._engineConfig?.adapter ?? {};
+  return adapterName === '@prisma/adapter-pg' && config !== undefined
+    ? (config.max ?? DEFAULT_POOL_SIZE)
+    : undefined;
+}
+
+const DEFAULT_POOL_SIZE = 10;
+
+type Members = Record<string | symbol, unknown>;
+type Work = (tx: Members) => Promise<unknown>;
+
+/** Per operation of Prisma: its answer in a batch, which has another `tx`. */
+const starts = new WeakMap<object, (on: Members, batch: Undoable) => Promise<unknown>>();
+
+/** Returns a proxy, and changes nothing in Prisma's own objects. Prisma shows no SQL for a model, so the gate gets the effects. */
+function routePrisma(tx: Members, client: Members, gate: LevelGate<Members>): Members {
+  /** An operation runs when it is awaited. Until then, calls such as `.author()` can refine it. */
+  const lazy = (statement: Statement, operation: (on: Members) => unknown): unknown => {
+    const own = operation(tx);
+    if (!isOperation(own) || starts.has(own)) return own;
+    const runs = new QueryRuns();
+    let hasSentOwn = false;
+    // Prisma's own object would repeat its first answer.
+    const send = (): Promise<unknown> => {
+      const query = hasSentOwn ? operation(tx) : own;
+      hasSentOwn = true;
+      return Promise.resolve(query);
+    };
+    const run = (): Run => ({
+      level: gate.level,
+      answer: gate.query(statement, send, (readOnly = client) => Promise.resolve(operation(readOnly))),
+    });
+    const wrapped = wrapMethods(own, (name, args) =>
+      name === 'then' || name === 'catch' || name === 'finally'
+        ? call(runs.awaited(run), name, args)
+        : lazy(statement, (on) => call(operation(on), name, args)),
+    );
+    starts.set(wrapped, (on, batch) => runs.inBatch(batch, () => Promise.resolve(operation(on))));
+    return wrapped;
+  };
+  const nest = ([given, ...more]: unknown[]): Promise<unknown> => {
+    const strays = Array.isArray(given) ? given.filter((each) => !isOperation(each)) : [];
+    // Prisma answers with its own error.
+    if (strays.length > 0) return call(tx, '$transaction', [strays]) as Promise<unknown>;
+    // The caller may change its array before the savepoint has begun.
+    const batch = Array.isArray(given) ? [...(given as object[])] : undefined;
+    const work = (on: Members, level?: Undoable): Promise<unknown> =>
+      batch === undefined ? (given as Work)(on) : inOrder(batch, on, level);
+    const begin = (on: Members, inner: Work): Promise<unknown> =>
+      call(on, '$transaction', [inner, ...more]) as Promise<unknown>;
+    return gate.nested({
+      tx,
+      begin,
+      work: (inner, innerGate: LevelGate<Members>) =>
+        work(routePrisma(inner, client, innerGate), innerGate.level),
+      outside: () => begin(client, work),
+    });
+  };
+  /** The methods of `$extends` send their queries through `this`, or through its `$parent`. */
+  const routeModel = (name: string, model: Members): Members => {
+    const methods = wrapMethods(model, (action, args, self) =>
+      lazy(effectsOf(name, action), (on) =>
+        call(on[name], action, args, on === tx ? (self ?? routedModel) : on[name]),
+      ),
+    );
+    const parent = (): Members =>
+      routePrisma(model['$parent'] as Members, (client[name] as Members)['$parent'] as Members, gate);
+    const routedModel: Members = new Proxy(methods, {
+      get: (_methods, key) => (key === '$parent' ? parent() : methods[key]),
+    });
+    return routedModel;
+  };
+  const routed: Members = new Proxy(tx, {
+    get(_tx, name): unknown {
+      const member = tx[name];
+      if (typeof name !== 'string' || member === undefined || member === null) return member;
+      if (name === '$transaction') return (...args: unknown[]) => nest(args);
+      if (/^\$(?:query|execute)Raw/.test(name))
+        return (...args: unknown[]) => lazy(rawSql(args[0]), (on) => call(on, name, args));
+      if (typeof (member as Members)['findMany'] !== 'function') return member;
+      return routeModel(name, member as Members);
+    },
+  });
+  return routed;
+}
+
+/** @param level - the batch's savepoint. A batch without one is rolled back only by its own error. */
+async function inOrder(operations: readonly object[], on: Members, level?: Undoable): Promise<unknown> {
+  const own = { isUndone: false };
+  const results: unknown[] = [];
+  try {
+    for (const operation of operations)
+      results.push(await (starts.get(operation)?.(on, level ?? own) ?? Promise.resolve(operation)));
+  } catch (error) {
+    own.isUndone = true;
+    throw error;
+  }
+  return results;
+}
+
+export function isOperation(value: unknown): value is Members {
+  return (value as Members | undefined)?.[Symbol.toStringTag] === 'PrismaPromise';
+}
+
+/** A write can reach other models through their relations. On MariaDB and MySQL, the write of a single row reads it, too. */
+export function effectsOf(model: string, action: string): Effects {
+  if (/^(?:find|count|aggregate|groupBy)/.test(action)) return { reads: [model], writes: [] };
+  return { reads: action.endsWith('Many') ? [] : [model], writes: 'unknown' };
+}
+
+/** The text of a string, a template or `Prisma.sql`. */
+function rawSql(query: unknown): string {
+  if (typeof query === 'string') return query;
+  return Array.isArray(query)
+    ? query.join(' ')
+    : ((query as { readonly sql?: string } | undefined)?.sql ?? '');
+}
+
+function wrapMethods(
+  target: Members,
+  wrapper: (name: string, args: unknown[], self: unknown) => unknown,
+): Members {
+  const get = (_target: Members, name: string | symbol): unknown =>
+    typeof name === 'string' && typeof target[name] === 'function' && name !== 'constructor'
+      ? function (this: unknown, ...args: unknown[]) {
+          return wrapper(name, args, this);
+        }
+      : target[name];
+  return new Proxy(target, { get });
+}
+
+function call(target: unknown, name: string, args: readonly unknown[], self = target): unknown {
+  return Reflect.apply((target as Members)[name] as () => unknown, self, args);
+}

@@ -1,0 +1,42 @@
+import { runAt } from '../../core/tree/frames.js';
+import { addContext, type ForeignContext } from '../../core/tree/ways-out.js';
+import { isOperation } from '../prisma/client.js';
+
+let hasContext = false;
+
+/** From now on, in the whole process. */
+export function sendLazyQueriesOutside(): void {
+  if (!hasContext) addContext(LAZY_QUERIES);
+  hasContext = true;
+}
+
+/** A lazy query that `outsideLocks()` returns is awaited inside the call again. There it would count as a stray write, or miss its replica. */
+const LAZY_QUERIES: ForeignContext = {
+  leave(work, from) {
+    const result = work();
+    if (from !== undefined && isLazyQuery(Object(result) as object)) sendOutside(result as LazyQuery);
+    return result;
+  },
+};
+
+type LazyQuery = Promise<unknown> & { execute?(...args: unknown[]): unknown };
+
+/** Changes the query itself, because a builder returns itself from its further steps. Callbacks still run where they are given. */
+function sendOutside(query: LazyQuery): void {
+  const [then, execute] = [query.then.bind(query), query.execute?.bind(query)];
+  const send = (): Promise<unknown> =>
+    new Promise((resolve, reject) => void runAt(undefined, () => then(resolve, reject)));
+  for (const name of ['then', 'catch', 'finally'] as const)
+    Reflect.set(query, name, (...callbacks: unknown[]) =>
+      (send() as Record<typeof name, (...given: unknown[]) => unknown>)[name](...callbacks),
+    );
+  if (execute !== undefined)
+    Reflect.set(query, 'execute', (...args: unknown[]) => runAt(undefined, () => execute(...args)));
+}
+
+/** Of Prisma, Knex, Drizzle, MikroORM or Objection. */
+function isLazyQuery(value: object): boolean {
+  const isBuilder = (): boolean =>
+    ['toSQL', 'getSQL', 'getQuery', 'toKnexQuery'].some((name) => name in value);
+  return 'then' in value && (isOperation(value) || isBuilder());
+}

@@ -1,0 +1,89 @@
+/**
+ * The isolation levels of transactions with locks.
+ *
+ * A call's transaction is READ COMMITTED. Under a stricter level, the method could see data from before its lock, or fail with
+ * serialization errors.
+ */
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { MAY_SELECT, type SqlFamily } from '../../sql/statements.js';
+import type { TransactionSource } from '../transaction-source.js';
+
+/** Asks for the isolation level of transactions that name none. */
+export const ASK_ISOLATION: Readonly<Record<SqlFamily, string>> = {
+  postgres: "SELECT current_setting('default_transaction_isolation') AS isolation",
+  mysql: "SHOW VARIABLES WHERE Variable_name IN ('tx_isolation', 'transaction_isolation')",
+};
+
+/** @param isolation - the name of a level in any client's spelling, or the answer to {@link ASK_ISOLATION} */
+export function keepsSnapshot(isolation: unknown, family: SqlFamily): boolean {
+  // With SERIALIZABLE, MariaDB and MySQL lock the rows that they read.
+  return (family === 'postgres' ? /repeatable|serializable/i : /repeatable/i).test(
+    JSON.stringify(isolation) ?? '',
+  );
+}
+
+/**
+ * For a transaction whose reads the library can't guard. With SERIALIZABLE, the database fails one of two conflicting transactions.
+ *
+ * @param isolation - as its options name it. Without one, MySQL and MariaDB are asked, whose default is REPEATABLE READ.
+ */
+export async function isRepeatableRead(
+  isolation: unknown,
+  isMysql: boolean,
+  ask: (sql: string) => Promise<unknown>,
+): Promise<boolean> {
+  return keepsSnapshot(isolation ?? (isMysql ? await ask(ASK_ISOLATION.mysql) : undefined), 'mysql');
+}
+
+/** Under REPEATABLE READ. On PostgreSQL, a write takes it too. */
+export function takesSnapshot(sql: string, isMysql: boolean): boolean {
+  return isMysql
+    ? MAY_SELECT.test(sql)
+    : !/^\s*(?:BEGIN|START|SET|SHOW|SAVEPOINT|RELEASE|ROLLBACK|LOCK)\b/i.test(sql);
+}
+
+export function oldSnapshot(label: string, key: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} is inside a transaction with REPEATABLE READ, whose snapshot may lack what the last holder of "${key}" has written. ` +
+      "Take the lock first, or begin that transaction with READ COMMITTED. If the call doesn't use it, make the call in outsideLocks().",
+    { key },
+  );
+}
+
+/**
+ * A savepoint has the level of its transaction. Code that asks for a stricter one relies on it, so it must not run without.
+ *
+ * @param wanted - the level of a nested transaction, in any client's spelling
+ * @param actual - that of the transaction around it. Undefined counts as READ COMMITTED.
+ * @param option - the option of the client that the wanted level comes from. Undefined if the transaction names its level.
+ * @throws {LockConfigurationError} the wanted level is REPEATABLE READ or SERIALIZABLE, and stricter than the actual one.
+ */
+export function refuseStricterIsolation(wanted: unknown, actual: unknown, option?: string): void {
+  const rank = rankOf(wanted);
+  if (rank <= rankOf(actual)) return;
+  const advice =
+    option === undefined
+      ? 'Remove the level if the lock covers all rows that the method reads, and all code that writes such rows takes the lock. ' +
+        'Otherwise run the transaction before or after the locked method, or on another data source.'
+      : `Its level comes from ${option}. Remove the level there, or begin this transaction with READ COMMITTED.`;
+  throw new LockConfigurationError(
+    `A transaction can't be ${LEVELS[rank]} inside the lock's transaction, which is ${LEVELS[rankOf(actual)]}. It was not begun. ${advice}`,
+  );
+}
+
+const LEVELS = ['READ COMMITTED', 'REPEATABLE READ', 'SERIALIZABLE'];
+
+function rankOf(isolation: unknown): number {
+  if (typeof isolation !== 'string') return 0;
+  return /serializable/i.test(isolation) ? 2 : Number(/repeatable/i.test(isolation));
+}
+
+/** For a call whose reads get `LOCK IN SHARE MODE`. */
+export function warnOfSnapshot(source: TransactionSource, label: string): void {
+  source.warnOnce(
+    `${label} takes its lock inside a transaction that has read before, under REPEATABLE READ or stricter. That snapshot ` +
+      'is older than the lock, and lacks what the last holder wrote. So its reads lock rows and gaps, which can deadlock with calls for ' +
+      'other keys. The server then rolls back a whole transaction, even after its method has charged a card or sent a mail. ' +
+      'Take the lock first, or begin the transaction with READ COMMITTED.',
+  );
+}

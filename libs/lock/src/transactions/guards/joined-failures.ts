@@ -1,0 +1,134 @@
+/**
+ * Finds a rollback that a lock has caused, and that no error would show.
+ *
+ * Once the application's transaction has a lock, queries on the injected client can join it. Without the lock they would have had
+ * their own connection, so their code may catch an error and go on. PostgreSQL then answers the COMMIT with a rollback, and the
+ * ORM resolves. So such a commit rejects, if it has lost a write.
+ */
+import type { Statement } from '../../contracts/data-layer.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { currentFrame, holderAround } from '../../core/tree/frames.js';
+import { SETTINGS } from '../../sql/connection-settings.js';
+import { errorText, hasCode } from '../../sql/failures.js';
+import { askFunctions, mayCall, mayCallAny } from '../../sql/functions.js';
+import { IN_FAILED_TRANSACTION } from '../../sql/postgres/postgres.js';
+import { rowsOf } from '../../sql/rows.js';
+import { isRead, isSavepointStatement, namesIn, statementsOf } from '../../sql/statements.js';
+import { onlyReads } from './effects.js';
+import { damageOf, databaseTextOf } from '../failures.js';
+import type { Link } from '../link.js';
+import type { Transaction } from '../transaction.js';
+
+/** Limits the memory of a transaction that only reads. */
+const MAX_READS = 1_000;
+
+/** The first reads are kept whole, up to this many characters, because {@link namesIn} would cost each about 30 microseconds. */
+const MAX_WHOLE_CHARS = 20_000;
+
+interface Failure {
+  readonly error: unknown;
+  /** Undefined for a query of the transaction's own handle. */
+  readonly joined?: { readonly label: string; readonly statement: Statement };
+}
+
+/** Of one application's transaction on PostgreSQL. */
+export class JoinedFailures {
+  /** The writes that were sent, up to two, because the failed query may be one of them. */
+  private writes = 0;
+  /** The reads that have written if they call a function that does: how many were sent, by their text or its names. */
+  private readonly doubtfulReads = new Map<string, number>();
+  private readChars = 0;
+  /** The last one that may have aborted the transaction. */
+  private failure: Failure | undefined;
+  private readonly outerCall = holderAround(currentFrame());
+
+  constructor(private readonly transaction: Transaction) {}
+
+  /** Whether a joined query is to blame for lost writes, if PostgreSQL has aborted the transaction. */
+  get mayLoseWrites(): boolean {
+    const joined = this.failure?.joined;
+    if (joined === undefined) return false;
+    const functions = this.transaction.link.source?.functions ?? [];
+    const calls = (statement: Statement): boolean =>
+      typeof statement === 'string' && mayCall(statement, functions);
+    const writes = this.writes + this.countReads(calls);
+    return writes > Number(isWrite(joined.statement) || calls(joined.statement));
+  }
+
+  private countReads(fits: (read: string) => boolean): number {
+    return [...this.doubtfulReads].reduce((sum, [read, count]) => sum + (fits(read) ? count : 0), 0);
+  }
+
+  noteStatement(statement: Statement): void {
+    if (this.writes > 1) return;
+    if (isWrite(statement)) this.writes += 1;
+    else if (typeof statement === 'string' && mayCallAny(statement) && this.doubtfulReads.size < MAX_READS) {
+      this.readChars += statement.length;
+      const read = this.readChars > MAX_WHOLE_CHARS ? namesIn(statement, 'postgres') : statement;
+      this.doubtfulReads.set(read, (this.doubtfulReads.get(read) ?? 0) + 1);
+    }
+  }
+
+  /** Sends a query that has joined from the injected client. Its caller has the connection. */
+  async watch<T>(statement: Statement, send: () => Promise<T>): Promise<T> {
+    const { link, firstLabel = 'a locked call' } = this.transaction;
+    const call = holderAround(currentFrame());
+    const isCounted = typeof statement === 'string' && mayCallAny(statement) && !isWrite(statement);
+    const hasDoubts = this.writes <= 1 && this.countReads(() => true) > Number(isCounted);
+    // After a failure, the transaction can't ask any more.
+    if (hasDoubts && link.source !== undefined)
+      link.source.functions ??= await functionsOf(link).catch(() => undefined);
+    try {
+      return await send();
+    } catch (error) {
+      this.noteFailure(error, {
+        statement,
+        label: call && call !== this.outerCall ? call.label : firstLabel,
+      });
+      throw error;
+    }
+  }
+
+  noteFailure(error: unknown, joined?: Failure['joined']): void {
+    const last = this.failure?.error;
+    // The engine of Prisma 6 has the server's code only in its message.
+    const isRefusal =
+      hasCode(error, IN_FAILED_TRANSACTION) || errorText(error).includes(`"${IN_FAILED_TRANSACTION}"`);
+    // A client's own error, as for a wrong argument, aborts nothing.
+    const isHarmless = damageOf(error, 'postgres') === 'unknown' && damageOf(last, 'postgres') === 'level';
+    if (error !== last && !isRefusal && !isHarmless) this.failure = { error, joined };
+  }
+
+  /**
+   * Called when the application commits a transaction that PostgreSQL has aborted.
+   *
+   * @throws {LockConfigurationError} a joined query is to blame, and writes are lost.
+   */
+  refuseCommit(): void {
+    const { failure, transaction } = this;
+    if (failure?.joined === undefined || !this.mayLoseWrites) return;
+    throw new LockConfigurationError(
+      `Your transaction around ${failure.joined.label} was rolled back at its COMMIT, and none of its writes are stored. A query on the ` +
+        `injected client had joined the ${transaction.name}, and its error was caught (${databaseTextOf(failure.error)}). ` +
+        'PostgreSQL ends a transaction after any failed query. Wrap that query in a nested transaction. With TypeORM, begin ' +
+        "that on your transaction's manager, and query through the callback's manager. " +
+        'Or move the lock out of your transaction, and take it first: see rule 5 in docs/rules.md.',
+      { key: transaction.firstKey },
+    );
+  }
+}
+
+/** Undefined if the role may not list them, because a refused question would abort the transaction. */
+async function functionsOf(link: Link): Promise<readonly string[] | undefined> {
+  const send = async (sql: string): Promise<unknown> => link.send?.(sql);
+  const allowed = rowsOf(await send("SELECT 1 AS allowed WHERE has_table_privilege('pg_proc', 'SELECT')"));
+  return allowed.length > 0 ? askFunctions('postgres', send) : undefined;
+}
+
+function isWrite(statement: Statement): boolean {
+  if (onlyReads(statement)) return false;
+  if (typeof statement !== 'string' || /^(?:INSERT|UPDATE|DELETE)\b/i.test(statement)) return true;
+  return statementsOf(statement, 'postgres').some(
+    (each) => !isRead(each) && !isSavepointStatement(each) && !SETTINGS.postgres.setter.test(each),
+  );
+}
