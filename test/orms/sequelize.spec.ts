@@ -114,7 +114,7 @@ describeWithTwin('MariaDB', 'sequelizeTransactions', (bench) => {
     const transaction = await sequelize.transaction();
     const call = app.module.get(Office).book(undefined, () => add(1, transaction));
     await expect(call).rejects.toThrow('would release the lock before the commit');
-    await transaction.commit();
+    await expect(transaction.commit()).rejects.toThrow('would release the lock before the commit');
     expect(await seats()).toEqual([]);
   });
 

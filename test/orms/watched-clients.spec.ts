@@ -2,9 +2,11 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Injectable, type Provider } from '@nestjs/common';
 import { EventEmitter2, EventEmitterModule, OnEvent } from '@nestjs/event-emitter';
+import { Test } from '@nestjs/testing';
 import type { Knex } from 'knex';
 import type { Kysely } from 'kysely';
 import { afterCommit, DistributedLock, outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
+import { LockTestingModule } from 'nestjs-distributed-lock/testing';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { Sequelize, type Transaction } from 'sequelize';
 import { DataSource } from 'typeorm';
@@ -38,12 +40,20 @@ class Shop {
   }
 }
 
+interface Manual {
+  readonly tx: unknown;
+  end(how: 'commit' | 'rollback'): PromiseLike<unknown>;
+}
+
 interface Client {
   readonly client: unknown;
   own<T>(work: (tx: unknown) => Promise<T>, isolation?: Isolation): PromiseLike<T>;
   /** Reads the quantity, and writes one more. */
   count(tx: unknown): Promise<unknown>;
-  manual?(): Promise<{ tx: unknown; end(how: 'commit' | 'rollback'): PromiseLike<unknown> }>;
+  raw(on: unknown, sql: string): PromiseLike<unknown>;
+  /** Runs work in a savepoint. Kysely has those only in a manual transaction. */
+  nest?(tx: unknown, work: (inner: unknown) => Promise<unknown>): PromiseLike<unknown>;
+  manual?(): Promise<Manual>;
   close(): Promise<unknown>;
 }
 
@@ -66,6 +76,8 @@ function open(name: (typeof NAMES)[number], url: string): Client {
   return {
     ...layer,
     own: (work, isolation) => OWN[name].transaction(layer.client as never, work, isolation),
+    raw: (on, sql) => OWN[name].raw(on as never, sql),
+    nest: name === 'Kysely' ? undefined : (tx, work) => OWN[name].transaction(tx as never, work),
     manual: manuals[name as 'Knex'],
   };
 }
@@ -76,6 +88,12 @@ function sequelizeOn(url: string): Client {
   return {
     client,
     own: (work, level) => client.transaction({ isolationLevel: level?.toUpperCase() as never }, work),
+    raw: (on, sql) =>
+      client.query(sql, {
+        transaction: on === client ? undefined : (on as Transaction),
+        type: 'FOREIGNKEYS',
+      }),
+    nest: (tx, work) => client.transaction({ transaction: tx as Transaction }, work),
     async count(tx) {
       const transaction = tx === client ? undefined : (tx as Transaction);
       const stock = await Stock.findByPk(1, { transaction, rejectOnEmpty: true });
@@ -89,7 +107,27 @@ function sequelizeOn(url: string): Client {
   };
 }
 
+async function endAfter(manual: Manual | undefined, work: (tx: unknown) => Promise<unknown>): Promise<void> {
+  try {
+    await work(manual?.tx);
+    await manual?.end('commit');
+  } catch (error) {
+    // Sequelize has ended it if its commit has failed.
+    await Promise.resolve(manual?.end('rollback')).catch(() => undefined);
+    throw error;
+  }
+}
+
 describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, isPostgres, isMysql) => {
+  const READING = isPostgres ? "SELECT date_trunc('day', now())::text" : "SELECT md5('a')";
+  beforeAll(() =>
+    bench.dataSource.query(
+      isPostgres
+        ? 'CREATE FUNCTION restock() RETURNS int LANGUAGE plpgsql AS $$ BEGIN UPDATE "Stock" SET quantity = quantity + 1; RETURN 1; END $$'
+        : 'CREATE FUNCTION restock() RETURNS int DETERMINISTIC BEGIN UPDATE Stock SET quantity = quantity + 1; RETURN 1; END',
+    ),
+  );
+
   describe.each(NAMES)('of %s', (name) => {
     let db: Client;
     let app: OrmApplication;
@@ -211,6 +249,138 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
       expect(await quantityOf(bench)).toBe(0);
     });
 
+    describe('under a lock that is lost', () => {
+      type Work = (lose: () => Promise<unknown>) => PromiseLike<unknown>;
+      const write = () => db.count(db.client);
+      const raw = async (sql: string) => await db.raw(db.client, sql);
+      const after = async (work: Work) => {
+        await start();
+        return [
+          await outcome(app.locks.run('stock:1', async () => await work(() => app.lose('stock:1')))),
+          await quantityOf(bench),
+        ];
+      };
+
+      it.each<[string, Work]>([
+        ['is its first', (lose) => lose().then(write)],
+        ['begins a transaction', (lose) => lose().then(() => own((tx) => db.count(tx)))],
+        ['awaits its commit', (lose) => own((tx) => db.count(tx).then(lose))],
+        ['is made by a function', (lose) => lose().then(() => raw('SELECT restock()'))],
+        ['follows a function that only reads', (lose) => raw(READING).then(lose).then(write)],
+      ])('refuses a write that %s', async (_when, work) => {
+        expect(await after(work)).toEqual(['LOCK_LOST', 0]);
+      });
+
+      it.each<[string, Work, number]>([
+        ['follows an earlier one', (lose) => write().then(lose).then(write), 2],
+        [
+          'follows a transaction',
+          (lose) =>
+            own((tx) => db.count(tx))
+              .then(lose)
+              .then(write),
+          2,
+        ],
+        ['follows a function that writes', (lose) => raw('SELECT restock()').then(lose).then(write), 2],
+        [
+          'follows a read',
+          (lose) =>
+            lose()
+              .then(() => raw(READING))
+              .then(() => outsideLocks(write)),
+          1,
+        ],
+        [
+          'is lazy in outsideLocks()',
+          (lose) => lose().then(() => outsideLocks(() => db.raw(db.client, 'SELECT restock()'))),
+          1,
+        ],
+      ])('stores a write that %s', async (_when, work, stored) => {
+        expect(await after(work)).toEqual(['LOCK_LOST', stored]);
+      });
+
+      if (name !== 'Prisma' && name !== 'Drizzle')
+        it('rejects the commit by hand of a first write', async () => {
+          let end: string | undefined;
+          const work: Work = async (lose) =>
+            (end = await outcome(endAfter(await db.manual?.(), (tx) => db.count(tx).then(lose))));
+          expect([await after(work), end]).toEqual([['LOCK_LOST', 0], 'LOCK_LOST']);
+        });
+    });
+
+    it('refuses the write of a method outside its callback, but not a function that reads', async () => {
+      const shop = await start();
+      const beside = (work: (tx: unknown) => PromiseLike<unknown>) =>
+        outcome(own((tx) => outcome(outsideLocks(() => shop.sell(() => work(tx))))));
+      const ends = [];
+      for (const sql of [READING, 'SELECT restock()']) ends.push(await beside((tx) => db.raw(tx, sql)));
+      ends.push(await beside((tx) => db.count(tx)));
+      expect([ends, await quantityOf(bench)]).toEqual([
+        ['fine', 'LOCK_CONFIGURATION', 'LOCK_CONFIGURATION'],
+        0,
+      ]);
+    });
+
+    it('serves a test that rolls it back, at the default level', async () => {
+      await start();
+      const providers = [{ provide: 'DB', useValue: db.client }, Shop];
+      const module = await (
+        await Test.createTestingModule({ imports: [LockTestingModule.forTest()], providers }).compile()
+      ).init();
+      const sell = (tx: unknown) => db.count(tx).then(() => module.get(Shop).sell(() => db.count(tx)));
+      const test = async () => await db.own((tx) => sell(tx).then(() => Promise.reject(new Error('undone'))));
+      await expect(test().finally(() => module.close())).rejects.toThrow('undone');
+    });
+
+    it('runs afterCommit() after a caught error only if the rows are stored', async () => {
+      const [shop, hook] = [await start(), jest.fn()];
+      const sell = (tx: unknown) => shop.sell(() => db.count(tx).then(() => afterCommit(hook)));
+      await outcome(
+        own((tx) => sell(tx).then(() => outcome(Promise.resolve(db.raw(tx, 'SELECT * FROM missing'))))),
+      );
+      await shop.sell(() => sleep(5));
+      expect([await quantityOf(bench), hook.mock.calls.length]).toEqual(isPostgres ? [0, 0] : [1, 1]);
+    });
+
+    if (!isPostgres)
+      it('drops afterCommit() after a caught deadlock', async () => {
+        const [shop, hook] = [await start(), jest.fn()];
+        await bench.dataSource.query('INSERT INTO Stock VALUES (2, 0), (3, 0), (4, 0)');
+        await bench.dataSource.transaction(async (other) => {
+          // The server rolls back the transaction that has written less.
+          await other.query('UPDATE Stock SET quantity = 1 WHERE id IN (2, 3, 4)');
+          await outcome(
+            own(async (tx) => {
+              await db.raw(tx, 'UPDATE Stock SET quantity = 1 WHERE id = 1');
+              await shop.sell(() => afterCommit(hook));
+              const second = Promise.resolve(db.raw(tx, 'UPDATE Stock SET quantity = 2 WHERE id = 2'));
+              await Promise.all([
+                outcome(second),
+                other.query('SELECT * FROM Stock WHERE id = 1 FOR UPDATE'),
+              ]);
+            }),
+          );
+        });
+        await shop.sell(() => sleep(5));
+        expect([await quantityOf(bench), hook.mock.calls]).toEqual([0, []]);
+      });
+
+    if (name !== 'Kysely')
+      it('drops only the afterCommit() of a savepoint that is rolled back', async () => {
+        const [shop, hook] = [await start(), jest.fn()];
+        const sell = (tx: unknown, sale: string) =>
+          shop.sell(() => db.count(tx).then(() => afterCommit(() => hook(sale))));
+        await own(async (tx) => {
+          await db.nest?.(tx, (inner) => sell(inner, 'kept'));
+          const fail = async (inner: unknown) =>
+            await sell(inner, 'undone').then(() => db.raw(inner, 'SELECT * FROM missing'));
+          await outcome(Promise.resolve(db.nest?.(tx, fail)));
+          await sell(tx, 'later');
+        });
+        await shop.sell(() => sleep(5));
+        expect([await quantityOf(bench), hook.mock.calls.flat().sort()]).toEqual([2, ['kept', 'later']]);
+      });
+
     it('keeps the lock of an event handler only if the event has its tx', async () => {
       await start();
       const work = jest.fn(() => app.locks.run('inner', () => Promise.resolve('done')));
@@ -299,7 +469,7 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
 
       it.each(['commit', 'rollback'] as const)('keeps the lock until a %s by hand', async (how) => {
         const [shop, hook] = [await start(), jest.fn()];
-        const { tx, end } = (await db.manual?.()) as Awaited<ReturnType<NonNullable<Client['manual']>>>;
+        const { tx, end } = (await db.manual?.()) as Manual;
         for (let call = 0; call < 2; call += 1)
           await shop.sell(() => db.count(tx).then(() => afterCommit(hook)), tx);
         const wasHeld = isHeld();
@@ -315,7 +485,7 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         const shop = await start();
         const manually = async (work: (tx: unknown) => Promise<unknown>) => {
           const manual = await db.manual?.();
-          await work(manual?.tx).finally(() => manual?.end('commit'));
+          await endAfter(manual, work);
         };
         const sell = (tx: unknown) => shop.sell(() => db.count(tx));
         await expect(manually(sell)).rejects.toThrow(
@@ -389,6 +559,29 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         };
         Object.assign(transactionOptions, { isolationLevel: 'RepeatableRead' });
         await expect(db.own(() => shop.sell(() => undefined))).rejects.toThrow('with REPEATABLE READ');
+      });
+
+    if (name === 'Sequelize')
+      it.each([[undefined], [{}]])('releases the lock after a spy that passes %j', async (tx) => {
+        const spy = jest.spyOn(db.client as Sequelize, 'transaction') as jest.SpyInstance;
+        spy.mockImplementation(async (_options, work: (tx: unknown) => unknown) => await work(tx));
+        const shop = await start();
+        expect([await own(() => shop.sell(() => 'sold')), isHeld()]).toEqual(['sold', false]);
+      });
+
+    if (name === 'Knex' && !isPostgres)
+      it('asks for its level once, however many keys it gets', async () => {
+        await start();
+        const sent: string[] = [];
+        const knex = (db.client as Knex).on('query', ({ sql }: { sql: string }) => sent.push(sql));
+        knex.client.pool.on('createSuccess', (_id: number, connection: { query(sql: string): unknown }) =>
+          connection.query('SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED'),
+        );
+        await db.own(async (tx) => {
+          await db.count(tx);
+          for (const key of ['a', 'b', 'c']) await app.locks.run(key, () => undefined);
+        });
+        expect(sent.filter((sql) => sql.startsWith('SHOW'))).toHaveLength(1);
       });
 
     if (name === 'Sequelize')

@@ -81,6 +81,44 @@ describeOnDatabases('without a data layer', (bench) => {
       expect([await added.passed, await quantityOf(bench)]).toEqual([true, 2]);
     });
 
+    it('refuses a lock after a read under REPEATABLE READ, but not one before it', async () => {
+      const shop = await start();
+      const sell = (handle: unknown) => shop.sell(handle, () => orm.add(1, handle));
+      const late = (handle: unknown) =>
+        orm.query('SELECT count(*) FROM distributed_lock', handle).then(() => sell(handle));
+      await expect(orm.transaction(late, undefined, 'repeatable read')).rejects.toThrow(
+        'with REPEATABLE READ',
+      );
+      await orm.transaction(sell, undefined, 'repeatable read');
+      await orm.transaction(late);
+      expect(await quantityOf(bench)).toBe(2);
+    });
+
+    it.each([false, true])(
+      'refuses the first write after a lost lock, and its commit (layer: %s)',
+      async (hasLayer) => {
+        const shop = await start(hasLayer ? { transactions: orm.transactions() } : {});
+        const lose = () => app.lose('stock:1');
+        for (const work of [
+          () => orm.add(1, undefined, lose),
+          () => orm.transaction((handle) => orm.add(1, handle).then(lose)),
+        ])
+          await expect(orm.request(() => shop.sell(undefined, work))).rejects.toMatchObject({
+            name: 'LockLostError',
+          });
+        expect(await quantityOf(bench)).toBe(0);
+      },
+    );
+
+    it('drops the afterCommit() of a savepoint that is rolled back', async () => {
+      const [shop, hook] = [await start(), jest.fn()];
+      const sell = (inner: unknown) =>
+        shop.sell(inner, () => afterCommit(hook)).then(() => Promise.reject(new Error('declined')));
+      await orm.transaction((handle) => expect(orm.transaction(sell, handle)).rejects.toThrow('declined'));
+      await shop.sell(undefined, () => sleep(1));
+      expect(hook).not.toHaveBeenCalled();
+    });
+
     it('warns of nothing, and adds no member that a copy would get', async () => {
       const instance = (orm.provider as { useValue: object }).useValue;
       const before = { ...instance };

@@ -1,5 +1,6 @@
-/** What `clsTransactions()` needs of Prisma, Kysely, Knex and Drizzle to make a `DataLayer`. Each has a file in `data-layers/clients/`. */
+/** What `clsTransactions()` needs of Prisma, Kysely, Knex and Drizzle to make a `DataLayer`. Each has a `client.ts` in its folder. */
 import type { NestedTransaction, QueryGate, Statement } from './data-layer.js';
+import type { LockIntegrations } from './integrations.js';
 
 /** A transaction or savepoint. */
 export interface Undoable {
@@ -30,6 +31,22 @@ export interface ParameterGate<Tx> extends QueryGate<Tx> {
     outside: (readOnly?: Tx) => Promise<T>,
     parameters?: () => unknown,
   ): Promise<T>;
+}
+
+/** The gate as a data layer sees it whose injected client joins transactions. */
+export interface JoiningGate<Tx> extends ParameterGate<Tx> {
+  /** The same gate for an operation of the injected client, which would have had its own connection without the lock. */
+  forClient(): ParameterGate<Tx>;
+}
+
+/** How the library finds and watches one kind of client, with or without a data layer. Each client's `watch.ts` has one. */
+export interface ClientWatch {
+  /** Its switch in the option `integrations`. */
+  readonly integration: keyof LockIntegrations;
+  /** Gets each provider and, with the switch `clients`, each value of its fields. It ignores or throws at what is no such client. */
+  watch(value: object): void;
+  /** Gets each argument of a locked method, which may be a deep mock that answers every name with a function. */
+  isOpenTransaction(value: Readonly<Record<string, unknown>>): boolean;
 }
 
 /** Runs a statement as it is, and resolves to whatever the client answers. */

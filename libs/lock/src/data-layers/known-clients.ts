@@ -1,9 +1,50 @@
-import type { DatabaseClient, KnownClient, RawQuery } from '../contracts/database-client.js';
+/** The list of the clients other than TypeORM. A new one is added here. */
+import type { ClientWatch, DatabaseClient, KnownClient, RawQuery } from '../contracts/database-client.js';
+import type { LockIntegrations } from '../contracts/integrations.js';
 import { LockConfigurationError } from '../contracts/lock-error.js';
 import { DRIZZLE } from './drizzle/client.js';
+import { DRIZZLE_WATCH, guardDrizzle } from './drizzle/watch.js';
 import { KNEX } from './knex/client.js';
+import { guardKnex, KNEX_WATCH } from './knex/watch.js';
 import { KYSELY } from './kysely/client.js';
+import { guardKysely, KYSELY_WATCH } from './kysely/watch.js';
+import { MIKRO_ORM_WATCH } from './mikro-orm/watch.js';
 import { PRISMA } from './prisma/client.js';
+import { guardPrisma, PRISMA_WATCH } from './prisma/watch.js';
+import { SEQUELIZE_WATCH } from './sequelize/watch.js';
+
+const WATCHES = [MIKRO_ORM_WATCH, SEQUELIZE_WATCH, PRISMA_WATCH, KNEX_WATCH, KYSELY_WATCH, DRIZZLE_WATCH];
+
+/** Watches a provider that is a client. One of Prisma, Drizzle, Knex or Kysely may also be in a plain field. */
+export function watchClientsOf(provider: unknown, integrations?: LockIntegrations): void {
+  if (Object(provider) !== provider || Array.isArray(provider) || ArrayBuffer.isView(provider)) return;
+  const fields = attempt(() => Object.values(Object.getOwnPropertyDescriptors(provider))) ?? [];
+  const values = fields.map(({ value }): unknown => value).filter((value) => Object(value) === value);
+  for (const each of switchedOn(integrations))
+    for (const value of each.integration === 'clients' ? [provider, ...values] : [provider])
+      attempt(() => each.watch(value as object));
+}
+
+export function isOpenTransaction(arg: unknown, integrations?: LockIntegrations): boolean {
+  if (Object(arg) !== arg) return false;
+  return switchedOn(integrations).some((each) => attempt(() => each.isOpenTransaction(arg as never)));
+}
+
+function switchedOn(integrations: LockIntegrations = {}): readonly ClientWatch[] {
+  return WATCHES.filter(({ integration }) => integrations[integration] !== false);
+}
+
+/** A value may be a mock, or a proxy that is revoked or works only inside a request. */
+function attempt<T>(work: () => T): T | undefined {
+  try {
+    return work();
+  } catch {
+    return undefined;
+  }
+}
+
+/** For `clsTransactions()`. Each makes a client's statements pass the guards, and returns what all forms of that client share. */
+export const GUARDS = { Prisma: guardPrisma, Drizzle: guardDrizzle, Knex: guardKnex, Kysely: guardKysely };
 
 /** The first whose method for raw SQL an object has is its client. */
 const KNOWN_CLIENTS: readonly KnownClient[] = [PRISMA, KYSELY, KNEX, DRIZZLE];

@@ -18,6 +18,19 @@ export async function askFunctions(
   return rowsOf(await send(ASK_FUNCTIONS[family])).map((row) => String(row['name']));
 }
 
+/** Undefined if the role may not list them. It asks that first, because a refused question would abort a transaction of PostgreSQL. */
+export async function askFunctionsIfAllowed(
+  ...[family, send]: Parameters<typeof askFunctions>
+): Promise<readonly string[] | undefined> {
+  const ask = async (): Promise<readonly string[] | undefined> =>
+    family === 'postgres' && rowsOf(await send(IS_ALLOWED)).length === 0
+      ? undefined
+      : askFunctions(family, send);
+  return ask().catch(() => undefined);
+}
+
+const IS_ALLOWED = "SELECT 1 AS allowed WHERE has_table_privilege('pg_proc', 'SELECT')";
+
 /** False if a statement calls no function at all, so that the database needn't be asked. */
 export function mayCallAny(sql: string): boolean {
   return sql.includes('(');

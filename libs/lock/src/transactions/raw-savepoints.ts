@@ -46,6 +46,14 @@ export interface RawLevel {
   isUndone?: boolean;
 }
 
+/** Returns a function that tells whether this one, or one around it, was rolled back by then. */
+export function watchRawLevel(level: RawLevel | undefined): () => boolean {
+  return () => {
+    for (let each = level; each !== undefined; each = each.outer) if (each.isUndone) return true;
+    return false;
+  };
+}
+
 /** Returns the newest one after a text. */
 export function afterRawStatement(
   before: RawLevel | undefined,

@@ -1,4 +1,3 @@
-import type { LockIntegrations } from '../contracts/integrations.js';
 import type { LockDefaults } from '../contracts/lock-call-options.js';
 import type { LockTransactions } from '../contracts/lock-transactions.js';
 import type { HoldingCall } from '../core/calls/calls-around.js';
@@ -10,14 +9,14 @@ import { carriedBy, failedAmong, levelOf, type Carried } from './carriers.js';
 import { carriedInside } from './context-arguments.js';
 import { isLevelFrame } from './transaction.js';
 import { TransactionsOfCall } from './transactions-of-call.js';
-import { isTransaction, refusalInUnseen } from './guards/unseen-transactions.js';
+import { refusalInUnseen } from './guards/unseen-transactions.js';
 
 /** Connects the calls of one application to its transactions. */
 export class TransactionCoordinator implements Coordinator {
   /** @param configured - the `transactions` of `LockModule.forRoot` */
   constructor(
     private readonly configured?: LockTransactions,
-    private readonly integrations: LockIntegrations = {},
+    private readonly isOpenTransaction: (arg: unknown) => boolean = () => false,
   ) {}
 
   isActive(dataSource?: string): boolean {
@@ -37,7 +36,7 @@ export class TransactionCoordinator implements Coordinator {
     // The call would begin a transaction of its own, and store a part of the work that its caller has lost.
     const failed = call.args && failedAmong(call.args);
     if (failed !== undefined && isTransactional(call)) return Promise.reject(failed.refusal());
-    const mayBeUnseen = call.args?.some((arg) => isTransaction(arg, this.integrations)) === true;
+    const mayBeUnseen = call.args?.some(this.isOpenTransaction) === true;
     const found = { isEvent: call.eventSource !== undefined, mayBeUnseen };
     const placement = foreignPlacement(call.args, found);
     const checked = (): Promise<T> => {

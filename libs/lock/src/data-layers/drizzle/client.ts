@@ -62,7 +62,7 @@ export interface Prepared {
   joinsNotNullableMap?: unknown;
 }
 
-type Prepare = (query: Query, ...more: unknown[]) => Prepared;
+export type Prepare = (query: Query, ...more: unknown[]) => Prepared;
 type Method = (...args: unknown[]) => unknown;
 
 interface Session extends Record<string, unknown> {
@@ -159,7 +159,12 @@ export function parametersOf({ params = [] }: Query, values: unknown): readonly 
   });
 }
 
-function routePrepare(name: string, tx: Drizzle, client: Drizzle, gate: ParameterGate<Drizzle>): Prepare {
+export function routePrepare(
+  name: string,
+  tx: Drizzle,
+  client: Drizzle,
+  gate: ParameterGate<Drizzle>,
+): Prepare {
   const { session } = tx;
   return function (this: Session, query, ...more) {
     const prepareOn = (on: Drizzle, sql: string): Prepared =>

@@ -1,76 +1,139 @@
 /**
- * Finds the stray writes of Drizzle: see `../../transactions/guards/stray-writes.ts`. They come from the client itself beside `txHost.tx`, or
- * from a statement whose pool Drizzle 1.0 has hidden in a closure before the start.
+ * What the library wraps in Drizzle with or without its data layer. A patch is never removed. `replicas.ts` has two more.
  *
- * A write through a second client is often meant to outlive a rollback, as that of a log. So it is left alone.
+ * | where                       | what                                 | why                                                   |
+ * | --------------------------- | ------------------------------------ | ----------------------------------------------------- |
+ * | the class of its statements | `execute` and `all`                  | each statement passes the guards                      |
+ * | the class of its sessions   | each `prepare…Query`, `transaction`  | a statement shows its client and its transaction      |
+ * | the client's session        | `transaction`                        | without a layer, a lock inside lasts until the commit |
+ * | each such `tx`              | `transaction`                        | postgres.js makes savepoints past the session         |
  */
-import type { LayerSource } from '../../transactions/layers/layer-source.js';
-import { PREPARING, SENDING, type Prepared } from './client.js';
-import { linksToJoin, noteClient, refusalOf } from '../../transactions/guards/stray-writes.js';
-import { isPool, type Config, type OpenStatement, type Session, type Work } from './private-members.js';
+import type { ClientWatch } from '../../contracts/database-client.js';
+import { hasMethods } from '../../contracts/private-members.js';
+import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
+import {
+  sendWatched,
+  WatchedTransaction,
+  type Begun,
+} from '../../transactions/layers/watched-transaction.js';
+import { levelAround } from '../../transactions/transaction.js';
+import { ClientTransactions } from '../shared/client-transactions.js';
+import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
+import { DRIZZLE, PREPARING, SENDING } from './client.js';
+import {
+  entityKindOf,
+  isPool,
+  replicasOf,
+  rootOf,
+  type Config,
+  type Database,
+  type OpenStatement,
+  type Session,
+  type Work,
+} from './private-members.js';
+import { readDrizzleFromPrimary } from './replicas.js';
 
-const sessionsBySource = new WeakMap<LayerSource, Session>();
-const patchedClasses = new WeakSet<object>();
+export const DRIZZLE_WATCH: ClientWatch = {
+  integration: 'clients',
+  watch(value) {
+    const root = 'transaction' in value ? rootOf(value) : undefined;
+    if (root === undefined) return;
+    readDrizzleFromPrimary(root, replicasOf(value));
+    ClientTransactions.watch(root, (transactions) => {
+      wrapMethod(root.session, 'transaction', (begin, args: [Work, Config?]) =>
+        transactions.run(begin, args, (tx: Database) => {
+          const ask = (sql: string): Promise<unknown> => DRIZZLE.query(tx as never, sql);
+          const own = new WatchedTransaction({
+            family: familyOf(root.session),
+            isolation: args[1]?.isolationLevel,
+            ask,
+          });
+          track(tx, root, own);
+          return own;
+        }),
+      );
+    });
+    guardDrizzle(root);
+  },
+  isOpenTransaction: (tx) => hasMethods(tx, 'rollback') && typeof tx['nestedIndex'] === 'number',
+};
+
+/** A statement's property for the session that has prepared it, and a session's for its transaction. A `WeakMap` would slow down every query. */
+const ORIGIN = Symbol.for('nestjs-distributed-lock:session');
+const OWN = Symbol.for('nestjs-distributed-lock:transaction');
+
+type Statement = OpenStatement & { [ORIGIN]?: Session & { [OWN]?: WatchedTransaction } };
 
 /** Per dialect. A client shares its dialect with the sessions of its transactions, which don't show the pool. */
-const pools = new WeakMap<object, object>();
+const { pools, roots } = sharedByCopies('drizzle', () => ({
+  pools: new WeakMap<object, object>(),
+  roots: new WeakMap<object, Database>(),
+}));
 
-/** A statement's property for the session that has prepared it. A `WeakMap` would slow down every query. */
-const ORIGIN = Symbol('session');
-
-type Statement = OpenStatement & { [ORIGIN]?: Session };
-
-/** Call it before `patchQueries`, whose patch of the same class must come first for a statement that joins. */
-export function watchStrayWrites(source: LayerSource, session: Session): void {
-  sessionsBySource.set(source, session);
-  noteClient(source, session.client);
-  const ofSessions = session.constructor.prototype as Session;
-  const ofStatements = Object.getPrototypeOf(session.prepareQuery({ sql: '', params: [] })) as Prepared;
-  if (!patchedClasses.has(ofSessions)) noteOrigins(ofSessions);
-  if (!patchedClasses.has(ofStatements)) checkStatements(ofStatements);
-  patchedClasses.add(ofSessions).add(ofStatements);
+function track(tx: Database, root: Database, own: WatchedTransaction): Database {
+  // Without a pool, all transactions share the session of the client.
+  if (tx.session === root.session || own.family === undefined) return tx;
+  Reflect.set(Object(tx.session) as object, OWN, own);
+  wrapMethod(tx, 'transaction', (begin, [work, ...more]: [Work]) =>
+    own.nest(() => begin((inner: Database) => work(track(inner, root, own)), ...more)),
+  );
+  return tx;
 }
 
-function noteOrigins(ofSessions: Session): void {
-  for (const name of PREPARING.filter((each) => each in ofSessions) as 'prepareQuery'[]) {
-    const native = ofSessions[name];
-    ofSessions[name] = function (...args) {
-      const statement = native.apply(this, args) as Statement;
-      statement[ORIGIN] = this;
-      return statement;
-    };
+function familyOf({ dialect }: Session): Begun['family'] {
+  const kind = entityKindOf(dialect);
+  if (kind?.startsWith('Pg') === true) return 'postgres';
+  return kind?.startsWith('MySql') === true ? 'mysql' : undefined;
+}
+
+/** Returns what all forms of this client share. Call it before `patchQueries`, whose patch must come first for a statement that joins. */
+export function guardDrizzle(client: object): object | undefined {
+  const root = rootOf(client);
+  sendLazyQueriesOutside();
+  // The queries of SQLite may be synchronous, and a refusal is a promise.
+  if (root === undefined || 'resultKind' in root) return undefined;
+  const { session } = root;
+  const ofSessions = session.constructor.prototype as object;
+  const ofStatements = Object.getPrototypeOf(session.prepareQuery({ sql: '', params: [] })) as object;
+  const family = familyOf(session);
+  roots.set(session.dialect, root);
+  if (isFirstPatch(ofSessions, 'guards')) noteOrigins(ofSessions);
+  for (const method of isFirstPatch(ofStatements, 'guards') ? SENDING : []) {
+    wrapMethod(ofStatements, method, (send, args, self: Statement) => {
+      const origin = self[ORIGIN];
+      const own = origin?.[OWN];
+      // A question through the pool could wait for the connection of the statement's own transaction.
+      const on = origin && isPool(origin.client) ? roots.get(origin.dialect) : undefined;
+      const ask = on && ((sql: string) => DRIZZLE.query(on as never, sql));
+      const isOf = (other: object): boolean => 'dialect' in other && comesFrom(self, other as Session);
+      return sendWatched(
+        { statement: self.query.sql, family, ask, isOf },
+        own,
+        () => send(...args) as Promise<unknown>,
+      );
+    });
   }
-  const { transaction } = ofSessions;
-  ofSessions.transaction = function <T>(this: Session, ...args: [Work<T>, Config?]): Promise<T> {
-    if (linksToJoin().length > 0 && isPool(this.client)) pools.set(this.dialect, this.client);
-    return transaction.apply(this, args) as Promise<T>;
-  };
+  return session;
 }
 
-function checkStatements(ofStatements: Prepared): void {
-  for (const method of SENDING.filter((each) => each in ofStatements)) {
-    const native = ofStatements[method];
-    ofStatements[method] = function (this: Statement, ...args) {
-      for (const link of linksToJoin()) {
-        const own = sessionsBySource.get(link.source);
-        if (own === undefined || poolOf(this, own) !== own.client || !isOfClient(this, own)) continue;
-        const refusal = isPool(own.client) ? refusalOf(link, this.query.sql) : undefined;
-        if (refusal !== undefined) return Promise.reject(refusal);
-      }
-      return native.apply(this, args);
-    };
-  }
+function noteOrigins(ofSessions: object): void {
+  for (const name of PREPARING)
+    wrapMethod(ofSessions, name, (prepare, args, self: Session) =>
+      Object.assign(prepare(...args) as Statement, { [ORIGIN]: self }),
+    );
+  wrapMethod(ofSessions, 'transaction', (begin, args, { client, dialect }: Session) => {
+    if (levelAround() !== undefined && isPool(Object(client) as object)) pools.set(dialect, client);
+    return begin(...args);
+  });
 }
 
-function poolOf(statement: Statement, own: Session): object | undefined {
-  const session = statement[ORIGIN];
-  if (session !== undefined) return isPool(session.client) ? session.client : pools.get(session.dialect);
+/** Two clients may share a pool, and a copy of a session may have another. */
+function comesFrom(statement: Statement, { client: pool, dialect, logger }: Session): boolean {
+  const origin = statement[ORIGIN];
+  if (!isPool(pool)) return false;
   // It is older than the patch. In Drizzle 1.0, only its logger shows where it comes from.
-  const { client, logger } = statement as Partial<Statement>;
-  return client ?? (logger === own.logger ? own.client : undefined);
-}
-
-/** Two clients may share a pool. */
-function isOfClient({ [ORIGIN]: session, logger }: Statement, own: Session): boolean {
-  return session === undefined ? logger === own.logger : session.dialect === own.dialect;
+  if (origin === undefined)
+    return statement.logger === logger && ((statement as Partial<Statement>).client ?? pool) === pool;
+  return origin.dialect === dialect && (isPool(origin.client) ? origin.client : pools.get(dialect)) === pool;
 }

@@ -1,13 +1,12 @@
 import { withText, type ClientGate, type KnownClient } from '../../contracts/database-client.js';
+import { wrapMethod } from '../../contracts/wrap-method.js';
 
 export const KYSELY: KnownClient = {
   name: 'Kysely',
   rawMethod: 'executeQuery',
   // Plugins may change the rows in any way.
   query: (tx: { withoutPlugins(): { executeQuery: (query: object) => Promise<unknown> } }, sql) =>
-    tx
-      .withoutPlugins()
-      .executeQuery({ sql, parameters: [], query: { kind: 'RawNode' }, queryId: { queryId: 'fence' } }),
+    tx.withoutPlugins().executeQuery(rawQueryOf(sql)),
   readCommitted: { isolationLevel: 'read committed' },
   sendsGivenText: true,
   // By how it quotes a name, because a minifier renames the classes of its dialect.
@@ -19,6 +18,10 @@ export const KYSELY: KnownClient = {
     (name) => `getExecutor().${name}`,
   ),
 };
+
+export function rawQueryOf(sql: string): object {
+  return { sql, parameters: [], query: { kind: 'RawNode' }, queryId: { queryId: 'fence' } };
+}
 
 interface Compiler {
   withoutPlugins(): { selectFrom(table: string): { selectAll(): { compile(): { readonly sql: string } } } };
@@ -37,7 +40,7 @@ interface Command {
 }
 
 /** The methods that only a transaction of `startTransaction()` has. Each takes the name of a savepoint, or nothing. */
-const COMMANDS = {
+export const COMMANDS = {
   commit: 'commit',
   rollback: 'rollback',
   savepoint: 'SAVEPOINT',
@@ -56,12 +59,14 @@ export const COPIES = [
   '$omitTables',
 ] as const;
 
+/** Query builders copy the executor for a plugin of their own. */
+export const EXECUTOR_COPIES = ['withPlugin', 'withPlugins', 'withPluginAtFront', 'withoutPlugins'];
+
 export interface Kysely
   extends
     Partial<Record<keyof typeof COMMANDS, (name?: string) => Command>>,
     Partial<Record<(typeof COPIES)[number], (...args: unknown[]) => Kysely>> {
   getExecutor(): KyselyExecutor;
-  startTransaction?: () => unknown;
 }
 
 const routedExecutors = new WeakSet<KyselyExecutor>();
@@ -69,10 +74,8 @@ const routedExecutors = new WeakSet<KyselyExecutor>();
 /** Wraps this one transaction, and each copy that it makes. */
 export function routeKysely(tx: Kysely, client: Kysely, gate: ClientGate<Kysely>): Kysely {
   routeExecutor(tx.getExecutor(), client, gate);
-  for (const name of COPIES) {
-    const copy = tx[name]?.bind(tx);
-    if (copy !== undefined) tx[name] = (...args) => routeKysely(copy(...args), client, gate);
-  }
+  for (const name of COPIES)
+    wrapMethod(tx, name, (copy, args) => routeKysely(copy(...args) as Kysely, client, gate));
   // These send their statements past the executor.
   for (const [name, statement] of Object.entries(COMMANDS) as [keyof typeof COMMANDS, string][]) {
     const native = tx[name]?.bind(tx);
@@ -85,13 +88,7 @@ export function routeKysely(tx: Kysely, client: Kysely, gate: ClientGate<Kysely>
     };
   }
   // It would begin and commit on the same connection.
-  const start = tx.startTransaction?.bind(tx);
-  if (start !== undefined) {
-    tx.startTransaction = () => {
-      gate.refuseIfEnding('BEGIN');
-      return start();
-    };
-  }
+  wrapMethod(tx, 'startTransaction', (start) => (gate.refuseIfEnding('BEGIN'), start()));
   return tx;
 }
 
@@ -114,10 +111,7 @@ function routeExecutor(executor: KyselyExecutor, client: Kysely, gate: ClientGat
   executor.stream = async function* (query, ...more) {
     yield* stream(withText(query, await gate.admit(query.sql)), ...more);
   };
-  // Query builders copy the executor for a plugin of their own.
-  for (const name of ['withPlugin', 'withPlugins', 'withPluginAtFront', 'withoutPlugins']) {
-    const copy = executor[name] as (...args: unknown[]) => KyselyExecutor;
-    executor[name] = (...args: unknown[]) => routeExecutor(copy.apply(executor, args), client, gate);
-  }
+  for (const name of EXECUTOR_COPIES)
+    wrapMethod(executor, name, (copy, args) => routeExecutor(copy(...args) as KyselyExecutor, client, gate));
   return executor;
 }

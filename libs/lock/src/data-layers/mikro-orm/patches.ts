@@ -1,12 +1,9 @@
 /**
- * Everything that `mikroOrmTransactions()` changes in MikroORM. A patch is never removed. Without that data layer, only
- * the driver's row holds, and the connection's `commit` is wrapped, because no event tells that a COMMIT has failed (`commit-answers.ts`).
+ * Everything that `mikroOrmTransactions()` changes in MikroORM, beyond what `watch.ts` does without it. A patch is never removed.
  *
  * | where                                    | what                                | file                                |
  * | ---------------------------------------- | ----------------------------------- | ----------------------------------- |
  * | the ORM's connection and result cache    | `begin`; `get` and `set`            | `mikro-orm-layer.ts`                |
- * | the driver, if it has replicas           | `getConnection`                     | `mikro-orm-context.ts`              |
- * | a class of Knex or Kysely                | the method that sends a statement   | `../senders.ts`        |
  * | the handle of each transaction           | the methods that send queries       | `route-knex.ts`, `route-kysely.ts`  |
  * | the entities that a call's caller has    | properties, collections and `Ref`s  | `entities/accessors.ts`             |
  * | the loader of a call's entity manager    | `populate`                          | `own-collections.ts`                |
@@ -27,6 +24,7 @@ import {
   UnitOfWork,
   WrappedEntity,
 } from '@mikro-orm/core';
+import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
 import { noteCheck } from './entities/checked-versions.js';
 import { trackCommit } from './entities/flushes.js';
 import { noteJoins } from './entities/refresh/joins.js';
@@ -88,18 +86,13 @@ function listen(prototype: object, name: string, listener: Listener): void {
   });
 }
 
-const wrappers = new WeakSet<object>();
-
 function surround(
   prototype: object,
   name: string,
   around: (self: never, run: () => Promise<never>, args: never[]) => unknown,
 ): void {
-  const native = Reflect.get(prototype, name) as (...args: never[]) => Promise<never>;
-  if (wrappers.has(native)) return;
-  const value = function (this: never, ...args: never[]): unknown {
-    return around(this, () => native.apply(this, args), args);
-  };
-  wrappers.add(value);
-  Object.defineProperty(prototype, name, { value, writable: true, configurable: true });
+  if (!isFirstPatch(prototype, name)) return;
+  wrapMethod(prototype, name, (native, args: never[], self: never) =>
+    around(self, () => native(...args) as Promise<never>, args),
+  );
 }

@@ -18,6 +18,7 @@
  * Prisma has no public hook for this. A query extension makes a new client, which the services don't have. A proxy misses the delegates
  * and extended clients that services keep. The driver adapter gets the queries of several requests as one.
  */
+import { wrapMethod } from '../../contracts/wrap-method.js';
 import type { Client } from './private-members.js';
 
 export type Patches = Pick<
@@ -30,21 +31,11 @@ type Wrappers = {
   readonly [Name in keyof Patches]: (self: Client, ...args: Parameters<Patches[Name]>) => Promise<unknown>;
 };
 
-/**
- * Adds own properties. `override()` would hide the methods of a service from its extended clients, because Prisma lists them by the
- * client's first prototype.
- *
- * @returns the methods that were replaced.
- */
+/** @returns the methods that were replaced. */
 export function patchPrisma(root: Client, wrappers: Wrappers): Patches {
   const names = Object.keys(wrappers) as (keyof Patches)[];
   const native = Object.fromEntries(names.map((name) => [name, root[name]])) as Patches;
-  for (const name of names) {
-    const wrapper = wrappers[name];
-    const value = function (this: Client | undefined, argument: never): Promise<unknown> {
-      return wrapper(this ?? root, argument);
-    };
-    Object.defineProperty(root, name, { value, writable: true, configurable: true });
-  }
+  for (const name of names)
+    wrapMethod(root, name, (_native, [argument]: [never], self: Client) => wrappers[name](self, argument));
   return native;
 }

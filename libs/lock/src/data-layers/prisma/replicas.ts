@@ -1,16 +1,11 @@
 /** Inside a lock, reads go to the primary, because a replica may lack what the last holder has written. */
 import { isInsideLock } from '../../transactions/transaction.js';
-import { wrapMethod } from '../../contracts/wrap-method.js';
-import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
+import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
 import { withQueryCallbacks, type Client } from './private-members.js';
-
-const patched = new WeakSet<Client>();
 
 /** `@prisma/extension-read-replicas` sends no query of a transaction to a replica. So it alone is told of one. */
 export function readPrismaFromPrimary(root: Client, client: object): void {
-  if (!('$primary' in client && '$replica' in client) || patched.has(root)) return;
-  patched.add(root);
-  sendLazyQueriesOutside();
+  if (!('$primary' in client && '$replica' in client) || !isFirstPatch(root, 'replicas')) return;
   wrapMethod(root, '_request', (send, args, self: Client, native) => {
     // That is the client which the extension has extended.
     const before =

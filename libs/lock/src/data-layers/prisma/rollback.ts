@@ -3,23 +3,18 @@
  * shows no connection, and also rolls back by its own `timeout`. So the class of its adapter is patched to end such a connection.
  */
 import { READ_TIMEOUT } from '../../contracts/database-client.js';
+import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
 
 interface AdapterTransaction {
   readonly client?: { end?(): unknown };
   executeRaw: (query: { readonly sql: string }) => Promise<unknown>;
 }
 
-interface Adapter {
-  startTransaction: (this: Adapter, ...args: unknown[]) => Promise<AdapterTransaction>;
-}
-
 /** `PrismaPg`, or a subclass of it. */
 interface Factory {
   readonly adapterName?: string;
-  connect(): Promise<Adapter>;
+  connect(): Promise<object>;
 }
-
-const patched = new WeakSet<Adapter>();
 
 /** Does nothing for another adapter, or for an application's wrapper that only passes calls on to `PrismaPg`. */
 export function guardRollbacks(client: { readonly _engineConfig?: { readonly adapter?: Factory } }): void {
@@ -36,13 +31,11 @@ async function patchAdapter(factory: Factory): Promise<void> {
   const base = baseClassOf(factory);
   if (base === factory) return;
   const sample = await base.connect.call({ externalPool: { on: () => undefined } });
-  const prototype = Object.getPrototypeOf(sample) as Adapter;
-  const { startTransaction } = prototype as Partial<Adapter>;
-  if (startTransaction === undefined || patched.has(prototype)) return;
-  patched.add(prototype);
-  prototype.startTransaction = function (...args) {
-    return startTransaction.apply(this, args).then(guard);
-  };
+  const ofAdapters = Object.getPrototypeOf(sample) as object;
+  if (isFirstPatch(ofAdapters, 'rollbacks'))
+    wrapMethod(ofAdapters, 'startTransaction', (start, args) =>
+      (start(...args) as Promise<AdapterTransaction>).then(guard),
+    );
 }
 
 function baseClassOf(factory: Factory): Factory {

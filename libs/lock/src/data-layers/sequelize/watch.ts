@@ -1,14 +1,19 @@
 /**
- * Sequelize without its data layer. The instance gets the hook `afterQuery`, which tells of the end of a transaction. No hook tells of
- * the begin, or comes before the choice of a replica, so `transaction` and `query` are wrapped.
+ * Sequelize without its data layer. No hook tells of the begin of a transaction, or comes before the choice of a replica, so the
+ * instance's `transaction` and `query` are wrapped. A patch is never removed.
  */
-import { isRepeatableRead, takesSnapshot } from '../../transactions/guards/isolation.js';
-import { WatchedOrm } from '../../transactions/layers/watched-orm.js';
-import { isInsideLock } from '../../transactions/transaction.js';
-import { checkWritesOfManual } from '../../transactions/guards/unseen-transactions.js';
+import type { ClientWatch } from '../../contracts/database-client.js';
+import { hasMethods } from '../../contracts/private-members.js';
+import { ownValue } from '../../contracts/proxied-providers.js';
 import { wrapMethod } from '../../contracts/wrap-method.js';
+import { sendWatched, WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
+import { isInsideLock } from '../../transactions/transaction.js';
+import { ClientTransactions } from '../shared/client-transactions.js';
 import {
+  familyOf,
   identityOfSequelize,
+  isSequelize,
+  libraryOptionsOf,
   rootOf,
   transactionAmong,
   transactionOfCls,
@@ -16,62 +21,91 @@ import {
   type Options,
   type Sequelize,
   type Transaction,
-  type Work,
 } from './sequelize-context.js';
 
-/** Keeps a lock until the COMMIT or ROLLBACK of the transaction around its call. */
-export function watchSequelize(sequelize: Sequelize): void {
-  WatchedOrm.watch<Transaction>(identityOfSequelize(sequelize), (watcher) => {
-    const isMysql = ['mysql', 'mariadb'].includes(sequelize.getDialect());
-    const haveRead = new WeakSet<Transaction>();
-    const checks = new WeakMap<Transaction, (sql: string) => void>();
-    // Sequelize calls this hook after a failed COMMIT too, without the error. The work of `afterCommit()` then runs all the same.
-    sequelize.addHook('afterQuery', ({ transaction, completesTransaction }) =>
-      completesTransaction === true && transaction?.finished
-        ? watcher.end(transaction, transaction.finished === 'commit')
+export const SEQUELIZE_WATCH: ClientWatch = {
+  integration: 'sequelize',
+  watch: (value) => isSequelize(value) && watchSequelize(value),
+  isOpenTransaction: (tx) =>
+    hasMethods(tx, 'rollback', 'afterCommit', 'prepareEnvironment') &&
+    ownValue(tx, 'connection') !== undefined &&
+    !hasFinished(tx),
+};
+
+function hasFinished({ finished, parent }: Readonly<Record<string, unknown>>): boolean {
+  return Boolean(finished) || (Boolean(parent) && hasFinished(parent as never));
+}
+
+/** Sends a statement that passes no gate. */
+export function sendBySequelize(
+  sequelize: Sequelize,
+  query: Sequelize['query'],
+  [sql, options]: Parameters<Sequelize['query']>,
+  tx: Transaction | null | undefined,
+  own?: WatchedTransaction,
+): Promise<unknown> {
+  const sent = {
+    statement: String(typeof sql === 'object' ? sql.query : sql),
+    family: familyOf(sequelize),
+    ask: (text: string) => query(text, libraryOptionsOf(sequelize, text, tx ?? undefined, options)),
+  };
+  // A replica may lack what the last holder has written.
+  if (!tx && isInsideLock()) return sendWatched(sent, own, () => query(sql, { ...options, useMaster: true }));
+  return sendWatched(sent, own, () => (options === undefined ? query(sql) : query(sql, options)));
+}
+
+function watchSequelize(sequelize: Sequelize): void {
+  ClientTransactions.watch(identityOfSequelize(sequelize), (transactions) => {
+    const { watcher } = transactions;
+    const byRoot = new WeakMap<Transaction, WatchedTransaction>();
+    const ownOf = (tx: Transaction): WatchedTransaction => {
+      const root = rootOf(tx);
+      const ask = (sql: string): Promise<unknown> =>
+        sequelize.query(sql, libraryOptionsOf(sequelize, sql, root));
+      const own =
+        byRoot.get(root) ??
+        new WatchedTransaction({
+          family: familyOf(sequelize),
+          isolation: root.options?.isolationLevel,
+          ask,
+          showsReads: true,
+        });
+      byRoot.set(root, own);
+      return own;
+    };
+    wrapMethod(sequelize, 'transaction', (begin, args) => {
+      // With that option, it makes a savepoint.
+      const around = (args[0] as Options | undefined)?.transaction;
+      if (!around || watcher.hasLayer) return transactions.run(begin, args, ownOf);
+      const inside = (work: unknown): unknown =>
+        typeof work === 'function'
+          ? (tx: Transaction) => watcher.enter(ownOf(around), (): unknown => work(tx))
+          : work;
+      return begin(...args.map(inside));
+    });
+    wrapMethod(sequelize, 'query', (query, args: Parameters<Sequelize['query']>) => {
+      if (watcher.hasLayer) return query(...args);
+      const [, options] = args;
+      const tx = options?.transaction === undefined ? transactionOfCls(sequelize) : options.transaction;
+      const own = tx ? ownOf(tx) : undefined;
+      const answer = sendBySequelize(sequelize, query as Sequelize['query'], args, tx, own);
+      const isEnd = options?.['completesTransaction'] === true && !tx?.parent;
+      return isEnd && own !== undefined ? own.endWith(answer) : answer;
+    });
+    // A copy of the instance may lack those wrappers. The hook has no error, so it is no help for the instance itself.
+    sequelize.addHook('afterQuery', ({ transaction: tx, completesTransaction }) =>
+      completesTransaction === true && tx?.finished && !isWrapped(tx.sequelize)
+        ? byRoot.get(tx)?.end(tx.finished === 'commit')
         : undefined,
     );
-    wrapMethod(sequelize, 'transaction', (begin, args) => {
-      if (watcher.hasLayer) return begin(...args);
-      const inside = (work: Work) => (tx: Transaction) => watcher.runCallback(rootOf(tx), () => work(tx));
-      if (args.some((each) => typeof each === 'function'))
-        return begin(...args.map((each) => (typeof each === 'function' ? inside(each as Work) : each)));
-      const check = checkWritesOfManual();
-      const begun = begin(...args);
-      // A spy may answer anything.
-      void Promise.resolve(begun)
-        .then((tx) => checks.set(tx as Transaction, check))
-        .catch(() => undefined);
-      return begun;
-    });
-    wrapMethod(sequelize, 'query', (send, args) => {
-      const [sql, options] = args as Parameters<Sequelize['query']>;
-      const tx = options?.transaction === undefined ? transactionOfCls(sequelize) : options.transaction;
-      if (watcher.hasLayer) return send(...args);
-      // A replica may lack what the last holder has written.
-      if (!tx) return isInsideLock() ? send(sql, { ...options, useMaster: true }) : send(...args);
-      const text = String(typeof sql === 'object' ? sql.query : sql);
-      try {
-        checks.get(rootOf(tx))?.(text);
-      } catch (refusal) {
-        return Promise.reject(refusal);
-      }
-      if (takesSnapshot(text, isMysql)) haveRead.add(rootOf(tx));
-      return send(...args);
-    });
+    const isWrapped = (instance: object): boolean =>
+      instance === sequelize || Object.prototype.isPrototypeOf.call(sequelize, instance);
     return {
       current(args) {
         const tx = transactionAmong(sequelize, args) ?? transactionOfCls(sequelize);
-        return tx === undefined || rootOf(tx).finished ? undefined : rootOf(tx);
+        return tx === undefined || rootOf(tx).finished ? undefined : ownOf(tx);
       },
       leave: (work) => withCls(sequelize, null, work),
-      async hasSnapshot(transaction) {
-        const options: Options = { transaction, type: 'SELECT', raw: true, plain: false, nest: false };
-        const ask = (sql: string): Promise<unknown> => sequelize.query(sql, options);
-        return (
-          haveRead.has(transaction) && isRepeatableRead(transaction.options?.isolationLevel, isMysql, ask)
-        );
-      },
     };
   });
 }

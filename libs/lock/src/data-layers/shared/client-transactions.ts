@@ -1,58 +1,63 @@
 import { callbackify } from 'node:util';
 import { isPromise } from 'node:util/types';
-import { rowsOf } from '../../sql/rows.js';
-import { isRepeatableRead } from '../../transactions/guards/isolation.js';
-import type { OrmContext, WatchedOrm } from '../../transactions/layers/watched-orm.js';
+import type { Method } from '../../contracts/wrap-method.js';
+import { WatchedOrm, type OrmContext } from '../../transactions/layers/watched-orm.js';
+import type { WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
 import { levelAround } from '../../transactions/transaction.js';
-import { knownClientOf } from '../known-clients.js';
 
-/** One transaction of a watched client. */
-export interface Begun {
-  /** What the application gets. */
-  tx?: unknown;
-  /** As its options name it. */
-  readonly isolation: unknown;
-  /** Only Knex shows that it hasn't. */
-  mayHaveRead?: boolean;
-  isRolledBack?: boolean;
-}
+/** The transactions of one client without a data layer, which gives each callback a `tx`. */
+export class ClientTransactions implements OrmContext {
+  private readonly byTx = new WeakMap<object, WatchedTransaction>();
 
-/** The transactions of one client without a data layer. */
-export class ClientTransactions implements OrmContext<Begun> {
-  private readonly byTx = new WeakMap<object, Begun>();
+  private constructor(readonly watcher: WatchedOrm) {}
 
-  constructor(private readonly watcher: WatchedOrm<Begun>) {}
+  /** See `WatchedOrm.watch`. */
+  static watch(identity: object, patch: (transactions: ClientTransactions) => OrmContext | void): void {
+    WatchedOrm.watch(identity, (watcher) => {
+      const transactions = new ClientTransactions(watcher);
+      return patch(transactions) ?? transactions;
+    });
+  }
 
-  /** Runs the client's own method, whose first argument is a callback that gets the `tx`. */
-  run(
-    native: (...args: unknown[]) => unknown,
-    [work, ...more]: readonly unknown[],
-    begun: Begun,
-    listen?: (begun: Begun) => void,
-  ): unknown {
-    const { watcher } = this;
-    if (typeof work !== 'function' || watcher.hasLayer) return native(work, ...more);
-    const callback = (tx: unknown, ...others: unknown[]): unknown => {
-      this.note(begun, tx);
-      listen?.(begun);
-      return watcher.runCallback(begun, (): unknown => Reflect.apply(work, undefined, [tx, ...others]));
+  /**
+   * Runs the client's own method, which has a callback among its arguments.
+   *
+   * @param track - makes the statements of the `tx` show their transaction
+   */
+  run<Tx>(native: Method, args: readonly unknown[], track: (tx: Tx) => WatchedTransaction): unknown {
+    const work = args.find((each): each is Method => typeof each === 'function');
+    if (work === undefined || this.watcher.hasLayer) return native(...args);
+    let own: WatchedTransaction | undefined;
+    const callback = (tx: Tx, ...others: unknown[]): unknown => {
+      // A spy may pass anything.
+      if (Object(tx) !== tx) return work(tx, ...others);
+      // An application's wrapper may run the callback again after a conflict.
+      void own?.end(false);
+      const begun = (own = this.note(tx as object, track(tx)));
+      const result = this.watcher.enter(begun, () => work(tx, ...others));
+      // A driver of SQLite may commit at once.
+      const isAwaited = isPromise(result) || (begun.family !== undefined && isThenable(result));
+      return isAwaited
+        ? Promise.resolve(result).then((answer) => begun.beforeCommit().then(() => answer))
+        : result;
     };
     let result: unknown;
     try {
-      result = native(callback, ...more);
+      result = native(...args.with(args.indexOf(work), callback));
     } catch (error) {
-      void watcher.end(begun, false);
+      void own?.end(false);
       throw error;
     }
-    // A driver of SQLite has ended it already.
-    if (typeof (result as Partial<PromiseLike<unknown>> | undefined)?.then !== 'function') {
-      void watcher.end(begun, true);
+    if (!isThenable(result)) {
+      void own?.end(true);
       return result;
     }
-    const ended = this.endWith(begun, result as PromiseLike<unknown>);
+    const outcome = new Promise((resolve, reject) => void result.then(resolve, reject));
+    const end = (): unknown => own?.endWith(outcome) ?? outcome;
+    const ended = outcome.then(end, end);
     if (isPromise(result)) return ended;
     // Knex returns an emitter. An error that nobody awaits must stay unhandled.
-    return Object.assign(result as object, {
+    return Object.assign(result, {
       then: ended.then.bind(ended),
       catch: ended.catch.bind(ended),
       finally: ended.finally.bind(ended),
@@ -60,48 +65,22 @@ export class ClientTransactions implements OrmContext<Begun> {
     });
   }
 
-  /** A transaction without a callback. A locked method finds it among its arguments. */
-  noteManual(begun: Begun, outcome: PromiseLike<unknown>): Begun {
-    this.note(begun, begun.tx);
-    this.endWith(begun, outcome).catch(() => undefined);
-    return begun;
+  /** A locked method finds this `tx` among its arguments. */
+  note(tx: object, own: WatchedTransaction): WatchedTransaction {
+    this.byTx.set(tx, own);
+    return own;
   }
 
   /** Inside a transaction with a frame, the argument may be the `tx` of that very transaction. */
-  current(args: readonly unknown[]): Begun | undefined {
+  current(args: readonly unknown[]): WatchedTransaction | undefined {
     for (const arg of args) {
-      const begun = this.byTx.get(outermostOf(arg));
-      if (begun !== undefined) return levelAround() === undefined ? begun : undefined;
+      const own = this.byTx.get(arg as object);
+      if (own !== undefined) return levelAround() === undefined ? own : undefined;
     }
     return undefined;
   }
-
-  async hasSnapshot({ tx, isolation, mayHaveRead = true }: Begun): Promise<boolean> {
-    const client = knownClientOf(tx);
-    if (client === undefined || !mayHaveRead) return false;
-    const ask = async (sql: string): Promise<unknown> => rowsOf(await client.query(tx as never, sql));
-    return isRepeatableRead(isolation, client.isMysql(tx as never), ask);
-  }
-
-  private note(begun: Begun, tx: unknown): void {
-    begun.tx = tx;
-    if (Object(tx) === tx) this.byTx.set(tx as object, begun);
-  }
-
-  /** Settles when its locks are released, so that its caller finds them free. */
-  private endWith(begun: Begun, outcome: PromiseLike<unknown>): Promise<unknown> {
-    return Promise.resolve(outcome).then(
-      (answer) => this.watcher.end(begun, begun.isRolledBack !== true)?.then(() => answer) ?? answer,
-      async (error: unknown) => {
-        await this.watcher.end(begun, false);
-        throw error;
-      },
-    );
-  }
 }
 
-/** A savepoint of Knex names its transaction. */
-function outermostOf(arg: unknown): object {
-  const isSavepoint = typeof arg === 'function' && Object.hasOwn(arg, 'parentTransaction');
-  return isSavepoint ? outermostOf(Reflect.get(arg, 'parentTransaction')) : (arg as object);
+function isThenable(value: unknown): value is PromiseLike<unknown> {
+  return typeof (value as Partial<PromiseLike<unknown>> | null | undefined)?.then === 'function';
 }

@@ -1,16 +1,13 @@
+import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import { runAt } from '../../core/tree/frames.js';
 import { addContext, type ForeignContext } from '../../core/tree/ways-out.js';
-import { isOperation } from '../prisma/client.js';
-
-let hasContext = false;
 
 /** From now on, in the whole process. */
 export function sendLazyQueriesOutside(): void {
-  if (!hasContext) addContext(LAZY_QUERIES);
-  hasContext = true;
+  sharedByCopies('lazy-queries', () => addContext(LAZY_QUERIES));
 }
 
-/** A lazy query that `outsideLocks()` returns is awaited inside the call again. There it would count as a stray write, or miss its replica. */
+/** A lazy query that `outsideLocks()` returns is awaited inside the call again. There the guards would judge it, and it would miss its replica. */
 const LAZY_QUERIES: ForeignContext = {
   leave(work, from) {
     const result = work();
@@ -38,5 +35,5 @@ function sendOutside(query: LazyQuery): void {
 function isLazyQuery(value: object): boolean {
   const isBuilder = (): boolean =>
     ['toSQL', 'getSQL', 'getQuery', 'toKnexQuery'].some((name) => name in value);
-  return 'then' in value && (isOperation(value) || isBuilder());
+  return 'then' in value && (Reflect.get(value, Symbol.toStringTag) === 'PrismaPromise' || isBuilder());
 }

@@ -1,23 +1,30 @@
 /** What a statement does: as its client says, or else as far as its SQL shows. */
 import type { Statement } from '../../contracts/data-layer.js';
-import { isRead, mayRead, statementsOf, tableWrittenBy } from '../../sql/statements.js';
+import { isRead, mayRead, statementsOf, tableWrittenBy, type SqlFamily } from '../../sql/statements.js';
 
 export function onlyReads(statement: Statement): boolean {
   if (typeof statement === 'string') return isRead(statement);
   return statement.writes !== 'unknown' && statement.writes.length === 0;
 }
 
-/** For a refusal, which must spare every read. So a function that a SELECT calls may write unnoticed. */
-export function mayWriteRows(statement: Statement): boolean {
-  if (onlyReads(statement)) return false;
-  if (typeof statement !== 'string') return true;
-  const parts = statementsOf(statement, statement.includes('`') ? 'mysql' : 'postgres');
-  return parts.some((each) => !isRead(each) && !NO_WRITE.test(each));
+/** The one answer to "does it write?". `maybe` is a SELECT that is there for its function, as `SELECT sell()` and `SELECT md5('a')` are. */
+export function effectOf(statement: Statement, family?: SqlFamily): 'none' | 'maybe' | 'rows' {
+  if (onlyReads(statement)) return 'none';
+  if (typeof statement !== 'string' || /^(?:INSERT|UPDATE|DELETE)\b/i.test(statement)) return 'rows';
+  const parts = statementsOf(statement, family ?? (statement.includes('`') ? 'mysql' : 'postgres'));
+  const rest = parts.filter((each) => !isRead(each) && !NO_ROWS.test(each));
+  if (rest.length === 0) return 'none';
+  return rest.every((each) => SELECT.test(each)) ? 'maybe' : 'rows';
 }
 
-/** How the statements begin that only read, or control a transaction or cursor. */
-const NO_WRITE =
-  /^[\s(]*(?:select|show|begin|start|set|reset|savepoint|release|commit|rollback|declare|fetch|close|explain(?![^]*\banalyze\b))\b|^\s*with\b(?![^]*\b(?:insert|update|delete|merge)\b)/i;
+const SELECT = /^[\s(]*SELECT\b|^WITH\b(?![^]*\b(?:INSERT|UPDATE|DELETE|MERGE)\b)/i;
+
+/** How the statements begin that control a transaction, a cursor or the session. */
+const NO_ROWS = new RegExp(
+  String.raw`^(?:BEGIN|START|COMMIT|ROLLBACK|SAVEPOINT|RELEASE|DECLARE|FETCH|CLOSE|SHOW|EXPLAIN(?![^]*\bANALYZE\b)|` +
+    String.raw`SET|RESET|DISCARD|USE|(?:UN)?LISTEN|UNLOCK|SELECT\s+(?:pg_catalog\.)?set_config|(?:SELECT|DO)\s+(?:GET|RELEASE)_\w*LOCKS?)\b`,
+  'i',
+);
 
 /** The tables of a write, in lower case. Undefined stands for unknown ones. */
 export function tablesWrittenBy(statement: Statement): readonly (string | undefined)[] {

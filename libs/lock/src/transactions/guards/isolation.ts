@@ -22,19 +22,6 @@ export function keepsSnapshot(isolation: unknown, family: SqlFamily): boolean {
   );
 }
 
-/**
- * For a transaction whose reads the library can't guard. With SERIALIZABLE, the database fails one of two conflicting transactions.
- *
- * @param isolation - as its options name it. Without one, MySQL and MariaDB are asked, whose default is REPEATABLE READ.
- */
-export async function isRepeatableRead(
-  isolation: unknown,
-  isMysql: boolean,
-  ask: (sql: string) => Promise<unknown>,
-): Promise<boolean> {
-  return keepsSnapshot(isolation ?? (isMysql ? await ask(ASK_ISOLATION.mysql) : undefined), 'mysql');
-}
-
 /** Under REPEATABLE READ. On PostgreSQL, a write takes it too. */
 export function takesSnapshot(sql: string, isMysql: boolean): boolean {
   return isMysql

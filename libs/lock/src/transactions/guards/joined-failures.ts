@@ -8,15 +8,12 @@
 import type { Statement } from '../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { currentFrame, holderAround } from '../../core/tree/frames.js';
-import { SETTINGS } from '../../sql/connection-settings.js';
 import { errorText, hasCode } from '../../sql/failures.js';
-import { askFunctions, mayCall, mayCallAny } from '../../sql/functions.js';
+import { askFunctionsIfAllowed, mayCall, mayCallAny } from '../../sql/functions.js';
 import { IN_FAILED_TRANSACTION } from '../../sql/postgres/postgres.js';
-import { rowsOf } from '../../sql/rows.js';
-import { isRead, isSavepointStatement, namesIn, statementsOf } from '../../sql/statements.js';
-import { onlyReads } from './effects.js';
+import { namesIn } from '../../sql/statements.js';
+import { effectOf } from './effects.js';
 import { damageOf, databaseTextOf } from '../failures.js';
-import type { Link } from '../link.js';
 import type { Transaction } from '../transaction.js';
 
 /** Limits the memory of a transaction that only reads. */
@@ -77,7 +74,7 @@ export class JoinedFailures {
     const hasDoubts = this.writes <= 1 && this.countReads(() => true) > Number(isCounted);
     // After a failure, the transaction can't ask any more.
     if (hasDoubts && link.source !== undefined)
-      link.source.functions ??= await functionsOf(link).catch(() => undefined);
+      link.source.functions ??= await askFunctionsIfAllowed('postgres', async (sql) => link.send?.(sql));
     try {
       return await send();
     } catch (error) {
@@ -118,17 +115,6 @@ export class JoinedFailures {
   }
 }
 
-/** Undefined if the role may not list them, because a refused question would abort the transaction. */
-async function functionsOf(link: Link): Promise<readonly string[] | undefined> {
-  const send = async (sql: string): Promise<unknown> => link.send?.(sql);
-  const allowed = rowsOf(await send("SELECT 1 AS allowed WHERE has_table_privilege('pg_proc', 'SELECT')"));
-  return allowed.length > 0 ? askFunctions('postgres', send) : undefined;
-}
-
 function isWrite(statement: Statement): boolean {
-  if (onlyReads(statement)) return false;
-  if (typeof statement !== 'string' || /^(?:INSERT|UPDATE|DELETE)\b/i.test(statement)) return true;
-  return statementsOf(statement, 'postgres').some(
-    (each) => !isRead(each) && !isSavepointStatement(each) && !SETTINGS.postgres.setter.test(each),
-  );
+  return effectOf(statement, 'postgres') !== 'none';
 }

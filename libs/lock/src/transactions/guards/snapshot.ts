@@ -135,13 +135,16 @@ export class Snapshot {
   }
 
   private refuseIfLate(holders: readonly HoldingCall[], what: string): void {
-    for (const { label, holds } of holders) {
+    for (const { label, holds, options } of holders) {
       const key = holds.find(({ granted }) => this.lateKeys?.has(granted.key))?.granted.key;
       if (key === undefined) continue;
+      // Inside a call's own transaction, a stricter level is refused.
+      const hasOwn = Boolean(options.transaction) || holds.some(({ granted }) => granted.lease.transaction);
+      const cure = hasOwn ? '' : ', or take the lock before it begins';
       throw this.transaction.level.refuse(
         new LockConfigurationError(
           `${label} can't read ${what}: its transaction is REPEATABLE READ or stricter, and its snapshot is older than the lock ` +
-            `on "${key}". An update could be lost. Take the lock before the transaction begins, or begin that with READ COMMITTED.`,
+            `on "${key}". An update could be lost. Begin the transaction with READ COMMITTED${cure}.`,
           { key },
         ),
       );

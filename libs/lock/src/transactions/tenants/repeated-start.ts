@@ -6,7 +6,7 @@ import type { Statement } from '../../contracts/data-layer.js';
 import { setsConstants, type ChangedNames, type Query } from '../../sql/connection-settings.js';
 import { functionsCalledBy } from '../../sql/statements.js';
 import type { TenantCatalog, Use } from '../../sql/tenant-catalog.js';
-import { mayWriteRows } from '../guards/effects.js';
+import { effectOf } from '../guards/effects.js';
 import type { Level } from '../level.js';
 import type { TransactionSource } from '../transaction-source.js';
 import type { Transaction } from '../transaction.js';
@@ -44,7 +44,7 @@ export class RepeatedStart {
 
   /** Takes each statement of the start hooks, and its query if that may change a setting. */
   note(statement: Statement, setter: Query | undefined): void {
-    this.hasWritten ||= mayWriteRows(statement) && !/^\s*(?:USE|CALL|DO)\b/i.test(setter?.[0] ?? '');
+    this.hasWritten ||= effectOf(statement) === 'rows' && !/^\s*(?:USE|CALL|DO)\b/i.test(setter?.[0] ?? '');
     this.hasLooked ||=
       !setter || !setsConstants(setter, 'postgres') || functionsCalledBy(setter[0]).length > 0;
     if (setter === undefined) return;

@@ -24,8 +24,8 @@ import {
 } from '../../sql/connection-settings.js';
 import { functionsCalledBy, isSavepointStatement, type SqlFamily } from '../../sql/statements.js';
 import { isCustom, TenantCatalog, type Use } from '../../sql/tenant-catalog.js';
-import { Slot } from '../connection-queue.js';
-import { mayWriteRows } from '../guards/effects.js';
+import { isSlot } from '../connection-queue.js';
+import { effectOf } from '../guards/effects.js';
 import type { Level } from '../level.js';
 import type { TransactionSource } from '../transaction-source.js';
 import type { Transaction } from '../transaction.js';
@@ -106,8 +106,7 @@ export class TransactionSettings {
     const mayChange = typeof statement === 'string' && this.mayChange(statement);
     if (!mayChange && this.isSettled) return send();
     const owner = ownerAround();
-    const isInQuery =
-      nodesOf(currentFrame()).filter((node) => node instanceof Slot && !node.isOver).length > 1;
+    const isInQuery = nodesOf(currentFrame()).filter((node) => isSlot(node) && !node.isOver).length > 1;
     const request: Request = {
       statement,
       query: mayChange ? queryOf(statement, parameters?.()) : ['', []],
@@ -216,7 +215,8 @@ export class TransactionSettings {
       if (left === undefined || names.includes(name)) return false;
       // A hook can't set it first, and may need what the nested code has set.
       if (!left.replaces) return use === 'rows' && origin === 'method';
-      if (use === 'rows' || use === 'hidden' || (use === 'defaults' && mayWriteRows(statement))) return true;
+      if (use === 'rows' || use === 'hidden' || (use === 'defaults' && effectOf(statement) === 'rows'))
+        return true;
       return typeof statement === 'string' && filtersBy(statement, name, this.family);
     };
     const [left] = [...this.values.viewOf(level)].find((each) => mayChooseRows(...each)) ?? [];

@@ -6,6 +6,7 @@
  */
 import { types } from 'node:util';
 import { ScalarReference, type Collection, type EntityProperty } from '@mikro-orm/core';
+import { wrapMethod } from '../../../contracts/wrap-method.js';
 import { slotOf } from '../private-members.js';
 import { isCollection, isNew, propertiesOf } from './entity-state.js';
 
@@ -35,7 +36,7 @@ export function reportUses(entity: object, listener: UseListener): void {
     if (isCollection(value) && !reporting.has(value)) wrapCollection(value, property, listener);
     if (value instanceof ScalarReference && !reporting.has(value)) {
       reporting.add(value);
-      wrapMethod(value, 'set', (args) => (listener(entity, property, false), args));
+      before(value, 'set', (args) => (listener(entity, property, false), args));
     }
     wrapProperty(entity, property);
   }
@@ -104,9 +105,9 @@ function wrapCollection(
 ): void {
   reporting.add(collection);
   for (const name of ['add', 'hydrate', 'remove', 'removeAll', 'set'])
-    wrapMethod(collection, name, (args) => (listener(collection.owner, property, true), args));
+    before(collection, name, (args) => (listener(collection.owner, property, true), args));
   // A collection that is not loaded remembers its count, and the refresh can't reset that.
-  wrapMethod(collection, 'loadCount', ([options = {}]) => [
+  before(collection, 'loadCount', ([options = {}]) => [
     typeof options === 'object' ? { refresh: !collection.isInitialized(), ...options } : options,
   ]);
 }
@@ -119,20 +120,12 @@ const READS =
 
 /** Runs a check before each read of a collection, until the returned function is called. MikroORM's own reads pass `false`. */
 export function guardReads(collection: Collection<object>, check: () => void): () => void {
-  const before = Object.getOwnPropertyDescriptors(collection);
-  for (const name of READS) wrapMethod(collection, name, (args) => (args.at(-1) === false || check(), args));
-  return () =>
-    READS.forEach((name) =>
-      Object.hasOwn(before, name)
-        ? Reflect.defineProperty(collection, name, before[name])
-        : Reflect.deleteProperty(collection, name),
-    );
+  const restores = READS.map((name) =>
+    before(collection, name, (args) => (args.at(-1) === false || check(), args)),
+  );
+  return () => restores.forEach((restore) => restore());
 }
 
-function wrapMethod(object: object, name: string, before: (args: unknown[]) => unknown[]): void {
-  const native = Reflect.get(object, name) as (...args: unknown[]) => unknown;
-  const value = function (this: unknown, ...args: unknown[]): unknown {
-    return native.apply(this ?? object, before(args));
-  };
-  Reflect.defineProperty(object, name, { value, writable: true, configurable: true });
+function before(object: object, name: string, change: (args: unknown[]) => unknown[]): () => void {
+  return wrapMethod(object, name, (native, args) => native(...change(args)));
 }

@@ -7,7 +7,7 @@ import { levelAround } from '../../../transactions/transaction.js';
 import { findDataSource } from '../connections/lock-database.js';
 import type { DataSourceRecord } from '../data-source-record.js';
 import { joinedRunnerFactory } from '../runners/joined-runner.js';
-import { passLateWrappers, patchDataSource } from '../patches.js';
+import { passLateWrappers, patchForJoining } from '../patches.js';
 import { isDataSource, type Source } from '../private-members.js';
 
 /**
@@ -55,7 +55,7 @@ export class LocklessTransactions extends LockTransactions {
   }
 
   private get record(): DataSourceRecord {
-    const record = patchDataSource(findDataSource(this.nest, this.name) as unknown as Source);
+    const record = patchForJoining(findDataSource(this.nest, this.name) as unknown as Source);
     record.createJoinedRunner ??= joinedRunnerFactory(record);
     passLateWrappers(record.dataSource);
     return record;

@@ -14,11 +14,8 @@
  *   part of the transaction, and a second `sell()` from there would reuse the lock instead of waiting.
  * - The runner's commit doesn't wait for an un-awaited `sell()`.
  */
-import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { callsAround, type HoldingCall } from '../../../core/calls/calls-around.js';
 import { currentFrame, nodesOf } from '../../../core/tree/frames.js';
-import type { Hold } from '../../../core/tree/hold.js';
-import { isKeptBy } from '../../../core/tree/lending.js';
 import { isMark, marksAround } from '../../../core/tree/manual-transactions.js';
 import { levelsAround, type Transaction } from '../../../transactions/transaction.js';
 
@@ -59,38 +56,6 @@ function keep(call: HoldingCall, transaction: Transaction): Promise<unknown> | u
   const keeping = Promise.all(kept).then(() => known.has(call) && known.set(call, undefined));
   users.set(transaction, known.set(call, keeping));
   return keeping;
-}
-
-/**
- * One of these calls whose lock would end before the transaction. Call it after {@link keepLocksOf}.
- *
- * Locks with `limit` or `shared` don't count, because they guard no read and write. Nor does a lost lock, which has its own error, or a
- * test double, because a test may give its services the repositories of its own runner.
- *
- * @param calls - the running calls that took their locks after its begin
- */
-export function strangerAmong(
-  calls: readonly HoldingCall[],
-  transaction: Transaction,
-): HoldingCall | undefined {
-  const endsEarly = ({ granted: { key, lease, limit, strategy } }: Hold): boolean =>
-    limit === undefined &&
-    strategy.isOfTest !== true &&
-    (lease.transaction ? lease.transaction.isForeign !== true : !isKeptBy(transaction, strategy, key));
-  return calls.find(
-    (call) =>
-      !call.isReleasedByCaller &&
-      call.holds.some((hold) => hold.first.owner === call && !hold.isLost && endsEarly(hold)),
-  );
-}
-
-export function endsBeforeCommit({ label, keys }: HoldingCall): LockConfigurationError {
-  return new LockConfigurationError(
-    `${label} writes in a transaction that was begun before its lock, and would release the lock before the commit. The write ` +
-      "was refused. Take the lock first, or pass that transaction's manager as an argument of the locked method. With LockService, " +
-      'write manager.transaction(() => locks.run(…)). If the transaction is on another data source, use sqlLock() or redisLock().',
-    { key: keys[0] },
-  );
 }
 
 /** Whether the running code is inside a call that has used the transaction so. That call may have ended. */

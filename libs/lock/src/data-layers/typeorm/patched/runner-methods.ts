@@ -3,13 +3,14 @@ import type { Readable } from 'node:stream';
 import { currentFrame, nodesOf } from '../../../core/tree/frames.js';
 import { enterManual, hasKeptHolds } from '../../../core/tree/manual-transactions.js';
 import { noteProgress } from '../../../core/tree/waits.js';
+import { plainEndOf } from '../../../sql/statements.js';
 import { carriers, type Carried } from '../../../transactions/carriers.js';
+import { commitGuarded, sendToGate, type Ask } from '../../../transactions/guards/guards.js';
 import { Transaction } from '../../../transactions/transaction.js';
 import { isJoined, recordOf } from '../data-source-record.js';
 import { isConnected, sourceOf, textOfQuery, type Runner } from '../private-members.js';
 import { withoutProxy } from '../proxies.js';
 import { ApplicationLink, applicationLinkOf } from '../joining/application-link.js';
-import { refusalOfFirstWrite } from '../../../transactions/guards/lost-lock.js';
 import { senderOf } from '../runners/relay.js';
 import { isSaveItself } from '../runners/runner-data.js';
 import { buffered, runnerLinkOf } from '../joining/runner-link.js';
@@ -78,12 +79,36 @@ export function sendQuery(
     }
     return native(runner, sql);
   }
-  const loss = currentFrame() && refusalOfFirstWrite(sql, sender);
-  if (loss !== undefined) {
-    // After a failed COMMIT, its code may release the connection without a rollback.
-    const undoing = /^\s*COMMIT\b/i.test(sql) ? sendQuery(runner, 'ROLLBACK', undefined, native) : undefined;
-    return Promise.resolve(undoing).then(() => Promise.reject(loss));
+  const { family, isPatched } = recordOf(sourceOf(sender));
+  const route = (): Promise<unknown> => routeQuery(runner, query, parameters, native);
+  if (currentFrame() === undefined || family === undefined || !isPatched) return route();
+  const own = sender.isTransactionActive ? applicationLinkOf(sender) : undefined;
+  const ask: Ask = (text) => (isJoined(sender) ? sender.sendNow(text) : runner.query(text));
+  const sent = { statement: sql, family, own, ask, isJoined: joined !== undefined };
+  const end = plainEndOf(sql, family);
+  if (end === 'ROLLBACK') return route();
+  if (end === undefined) {
+    // A lock that the transaction comes to keep doesn't end before it.
+    void own?.keepUnseenLocks()?.catch(() => undefined);
+    return sendToGate(sent, route);
   }
+  let isSent = false;
+  return commitGuarded(sent, () => ((isSent = true), route())).catch(async (error: unknown) => {
+    // After a failed COMMIT, its code may release the connection without a rollback.
+    if (!isSent) await routeQuery(runner, 'ROLLBACK', undefined, native);
+    throw error;
+  });
+}
+
+function routeQuery(
+  runner: Runner,
+  query: string,
+  parameters: unknown,
+  native: Native<unknown>,
+): Promise<unknown> {
+  const sql = textOfQuery(query);
+  const sender = senderOf(runner);
+  const joined = isJoined(sender) ? sender.joinedTransaction : undefined;
   // A joined runner has passed the gate of its transaction already.
   if (joined?.begunBy === 'lock' && !hasKeptHolds()) return native(runner, sql);
   const own = applicationLinkOf(sender);

@@ -17,7 +17,7 @@ import {
   SETTINGS,
 } from '../../../sql/connection-settings.js';
 import type { SqlFamily } from '../../../sql/statements.js';
-import { Slot } from '../../../transactions/connection-queue.js';
+import { isSlot } from '../../../transactions/connection-queue.js';
 import type { Level } from '../../../transactions/level.js';
 import { ownerAround } from '../../../transactions/tenants/setting-owners.js';
 import { chainOf } from '../../../transactions/tenants/setting-values.js';
@@ -101,7 +101,7 @@ export class HookSettings {
     const names = all.filter((name) => name !== undefined);
     if (!this.hasStarted) (this.ofStart ??= []).push(query);
     const scope = this.scopeAround(level ?? transaction.level);
-    const cause = nodesOf(currentFrame()).find((node) => node instanceof Slot || isRunningHook(node));
+    const cause = nodesOf(currentFrame()).find((node) => isSlot(node) || isRunningHook(node));
     const event = cause !== undefined && isRunningHook(cause) ? cause.event : undefined;
     const lastOf = (name: string): ReturnType<Changes['get']> =>
       this.changes?.get(scope)?.get(name) ?? this.changes?.get(transaction.root)?.get(name);

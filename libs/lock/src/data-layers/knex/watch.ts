@@ -1,0 +1,127 @@
+/**
+ * What the library wraps in Knex, which has no hook around a transaction or a statement. A patch is never removed.
+ *
+ * | where                           | what                               | why                                  |
+ * | ------------------------------- | ---------------------------------- | ------------------------------------ |
+ * | the class of its dialect client | `query`                            | each statement passes the guards     |
+ * | its context                     | `transaction` and `withUserParams` | a lock inside lasts until the commit |
+ * | a `tx` without a callback       | `commit`                           | Knex would hide a refusal of that    |
+ */
+import type { ClientWatch } from '../../contracts/database-client.js';
+import { ownerOf } from '../../contracts/proxied-providers.js';
+import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
+import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import {
+  sendWatched,
+  WatchedTransaction,
+  type Begun,
+} from '../../transactions/layers/watched-transaction.js';
+import { ClientTransactions } from '../shared/client-transactions.js';
+import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
+import { KNEX } from './client.js';
+
+interface Client {
+  readonly dialect?: string;
+  readonly logger: object;
+  acquireConnection(): Promise<object>;
+}
+
+interface Knex {
+  readonly context: object;
+  readonly client: Client;
+  readonly isTransaction?: boolean;
+  readonly executionPromise: Promise<unknown>;
+  on(event: 'query', listener: (query: { readonly sql: string }) => void): unknown;
+}
+
+export const KNEX_WATCH: ClientWatch = {
+  integration: 'clients',
+  watch(value) {
+    if (typeof value !== 'function' || !('transaction' in value)) return;
+    const knex = value as unknown as Knex;
+    if (typeof knex.context !== 'object' || typeof knex.client.dialect !== 'string' || knex.isTransaction)
+      return;
+    guardKnex(knex);
+    if (!isFirstPatch(knex.context, 'transactions')) return;
+    ClientTransactions.watch(knex.context, (transactions) => {
+      watchTransactions(knex, transactions);
+      return { current: (args) => transactions.current(args.map(outermostOf)) };
+    });
+  },
+  isOpenTransaction: (tx: { readonly isTransaction?: unknown; isCompleted?(): boolean }) =>
+    typeof (tx as unknown) === 'function' && tx.isTransaction === true && !tx.isCompleted?.(),
+};
+
+/** By their connections, because each savepoint has a client of its own. */
+const byConnection = sharedByCopies('knex', () => new WeakMap<object, WatchedTransaction>());
+
+/** Returns what all forms of this client share. `withUserParams()` copies the options. */
+export function guardKnex(knex: object): object {
+  const { client } = knex as Knex;
+  const ofClients = ownerOf(Reflect.getPrototypeOf(client), 'query');
+  sendLazyQueriesOutside();
+  if (ofClients === undefined || !isFirstPatch(ofClients, 'guards')) return client.logger;
+  wrapMethod(ofClients, 'query', (send, args: [object, string | { readonly sql: string }], self: Client) => {
+    const [connection, query] = args;
+    const sent = {
+      statement: typeof query === 'string' ? query : query.sql,
+      family: familyOf(self),
+      ask: async (sql: string) => ((await send(connection, sql)) as { readonly response: unknown }).response,
+      isOf: (logger: object) => logger === self.logger,
+    };
+    return sendWatched(sent, byConnection.get(connection), () => send(...args) as Promise<unknown>);
+  });
+  return client.logger;
+}
+
+function familyOf({ dialect }: Client): Begun['family'] {
+  if (dialect === 'mysql') return dialect;
+  return dialect === 'postgresql' ? 'postgres' : undefined;
+}
+
+export function trackKnex(given: object, isolation?: unknown): WatchedTransaction {
+  const tx = given as Knex;
+  const ask = (sql: string): Promise<unknown> => KNEX.query(tx as never, sql);
+  const own = new WatchedTransaction({ family: familyOf(tx.client), isolation, ask, showsReads: true });
+  // Each of its statements asks for the connection too, and gets it later.
+  tx.client
+    .acquireConnection()
+    .then((connection) => byConnection.set(connection, own))
+    .catch(() => undefined);
+  // Also those of streams.
+  tx.on('query', ({ sql }) => own.noteRead(sql));
+  return own;
+}
+
+function watchTransactions({ context }: Knex, transactions: ClientTransactions): void {
+  wrapMethod(context, 'transaction', (begin, args) => {
+    const isolation = ((args[1] ?? args[0]) as { readonly isolationLevel?: unknown } | undefined)
+      ?.isolationLevel;
+    if (typeof args[0] === 'function')
+      return transactions.run(begin, args, (tx: Knex) => trackKnex(tx, isolation));
+    return (begin(...args) as Promise<Knex>).then((tx) => {
+      const own = transactions.note(tx, trackKnex(tx, isolation));
+      own.endWith(tx.executionPromise).catch(() => undefined);
+      wrapMethod(tx, 'commit', (commit, values) => {
+        const ending = (commit(...values) as Promise<unknown>).then((answer) =>
+          own.flaw ? Promise.reject(own.flaw) : answer,
+        );
+        // It never rejects in Knex, so callers may not await it.
+        ending.catch(() => undefined);
+        return ending;
+      });
+      return tx;
+    });
+  });
+  wrapMethod(context, 'withUserParams', (native, args) => {
+    const copy = native(...args) as Knex;
+    if (isFirstPatch(copy.context, 'transactions')) watchTransactions(copy, transactions);
+    return copy;
+  });
+}
+
+/** A savepoint names its transaction. */
+function outermostOf(arg: unknown): unknown {
+  const isSavepoint = typeof arg === 'function' && Object.hasOwn(arg, 'parentTransaction');
+  return isSavepoint ? outermostOf(Reflect.get(arg, 'parentTransaction')) : arg;
+}

@@ -1,0 +1,148 @@
+/**
+ * What the library wraps in Kysely, whose plugins can't tell a transaction. A patch is never removed.
+ *
+ * | where                                    | what                                            | why                                  |
+ * | ---------------------------------------- | ----------------------------------------------- | ------------------------------------ |
+ * | the class of its executors               | `executeQuery`                                  | each statement passes the guards     |
+ * | the classes of its transactions' builders | `execute`, and the two methods that copy them  | a lock inside lasts until the commit |
+ * | each `tx`, and its executor              | the methods that send a statement, or copy them | a statement shows its transaction    |
+ */
+import type { ClientWatch } from '../../contracts/database-client.js';
+import { hasMethods } from '../../contracts/private-members.js';
+import { ownerOf } from '../../contracts/proxied-providers.js';
+import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
+import {
+  sendWatched,
+  WatchedTransaction,
+  type Begun,
+} from '../../transactions/layers/watched-transaction.js';
+import { ClientTransactions } from '../shared/client-transactions.js';
+import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
+import { COMMANDS, COPIES, EXECUTOR_COPIES, KYSELY, rawQueryOf } from './client.js';
+
+interface Executor {
+  readonly adapter: { readonly supportsReturning?: boolean; readonly supportsTransactionalDdl?: boolean };
+}
+
+interface Kysely {
+  readonly isTransaction: boolean;
+  transaction(): object;
+  /** Since 0.28. */
+  startTransaction?(): object;
+  getExecutor(): Executor;
+}
+
+/** An executor's transaction travels with the query, because that of a manual one passes it on to another executor. */
+const OWN = Symbol.for('nestjs-distributed-lock:transaction');
+
+interface Query {
+  readonly sql: string;
+  readonly [OWN]?: WatchedTransaction;
+}
+
+export const KYSELY_WATCH: ClientWatch = {
+  integration: 'clients',
+  watch(value) {
+    if (!hasMethods(value, 'transaction', 'selectFrom', 'getExecutor') || (value as Kysely).isTransaction)
+      return;
+    guardKysely(value);
+    watchTransactions(value as Kysely);
+  },
+  isOpenTransaction: (tx) =>
+    hasMethods(tx, 'selectFrom', 'getExecutor') &&
+    tx['isTransaction'] === true &&
+    !tx['isCommitted'] &&
+    !tx['isRolledBack'],
+};
+
+/** Returns what all forms of this client share. */
+export function guardKysely(client: object): object {
+  const executor = (client as Kysely).getExecutor();
+  const ofExecutors = ownerOf(Reflect.getPrototypeOf(executor), 'executeQuery');
+  sendLazyQueriesOutside();
+  if (ofExecutors === undefined || !isFirstPatch(ofExecutors, 'guards')) return executor.adapter;
+  wrapMethod(
+    ofExecutors,
+    'executeQuery',
+    (send, args: [Query], self: Executor & { withoutPlugins(): Executor }, native) => {
+      const sent = {
+        statement: args[0].sql,
+        family: familyOf(self),
+        ask: async (sql: string) => await native.call(self.withoutPlugins(), rawQueryOf(sql)),
+        isOf: (adapter: object) => adapter === self.adapter,
+      };
+      return sendWatched(sent, args[0][OWN], () => send(...args) as Promise<unknown>);
+    },
+  );
+  return executor.adapter;
+}
+
+/** Each of the other dialects has one of these two features. */
+function familyOf({ adapter: { supportsReturning, supportsTransactionalDdl } }: Executor): Begun['family'] {
+  if (supportsReturning !== supportsTransactionalDdl) return undefined;
+  return supportsReturning === true ? 'postgres' : 'mysql';
+}
+
+export function trackKysely(tx: object, isolation?: unknown, showsReads = false): WatchedTransaction {
+  const family = familyOf((tx as Kysely).getExecutor());
+  const ask = (sql: string): Promise<unknown> => KYSELY.query(tx as never, sql);
+  const own = new WatchedTransaction({ family, isolation, ask, showsReads });
+  trackCopy(tx as Kysely, own);
+  return own;
+}
+
+function trackCopy(tx: Kysely, own: WatchedTransaction): Kysely {
+  trackExecutor(tx.getExecutor(), own);
+  for (const name of COPIES) wrapMethod(tx, name, (copy, args) => trackCopy(copy(...args) as Kysely, own));
+  for (const [name, words] of Object.entries(COMMANDS)) {
+    wrapMethod(tx, name, (command, args: [string?]) => ({
+      execute: () =>
+        sendWatched({ statement: [words, ...args].join(' ').trim(), family: own.family }, own, () =>
+          (command(...args) as { execute(): Promise<Kysely | undefined> }).execute(),
+        ).then((next) => next && trackCopy(next, own)),
+    }));
+  }
+  return tx;
+}
+
+function trackExecutor(executor: Executor, own: WatchedTransaction): Executor {
+  wrapMethod(executor, 'executeQuery', (send, [query, ...more]: [Query]) =>
+    send({ ...query, [OWN]: own }, ...more),
+  );
+  wrapMethod(executor, 'stream', (stream, args: [Query]) => (own.noteRead(args[0].sql), stream(...args)));
+  for (const name of EXECUTOR_COPIES)
+    wrapMethod(executor, name, (copy, args) => trackExecutor(copy(...args) as Executor, own));
+  return executor;
+}
+
+/** By class, because each copy of a client makes its builders itself. */
+function watchTransactions(client: Kysely): void {
+  // A spy on the client must not see these calls.
+  const methods = ownerOf(Reflect.getPrototypeOf(client), 'transaction') as Kysely;
+  ClientTransactions.watch(methods, (transactions) => {
+    const ofBuilders = Object.getPrototypeOf(methods.transaction.call(client)) as object;
+    const levels = new WeakMap<object, unknown>();
+    for (const name of ['setIsolationLevel', 'setAccessMode']) {
+      wrapMethod(ofBuilders, name, (native, args, self) => {
+        const builder = native(...args) as object;
+        levels.set(builder, name === 'setIsolationLevel' ? args[0] : levels.get(self));
+        return builder;
+      });
+    }
+    wrapMethod(ofBuilders, 'execute', (begin, args, self) =>
+      transactions.run(begin, args, (tx: object) => trackKysely(tx, levels.get(self))),
+    );
+    // A manual one keeps no lock. MikroORM's own client has the same classes, and tracks its transactions itself.
+    const manual = methods.startTransaction?.call(client);
+    wrapMethod(Object.getPrototypeOf(manual ?? {}) as object, 'execute', async (begin, args) => {
+      const tx = (await begin(...args)) as Kysely;
+      if (watchedAdapters.has(tx.getExecutor().adapter)) trackKysely(tx);
+      return tx;
+    });
+  });
+  watchedAdapters.add(client.getExecutor().adapter);
+}
+
+/** One per watched client, and shared by its copies. */
+const watchedAdapters = sharedByCopies('kysely', () => new WeakSet<object>());

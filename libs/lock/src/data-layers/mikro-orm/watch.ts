@@ -1,0 +1,110 @@
+/** MikroORM with or without its data layer. Its statements pass the guards in its own client, which is Knex in version 6, and Kysely in 7. */
+import type { ClientWatch } from '../../contracts/database-client.js';
+import { LockError } from '../../contracts/lock-error.js';
+import { hasMethods } from '../../contracts/private-members.js';
+import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
+import { WatchedOrm } from '../../transactions/layers/watched-orm.js';
+import { WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
+import { isInsideLock } from '../../transactions/transaction.js';
+import { guardKnex, trackKnex } from '../knex/watch.js';
+import { guardKysely, trackKysely } from '../kysely/watch.js';
+import {
+  identityOfMikroOrm,
+  inContext,
+  isMikroOrm,
+  TransactionEvents,
+  type MikroOrm,
+} from './mikro-orm-context.js';
+
+export const MIKRO_ORM_WATCH: ClientWatch = {
+  integration: 'mikroOrm',
+  watch(value) {
+    if (!isMikroOrm(value)) return;
+    const connection = Object(value.em.getConnection()) as object;
+    if (isFirstPatch(connection, 'guards')) guardStatements(value, connection);
+    watchTransactions(value, connection);
+  },
+  // Its entity manager shows the transaction.
+  isOpenTransaction: () => false,
+};
+
+/** Returns what all forms of its client share. Not at the start, because MikroORM makes that client late, and again when it reconnects. */
+export function guardMikroOrm(connection: { getKnex?(): object; getClient?(): object }): object | undefined {
+  if (connection.getKnex !== undefined) return guardKnex(connection.getKnex());
+  const client = connection.getClient?.();
+  return hasMethods(client, 'getExecutor') ? guardKysely(client) : undefined;
+}
+
+function guardStatements({ driver = {} }: MikroOrm, connection: object): void {
+  wrapMethod(connection, 'executeQuery', (send, args) => {
+    if (isInsideLock()) guardMikroOrm(connection);
+    return send(...args);
+  });
+  // As a `DriverException`, the caller would not know it for a refusal.
+  wrapMethod(driver, 'convertException', (convert, [error]) =>
+    error instanceof LockError ? error : convert(error),
+  );
+  // Inside a lock, reads go to the primary, because a replica may lack what the last holder has written.
+  if (driver.replicas?.length)
+    wrapMethod(driver, 'getConnection', (native, args) =>
+      isInsideLock() ? native('write') : native(...args),
+    );
+}
+
+/** Without a data layer, it keeps a lock until the transaction around its call ends. */
+function watchTransactions(orm: MikroOrm, connection: object): void {
+  WatchedOrm.watch(identityOfMikroOrm(orm), (watcher) => {
+    const byTx = new WeakMap<object, WatchedTransaction>();
+    const begun = (tx: object): void => {
+      if (watcher.hasLayer || byTx.has(tx)) return;
+      guardMikroOrm(connection);
+      if (typeof tx === 'function') byTx.set(tx, trackKnex(tx));
+      else if (hasMethods(tx, 'getExecutor')) byTx.set(tx, trackKysely(tx, undefined, true));
+      // That of MongoDB.
+      else byTx.set(tx, new WatchedTransaction({ family: undefined, ask: () => Promise.resolve([]) }));
+    };
+    const events = new TransactionEvents(orm.em, {
+      // A transaction of Knex keeps the `query` that its class has at the begin.
+      beforeBegin: () => hasMethods(connection, 'getKnex') && guardMikroOrm(connection),
+      begun,
+      beforeCommit: (tx) => byTx.get(tx)?.transaction?.checkLocks(),
+      ended: (tx, isCommitted) => byTx.get(tx)?.end(isCommitted),
+    });
+    // No event names the level, or tells of the transaction of a flush.
+    wrapMethod(connection, 'begin', async (begin, args: [{ ctx?: object; isolationLevel?: unknown }?]) => {
+      const tx = (await begin(...args)) as object;
+      if (args[0]?.ctx === undefined && Object(tx) === tx) begun(tx);
+      const own = byTx.get(tx);
+      if (own !== undefined) own.isolation ??= args[0]?.isolationLevel;
+      return tx;
+    });
+    // None tells of a failed COMMIT either, and code that commits by hand may never call `rollback()`.
+    wrapMethod(connection, 'commit', async (commit, args: [object]) => {
+      try {
+        return await commit(...args);
+      } catch (error) {
+        const own = byTx.get(args[0]);
+        const ending = own?.isAnswered === true ? own.end(false) : undefined;
+        // After a subscriber's error, the caller's `rollback()` needs the handle, which the work of `afterCommit()` takes away.
+        if (own?.isCommitted === false) await ending;
+        throw error;
+      }
+    });
+    const ownOf = (tx: object | undefined): WatchedTransaction | undefined =>
+      tx && byTx.get(events.rootOf(tx) ?? tx);
+    return {
+      current(args) {
+        const tx = events.current(args);
+        const own = ownOf(tx);
+        if (tx === undefined || own?.hasEnded === true) return undefined;
+        return (events.rootOf(tx) && own) ?? 'unseen';
+      },
+      leave(work) {
+        // The entity manager of `transactional()` keeps its handle, which would reject the queries of `afterCommit()`.
+        const own = ownOf(events.current([]));
+        if (own?.hasEnded === true && own.isCommitted) inContext(orm.em).resetTransactionContext();
+        return work();
+      },
+    };
+  });
+}

@@ -1,0 +1,109 @@
+/**
+ * What the library wraps in Prisma with or without its data layer. A patch is never removed. `replicas.ts` has one more.
+ *
+ * | where                   | what              | why                                                                   |
+ * | ----------------------- | ----------------- | --------------------------------------------------------------------- |
+ * | the class of the client | `_executeRequest` | each request passes the guards, after the extensions                  |
+ * | the client              | `$transaction`    | without a layer, a lock inside lasts until the commit                 |
+ */
+import { isProxy } from 'node:util/types';
+import type { Statement } from '../../contracts/data-layer.js';
+import type { ClientWatch } from '../../contracts/database-client.js';
+import { ownerOf } from '../../contracts/proxied-providers.js';
+import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
+import { runAt } from '../../core/tree/frames.js';
+import { sendWatched, WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
+import { ClientTransactions } from '../shared/client-transactions.js';
+import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
+import { sendIn } from './batched-queries.js';
+import { effectsOf } from './client.js';
+import {
+  familyOf,
+  handleOf,
+  rawQueryOf,
+  rootOf,
+  type Client,
+  type Handle,
+  type Options,
+  type Request,
+} from './private-members.js';
+import { readPrismaFromPrimary } from './replicas.js';
+
+export const PRISMA_WATCH: ClientWatch = {
+  integration: 'clients',
+  watch(value) {
+    const root = '$transaction' in value ? rootOf(value) : undefined;
+    if (root === undefined) return;
+    guardPrisma(root);
+    readPrismaFromPrimary(root, value);
+    ClientTransactions.watch(root, (transactions) => watchTransactions(root, transactions));
+  },
+  isOpenTransaction: (tx) =>
+    isProxy(tx) && '$queryRaw' in tx && !('$connect' in tx) && typeof tx['_activeProvider'] === 'string',
+};
+
+const byHandle = sharedByCopies('prisma', () => new WeakMap<Handle, WatchedTransaction>());
+
+/** Returns what all forms of this client share. */
+export function guardPrisma(client: object): object {
+  const root = rootOf(client) as Client;
+  const ofClients = ownerOf(Reflect.getPrototypeOf(root), '_executeRequest');
+  sendLazyQueriesOutside();
+  if (ofClients === undefined || !isFirstPatch(ofClients, 'guards')) return root;
+  wrapMethod(ofClients, '_executeRequest', (send, args: [Request], { _originalClient: self }: Client) => {
+    const [{ transaction }] = args;
+    const sent = {
+      statement: statementOf(args[0]),
+      family: familyOf(self),
+      // A batch has no connection yet.
+      ask: (sql: string) => askIn(self, transaction?.kind === 'itx' ? transaction : undefined, sql),
+      isOf: (other: object) => other === self,
+    };
+    return sendWatched(
+      sent,
+      transaction && byHandle.get(transaction),
+      () => send(...args) as Promise<unknown>,
+    );
+  });
+  return root;
+}
+
+export function statementOf(request: Request): Statement {
+  return request.model === undefined ? rawQueryOf(request).sql : effectsOf(request.model, request.action);
+}
+
+export async function askIn(root: Client, handle: Handle | undefined, sql: string): Promise<unknown> {
+  const query = root.$queryRawUnsafe(sql);
+  return handle === undefined ? runAt(undefined, () => query.then()) : sendIn(handle, query);
+}
+
+function watchTransactions(root: Client, transactions: ClientTransactions): void {
+  // A spy may pass a mock.
+  const handleIn = (tx: Client): Handle =>
+    (isProxy(tx) && rootOf(tx) === root && handleOf(tx)) || { kind: 'itx' };
+  wrapMethod(root, '$transaction', (begin, args: [unknown, Options?], self: Client) => {
+    const [work, options] = args;
+    if (typeof work !== 'function' || transactions.watcher.hasLayer) return begin(...args);
+    if ('$connect' in self) {
+      return transactions.run(begin, args, (tx: Client) => {
+        const { transactionOptions } = root._engineConfig as Partial<Client['_engineConfig']>;
+        const isolation = options?.isolationLevel ?? transactionOptions?.isolationLevel;
+        const handle = handleIn(tx);
+        const own = new WatchedTransaction({
+          family: familyOf(root),
+          isolation,
+          ask: (sql) => askIn(root, handle, sql),
+        });
+        byHandle.set(handle, own);
+        return own;
+      });
+    }
+    // That of a `tx` makes a savepoint.
+    const own = byHandle.get(handleIn(self));
+    if (own === undefined) return begin(...args);
+    return own.nest(() =>
+      begin((tx: Client): unknown => (byHandle.set(handleIn(tx), own), work(tx)), ...args.slice(1)),
+    );
+  });
+}

@@ -1,0 +1,46 @@
+/** Refuses a write into a transaction that outlasts the writer's lock. The next holder would read before that commit. */
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { callsAround } from '../../core/calls/calls-around.js';
+import type { Hold } from '../../core/tree/hold.js';
+import { isKeptBy } from '../../core/tree/lending.js';
+import { levelsAround, type Transaction } from '../transaction.js';
+import { askWhichWrite, SURE_WRITE, writeOf, type Refusal, type Sent } from './sent.js';
+
+/** Fails the call and the transaction too, because a method that catches the error would go on without that write. */
+export function refusalOfEarlyRelease(sent: Sent): Refusal {
+  const { own } = sent;
+  if (own === undefined || own.transaction?.isOpen === false) return undefined;
+  const call = callsAround().find(
+    (each) =>
+      each.isHolding &&
+      each.heldSince > own.begunAt &&
+      !each.isReleasedByCaller &&
+      each.holds.some((hold) => hold.first.owner === each && endsBefore(hold, own.transaction)),
+  );
+  const write = call && writeOf(sent);
+  if (call === undefined || write === undefined || own.transaction?.isOfTest === true) return undefined;
+  const refuse = (): Error => {
+    const refusal = new LockConfigurationError(
+      `${call.label} writes in a transaction that was begun before its lock, and would release the lock before the commit. ` +
+        `The write was refused. ${own.cure}`,
+      { key: call.keys[0] },
+    );
+    call.flaw ??= refusal;
+    own.refuse(refusal);
+    for (const { node } of levelsAround()) if (node.call === call) node.refuse(refusal);
+    return refusal;
+  };
+  if (write === SURE_WRITE) return refuse();
+  return askWhichWrite(sent).then((writes) => (writes(write) ? refuse() : undefined));
+}
+
+/**
+ * Locks with `limit` or `shared` don't count, because they guard no read and write. Nor does a lost lock, which has its own error, or a
+ * test double, because a test may give its services a transaction that it rolls back.
+ */
+function endsBefore({ granted, isLost }: Hold, transaction: Transaction | undefined): boolean {
+  const { key, lease, limit, strategy } = granted;
+  if (isLost || limit !== undefined || strategy.isOfTest === true) return false;
+  if (lease.transaction) return lease.transaction.isForeign !== true;
+  return transaction === undefined || !isKeptBy(transaction, strategy, key);
+}

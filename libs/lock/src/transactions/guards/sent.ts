@@ -1,0 +1,57 @@
+/** What the guards learn of a statement: from its client, and from the database if its text doesn't show whether it writes. */
+import type { Statement } from '../../contracts/data-layer.js';
+import { askFunctionsIfAllowed, mayCall } from '../../sql/functions.js';
+import { namesIn, type SqlFamily } from '../../sql/statements.js';
+import { runAsOwn } from '../own-frame.js';
+import type { Transaction } from '../transaction.js';
+import { effectOf } from './effects.js';
+
+/** Sends a statement of the library as it is, and resolves to an answer that `rowsOf` can read. */
+export type Ask = (sql: string) => Promise<unknown>;
+
+/** What a client tells the guards of one statement. */
+export interface Sent {
+  readonly statement: Statement;
+  /** Undefined for a database whose SQL the library doesn't know. */
+  readonly family: SqlFamily | undefined;
+  /** On the statement's connection, if it has one yet. */
+  readonly ask?: Ask | undefined;
+  /** The open transaction that the application has begun on that connection. */
+  readonly own?: OwnTransaction | undefined;
+  /** Whether it runs in the transaction of a transactional call. */
+  readonly isJoined?: boolean;
+  /** Whether it comes from the client of a data layer, or from a copy of that. It gets `LayerSource.client`. */
+  isOf?(client: object): boolean;
+}
+
+export interface OwnTransaction {
+  /** By `performance.now()`. The async context can't tell, because a locked method may begin it in `outsideLocks()`. */
+  readonly begunAt: number;
+  /** Undefined while it can keep no lock. */
+  readonly transaction?: Transaction | undefined;
+  /** How a locked method gets into it, in the words of its client. */
+  readonly cure: string;
+  /** Makes its COMMIT fail with this refusal. */
+  refuse(refusal: Error): void;
+}
+
+/** A guard's answer. It is a promise only if the database must be asked. */
+export type Refusal = Error | Promise<Error | undefined> | undefined;
+
+export const SURE_WRITE = '';
+
+/** {@link SURE_WRITE}, or the names in a statement that writes only if one of them is such a function. Undefined if it doesn't write. */
+export function writeOf({ statement, family }: Pick<Sent, 'statement' | 'family'>): string | undefined {
+  const effect = effectOf(statement, family);
+  if (effect === 'rows') return SURE_WRITE;
+  return effect === 'maybe' && family !== undefined ? namesIn(statement as string, family) : undefined;
+}
+
+/** Resolves to a test for the answers of {@link writeOf}. If the database doesn't list its functions, each may write. */
+export async function askWhichWrite({
+  family,
+  ask,
+}: Pick<Sent, 'family' | 'ask'>): Promise<(write: string) => boolean> {
+  const functions = family && ask && (await runAsOwn(() => askFunctionsIfAllowed(family, ask)));
+  return (write) => write === SURE_WRITE || functions === undefined || mayCall(write, functions);
+}

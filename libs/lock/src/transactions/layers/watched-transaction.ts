@@ -1,0 +1,170 @@
+import { isPromise } from 'node:util/types';
+import { rowsOf } from '../../sql/rows.js';
+import { isSavepointStatement, type SqlFamily } from '../../sql/statements.js';
+import { damageOf } from '../failures.js';
+import { commitGuarded, sendGuarded, type Ask, type OwnTransaction, type Sent } from '../guards/guards.js';
+import { ASK_ISOLATION, keepsSnapshot, takesSnapshot } from '../guards/isolation.js';
+import { ownFrame, runAsOwn } from '../own-frame.js';
+import { endOf, textOf } from '../query-gate.js';
+import { afterRawStatement, watchRawLevel, type RawLevel } from '../raw-savepoints.js';
+import type { Transaction } from '../transaction.js';
+
+/** What a client without a data layer tells of one of its transactions. */
+export interface Begun {
+  readonly family: SqlFamily | undefined;
+  /** As its options name it. */
+  readonly isolation?: unknown;
+  readonly ask: Ask;
+  /** Whether each of its reads comes to `send` or `noteRead`. Otherwise it counts as having read. */
+  readonly showsReads?: boolean;
+}
+
+/** For the lowest method of a client. `own`: the transaction that the statement's connection has or had. */
+export function sendWatched<T>(
+  sent: Sent,
+  own: WatchedTransaction | undefined,
+  send: () => Promise<T>,
+): Promise<T> {
+  return own?.isOpen === true && ownFrame() === undefined ? own.send(sent, send) : sendGuarded(sent, send);
+}
+
+/** A transaction of the application that passes no gate. Its statements show what the database has made of it. */
+export class WatchedTransaction implements OwnTransaction {
+  readonly begunAt = performance.now();
+  readonly cure =
+    'Take the lock first, and begin the transaction inside the method. Or call the method inside the callback of that transaction.';
+  /** Set once a locked call or `afterCommit()` has begun in it. */
+  transaction: Transaction | undefined;
+  readonly family: SqlFamily | undefined;
+  isolation: unknown;
+  /** Whether another library has begun it, and gives its code a frame. */
+  isClaimed = false;
+  hasEnded = false;
+  /** Whether its COMMIT or ROLLBACK was answered. Its connection may serve other code from then on. */
+  isAnswered = false;
+  /** Why it must not be committed. */
+  flaw: Error | undefined;
+  isCommitted = false;
+  /** Whether it stores nothing or only a part, though its client may report a commit. */
+  private isRolledBack = false;
+  private hasFailedQuery = false;
+  private mayHaveRead: boolean;
+  private defaultIsolation: Promise<unknown> | undefined;
+  private savepoint: RawLevel | undefined;
+  private nested = 0;
+
+  constructor(private readonly begun: Begun) {
+    this.family = begun.family;
+    this.isolation = begun.isolation;
+    this.mayHaveRead = begun.showsReads !== true;
+  }
+
+  get isOpen(): boolean {
+    return !this.hasEnded && !this.isAnswered;
+  }
+
+  refuse(refusal: Error): void {
+    this.flaw ??= refusal;
+  }
+
+  send<T>(given: Sent, send: () => Promise<T>): Promise<T> {
+    const sent = { ...given, ask: given.ask ?? this.begun.ask, own: this };
+    const end = endOf(sent.statement);
+    if (end !== undefined) return this.sendEnd(end === 'commit', sent.ask, send);
+    return sendGuarded(sent, () => this.watch(textOf(sent.statement), send));
+  }
+
+  private async watch<T>(sql: string, send: () => Promise<T>): Promise<T> {
+    const { family } = this;
+    this.noteRead(sql);
+    if (isSavepointStatement(sql)) this.noteSavepoint(sql);
+    try {
+      return await send();
+    } catch (error) {
+      this.hasFailedQuery = true;
+      this.isRolledBack ||= family !== undefined && damageOf(error, family) === 'transaction';
+      throw error;
+    }
+  }
+
+  private async sendEnd<T>(isCommit: boolean, ask: Ask, send: () => Promise<T>): Promise<T> {
+    try {
+      // After a failed COMMIT, the client may give its connection back without a rollback.
+      if (isCommit)
+        await this.beforeCommit(ask).catch(async (refusal: Error) => {
+          this.flaw = refusal;
+          await runAsOwn(() => ask('ROLLBACK'));
+          throw refusal;
+        });
+      const answer = await send();
+      this.isCommitted = isCommit;
+      return answer;
+    } finally {
+      this.isAnswered = true;
+      this.isRolledBack ||= !this.isCommitted;
+    }
+  }
+
+  /**
+   * Rejects if it must be rolled back. If a lock is lost, the next holder may have read already.
+   *
+   * After a failed query, PostgreSQL may answer the COMMIT with a rollback, and most clients resolve. `afterCommit()` must know that.
+   */
+  async beforeCommit(ask = this.begun.ask): Promise<void> {
+    const { family } = this;
+    if (this.hasFailedQuery && family === 'postgres' && this.transaction?.root.ended.isAwaited === true)
+      await runAsOwn(() => ask('SELECT 1')).catch(() => (this.isRolledBack = true));
+    this.hasFailedQuery = false;
+    this.transaction?.checkLocks();
+    await commitGuarded({ family, own: this, ask }, async () => this.flaw && Promise.reject(this.flaw));
+  }
+
+  noteRead(sql: string): void {
+    this.mayHaveRead ||= takesSnapshot(sql, this.family === 'mysql');
+  }
+
+  private noteSavepoint(sql: string): void {
+    this.savepoint = afterRawStatement(this.savepoint, sql.replace(/["`]/g, ''), this.family ?? 'postgres');
+  }
+
+  /** Runs a nested transaction whose savepoint the client sends past {@link send}. */
+  nest(run: () => unknown): unknown {
+    const name = `nested_${(this.nested += 1)}`;
+    const result = run();
+    if (!isPromise(result)) return result;
+    this.noteSavepoint(`SAVEPOINT ${name}`);
+    return result
+      .catch((error: unknown) => (this.noteSavepoint(`ROLLBACK TO ${name}`), Promise.reject(error)))
+      .finally(() => this.noteSavepoint(`RELEASE ${name}`));
+  }
+
+  readonly watchRawSavepoints = (): (() => boolean) => watchRawLevel(this.savepoint);
+
+  /** Whether it may read from a snapshot that it has taken already. With SERIALIZABLE, the database fails one of two conflicting ones. */
+  async hasSnapshot(): Promise<boolean> {
+    const { family, begun } = this;
+    if (!this.mayHaveRead) return false;
+    // Only MySQL and MariaDB have REPEATABLE READ by default.
+    const mustAsk = !this.isolation && family === 'mysql';
+    if (mustAsk) this.defaultIsolation ??= runAsOwn(() => begun.ask(ASK_ISOLATION.mysql)).then(rowsOf);
+    return keepsSnapshot(mustAsk ? await this.defaultIsolation : this.isolation, 'mysql');
+  }
+
+  /** Resolves when its locks are released. A hook that throws after the COMMIT makes its client report a failure. */
+  end(hasSucceeded: boolean): Promise<void> | undefined {
+    this.hasEnded = true;
+    this.isCommitted = (this.isCommitted || hasSucceeded) && !this.isRolledBack;
+    return this.transaction?.end(this.isCommitted);
+  }
+
+  /** Settles when its locks are released, so that its caller finds them free. */
+  endWith<T>(outcome: PromiseLike<T>): Promise<T> {
+    return Promise.resolve(outcome).then(
+      (answer) => this.end(true)?.then(() => answer) ?? answer,
+      async (error: unknown) => {
+        await this.end(false);
+        throw error;
+      },
+    );
+  }
+}
