@@ -348,7 +348,7 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         await bench.dataSource.query('INSERT INTO Stock VALUES (2, 0), (3, 0), (4, 0)');
         await bench.dataSource.transaction(async (other) => {
           // The server rolls back the transaction that has written less.
-          await other.query('UPDATE Stock SET quantity = 1 WHERE id IN (2, 3, 4)');
+          for (const id of [2, 3, 4]) await other.query(`UPDATE Stock SET quantity = 1 WHERE id = ${id}`);
           await outcome(
             own(async (tx) => {
               await db.raw(tx, 'UPDATE Stock SET quantity = 1 WHERE id = 1');
