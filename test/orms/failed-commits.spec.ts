@@ -206,12 +206,11 @@ describe.each(Object.entries(SETUPS))('with %s', (name, setUp) => {
   ])('frees the key after %s', async (_cause, seat, failingQuery) => {
     const ending = await book(await setUp(), seat, failingQuery);
     expect(ending).not.toBe('released early');
-    // A limit of the manual: `afterCommit()` runs if the ORM reports a commit, and Sequelize's hooks always do.
-    await expectEnd(false, ending !== 'fine' && !name.startsWith('Sequelize'));
+    await expectEnd(false);
   });
 });
 
-it('leaves the connection of MikroORM alone until a transaction has a lock', async () => {
+it('leaves the class of the connection of MikroORM, so that a later spy works', async () => {
   const run = await withMikroOrm('transactional()');
   const { em } = app.get(MikroORM);
   const prototype = Object.getPrototypeOf(em.getConnection()) as ReturnType<typeof em.getConnection>;

@@ -8,11 +8,6 @@ export interface Undoable {
   readonly isUndone: boolean;
 }
 
-/** A gate that may show where the running code's queries go. Every {@link QueryGate} is one. */
-export interface LevelGate<Tx> extends QueryGate<Tx> {
-  readonly level?: Undoable;
-}
-
 /** The gate as the library's own clients see it. Kysely and MikroORM 6 need these members, because they send some statements past it. */
 export interface ClientGate<Tx> extends QueryGate<Tx> {
   /** Throws if this statement would end a transaction with a lock. */
@@ -23,20 +18,17 @@ export interface ClientGate<Tx> extends QueryGate<Tx> {
   rollBackOrDiscard?<T>(send: () => Promise<T>): Promise<T>;
 }
 
-/** A gate that may also ask for the values of a statement's parameters. Every {@link QueryGate} is one. */
+/** A gate that may also show its level, and ask for the values of a statement's parameters. Every {@link QueryGate} is one. */
 export interface ParameterGate<Tx> extends QueryGate<Tx> {
+  readonly level?: Undoable;
+  /** The same gate for an operation of the injected client, which would have had its own connection without the lock. */
+  forClient?(): ParameterGate<Tx>;
   query<T>(
     statement: Statement,
     inside: (sql: string, newest?: Tx) => Promise<T>,
     outside: (readOnly?: Tx) => Promise<T>,
     parameters?: () => unknown,
   ): Promise<T>;
-}
-
-/** The gate as a data layer sees it whose injected client joins transactions. */
-export interface JoiningGate<Tx> extends ParameterGate<Tx> {
-  /** The same gate for an operation of the injected client, which would have had its own connection without the lock. */
-  forClient(): ParameterGate<Tx>;
 }
 
 /** How the library finds and watches one kind of client, with or without a data layer. Each client's `watch.ts` has one. */
@@ -76,8 +68,8 @@ export interface KnownClient extends DatabaseClient {
   readonly sendsAfterEnd?: boolean;
   /** Makes the savepoints of locked calls, if the client can't work with those that it doesn't know of. */
   readonly nest?: NestedTransaction<never, unknown>['begin'];
-  /** Whether it talks to MariaDB or MySQL. Known before any query. */
-  readonly isMysql: (client: never) => boolean;
+  /** Known before any query. Undefined for a database whose SQL the library doesn't know. */
+  readonly familyOf: (client: never) => 'postgres' | 'mysql' | undefined;
   /** Makes the queries of one `tx` pass a {@link QueryGate}. Returns the `tx` for the application, or undefined if that can't be done. */
   readonly route: (tx: never, client: never, gate: never) => unknown;
   /** See `DataLayer.discard`. */

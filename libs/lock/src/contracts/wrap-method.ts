@@ -21,11 +21,11 @@ export function wrapMethod<Self = object, Args extends unknown[] = unknown[]>(
   const native: unknown = unbound(object, name as never);
   if (typeof native !== 'function') return () => undefined;
   const own = Object.getOwnPropertyDescriptor(object, name);
-  const above = own === undefined ? ownerOf(object, name) : undefined;
+  const above = own === undefined && ownerOf(object, name) ? Reflect.getPrototypeOf(object) : null;
   const value = new Proxy(native as Method, {
     apply(first, given: Self | undefined, args: Args) {
       // A test may put a spy on the class later.
-      const method = (above === undefined ? first : Reflect.get(above, name)) as Method;
+      const method = (above === null ? first : Reflect.get(above, name)) as Method;
       const self = given ?? (object as Self);
       return wrapper((...passed) => Reflect.apply(method, self, passed), args, self, method);
     },

@@ -1,4 +1,5 @@
 /** The list of the clients other than TypeORM. A new one is added here. */
+import { attempt } from '../contracts/proxied-providers.js';
 import type { ClientWatch, DatabaseClient, KnownClient, RawQuery } from '../contracts/database-client.js';
 import type { LockIntegrations } from '../contracts/integrations.js';
 import { LockConfigurationError } from '../contracts/lock-error.js';
@@ -32,15 +33,6 @@ export function isOpenTransaction(arg: unknown, integrations?: LockIntegrations)
 
 function switchedOn(integrations: LockIntegrations = {}): readonly ClientWatch[] {
   return WATCHES.filter(({ integration }) => integrations[integration] !== false);
-}
-
-/** A value may be a mock, or a proxy that is revoked or works only inside a request. */
-function attempt<T>(work: () => T): T | undefined {
-  try {
-    return work();
-  } catch {
-    return undefined;
-  }
 }
 
 /** For `clsTransactions()`. Each makes a client's statements pass the guards, and returns what all forms of that client share. */

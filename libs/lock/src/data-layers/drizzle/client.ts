@@ -1,3 +1,5 @@
+import { type Method } from '../../contracts/wrap-method.js';
+import { familyOf, type Prepared, type Query } from './private-members.js';
 import type { QueryGate } from '../../contracts/data-layer.js';
 import { withText, type KnownClient, type ParameterGate } from '../../contracts/database-client.js';
 import { rowsToEnd, type Connection } from './rows.js';
@@ -12,8 +14,7 @@ export const DRIZZLE: KnownClient = {
   sendsAfterEnd: true,
   // postgres.js fails a transaction for each failed query, unless that was sent through a savepoint of its own.
   nest: (tx: Drizzle, callback) => nest(tx, tx, callback as Work),
-  isMysql: (client: { dialect?: { escapeName?: (name: string) => string } }) =>
-    client.dialect?.escapeName?.('a') === '`a`',
+  familyOf,
   poolSize: ({ $client }: { $client?: Pool }) =>
     $client?.options?.max ?? (($client?.pool ?? $client)?.config?.connectionLimit || undefined),
   // Without a pool, all transactions share the session of the client.
@@ -48,22 +49,7 @@ interface Pool {
   readonly pool?: Pool;
 }
 
-export interface Query {
-  readonly sql: string;
-  readonly params?: readonly unknown[];
-}
-
-export interface Prepared {
-  execute: (values?: unknown) => Promise<unknown>;
-  /** Only on PostgreSQL, up to the first previews of 1.0. `migrate()` reads by it. */
-  all?: Prepared['execute'];
-  /** Only on MariaDB and MySQL. */
-  iterator?: (values?: unknown) => AsyncIterable<unknown>;
-  joinsNotNullableMap?: unknown;
-}
-
 export type Prepare = (query: Query, ...more: unknown[]) => Prepared;
-type Method = (...args: unknown[]) => unknown;
 
 interface Session extends Record<string, unknown> {
   /** Drizzle's own methods, once they are wrapped. */

@@ -12,17 +12,13 @@ import type { ClientWatch } from '../../contracts/database-client.js';
 import { hasMethods } from '../../contracts/private-members.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
-import {
-  sendWatched,
-  WatchedTransaction,
-  type Begun,
-} from '../../transactions/layers/watched-transaction.js';
+import { sendWatched, WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
 import { levelAround } from '../../transactions/transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
 import { DRIZZLE, PREPARING, SENDING } from './client.js';
 import {
-  entityKindOf,
+  familyOf,
   isPool,
   replicasOf,
   rootOf,
@@ -45,7 +41,7 @@ export const DRIZZLE_WATCH: ClientWatch = {
         transactions.run(begin, args, (tx: Database) => {
           const ask = (sql: string): Promise<unknown> => DRIZZLE.query(tx as never, sql);
           const own = new WatchedTransaction({
-            family: familyOf(root.session),
+            family: familyOf(root),
             isolation: args[1]?.isolationLevel,
             ask,
           });
@@ -81,12 +77,6 @@ function track(tx: Database, root: Database, own: WatchedTransaction): Database 
   return tx;
 }
 
-function familyOf({ dialect }: Session): Begun['family'] {
-  const kind = entityKindOf(dialect);
-  if (kind?.startsWith('Pg') === true) return 'postgres';
-  return kind?.startsWith('MySql') === true ? 'mysql' : undefined;
-}
-
 /** Returns what all forms of this client share. Call it before `patchQueries`, whose patch must come first for a statement that joins. */
 export function guardDrizzle(client: object): object | undefined {
   const root = rootOf(client);
@@ -96,7 +86,7 @@ export function guardDrizzle(client: object): object | undefined {
   const { session } = root;
   const ofSessions = session.constructor.prototype as object;
   const ofStatements = Object.getPrototypeOf(session.prepareQuery({ sql: '', params: [] })) as object;
-  const family = familyOf(session);
+  const family = familyOf(root);
   roots.set(session.dialect, root);
   if (isFirstPatch(ofSessions, 'guards')) noteOrigins(ofSessions);
   for (const method of isFirstPatch(ofStatements, 'guards') ? SENDING : []) {

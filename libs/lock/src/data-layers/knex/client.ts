@@ -1,6 +1,7 @@
 import type { EventEmitter } from 'node:events';
 import type { QueryGate } from '../../contracts/data-layer.js';
 import { withText, type KnownClient } from '../../contracts/database-client.js';
+import type { SqlFamily } from '../../sql/statements.js';
 
 export const KNEX: KnownClient = {
   name: 'Knex',
@@ -9,7 +10,7 @@ export const KNEX: KnownClient = {
   query: async (tx: { raw: (sql: string) => PromiseLike<unknown> }, sql) => tx.raw(sql),
   readCommitted: { isolationLevel: 'read committed' },
   sendsGivenText: true,
-  isMysql: (knex: { client?: { dialect?: string } }) => knex.client?.dialect === 'mysql',
+  familyOf,
   poolSize: (knex: { client?: { pool?: { max?: number } } }) => knex.client?.pool?.max,
   route: routeOuterKnex,
   discard: discardKnex,
@@ -26,6 +27,7 @@ type Work = (inner: Knex) => unknown;
 export interface Knex {
   readonly client: {
     readonly dialect?: string;
+    readonly logger: object;
     query: (connection: unknown, query: string | { readonly sql: string }) => Promise<unknown>;
     stream: (
       connection: unknown,
@@ -39,10 +41,17 @@ export interface Knex {
   readonly context: {
     transaction: (work?: Work, ...more: unknown[]) => Promise<unknown>;
   };
-  readonly executionPromise?: Promise<unknown>;
+  readonly executionPromise: Promise<unknown>;
+  readonly isTransaction?: boolean;
+  on(event: 'query', listener: (query: { readonly sql: string }) => void): unknown;
   isCompleted?(): boolean;
   commit: (value: unknown) => Promise<unknown>;
   rollback: (value: unknown) => Promise<unknown>;
+}
+
+export function familyOf({ client }: Partial<Pick<Knex, 'client'>>): SqlFamily | undefined {
+  if (client?.dialect === 'mysql') return 'mysql';
+  return client?.dialect === 'postgresql' ? 'postgres' : undefined;
 }
 
 /** The client of a transaction hands out that transaction's connection. Knex sets the same mark after its own `timeout()`. */
@@ -62,7 +71,7 @@ function routeOuterKnex(tx: Knex, knex: Knex, gate: QueryGate<Knex>): Knex {
   // Only an answer of the server has a severity.
   if (tx.isCompleted?.() === true) {
     tx.executionPromise
-      ?.catch((error: { readonly severity?: string }) =>
+      .catch((error: { readonly severity?: string }) =>
         error.severity === undefined ? discardKnex(tx) : undefined,
       )
       .catch(() => undefined);

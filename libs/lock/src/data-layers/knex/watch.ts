@@ -11,28 +11,10 @@ import type { ClientWatch } from '../../contracts/database-client.js';
 import { ownerOf } from '../../contracts/proxied-providers.js';
 import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import {
-  sendWatched,
-  WatchedTransaction,
-  type Begun,
-} from '../../transactions/layers/watched-transaction.js';
+import { sendWatched, WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
-import { KNEX } from './client.js';
-
-interface Client {
-  readonly dialect?: string;
-  readonly logger: object;
-  acquireConnection(): Promise<object>;
-}
-
-interface Knex {
-  readonly context: object;
-  readonly client: Client;
-  readonly isTransaction?: boolean;
-  readonly executionPromise: Promise<unknown>;
-  on(event: 'query', listener: (query: { readonly sql: string }) => void): unknown;
-}
+import { familyOf, KNEX, type Knex } from './client.js';
 
 export const KNEX_WATCH: ClientWatch = {
   integration: 'clients',
@@ -61,32 +43,32 @@ export function guardKnex(knex: object): object {
   const ofClients = ownerOf(Reflect.getPrototypeOf(client), 'query');
   sendLazyQueriesOutside();
   if (ofClients === undefined || !isFirstPatch(ofClients, 'guards')) return client.logger;
-  wrapMethod(ofClients, 'query', (send, args: [object, string | { readonly sql: string }], self: Client) => {
-    const [connection, query] = args;
-    const sent = {
-      statement: typeof query === 'string' ? query : query.sql,
-      family: familyOf(self),
-      ask: async (sql: string) => ((await send(connection, sql)) as { readonly response: unknown }).response,
-      isOf: (logger: object) => logger === self.logger,
-    };
-    return sendWatched(sent, byConnection.get(connection), () => send(...args) as Promise<unknown>);
-  });
+  wrapMethod(
+    ofClients,
+    'query',
+    (send, args: [object, string | { readonly sql: string }], self: Knex['client']) => {
+      const [connection, query] = args;
+      const sent = {
+        statement: typeof query === 'string' ? query : query.sql,
+        family: familyOf({ client: self }),
+        ask: async (sql: string) =>
+          ((await send(connection, sql)) as { readonly response: unknown }).response,
+        isOf: (logger: object) => logger === self.logger,
+      };
+      return sendWatched(sent, byConnection.get(connection), () => send(...args) as Promise<unknown>);
+    },
+  );
   return client.logger;
-}
-
-function familyOf({ dialect }: Client): Begun['family'] {
-  if (dialect === 'mysql') return dialect;
-  return dialect === 'postgresql' ? 'postgres' : undefined;
 }
 
 export function trackKnex(given: object, isolation?: unknown): WatchedTransaction {
   const tx = given as Knex;
   const ask = (sql: string): Promise<unknown> => KNEX.query(tx as never, sql);
-  const own = new WatchedTransaction({ family: familyOf(tx.client), isolation, ask, showsReads: true });
+  const own = new WatchedTransaction({ family: familyOf(tx), isolation, ask, showsReads: true });
   // Each of its statements asks for the connection too, and gets it later.
   tx.client
     .acquireConnection()
-    .then((connection) => byConnection.set(connection, own))
+    .then((connection) => byConnection.set(connection as object, own))
     .catch(() => undefined);
   // Also those of streams.
   tx.on('query', ({ sql }) => own.noteRead(sql));

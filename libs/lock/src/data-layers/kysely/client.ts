@@ -1,5 +1,6 @@
 import { withText, type ClientGate, type KnownClient } from '../../contracts/database-client.js';
-import { wrapMethod } from '../../contracts/wrap-method.js';
+import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
+import type { SqlFamily } from '../../sql/statements.js';
 
 export const KYSELY: KnownClient = {
   name: 'Kysely',
@@ -9,9 +10,7 @@ export const KYSELY: KnownClient = {
     tx.withoutPlugins().executeQuery(rawQueryOf(sql)),
   readCommitted: { isolationLevel: 'read committed' },
   sendsGivenText: true,
-  // By how it quotes a name, because a minifier renames the classes of its dialect.
-  isMysql: (client: Compiler) =>
-    client.withoutPlugins().selectFrom('a').selectAll().compile().sql.includes('`a`'),
+  familyOf: (client: Kysely) => familyOf(client.getExecutor()),
   route: routeKysely,
   keepsLateBegin: true,
   privateMembers: ['adapter', 'executeQuery', 'stream', 'plugins', 'withPlugins', 'withoutPlugins'].map(
@@ -23,24 +22,26 @@ export function rawQueryOf(sql: string): object {
   return { sql, parameters: [], query: { kind: 'RawNode' }, queryId: { queryId: 'fence' } };
 }
 
-interface Compiler {
-  withoutPlugins(): { selectFrom(table: string): { selectAll(): { compile(): { readonly sql: string } } } };
+/** Each of the other dialects has only one of these two features. */
+export function familyOf({ adapter }: Executor): SqlFamily | undefined {
+  if (adapter.supportsReturning !== adapter.supportsTransactionalDdl) return undefined;
+  return adapter.supportsReturning === true ? 'postgres' : 'mysql';
 }
 
-interface KyselyExecutor extends Record<string, unknown> {
-  executeQuery: (query: { readonly sql: string }, ...more: unknown[]) => Promise<unknown>;
-  stream: (query: { readonly sql: string }, ...more: unknown[]) => AsyncIterable<unknown>;
+interface Query {
+  readonly sql: string;
+}
+
+export interface Executor {
+  readonly adapter: { readonly supportsReturning?: boolean; readonly supportsTransactionalDdl?: boolean };
   readonly plugins: readonly unknown[];
-  withoutPlugins(): KyselyExecutor;
-  withPlugins(plugins: readonly unknown[]): KyselyExecutor;
-}
-
-interface Command {
-  execute(): Promise<unknown>;
+  executeQuery(query: Query, ...more: unknown[]): Promise<unknown>;
+  withoutPlugins(): Executor;
+  withPlugins(plugins: readonly unknown[]): Executor;
 }
 
 /** The methods that only a transaction of `startTransaction()` has. Each takes the name of a savepoint, or nothing. */
-export const COMMANDS = {
+const COMMANDS = {
   commit: 'commit',
   rollback: 'rollback',
   savepoint: 'SAVEPOINT',
@@ -49,7 +50,7 @@ export const COMMANDS = {
 } as const;
 
 /** The methods that copy a transaction. A copy of one of `startTransaction()` has a new executor. */
-export const COPIES = [
+const COPIES = [
   'withPlugin',
   'withoutPlugins',
   'withSchema',
@@ -60,58 +61,73 @@ export const COPIES = [
 ] as const;
 
 /** Query builders copy the executor for a plugin of their own. */
-export const EXECUTOR_COPIES = ['withPlugin', 'withPlugins', 'withPluginAtFront', 'withoutPlugins'];
+const EXECUTOR_COPIES = ['withPlugin', 'withPlugins', 'withPluginAtFront', 'withoutPlugins'];
 
-export interface Kysely
-  extends
-    Partial<Record<keyof typeof COMMANDS, (name?: string) => Command>>,
-    Partial<Record<(typeof COPIES)[number], (...args: unknown[]) => Kysely>> {
-  getExecutor(): KyselyExecutor;
+type Command = (name?: string) => { execute(): Promise<unknown> };
+
+export interface Kysely extends Record<keyof typeof COMMANDS, Command> {
+  readonly isTransaction: boolean;
+  getExecutor(): Executor;
+  transaction(): object;
+  /** Since 0.28. */
+  startTransaction?(): object;
 }
 
-const routedExecutors = new WeakSet<KyselyExecutor>();
+/** Gets all that one transaction sends. */
+export interface Tap {
+  readonly purpose: 'watch' | 'gate';
+  query(send: (query: object) => Promise<unknown>, query: Query, by: Executor, more: unknown[]): unknown;
+  /** Gives the text of a stream. */
+  admit(sql: string): string | Promise<string>;
+  /** Those of {@link COMMANDS}, which go past the executor. */
+  command(statement: string, send: () => Promise<Kysely | undefined>): Promise<unknown>;
+  /** Called before a begin on the same connection. */
+  beforeBegin?(): void;
+}
 
 /** Wraps this one transaction, and each copy that it makes. */
-export function routeKysely(tx: Kysely, client: Kysely, gate: ClientGate<Kysely>): Kysely {
-  routeExecutor(tx.getExecutor(), client, gate);
-  for (const name of COPIES)
-    wrapMethod(tx, name, (copy, args) => routeKysely(copy(...args) as Kysely, client, gate));
-  // These send their statements past the executor.
-  for (const [name, statement] of Object.entries(COMMANDS) as [keyof typeof COMMANDS, string][]) {
-    const native = tx[name]?.bind(tx);
-    if (native === undefined) continue;
-    tx[name] = (savepoint) => {
-      const send = (): Promise<unknown> => native(savepoint).execute();
-      const routed = (next: unknown): unknown =>
-        next && routeKysely(next as Kysely, client, gate.ofNewHandle());
-      return { execute: () => gate.query(statement, send, send).then(routed) };
-    };
+export function tapKysely(tx: Kysely, tap: Tap): Kysely {
+  tapExecutor(tx.getExecutor(), tap);
+  for (const name of COPIES) wrapMethod(tx, name, (copy, args) => tapKysely(copy(...args) as Kysely, tap));
+  for (const [name, words] of Object.entries(COMMANDS)) {
+    wrapMethod(tx, name, (command, [savepoint]: [string?]) => {
+      const send = (): Promise<never> => (command(savepoint) as { execute(): Promise<never> }).execute();
+      return { execute: () => tap.command(savepoint === undefined ? words : `${words} ${savepoint}`, send) };
+    });
   }
-  // It would begin and commit on the same connection.
-  wrapMethod(tx, 'startTransaction', (start) => (gate.refuseIfEnding('BEGIN'), start()));
+  wrapMethod(tx, 'startTransaction', (start) => (tap.beforeBegin?.(), start()));
   return tx;
 }
 
-function routeExecutor(executor: KyselyExecutor, client: Kysely, gate: ClientGate<Kysely>): KyselyExecutor {
-  if (routedExecutors.has(executor)) return executor;
-  routedExecutors.add(executor);
-  const execute = executor.executeQuery.bind(executor);
-  executor.executeQuery = (query, ...more) =>
-    gate.query(
-      query.sql,
-      (sql) => execute(withText(query, sql), ...more),
-      (readOnly = client) =>
+function tapExecutor(executor: Executor, tap: Tap): Executor {
+  // A copy of a transaction may keep its executor.
+  if (!isFirstPatch(executor, tap.purpose)) return executor;
+  wrapMethod(executor, 'executeQuery', (send, [query, ...more]: [Query]) =>
+    tap.query((given) => send(given, ...more) as Promise<unknown>, query, executor, more),
+  );
+  wrapMethod(executor, 'stream', async function* (stream, [query, ...more]: [Query]) {
+    yield* stream(withText(query, await tap.admit(query.sql)), ...more) as AsyncIterable<unknown>;
+  });
+  for (const name of EXECUTOR_COPIES)
+    wrapMethod(executor, name, (copy, args) => tapExecutor(copy(...args) as Executor, tap));
+  return executor;
+}
+
+export function routeKysely(tx: Kysely, client: Kysely, gate: ClientGate<Kysely>): Kysely {
+  const routed = (next?: Kysely): unknown => next && routeKysely(next, client, gate.ofNewHandle());
+  return tapKysely(tx, {
+    purpose: 'gate',
+    query(send, query, { plugins }, more) {
+      const outside = (readOnly = client): Promise<unknown> =>
         readOnly
           .getExecutor()
           .withoutPlugins()
-          .withPlugins(executor.plugins)
-          .executeQuery(query, ...more),
-    );
-  const stream = executor.stream.bind(executor);
-  executor.stream = async function* (query, ...more) {
-    yield* stream(withText(query, await gate.admit(query.sql)), ...more);
-  };
-  for (const name of EXECUTOR_COPIES)
-    wrapMethod(executor, name, (copy, args) => routeExecutor(copy(...args) as KyselyExecutor, client, gate));
-  return executor;
+          .withPlugins(plugins)
+          .executeQuery(query, ...more);
+      return gate.query(query.sql, (sql) => send(withText(query, sql)), outside);
+    },
+    admit: (sql) => gate.admit(sql),
+    command: (statement, send) => gate.query(statement, send, send).then(routed),
+    beforeBegin: () => gate.refuseIfEnding('BEGIN'),
+  });
 }

@@ -12,26 +12,10 @@ import { hasMethods } from '../../contracts/private-members.js';
 import { ownerOf } from '../../contracts/proxied-providers.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
-import {
-  sendWatched,
-  WatchedTransaction,
-  type Begun,
-} from '../../transactions/layers/watched-transaction.js';
+import { sendWatched, WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
-import { COMMANDS, COPIES, EXECUTOR_COPIES, KYSELY, rawQueryOf } from './client.js';
-
-interface Executor {
-  readonly adapter: { readonly supportsReturning?: boolean; readonly supportsTransactionalDdl?: boolean };
-}
-
-interface Kysely {
-  readonly isTransaction: boolean;
-  transaction(): object;
-  /** Since 0.28. */
-  startTransaction?(): object;
-  getExecutor(): Executor;
-}
+import { familyOf, KYSELY, rawQueryOf, tapKysely, type Executor, type Kysely, type Tap } from './client.js';
 
 /** An executor's transaction travels with the query, because that of a manual one passes it on to another executor. */
 const OWN = Symbol.for('nestjs-distributed-lock:transaction');
@@ -62,58 +46,31 @@ export function guardKysely(client: object): object {
   const ofExecutors = ownerOf(Reflect.getPrototypeOf(executor), 'executeQuery');
   sendLazyQueriesOutside();
   if (ofExecutors === undefined || !isFirstPatch(ofExecutors, 'guards')) return executor.adapter;
-  wrapMethod(
-    ofExecutors,
-    'executeQuery',
-    (send, args: [Query], self: Executor & { withoutPlugins(): Executor }, native) => {
-      const sent = {
-        statement: args[0].sql,
-        family: familyOf(self),
-        ask: async (sql: string) => await native.call(self.withoutPlugins(), rawQueryOf(sql)),
-        isOf: (adapter: object) => adapter === self.adapter,
-      };
-      return sendWatched(sent, args[0][OWN], () => send(...args) as Promise<unknown>);
-    },
-  );
+  wrapMethod(ofExecutors, 'executeQuery', (send, args: [Query], self: Executor, native) => {
+    const sent = {
+      statement: args[0].sql,
+      family: familyOf(self),
+      ask: async (sql: string) => await native.call(self.withoutPlugins(), rawQueryOf(sql)),
+      isOf: (adapter: object) => adapter === self.adapter,
+    };
+    return sendWatched(sent, args[0][OWN], () => send(...args) as Promise<unknown>);
+  });
   return executor.adapter;
-}
-
-/** Each of the other dialects has one of these two features. */
-function familyOf({ adapter: { supportsReturning, supportsTransactionalDdl } }: Executor): Begun['family'] {
-  if (supportsReturning !== supportsTransactionalDdl) return undefined;
-  return supportsReturning === true ? 'postgres' : 'mysql';
 }
 
 export function trackKysely(tx: object, isolation?: unknown, showsReads = false): WatchedTransaction {
   const family = familyOf((tx as Kysely).getExecutor());
   const ask = (sql: string): Promise<unknown> => KYSELY.query(tx as never, sql);
   const own = new WatchedTransaction({ family, isolation, ask, showsReads });
-  trackCopy(tx as Kysely, own);
+  const tap: Tap = {
+    purpose: 'watch',
+    query: (send, query) => send({ ...query, [OWN]: own }),
+    admit: (sql) => (own.noteRead(sql), sql),
+    command: (statement, send) =>
+      sendWatched({ statement, family }, own, send).then((next) => next && tapKysely(next, tap)),
+  };
+  tapKysely(tx as Kysely, tap);
   return own;
-}
-
-function trackCopy(tx: Kysely, own: WatchedTransaction): Kysely {
-  trackExecutor(tx.getExecutor(), own);
-  for (const name of COPIES) wrapMethod(tx, name, (copy, args) => trackCopy(copy(...args) as Kysely, own));
-  for (const [name, words] of Object.entries(COMMANDS)) {
-    wrapMethod(tx, name, (command, args: [string?]) => ({
-      execute: () =>
-        sendWatched({ statement: [words, ...args].join(' ').trim(), family: own.family }, own, () =>
-          (command(...args) as { execute(): Promise<Kysely | undefined> }).execute(),
-        ).then((next) => next && trackCopy(next, own)),
-    }));
-  }
-  return tx;
-}
-
-function trackExecutor(executor: Executor, own: WatchedTransaction): Executor {
-  wrapMethod(executor, 'executeQuery', (send, [query, ...more]: [Query]) =>
-    send({ ...query, [OWN]: own }, ...more),
-  );
-  wrapMethod(executor, 'stream', (stream, args: [Query]) => (own.noteRead(args[0].sql), stream(...args)));
-  for (const name of EXECUTOR_COPIES)
-    wrapMethod(executor, name, (copy, args) => trackExecutor(copy(...args) as Executor, own));
-  return executor;
 }
 
 /** By class, because each copy of a client makes its builders itself. */

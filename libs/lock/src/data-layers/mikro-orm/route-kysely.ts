@@ -5,10 +5,8 @@ import { carriers } from '../../transactions/carriers.js';
 import { routeKysely, type Kysely } from '../kysely/client.js';
 import { endAfter, openSavepoint, type OpenSavepoint } from '../shared/open-savepoint.js';
 
-export type KyselyTx = Required<Kysely>;
-
 /** Per handle: its `savepoint()` that sends the statement. */
-const makers = new WeakMap<KyselyTx, KyselyTx['savepoint']>();
+const makers = new WeakMap<Kysely, Kysely['savepoint']>();
 
 let savepoints = 0;
 
@@ -22,20 +20,20 @@ interface Savepoint {
 
 /** @param afresh - begins a transaction in place of a savepoint that comes after the commit */
 export function routeKyselyTx(
-  tx: KyselyTx,
+  tx: Kysely,
   kysely: Kysely,
-  gate: QueryGate<KyselyTx>,
+  gate: QueryGate<Kysely>,
   afresh: () => Promise<unknown>,
 ): void {
-  const route = (on: KyselyTx, onGate: QueryGate<KyselyTx>): void => {
-    const execute = async (name?: string): Promise<KyselyTx> => {
+  const route = (on: Kysely, onGate: QueryGate<Kysely>): void => {
+    const execute = async (name?: string): Promise<Kysely> => {
       const savepoint: Savepoint = { name, sentName: `lock_nested_${(savepoints += 1)}` };
       const open = await openSavepoint(onGate, {
         tx: on,
         begin: (newest, callback) => nest(newest, callback, savepoint),
       });
       if (open === undefined) {
-        const own = (await afresh()) as KyselyTx;
+        const own = (await afresh()) as Kysely;
         return endWith(
           own,
           () => own.commit().execute(),
@@ -48,18 +46,18 @@ export function routeKyselyTx(
     makers.set(on, on.savepoint);
     on.savepoint = (name) => ({ execute: () => execute(name) });
   };
-  routeKysely(tx, kysely, gate as unknown as ClientGate<Kysely>);
+  routeKysely(tx, kysely, gate as ClientGate<Kysely>);
   route(tx, gate);
 }
 
 /** `routeKysely` routes the new handle through the gate of its savepoint. */
 async function nest(
-  on: KyselyTx,
-  callback: (inner: KyselyTx) => Promise<unknown>,
+  on: Kysely,
+  callback: (inner: Kysely) => Promise<unknown>,
   savepoint: Savepoint,
 ): Promise<unknown> {
   const { sentName } = savepoint;
-  const inner = (await (makers.get(on) ?? on.savepoint)(sentName).execute()) as KyselyTx;
+  const inner = (await (makers.get(on) ?? on.savepoint)(sentName).execute()) as Kysely;
   const { releaseSavepoint, rollbackToSavepoint } = inner;
   const undo = (): Promise<unknown> => (savepoint.rollback = rollbackToSavepoint(sentName).execute());
   // PostgreSQL refuses the release after a caught error, and only a rollback lets the transaction go on.
@@ -71,11 +69,7 @@ async function nest(
 }
 
 /** Kysely lets a handle end each savepoint around its own, too, so another name goes to the `outer` handle. */
-function handleOf(
-  { tx, keep, undo }: OpenSavepoint<KyselyTx>,
-  outer: KyselyTx,
-  savepoint: Savepoint,
-): KyselyTx {
+function handleOf({ tx, keep, undo }: OpenSavepoint<Kysely>, outer: Kysely, savepoint: Savepoint): Kysely {
   const { releaseSavepoint, rollbackToSavepoint } = tx;
   // A savepoint outlives its rollback. Without a lock, the application may write in it, and end it again.
   // Under a lock, a second rollback to it does nothing.
@@ -99,7 +93,7 @@ function handleOf(
 
 type End = (name?: string) => Promise<unknown>;
 
-function endWith(tx: KyselyTx, keep: End, undo: End): KyselyTx {
+function endWith(tx: Kysely, keep: End, undo: End): Kysely {
   tx.releaseSavepoint = (name) => ({ execute: () => keep(name) });
   tx.rollbackToSavepoint = (name) => ({ execute: () => undo(name) });
   return tx;

@@ -1,5 +1,6 @@
+import { familyOf } from './private-members.js';
 import type { Effects, Statement } from '../../contracts/data-layer.js';
-import type { KnownClient, LevelGate, Undoable } from '../../contracts/database-client.js';
+import type { KnownClient, ParameterGate, Undoable } from '../../contracts/database-client.js';
 import { guardRollbacks } from './rollback.js';
 import { QueryRuns, type Run } from './query-runs.js';
 
@@ -13,7 +14,7 @@ export const PRISMA: KnownClient = {
   routesCopy: true,
   // It sends parallel queries as one list. After a failed one, it resolves the rest without running them.
   needsOrder: true,
-  isMysql: (client: { _activeProvider?: string }) => client._activeProvider === 'mysql',
+  familyOf,
   poolSize,
   route: routePrisma,
   guardRollbacks,
@@ -39,7 +40,7 @@ type Work = (tx: Members) => Promise<unknown>;
 const starts = new WeakMap<object, (on: Members, batch: Undoable) => Promise<unknown>>();
 
 /** Returns a proxy, and changes nothing in Prisma's own objects. Prisma shows no SQL for a model, so the gate gets the effects. */
-function routePrisma(tx: Members, client: Members, gate: LevelGate<Members>): Members {
+function routePrisma(tx: Members, client: Members, gate: ParameterGate<Members>): Members {
   /** An operation runs when it is awaited. Until then, calls such as `.author()` can refine it. */
   const lazy = (statement: Statement, operation: (on: Members) => unknown): unknown => {
     const own = operation(tx);
@@ -77,7 +78,7 @@ function routePrisma(tx: Members, client: Members, gate: LevelGate<Members>): Me
     return gate.nested({
       tx,
       begin,
-      work: (inner, innerGate: LevelGate<Members>) =>
+      work: (inner, innerGate: ParameterGate<Members>) =>
         work(routePrisma(inner, client, innerGate), innerGate.level),
       outside: () => begin(client, work),
     });

@@ -6,6 +6,7 @@
  */
 import type { InjectionToken } from '@nestjs/common';
 import { ModulesContainer } from '@nestjs/core';
+import { attempt, ownValue } from '../../contracts/proxied-providers.js';
 import type { DataLayer } from '../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { StrategyContext } from '../../contracts/lock-strategy.js';
@@ -227,7 +228,11 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
     const names = new Set<string>();
     for (const { token, instance } of this.allProviders()) {
       for (const { field } of [{ field: undefined }, ...this.places.values()]) {
-        const root = clientIn(kind, instance, field, method);
+        const root = attempt(() => {
+          // No getter is called, because it may do anything.
+          const value = field === undefined ? instance : ownValue(instance as object, field);
+          return method in Object(value) ? kind.rootOf(value) : undefined;
+        });
         if (root === undefined || found.some((each) => each.root === root)) continue;
         // One of another kind of database can't be named.
         if (kind.refusalOf(root) !== undefined) continue;
@@ -268,26 +273,5 @@ function clientOf(provider: object, { field }: InjectedClient): unknown {
 
 /** A getter may throw until its client is made. */
 function fieldOf(provider: object, field: string): unknown {
-  try {
-    return Reflect.get(provider, field);
-  } catch {
-    return undefined;
-  }
-}
-
-/** The root of an unknown provider, or of its plain field. No getter is called, because it may do anything. */
-function clientIn<Root extends object>(
-  kind: Pick<ClientKind<Root, object>, 'rootOf'>,
-  provider: unknown,
-  field: string | undefined,
-  method: string,
-): Root | undefined {
-  try {
-    const value: unknown =
-      field === undefined ? provider : Object.getOwnPropertyDescriptor(provider, field)?.value;
-    return method in Object(value) ? kind.rootOf(value) : undefined;
-  } catch {
-    // The provider is null, or a proxy that works only inside a request.
-    return undefined;
-  }
+  return attempt((): unknown => Reflect.get(provider, field));
 }

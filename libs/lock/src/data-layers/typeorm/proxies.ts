@@ -1,20 +1,14 @@
 /** Finds TypeORM's own objects behind the proxies that Nest's container may hold. Repositories and runners know only those objects. */
 import { types } from 'node:util';
 import { hasMethods } from '../../contracts/private-members.js';
-import { ownValue } from '../../contracts/proxied-providers.js';
+import { attempt, ownValue } from '../../contracts/proxied-providers.js';
 import { isDataSource, runnerBehind, sourceOf, type Runner, type Source } from './private-members.js';
 
 /** The data source that a proxy wraps. Any other provider stays as it is. */
 export function sourceBehind<T>(provided: T): T {
-  if (!types.isProxy(provided)) return provided;
-  try {
-    if (!hasMethods(provided, 'createQueryRunner')) return provided;
-    const source = sourceOf(Object(ownValue(provided, 'driver')) as Source['driver']);
-    return isDataSource(source) ? (source as T) : provided;
-  } catch {
-    // The proxy works only inside a request.
-    return provided;
-  }
+  if (!types.isProxy(provided) || !attempt(() => hasMethods(provided, 'createQueryRunner'))) return provided;
+  const source = attempt(() => sourceOf(Object(ownValue(provided as object, 'driver')) as Source['driver']));
+  return isDataSource(source) ? (source as T) : provided;
 }
 
 /**

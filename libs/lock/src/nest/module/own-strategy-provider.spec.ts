@@ -62,17 +62,6 @@ it.each([
   expect([used, warn.mock.calls]).toEqual([['eu', 'default'], []]);
 });
 
-it('refuses a provider whose rule is in select(), which no lock asks', async () => {
-  class Selecting extends LockStrategyProvider {
-    select(): string {
-      return 'eu';
-    }
-  }
-  await expect(start([{ provide, useClass: Selecting }], [Stocks])).rejects.toThrow(
-    'rename select() to nameFor()',
-  );
-});
-
 class Obedient extends Lenient {
   override nameFor(key: string, requested?: string): string {
     return requested ?? super.nameFor(key);

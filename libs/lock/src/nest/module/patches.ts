@@ -11,6 +11,7 @@
  */
 import { MetadataScanner, type ModulesContainer } from '@nestjs/core';
 import type { Observable } from 'rxjs';
+import { wrapMethod } from '../../contracts/wrap-method.js';
 import { copyFunctionMetadata } from '../../core/method/distributed-lock.decorator.js';
 import { eventSourceOf, withoutCrash } from '../../core/method/event-handlers.js';
 import { guardedMethods, methodsOf, wrappersOf } from './locked-methods.js';
@@ -43,12 +44,8 @@ export class Consumers {
       );
     if (!this.hasHandler) return;
     onEachServer(modules, (server) => {
-      const { close } = server;
       this.isOpen.set(server, true);
-      server.close = (...args) => {
-        this.isOpen.set(server, false);
-        return close.apply(server, args);
-      };
+      wrapMethod(server, 'close', (close, args) => (this.isOpen.set(server, false), close(...args)));
     });
   }
 }

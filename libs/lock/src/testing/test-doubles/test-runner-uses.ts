@@ -1,9 +1,10 @@
 /** Lets a call act before its code uses the test's query runner. TypeORM's `beforeQuery` comes too late, and misses streams. */
 import { AsyncLocalStorage } from 'node:async_hooks';
+import { wrapMethod } from '../../contracts/wrap-method.js';
 import type { CallInTest, TestRunner } from '../../contracts/lock-transactions.js';
 import { addContext } from '../../core/tree/ways-out.js';
 
-type Method = (...request: unknown[]) => Promise<unknown>;
+type Send = () => Promise<unknown>;
 type User = Pick<CallInTest, 'use'>;
 
 /** The call of the running code, for each data source's runner. */
@@ -49,22 +50,8 @@ export class TestRunnerUses {
   }
 }
 
-/** Returns the function that undoes it. The wrapper is a proxy, so that a spy keeps its properties. */
-function wrap(
-  target: object,
-  name: string,
-  around: (send: () => Promise<unknown>, first: unknown) => Promise<unknown>,
-): () => void {
-  const isOwn = Object.hasOwn(target, name);
-  const method = Reflect.get(target, name) as Method;
-  const wrapper = new Proxy(method, {
-    apply: (_method, self: unknown, request: unknown[]) =>
-      around(() => method.apply(self, request), request[0]),
-  });
-  Reflect.set(target, name, wrapper);
-  return () => {
-    if (Reflect.get(target, name) !== wrapper) return;
-    if (isOwn) Reflect.set(target, name, method);
-    else Reflect.deleteProperty(target, name);
-  };
+function wrap(target: object, name: string, around: (send: Send, first: unknown) => unknown): () => void {
+  return wrapMethod(target, name, (native, args) =>
+    around(() => native(...args) as ReturnType<Send>, args[0]),
+  );
 }

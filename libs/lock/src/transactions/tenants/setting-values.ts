@@ -44,6 +44,23 @@ export function hookBehind(entry: Entry | undefined): Entry | undefined {
   return entry?.isOfHook === true ? entry : entry?.hookBefore;
 }
 
+/**
+ * What becomes of a setting when its savepoint succeeds: `transaction-settings.ts` explains scopes and doubts.
+ *
+ * @param before - what the level around it sees
+ * @param level - `isWatched`: the savepoint is doubtful, and the setting may be a tenant
+ */
+export function fateOf(
+  entry: Entry,
+  before: Entry | undefined,
+  level: Readonly<Record<'isScope' | 'isOfNestedCall' | 'isDoubtful' | 'isWatched', boolean>>,
+): 'ends' | 'stays' | 'in doubt' {
+  if (entry === before) return 'ends';
+  if (level.isWatched) return isSame(entry, before) && before?.left === undefined ? 'ends' : 'in doubt';
+  if (level.isScope || entry.isHidden || (entry.isOfHook && level.isOfNestedCall)) return 'ends';
+  return level.isDoubtful ? 'in doubt' : 'stays';
+}
+
 /** The levels whose settings a level sees, its own first. */
 export function chainOf(level: Level): readonly Level[] {
   const chain: Level[] = [];

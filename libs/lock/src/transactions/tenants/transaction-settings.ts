@@ -32,7 +32,15 @@ import type { Transaction } from '../transaction.js';
 import { refusalOfInherited } from './inherited-settings.js';
 import { RepeatedStart } from './repeated-start.js';
 import { ownerAround } from './setting-owners.js';
-import { chainOf, hookBehind, isSame, SettingValues, type Entries, type Entry } from './setting-values.js';
+import {
+  chainOf,
+  fateOf,
+  hookBehind,
+  isSame,
+  SettingValues,
+  type Entries,
+  type Entry,
+} from './setting-values.js';
 
 /** Who sends a statement: a hook of the transaction's start, a hook of an inner transaction or of the end, or else the method. */
 export type Origin = 'start' | 'hook' | 'method';
@@ -330,15 +338,13 @@ export class TransactionSettings {
         ),
       );
     const count = own.size;
+    const facts = { isDoubtful, isScope: level.isScope, isOfNestedCall: level.call !== outer.call };
     for (const [name, entry] of own) {
       const before = around.get(name);
       const isWatched = watched.some(([each]) => each === name);
-      const isAsBefore =
-        entry === before || (isWatched && isSame(entry, before) && before?.left === undefined);
-      const ends =
-        level.isScope || entry.isHidden === true || (entry.isOfHook === true && level.call !== outer.call);
-      if (isAsBefore || (ends && !isWatched)) own.delete(name);
-      else if (isDoubtful) entry.left = { replaces: isMadeBy(before) };
+      const fate = fateOf(entry, before, { ...facts, isWatched });
+      if (fate === 'ends') own.delete(name);
+      else if (fate === 'in doubt') entry.left = { replaces: isMadeBy(before) };
       // The application's own transaction would have kept it without the lock, too.
       else if (outer.call === undefined) delete entry.left;
     }

@@ -1,3 +1,4 @@
+import { wrapMethod } from '../../../contracts/wrap-method.js';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { statementsOf } from '../../../sql/statements.js';
 import { carriers } from '../../../transactions/carriers.js';
@@ -7,7 +8,6 @@ import type { RunnerLink } from '../joining/runner-link.js';
 import { hasQueryHooks } from '../hooks.js';
 import {
   runnerBehind,
-  shadow,
   parametersOfQuery,
   textOfQuery,
   withQueryText,
@@ -60,7 +60,9 @@ export class CallRunner {
     this.ownBroadcaster = inner.broadcaster;
     this.send = runner.query.bind(runner);
     if (inner === runner)
-      this.restoreQuery = shadow(runner, 'query', (sql, ...more) => this.receive(sql, more));
+      this.restoreQuery = wrapMethod(runner, 'query', (_send, [sql, ...more]: [string]) =>
+        this.receive(sql, more),
+      );
     const carried = { transaction: link.transaction };
     carriers.set(runner, carried).set(inner, carried);
   }

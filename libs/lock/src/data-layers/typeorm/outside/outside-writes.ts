@@ -3,41 +3,52 @@ import { LockConfigurationError, LockNotOwnedError } from '../../../contracts/lo
 import { currentFrame, holderAround, nodesOf, runInside, type TreeNode } from '../../../core/tree/frames.js';
 import { isRead, statementsOf } from '../../../sql/statements.js';
 import { levelAround, type LevelFrame, type Transaction } from '../../../transactions/transaction.js';
-import { isJoined, recordOf, type DataSourceRecord } from '../data-source-record.js';
-import { sourceOf, type Manager } from '../private-members.js';
+import { isJoined, recordOf } from '../data-source-record.js';
+import { runnerBehind, sourceOf, type Manager, type Runner } from '../private-members.js';
 import { isRunnerLink } from '../joining/runner-link.js';
 
 /** Other statements may belong to the runner's own session, as `SELECT GET_LOCK(…)` and `RESET ROLE` do. */
 const WRITE = /^\s*(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|WITH|CALL)\b/i;
 
-const ENTITY_HOOKS = ['Insert', 'Update', 'Remove', 'SoftRemove', 'Recover', 'Load'].flatMap((event) => [
-  `before${event}`,
-  `after${event}`,
-]);
+/** The methods of a broadcaster that run entity hooks. */
+export const ENTITY_EVENTS = ['Insert', 'Update', 'Remove', 'SoftRemove', 'Recover']
+  .flatMap((event) => [`broadcastBefore${event}Event`, `broadcastAfter${event}Event`])
+  .concat('broadcastLoadEvent');
+
+/** A subscriber may pass on the manager of its event. After `insert()` or `update()`, that has a runner without a transaction. */
+export function asEntityHooks<T>(runner: Runner, tell: () => T): T {
+  if (sourceOf(runner).subscribers.length === 0 || isJoined(runner)) return tell();
+  const hooks = {
+    kind: 'step' as const,
+    hooksOf: runner,
+    get isOver(): boolean {
+      return runner.isReleased;
+    },
+  };
+  return runner.isTransactionActive ? tell() : runInside(hooks, tell);
+}
 
 /**
  * Refuses such a write if it could have run in the call's transaction: its runner is older than the call, or belongs to a copy of the
  * data source. Warns of the others, which miss an ordinary transaction too.
  *
- * @param record - the data source of the statement
  * @param own - the last transaction of its runner
  * @param call - the level of the transactional call
  */
 export function refusalOfOutsideWrite(
   sql: string,
-  record: DataSourceRecord,
+  runner: Runner,
   own: Transaction | undefined,
   call: LevelFrame,
 ): Error | undefined {
   if (isRead(sql)) return undefined;
+  const record = recordOf(sourceOf(runner));
   const { link, firstKey: key } = call.transaction;
   const label = holderAround(currentFrame())?.label ?? 'A locked method';
-  const { driver, subscribers } = record.dataSource;
   const isRefused =
     isRunnerLink(link) &&
-    link.source.dataSource.driver === driver &&
-    // A subscriber may pass on the manager of its event. After `insert()` or `update()`, that has a runner without a transaction.
-    !subscribers.some((subscriber) => ENTITY_HOOKS.some((hook) => hook in subscriber)) &&
+    link.source.dataSource.driver === record.dataSource.driver &&
+    !nodesOf(currentFrame()).some((node) => 'hooksOf' in node && node.hooksOf === runnerBehind(runner)) &&
     // A transaction that the application has begun there has a rollback of its own.
     (own?.isOpen !== true || nodesOf(currentFrame()).includes(SAVE_OUTSIDE)) &&
     statementsOf(sql, link.family).some((each) => WRITE.test(each));

@@ -58,7 +58,7 @@ function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
   const call = [...others, ...foreign].find(
     ({ joinsAllQueries, transaction }) => joinsAllQueries && transaction.isOpen,
   );
-  const refusal = call && !isTransactional ? refusalOfOutsideWrite(sql, record, own, call) : undefined;
+  const refusal = call && !isTransactional ? refusalOfOutsideWrite(sql, runner, own, call) : undefined;
   if (refusal !== undefined) return Promise.reject(refusal);
   const [around, ...farther] = others.flatMap(({ transaction: { link } }) =>
     link.source === record ? link : [],

@@ -13,6 +13,7 @@ import { currentFrame, nodesOf, runInside, type TreeNode } from '../../../core/t
 import {
   changesMoreThanSettings,
   changesSettings,
+  MAY_CHANGE_SETTINGS,
   type Query,
   SETTINGS,
 } from '../../../sql/connection-settings.js';
@@ -22,7 +23,7 @@ import type { Level } from '../../../transactions/level.js';
 import { ownerAround } from '../../../transactions/tenants/setting-owners.js';
 import { chainOf } from '../../../transactions/tenants/setting-values.js';
 import type { Origin } from '../../../transactions/tenants/transaction-settings.js';
-import type { Transaction } from '../../../transactions/transaction.js';
+import { levelAround, type Transaction } from '../../../transactions/transaction.js';
 import type { DataSourceRecord } from '../data-source-record.js';
 import { textOfQuery, type SubscriberEvent } from '../private-members.js';
 
@@ -35,11 +36,9 @@ interface Owner {
 
 /** A joined runner. */
 interface Sender {
-  /** Whether it has no open transaction, and isn't the main runner. */
+  /** Whether it has no open transaction, and is neither the main runner nor that of a query builder. */
   readonly isBare: boolean;
   readonly isReleased: boolean;
-  /** How many it has sent or begun. The runner of `dataSource.query()` sends one, and speaks for the method. */
-  statements: number;
 }
 
 interface InnerHook extends TreeNode {
@@ -63,8 +62,6 @@ export class HookSettings {
   private ofSession: Map<string, Query> | undefined;
   /** Those of them that a scope has changed for the session since. */
   private replaced: Set<string> | undefined;
-  /** The runners whose first statement has replaced a setting of other code. Their next use fails the call. */
-  private intruders: WeakSet<Sender> | undefined;
   /** The runners whose reset was left out. They may only send further resets. */
   private leavers: WeakSet<Sender> | undefined;
 
@@ -90,7 +87,6 @@ export class HookSettings {
   intercept(text: string, parameters: unknown, level?: Level, sender?: Sender): Promise<unknown> | undefined {
     const { family, transaction, source } = this.link;
     if (this.hasStarted && !(transaction.hasLocks && transaction.isOpen)) return undefined;
-    if (sender !== undefined && this.intruders?.has(sender) === true) return Promise.reject(this.refuse());
     const sql = textOfQuery(text);
     const isSetter = changesSettings(sql, family);
     if (sender && this.leavers?.has(sender) && (!isSetter || changesMoreThanSettings(sql, family)))
@@ -109,7 +105,7 @@ export class HookSettings {
     const isOfOther = (name: string): boolean => {
       const last = lastOf(name);
       if (last === undefined || isDeepStrictEqual(last.query, query)) return false;
-      return [...last.senders].some((each) => each !== sender && !(each?.isReleased && each.statements > 1));
+      return [...last.senders].some((each) => each !== sender && each?.isReleased !== true);
     };
     // Such a hook resets the tenant for the pool. That is left out, because the call goes on, and its own end hooks follow.
     if (event === 'AfterTransactionRollback' || event === 'AfterTransactionCommit')
@@ -119,17 +115,13 @@ export class HookSettings {
     if (event === 'BeforeTransactionStart' || (event === 'AfterTransactionStart' && all.length === 0))
       return isRepeated ? undefined : Promise.reject(this.refuse());
     if (all.length === 0 && scope.isScope && !isRepeated) source.warnOnce(SETTING_STAYS);
-    const bare = cause === undefined && sender?.isBare === true ? sender : undefined;
+    const bare = cause === undefined && sender?.isBare === true && !isRawQuery(text) ? sender : undefined;
     if (bare !== undefined && names.some(isOfOther)) {
       const hasShared = all.every((name) => name && isOfOther(name) && lastOf(name)?.senders.has(bare));
-      if (hasShared && !changesMoreThanSettings(sql, family)) {
-        for (const name of names) lastOf(name)?.senders.delete(bare);
-        (this.leavers ??= new WeakSet()).add(bare);
-        return Promise.resolve([]);
-      }
-      // A first statement may be all of a `dataSource.query()`, with which the method changes its own tenant.
-      if (bare.statements > 0) return Promise.reject(this.refuse());
-      (this.intruders ??= new WeakSet()).add(bare);
+      if (!hasShared || changesMoreThanSettings(sql, family)) return Promise.reject(this.refuse());
+      for (const name of names) lastOf(name)?.senders.delete(bare);
+      (this.leavers ??= new WeakSet()).add(bare);
+      return Promise.resolve([]);
     }
     this.noteChange(query, names, scope, bare);
     return undefined;
@@ -161,8 +153,7 @@ export class HookSettings {
 
   /** A runner begins its outermost transaction. */
   noteBegin(sender: Sender): void {
-    if (this.intruders?.has(sender) === true || this.leavers?.has(sender) === true) throw this.refuse();
-    sender.statements += 1;
+    if (this.leavers?.has(sender) === true) throw this.refuse();
   }
 
   /** Called before the COMMIT, because the call's end hooks need the tenant of its session. */
@@ -183,6 +174,18 @@ export class HookSettings {
 }
 
 const DONE = Promise.resolve();
+
+/** Runs a `dataSource.query()`. Its runner speaks for the method, which may change its own tenant so. */
+export function asRawQuery<T>(query: string, send: () => T): T {
+  if (levelAround() === undefined || !MAY_CHANGE_SETTINGS.test(textOfQuery(query))) return send();
+  const node = { kind: 'step' as const, isOver: false, rawQuery: query };
+  return runInside(node, send);
+}
+
+/** By its text, because a wrapper of that method may use a runner of its own. */
+function isRawQuery(query: string): boolean {
+  return nodesOf(currentFrame()).some((node) => 'rawQuery' in node && node.rawQuery === query);
+}
 
 function isRunningHook(node: TreeNode): node is InnerHook {
   return !node.isOver && 'event' in node;

@@ -68,8 +68,6 @@ export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFacto
   class JoinedQueryRunner extends runnerClassOf<Isolation>(dataSource) {
     readonly joinedTransaction: Transaction;
     isOfSelect = false;
-    /** See `Sender` in `hook-settings.ts`. */
-    statements = 0;
     /** Whether it has ever begun a transaction of its own. Never set on the main runner. */
     private hasBegun = false;
     /** TypeORM's constructor sets this, before any field of this class exists. */
@@ -148,7 +146,7 @@ export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFacto
     }
 
     get isBare(): boolean {
-      return this.main !== undefined && this.savepoints.length === 0;
+      return this.main !== undefined && this.savepoints.length === 0 && !this.isOfSelect;
     }
 
     get speaker(): Runner {
@@ -233,7 +231,6 @@ export function joinedRunnerFactory(record: DataSourceRecord): JoinedRunnerFacto
       const { level, isReleased } = this;
       const parameters = parametersOfQuery(query, more[0]);
       const intercepted = this.link.hookSettings.intercept(query, parameters, level, this);
-      this.statements += 1;
       if (dataSource.subscribers.length > 0 && this.speaker === this.link.runner) this.link.noteEvents(sql);
       if (intercepted !== undefined) return intercepted;
       const inside = (text: string): Promise<unknown> => {

@@ -5,6 +5,7 @@
  *   tenant in the middle of the transaction.
  * - Otherwise it gets each joined runner too, because it may give each runner another tenant.
  */
+import { wrapMethod } from '../../../contracts/wrap-method.js';
 import { carriers, levelOf } from '../../../transactions/carriers.js';
 import type { JoinedRunner } from '../data-source-record.js';
 import { textOfQuery, type Runner } from '../private-members.js';
@@ -37,17 +38,11 @@ export function queueWrappedQuery(runner: JoinedRunner): void {
   if (!Object.hasOwn(runner, 'query')) return;
   queued.add(runner);
   const { joinedTransaction: transaction } = runner;
-  runner.query = new Proxy(runner.query, {
-    apply(wrapper, self: Runner, request: Parameters<Runner['query']>) {
-      const send = (): Promise<unknown> => wrapper.apply(self, request);
-      if (!transaction.isOpen) return send();
-      return transaction.query(
-        textOfQuery(request[0]),
-        send,
-        send,
-        levelOf(carriers.get(runner) ?? { transaction }),
-      );
-    },
+  wrapMethod(runner, 'query', (wrapper, request) => {
+    const send = (): Promise<unknown> => wrapper(...request) as Promise<unknown>;
+    if (!transaction.isOpen) return send();
+    const level = levelOf(carriers.get(runner) ?? { transaction });
+    return transaction.query(textOfQuery(request[0]), send, send, level);
   });
 }
 

@@ -6,10 +6,11 @@
  * The stand-in begins nothing, and takes no connection. Its settings, and the statements that answer rows, go into the savepoint. The
  * others, such as the creation of a temporary table, have run at the start of the call.
  */
+import { wrapMethod } from '../../../contracts/wrap-method.js';
 import { changesSettings } from '../../../sql/connection-settings.js';
 import { answersRows, type SqlFamily } from '../../../sql/statements.js';
 import type { DataSourceRecord } from '../data-source-record.js';
-import { isConnected, runnerBehind, shadow, textOfQuery, type Runner } from '../private-members.js';
+import { isConnected, runnerBehind, textOfQuery, type Runner } from '../private-members.js';
 
 /** The stand-ins whose hooks are running, and what replaces TypeORM's `query` for each. */
 export const standIns = new WeakMap<Runner, Runner['query']>();
@@ -28,7 +29,7 @@ export async function onStandIn(
     const isSetting = changesSettings(sql, family) && !/^SET TRANSACTION\b/i.test(sql);
     return isSetting || answersRows(sql, family) ? runner.query(query, ...more) : Promise.resolve([]);
   });
-  const restoreConnect = shadow(standIn, 'connect', () => runner.connect());
+  const restoreConnect = wrapMethod(standIn, 'connect', () => runner.connect());
   standIn.data = { ...standIn.data, ...runner.data };
   try {
     await hooks(standIn);
