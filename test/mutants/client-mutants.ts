@@ -9,22 +9,73 @@ function test(spec: string, within: string, title: string): NamedTest {
 export const CLIENT_MUTANTS: readonly Mutant[] = [
   layerThat(
     "without one, misses the callback of a client's transaction",
-    ['../transactions/layers/watched-orm', '[...open, { orm: this, handle }]', 'open'],
+    ['../transactions/layers/watched-orm', '[...open, { orm: this, own }]', 'open'],
     test('watched-clients', 'of Prisma', 'is found in a field'),
   ),
   layerThat(
     'without one, takes a lock after an old snapshot',
-    ['../transactions/layers/watched-orm', 'hasSnapshot === true &&', 'false &&'],
+    ['../transactions/layers/watched-orm', 'if (hasSnapshot &&', 'if (false &&'],
     test('watched-clients', 'of Kysely', 'refuses a lock after a read under REPEATABLE READ'),
   ),
   layerThat(
     'without one, writes in a manual transaction from before the lock',
-    ['../transactions/unseen-transactions', 'call === undefined || !mayWriteRows(sql)', 'true'],
+    ['../transactions/guards/early-release', 'transaction === undefined ||', 'transaction !== undefined &&'],
     test('watched-clients', 'of Knex', 'refuses the write of a method that has a manual one'),
   ),
   layerThat(
     'commits a call whose stray write was swallowed',
-    ['stray-writes/stray-writes', 'transaction.fail(refusal);', ''],
+    ['../transactions/guards/stray-writes', 'transaction.fail(refusal);', ''],
     test('stray-writes', 'with nestjs-cls and Knex', 'fails the call if it comes from a listener'),
+  ),
+  layerThat(
+    'without one, commits a first write after a lost lock',
+    ['../transactions/guards/lost-lock', 'if (writes === undefined) return', 'if (writes !== null) return'],
+    test('watched-clients', 'of Drizzle', 'refuses a write that awaits its commit'),
+  ),
+  layerThat(
+    'without one, takes a function that reads for the first write',
+    ['../transactions/guards/sent', 'functions === undefined ||', 'true ||'],
+    test('watched-clients', 'of Prisma', 'refuses a write that follows a function that only reads'),
+  ),
+  layerThat(
+    'without one, overlooks a function that writes',
+    ['../transactions/guards/sent', 'mayCall(write, functions)', 'false'],
+    test('watched-clients', 'of Kysely', 'refuses the write of a method outside its callback'),
+  ),
+  layerThat(
+    'without one, announces what PostgreSQL has rolled back',
+    ['../transactions/layers/watched-transaction', 'this.hasFailedQuery = true;', ''],
+    test('watched-clients', 'of Knex', 'after a caught error only if the rows are stored'),
+  ),
+  layerThat(
+    'without one, announces a savepoint that was rolled back',
+    [
+      '../transactions/layers/watched-transaction',
+      'watchRawLevel(this.savepoint)',
+      'watchRawLevel(undefined)',
+    ],
+    test('watched-clients', 'of Sequelize', 'of a savepoint that is rolled back'),
+  ),
+  layerThat(
+    'without one, announces what a deadlock has rolled back',
+    ['../transactions/layers/watched-transaction', "=== 'transaction';", "=== 'level';"],
+    { ...test('watched-clients', '', 'after a caught deadlock'), within: 'MariaDB of Knex' },
+  ),
+  layerThat(
+    'without one, overlooks the level of a transaction of MikroORM',
+    ['mikro-orm/watch', 'own.isolation ??= args[0]?.isolationLevel', 'void own'],
+    test('without-layer', 'MikroORM', 'refuses a lock after a read under REPEATABLE READ'),
+  ),
+  layerThat(
+    'exempts each write beside an entity hook',
+    [
+      'typeorm/outside/outside-writes',
+      "'hooksOf' in node && node.hooksOf === runnerBehind(runner)",
+      'record.dataSource.subscribers.length > 0',
+    ],
+    {
+      ...test('', '', 'is refused beside a subscriber that hears of entities'),
+      file: 'test/transactions/guarded-writes.spec.ts',
+    },
   ),
 ];

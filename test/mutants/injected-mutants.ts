@@ -38,14 +38,14 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'with an injected client, joins a transaction that has no lock',
-    ['injected/injected-layer', '!== true) return undefined;', '!== true) return transaction?.link.tx;'],
+    ['shared/injected-layer', '!== true) return undefined;', '!== true) return transaction?.link.tx;'],
     test(PRISMA, 'stays outside its own transaction'),
   ),
   layerThat(
     'with an injected client, lets a lazy query join again',
-    ['injected/injected-layer', 'return isLazy ?', 'return false ?'],
+    ['shared/injected-layer', 'return isLazy ?', 'return false ?'],
     test(DRIZZLE, 'lets a lazy query leave'),
-    ['stray-writes/lazy-queries', 'if (from !== undefined &&', 'if (false &&'],
+    ['shared/lazy-queries', 'if (from !== undefined &&', 'if (false &&'],
   ),
   layerThat(
     'with an injected client, disconnects under a holder',
@@ -54,13 +54,13 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'with an injected client, keeps a local setting after its savepoint',
-    ['../transactions/settings/transaction-settings', 'level.isScope || entry.isHidden', 'entry.isHidden'],
+    ['../transactions/tenants/setting-values', 'level.isScope || entry.isHidden', 'entry.isHidden'],
     test(SETTINGS, 'ends with its transaction, as without'),
   ),
   layerThat(
     'with an injected client, shows a local setting to a guest',
     [
-      '../transactions/settings/transaction-settings',
+      '../transactions/tenants/transaction-settings',
       'await values.apply(level);\n      if (!(await',
       'if (!(await',
     ],
@@ -68,7 +68,7 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'with an injected client, starts beside nestjs-cls',
-    ['injected/injected-transactions', 'if (!hasHost) return;', 'return;'],
+    ['shared/injected-transactions', 'if (!hasHost) return;', 'return;'],
     test(['injected-start', 'Prisma'], 'stops beside nestjs-cls'),
   ),
 ];

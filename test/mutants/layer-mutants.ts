@@ -34,7 +34,7 @@ function pastTheGate(orm: string, file: string, find: string, testFile: string):
   const direct = '((sql, inside) => inside(sql))(';
   return layerThat(
     `sends the queries of ${orm} past the gate`,
-    [file, find, find.replace(/(route\.)?gate\.query\(/, direct)],
+    [file, find, find.replace(/gate(Of\(.*\))?\.query\(/, direct)],
     test(
       `contract/transactions/postgres/${testFile}`,
       'a statement that would commit is refused',
@@ -77,7 +77,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'lets a wrapped copy join',
-    ['typeorm/joining/source-methods', ' && copy.createQueryRunner === original.createQueryRunner', ''],
+    ['typeorm/patched/source-methods', ' && copy.createQueryRunner === original.createQueryRunner', ''],
     test(
       'typeorm/tenants/copies.slow',
       'gives a wrapper of its own a connection',
@@ -87,12 +87,12 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     "tells a runner's commit in the call's context",
-    ['typeorm/joining/joined-runner', 'keepCommitContext(record)', '(tell) => tell()'],
+    ['typeorm/runners/joined-runner', 'keepCommitContext(record)', '(tell) => tell()'],
     EVENTS,
   ),
   layerThat(
     'lets an end hook wait for ever',
-    ['typeorm/joining/source-methods', 'waitsForPool(runner)', 'false'],
+    ['typeorm/patched/source-methods', 'waitsForPool(runner)', 'false'],
     test(
       'typeorm/tenants/full-pools.slow',
       'succeed if an end hook awaits a query',
@@ -105,11 +105,16 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
     ['typeorm/data-source-record', 'nextRequestOf(dataSource)', 'dataSource'],
     test('typeorm/tenants/full-pools.slow', 'keep the tenant of a hook that waits in', 'beside other code'),
   ),
-  pastTheGate('Prisma', 'clients/prisma', 'gate.query(', 'prisma'),
-  pastTheGate('Drizzle', 'clients/drizzle', 'return gate.query(\n          query.sql', 'drizzle'),
-  pastTheGate('Knex', 'clients/knex', '=>\n    gate.query(', 'query-builders'),
-  pastTheGate('Kysely', 'clients/kysely', '=>\n    gate.query(', 'query-builders'),
-  pastTheGate('Sequelize', 'sequelize/sequelize-layer', 'route.gate.query(', 'other-clients'),
+  pastTheGate('Prisma', 'prisma/client', 'gate.query(', 'prisma'),
+  pastTheGate('Drizzle', 'drizzle/client', 'return gate.query(\n          query.sql', 'drizzle'),
+  pastTheGate('Knex', 'knex/client', '=>\n    gate.query(', 'query-builders'),
+  pastTheGate('Kysely', 'kysely/client', 'return gate.query(', 'query-builders'),
+  pastTheGate(
+    'Sequelize',
+    'sequelize/sequelize-layer',
+    'gateOf(route, !given || route.isJoined === true).query(',
+    'other-clients',
+  ),
   layerThat(
     'sends the queries of MikroORM past the gate',
     ['mikro-orm/route-knex', '\n  route(tx, gate);', ''],

@@ -65,7 +65,7 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     'guards no write in a transaction that began unseen',
-    ['data-layers/typeorm/joining/application-link', 'stranger === undefined ||', 'true ||'],
+    ['transactions/guards/early-release', 'call === undefined ||', 'true ||'],
     [GUARDED, 'PostgreSQL in a transaction that began unseen, with a plain lock'],
     'is refused, because the lock would end before the commit',
   ),
@@ -89,26 +89,26 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     'guards no first write under a lost lock',
-    ['transactions/guards/lost-lock', 'lost !== undefined &&', 'false &&'],
+    ['transactions/guards/lost-lock', 'lost === undefined ||', 'true ||'],
     [GUARDED, 'PostgreSQL of a call without a transaction that has lost its lock'],
     'is refused if it is its first',
   ),
   mutant(
     'guards a second write under a lost lock, too',
-    ['transactions/guards/lost-lock', 'writers.add(call)', 'void call'],
+    ['transactions/guards/lost-lock', 'of owners)', 'of [] as typeof owners)'],
     [GUARDED, 'PostgreSQL of a call without a transaction that has lost its lock'],
     'is stored after an earlier write',
   ),
   mutant(
     "hides TypeORM's rollback",
     ['data-layers/typeorm/joining/application-link', 'this.joinedFailures?.refuseCommit()', 'void 0'],
-    ['transactions/guards/joined-failures', 'with TypeORM'],
+    ['transactions/joined-failures', 'with TypeORM'],
     'rejects each rollback with the locked method and the cure',
   ),
   mutant(
     "hides a data layer's rollback",
     ['transactions/layers/layer-link', ' && this.joinedFailures?.mayLoseWrites !== true', ''],
-    ['transactions/guards/joined-failures', 'with Sequelize'],
+    ['transactions/joined-failures', 'with Sequelize'],
     'rejects each rollback with the locked method and the cure',
   ),
   mutant(

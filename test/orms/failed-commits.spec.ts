@@ -184,15 +184,15 @@ function book(run: Run, seat: number, failingQuery?: string): Promise<string> {
 }
 
 /** The key becomes free, and `afterCommit()` agrees with the table. */
-async function expectEnd(isStored: boolean, isOutcomeKnown = true): Promise<void> {
+async function expectEnd(isStored: boolean): Promise<void> {
   await eventually('the key is free', async () => !(await isHeld()), 10_000);
   if (isStored) await eventually('it is confirmed', () => confirm.mock.calls.length > 0, 10_000);
   await nextTurn();
   expect(await bench.dataSource.query('SELECT id FROM seat')).toHaveLength(isStored ? 2 : 1);
-  if (isOutcomeKnown) expect(confirm).toHaveBeenCalledTimes(isStored ? 1 : 0);
+  expect(confirm).toHaveBeenCalledTimes(isStored ? 1 : 0);
 }
 
-describe.each(Object.entries(SETUPS))('with %s', (name, setUp) => {
+describe.each(Object.entries(SETUPS))('with %s', (_name, setUp) => {
   it('frees the key and runs afterCommit() after a commit', async () => {
     expect(await book(await setUp(), 2)).toBe('fine');
     await expectEnd(true);

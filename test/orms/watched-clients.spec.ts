@@ -6,6 +6,8 @@ import { Test } from '@nestjs/testing';
 import type { Knex } from 'knex';
 import type { Kysely } from 'kysely';
 import { afterCommit, DistributedLock, outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
+import { drizzleTransactions } from 'nestjs-distributed-lock/drizzle';
+import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
 import { LockTestingModule } from 'nestjs-distributed-lock/testing';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { Sequelize, type Transaction } from 'sequelize';
@@ -253,8 +255,8 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
       type Work = (lose: () => Promise<unknown>) => PromiseLike<unknown>;
       const write = () => db.count(db.client);
       const raw = async (sql: string) => await db.raw(db.client, sql);
-      const after = async (work: Work) => {
-        await start();
+      const after = async (work: Work, options?: LockModuleOptions) => {
+        await start(options);
         return [
           await outcome(app.locks.run('stock:1', async () => await work(() => app.lose('stock:1')))),
           await quantityOf(bench),
@@ -298,6 +300,26 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
       ])('stores a write that %s', async (_when, work, stored) => {
         expect(await after(work)).toEqual(['LOCK_LOST', stored]);
       });
+
+      if (name === 'Prisma' || name === 'Drizzle')
+        it.each<[string, Work, number]>([
+          ['directly', (lose) => lose().then(write), 0],
+          ['before its commit', (lose) => own((tx) => db.count(tx).then(lose)), 0],
+          [
+            'after a transaction',
+            (lose) =>
+              own((tx) => db.count(tx))
+                .then(lose)
+                .then(write),
+            2,
+          ],
+        ])('gives a write %s the same answer with a data layer', async (_when, work, stored) => {
+          const transactions = (name === 'Prisma' ? prismaTransactions : drizzleTransactions)('DB');
+          expect(await after(work, { transactions, defaults: { transaction: false } })).toEqual([
+            'LOCK_LOST',
+            stored,
+          ]);
+        });
 
       if (name !== 'Prisma' && name !== 'Drizzle')
         it('rejects the commit by hand of a first write', async () => {

@@ -141,8 +141,19 @@ describeWithTwin('MariaDB', 'a write', (bench, isPostgres) => {
       ]);
     });
 
-    it('is stored if the lock comes first', async () => {
-      expect(await after(locked(() => byGuard(sell)))).toEqual(['fine', 4, 0]);
+    it('is stored if the lock comes first, also if the begin is in outsideLocks()', async () => {
+      const begunOutside = (runner: QueryRunner) =>
+        outsideLocks(async () => runner.startTransaction())
+          .then(() => order(runner.manager))
+          .then(() => runner.commitTransaction());
+      await locked(() => withRunner(begunOutside));
+      expect(await after(locked(() => byGuard(sell)))).toEqual(['fine', 4, 1]);
+    });
+
+    it('is not taken for a SELECT of a function that only reads', async () => {
+      expect(await outcome(byGuard((manager) => locked(() => manager.query("SELECT md5('a')"))))).toBe(
+        'fine',
+      );
     });
   });
 
@@ -225,6 +236,14 @@ describeWithTwin('MariaDB', 'a write', (bench, isPostgres) => {
     it.each(['a plain lock', 'typeormLock()'] as const)('is refused at its read, with %s', async (setup) => {
       await start(setup);
       expect(await after(book('REPEATABLE READ'))).toEqual([REFUSED, 5, 1]);
+    });
+
+    it.each([
+      ['a plain lock', 'READ COMMITTED, or take the lock before it begins.'],
+      ['typeormLock()', 'READ COMMITTED.'],
+    ] as const)('gets only advice that works, with %s', async (setup, advice) => {
+      await start(setup);
+      await expect(book('REPEATABLE READ')).rejects.toThrow(`Begin the transaction with ${advice}`);
     });
 
     it('is not stored if that refusal is caught', async () => {
@@ -358,8 +377,8 @@ describeWithTwin('MariaDB', 'a write', (bench, isPostgres) => {
       expect(await after(ended)).toEqual([REFUSED, 5, 0]);
     });
 
-    it('is refused beside a subscriber that hears only of transactions', async () => {
-      db.subscribers.push({ afterTransactionCommit: () => undefined });
+    it('is refused beside a subscriber that hears of entities', async () => {
+      db.subscribers.push({ afterLoad: () => undefined, beforeInsert: () => undefined });
       expect(await after(withRunner(({ manager }) => locked(() => order(manager))))).toEqual([REFUSED, 5, 0]);
     });
 
@@ -456,6 +475,22 @@ describeWithTwin('MariaDB', 'a write', (bench, isPostgres) => {
       await expect(locked(() => second.transaction(read))).rejects.toThrow('wait for its own caller');
       expect(await outcome(locked(() => db.transaction(read)))).toBe('fine');
     });
+
+  it('is prevented at the start if another copy of the package has patched TypeORM', async () => {
+    await start('a plain lock');
+    const peers = ['@nestjs/common', '@nestjs/core', 'typeorm'].map(
+      (name) => [name, jest.requireActual<object>(name)] as const,
+    );
+    await jest.isolateModulesAsync(async () => {
+      for (const [name, peer] of peers) jest.doMock(name, () => peer);
+      const copy = await import('nestjs-distributed-lock/typeorm');
+      const options = { ...SETUPS['transaction: true'](), transactions: copy.typeormTransactions() };
+      const providers = [MethodsWithManager, { provide: DataSource, useValue: db }];
+      await expect(startWithOrm(options, { providers })).rejects.toThrow(
+        'the other copy has patched TypeORM',
+      );
+    });
+  });
 
   describe('with two calls of TypeOrmModule.forRoot()', () => {
     async function startWithTwo(locks: LockModuleOptions, name?: string): Promise<string> {

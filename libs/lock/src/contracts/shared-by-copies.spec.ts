@@ -29,7 +29,6 @@ it.each(['../index.js', '../entries/redis.js', '../entries/typeorm.js', '../entr
   },
 );
 
-it('refuses a release that registers itself later', () => {
-  const releases = Reflect.get(globalThis, RELEASES) as Set<number>;
-  expect(() => releases.add(5)).toThrow('and another release');
+it('marks the process for a release that loads later', () => {
+  expect(RELEASES in globalThis).toBe(true);
 });

@@ -1,4 +1,4 @@
-/** The one way in which the library patches a method of another package. */
+/** How the library wraps a method of another package. Only the short-lived `tx` or query of a client may get one by assignment. */
 import { ownerOf, unbound } from './proxied-providers.js';
 import { sharedByCopies } from './shared-by-copies.js';
 

@@ -8,11 +8,12 @@
  * | the client's session        | `transaction`                        | without a layer, a lock inside lasts until the commit |
  * | each such `tx`              | `transaction`                        | postgres.js makes savepoints past the session         |
  */
+import { guardClass } from '../shared/guard-class.js';
 import type { ClientWatch } from '../../contracts/database-client.js';
 import { hasMethods } from '../../contracts/private-members.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
-import { sendWatched, WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
+import { WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
 import { levelAround } from '../../transactions/transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
@@ -85,23 +86,22 @@ export function guardDrizzle(client: object): object | undefined {
   if (root === undefined || 'resultKind' in root) return undefined;
   const { session } = root;
   const ofSessions = session.constructor.prototype as object;
-  const ofStatements = Object.getPrototypeOf(session.prepareQuery({ sql: '', params: [] })) as object;
+  const sample = session.prepareQuery({ sql: '', params: [] });
   const family = familyOf(root);
   roots.set(session.dialect, root);
-  if (isFirstPatch(ofSessions, 'guards')) noteOrigins(ofSessions);
-  for (const method of isFirstPatch(ofStatements, 'guards') ? SENDING : []) {
-    wrapMethod(ofStatements, method, (send, args, self: Statement) => {
+  if (isFirstPatch(ofSessions, 'origins')) noteOrigins(ofSessions);
+  for (const method of SENDING) {
+    guardClass(sample, method, (self: Statement) => {
       const origin = self[ORIGIN];
-      const own = origin?.[OWN];
       // A question through the pool could wait for the connection of the statement's own transaction.
-      const on = origin && isPool(origin.client) ? roots.get(origin.dialect) : undefined;
-      const ask = on && ((sql: string) => DRIZZLE.query(on as never, sql));
-      const isOf = (other: object): boolean => 'dialect' in other && comesFrom(self, other as Session);
-      return sendWatched(
-        { statement: self.query.sql, family, ask, isOf },
-        own,
-        () => send(...args) as Promise<unknown>,
-      );
+      const on = origin && isPool(Object(origin.client) as object) ? roots.get(origin.dialect) : undefined;
+      return {
+        statement: self.query.sql,
+        family,
+        own: origin?.[OWN],
+        ask: on && ((sql) => DRIZZLE.query(on as never, sql)),
+        isOf: (other) => 'dialect' in other && comesFrom(self, other as Session),
+      };
     });
   }
   return session;

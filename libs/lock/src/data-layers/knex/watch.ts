@@ -7,14 +7,15 @@
  * | its context                     | `transaction` and `withUserParams` | a lock inside lasts until the commit |
  * | a `tx` without a callback       | `commit`                           | Knex would hide a refusal of that    |
  */
+import { guardClass } from '../shared/guard-class.js';
 import type { ClientWatch } from '../../contracts/database-client.js';
-import { ownerOf } from '../../contracts/proxied-providers.js';
 import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import { sendWatched, WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
+import { WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
-import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
 import { familyOf, KNEX, type Knex } from './client.js';
+
+type Query = Parameters<Knex['client']['query']>[1];
 
 export const KNEX_WATCH: ClientWatch = {
   integration: 'clients',
@@ -40,24 +41,13 @@ const byConnection = sharedByCopies('knex', () => new WeakMap<object, WatchedTra
 /** Returns what all forms of this client share. `withUserParams()` copies the options. */
 export function guardKnex(knex: object): object {
   const { client } = knex as Knex;
-  const ofClients = ownerOf(Reflect.getPrototypeOf(client), 'query');
-  sendLazyQueriesOutside();
-  if (ofClients === undefined || !isFirstPatch(ofClients, 'guards')) return client.logger;
-  wrapMethod(
-    ofClients,
-    'query',
-    (send, args: [object, string | { readonly sql: string }], self: Knex['client']) => {
-      const [connection, query] = args;
-      const sent = {
-        statement: typeof query === 'string' ? query : query.sql,
-        family: familyOf({ client: self }),
-        ask: async (sql: string) =>
-          ((await send(connection, sql)) as { readonly response: unknown }).response,
-        isOf: (logger: object) => logger === self.logger,
-      };
-      return sendWatched(sent, byConnection.get(connection), () => send(...args) as Promise<unknown>);
-    },
-  );
+  guardClass(client, 'query', (self: Knex['client'], [connection, query]: [object, Query], send) => ({
+    statement: typeof query === 'string' ? query : query.sql,
+    family: familyOf({ client: self }),
+    own: byConnection.get(connection),
+    ask: async (sql) => ((await send.call(self, connection, sql)) as { response: unknown }).response,
+    isOf: (logger) => logger === self.logger,
+  }));
   return client.logger;
 }
 

@@ -7,14 +7,14 @@
  * | the classes of its transactions' builders | `execute`, and the two methods that copy them  | a lock inside lasts until the commit |
  * | each `tx`, and its executor              | the methods that send a statement, or copy them | a statement shows its transaction    |
  */
+import { guardClass } from '../shared/guard-class.js';
 import type { ClientWatch } from '../../contracts/database-client.js';
 import { hasMethods } from '../../contracts/private-members.js';
 import { ownerOf } from '../../contracts/proxied-providers.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
+import { wrapMethod } from '../../contracts/wrap-method.js';
 import { sendWatched, WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
-import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
 import { familyOf, KYSELY, rawQueryOf, tapKysely, type Executor, type Kysely, type Tap } from './client.js';
 
 /** An executor's transaction travels with the query, because that of a manual one passes it on to another executor. */
@@ -43,18 +43,13 @@ export const KYSELY_WATCH: ClientWatch = {
 /** Returns what all forms of this client share. */
 export function guardKysely(client: object): object {
   const executor = (client as Kysely).getExecutor();
-  const ofExecutors = ownerOf(Reflect.getPrototypeOf(executor), 'executeQuery');
-  sendLazyQueriesOutside();
-  if (ofExecutors === undefined || !isFirstPatch(ofExecutors, 'guards')) return executor.adapter;
-  wrapMethod(ofExecutors, 'executeQuery', (send, args: [Query], self: Executor, native) => {
-    const sent = {
-      statement: args[0].sql,
-      family: familyOf(self),
-      ask: async (sql: string) => await native.call(self.withoutPlugins(), rawQueryOf(sql)),
-      isOf: (adapter: object) => adapter === self.adapter,
-    };
-    return sendWatched(sent, args[0][OWN], () => send(...args) as Promise<unknown>);
-  });
+  guardClass(executor, 'executeQuery', (self: Executor, [query]: [Query], send) => ({
+    statement: query.sql,
+    family: familyOf(self),
+    own: query[OWN],
+    ask: async (sql) => await send.call(self.withoutPlugins(), rawQueryOf(sql)),
+    isOf: (adapter) => adapter === self.adapter,
+  }));
   return executor.adapter;
 }
 
@@ -67,7 +62,7 @@ export function trackKysely(tx: object, isolation?: unknown, showsReads = false)
     query: (send, query) => send({ ...query, [OWN]: own }),
     admit: (sql) => (own.noteRead(sql), sql),
     command: (statement, send) =>
-      sendWatched({ statement, family }, own, send).then((next) => next && tapKysely(next, tap)),
+      sendWatched({ statement, family, own }, send).then((next) => next && tapKysely(next, tap)),
   };
   tapKysely(tx as Kysely, tap);
   return own;

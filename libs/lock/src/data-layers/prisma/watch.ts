@@ -7,15 +7,14 @@
  * | the client              | `$transaction`    | without a layer, a lock inside lasts until the commit                 |
  */
 import { isProxy } from 'node:util/types';
+import { guardClass } from '../shared/guard-class.js';
 import type { Statement } from '../../contracts/data-layer.js';
 import type { ClientWatch } from '../../contracts/database-client.js';
-import { ownerOf } from '../../contracts/proxied-providers.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
+import { wrapMethod } from '../../contracts/wrap-method.js';
 import { runAt } from '../../core/tree/frames.js';
-import { sendWatched, WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
+import { WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
-import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
 import { sendIn } from './batched-queries.js';
 import { effectsOf } from './client.js';
 import {
@@ -48,23 +47,16 @@ const byHandle = sharedByCopies('prisma', () => new WeakMap<Handle, WatchedTrans
 /** Returns what all forms of this client share. */
 export function guardPrisma(client: object): object {
   const root = rootOf(client) as Client;
-  const ofClients = ownerOf(Reflect.getPrototypeOf(root), '_executeRequest');
-  sendLazyQueriesOutside();
-  if (ofClients === undefined || !isFirstPatch(ofClients, 'guards')) return root;
-  wrapMethod(ofClients, '_executeRequest', (send, args: [Request], { _originalClient: self }: Client) => {
-    const [{ transaction }] = args;
-    const sent = {
-      statement: statementOf(args[0]),
+  guardClass(root, '_executeRequest', ({ _originalClient: self }: Client, [request]: [Request]) => {
+    // A batch has no connection yet.
+    const handle = request.transaction?.kind === 'itx' ? request.transaction : undefined;
+    return {
+      statement: statementOf(request),
       family: familyOf(self),
-      // A batch has no connection yet.
-      ask: (sql: string) => askIn(self, transaction?.kind === 'itx' ? transaction : undefined, sql),
-      isOf: (other: object) => other === self,
+      own: handle && byHandle.get(handle),
+      ask: (sql) => askIn(self, handle, sql),
+      isOf: (other) => other === self,
     };
-    return sendWatched(
-      sent,
-      transaction && byHandle.get(transaction),
-      () => send(...args) as Promise<unknown>,
-    );
   });
   return root;
 }

@@ -47,11 +47,12 @@ export function sendBySequelize(
   const sent = {
     statement: String(typeof sql === 'object' ? sql.query : sql),
     family: familyOf(sequelize),
+    own,
     ask: (text: string) => query(text, libraryOptionsOf(sequelize, text, tx ?? undefined, options)),
   };
   // A replica may lack what the last holder has written.
-  if (!tx && isInsideLock()) return sendWatched(sent, own, () => query(sql, { ...options, useMaster: true }));
-  return sendWatched(sent, own, () => (options === undefined ? query(sql) : query(sql, options)));
+  if (!tx && isInsideLock()) return sendWatched(sent, () => query(sql, { ...options, useMaster: true }));
+  return sendWatched(sent, () => (options === undefined ? query(sql) : query(sql, options)));
 }
 
 function watchSequelize(sequelize: Sequelize): void {

@@ -10,10 +10,12 @@ import { askWhichWrite, SURE_WRITE, writeOf, type Refusal, type Sent } from './s
 export function refusalOfEarlyRelease(sent: Sent): Refusal {
   const { own } = sent;
   if (own === undefined || own.transaction?.isOpen === false) return undefined;
+  // The async context can't tell what came first, because a locked method may begin it in `outsideLocks()`.
+  const begunAt = own.begunAt ?? own.transaction?.begunAt ?? 0;
   const call = callsAround().find(
     (each) =>
       each.isHolding &&
-      each.heldSince > own.begunAt &&
+      each.heldSince > begunAt &&
       !each.isReleasedByCaller &&
       each.holds.some((hold) => hold.first.owner === each && endsBefore(hold, own.transaction)),
   );
@@ -26,7 +28,8 @@ export function refusalOfEarlyRelease(sent: Sent): Refusal {
       { key: call.keys[0] },
     );
     call.flaw ??= refusal;
-    own.refuse(refusal);
+    own.flaw ??= refusal;
+    own.transaction?.level.refuse(refusal);
     for (const { node } of levelsAround()) if (node.call === call) node.refuse(refusal);
     return refusal;
   };

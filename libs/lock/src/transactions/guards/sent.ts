@@ -25,14 +25,14 @@ export interface Sent {
 }
 
 export interface OwnTransaction {
-  /** By `performance.now()`. The async context can't tell, because a locked method may begin it in `outsideLocks()`. */
-  readonly begunAt: number;
+  /** By `performance.now()`, if that is before the begin of its {@link transaction}. */
+  readonly begunAt?: number;
   /** Undefined while it can keep no lock. */
   readonly transaction?: Transaction | undefined;
   /** How a locked method gets into it, in the words of its client. */
   readonly cure: string;
-  /** Makes its COMMIT fail with this refusal. */
-  refuse(refusal: Error): void;
+  /** Why it must not be committed, also without a {@link transaction}. */
+  flaw?: Error | undefined;
 }
 
 /** A guard's answer. It is a promise only if the database must be asked. */

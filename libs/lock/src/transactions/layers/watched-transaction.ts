@@ -19,13 +19,16 @@ export interface Begun {
   readonly showsReads?: boolean;
 }
 
-/** For the lowest method of a client. `own`: the transaction that the statement's connection has or had. */
-export function sendWatched<T>(
-  sent: Sent,
-  own: WatchedTransaction | undefined,
-  send: () => Promise<T>,
-): Promise<T> {
-  return own?.isOpen === true && ownFrame() === undefined ? own.send(sent, send) : sendGuarded(sent, send);
+export interface WatchedSent extends Sent {
+  /** The transaction that the statement's connection has or had. */
+  readonly own?: WatchedTransaction | undefined;
+}
+
+/** For the lowest method of a client. The library's own questions don't count for the transaction. */
+export function sendWatched<T>(sent: WatchedSent, send: () => Promise<T>): Promise<T> {
+  const { own } = sent;
+  if (own?.isOpen === true && ownFrame() === undefined) return own.send(sent, send);
+  return sendGuarded(own === undefined ? sent : { ...sent, own: undefined }, send);
 }
 
 /** A transaction of the application that passes no gate. Its statements show what the database has made of it. */
@@ -63,12 +66,8 @@ export class WatchedTransaction implements OwnTransaction {
     return !this.hasEnded && !this.isAnswered;
   }
 
-  refuse(refusal: Error): void {
-    this.flaw ??= refusal;
-  }
-
   send<T>(given: Sent, send: () => Promise<T>): Promise<T> {
-    const sent = { ...given, ask: given.ask ?? this.begun.ask, own: this };
+    const sent = { ...given, ask: given.ask ?? this.begun.ask };
     const end = endOf(sent.statement);
     if (end !== undefined) return this.sendEnd(end === 'commit', sent.ask, send);
     return sendGuarded(sent, () => this.watch(textOf(sent.statement), send));

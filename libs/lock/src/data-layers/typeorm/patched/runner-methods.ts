@@ -79,8 +79,20 @@ export function sendQuery(
     }
     return native(runner, sql);
   }
+  const route = (): Promise<unknown> => {
+    // A joined runner has passed the gate of its transaction already.
+    if (joined?.begunBy === 'lock' && !hasKeptHolds()) return native(runner, sql);
+    const own = applicationLinkOf(sender);
+    if (own?.hookSettings.hasStarted === false) own.settings.noteStart(sql, parameters);
+    const intercepted = own?.hookSettings.intercept(query, parameters);
+    if (intercepted !== undefined) return intercepted;
+    const sendOn = (other: Runner) => (text: string) => native(other, text);
+    const send = (): Promise<unknown> => own?.receive(sql, sendOn, parameters) ?? native(runner, sql);
+    if (currentFrame() === undefined) return send();
+    noteProgress(nodesOf(currentFrame()));
+    return sendUnjoined({ sql, runner: sender, own: joined ?? own?.transaction, send, sendOn });
+  };
   const { family, isPatched } = recordOf(sourceOf(sender));
-  const route = (): Promise<unknown> => routeQuery(runner, query, parameters, native);
   if (currentFrame() === undefined || family === undefined || !isPatched) return route();
   const own = sender.isTransactionActive ? applicationLinkOf(sender) : undefined;
   const ask: Ask = (text) => (isJoined(sender) ? sender.sendNow(text) : runner.query(text));
@@ -95,31 +107,9 @@ export function sendQuery(
   let isSent = false;
   return commitGuarded(sent, () => ((isSent = true), route())).catch(async (error: unknown) => {
     // After a failed COMMIT, its code may release the connection without a rollback.
-    if (!isSent) await routeQuery(runner, 'ROLLBACK', undefined, native);
+    if (!isSent) await sendQuery(runner, 'ROLLBACK', undefined, native);
     throw error;
   });
-}
-
-function routeQuery(
-  runner: Runner,
-  query: string,
-  parameters: unknown,
-  native: Native<unknown>,
-): Promise<unknown> {
-  const sql = textOfQuery(query);
-  const sender = senderOf(runner);
-  const joined = isJoined(sender) ? sender.joinedTransaction : undefined;
-  // A joined runner has passed the gate of its transaction already.
-  if (joined?.begunBy === 'lock' && !hasKeptHolds()) return native(runner, sql);
-  const own = applicationLinkOf(sender);
-  if (own?.hookSettings.hasStarted === false) own.settings.noteStart(sql, parameters);
-  const intercepted = own?.hookSettings.intercept(query, parameters);
-  if (intercepted !== undefined) return intercepted;
-  const sendOn = (other: Runner) => (text: string) => native(other, text);
-  const send = (): Promise<unknown> => own?.receive(sql, sendOn, parameters) ?? native(runner, sql);
-  if (currentFrame() === undefined) return send();
-  noteProgress(nodesOf(currentFrame()));
-  return sendUnjoined({ sql, runner: sender, own: joined ?? own?.transaction, send, sendOn });
 }
 
 export function openStream(runner: Runner, sql: string, native: Native<Readable>): Promise<Readable> {

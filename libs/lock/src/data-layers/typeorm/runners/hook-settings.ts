@@ -1,5 +1,5 @@
 /**
- * `transactions/settings` ends a setting, such as a tenant, with the inner transaction that has made it. But TypeORM's hooks and query
+ * `transactions/tenants` ends a setting, such as a tenant, with the inner transaction that has made it. But TypeORM's hooks and query
  * runners can also make one outside any transaction, for a connection that would be their own. In a call, that is the call's connection. So:
  *
  * - `beforeTransactionStart` may only repeat a statement of the call's own start;

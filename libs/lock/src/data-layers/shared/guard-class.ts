@@ -1,0 +1,23 @@
+import { ownerOf } from '../../contracts/proxied-providers.js';
+import { isFirstPatch, wrapMethod, type Method } from '../../contracts/wrap-method.js';
+import { sendWatched, type WatchedSent } from '../../transactions/layers/watched-transaction.js';
+import { sendLazyQueriesOutside } from './lazy-queries.js';
+
+/**
+ * Makes the statements of a client pass the guards. Its lowest method that sends one is wrapped on its class, because no hook sees the
+ * statements of all its copies and transactions.
+ *
+ * @param sample - an object that has that method
+ */
+export function guardClass<Self, Args extends unknown[]>(
+  sample: object,
+  method: string,
+  describe: (self: Self, args: Args, native: Method) => WatchedSent,
+): void {
+  const owner = ownerOf(Reflect.getPrototypeOf(sample), method);
+  sendLazyQueriesOutside();
+  if (owner === undefined || !isFirstPatch(owner, `guards of ${method}`)) return;
+  wrapMethod(owner, method, (send, args: Args, self: Self, native) =>
+    sendWatched(describe(self, args, native), () => send(...args) as Promise<unknown>),
+  );
+}
