@@ -60,7 +60,11 @@ export const DRIZZLE_WATCH: ClientWatch = {
 const ORIGIN = Symbol.for('nestjs-distributed-lock:session');
 const OWN = Symbol.for('nestjs-distributed-lock:transaction');
 
-type Statement = OpenStatement & { [ORIGIN]?: Session & { [OWN]?: WatchedTransaction } };
+interface Statement extends OpenStatement {
+  /** Some drivers for MySQL have only this. */
+  readonly queryString?: string;
+  [ORIGIN]?: Session & { [OWN]?: WatchedTransaction };
+}
 
 /** Per dialect. A client shares its dialect with the sessions of its transactions, which don't show the pool. */
 const { pools, roots } = sharedByCopies('drizzle', () => ({
@@ -96,7 +100,7 @@ export function guardDrizzle(client: object): object | undefined {
       // A question through the pool could wait for the connection of the statement's own transaction.
       const on = origin && isPool(Object(origin.client) as object) ? roots.get(origin.dialect) : undefined;
       return {
-        statement: self.query.sql,
+        statement: self.queryString ?? self.query.sql,
         family,
         own: origin?.[OWN],
         ask: on && ((sql) => DRIZZLE.query(on as never, sql)),

@@ -25,7 +25,7 @@ import { chainOf } from '../../../transactions/tenants/setting-values.js';
 import type { Origin } from '../../../transactions/tenants/transaction-settings.js';
 import { levelAround, type Transaction } from '../../../transactions/transaction.js';
 import type { DataSourceRecord } from '../data-source-record.js';
-import { textOfQuery, type SubscriberEvent } from '../private-members.js';
+import { textOfQuery, type Source, type SubscriberEvent } from '../private-members.js';
 
 interface Owner {
   readonly source: DataSourceRecord;
@@ -175,9 +175,9 @@ export class HookSettings {
 
 const DONE = Promise.resolve();
 
-/** Runs a `dataSource.query()`. Its runner speaks for the method, which may change its own tenant so. */
-export function asRawQuery<T>(query: string, send: () => T): T {
-  if (levelAround() === undefined || !MAY_CHANGE_SETTINGS.test(textOfQuery(query))) return send();
+/** Runs a `dataSource.query()`. Unless it is given a runner, it speaks for the method, which may change its own tenant so. */
+export function asRawQuery<T>([query, , runner]: Parameters<Source['query']>, send: () => T): T {
+  if (runner || levelAround() === undefined || !MAY_CHANGE_SETTINGS.test(textOfQuery(query))) return send();
   const node = { kind: 'step' as const, isOver: false, rawQuery: query };
   return runInside(node, send);
 }
