@@ -14,7 +14,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'without one, takes a lock after an old snapshot',
-    ['../transactions/layers/watched-orm', 'if (hasSnapshot &&', 'if (false &&'],
+    ['../transactions/layers/watched-transaction', 'throw oldSnapshot(label, key)', 'void label'],
     test('watched-clients', 'of Kysely', 'refuses a lock after a read under REPEATABLE READ'),
   ),
   layerThat(

@@ -20,7 +20,7 @@ class Shop {
   }
 }
 
-describeOnDatabases('without a data layer', (bench) => {
+describeOnDatabases('without a data layer', (bench, isPostgres) => {
   describe.each(ORM_NAMES)('%s', (name) => {
     const option = { MikroORM: 'mikroOrm', Sequelize: 'sequelize' }[name];
     let orm: Orm;
@@ -92,6 +92,15 @@ describeOnDatabases('without a data layer', (bench) => {
       await orm.transaction(sell, undefined, 'repeatable read');
       await orm.transaction(late);
       expect(await quantityOf(bench)).toBe(2);
+    });
+
+    it('runs a call after such a read if it reads nothing there, or only locks rows', async () => {
+      const shop = await start();
+      const read = (handle: unknown, clause = '') =>
+        orm.query(`SELECT id FROM distributed_lock ${clause}`, handle);
+      const work = (handle: unknown) =>
+        read(handle).then(() => shop.sell(handle, () => isPostgres || read(handle, 'FOR UPDATE')));
+      await expect(orm.transaction(work, undefined, 'repeatable read')).resolves.toBeUndefined();
     });
 
     it.each([false, true])(

@@ -484,7 +484,7 @@ describeWithTwin('MariaDB', 'a write', (bench, isPostgres) => {
     await jest.isolateModulesAsync(async () => {
       for (const [name, peer] of peers) jest.doMock(name, () => peer);
       const copy = await import('nestjs-distributed-lock/typeorm');
-      const options = { ...SETUPS['transaction: true'](), transactions: copy.typeormTransactions() };
+      const options = { ...SETUPS['a plain lock'](), transactions: copy.typeormTransactions() };
       const providers = [MethodsWithManager, { provide: DataSource, useValue: db }];
       await expect(startWithOrm(options, { providers })).rejects.toThrow(
         'the other copy has patched TypeORM',

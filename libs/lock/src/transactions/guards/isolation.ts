@@ -5,7 +5,9 @@
  * serialization errors.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { MAY_SELECT, type SqlFamily } from '../../sql/statements.js';
+import { callsAround } from '../../core/calls/calls-around.js';
+import { withCurrentRows } from '../../sql/mysql-family/locking-reads.js';
+import { locksRows, MAY_SELECT, type SqlFamily } from '../../sql/statements.js';
 import type { TransactionSource } from '../transaction-source.js';
 
 /** Asks for the isolation level of transactions that name none. */
@@ -27,6 +29,21 @@ export function takesSnapshot(sql: string, isMysql: boolean): boolean {
   return isMysql
     ? MAY_SELECT.test(sql)
     : !/^\s*(?:BEGIN|START|SET|SHOW|SAVEPOINT|RELEASE|ROLLBACK|LOCK)\b/i.test(sql);
+}
+
+/** For a transaction whose reads the library sees, but can't rewrite. On MySQL and MariaDB, a locking read passes the snapshot. */
+export function refusalOfOldRead(
+  sql: string,
+  family: SqlFamily | undefined,
+  lateKeys: ReadonlySet<string>,
+): Error | undefined {
+  if (!MAY_SELECT.test(sql) || (family === 'mysql' && locksRows(sql) && withCurrentRows(sql) === sql))
+    return undefined;
+  for (const call of callsAround().filter(({ isHolding }) => isHolding)) {
+    const key = call.holds.find(({ granted }) => lateKeys.has(granted.key))?.granted.key;
+    if (key !== undefined) return (call.flaw ??= oldSnapshot(call.label, key));
+  }
+  return undefined;
 }
 
 export function oldSnapshot(label: string, key: string): LockConfigurationError {

@@ -3,7 +3,13 @@ import { rowsOf } from '../../sql/rows.js';
 import { isSavepointStatement, type SqlFamily } from '../../sql/statements.js';
 import { damageOf } from '../failures.js';
 import { commitGuarded, sendGuarded, type Ask, type OwnTransaction, type Sent } from '../guards/guards.js';
-import { ASK_ISOLATION, keepsSnapshot, takesSnapshot } from '../guards/isolation.js';
+import {
+  ASK_ISOLATION,
+  keepsSnapshot,
+  oldSnapshot,
+  refusalOfOldRead,
+  takesSnapshot,
+} from '../guards/isolation.js';
 import { ownFrame, runAsOwn } from '../own-frame.js';
 import { endOf, textOf } from '../query-gate.js';
 import { afterRawStatement, watchRawLevel, type RawLevel } from '../raw-savepoints.js';
@@ -55,6 +61,8 @@ export class WatchedTransaction implements OwnTransaction {
   private defaultIsolation: Promise<unknown> | undefined;
   private savepoint: RawLevel | undefined;
   private nested = 0;
+  /** The keys that it has got after its snapshot. */
+  private lateKeys: Set<string> | undefined;
 
   constructor(private readonly begun: Begun) {
     this.family = begun.family;
@@ -118,7 +126,10 @@ export class WatchedTransaction implements OwnTransaction {
     await commitGuarded({ family, own: this, ask }, async () => this.flaw && Promise.reject(this.flaw));
   }
 
+  /** @throws {LockConfigurationError} a locked call would get rows from before its lock. It then fails, even if it catches that. */
   noteRead(sql: string): void {
+    const refusal = this.lateKeys && refusalOfOldRead(sql, this.family, this.lateKeys);
+    if (refusal !== undefined) throw (this.flaw ??= refusal);
     this.mayHaveRead ||= takesSnapshot(sql, this.family === 'mysql');
   }
 
@@ -139,8 +150,17 @@ export class WatchedTransaction implements OwnTransaction {
 
   readonly watchRawSavepoints = (): (() => boolean) => watchRawLevel(this.savepoint);
 
+  /** @throws {LockConfigurationError} the lock comes after its snapshot, and its reads can't be told. */
+  async noteNewLock(label: string, key: string): Promise<void> {
+    // The question fails if the transaction is ending or broken. It then takes no work of the call.
+    if (!(await this.hasSnapshot().catch(() => false))) return;
+    if (this.begun.showsReads === true) (this.lateKeys ??= new Set()).add(key);
+    // If the transaction's code doesn't await this call, the call runs after that transaction.
+    else if ((await this.transaction?.endsSoon()) !== true) throw oldSnapshot(label, key);
+  }
+
   /** Whether it may read from a snapshot that it has taken already. With SERIALIZABLE, the database fails one of two conflicting ones. */
-  async hasSnapshot(): Promise<boolean> {
+  private async hasSnapshot(): Promise<boolean> {
     const { family, begun } = this;
     if (!this.mayHaveRead) return false;
     // Only MySQL and MariaDB have REPEATABLE READ by default.
