@@ -11,16 +11,12 @@ import {
   type Locks,
   type LockStrategyFactory,
 } from 'nestjs-distributed-lock';
-import { Test, type TestingModule } from '@nestjs/testing';
+import { Test } from '@nestjs/testing';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
-import { typeormLock } from 'nestjs-distributed-lock/typeorm';
-import type { DataSource } from 'typeorm';
 import { command } from '../managed/support';
 import { startPostgres, type PostgresServer } from '../support/servers/postgres-server';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
-import { compileWithDataSource } from '../support/typeorm/application';
-import { openDataSource } from '../support/typeorm/lock-data-source';
 
 const LONG = { ttl: 60_000, waitTime: 20_000 };
 let redis: RedisServer;

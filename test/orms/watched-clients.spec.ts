@@ -1,4 +1,5 @@
 /** A lock inside the application's own transaction, with `forRoot({ strategy })` alone. */
+import type { EventEmitter } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Injectable, type Provider } from '@nestjs/common';
 import { EventEmitter2, EventEmitterModule, OnEvent } from '@nestjs/event-emitter';
@@ -596,8 +597,10 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         await start();
         const sent: string[] = [];
         const knex = (db.client as Knex).on('query', ({ sql }: { sql: string }) => sent.push(sql));
-        knex.client.pool.on('createSuccess', (_id: number, connection: { query(sql: string): unknown }) =>
-          connection.query('SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED'),
+        (knex.client as { pool: EventEmitter }).pool.on(
+          'createSuccess',
+          (_id: number, connection: { query(sql: string): unknown }) =>
+            connection.query('SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED'),
         );
         await db.own(async (tx) => {
           await db.count(tx);

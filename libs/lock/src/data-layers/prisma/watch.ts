@@ -11,7 +11,7 @@ import { guardClass } from '../shared/guard-class.js';
 import type { Statement } from '../../contracts/data-layer.js';
 import type { ClientWatch } from '../../contracts/database-client.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import { wrapMethod } from '../../contracts/wrap-method.js';
+import { wrapMethod, type Method } from '../../contracts/wrap-method.js';
 import { runAt } from '../../core/tree/frames.js';
 import { WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
@@ -74,7 +74,7 @@ function watchTransactions(root: Client, transactions: ClientTransactions): void
   // A spy may pass a mock.
   const handleIn = (tx: Client): Handle =>
     (isProxy(tx) && rootOf(tx) === root && handleOf(tx)) || { kind: 'itx' };
-  wrapMethod(root, '$transaction', (begin, args: [unknown, Options?], self: Client) => {
+  wrapMethod(root, '$transaction', (begin, args: [Method | unknown[], Options?], self: Client) => {
     const [work, options] = args;
     if (typeof work !== 'function' || transactions.watcher.hasLayer) return begin(...args);
     if ('$connect' in self) {

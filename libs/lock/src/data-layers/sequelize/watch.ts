@@ -21,6 +21,7 @@ import {
   type Options,
   type Sequelize,
   type Transaction,
+  type Work,
 } from './sequelize-context.js';
 
 export const SEQUELIZE_WATCH: ClientWatch = {
@@ -80,7 +81,7 @@ function watchSequelize(sequelize: Sequelize): void {
       if (!around || watcher.hasLayer) return transactions.run(begin, args, ownOf);
       const inside = (work: unknown): unknown =>
         typeof work === 'function'
-          ? (tx: Transaction) => watcher.enter(ownOf(around), (): unknown => work(tx))
+          ? (tx: Transaction) => watcher.enter(ownOf(around), () => (work as Work)(tx))
           : work;
       return begin(...args.map(inside));
     });
