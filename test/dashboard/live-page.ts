@@ -51,6 +51,8 @@ export class LivePage {
       for (const { open } of this.gates.splice(0)) open();
       await Promise.all(this.calls.splice(0));
       await Promise.all(this.apps.splice(0).map((app) => app.close()));
+      // The next test would see them for some seconds.
+      await this.dataSources[0]?.query("DELETE FROM distributed_lock WHERE fenced_by = 'notice'");
       await Promise.all(this.dataSources.splice(0).map((dataSource) => dataSource.destroy()));
       jest.restoreAllMocks();
     });

@@ -1,3 +1,5 @@
+import { AsyncLocalStorage } from 'node:async_hooks';
+import type { EventEmitter } from 'node:events';
 import { join } from 'node:path';
 import { ConsoleLogger, Injectable } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
@@ -6,6 +8,7 @@ import {
   type ListedLock,
   type LockList,
   LockModule,
+  type LockStrategyFactory,
   LockService,
 } from 'nestjs-distributed-lock';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
@@ -42,6 +45,12 @@ class Orders {
   }
 }
 
+interface Setup {
+  readonly poolSize?: number;
+  readonly strategies?: Record<string, LockStrategyFactory>;
+  readonly provide?: (source: DataSource) => DataSource;
+}
+
 class Holder extends ThrowawayServer {
   constructor(private readonly args: readonly string[]) {
     super(throwawayFolder('notices'));
@@ -53,7 +62,7 @@ class Holder extends ThrowawayServer {
   }
 }
 
-describeOnDatabases('the troubled locks of another server with typeormLock', (bench, isPostgres) => {
+describeOnDatabases('the troubled locks of another server with typeormLock', (bench, isPostgres, isMysql) => {
   const endings: (() => unknown)[] = [];
   const sql = <Rows = unknown>(statement: string) => bench.dataSource.query<Rows>(statement);
   const rows = () => sql<unknown[]>("SELECT id FROM distributed_lock WHERE fenced_by = 'notice'");
@@ -66,13 +75,20 @@ describeOnDatabases('the troubled locks of another server with typeormLock', (be
     await sql("DELETE FROM distributed_lock WHERE fenced_by = 'notice'");
   });
 
-  async function server(url = bench.server.url, poolSize?: number) {
+  async function server(
+    url = bench.server.url,
+    { poolSize, strategies, provide = (source) => source }: Setup = {},
+  ) {
     const dataSource = await openDataSource(url, { poolSize });
     const app: TestingModule = await Test.createTestingModule({
       imports: [
-        LockModule.forRoot({ strategy: typeormLock({ maxConnections: poolSize }), shutdownTimeout: 0 }),
+        LockModule.forRoot({
+          strategy: typeormLock({ maxConnections: poolSize }),
+          strategies,
+          shutdownTimeout: 0,
+        }),
       ],
-      providers: [Orders, { provide: DataSource, useValue: dataSource }],
+      providers: [Orders, { provide: DataSource, useValue: provide(dataSource) }],
     }).compile();
     app.useLogger(new ConsoleLogger());
     await app.init();
@@ -103,7 +119,11 @@ describeOnDatabases('the troubled locks of another server with typeormLock', (be
 
   /** One server hangs, five calls wait on a second, and a third shows that and releases the holder. */
   async function showsAndReleases(url: string, poolSize?: number): Promise<void> {
-    const [holding, waiting, looking] = [await server(url, poolSize), await server(url), await server(url)];
+    const [holding, waiting, looking] = [
+      await server(url, { poolSize }),
+      await server(url),
+      await server(url),
+    ];
     const holder = await hang((work) => holding.orders.pay(3, work));
     const waiters = Array.from({ length: 5 }, () => outcome(waiting.orders.pay(3, () => Promise.resolve())));
     await eventually('they wait', async () => (await waiting.locks.list()).locks[0]?.waiting === 5);
@@ -239,8 +259,96 @@ describeOnDatabases('the troubled locks of another server with typeormLock', (be
     await lease.release();
   });
 
-  it('wait for no blocked table', async () => {
+  it('are not called free by the command if calls wait for such a process', async () => {
+    const lease = await bench.strategy().acquire(wish('order:1', { ttl: 900_000 }));
+    const { locks, orders } = await server();
+    const waiter = outcome(orders.pay(1, () => Promise.resolve()));
+    await eventually('it waits', async () => (await locks.list()).locks.length === 1);
+    pass(5);
+    await eventually('it is held', async () => (await run('inspect', 'order:1')).code === 0);
+    expect(await run('release', 'order:1', '--yes')).toMatchObject({
+      code: 4,
+      said: expect.stringContaining('has not reported it') as unknown,
+    });
+    await lease.release();
+    expect(await waiter).toBe('fine');
+  });
+
+  it('are not called free or released for a user who may only read', async () => {
+    bench.needsOwnServer();
+    const leases = sqlLock({ url: bench.server.url })({ strategy: 'sql', get: () => undefined as never });
+    await leases.connect?.();
+    await leases.close?.();
+    await sql(`CREATE USER reader ${isPostgres ? 'PASSWORD' : 'IDENTIFIED BY'} 'sesame'`);
+    await sql('GRANT SELECT ON distributed_lock TO reader');
+    const url = Object.assign(new URL(bench.server.url), { username: 'reader', password: 'sesame' }).href;
+    expect((await run('inspect', 'job', '--url', url)).code).toBe(3);
+    const { orders } = await server();
+    const holder = await hang((work) => orders.pay(1, work));
+    pass(5);
+    await listed(listOfCommand, 'order:1');
+    expect((await run('inspect', 'order:1', '--url', url)).code).toBe(0);
+    expect((await run('release', 'order:1', '--yes', '--url', url)).code).toBe(3);
+    expect(await holder.end()).toBe('fine');
+  });
+
+  it('are listed once beside a second strategy, and dropped soon after their calls', async () => {
+    const strategies = { other: typeormLock() };
+    const [holding, looking] = [
+      await server(undefined, { strategies }),
+      await server(undefined, { strategies }),
+    ];
+    const holder = await hang((work) => holding.orders.pay(1, work));
+    pass(5);
+    await listed(() => looking.locks.list(), 'order:1');
+    expect((await looking.locks.list()).locks).toMatchObject([{ strategy: 'default' }]);
+    await holding.locks.forceRelease('order:1');
+    expect(await holder.end()).toBe('LOCK_LOST');
+    pass(16);
+    await eventually('the notice is gone', async () => (await rows()).length === 0);
+  });
+
+  it('are not posted in the database of another tenant', async () => {
+    const post = jest.spyOn(NoticeTable.prototype, 'post');
+    const tenant = new AsyncLocalStorage<DataSource>();
+    const ofTenants = (own: DataSource) =>
+      new Proxy(own, {
+        get: (_, name) => {
+          const source = tenant.getStore() ?? own;
+          const member: unknown = Reflect.get(source, name);
+          return typeof member === 'function' && name !== 'constructor'
+            ? (member.bind(source) as unknown)
+            : member;
+        },
+      });
+    const shared = await server(undefined, { provide: ofTenants });
+    const other = await bench.openDataSource();
+    await hang((work) => tenant.run(other, () => shared.orders.pay(1, work)));
+    pass(5);
+    post.mockClear();
+    await eventually('a beat has passed', () => post.mock.calls.length > 0);
+    expect(post.mock.calls.flat(2)).toEqual([]);
+  });
+
+  if (!isPostgres && !isMysql) {
+    it('are shown through a pool with autocommit = 0', async () => {
+      const provide = (source: DataSource) => {
+        const { pool } = source.driver as unknown as { pool: EventEmitter };
+        pool.on('acquire', (connection: { query(sql: string): void }) =>
+          connection.query('SET autocommit = 0'),
+        );
+        return source;
+      };
+      const [holding, looking] = [await server(undefined, { provide }), await server()];
+      await hang((work) => holding.orders.pay(1, work));
+      pass(5);
+      await listed(() => looking.locks.list(), 'order:1');
+    });
+  }
+
+  it('wait for no blocked table, and are then missed in the list', async () => {
     const database = isPostgres ? POSTGRES : MYSQL;
+    const { locks } = await server();
     const [blocker, runner] = [bench.dataSource.createQueryRunner(), await bench.openDataSource()];
     await blocker.query(
       isPostgres ? 'BEGIN; LOCK TABLE distributed_lock' : 'LOCK TABLES distributed_lock WRITE',
@@ -251,6 +359,7 @@ describeOnDatabases('the troubled locks of another server with typeormLock', (be
     const query = (statement: string) => runner.query<[]>(statement);
     const table = new NoticeTable(() => ({ sql: database, table: lockTableIn(database), query }));
     await expect(table.post([{ key: 'a', token: 1, text: '{}' }])).rejects.toThrow(/timeout/i);
+    expect((await locks.list()).limitation).toContain('may be missing');
   });
 
   it('are read in format 1, and rows of other shapes are skipped', async () => {

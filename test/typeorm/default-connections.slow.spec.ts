@@ -157,6 +157,9 @@ describeOnDatabases('checkouts that wait for one busy product', (bench) => {
     const release = await hold(here, 'stock:1');
     const acquired: { key: string; waited: number }[] = [];
     apps[1].module.get(LockEvents).on('acquired', (event) => acquired.push(event));
+    const busy = new Promise<{ waited: number }>((resolve) =>
+      apps[1].module.get(LockEvents).on('busy', resolve),
+    );
     const patient = here.run(['sale:1', 'stock:1'], nothing, LONG);
     const refused = here.run(['sale:2', 'stock:1'], nothing, { waitTime: '3s' });
     await expect(refused).rejects.toMatchObject({ code: 'LOCK_BUSY', key: 'stock:1' });
@@ -166,6 +169,7 @@ describeOnDatabases('checkouts that wait for one busy product', (bench) => {
     expect(printed()).toMatch(/has waited .* for stock:1, /);
     const waited = (key: string): number => acquired.find((event) => event.key === key)?.waited ?? NaN;
     expect(waited('stock:1')).toBeGreaterThan(2_900);
+    expect((await busy).waited).toBeGreaterThan(1_000);
     expect(waited('sale:1')).toBeLessThan(waited('stock:1'));
     expect((await here.list()).locks.filter(({ waiting }) => waiting > 0)).toEqual([]);
   });

@@ -22,27 +22,31 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
   const leases = strategyOf(sqlLock({ url, options, schema, timeout, createTable: false }));
   const { sql, table, driver } = lockTableAt(address, 'The command');
   const connection = new SerialConnection(driver, timeout);
-  let hasLockTable = true;
+  /** What the last look at the lock table has found. */
+  let lockTable: 'no table' | 'schema' | 'no notices' | 'notices' = 'no table';
   const query: PurgedDatabase['query'] = async (statement) => {
     try {
       const { rows } = await connection.do((run) => run(statement));
-      hasLockTable = true;
+      lockTable = rows.length > 0 ? 'notices' : 'no notices';
       return rows;
     } catch (cause) {
       const failure = failureIn(driver, cause);
       // A user who may only read must learn that its release has failed.
       if (statement.includes('UPDATE ') || (failure !== 'no table' && failure !== 'schema'))
         throw new LockUnavailableError(errorText(cause), { cause });
-      hasLockTable = false;
+      lockTable = failure;
       return [];
     }
   };
   const notices = new NoticeTable(() => ({ sql, table, query }));
-  /** Call it after a look at the notices, which finds out whether the lock table is there. */
+  /** A lease table that the user may not read can have locks. So that is no answer, unless there are notices to show. */
+  const isForgiven = (error: Error): boolean =>
+    isTableError(error) &&
+    (lockTable === 'notices' ||
+      (lockTable === 'no notices' && failureIn(driver, error.cause) === 'no table'));
+  /** Call it after a look at the notices. */
   const orElse = async <Result>(answer: Promise<Result> | undefined, none: Result): Promise<Result> =>
-    (await answer?.catch((error: Error) =>
-      hasLockTable && isTableError(error) ? none : Promise.reject(error),
-    )) ?? none;
+    (await answer?.catch((error: Error) => (isForgiven(error) ? none : Promise.reject(error)))) ?? none;
   const [inspect, list] = [leases.inspect.bind(leases), leases.list?.bind(leases)];
   const [forceRelease, close] = [leases.forceRelease.bind(leases), leases.close.bind(leases)];
   const both: Partial<Store['strategy']> = {
@@ -50,7 +54,7 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
     list: (wanted) => orElse(list?.(wanted), []),
     async inspect(key) {
       const noticed = stateFrom(postersOf(await notices.read()), key);
-      return noticed.held || noticed.waiters.length > 0 ? noticed : orElse(inspect(key), noticed);
+      return noticed.waiters.length + noticed.holders.length > 0 ? noticed : orElse(inspect(key), noticed);
     },
     forceRelease: async (key, token) =>
       (await notices.release(key, token ?? 0)) || orElse(forceRelease(key, token), false),
@@ -62,7 +66,12 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
     factory: 'sqlLock() and typeormLock()',
     name: 'The database',
     settings: `--schema (${schema ?? "the connection's own"}), and the address and name\nof the database (${hosts})`,
-    limitation:
-      'A lock of typeormLock() shows once it is held or awaited for about five seconds. One of sqlLock() shows its next waiter at most.',
+    get limitation() {
+      const ofTypeorm =
+        lockTable === 'schema'
+          ? 'This user may not read the table distributed_lock, so the locks of typeormLock() are missing.'
+          : 'A lock of typeormLock() shows once it is held or awaited for about five seconds.';
+      return `${ofTypeorm} One of sqlLock() shows its next waiter at most.`;
+    },
   };
 }

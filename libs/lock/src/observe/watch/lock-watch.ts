@@ -197,7 +197,10 @@ export class LockWatch {
     }
     const names = strategy === undefined ? this.parts.strategies.names : [strategy];
     const surveys = await this.surveys(names, { which: 'in use', search, limit });
-    const { failure } = surveys.find((survey) => survey.failure !== undefined) ?? {};
+    // Without notices, an application still has its own calls, and `limitation` says what is missing.
+    const { strategies, calls } = this.parts;
+    const needsStore = (name: string): boolean => calls === undefined || !strategies.get(name).notices;
+    const { failure } = surveys.find((each) => each.failure !== undefined && needsStore(each.strategy)) ?? {};
     if (failure !== undefined) throw failure;
     const locks = lanesOf(surveys, search).filter((lane) => lane.trouble !== undefined || isInUse(lane));
     const { shown, more } = cut(locks, limit, surveys);
@@ -299,7 +302,8 @@ export class LockWatch {
     const { strategies, calls, listTimeout } = this.parts;
     const cleared = this.cleared.get(name) ?? new ClearedKeys();
     this.cleared.set(name, cleared);
-    return surveyOf(name, strategies.get(name), calls, cleared, { ...request, listTimeout });
+    const otherStrategies = strategies.names.filter((other) => other !== name);
+    return surveyOf(name, strategies.get(name), calls, cleared, { ...request, listTimeout, otherStrategies });
   }
 }
 

@@ -5,7 +5,7 @@
 import { MAX_LISTED } from '../../contracts/lock-list.js';
 import type { Notice, PostedNotice } from '../../contracts/lock-notices.js';
 import type { LockState } from '../../contracts/lock-strategy.js';
-import { FIFTEEN_MINUTES, LEADER, usualDuration } from '../../core/calls/call-history.js';
+import { usualDuration } from '../../core/calls/call-history.js';
 import type { CallList, RunningCall, RunningCalls } from '../../core/calls/running-calls.js';
 import { LOST, WANTED, weightOfHold } from './candidates.js';
 import { callMatcher } from './key-search.js';
@@ -25,31 +25,37 @@ import {
 
 /** Less than the default `waitTime`, so that a call that has timed out counts. */
 const MIN_TROUBLE_MS = 4_000;
+/** How long a call that has ended stays in a notice. Short, because each post keeps a connection open, and with it a finished script. */
+const MAX_ENDED_MS = 15_000;
 /** Maximum number of notices of a process for its holders, and again for its waiters. */
 const MAX_NOTICES = 50;
 /** Maximum number of waiters, and of past calls, that a notice names. */
 const MAX_CALLS = 5;
+
+/** In place of the holder of a lock that calls wait for. It is young, or its process posts no notices. */
+export const UNREPORTED = 'a call that its process has not reported';
 
 /** What this process has to post about its locks of one strategy. */
 export function noticesOf(calls: RunningCalls, strategy: string): readonly Notice[] {
   const history = calls.historyOf(strategy);
   const now = performance.now();
   const since = now - MIN_TROUBLE_MS;
-  // A leader and its followers hold and wait for ever on purpose.
   const lasting = (list: CallList): readonly RunningCall[] =>
-    [...list.before(since)].filter((call) => call.history === history && call.facts.event.label !== LEADER);
+    [...list.before(since)].filter((call) => call.history === history);
   const keyOf = ({ facts }: RunningCall): string => facts.event.key;
   const some = (...keys: readonly string[][]): readonly string[] =>
     [...new Set(keys.flat())].slice(0, MAX_NOTICES);
   const holders = lasting(calls.holding);
-  const refused = [...history.contended.all()].filter(([, key]) => key.refusedFor(now) > MIN_TROUBLE_MS);
+  const refused = [...history.contended.all()].filter(
+    ([, key]) => key.refusedFor(now) > MIN_TROUBLE_MS && now - key.openRefusalAt < MAX_ENDED_MS,
+  );
   const wanted = some(
     lasting(calls.waiting).map(keyOf),
     refused.map(([key]) => key),
   );
   // The first keys of calls come first, so that one cart of hundreds hides no other holder.
   const firsts = holders.filter(({ lease }) => lease?.transaction?.isForeign !== true);
-  const lost = history.losses.all().filter(({ from, to }) => from < since && now - to < FIFTEEN_MINUTES);
+  const lost = history.losses.all().filter(({ from, to }) => from < since && now - to < MAX_ENDED_MS);
   const keys = [
     ...new Set([...some(firsts.map(keyOf), holders.map(keyOf)), ...wanted, ...lost.map(({ key }) => key)]),
   ];
@@ -69,16 +75,25 @@ export function noticesOf(calls: RunningCalls, strategy: string): readonly Notic
       normalHold: usualDuration(template?.holds.pairs(), template?.isJob === true ? 0 : 1),
     };
     const token = report.holders.find(({ isLost }) => !isLost)?.token;
-    return { key: report.key, token, text: JSON.stringify({ ...answer, keys: [brief] }) };
+    return { key: report.key, token, text: JSON.stringify({ ...answer, strategy, keys: [brief] }) };
   });
 }
 
-/** The notices of other processes, each process with all its keys. Those of an unknown shape are skipped. */
-export function postersOf(posted: readonly PostedNotice[], own?: RunningCalls): readonly KeysAnswer[] {
+/**
+ * The notices of other processes, each process with all its keys. Those of an unknown shape are skipped.
+ *
+ * @param others - the reader's other strategies, which may use the same table, and list their own notices
+ */
+export function postersOf(
+  posted: readonly PostedNotice[],
+  own?: RunningCalls,
+  others: readonly string[] = [],
+): readonly KeysAnswer[] {
   const byProcess = new Map<string, KeysAnswer[]>();
   for (const { text, age } of posted) {
     const answer = parse(text);
     if (!isLike(answer, KEYS_ANSWER) || answer.application === own?.application) continue;
+    if (others.includes(answer.strategy ?? '')) continue;
     addTo(byProcess, answer.application, { ...answer, keys: answer.keys.map((report) => aged(report, age)) });
   }
   return [...byProcess.values()].map((all) => ({ ...all[0], keys: all.flatMap(({ keys }) => keys) }));
@@ -122,7 +137,14 @@ export function stateFrom(posters: readonly KeysAnswer[], key: string): LockStat
       nameOf(named.at(at) ?? { label: 'a call' }),
     ),
   );
-  return { key, held: holders.length > 0, holders, waiters };
+  const hasOther =
+    holders.length === 0 && reports.some(({ waiting, isStarved }) => waiting > 0 && !isStarved);
+  return {
+    key,
+    held: hasOther || holders.length > 0,
+    holders: hasOther ? [{ name: UNREPORTED }] : holders,
+    waiters,
+  };
 }
 
 function weightOf({ holders, waiters, turnedAway, lost, starves }: KeyReport): number {

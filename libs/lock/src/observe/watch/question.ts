@@ -119,6 +119,8 @@ export interface AgedCall {
 
 export interface KeysAnswer extends Answer {
   readonly keys: readonly KeyReport[];
+  /** Only in a notice: the name of the strategy. */
+  readonly strategy?: string;
 }
 
 /** What a process knows of one key. */

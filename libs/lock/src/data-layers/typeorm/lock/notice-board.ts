@@ -1,11 +1,11 @@
 import { clearTimeout, setTimeout } from 'node:timers';
 import { LockConfigurationError, LockError } from '../../../contracts/lock-error.js';
 import type { LockNotices, Notice, PostedNotice } from '../../../contracts/lock-notices.js';
-import { LAST_WAIT_MS } from '../../../contracts/lock-strategy.js';
 import { Logger } from '../../../contracts/logger.js';
 import { BEAT_MS, NoticeTable } from '../../../sql/notice-table.js';
+import { inOrder } from '../../../sql/script.js';
+import type { PurgedDatabase } from '../../../sql/table-purge.js';
 import type { LockDatabase } from '../connections/lock-database.js';
-import { within } from '../connections/wait-limit.js';
 
 /** Read at load, so that the fake timers of a test don't run for ever. */
 const timers = { clearTimeout, setTimeout };
@@ -14,7 +14,8 @@ const timers = { clearTimeout, setTimeout };
 export class NoticeBoard implements LockNotices {
   private readonly table: NoticeTable;
   private timer: NodeJS.Timeout | undefined;
-  private beating: Promise<void> = Promise.resolve();
+  /** Up to two of the drivers through which calls have locked. */
+  private readonly drivers = new Set<object>();
   private isClosed = false;
   private hasWarned = false;
 
@@ -26,18 +27,25 @@ export class NoticeBoard implements LockNotices {
     this.table = new NoticeTable(() => {
       const found = database();
       const { sql, table } = found.dialect;
-      return { sql, table, query: async (statement) => (await found.look(statement)).at(-1)?.rows ?? [] };
+      const query: PurgedDatabase['query'] = async (statement) => {
+        // A pool of MariaDB may have `autocommit = 0`.
+        const results = await found.look(sql.id === 'mariadb' ? inOrder([statement, 'COMMIT']) : statement);
+        return results.flatMap(({ rows }) => rows);
+      };
+      return { sql, table, query };
     });
   }
 
   join(current: () => readonly Notice[]): void {
     timers.clearTimeout(this.timer);
     if (this.isClosed) return;
-    const beat = (): void => {
-      this.beating = this.beat(current).catch((error: unknown) => this.fail(error));
-      void this.beating.then(() => this.join(current));
-    };
-    this.timer = timers.setTimeout(beat, BEAT_MS).unref();
+    const beat = (): Promise<void> => this.beat(current).catch((error: unknown) => this.fail(error));
+    this.timer = timers.setTimeout(() => void beat().then(() => this.join(current)), BEAT_MS).unref();
+  }
+
+  /** A proxy of the data source may stand for the database of each tenant. The keys of one must not be stored in that of another. */
+  noteLockIn({ dataSource }: LockDatabase): void {
+    if (this.drivers.size < 2) this.drivers.add(dataSource.driver);
   }
 
   async read(): Promise<readonly PostedNotice[]> {
@@ -55,19 +63,18 @@ export class NoticeBoard implements LockNotices {
     return this.table.release(key, token);
   }
 
-  /** Deletes the notices. If that fails, readers skip them after a few seconds. */
-  async close(): Promise<void> {
+  /** Its notices stay, because the data source may be destroyed already. Readers skip them after a few seconds. */
+  close(): void {
     this.isClosed = true;
     timers.clearTimeout(this.timer);
-    const deleting = this.beating.then(() => this.table.post([]));
-    await within(deleting, LAST_WAIT_MS).catch(() => undefined);
   }
 
   /** The answers come last, so that a process that reads one also reads the notice of the loss. */
   private async beat(current: () => readonly Notice[]): Promise<void> {
     const requests = await this.table.requests();
     const wereHeld = await Promise.all(requests.map(({ token }) => this.takeAway(token)));
-    await this.table.post(current());
+    const isOwn = [...this.drivers].every((driver) => driver === this.database().dataSource.driver);
+    if (!this.isClosed) await this.table.post(isOwn ? current() : []);
     for (const [place, request] of requests.entries()) await request.answer(wereHeld[place]);
   }
 
