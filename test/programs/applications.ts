@@ -162,10 +162,10 @@ export const RAW_QUERIES = {
   Kysely: (tx: Kysely<unknown>, sql: string) => tx.executeQuery(CompiledQuery.raw(sql)),
 } satisfies Record<keyof typeof LAYERS, (tx: never, sql: string) => PromiseLike<unknown>>;
 
-type Rows = Awaited<ReturnType<Application['rows']>>;
+export type Rows = Awaited<ReturnType<Application['rows']>>;
 
 /** Clients answer the rows, an object that has them, or an array that begins with them. */
-function rowsOf(answer: unknown): Rows {
+export function rowsOf(answer: unknown): Rows {
   if (!Array.isArray(answer)) return (answer as { readonly rows: Rows }).rows;
   return (Array.isArray(answer[0]) ? answer[0] : answer) as Rows;
 }

@@ -1,0 +1,137 @@
+/** Programs of one request that sells. A sale counts the rows of its key, and adds one with that number. */
+import fc from 'fast-check';
+import type { Setup } from './setups';
+
+/** `many` has a `limit`. */
+export const KEYS = ['a', 'b', 'many'] as const;
+
+export type Key = (typeof KEYS)[number];
+
+/** A transaction without a callback reaches the locked methods as an argument, or from a closure. */
+export type Form = 'callback' | 'argument' | 'closure';
+
+export type Step =
+  | { readonly do: 'call'; readonly key: Key; readonly transaction: boolean; readonly body: Body }
+  /** For the key of the call around it. Its body runs between the count and the write. */
+  | { readonly do: 'sell'; readonly by: 'sql' | 'builder' | 'function'; readonly body: Body }
+  /** Inside another, it is a savepoint. */
+  | { readonly do: 'transaction'; readonly form: Form; readonly body: Body }
+  | { readonly do: 'catch'; readonly body: Body }
+  /** Its listener makes a call that sells. That of a `handler` has `@OnEvent`. */
+  | {
+      readonly do: 'emit';
+      readonly by: 'emit' | 'publish' | 'handler';
+      readonly key: Key;
+      readonly transaction: boolean;
+    }
+  /** A statement that stores no row. */
+  | { readonly do: 'look'; readonly at: 'date' | 'sequence' | 'setting' }
+  /** The lock of the call around it is released by force, and another request sells. */
+  | { readonly do: 'lose' }
+  /** A query that the database refuses. Its error is caught. */
+  | { readonly do: 'fail' }
+  | { readonly do: 'job' | 'afterCommit' | 'throw' };
+
+export type Body = readonly Step[];
+
+const weighted = (...all: [number, fc.Arbitrary<Step>][]) =>
+  fc.oneof(...all.map(([weight, arbitrary]) => ({ weight, arbitrary })));
+const plain = (name: 'lose' | 'fail' | 'job' | 'afterCommit' | 'throw') =>
+  fc.record({ do: fc.constant(name) });
+
+const EMIT = fc.record({
+  do: fc.constant('emit'),
+  by: fc.constantFrom('emit', 'publish', 'handler'),
+  key: fc.constantFrom('a', 'a', 'b'),
+  transaction: fc.boolean(),
+});
+const LOOK = fc.record({ do: fc.constant('look'), at: fc.constantFrom('date', 'sequence', 'setting') });
+const SELL = fc.record({
+  do: fc.constant('sell'),
+  by: fc.constantFrom('sql', 'builder', 'builder', 'function'),
+  body: fc.array(weighted([3, plain('lose')], [3, EMIT], [1, LOOK]), { maxLength: 1 }),
+});
+
+const bodyOf = (step: fc.Arbitrary<Step>) => fc.array(step, { minLength: 1, maxLength: 3 });
+
+function callOf(depth: number): fc.Arbitrary<Step> {
+  return fc.record({
+    do: fc.constant('call'),
+    key: fc.constantFrom('a', 'a', 'a', 'a', 'b', 'b', 'many'),
+    transaction: fc.boolean(),
+    body: fc.oneof(
+      bodyOf(stepOf(depth, true)),
+      // Most methods sell first.
+      fc.tuple(SELL, bodyOf(stepOf(depth, true))).map(([sale, rest]) => [sale, ...rest]),
+    ),
+  });
+}
+
+function transactionOf(depth: number, isInCall: boolean): fc.Arbitrary<Step> {
+  return fc.record({
+    do: fc.constant('transaction'),
+    form: fc.constantFrom('callback', 'callback', 'argument', 'closure'),
+    body: bodyOf(stepOf(depth, isInCall)),
+  });
+}
+
+function stepOf(depth: number, isInCall: boolean): fc.Arbitrary<Step> {
+  const leaf = weighted(
+    [3, plain('afterCommit')],
+    [3, plain('job')],
+    [2, plain('throw')],
+    [2, plain('fail')],
+    [2, EMIT],
+    [2, LOOK],
+    [isInCall ? 1 : 0, plain('lose')],
+  );
+  const leaves: [number, fc.Arbitrary<Step>][] = isInCall
+    ? [
+        [4, SELL],
+        [6, leaf],
+      ]
+    : [[2, leaf]];
+  if (depth === 0) return weighted(...leaves);
+  const nested = weighted([isInCall ? 1 : 4, callOf(depth - 1)], [1, transactionOf(depth - 1, isInCall)]);
+  const caught = fc.record({ do: fc.constant('catch'), body: fc.tuple(fc.oneof(nested, ...(isInCall ? [SELL] : []))) });
+  return weighted(...leaves, [isInCall ? 3 : 6, nested], [2, caught]);
+}
+
+export const SALES: fc.Arbitrary<Step> = weighted([1, callOf(2)], [1, transactionOf(2, false)]);
+
+/** The transaction around a step. */
+type Around = Form | 'lock' | undefined;
+
+/** The program as a set-up's users have to write it. Each step of the answer is a new object. */
+export function fitted(step: Step, setup: Setup, around?: Around, isInCall = false): Body {
+  const inside = (body: Body, inner = around, hasCall = isInCall) =>
+    body.flatMap((each) => fitted(each, setup, inner, hasCall));
+  const isRowLock = setup.differs('has only transactional calls');
+  const hasNoLayer = setup.differs('has no transactional calls');
+  switch (step.do) {
+    case 'call': {
+      const key = isRowLock && step.key === 'many' ? 'b' : step.key;
+      // A transaction of its own would have no query, because they all go through the older one.
+      const isBeside =
+        (around === 'closure' && isInCall) ||
+        (around === 'argument' && setup.differs('has a host that knows only its own transactions'));
+      const transaction = isRowLock || (step.transaction && key !== 'many' && !isBeside);
+      if (transaction && hasNoLayer) {
+        const body = inside([{ do: 'transaction', form: 'callback', body: step.body }], around, true);
+        return [{ ...step, transaction: false, body }];
+      }
+      const body = inside(step.body, around ?? (transaction ? 'lock' : undefined), true);
+      return [{ ...step, key, transaction, body }];
+    }
+    case 'transaction': {
+      if (around !== undefined && setup.differs('has no savepoint with a callback')) return inside(step.body);
+      const hasCallback = around !== undefined || setup.differs('has no transaction without a callback');
+      const form = hasCallback ? 'callback' : step.form;
+      return [{ ...step, form, body: inside(step.body, around ?? form) }];
+    }
+    case 'emit':
+      return [{ ...step, transaction: isRowLock || (step.transaction && !hasNoLayer) }];
+    default:
+      return ['body' in step ? { ...step, body: inside(step.body) } : { ...step }];
+  }
+}

@@ -1,0 +1,83 @@
+/** Where the manual lets the library refuse a program of `tenants.ts`. What its queries see comes from a run without the library. */
+import type { Setup } from './setups';
+import type { Fitted, Setting, Step } from './tenants';
+
+export const RULES = {
+  'nested code has left a setting changed': /a nested transaction or call has changed/,
+  'nested code has only some settings of its own': /and still has the \S+ of the method/,
+  "a runner has replaced another's role": /share one connection/,
+};
+
+export type Rule = keyof typeof RULES;
+
+interface Value {
+  readonly value: string;
+  readonly byHook?: boolean;
+  /** Whether nested code has left it, and may have meant it for itself. */
+  readonly isLeft?: boolean;
+}
+
+interface Level {
+  /** Whether it would have had a connection of its own. */
+  readonly standsAlone: boolean;
+  readonly own: Map<Setting['name'], Value>;
+  readonly part: Fitted;
+}
+
+/** The rules by which each step may be refused. */
+export function rulesOf(program: Fitted, setup: Setup): Map<Step, readonly Rule[]> {
+  const rules = new Map<Step, readonly Rule[]>();
+  // Each part then has a connection of its own.
+  if (setup.differs('has no transactional calls')) return rules;
+  const valueOf = (levels: readonly Level[], name: Setting['name']) =>
+    levels.findLast(({ own }) => own.has(name))?.own.get(name);
+
+  /** Whether a level has set one setting, and has the other from the code around it. */
+  function inherits(levels: readonly Level[], position: number): boolean {
+    const [outer, inner] = [levels.slice(0, position), levels.slice(position)];
+    const [tenant, bypass] = [valueOf(inner, 'tenant'), valueOf(inner, 'bypass')];
+    if (tenant !== undefined && bypass === undefined) {
+      const owner = outer.findLast(({ own }) => own.has('bypass'));
+      const { value = '', byHook } = owner?.own.get('bypass') ?? {};
+      const staysOutside = value === 'on' && !byHook && owner?.standsAlone && inner[0].standsAlone && !tenant.byHook;
+      return value !== '' && !staysOutside;
+    }
+    // Code may turn a switch on by hand, and keep its caller's tenant.
+    const isChoice = bypass !== undefined && (bypass.value !== 'on' || bypass.byHook === true);
+    return isChoice && tenant === undefined && valueOf(outer, 'tenant') !== undefined;
+  }
+
+  function run(part: Fitted, outer: readonly Level[]): void {
+    const joins = part.do === 'call' || setup.differs('has a transaction() that joins');
+    const level: Level = { standsAlone: !joins, own: new Map(), part };
+    const levels = [...outer, level];
+    if (part.do === 'runner') {
+      const isOfOther = ({ own, part: other }: Level) =>
+        own.has('tenant') && (other.do !== 'runner' || other.chooses?.value !== part.chooses?.value);
+      if (outer.some(isOfOther)) rules.set(part, ["a runner has replaced another's role"]);
+    }
+    if (part.chooses) level.own.set(part.chooses.name, { value: part.chooses.value, byHook: part.byHook });
+    for (const step of part.body) {
+      if (step.do === 'set') level.own.set(step.name, { value: step.value });
+      else if ('body' in step) run(step, levels);
+      else {
+        const isLeft = valueOf(levels, 'tenant')?.isLeft || valueOf(levels, 'bypass')?.isLeft;
+        const isMixed = levels.some((_, position) => position > 0 && inherits(levels, position));
+        rules.set(step, [
+          ...(isLeft ? (['nested code has left a setting changed'] as const) : []),
+          ...(isMixed ? (['nested code has only some settings of its own'] as const) : []),
+          ...levels.flatMap((each) => rules.get(each.part) ?? []),
+        ]);
+      }
+    }
+    if (!joins || part.throws) return;
+    for (const [name, { value, byHook }] of level.own) {
+      const before = valueOf(outer, name);
+      if (!byHook && (value !== (before?.value ?? '') || before?.isLeft))
+        outer.at(-1)?.own.set(name, { value, isLeft: true });
+    }
+  }
+
+  run(program, []);
+  return rules;
+}

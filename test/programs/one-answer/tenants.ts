@@ -1,0 +1,108 @@
+/** Programs of one transactional call whose parts choose tenants, and read the invoices that they may see. */
+import fc from 'fast-check';
+import type { Setup } from './setups';
+
+/** How the database tells its tenants apart. */
+export const TENANCIES = ['a setting and a bypass', 'a role', 'a role and a bypass', 'a schema'] as const;
+
+export type Tenancy = (typeof TENANCIES)[number];
+
+/** A policy names `admin`, so it is a bypass, too. */
+export type Setting =
+  | { readonly do: 'set'; readonly name: 'tenant'; readonly value: 'a' | 'b' }
+  | { readonly do: 'set'; readonly name: 'bypass'; readonly value: 'on' | 'admin' | '' };
+
+export interface Part {
+  /** A `runner` has no transaction. It sets the role of its session, and resets it at its end. */
+  readonly do: 'call' | 'transaction' | 'runner';
+  /** Its first statement. A nested call without one works for its caller, and an outermost one is a job. */
+  readonly chooses: Setting | undefined;
+  /** Whether a start hook sends that statement, for the async context that the part runs in. */
+  readonly byHook: boolean;
+  readonly body: readonly Step[];
+  /** Its caller catches that. */
+  readonly throws: boolean;
+}
+
+/** A `write` names the invoices, and changes none. */
+export type Step = { readonly do: 'read' } | { readonly do: 'write' } | Setting | Part;
+
+const READ = fc.record({ do: fc.constant('read') });
+const WRITE = fc.record({ do: fc.constant('write') });
+const TENANT = fc.record({
+  do: fc.constant('set'),
+  name: fc.constant('tenant'),
+  value: fc.constantFrom('a', 'b'),
+});
+const bypass = (...values: ('on' | 'admin' | '')[]) =>
+  fc.record({ do: fc.constant('set'), name: fc.constant('bypass'), value: fc.constantFrom(...values) });
+
+export function tenantsOf(tenancy: Tenancy): fc.Arbitrary<Part> {
+  const hasBypass = tenancy.includes('bypass');
+  const choice = hasBypass ? fc.oneof(TENANT, TENANT, bypass('on', 'on', 'admin')) : TENANT;
+  const setting = hasBypass ? fc.oneof(TENANT, bypass('on', 'admin', '')) : TENANT;
+
+  function part(kind: Part['do'], depth: number): fc.Arbitrary<Part> {
+    const isRunner = kind === 'runner';
+    const kinds: Part['do'][] = isRunner ? [] : ['call', 'transaction'];
+    if (tenancy === 'a role') kinds.push('runner');
+    const nested = depth === 0 ? [] : kinds.map((each) => part(each, depth - 1));
+    const step = fc.oneof<fc.Arbitrary<Step>[]>(READ, ...(isRunner ? [] : [setting, WRITE]), ...nested, ...nested);
+    return fc.record({
+      do: fc.constant(kind),
+      chooses: kind === 'call' ? fc.option(choice, { nil: undefined, freq: 3 }) : choice,
+      byHook: isRunner ? fc.constant(false) : fc.boolean(),
+      body: fc.array(step, { maxLength: 2 }).map((steps): Step[] => [...steps, { do: 'read' }]),
+      throws: fc.constantFrom(false, false, false, true),
+    });
+  }
+
+  return part('call', 2).map((call) => ({ ...call, throws: false }));
+}
+
+/** A part as a set-up's users have to write it. */
+export interface Fitted extends Omit<Part, 'body'> {
+  readonly body: readonly (Exclude<Step, Part> | Fitted)[];
+  /** Whether it works for its caller, so that it would run in that one's transaction without the library. */
+  readonly isHelper: boolean;
+}
+
+/** What a part has while its steps run. */
+interface State {
+  /** What the start hook has chosen last. */
+  readonly ofHook?: string | undefined;
+  readonly isInTransaction: boolean;
+  tenant?: string | undefined;
+}
+
+/** Each step of the answer is a new object. */
+export function fitted(part: Part, setup: Setup, around?: State): Fitted {
+  const joins = setup.differs('has a transaction() that joins');
+  let kind = part.do === 'runner' && setup.differs('has no query runners') ? 'transaction' : part.do;
+  // It would be a savepoint of the ORM, which keeps its settings.
+  if (joins && around?.isInTransaction === true) kind = 'call';
+  const hasHook =
+    !setup.differs('has no start hook') &&
+    (kind === 'call' || !setup.differs('runs its start hook only for calls'));
+  const { chooses } = part;
+  const byHook = part.byHook && hasHook && chooses !== undefined;
+  const mayJoin = around !== undefined && (kind === 'call' || joins);
+  // A hook with nothing new to say leaves a call its caller's tenant.
+  const isSilent = chooses === undefined || (byHook && mayJoin && chooses.value === around.ofHook);
+  const isHelper = mayJoin && (isSilent || (!byHook && chooses.value === around.tenant));
+  const state: State = {
+    ofHook: byHook ? chooses.value : around?.ofHook,
+    isInTransaction: kind === 'transaction' || around?.isInTransaction === true,
+    tenant: isHelper ? around.tenant : chooses?.name === 'tenant' ? chooses.value : undefined,
+  };
+  const ofHook = byHook ? state.tenant : undefined;
+  const body = part.body.flatMap((step): Fitted['body'] => {
+    if (step.do === 'read' || step.do === 'write') return [{ ...step }];
+    if (step.do !== 'set') return [fitted(step, setup, state)];
+    if (step.name === 'tenant') state.tenant = step.value;
+    // Code without a tenant of its own has its caller's when its bypass ends.
+    return step.value === '' && state.tenant === undefined ? [] : [{ ...step }];
+  });
+  if (mayJoin && !part.throws && state.tenant !== ofHook) around.tenant = state.tenant ?? around.tenant;
+  return { do: kind, chooses: isSilent ? undefined : chooses, byHook, isHelper, body, throws: part.throws };
+}
