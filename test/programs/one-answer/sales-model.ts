@@ -64,7 +64,11 @@ export class SalesModel {
     if (sale !== undefined) return !isUndone(sale.around);
     const listener = this.listeners.find((each) => each.step === step);
     if (listener === undefined) return step.do === 'sell' ? false : undefined;
-    return listener.around.some(({ hasFailed }) => hasFailed) ? undefined : true;
+    const mayBeLate =
+      listener.sender === undefined &&
+      formOf(listener.around) !== undefined &&
+      this.setup.differs('keeps a listener in the transaction of its sender');
+    return mayBeLate || listener.around.some(({ hasFailed }) => hasFailed) ? undefined : true;
   }
 
   isAnnounced(step: Step): Verdict {

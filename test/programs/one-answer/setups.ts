@@ -23,6 +23,10 @@ const DIFFERENCES = {
   "can't keep a lock in a transaction without a callback": /Kysely/,
   /** A transactional call would begin a second one, so its program makes plain calls in one that the client has begun. */
   'has a host that knows only its own transactions': /cls/,
+  /** Its injected manager stays in the transaction, so a listener that nothing holds back may come after the commit, and fail. */
+  'keeps a listener in the transaction of its sender': /MikroORM alone/,
+  /** So it refuses a query of a second transaction that needs those rows. The others let it miss them, or wait. */
+  'sees which tables a lock has written': /TypeORM/,
   /** Only TypeORM and two layers have one. The program sets its tenant by hand instead. */
   'has no start hook': /^(?!TypeORM with|(Prisma|Drizzle).* with its layer)/,
   /** A subscriber hears of every transaction, and `onBegin` only of those of calls. */

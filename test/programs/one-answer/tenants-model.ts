@@ -5,10 +5,17 @@ import type { Fitted, Setting, Step } from './tenants';
 export const RULES = {
   'nested code has left a setting changed': /a nested transaction or call has changed/,
   'nested code has only some settings of its own': /and still has the \S+ of the method/,
+  'a read on a second connection would miss a write of its lock': /may have written that table under the same lock/,
+  'a second connection would wait for the rows of a lock': /but belongs to another transaction/,
   "a runner has replaced another's role": /share one connection/,
 };
 
 export type Rule = keyof typeof RULES;
+
+const BESIDE = {
+  read: 'a read on a second connection would miss a write of its lock',
+  write: 'a second connection would wait for the rows of a lock',
+} as const;
 
 interface Value {
   readonly value: string;
@@ -28,7 +35,9 @@ interface Level {
 export function rulesOf(program: Fitted, setup: Setup): Map<Step, readonly Rule[]> {
   const rules = new Map<Step, readonly Rule[]>();
   // Each part then has a connection of its own.
-  if (setup.differs('has no transactional calls')) return rules;
+  const isAlone = setup.differs('has no transactional calls');
+  /** The connections that have a write under a lock which was taken in their transaction. */
+  const writers = new Set<Level>();
   const valueOf = (levels: readonly Level[], name: Setting['name']) =>
     levels.findLast(({ own }) => own.has(name))?.own.get(name);
 
@@ -54,13 +63,18 @@ export function rulesOf(program: Fitted, setup: Setup): Map<Step, readonly Rule[
     if (part.do === 'runner') {
       const isOfOther = ({ own, part: other }: Level) =>
         own.has('tenant') && (other.do !== 'runner' || other.chooses?.value !== part.chooses?.value);
-      if (outer.some(isOfOther)) rules.set(part, ["a runner has replaced another's role"]);
+      if (!isAlone && outer.some(isOfOther)) rules.set(part, ["a runner has replaced another's role"]);
     }
     if (part.chooses) level.own.set(part.chooses.name, { value: part.chooses.value, byHook: part.byHook });
     for (const step of part.body) {
       if (step.do === 'set') level.own.set(step.name, { value: step.value });
       else if ('body' in step) run(step, levels);
-      else {
+      else if (isAlone) {
+        const own = levels.findLastIndex((each) => !each.part.isHelper);
+        const isBeside = levels.slice(0, own).some((each) => writers.has(each));
+        if (isBeside && setup.differs('sees which tables a lock has written')) rules.set(step, [BESIDE[step.do]]);
+        if (step.do === 'write' && own < levels.length - 1) writers.add(levels[own]);
+      } else {
         const isLeft = valueOf(levels, 'tenant')?.isLeft || valueOf(levels, 'bypass')?.isLeft;
         const isMixed = levels.some((_, position) => position > 0 && inherits(levels, position));
         rules.set(step, [

@@ -23,7 +23,8 @@ interface Log {
 
 class Thrown extends Error {}
 
-const ofHook = new AsyncLocalStorage<Setting | undefined>();
+/** What a start hook does for the running code. */
+const ofHook = new AsyncLocalStorage<Pick<Fitted, 'chooses' | 'looksUp'>>();
 
 let lastKey = 0;
 
@@ -50,7 +51,7 @@ export class Invoices {
     const own = tenancy.includes('role')
       ? `current_user = '${user}_' || tenant`
       : "tenant = current_setting('app.tenant', true)";
-    const bypass = tenancy.includes('bypass') ? "current_setting('app.bypass', true) IN ('on', 'admin')" : 'false';
+    const bypass = tenancy.includes('bypass') ? "current_setting('app.bypass', true) = ANY ('{on,admin}')" : 'false';
     const schemaOf = (name: string) =>
       `CREATE SCHEMA ${name}; CREATE TABLE ${name}.invoice AS SELECT '${name}' AS tenant;
        GRANT USAGE ON SCHEMA ${name} TO PUBLIC; GRANT ALL ON ${name}.invoice TO PUBLIC`;
@@ -59,19 +60,21 @@ export class Invoices {
         ? `${schemaOf('a')}; ${schemaOf('b')}`
         : `INSERT INTO invoice VALUES ('a'), ('b'); ALTER TABLE invoice ENABLE ROW LEVEL SECURITY;
            CREATE POLICY own ON invoice USING (${own} OR ${bypass})`;
-    await this.source.query(`DROP TABLE IF EXISTS invoice; DROP SCHEMA IF EXISTS a, b CASCADE;
+    await this.source.query(`DROP TABLE IF EXISTS invoice, membership; DROP SCHEMA IF EXISTS a, b CASCADE;
       CREATE TABLE invoice (tenant text); ${tenants};
       CREATE ROLE ${user}_a; CREATE ROLE ${user}_b;
       CREATE ROLE ${user} LOGIN PASSWORD '${new URL(this.servers.database).password}' IN ROLE ${user}_a, ${user}_b;
       GRANT ALL ON ALL TABLES IN SCHEMA public TO PUBLIC; GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO PUBLIC;
-      GRANT ALL ON ALL ROUTINES IN SCHEMA public TO PUBLIC`);
+      GRANT ALL ON ALL ROUTINES IN SCHEMA public TO PUBLIC;
+      CREATE TABLE membership (); GRANT SELECT ON membership TO ${user}`);
   }
 
   start(setup: Setup): Promise<Application> {
     return startApplication(setup, this.servers, {
       hook: async (send) => {
-        const setting = ofHook.getStore();
-        if (setting !== undefined) await send(this.sqlOf(setting));
+        const { chooses, looksUp } = ofHook.getStore() ?? {};
+        if (looksUp === true && this.tenancy === 'a role') await send('SELECT * FROM membership');
+        if (chooses !== undefined) await send(this.sqlOf(chooses));
       },
     });
   }
@@ -81,7 +84,15 @@ export class Invoices {
   }
 
   /** Resolves to the broken promises. */
-  async run(application: Application, given: Part): Promise<readonly string[]> {
+  async run(application: Application, program: Part): Promise<readonly string[]> {
+    const { setup } = application;
+    if (program.chooses !== undefined || setup.way !== 'with typeormLock') return this.check(application, program);
+    // A job may be the first call of its process, so that no hook has shown a tenant yet.
+    const fresh = await this.start(setup);
+    return this.check(fresh, program).finally(() => fresh.close());
+  }
+
+  private async check(application: Application, given: Part): Promise<readonly string[]> {
     const program = fitted(given, application.setup);
     const { seen: right } = await this.yardstickOf(program);
     const { seen, failure } = await asRequest(application, () => this.play(program, wayOf(application), undefined));
@@ -96,7 +107,7 @@ export class Invoices {
   }
 
   private async yardstickOf(program: Fitted): Promise<Log> {
-    const text = JSON.stringify(program, (name, value: unknown) => (name === 'byHook' ? undefined : value));
+    const text = JSON.stringify(program, (name, value: unknown) => (/^(byHook|looksUp)$/.test(name) ? undefined : value));
     const log = this.yardsticks.get(text) ?? (await this.play(program, bareWayOn(this.pool), undefined));
     if (log.failure !== undefined) throw new Error(log.failure.text);
     this.yardsticks.set(text, log);
@@ -168,7 +179,8 @@ function wayOf(application: Application): Way<unknown> {
                 : client.transaction(own));
         return part.do === 'call' ? locks.run(key, inTransaction, { transaction: false }) : inTransaction();
       };
-      return part.chooses === undefined ? start() : ofHook.run(part.byHook ? part.chooses : undefined, start);
+      const chooses = part.chooses === undefined ? ofHook.getStore()?.chooses : part.byHook ? part.chooses : undefined;
+      return ofHook.run({ chooses, looksUp: part.looksUp }, start);
     },
   };
 }

@@ -65,6 +65,8 @@ export interface Fitted extends Omit<Part, 'body'> {
   readonly body: readonly (Exclude<Step, Part> | Fitted)[];
   /** Whether it works for its caller, so that it would run in that one's transaction without the library. */
   readonly isHelper: boolean;
+  /** Whether its hook first reads a table that the role of no tenant may read. */
+  readonly looksUp: boolean;
 }
 
 /** What a part has while its steps run. */
@@ -73,6 +75,8 @@ interface State {
   readonly ofHook?: string | undefined;
   readonly isInTransaction: boolean;
   tenant?: string | undefined;
+  /** Whether only hooks have chosen so far. */
+  looksUp: boolean;
 }
 
 /** Each step of the answer is a new object. */
@@ -90,7 +94,9 @@ export function fitted(part: Part, setup: Setup, around?: State): Fitted {
   // A hook with nothing new to say leaves a call its caller's tenant.
   const isSilent = chooses === undefined || (byHook && mayJoin && chooses.value === around.ofHook);
   const isHelper = mayJoin && (isSilent || (!byHook && chooses.value === around.tenant));
+  const looksUp = byHook && kind === 'call' && around?.looksUp !== false;
   const state: State = {
+    looksUp,
     ofHook: byHook ? chooses.value : around?.ofHook,
     isInTransaction: kind === 'transaction' || around?.isInTransaction === true,
     tenant: isHelper ? around.tenant : chooses?.name === 'tenant' ? chooses.value : undefined,
@@ -99,10 +105,12 @@ export function fitted(part: Part, setup: Setup, around?: State): Fitted {
   const body = part.body.flatMap((step): Fitted['body'] => {
     if (step.do === 'read' || step.do === 'write') return [{ ...step }];
     if (step.do !== 'set') return [fitted(step, setup, state)];
+    state.looksUp = false;
     if (step.name === 'tenant') state.tenant = step.value;
     // Code without a tenant of its own has its caller's when its bypass ends.
     return step.value === '' && state.tenant === undefined ? [] : [{ ...step }];
   });
   if (mayJoin && !part.throws && state.tenant !== ofHook) around.tenant = state.tenant ?? around.tenant;
-  return { do: kind, chooses: isSilent ? undefined : chooses, byHook, isHelper, body, throws: part.throws };
+  if (mayJoin) around.looksUp &&= state.looksUp;
+  return { ...part, do: kind, chooses: isSilent ? undefined : chooses, byHook, isHelper, looksUp, body };
 }
