@@ -32,27 +32,30 @@ const WRITE = fc.record({ do: fc.constant('write') });
 const TENANT = fc.record({
   do: fc.constant('set'),
   name: fc.constant('tenant'),
-  value: fc.constantFrom('a', 'b'),
+  value: fc.constantFrom('a', 'a', 'b'),
 });
 const bypass = (...values: ('on' | 'admin' | '')[]) =>
   fc.record({ do: fc.constant('set'), name: fc.constant('bypass'), value: fc.constantFrom(...values) });
 
 export function tenantsOf(tenancy: Tenancy): fc.Arbitrary<Part> {
   const hasBypass = tenancy.includes('bypass');
-  const choice = hasBypass ? fc.oneof(TENANT, TENANT, bypass('on', 'on', 'admin')) : TENANT;
-  const setting = hasBypass ? fc.oneof(TENANT, bypass('on', 'admin', '')) : TENANT;
+  const choice = hasBypass ? fc.oneof(TENANT, TENANT, bypass('on', 'on', 'on', 'admin')) : TENANT;
+  const setting = hasBypass ? fc.oneof(TENANT, bypass('on', 'admin'), bypass('on', '')) : TENANT;
 
   function part(kind: Part['do'], depth: number): fc.Arbitrary<Part> {
     const isRunner = kind === 'runner';
-    const kinds: Part['do'][] = isRunner ? [] : ['call', 'transaction'];
-    if (tenancy === 'a role') kinds.push('runner');
-    const nested = depth === 0 ? [] : kinds.map((each) => part(each, depth - 1));
-    const step = fc.oneof<fc.Arbitrary<Step>[]>(READ, ...(isRunner ? [] : [setting, WRITE]), ...nested, ...nested);
+    const kinds: Part['do'][] = isRunner ? [] : ['call', 'transaction', 'transaction'];
+    if (tenancy === 'a role') kinds.push('runner', 'runner');
+    const own = isRunner ? READ : fc.oneof(READ, WRITE, setting, setting, setting);
+    const inner = depth === 0 ? own : fc.oneof(...kinds.map((each) => part(each, depth - 1)));
+    const upToOne = (step: fc.Arbitrary<Step>, minLength = 0) => fc.array(step, { minLength, maxLength: 1 });
     return fc.record({
       do: fc.constant(kind),
-      chooses: kind === 'call' ? fc.option(choice, { nil: undefined, freq: 3 }) : choice,
-      byHook: isRunner ? fc.constant(false) : fc.boolean(),
-      body: fc.array(step, { maxLength: 2 }).map((steps): Step[] => [...steps, { do: 'read' }]),
+      chooses: kind === 'call' ? fc.option(choice, { nil: undefined, freq: 4 }) : choice,
+      byHook: isRunner ? fc.constant(false) : fc.constantFrom(false, false, true),
+      body: fc
+        .tuple(upToOne(own), upToOne(inner, Number(depth === 2)), upToOne(fc.oneof(own, inner)))
+        .map((steps): Step[] => [...steps.flat(), { do: 'read' }]),
       throws: fc.constantFrom(false, false, false, true),
     });
   }
@@ -74,7 +77,9 @@ interface State {
   /** What the start hook has chosen last. */
   readonly ofHook?: string | undefined;
   readonly isInTransaction: boolean;
+  /** Its own, or that of the code around it. */
   tenant?: string | undefined;
+  hasOwnTenant: boolean;
   /** Whether only hooks have chosen so far. */
   looksUp: boolean;
 }
@@ -99,18 +104,22 @@ export function fitted(part: Part, setup: Setup, around?: State): Fitted {
     looksUp,
     ofHook: byHook ? chooses.value : around?.ofHook,
     isInTransaction: kind === 'transaction' || around?.isInTransaction === true,
-    tenant: isHelper ? around.tenant : chooses?.name === 'tenant' ? chooses.value : undefined,
+    tenant: !isSilent && chooses.name === 'tenant' ? chooses.value : around?.tenant,
+    hasOwnTenant: isHelper ? around.hasOwnTenant : chooses?.name === 'tenant',
   };
   const ofHook = byHook ? state.tenant : undefined;
   const body = part.body.flatMap((step): Fitted['body'] => {
     if (step.do === 'read' || step.do === 'write') return [{ ...step }];
     if (step.do !== 'set') return [fitted(step, setup, state)];
     state.looksUp = false;
-    if (step.name === 'tenant') state.tenant = step.value;
     // Code without a tenant of its own has its caller's when its bypass ends.
-    return step.value === '' && state.tenant === undefined ? [] : [{ ...step }];
+    if (step.name === 'bypass') return step.value === '' && !state.hasOwnTenant ? [] : [{ ...step }];
+    // It would become a helper halfway.
+    if (mayJoin && !isHelper && step.value === around.tenant) return [];
+    Object.assign(state, { tenant: step.value, hasOwnTenant: true });
+    return [{ ...step }];
   });
-  if (mayJoin && !part.throws && state.tenant !== ofHook) around.tenant = state.tenant ?? around.tenant;
+  if (mayJoin && !part.throws && state.tenant !== ofHook) around.tenant = state.tenant;
   if (mayJoin) around.looksUp &&= state.looksUp;
   return { ...part, do: kind, chooses: isSilent ? undefined : chooses, byHook, isHelper, looksUp, body };
 }
