@@ -7,7 +7,7 @@ export const CAUSES = {
   'the program throws': /^Thrown/m,
   'a lock is lost': /^(LockLostError|QueryRunnerProviderAlreadyReleasedError)/m,
   'PostgreSQL has aborted the transaction': /transaction is aborted|25P02|division by zero|rolled back/,
-  'the lock would end before the commit': /begun before its lock|whose commit the library can't see/,
+  'the lock would end before the commit': /begun before its lock|whose commit the library can't see|would run outside the transaction/,
 };
 
 export type Cause = keyof typeof CAUSES;
@@ -126,6 +126,8 @@ export class SalesModel {
     // Clients differ in what they do if a savepoint of their own can't be released.
     if (step.do === 'fail')
       return !hasListener && (levels.length < 2 || levels.at(-1)?.step.do === 'call');
+    if (step.do === 'call' && levels.at(0)?.flaw === 'a lock is lost')
+      return !this.setup.differs('keeps the other locks of a transaction that has lost one');
     if (step.do !== 'lose') return true;
     const holder = holderOf(around);
     const hasStored = (sale: Event) =>

@@ -124,7 +124,10 @@ export function fitted(step: Step, setup: Setup, around?: Around, isInCall = fal
       return [{ ...step, key, transaction, body }];
     }
     case 'transaction': {
-      if (around !== undefined && setup.differs('has no savepoint with a callback')) return inside(step.body);
+      // Its callback may show the library a transaction that only a closure has, which is then no such case any more.
+      const showsClosure = around === 'closure' && JSON.stringify(step.body).includes('"call"');
+      if (showsClosure || (around !== undefined && setup.differs('has no savepoint with a callback')))
+        return inside(step.body);
       const hasCallback = around !== undefined || setup.differs('has no transaction without a callback');
       const form = hasCallback ? 'callback' : step.form;
       return [{ ...step, form, body: inside(step.body, around ?? form) }];

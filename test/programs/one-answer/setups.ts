@@ -27,6 +27,8 @@ const DIFFERENCES = {
   'keeps a listener in the transaction of its sender': /MikroORM alone/,
   /** So it refuses a query of a second transaction that needs those rows. The others let it miss them, or wait. */
   'sees which tables a lock has written': /TypeORM/,
+  /** The library can't roll it back, so a later call in it would wait in vain for such a key. Its program makes none. */
+  'keeps the other locks of a transaction that has lost one': /^(?!TypeORM).* alone|(Knex|Kysely) under/,
   /** Only TypeORM and two layers have one. The program sets its tenant by hand instead. */
   'has no start hook': /^(?!TypeORM with|(Prisma|Drizzle).* with its layer)/,
   /** A subscriber hears of every transaction, and `onBegin` only of those of calls. */
