@@ -7,7 +7,7 @@ export const CAUSES = {
   'the program throws': /^Thrown/m,
   'a lock is lost': /^(LockLostError|QueryRunnerProviderAlreadyReleasedError)/m,
   'PostgreSQL has aborted the transaction': /transaction is aborted|25P02|division by zero|rolled back/,
-  'the lock would end before the commit': /begun before its lock|whose commit the library can't see|would run outside the transaction/,
+  'the lock would end before the commit': /begun before its lock|whose commit the library can't see/,
 };
 
 export type Cause = keyof typeof CAUSES;
@@ -76,7 +76,10 @@ export class SalesModel {
     if (around === undefined) return undefined;
     // The library doesn't see a transaction that only a closure has, nor one of the request outside all calls.
     const seen = around.filter((each) => each.step.do === 'call' || this.isSeen(each, around));
-    if (isUndone(seen)) return false;
+    // A transaction that has written nothing may commit although a lock around it is lost.
+    const mayCommit = (level: Scope) =>
+      level.flaw === 'a lock is lost' && !this.sales.some((sale) => sale.around.includes(level));
+    if (isUndone(seen.filter((each) => !mayCommit(each)))) return false;
     return around.some(({ hasFailed }) => hasFailed) ? undefined : true;
   }
 
@@ -126,6 +129,8 @@ export class SalesModel {
     // Clients differ in what they do if a savepoint of their own can't be released.
     if (step.do === 'fail')
       return !hasListener && (levels.length < 2 || levels.at(-1)?.step.do === 'call');
+    // They also differ in their errors for a savepoint that can't begin.
+    if (step.do === 'transaction') return !levels.some(({ flaw }) => flaw === 'PostgreSQL has aborted the transaction');
     if (step.do === 'call' && levels.at(0)?.flaw === 'a lock is lost')
       return !this.setup.differs('keeps the other locks of a transaction that has lost one');
     if (step.do !== 'lose') return true;
@@ -137,6 +142,8 @@ export class SalesModel {
     return (
       !hasListener &&
       keyOf(holder) !== 'many' &&
+      // Its write would have two reasons to be refused.
+      (formOf(around) !== 'closure' || !around.slice(around.indexOf(levels[0])).some(keyOf)) &&
       !this.causes.has('a lock is lost') &&
       !around.some(({ flaw }) => flaw) &&
       // After the first write, no lease can prevent a lost update.

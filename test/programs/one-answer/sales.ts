@@ -114,7 +114,7 @@ export function fitted(step: Step, setup: Setup, around?: Around, isInCall = fal
       // A transaction of its own would have no query, because they all go through the older one.
       const isBeside =
         (around === 'closure' && isInCall) ||
-        (around === 'argument' && setup.differs('has a host that knows only its own transactions'));
+        ((around === 'argument' || around === 'closure') && setup.differs('has a host that knows only its own transactions'));
       const transaction = isRowLock || (step.transaction && key !== 'many' && !isBeside);
       if (transaction && hasNoLayer) {
         const body = inside([{ do: 'transaction', form: 'callback', body: step.body }], around, true);
@@ -125,7 +125,7 @@ export function fitted(step: Step, setup: Setup, around?: Around, isInCall = fal
     }
     case 'transaction': {
       // Its callback may show the library a transaction that only a closure has, which is then no such case any more.
-      const showsClosure = around === 'closure' && JSON.stringify(step.body).includes('"call"');
+      const showsClosure = around === 'closure' && /"call"|"emit"/.test(JSON.stringify(step.body));
       if (showsClosure || (around !== undefined && setup.differs('has no savepoint with a callback')))
         return inside(step.body);
       const hasCallback = around !== undefined || setup.differs('has no transaction without a callback');

@@ -46,10 +46,11 @@ export function rulesOf(program: Fitted, setup: Setup): Map<Step, readonly Rule[
     const [outer, inner] = [levels.slice(0, position), levels.slice(position)];
     const [tenant, bypass] = [valueOf(inner, 'tenant'), valueOf(inner, 'bypass')];
     if (tenant !== undefined && bypass === undefined) {
-      const owner = outer.findLast(({ own }) => own.has('bypass'));
-      const { value = '', byHook } = owner?.own.get('bypass') ?? {};
-      const staysOutside = value === 'on' && !byHook && owner?.standsAlone && inner[0].standsAlone && !tenant.byHook;
-      return value !== '' && !staysOutside;
+      const { value = '', byHook } = valueOf(outer, 'bypass') ?? {};
+      const ofMethod = valueOf(outer.filter((each) => !each.standsAlone), 'bypass')?.value ?? '';
+      const isByHand = !byHook && !tenant.byHook;
+      const staysOutside = value === 'on' && isByHand && inner[0].standsAlone;
+      return ofMethod !== '' || (value !== '' && !staysOutside);
     }
     // Code may turn a switch on by hand, and keep its caller's tenant.
     const isChoice = bypass !== undefined && (bypass.value !== 'on' || bypass.byHook === true);
