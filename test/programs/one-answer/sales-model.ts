@@ -51,7 +51,7 @@ export class SalesModel {
   private readonly jobs = new Map<Step, readonly Event[]>();
 
   constructor(
-    program: Body,
+    private readonly program: Body,
     private readonly setup: Setup,
     private readonly isPostgres: boolean,
   ) {
@@ -133,6 +133,8 @@ export class SalesModel {
     if (step.do === 'transaction') return !levels.some(({ flaw }) => flaw === 'PostgreSQL has aborted the transaction');
     if (step.do === 'call' && levels.at(0)?.flaw === 'a lock is lost')
       return !this.setup.differs('keeps the other locks of a transaction that has lost one');
+    if (step.do === 'emit' && levels.at(0)?.step.do === 'transaction')
+      return !this.setup.differs('sees which tables a lock has written') || !JSON.stringify(this.program).includes('"function"');
     if (step.do !== 'lose') return true;
     const holder = holderOf(around);
     const hasStored = (sale: Event) =>

@@ -25,7 +25,10 @@ const DIFFERENCES = {
   'has a host that knows only its own transactions': /cls/,
   /** Its injected manager stays in the transaction, so a listener that nothing holds back may come after the commit, and fail. */
   'keeps a listener in the transaction of its sender': /MikroORM alone/,
-  /** So it refuses a query of a second transaction that needs those rows. The others let it miss them, or wait. */
+  /**
+   * So it refuses a query of a second transaction that needs those rows. It can't see the tables of a function, so a listener in an own
+   * transaction may read rows that are rolled back later. Its program has none there.
+   */
   'sees which tables a lock has written': /TypeORM/,
   /** The library can't roll it back, so a later call in it would wait in vain for such a key. Its program makes none. */
   'keeps the other locks of a transaction that has lost one': /^(?!TypeORM).* alone|(Knex|Kysely) under/,
