@@ -84,7 +84,10 @@ export const CLIENTS = {
         await runner.connect().then(() => runner.startTransaction('READ COMMITTED'));
         return {
           handle: runner.manager,
-          end: (how) => runner[`${how}Transaction`]().finally(() => runner.release()),
+          async end(how) {
+            if (how === 'commit' || runner.isTransactionActive) await runner[`${how}Transaction`]();
+            await runner.release();
+          },
         };
       },
       connect() {
