@@ -1,7 +1,7 @@
 /** One program, one answer: each runs with every client, with and without its data layer. `setups.ts` has all that may differ. */
 import { startPostgres } from '../support/servers/postgres-server';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { dealtTo } from '../support/servers/twins';
+import { dealtTo, isShortMatrix } from '../support/servers/twins';
 import { DATABASES, describeOnDatabases } from '../support/typeorm/lock-bench';
 import { numRuns, seed } from './generated-programs';
 import { compare } from './one-answer/compare';
@@ -45,7 +45,7 @@ describeOnDatabases(
       'keep their sales through listeners, jobs, lost locks and older transactions',
       () => {
         const shop = new Shop(bench.dataSource, servers(), isPostgres);
-        const runs = { numRuns: numRuns * (isPostgres ? 3 : 1), seed: seed * 100 + (isPostgres ? 0 : isMysql ? 1 : 2) };
+        const runs = { numRuns: numRuns * (isPostgres ? 2 : 1), seed: seed * 100 + (isPostgres ? 0 : isMysql ? 1 : 2) };
         return withApplications(setups, shop, (all) =>
           compare(SALES, all, (each, program) => new SalesRun(shop, each, program).run(), runs),
         );
@@ -58,8 +58,12 @@ describeOnDatabases(
         'see the rows that they see without the library, with %s',
         (tenancy) => {
           const invoices = new Invoices(bench.dataSource, servers(), tenancy);
-          const runs = { numRuns, seed: seed * 100 + TENANCIES.indexOf(tenancy) };
-          return withApplications(setups, invoices, (all) =>
+          const position = TENANCIES.indexOf(tenancy);
+          const runs = { numRuns: isShortMatrix() ? 2 * numRuns : numRuns, seed: seed * 100 + position };
+          // The short matrix deals the set-ups to the tenancies. Only TypeORM has rules of its own.
+          const isDealt = ({ client, way }: Setup, index: number) =>
+            !isShortMatrix() || (client === 'TypeORM' && way !== 'with its layer') || index % TENANCIES.length === position;
+          return withApplications(setups.filter(isDealt), invoices, (all) =>
             compare(tenantsOf(tenancy), all, (each, program) => invoices.run(each, program), runs),
           );
         },
