@@ -5,6 +5,7 @@ import { dealtTo, isShortMatrix } from '../support/servers/twins';
 import { DATABASES, describeOnDatabases } from '../support/typeorm/lock-bench';
 import { numRuns, seed } from './generated-programs';
 import { compare } from './one-answer/compare';
+import { RARE_SALES, RARE_TENANTS } from './one-answer/rare-programs';
 import { SALES } from './one-answer/sales';
 import { SalesRun, Shop } from './one-answer/sales-run';
 import { setupsOn, type Application, type Setup } from './one-answer/setups';
@@ -45,7 +46,7 @@ describeOnDatabases(
       'keep their sales through listeners, jobs, lost locks and older transactions',
       () => {
         const shop = new Shop(bench.dataSource, servers(), isPostgres);
-        const runs = { numRuns: numRuns * (isPostgres ? 2 : 1), seed: seed * 100 + (isPostgres ? 0 : isMysql ? 1 : 2) };
+        const runs = { rare: RARE_SALES, numRuns: numRuns * (isPostgres ? 2 : 1), seed: seed * 100 + (isPostgres ? 0 : isMysql ? 1 : 2) };
         return withApplications(setups, shop, (all) =>
           compare(SALES, all, (each, program) => new SalesRun(shop, each, program).run(), runs),
         );
@@ -59,7 +60,7 @@ describeOnDatabases(
         (tenancy) => {
           const invoices = new Invoices(bench.dataSource, servers(), tenancy);
           const position = TENANCIES.indexOf(tenancy);
-          const runs = { numRuns: isShortMatrix() ? 2 * numRuns : numRuns, seed: seed * 100 + position };
+          const runs = { rare: RARE_TENANTS[tenancy], numRuns: isShortMatrix() ? 2 * numRuns : numRuns, seed: seed * 100 + position };
           // The short matrix deals the set-ups to the tenancies. Only TypeORM has rules of its own.
           const isDealt = ({ client, way }: Setup, index: number) =>
             !isShortMatrix() || (client === 'TypeORM' && way !== 'with its layer') || index % TENANCIES.length === position;

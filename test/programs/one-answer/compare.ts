@@ -11,7 +11,7 @@ export function compare<Program>(
   programs: fc.Arbitrary<Program>,
   applications: readonly Application[],
   run: (application: Application, program: Program) => Promise<readonly string[]>,
-  parameters: Pick<fc.Parameters, 'numRuns' | 'seed'>,
+  { numRuns, seed, rare }: { readonly numRuns: number; readonly seed: number; readonly rare: readonly Program[] },
 ): Promise<void> {
   let asked = applications;
   const hasOneAnswer = fc.asyncProperty(programs, async (program) => {
@@ -24,5 +24,5 @@ export function compare<Program>(
     asked = [failures[0].application];
     throw new Error(failures.map(({ text }) => text).join('\n'));
   });
-  return fc.assert(hasOneAnswer, { ...parameters, timeout: 300_000, includeErrorInReport: true, endOnFailure });
+  return fc.assert(hasOneAnswer, { numRuns: numRuns + rare.length, seed, examples: rare.map((program): [Program] => [program]), timeout: 300_000, includeErrorInReport: true, endOnFailure });
 }

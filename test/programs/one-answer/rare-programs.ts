@@ -1,0 +1,47 @@
+/** Programs that only one in hundreds of generated ones resembles. Each run begins with them. */
+import type { Body, Form, Step } from './sales';
+import type { Part, Setting, Tenancy } from './tenants';
+
+const call = (transaction: boolean, ...body: Body): Step => ({ do: 'call', key: 'a', transaction, body });
+const transaction = (form: Form, ...body: Body): Step => ({ do: 'transaction', form, body });
+const sell = (...body: Body): Step => ({ do: 'sell', by: 'sql', body });
+const caught = (...body: Body): Step => ({ do: 'catch', body });
+const EMIT: Step = { do: 'emit', by: 'emit', key: 'a', transaction: false };
+const THROW: Step = { do: 'throw' };
+
+export const RARE_SALES: readonly Step[] = [
+  // The rollback of a savepoint is not the end of its transaction.
+  transaction('callback', call(false, sell()), caught(transaction('callback', THROW))),
+  // A listener has its sender's transaction in its async context, and not in its event.
+  call(false, transaction('callback', sell(EMIT))),
+  // A transaction that is only an argument has a listener beside it, or a call that throws.
+  transaction('argument', call(false, sell(EMIT))),
+  transaction('argument', caught(call(true, sell(), THROW))),
+];
+
+const [A, B] = (['a', 'b'] as const).map((value): Setting => ({ do: 'set', name: 'tenant', value }));
+const [ON, ADMIN] = (['on', 'admin'] as const).map((value): Setting => ({ do: 'set', name: 'bypass', value }));
+const part = (kind: Part['do'], chooses: Setting | undefined, ...body: Part['body']): Part => ({
+  do: kind,
+  chooses,
+  byHook: false,
+  body: [...body, { do: 'read' }],
+  throws: false,
+});
+const byHook = (given: Part): Part => ({ ...given, byHook: true });
+
+export const RARE_TENANTS: Readonly<Record<Tenancy, readonly Part[]>> = {
+  'a setting and a bypass': [
+    // A transaction chooses the tenant that code further out has, below the bypass of a transaction or of a hook.
+    part('call', A, part('transaction', ON, part('transaction', A))),
+    byHook(part('call', ADMIN, A, part('transaction', A))),
+  ],
+  // The reset of a runner would take the method's role away.
+  'a role': [part('call', A, part('runner', A))],
+  'a role and a bypass': [part('call', ON, part('transaction', B))],
+  'a schema': [
+    // A second transaction reads beside one in which a later lock has set a tenant, or has written.
+    part('call', A, part('call', undefined, A, part('transaction', B))),
+    part('call', A, part('call', undefined, { do: 'write' }, part('transaction', B))),
+  ],
+};
