@@ -90,7 +90,7 @@ export class SalesModel {
   private isSeen(level: Scope, around: readonly Scope[]): boolean {
     const hasCall = around.slice(around.indexOf(level)).some((each) => each.step.do === 'call');
     const form = formOf(around);
-    return form === 'lock' || form === 'callback' || (form === 'argument' && hasCall);
+    return form === 'lock' || form === 'callback' || (form === 'argument' && hasCall && !this.setup.differs("can't keep a lock in a transaction without a callback"));
   }
 
   private attempt(work: () => void): boolean {
@@ -130,7 +130,8 @@ export class SalesModel {
     if (step.do === 'fail')
       return !hasListener && (levels.length < 2 || levels.at(-1)?.step.do === 'call');
     // They also differ in their errors for a savepoint that can't begin.
-    if (step.do === 'transaction') return !levels.some(({ flaw }) => flaw === 'PostgreSQL has aborted the transaction');
+    const isAborted = levels.some(({ flaw }) => flaw === 'PostgreSQL has aborted the transaction');
+    if (isAborted && (step.do === 'transaction' || step.do === 'emit')) return false;
     if (step.do === 'call' && levels.at(0)?.flaw === 'a lock is lost')
       return !this.setup.differs('keeps the other locks of a transaction that has lost one');
     if (step.do === 'emit' && levels.at(0)?.step.do === 'transaction')

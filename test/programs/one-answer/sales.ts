@@ -125,8 +125,7 @@ export function fitted(step: Step, setup: Setup, around?: Around, isInCall = fal
     }
     case 'transaction': {
       // Its callback may show the library a transaction that only a closure has, which is then no such case any more.
-      const showsClosure = around === 'closure' && /"call"|"emit"/.test(JSON.stringify(step.body));
-      if (showsClosure || (around !== undefined && setup.differs('has no savepoint with a callback')))
+      if (around === 'closure' || (around !== undefined && setup.differs('has no savepoint with a callback')))
         return inside(step.body);
       const hasCallback = around !== undefined || setup.differs('has no transaction without a callback');
       const form = hasCallback ? 'callback' : step.form;

@@ -76,7 +76,10 @@ export function rulesOf(program: Fitted, setup: Setup): Map<Step, readonly Rule[
         if (isBeside && setup.differs('sees which tables a lock has written')) rules.set(step, [BESIDE[step.do]]);
         if (step.do === 'write' && own < levels.length - 1) writers.add(levels[own]);
       } else {
-        const isLeft = valueOf(levels, 'tenant')?.isLeft || valueOf(levels, 'bypass')?.isLeft;
+        // A transaction inside another may begin with the settings of the method.
+        const own = levels.findLastIndex((each) => each.standsAlone);
+        const views = [levels, levels.filter((each, position) => position >= own || !each.standsAlone)];
+        const isLeft = views.some((view) => valueOf(view, 'tenant')?.isLeft || valueOf(view, 'bypass')?.isLeft);
         const isMixed = levels.some((_, position) => position > 0 && inherits(levels, position));
         rules.set(step, [
           ...(isLeft ? (['nested code has left a setting changed'] as const) : []),

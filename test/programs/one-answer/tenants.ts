@@ -98,7 +98,7 @@ export function fitted(part: Part, setup: Setup, around?: State): Fitted {
   const mayJoin = around !== undefined && (kind === 'call' || joins);
   // A hook with nothing new to say leaves a call its caller's tenant.
   const isSilent = chooses === undefined || (byHook && mayJoin && chooses.value === around.ofHook);
-  const isHelper = mayJoin && (isSilent || (!byHook && chooses.value === around.tenant));
+  const isHelper = mayJoin && (isSilent || chooses.value === around.tenant);
   const looksUp = byHook && kind === 'call' && around?.looksUp !== false;
   const state: State = {
     looksUp,
