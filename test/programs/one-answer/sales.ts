@@ -99,13 +99,18 @@ function stepOf(depth: number, isInCall: boolean): fc.Arbitrary<Step> {
 
 export const SALES: fc.Arbitrary<Step> = weighted([1, callOf(2)], [1, transactionOf(2, false)]);
 
-/** The transaction around a step. */
-type Around = Form | 'lock' | undefined;
+/** Where a step is. */
+interface Place {
+  /** How the transaction around it was begun. */
+  readonly form?: Form | 'lock' | undefined;
+  readonly isInCall?: boolean;
+  readonly isInSavepoint?: boolean;
+}
 
 /** The program as a set-up's users have to write it. Each step of the answer is a new object. */
-export function fitted(step: Step, setup: Setup, around?: Around, isInCall = false): Body {
-  const inside = (body: Body, inner = around, hasCall = isInCall) =>
-    body.flatMap((each) => fitted(each, setup, inner, hasCall));
+export function fitted(step: Step, setup: Setup, place: Place = {}): Body {
+  const { form: around, isInCall, isInSavepoint } = place;
+  const inside = (body: Body, more?: Place) => body.flatMap((each) => fitted(each, setup, { ...place, ...more }));
   const isRowLock = setup.differs('has only transactional calls');
   const hasNoLayer = setup.differs('has no transactional calls');
   switch (step.do) {
@@ -113,23 +118,28 @@ export function fitted(step: Step, setup: Setup, around?: Around, isInCall = fal
       const key = isRowLock && step.key === 'many' ? 'b' : step.key;
       // A transaction of its own would have no query, because they all go through the older one.
       const isBeside =
-        (around === 'closure' && isInCall) ||
+        (around === 'closure' && isInCall === true) ||
         ((around === 'argument' || around === 'closure') && setup.differs('has a host that knows only its own transactions'));
       const transaction = isRowLock || (step.transaction && key !== 'many' && !isBeside);
       if (transaction && hasNoLayer) {
-        const body = inside([{ do: 'transaction', form: 'callback', body: step.body }], around, true);
+        const body = inside([{ do: 'transaction', form: 'callback', body: step.body }], { isInCall: true });
         return [{ ...step, transaction: false, body }];
       }
-      const body = inside(step.body, around ?? (transaction ? 'lock' : undefined), true);
-      return [{ ...step, key, transaction, body }];
+      const form = around ?? (transaction ? 'lock' : undefined);
+      return [{ ...step, key, transaction, body: inside(step.body, { form, isInCall: true }) }];
     }
     case 'transaction': {
-      // Its callback may show the library a transaction that only a closure has, which is then no such case any more.
-      if (around === 'closure' || (around !== undefined && setup.differs('has no savepoint with a callback')))
-        return inside(step.body);
-      const hasCallback = around !== undefined || setup.differs('has no transaction without a callback');
-      const form = hasCallback ? 'callback' : step.form;
-      return [{ ...step, form, body: inside(step.body, around ?? form) }];
+      if (around === undefined) {
+        const form = setup.differs('has no transaction without a callback') ? 'callback' : step.form;
+        return [{ ...step, form, body: inside(step.body, { form }) }];
+      }
+      const hasNoSavepoint =
+        // Its callback may show the library a transaction that only a closure has, which is then no such case any more.
+        around === 'closure' ||
+        setup.differs('has no savepoint with a callback') ||
+        (isInSavepoint === true && setup.differs('gives nested savepoints one name'));
+      if (hasNoSavepoint) return inside(step.body);
+      return [{ ...step, form: 'callback', body: inside(step.body, { isInSavepoint: true }) }];
     }
     case 'emit':
       return [{ ...step, transaction: isRowLock || (step.transaction && !hasNoLayer) }];

@@ -19,6 +19,8 @@ const DIFFERENCES = {
   'has no transaction without a callback': /Prisma|Drizzle/,
   /** Kysely has no `transaction()` inside a transaction, so its program runs those steps directly. */
   'has no savepoint with a callback': /Kysely/,
+  /** So it rolls back to the wrong one, also without the library. Its program has no savepoint in a savepoint. */
+  'gives nested savepoints one name': /Sequelize alone/,
   /** Nothing tells the library of its commit, so the call is refused. */
   "can't keep a lock in a transaction without a callback": /Kysely/,
   /** A transactional call would begin a second one, so its program makes plain calls in one that the client has begun. */

@@ -48,7 +48,8 @@ export function rulesOf(program: Fitted, setup: Setup): Map<Step, readonly Rule[
     if (tenant !== undefined && bypass === undefined) {
       const { value = '', byHook } = valueOf(outer, 'bypass') ?? {};
       const ofMethod = valueOf(outer.filter((each) => !each.standsAlone), 'bypass')?.value ?? '';
-      const isByHand = !byHook && !tenant.byHook;
+      const isAsOfHook = levels.some(({ part }) => part.byHook && part.chooses?.value === tenant.value);
+      const isByHand = !byHook && !isAsOfHook;
       const staysOutside = value === 'on' && isByHand && inner[0].standsAlone;
       return ofMethod !== '' || (value !== '' && !staysOutside);
     }
