@@ -5,7 +5,8 @@ import type { Setup } from './setups';
 /** Why a step may fail. Any other error is a fault, so a false refusal is one, too. */
 export const CAUSES = {
   'the program throws': /^Thrown/m,
-  'a lock is lost': /^(LockLostError|QueryRunnerProviderAlreadyReleasedError)/m,
+  // TypeORM has errors of its own for a transaction that the library has ended.
+  'a lock is lost': /^(LockLost|QueryRunnerProviderAlreadyReleased|TransactionNotStarted)Error/m,
   'PostgreSQL has aborted the transaction': /transaction is aborted|25P02|division by zero|rolled back/,
   'the lock would end before the commit': /begun before its lock|whose commit the library can't see/,
 };
@@ -41,6 +42,8 @@ export class SalesModel {
   readonly steps = new Set<Step>();
   /** The transactions whose commit PostgreSQL answers with a rollback. Clients differ in whether they reject then. */
   readonly aborted = new Set<Step>();
+  /** The statements that no cause may fail. */
+  readonly harmless = new Set<Step>();
   readonly causes = new Set<Cause>();
   readonly succeeds: boolean;
 
@@ -129,9 +132,9 @@ export class SalesModel {
     // Clients differ in what they do if a savepoint of their own can't be released.
     if (step.do === 'fail')
       return !hasListener && (levels.length < 2 || levels.at(-1)?.step.do === 'call');
-    // They also differ in their errors for a savepoint that can't begin.
+    // They also differ in their errors for what follows a failed query.
     const isAborted = levels.some(({ flaw }) => flaw === 'PostgreSQL has aborted the transaction');
-    if (isAborted && (step.do === 'transaction' || step.do === 'emit')) return false;
+    if (isAborted && ['transaction', 'emit', 'look'].includes(step.do)) return false;
     if (step.do === 'call' && levels.at(0)?.flaw === 'a lock is lost')
       return !this.setup.differs('keeps the other locks of a transaction that has lost one');
     if (step.do === 'emit' && levels.at(0)?.step.do === 'transaction')
@@ -171,7 +174,7 @@ export class SalesModel {
         this.body(step.body, around);
         return this.write(step, around);
       case 'look':
-        return;
+        return void (around.some(({ flaw }) => flaw) || this.harmless.add(step));
       case 'fail':
         if (this.isPostgres && transaction !== undefined) {
           const level = formOf(around) === 'closure' ? transaction : levels.at(-1);

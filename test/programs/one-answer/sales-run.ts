@@ -229,7 +229,10 @@ export class SalesRun {
       case 'throw':
         throw new Thrown();
       case 'look':
-        return client.query(LOOKS[step.at][isPostgres ? 0 : 1], place.handle);
+        return client.query(LOOKS[step.at][isPostgres ? 0 : 1], place.handle).catch((error: unknown) => {
+          if (this.model.harmless.has(step)) this.faults.add(`a harmless statement fails: ${textOf(error)}`);
+          throw error;
+        });
       case 'fail':
         return client
           .query(isPostgres ? 'SELECT 1 / 0' : 'SELECT missing', place.handle)

@@ -49,8 +49,10 @@ const LOOK = fc.record({ do: fc.constant('look'), at: fc.constantFrom('date', 's
 const SELL = fc.record({
   do: fc.constant('sell'),
   by: fc.constantFrom('sql', 'builder', 'builder', 'function'),
-  body: fc.array(weighted([3, plain('lose')], [3, EMIT], [1, LOOK]), { maxLength: 1 }),
+  body: fc.array(weighted([3, plain('lose')], [3, EMIT], [2, LOOK]), { maxLength: 1 }),
 });
+
+const SAVEPOINT = { do: 'transaction', form: 'callback' } as const;
 
 const bodyOf = (step: fc.Arbitrary<Step>) => fc.array(step, { minLength: 1, maxLength: 3 });
 
@@ -94,7 +96,14 @@ function stepOf(depth: number, isInCall: boolean): fc.Arbitrary<Step> {
   if (depth === 0) return weighted(...leaves);
   const nested = weighted([isInCall ? 1 : 4, callOf(depth - 1)], [1, transactionOf(depth - 1, isInCall)]);
   const caught = fc.record({ do: fc.constant('catch'), body: fc.tuple(fc.oneof(nested, ...(isInCall ? [SELL] : []))) });
-  return weighted(...leaves, [isInCall ? 3 : 6, nested], [2, caught]);
+  const undone = fc
+    .tuple(fc.boolean(), bodyOf(stepOf(depth - 1, isInCall)))
+    .map(([isCall, steps]): Step => {
+      const body: Body = [...steps, { do: 'throw' }];
+      const scope = isCall ? ({ do: 'call', key: 'a', transaction: true } as const) : SAVEPOINT;
+      return { do: 'catch', body: [{ ...scope, body }] };
+    });
+  return weighted(...leaves, [isInCall ? 3 : 6, nested], [2, caught], [2, undone]);
 }
 
 export const SALES: fc.Arbitrary<Step> = weighted([1, callOf(2)], [1, transactionOf(2, false)]);

@@ -54,7 +54,7 @@ export function rulesOf(program: Fitted, setup: Setup): Map<Step, readonly Rule[
       return ofMethod !== '' || (value !== '' && !staysOutside);
     }
     // Code may turn a switch on by hand, and keep its caller's tenant.
-    const isChoice = bypass !== undefined && (bypass.value !== 'on' || bypass.byHook === true);
+    const isChoice = bypass !== undefined && (bypass.value !== 'on' || inner.some(({ part }) => part.byHook));
     return isChoice && tenant === undefined && valueOf(outer, 'tenant') !== undefined;
   }
 
@@ -67,7 +67,9 @@ export function rulesOf(program: Fitted, setup: Setup): Map<Step, readonly Rule[
         own.has('tenant') && (other.do !== 'runner' || other.chooses?.value !== part.chooses?.value);
       if (!isAlone && outer.some(isOfOther)) rules.set(part, ["a runner has replaced another's role"]);
     }
-    if (part.chooses) level.own.set(part.chooses.name, { value: part.chooses.value, byHook: part.byHook });
+    const { chooses, byHook } = part;
+    const isAsBefore = joins && byHook && chooses && valueOf(outer, chooses.name)?.value === chooses.value;
+    if (chooses && !isAsBefore) level.own.set(chooses.name, { value: chooses.value, byHook });
     for (const step of part.body) {
       if (step.do === 'set') level.own.set(step.name, { value: step.value });
       else if ('body' in step) run(step, levels);
@@ -90,10 +92,10 @@ export function rulesOf(program: Fitted, setup: Setup): Map<Step, readonly Rule[
       }
     }
     if (!joins || part.throws) return;
-    for (const [name, { value, byHook }] of level.own) {
+    for (const [name, last] of level.own) {
       const before = valueOf(outer, name);
-      if (!byHook && (value !== (before?.value ?? '') || before?.isLeft))
-        outer.at(-1)?.own.set(name, { value, isLeft: true });
+      if (!last.byHook && (last.value !== (before?.value ?? '') || before?.isLeft))
+        outer.at(-1)?.own.set(name, { value: last.value, isLeft: true });
     }
   }
 
