@@ -86,20 +86,6 @@ describe.each([
       expect([before, await waiting(app)]).toEqual(['', 'a']);
     });
 
-    it('each worker finds the row of its job', async () => {
-      const app = await start(options);
-      const missed: number[] = [];
-      app.work(async ({ data }) => {
-        if ((await bench.dataSource.manager.count(Order)) < data) missed.push(data as number);
-      });
-      for (let count = 1; count <= 10; count += 1)
-        await app.sell(() =>
-          app.queue.add('a', count).then(() => bench.dataSource.query('SELECT pg_sleep(0.02)')),
-        );
-      await app.hasRun(Array(10).fill('a').join());
-      expect(missed).toEqual([]);
-    });
-
     it('a rollback starts the job too', async () => {
       const app = await start(options);
       await expect(app.sell(() => app.queue.add('a', {}).then(fail))).rejects.toThrow('declined');

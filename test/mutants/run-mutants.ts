@@ -7,6 +7,7 @@ import { LEASE_MUTANTS } from './lease-mutants';
 import { INJECTED_MUTANTS } from './injected-mutants';
 import { LOST_WRITE_MUTANTS } from './lost-write-mutants';
 import { type Mutant, MUTANTS, type NamedTest } from './mutants';
+import { PROGRAM_MUTANTS } from './program-mutants';
 import { REDIS_MUTANTS } from './redis-mutants';
 import { TREE_MUTANTS } from './tree-mutants';
 import { type Verdict, Workshop } from './workshop';
@@ -69,6 +70,7 @@ function chosenMutants(): readonly Mutant[] {
     ...INJECTED_MUTANTS,
     ...CLIENT_MUTANTS,
     ...LOST_WRITE_MUTANTS,
+    ...PROGRAM_MUTANTS,
     ...LEASE_MUTANTS,
     ...REDIS_MUTANTS,
   ];

@@ -1,4 +1,5 @@
 /** A lock inside the application's own transaction, with `forRoot({ strategy })` alone. */
+import { AsyncLocalStorage } from 'node:async_hooks';
 import type { EventEmitter } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Injectable, type Provider } from '@nestjs/common';
@@ -489,18 +490,6 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         await times(3, async () => await db.own((tx) => shop.sell(() => db.count(tx)), 'repeatable read'));
         expect(await quantityOf(bench)).toBe(3);
       });
-
-      it.each(['commit', 'rollback'] as const)('keeps the lock until a %s by hand', async (how) => {
-        const [shop, hook] = [await start(), jest.fn()];
-        const { tx, end } = (await db.manual?.()) as Manual;
-        for (let call = 0; call < 2; call += 1)
-          await shop.sell(() => db.count(tx).then(() => afterCommit(hook)), tx);
-        const wasHeld = isHeld();
-        await end(how);
-        await shop.sell(() => sleep(5));
-        const stored = how === 'commit' ? 2 : 0;
-        expect([wasHeld, await quantityOf(bench), hook.mock.calls.length]).toEqual([true, stored, stored]);
-      });
     }
 
     if (name !== 'Prisma' && name !== 'Drizzle')
@@ -607,6 +596,28 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
           for (const key of ['a', 'b', 'c']) await app.locks.run(key, () => undefined);
         });
         expect(sent.filter((sql) => sql.startsWith('SHOW'))).toHaveLength(1);
+      });
+
+    if (name === 'Sequelize')
+      it("ends before a listener gets its sender's key, although useCLS() shows it to that listener", async () => {
+        const storage = new AsyncLocalStorage<Map<string, unknown>>();
+        Sequelize.useCLS({
+          run: (work: () => void) => storage.run(new Map(storage.getStore()), work),
+          bind: (work: unknown) => work,
+          get: (key: string) => storage.getStore()?.get(key),
+          set: (key: string, value: unknown) => storage.getStore()?.set(key, value),
+        });
+        const shop = await start();
+        const emitter = app.module.get(EventEmitter2);
+        const steps: string[] = [];
+        let heard: Promise<unknown> | undefined;
+        emitter.on('ordered', () => (heard = shop.sell(() => (steps.push('listener'), db.count(db.client)))));
+        const order = (tx: unknown) => (emitter.emit('ordered'), db.count(tx).then(() => steps.push('sender')));
+        await shop
+          .sell(() => own(order))
+          .then(() => heard)
+          .finally(() => Reflect.deleteProperty(Sequelize, '_cls'));
+        expect([steps, await quantityOf(bench)]).toEqual([['sender', 'listener'], 2]);
       });
 
     if (name === 'Sequelize')

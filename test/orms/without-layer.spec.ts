@@ -36,30 +36,6 @@ describeOnDatabases('without a data layer', (bench, isPostgres) => {
     });
     afterEach(() => app.module.close().then(() => orm.close()));
 
-    it('keeps a lock until the commit of the transaction around it, and runs a second call there', async () => {
-      const shop = await start();
-      await times(10, () =>
-        orm.transaction(async (handle) => {
-          await shop.sell(handle, () => orm.add(1, handle));
-          await orm.transaction((inner) => shop.sell(inner, () => orm.add(1, inner)), handle);
-          await sleep(5);
-        }),
-      );
-      expect(await quantityOf(bench)).toBe(20);
-    });
-
-    it('releases it with a rollback, and drops afterCommit()', async () => {
-      const shop = await start();
-      const hook = jest.fn();
-      const failing = orm.transaction(async (handle) => {
-        await shop.sell(handle, () => afterCommit(hook));
-        throw new Error(`held: ${app.isHeld('stock:1')}`);
-      });
-      await expect(failing).rejects.toThrow('held: true');
-      await shop.sell(undefined, () => sleep(1));
-      expect(hook).not.toHaveBeenCalled();
-    });
-
     it('rolls back if the lock is lost before the commit', async () => {
       const shop = await start();
       const failing = orm.transaction((handle) =>

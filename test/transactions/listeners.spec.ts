@@ -71,11 +71,6 @@ describeWithTwin('MariaDB', 'a listener', (bench) => {
       if (transaction) expect(atCommit).toBe(2);
     });
 
-    it('waits for each method around it that has the key', async () => {
-      await locked(() => locked(saleBeside(emit)).then(() => sell(() => sleep(50))));
-      expect([await Promise.all(heard), await quantity()]).toEqual([['fine'], 3]);
-    });
-
     it('with another key, or of emitAsync(), runs while its sender waits for it', async () => {
       await locked(async () => {
         const ran = gate();

@@ -273,11 +273,6 @@ describeOnDatabases('a tenant in a locked call', (bench, isPostgres, _isMysql, n
       return;
     }
 
-    it('is refused after a nested call has left another schema', async () => {
-      const work = () => call(() => app.query('SET LOCAL search_path = other, public')).then(() => seen());
-      await expect(asA(work)).rejects.toThrow('has changed search_path');
-    });
-
     it('is refused in a transaction that has the bypass of its method, unless it ends that', async () => {
       const asB = (work: (tx?: EntityManager) => Promise<unknown>) =>
         call(async () => {

@@ -12,11 +12,15 @@ const THROW: Step = { do: 'throw' };
 export const RARE_SALES: readonly Step[] = [
   // The rollback of a savepoint is not the end of its transaction.
   transaction('callback', call(false, sell()), caught(transaction('callback', THROW))),
+  // PostgreSQL answers a COMMIT with a rollback.
+  transaction('callback', call(false, sell(), { do: 'afterCommit' }, { do: 'fail' })),
   // A listener has its sender's transaction in its async context, and not in its event.
   call(false, transaction('callback', sell(EMIT))),
   // A transaction that is only an argument has a listener beside it, or a call that throws.
   transaction('argument', call(false, sell(EMIT))),
   transaction('argument', caught(call(true, sell(), THROW))),
+  // A function follows a read under READ COMMITTED, which keeps no snapshot.
+  transaction('callback', { ...call(false, sell()), key: 'b' } as Step, call(false, { do: 'sell', by: 'function', body: [] })),
 ];
 
 const [A, B] = (['a', 'b'] as const).map((value): Setting => ({ do: 'set', name: 'tenant', value }));
@@ -37,7 +41,7 @@ export const RARE_TENANTS: Readonly<Record<Tenancy, readonly Part[]>> = {
     byHook(part('call', ADMIN, A, part('transaction', A))),
   ],
   // The reset of a runner would take the method's role away.
-  'a role': [part('call', A, part('runner', A))],
+  'a role alone': [part('call', A, part('runner', A))],
   'a role and a bypass': [part('call', ON, part('transaction', B))],
   'a schema': [
     // A second transaction reads beside one in which a later lock has set a tenant, or has written.

@@ -73,7 +73,7 @@ export class Invoices {
     return startApplication(setup, this.servers, {
       hook: async (send) => {
         const { chooses, looksUp } = ofHook.getStore() ?? {};
-        if (looksUp === true && this.tenancy === 'a role') await send('SELECT * FROM membership');
+        if (looksUp === true && this.tenancy === 'a role alone') await send('SELECT * FROM membership');
         if (chooses !== undefined) await send(this.sqlOf(chooses));
       },
     });

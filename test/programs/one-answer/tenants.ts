@@ -3,7 +3,7 @@ import fc from 'fast-check';
 import type { Setup } from './setups';
 
 /** How the database tells its tenants apart. */
-export const TENANCIES = ['a setting and a bypass', 'a role', 'a role and a bypass', 'a schema'] as const;
+export const TENANCIES = ['a setting and a bypass', 'a role alone', 'a role and a bypass', 'a schema'] as const;
 
 export type Tenancy = (typeof TENANCIES)[number];
 
@@ -45,7 +45,7 @@ export function tenantsOf(tenancy: Tenancy): fc.Arbitrary<Part> {
   function part(kind: Part['do'], depth: number): fc.Arbitrary<Part> {
     const isRunner = kind === 'runner';
     const kinds: Part['do'][] = isRunner ? [] : ['call', 'transaction', 'transaction'];
-    if (tenancy === 'a role') kinds.push('runner', 'runner');
+    if (tenancy === 'a role alone') kinds.push('runner', 'runner');
     const own = isRunner ? READ : fc.oneof(READ, WRITE, setting, setting, setting);
     const inner = depth === 0 ? own : fc.oneof(...kinds.map((each) => part(each, depth - 1)));
     const upToOne = (step: fc.Arbitrary<Step>, minLength = 0) => fc.array(step, { minLength, maxLength: 1 });

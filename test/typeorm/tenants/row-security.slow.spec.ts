@@ -26,7 +26,7 @@ beforeAll(async () => {
     CREATE FUNCTION setting(name text) RETURNS text LANGUAGE sql AS $$ SELECT nullif(current_setting('app.' || name, true), '') $$;
     ALTER TABLE invoice ENABLE ROW LEVEL SECURITY;
     GRANT ALL ON ALL TABLES IN SCHEMA public TO PUBLIC; GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO PUBLIC;
-    GRANT ALL ON ALL ROUTINES IN SCHEMA public TO PUBLIC; CREATE TABLE membership (tenant text)`);
+    GRANT ALL ON ALL ROUTINES IN SCHEMA public TO PUBLIC`);
 });
 afterEach(() => app.module.close().then(() => bench.clear()));
 afterAll(() => bench.close());
@@ -134,16 +134,6 @@ describe('the nested call of a job without a tenant', () => {
   });
 });
 
-it('runs a start hook again with the rights that its first run has given up', async () => {
-  await start(OWN_ROWS, (name) => [
-    'SELECT * FROM membership',
-    `SET LOCAL app.tenant = '${name}'`,
-    `SET LOCAL ROLE ${ROLE}`,
-  ]);
-  const work = async () => [await as('a', seen), await as('b', seen), await seen()];
-  expect(await as('a', work)).toEqual(['aa', 'b', 'aa']);
-});
-
 describe('a query runner with the role of another', () => {
   async function onRunner<T>(work: (runner: Sender) => Promise<T>): Promise<T> {
     const runner = db.createQueryRunner();
@@ -154,12 +144,6 @@ describe('a query runner with the role of another', () => {
       await runner.query('RESET ROLE').finally(() => runner.release());
     }
   }
-
-  it('leaves that role to the other at its reset, and none in the pool', async () => {
-    await start("tenant = 'a'");
-    const work = () => onRunner(async (outer) => [await onRunner(seen), await seen(outer)]);
-    expect([await call(work), await seen()]).toEqual([['aa', 'aa'], 'aab']);
-  });
 
   it('is refused if it queries after its reset', async () => {
     await start("tenant = 'a'");
