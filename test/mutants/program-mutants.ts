@@ -4,9 +4,23 @@ import type { Mutant, NamedTest } from './mutants';
 const SALES = 'keep their sales through listeners';
 const ROLES = 'see the rows that they see without the library, with a role alone';
 
-function mutant(name: string, [file, find, replace]: readonly string[], title: string, because: RegExp): Mutant {
-  const caughtBy: NamedTest = { file: 'test/programs/programs-one-answer.spec.ts', within: 'PostgreSQL', title, because };
-  return { name: `programs: ${name}`, edits: [{ file: `libs/lock/src/${file}.ts`, find, replace }], caughtBy };
+function mutant(
+  name: string,
+  [file, find, replace]: readonly string[],
+  title: string,
+  because: RegExp,
+): Mutant {
+  const caughtBy: NamedTest = {
+    file: 'test/programs/programs-one-answer.spec.ts',
+    within: 'PostgreSQL',
+    title,
+    because,
+  };
+  return {
+    name: `programs: ${name}`,
+    edits: [{ file: `libs/lock/src/${file}.ts`, find, replace }],
+    caughtBy,
+  };
 }
 
 export const PROGRAM_MUTANTS: readonly Mutant[] = [
@@ -24,7 +38,11 @@ export const PROGRAM_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     "lets a runner's reset take the role of another",
-    ['data-layers/typeorm/runners/hook-settings', 'last !== undefined && isDeepStrictEqual(last.query, query)) last.', 'false) last.'],
+    [
+      'data-layers/typeorm/runners/hook-settings',
+      'last !== undefined && isDeepStrictEqual(last.query, query)) last.',
+      'false) last.',
+    ],
     ROLES,
     /and without the library/,
   ),

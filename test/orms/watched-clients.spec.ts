@@ -612,7 +612,10 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         const steps: string[] = [];
         let heard: Promise<unknown> | undefined;
         emitter.on('ordered', () => (heard = shop.sell(() => (steps.push('listener'), db.count(db.client)))));
-        const order = (tx: unknown) => (emitter.emit('ordered'), db.count(tx).then(() => steps.push('sender')));
+        const order = (tx: unknown) => (
+          emitter.emit('ordered'),
+          db.count(tx).then(() => steps.push('sender'))
+        );
         await shop
           .sell(() => own(order))
           .then(() => heard)

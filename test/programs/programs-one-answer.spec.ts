@@ -46,7 +46,11 @@ describeOnDatabases(
       'keep their sales through listeners, jobs, lost locks and older transactions',
       () => {
         const shop = new Shop(bench.dataSource, servers(), isPostgres);
-        const runs = { rare: RARE_SALES, numRuns: numRuns * (isPostgres ? 2 : 1), seed: seed * 100 + (isPostgres ? 0 : isMysql ? 1 : 2) };
+        const runs = {
+          rare: RARE_SALES,
+          numRuns: numRuns * (isPostgres ? 2 : 1),
+          seed: seed * 100 + (isPostgres ? 0 : isMysql ? 1 : 2),
+        };
         return withApplications(setups, shop, (all) =>
           compare(SALES, all, (each, program) => new SalesRun(shop, each, program).run(), runs),
         );
@@ -60,10 +64,16 @@ describeOnDatabases(
         (tenancy) => {
           const invoices = new Invoices(bench.dataSource, servers(), tenancy);
           const position = TENANCIES.indexOf(tenancy);
-          const runs = { rare: RARE_TENANTS[tenancy], numRuns: isShortMatrix() ? 2 * numRuns : numRuns, seed: seed * 100 + position };
+          const runs = {
+            rare: RARE_TENANTS[tenancy],
+            numRuns: isShortMatrix() ? 2 * numRuns : numRuns,
+            seed: seed * 100 + position,
+          };
           // The short matrix deals the set-ups to the tenancies. Only TypeORM has rules of its own.
           const isDealt = ({ client, way }: Setup, index: number) =>
-            !isShortMatrix() || (client === 'TypeORM' && way !== 'with its layer') || index % TENANCIES.length === position;
+            !isShortMatrix() ||
+            (client === 'TypeORM' && way !== 'with its layer') ||
+            index % TENANCIES.length === position;
           return withApplications(setups.filter(isDealt), invoices, (all) =>
             compare(tenantsOf(tenancy), all, (each, program) => invoices.run(each, program), runs),
           );

@@ -156,7 +156,8 @@ export const CLIENTS = {
         }) as Promise<never>,
       insert: (row, handle) => Stock.create(row, within(handle)),
       transaction: (work, handle) => sequelize.transaction({ ...within(handle), ...level }, work),
-      begin: () => sequelize.transaction({ ...level }).then((tx) => ({ handle: tx, end: (how) => tx[how]() })),
+      begin: () =>
+        sequelize.transaction({ ...level }).then((tx) => ({ handle: tx, end: (how) => tx[how]() })),
       close: () => sequelize.close(),
     };
   },

@@ -20,11 +20,19 @@ export const RARE_SALES: readonly Step[] = [
   transaction('argument', call(false, sell(EMIT))),
   transaction('argument', caught(call(true, sell(), THROW))),
   // A function follows a read under READ COMMITTED, which keeps no snapshot.
-  transaction('callback', { ...call(false, sell()), key: 'b' } as Step, call(false, { do: 'sell', by: 'function', body: [] })),
+  transaction(
+    'callback',
+    { ...call(false, sell()), key: 'b' } as Step,
+    call(false, { do: 'sell', by: 'function', body: [] }),
+  ),
 ];
 
 const [A, B] = (['a', 'b'] as const).map((value): Setting => ({ do: 'set', name: 'tenant', value }));
-const [ON, ADMIN] = (['on', 'admin'] as const).map((value): Setting => ({ do: 'set', name: 'bypass', value }));
+const [ON, ADMIN] = (['on', 'admin'] as const).map((value): Setting => ({
+  do: 'set',
+  name: 'bypass',
+  value,
+}));
 const part = (kind: Part['do'], chooses: Setting | undefined, ...body: Part['body']): Part => ({
   do: kind,
   chooses,

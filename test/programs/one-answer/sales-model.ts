@@ -93,7 +93,13 @@ export class SalesModel {
   private isSeen(level: Scope, around: readonly Scope[]): boolean {
     const hasCall = around.slice(around.indexOf(level)).some((each) => each.step.do === 'call');
     const form = formOf(around);
-    return form === 'lock' || form === 'callback' || (form === 'argument' && hasCall && !this.setup.differs("can't keep a lock in a transaction without a callback"));
+    return (
+      form === 'lock' ||
+      form === 'callback' ||
+      (form === 'argument' &&
+        hasCall &&
+        !this.setup.differs("can't keep a lock in a transaction without a callback"))
+    );
   }
 
   private attempt(work: () => void): boolean {
@@ -130,15 +136,17 @@ export class SalesModel {
     const hasListener = this.listeners.some(({ sender }) => sender?.hasEnded !== false);
     if (step.do === 'throw') return !hasListener || levels.length < 2;
     // Clients differ in what they do if a savepoint of their own can't be released.
-    if (step.do === 'fail')
-      return !hasListener && (levels.length < 2 || levels.at(-1)?.step.do === 'call');
+    if (step.do === 'fail') return !hasListener && (levels.length < 2 || levels.at(-1)?.step.do === 'call');
     // They also differ in their errors for what follows a failed query.
     const isAborted = levels.some(({ flaw }) => flaw === 'PostgreSQL has aborted the transaction');
     if (isAborted && ['transaction', 'emit', 'look'].includes(step.do)) return false;
     if (step.do === 'call' && levels.at(0)?.flaw === 'a lock is lost')
       return !this.setup.differs('keeps the other locks of a transaction that has lost one');
     if (step.do === 'emit' && levels.at(0)?.step.do === 'transaction')
-      return !this.setup.differs('sees which tables a lock has written') || !JSON.stringify(this.program).includes('"function"');
+      return (
+        !this.setup.differs('sees which tables a lock has written') ||
+        !JSON.stringify(this.program).includes('"function"')
+      );
     if (step.do !== 'lose') return true;
     const holder = holderOf(around);
     const hasStored = (sale: Event) =>

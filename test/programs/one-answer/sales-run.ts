@@ -178,7 +178,9 @@ export class SalesRun {
     const isStored = (step: Step) => rows.has(this.ids.get(step) ?? 0);
     for (const step of stepsOf(this.program))
       if (model.isStored(step) === !isStored(step))
-        faults.add(`${step.do === 'sell' ? 'a sale' : "a listener's sale"} is ${isStored(step) ? 'stored' : 'missing'}`);
+        faults.add(
+          `${step.do === 'sell' ? 'a sale' : "a listener's sale"} is ${isStored(step) ? 'stored' : 'missing'}`,
+        );
     for (const [step, runs] of this.hooks)
       if (runs > (model.isAnnounced(step) === false ? 0 : 1))
         faults.add('afterCommit() ran after a rollback, or twice');
@@ -298,7 +300,9 @@ export class SalesRun {
     const { module } = this.application;
     const listen = () => {
       const method = step.by === 'handler' ? 'handler' : 'call';
-      const call = this.methodsFor(step)[method](this.nameOf(step.key), () => this.sell({ key: step.key }, step));
+      const call = this.methodsFor(step)[method](this.nameOf(step.key), () =>
+        this.sell({ key: step.key }, step),
+      );
       const mustSucceed = this.model.isStored(step) === true;
       const note = (error: unknown) => mustSucceed && this.faults.add(`a listener fails: ${textOf(error)}`);
       this.listeners.push(call.catch(note));
@@ -317,7 +321,9 @@ export class SalesRun {
   private sellElsewhere(key: Key, waitTime: number): Promise<unknown> {
     const { locks, setup } = this.application;
     const transaction = setup.differs('has only transactional calls');
-    return asRequest(this.application, () => locks.run(this.nameOf(key), () => this.sell({ key }), { waitTime, transaction }));
+    return asRequest(this.application, () =>
+      locks.run(this.nameOf(key), () => this.sell({ key }), { waitTime, transaction }),
+    );
   }
 
   private async addJob(step: Step): Promise<void> {
@@ -330,7 +336,9 @@ export class SalesRun {
   }
 
   private methodsFor({ key, transaction }: { key: Key; transaction: boolean }) {
-    return this.application.module.get(METHODS[key === 'many' ? 'limited' : transaction ? 'transactional' : 'plain']);
+    return this.application.module.get(
+      METHODS[key === 'many' ? 'limited' : transaction ? 'transactional' : 'plain'],
+    );
   }
 
   private nameOf(key: Key): string {

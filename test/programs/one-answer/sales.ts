@@ -95,14 +95,15 @@ function stepOf(depth: number, isInCall: boolean): fc.Arbitrary<Step> {
     : [[2, leaf]];
   if (depth === 0) return weighted(...leaves);
   const nested = weighted([isInCall ? 1 : 4, callOf(depth - 1)], [1, transactionOf(depth - 1, isInCall)]);
-  const caught = fc.record({ do: fc.constant('catch'), body: fc.tuple(fc.oneof(nested, ...(isInCall ? [SELL] : []))) });
-  const undone = fc
-    .tuple(fc.boolean(), bodyOf(stepOf(depth - 1, isInCall)))
-    .map(([isCall, steps]): Step => {
-      const body: Body = [...steps, { do: 'throw' }];
-      const scope = isCall ? ({ do: 'call', key: 'a', transaction: true } as const) : SAVEPOINT;
-      return { do: 'catch', body: [{ ...scope, body }] };
-    });
+  const caught = fc.record({
+    do: fc.constant('catch'),
+    body: fc.tuple(fc.oneof(nested, ...(isInCall ? [SELL] : []))),
+  });
+  const undone = fc.tuple(fc.boolean(), bodyOf(stepOf(depth - 1, isInCall))).map(([isCall, steps]): Step => {
+    const body: Body = [...steps, { do: 'throw' }];
+    const scope = isCall ? ({ do: 'call', key: 'a', transaction: true } as const) : SAVEPOINT;
+    return { do: 'catch', body: [{ ...scope, body }] };
+  });
   return weighted(...leaves, [isInCall ? 3 : 6, nested], [2, caught], [2, undone]);
 }
 
@@ -119,7 +120,8 @@ interface Place {
 /** The program as a set-up's users have to write it. Each step of the answer is a new object. */
 export function fitted(step: Step, setup: Setup, place: Place = {}): Body {
   const { form: around, isInCall, isInSavepoint } = place;
-  const inside = (body: Body, more?: Place) => body.flatMap((each) => fitted(each, setup, { ...place, ...more }));
+  const inside = (body: Body, more?: Place) =>
+    body.flatMap((each) => fitted(each, setup, { ...place, ...more }));
   const isRowLock = setup.differs('has only transactional calls');
   const hasNoLayer = setup.differs('has no transactional calls');
   switch (step.do) {
@@ -128,7 +130,8 @@ export function fitted(step: Step, setup: Setup, place: Place = {}): Body {
       // A transaction of its own would have no query, because they all go through the older one.
       const isBeside =
         (around === 'closure' && isInCall === true) ||
-        ((around === 'argument' || around === 'closure') && setup.differs('has a host that knows only its own transactions'));
+        ((around === 'argument' || around === 'closure') &&
+          setup.differs('has a host that knows only its own transactions'));
       const transaction = isRowLock || (step.transaction && key !== 'many' && !isBeside);
       if (transaction && hasNoLayer) {
         const body = inside([{ do: 'transaction', form: 'callback', body: step.body }], { isInCall: true });

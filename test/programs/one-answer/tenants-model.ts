@@ -5,7 +5,8 @@ import type { Fitted, Setting, Step } from './tenants';
 export const RULES = {
   'nested code has left a setting changed': /a nested transaction or call has changed/,
   'nested code has only some settings of its own': /and still has the \S+ of the method/,
-  'a read on a second connection would miss a write of its lock': /may have written that table under the same lock/,
+  'a read on a second connection would miss a write of its lock':
+    /may have written that table under the same lock/,
   'a second connection would wait for the rows of a lock': /but belongs to another transaction/,
   "a runner has replaced another's role": /share one connection/,
 };
@@ -47,7 +48,11 @@ export function rulesOf(program: Fitted, setup: Setup): Map<Step, readonly Rule[
     const [tenant, bypass] = [valueOf(inner, 'tenant'), valueOf(inner, 'bypass')];
     if (tenant !== undefined && bypass === undefined) {
       const { value = '', byHook } = valueOf(outer, 'bypass') ?? {};
-      const ofMethod = valueOf(outer.filter((each) => !each.standsAlone), 'bypass')?.value ?? '';
+      const ofMethod =
+        valueOf(
+          outer.filter((each) => !each.standsAlone),
+          'bypass',
+        )?.value ?? '';
       const isAsOfHook = levels.some(({ part }) => part.byHook && part.chooses?.value === tenant.value);
       const isByHand = !byHook && !isAsOfHook;
       const staysOutside = value === 'on' && isByHand && inner[0].standsAlone;
@@ -76,13 +81,16 @@ export function rulesOf(program: Fitted, setup: Setup): Map<Step, readonly Rule[
       else if (isAlone) {
         const own = levels.findLastIndex((each) => !each.part.isHelper);
         const isBeside = levels.slice(0, own).some((each) => writers.has(each));
-        if (isBeside && setup.differs('sees which tables a lock has written')) rules.set(step, [BESIDE[step.do]]);
+        if (isBeside && setup.differs('sees which tables a lock has written'))
+          rules.set(step, [BESIDE[step.do]]);
         if (step.do === 'write' && own < levels.length - 1) writers.add(levels[own]);
       } else {
         // A transaction inside another may begin with the settings of the method.
         const own = levels.findLastIndex((each) => each.standsAlone);
         const views = [levels, levels.filter((each, position) => position >= own || !each.standsAlone)];
-        const isLeft = views.some((view) => valueOf(view, 'tenant')?.isLeft || valueOf(view, 'bypass')?.isLeft);
+        const isLeft = views.some(
+          (view) => valueOf(view, 'tenant')?.isLeft || valueOf(view, 'bypass')?.isLeft,
+        );
         const isMixed = levels.some((_, position) => position > 0 && inherits(levels, position));
         rules.set(step, [
           ...(isLeft ? (['nested code has left a setting changed'] as const) : []),

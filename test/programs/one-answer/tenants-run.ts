@@ -12,7 +12,11 @@ import { RULES, rulesOf } from './tenants-model';
 interface Way<Handle> {
   query(sql: string, handle: Handle): Promise<Rows>;
   /** The work sends what the part chooses, unless a hook has. */
-  begin(part: Fitted, around: Handle, work: (handle: Handle, hasChosen: boolean) => Promise<void>): Promise<unknown>;
+  begin(
+    part: Fitted,
+    around: Handle,
+    work: (handle: Handle, hasChosen: boolean) => Promise<void>,
+  ): Promise<unknown>;
 }
 
 /** The tenants of the rows that each query has seen, and the step that has failed first. */
@@ -51,7 +55,9 @@ export class Invoices {
     const own = tenancy.includes('role')
       ? `current_user = '${user}_' || tenant`
       : "tenant = current_setting('app.tenant', true)";
-    const bypass = tenancy.includes('bypass') ? "current_setting('app.bypass', true) = ANY ('{on,admin}')" : 'false';
+    const bypass = tenancy.includes('bypass')
+      ? "current_setting('app.bypass', true) = ANY ('{on,admin}')"
+      : 'false';
     const schemaOf = (name: string) =>
       `CREATE SCHEMA ${name}; CREATE TABLE ${name}.invoice AS SELECT '${name}' AS tenant;
        GRANT USAGE ON SCHEMA ${name} TO PUBLIC; GRANT ALL ON ${name}.invoice TO PUBLIC`;
@@ -86,7 +92,8 @@ export class Invoices {
   /** Resolves to the broken promises. */
   async run(application: Application, program: Part): Promise<readonly string[]> {
     const { setup } = application;
-    if (program.chooses !== undefined || setup.way !== 'with typeormLock') return this.check(application, program);
+    if (program.chooses !== undefined || setup.way !== 'with typeormLock')
+      return this.check(application, program);
     // A job may be the first call of its process, so that no hook has shown a tenant yet.
     const fresh = await this.start(setup);
     return this.check(fresh, program).finally(() => fresh.close());
@@ -95,7 +102,9 @@ export class Invoices {
   private async check(application: Application, given: Part): Promise<readonly string[]> {
     const program = fitted(given, application.setup);
     const { seen: right } = await this.yardstickOf(program);
-    const { seen, failure } = await asRequest(application, () => this.play(program, wayOf(application), undefined));
+    const { seen, failure } = await asRequest(application, () =>
+      this.play(program, wayOf(application), undefined),
+    );
     const wrong = seen.findIndex((rows, index) => rows !== right[index]);
     if (wrong >= 0)
       return [`query ${wrong + 1} sees "${seen[wrong]}", and without the library "${right[wrong]}"`];
@@ -107,7 +116,9 @@ export class Invoices {
   }
 
   private async yardstickOf(program: Fitted): Promise<Log> {
-    const text = JSON.stringify(program, (name, value: unknown) => (/^(byHook|looksUp)$/.test(name) ? undefined : value));
+    const text = JSON.stringify(program, (name, value: unknown) =>
+      /^(byHook|looksUp)$/.test(name) ? undefined : value,
+    );
     const log = this.yardsticks.get(text) ?? (await this.play(program, bareWayOn(this.pool), undefined));
     if (log.failure !== undefined) throw new Error(log.failure.text);
     this.yardsticks.set(text, log);
@@ -169,17 +180,23 @@ function wayOf(application: Application): Way<unknown> {
           return own(handle).finally(release);
         }
         if (hasLayer)
-          return part.do === 'call' ? locks.run(key, () => own(), { transaction: true }) : client.transaction(own);
+          return part.do === 'call'
+            ? locks.run(key, () => own(), { transaction: true })
+            : client.transaction(own);
         // Without a layer, a part that works for its caller gets that one's handle.
         const inTransaction = async () =>
           part.isHelper
-            ? await bySavepoint((sql) => client.query(sql, around), () => own(around))
+            ? await bySavepoint(
+                (sql) => client.query(sql, around),
+                () => own(around),
+              )
             : await (setup.differs('has a transaction() that joins')
                 ? asRequest(application, async () => await client.transaction(own))
                 : client.transaction(own));
         return part.do === 'call' ? locks.run(key, inTransaction, { transaction: false }) : inTransaction();
       };
-      const chooses = part.chooses === undefined ? ofHook.getStore()?.chooses : part.byHook ? part.chooses : undefined;
+      const chooses =
+        part.chooses === undefined ? ofHook.getStore()?.chooses : part.byHook ? part.chooses : undefined;
       return ofHook.run({ chooses, looksUp: part.looksUp }, start);
     },
   };
@@ -193,7 +210,10 @@ function bareWayOn(pool: Pool): Way<PoolClient | undefined> {
     query,
     async begin(part, around, work) {
       if (part.isHelper)
-        return bySavepoint((sql) => query(sql, around), () => work(around, false));
+        return bySavepoint(
+          (sql) => query(sql, around),
+          () => work(around, false),
+        );
       const connection = await elsewhere(() => pool.connect());
       try {
         if (part.do !== 'runner') await connection.query('BEGIN');
@@ -206,7 +226,10 @@ function bareWayOn(pool: Pool): Way<PoolClient | undefined> {
   };
 }
 
-async function bySavepoint(send: (sql: string) => Promise<unknown>, work: () => Promise<void>): Promise<void> {
+async function bySavepoint(
+  send: (sql: string) => Promise<unknown>,
+  work: () => Promise<void>,
+): Promise<void> {
   await send('SAVEPOINT helper');
   try {
     await work();

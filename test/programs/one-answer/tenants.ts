@@ -3,7 +3,12 @@ import fc from 'fast-check';
 import type { Setup } from './setups';
 
 /** How the database tells its tenants apart. */
-export const TENANCIES = ['a setting and a bypass', 'a role alone', 'a role and a bypass', 'a schema'] as const;
+export const TENANCIES = [
+  'a setting and a bypass',
+  'a role alone',
+  'a role and a bypass',
+  'a schema',
+] as const;
 
 export type Tenancy = (typeof TENANCIES)[number];
 
