@@ -30,15 +30,16 @@ interface Context {
 export async function refusalOfInherited(level: Level, context: Context): Promise<Error | undefined> {
   const { values } = context;
   const chain = chainOf(level);
-  const custom = [...values.viewOf(level)].filter(([name, { isHidden }]) => name.includes('.') && !isHidden);
-  if (custom.length < 2) return undefined;
+  const shown = [...values.viewOf(level)].filter(([, { isHidden }]) => !isHidden);
+  const custom = shown.filter(([name]) => name.includes('.'));
+  if (custom.length === 0 || shown.length < 2) return undefined;
   for (const [position, each] of chain.entries()) {
     const isDoubtful = context.isDoubtful(each);
     if (!each.isScope && !isDoubtful) continue;
     const around = values.viewOf(chain[position + 1]);
     const isOwn = (name: string): boolean =>
       chain.slice(0, position + 1).some((one) => values.ownOf(one).has(name));
-    const chosen = custom.filter(([name, entry]) => isOwn(name) && entry.isUnnamed !== true);
+    const chosen = shown.filter(([name, entry]) => isOwn(name) && entry.isUnnamed !== true);
     const inherited = custom.filter(([name, { order }]) => !isOwn(name) && order > 0);
     if (chosen.length === 0 || inherited.length === 0) continue;
     const catalog = await context.askCatalog();
@@ -54,7 +55,7 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
       ([name, entry]) => !around.get(name)?.order || !isSame(entry, around.get(name)),
     );
     const isOtherBranch = changed.some(([name, { isOfHook }]) => isOfHook && !hookBehind(around.get(name)));
-    const isByHand = each.isScope && changed.some(([, { isOfHook }]) => !isOfHook);
+    const isByHand = each.isScope && own.some(([, { isOfHook }]) => !isOfHook);
     for (const [name, entry] of others) {
       if (OFF.test(entry.value ?? '')) continue;
       const isOfScope = chain.slice(position + 1).some((one) => one.isScope && values.ownOf(one).has(name));
@@ -66,12 +67,15 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
         continue;
       }
       const mayBypass = isOn(entry.value) || catalog.singlesOut(name, entry.value ?? '');
-      // Doubtful code may rely on its caller's user or tenant, and so may a function that only turns a switch on.
+      // Doubtful code may rely on its caller's user or tenant, and so may code that only takes a role, or turns a switch on.
       const choosers = changed.filter(
-        ([, { isOfHook, value }]) => mayBypass || (entry.isOfHook ? isOfHook : !isDoubtful && !isOn(value)),
+        ([chosenName, { isOfHook, value }]) =>
+          mayBypass ||
+          (chosenName.includes('.') && (entry.isOfHook ? isOfHook : !isDoubtful && !isOn(value))),
       );
       // A scope must not keep its method's bypass, even for the same tenant.
-      const [chooser] = mayBypass && !isDoubtful && !entry.isOfHook ? own : choosers;
+      const isOfMethod = !entry.isOfHook || isLocal(name, entry);
+      const [chooser] = mayBypass && !isDoubtful && isOfMethod ? own : choosers;
       if (chooser !== undefined) return inheritedSetting(chooser[0], name);
     }
     await values.apply(level);

@@ -250,8 +250,8 @@ export class TransactionSettings {
       const answer = await send();
       for (const name of named) values.ownOf(owner).set(name, view.get(name) as Entry);
       // Its queries must be checked for a bypass of the method, which needs values that aren't settled.
-      const isOfMethod = ([name, { order, isOfHook }]: [string, Entry]): boolean =>
-        order > 0 && !isOfHook && name.includes('.') && !named.includes(name);
+      const isOfMethod = ([name, { order }]: [string, Entry]): boolean =>
+        order > 0 && name.includes('.') && !named.includes(name);
       if (origin === 'method' && level.isScope && values.isSettled && [...view].some(isOfMethod))
         await values.learn(level, named);
       return answer;
