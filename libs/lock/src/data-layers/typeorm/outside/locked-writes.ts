@@ -1,5 +1,7 @@
+import { changesMoreThanSettings, changesSettings } from '../../../sql/connection-settings.js';
 import { mayCall, mayCallAny } from '../../../sql/functions.js';
 import {
+  functionsCalledBy,
   isRead,
   isSavepointStatement,
   mayRead,
@@ -33,6 +35,8 @@ export class LockedWrites {
   }
 
   note(sql: string, keys: readonly string[]): void {
+    const isSetter = changesSettings(sql, this.family) && !changesMoreThanSettings(sql, this.family);
+    if (isSetter && functionsCalledBy(sql).length === 0) return;
     if (isRead(sql)) {
       if (mayCallAny(sql)) addAll(this.reads, namesIn(sql, this.family), keys);
     } else if (!isSavepointStatement(sql)) {

@@ -8,6 +8,7 @@
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { runAt } from '../../../core/tree/frames.js';
 import { hasKeptHolds } from '../../../core/tree/manual-transactions.js';
+import { changesSettings } from '../../../sql/connection-settings.js';
 import { askFunctions, mayCall, mayCallAny } from '../../../sql/functions.js';
 import { isRead, tableWrittenBy } from '../../../sql/statements.js';
 import { levelsAround, type LevelFrame, type Transaction } from '../../../transactions/transaction.js';
@@ -38,8 +39,14 @@ const USE_MANAGER =
 const USE_CALL =
   "Send it through the data source of the locked method's transaction, or one of its repositories.";
 
+/** The runners that have made a setting of their own. On the connection of another transaction, they would have that one's tenant. */
+const withSettings = new WeakSet<Runner>();
+
 export function sendUnjoined<T>(query: UnjoinedQuery<T>): Promise<T> {
   const { sql, runner, own } = query;
+  const { family = 'postgres' } = recordOf(sourceOf(runner));
+  if (changesSettings(sql, family) && !sql.startsWith('SET TRANSACTION') && !isInSave())
+    withSettings.add(runner);
   const keeper =
     hasKeptHolds() && !CONTROL.test(sql) ? keeperAround(recordOf(sourceOf(runner)), own) : undefined;
   return keeper === undefined ? sendInLevels(query) : sendAsBorrower(query, keeper);
@@ -126,16 +133,18 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   // The server has undone the writes for which this read would join.
   if (reads && around.transaction.isLost) return send();
   // A transactional call can't join, because its writes belong to its own transaction.
-  const missed =
-    isTransactional && isApplicationLink(own.link) ? missedKey(sql, own.link.laterKeys, around) : undefined;
+  const keys = isTransactional && isApplicationLink(own.link) ? own.link.laterKeys : [];
+  const hasSettings = withSettings.has(runner);
+  const missed = missedKey(sql, hasSettings && reads ? [...keys, ...around.laterKeys] : keys, around);
   if (missed !== undefined) return Promise.reject(missesWrites(missed));
   // Under a lock, a SELECT that calls a function may be a mere read, which has to see the write to an unknown table.
-  const mayRead = reads || (isRead(sql) && around.laterKeys.length > 0);
+  const mayRead = !hasSettings && (reads || (isRead(sql) && around.laterKeys.length > 0));
   const isIndependent =
-    !mayRead && ((own?.isOpen === true && !isInSave()) || around.isSuspended?.() === true);
+    !mayRead && (hasSettings || (own?.isOpen === true && !isInSave()) || around.isSuspended?.() === true);
   // PostgreSQL checks a foreign key without waiting for an update of its row.
   const byForeignKey = !isIndependent || around.family !== 'postgres';
-  const isNeeded = !isTransactional && needs(source.dataSource, sql, lockedWrites, byForeignKey);
+  const isNeeded =
+    !isTransactional && !(hasSettings && reads) && needs(source.dataSource, sql, lockedWrites, byForeignKey);
   // A table is unknown if its name can't be parsed, such as `"order-items"`. Once a method without `transaction: true` has written one
   // through the transaction's manager, any later read may need that write, so all reads join. Writes don't.
   const mayBeNeeded = !isTransactional && mayRead && lockedWrites?.hasUnknownTables === true;
