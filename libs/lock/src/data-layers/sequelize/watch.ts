@@ -90,8 +90,16 @@ function watchSequelize(sequelize: Sequelize): void {
       const [, options] = args;
       const tx = options?.transaction === undefined ? transactionOfCls(sequelize) : options.transaction;
       const own = tx ? ownOf(tx) : undefined;
+      // A listener that has waited for its sender still has that transaction in its async context.
+      if (own?.isCommitted === true && isInsideLock() && tx === transactionOfCls(sequelize))
+        return sendBySequelize(
+          sequelize,
+          query as Sequelize['query'],
+          [args[0], { ...options, transaction: null }],
+          null,
+        );
       const answer = sendBySequelize(sequelize, query as Sequelize['query'], args, tx, own);
-      const isEnd = options?.['completesTransaction'] === true && !tx?.parent;
+      const isEnd = options?.['completesTransaction'] === true && !/SAVEPOINT/.test(String(args[0]));
       return isEnd && own !== undefined ? own.endWith(answer) : answer;
     });
     // A copy of the instance may lack those wrappers. The hook has no error, so it is no help for the instance itself.
