@@ -611,7 +611,10 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         const emitter = app.module.get(EventEmitter2);
         const steps: string[] = [];
         let heard: Promise<unknown> | undefined;
-        emitter.on('ordered', () => (heard = shop.sell(() => (steps.push('listener'), db.count(db.client)))));
+        emitter.on(
+          'ordered',
+          () => void (heard = shop.sell(() => (steps.push('listener'), db.count(db.client)))),
+        );
         const order = (tx: unknown) => (
           emitter.emit('ordered'),
           db.count(tx).then(() => steps.push('sender'))

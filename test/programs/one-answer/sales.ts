@@ -153,8 +153,11 @@ export function fitted(step: Step, setup: Setup, place: Place = {}): Body {
       if (hasNoSavepoint) return inside(step.body);
       return [{ ...step, form: 'callback', body: inside(step.body, { isInSavepoint: true }) }];
     }
-    case 'emit':
-      return [{ ...step, transaction: isRowLock || (step.transaction && !hasNoLayer) }];
+    case 'emit': {
+      const isBeside =
+        around === 'argument' && setup.differs('joins a passed transaction only with a call that gets it');
+      return [{ ...step, transaction: isRowLock || (step.transaction && !hasNoLayer && !isBeside) }];
+    }
     default:
       return ['body' in step ? { ...step, body: inside(step.body) } : { ...step }];
   }

@@ -34,6 +34,8 @@ const DIFFERENCES = {
   'sees which tables a lock has written': /TypeORM/,
   /** The library can't roll it back, so a later call in it would wait in vain for such a key. Its program makes none. */
   'keeps the other locks of a transaction that has lost one': /^(?!TypeORM).* alone|(Knex|Kysely) under/,
+  /** A transactional listener then begins a second one, which may wait in vain for the fence of the first. Its program has none. */
+  'joins a passed transaction only with a call that gets it': /MikroORM with/,
   /** Only TypeORM and two layers have one. The program sets its tenant by hand instead. */
   'has no start hook': /^(?!TypeORM with|(Prisma|Drizzle).* with its layer)/,
   /** A subscriber hears of every transaction, and `onBegin` only of those of calls. */

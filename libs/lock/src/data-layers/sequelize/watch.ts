@@ -99,7 +99,8 @@ function watchSequelize(sequelize: Sequelize): void {
           null,
         );
       const answer = sendBySequelize(sequelize, query as Sequelize['query'], args, tx, own);
-      const isEnd = options?.['completesTransaction'] === true && !/SAVEPOINT/.test(String(args[0]));
+      // The rollback of a savepoint is sent in the name of its parent.
+      const isEnd = options?.['completesTransaction'] === true && !/SAVEPOINT/.test(args[0] as string);
       return isEnd && own !== undefined ? own.endWith(answer) : answer;
     });
     // A copy of the instance may lack those wrappers. The hook has no error, so it is no help for the instance itself.
