@@ -303,6 +303,12 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         expect(await after(work)).toEqual(['LOCK_LOST', stored]);
       });
 
+      if (name === 'Knex')
+        it('refuses a write that follows a rollback() in a callback', async () => {
+          const undone = () => own((tx) => db.count(tx).then(() => (tx as Knex.Transaction).rollback()));
+          expect(await after((lose) => undone().then(lose).then(write))).toEqual(['LOCK_LOST', 0]);
+        });
+
       if (name === 'Prisma' || name === 'Drizzle')
         it.each<[string, Work, number]>([
           ['directly', (lose) => lose().then(write), 0],
@@ -508,6 +514,8 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
             db.count(name === 'Kysely' ? (tx as Kysely<object>).withoutPlugins() : tx).catch(() => undefined),
           );
         await expect(manually(swallow)).rejects.toThrow('Shop.sell writes in a transaction');
+        const inYounger = (tx: unknown) => own(() => sell(tx));
+        await expect(manually(inYounger)).rejects.toThrow('Shop.sell writes in a transaction');
         await manually((tx) => db.count(tx));
         await shop.sell(async () => {
           const manual = await outsideLocks(() => db.manual?.());
@@ -596,6 +604,23 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
           for (const key of ['a', 'b', 'c']) await app.locks.run(key, () => undefined);
         });
         expect(sent.filter((sql) => sql.startsWith('SHOW'))).toHaveLength(1);
+      });
+
+    if (name === 'Sequelize')
+      it("drops afterCommit() after a rollback that has a tracer's comment", async () => {
+        const shop = await start();
+        const client = db.client as Sequelize;
+        const query = client.query.bind(client) as (sql: unknown, options: unknown) => unknown;
+        const traced: typeof query = (sql, options) =>
+          query(typeof sql === 'string' ? `/* request 1 */ ${sql}` : sql, options);
+        Object.assign(client, { query: traced });
+        const [hook, stored] = [jest.fn(), gate()];
+        const sell = (tx: unknown, work: () => void) =>
+          shop.sell(() => db.count(tx).then(() => afterCommit(work)));
+        await outcome(own((tx) => sell(tx, hook).then(() => Promise.reject(new Error('declined')))));
+        await own((tx) => sell(tx, stored.open));
+        await stored.passed;
+        expect(hook).not.toHaveBeenCalled();
       });
 
     if (name === 'Sequelize')

@@ -59,6 +59,15 @@ describeOnDatabases('without a data layer', (bench, isPostgres) => {
       await expect(orm.transaction(late, undefined, 'repeatable read')).rejects.toThrow(
         'with REPEATABLE READ',
       );
+      const swallowing = async (handle: unknown) => {
+        await orm.add(1, handle);
+        const read = () => orm.query('SELECT count(*) FROM distributed_lock', handle);
+        await read();
+        await shop.sell(handle, () => read().catch(() => undefined)).catch(() => undefined);
+      };
+      await expect(orm.transaction(swallowing, undefined, 'repeatable read')).rejects.toThrow(
+        'with REPEATABLE READ',
+      );
       await orm.transaction(sell, undefined, 'repeatable read');
       await orm.transaction(late);
       expect(await quantityOf(bench)).toBe(2);

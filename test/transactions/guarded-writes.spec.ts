@@ -417,6 +417,18 @@ describeWithTwin('MariaDB', 'a write', (bench, isPostgres) => {
       db.subscribers.push({ afterInsert: ({ manager }) => lockedWith(manager, () => sell(manager)) });
       expect(await after(order())).toEqual(['fine', 4, 1]);
     });
+
+    it("is stored if a hook of a commit passes on its event's manager", async () => {
+      let isDue = true;
+      db.subscribers.push({
+        async afterTransactionCommit({ manager }) {
+          if (!isDue) return;
+          isDue = false;
+          await lockedWith(manager, () => sell(manager));
+        },
+      });
+      expect(await after(db.transaction(() => order()))).toEqual(['fine', 4, 1]);
+    });
   });
 
   it('of a repository is refused if Nest provides a copy of its data source', async () => {

@@ -99,9 +99,9 @@ function watchSequelize(sequelize: Sequelize): void {
           null,
         );
       const answer = sendBySequelize(sequelize, query as Sequelize['query'], args, tx, own);
-      // The rollback of a savepoint is sent in the name of its parent.
-      const isEnd = options?.['completesTransaction'] === true && !/SAVEPOINT/.test(args[0] as string);
-      return isEnd && own !== undefined ? own.endWith(answer) : answer;
+      if (options?.['completesTransaction'] !== true || !tx || own === undefined) return answer;
+      // The rollback of a savepoint is sent in the name of its parent. Sequelize marks the one that ends just after this call.
+      return Promise.resolve().then(() => (rootOf(tx).finished ? own.endWith(answer) : answer));
     });
     // A copy of the instance may lack those wrappers. The hook has no error, so it is no help for the instance itself.
     sequelize.addHook('afterQuery', ({ transaction: tx, completesTransaction }) =>

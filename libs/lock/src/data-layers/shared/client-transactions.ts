@@ -38,7 +38,9 @@ export class ClientTransactions implements OrmContext {
       // A driver of SQLite may commit at once.
       const isAwaited = isPromise(result) || (begun.family !== undefined && isThenable(result));
       return isAwaited
-        ? Promise.resolve(result).then((answer) => begun.beforeCommit().then(() => answer))
+        ? Promise.resolve(result).then((answer) =>
+            begun.isOpen ? begun.beforeCommit().then(() => answer) : answer,
+          )
         : result;
     };
     let result: unknown;

@@ -1,6 +1,6 @@
 /** Refuses a write into a transaction that outlasts the writer's lock. The next holder would read before that commit. */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { callsAround } from '../../core/calls/calls-around.js';
+import { callsAround, type HoldingCall } from '../../core/calls/calls-around.js';
 import type { Hold } from '../../core/tree/hold.js';
 import { isKeptBy } from '../../core/tree/lending.js';
 import { levelsAround, type Transaction } from '../transaction.js';
@@ -12,12 +12,18 @@ export function refusalOfEarlyRelease(sent: Sent): Refusal {
   if (own === undefined || own.transaction?.isOpen === false) return undefined;
   // The async context can't tell what came first, because a locked method may begin it in `outsideLocks()`.
   const begunAt = own.begunAt ?? own.transaction?.begunAt ?? 0;
+  // The lock ends with its call, or with a younger transaction of the application that keeps it.
+  const endsWith = ({ first }: Hold, call: HoldingCall): boolean => {
+    const keeper = first.transaction as Transaction | undefined;
+    if (keeper?.root !== first.owner) return first.owner === call;
+    return keeper.begunBy === 'application' && keeper.begunAt > begunAt && own.isClaimed !== true;
+  };
   const call = callsAround().find(
     (each) =>
       each.isHolding &&
       each.heldSince > begunAt &&
       !each.isReleasedByCaller &&
-      each.holds.some((hold) => hold.first.owner === each && endsBefore(hold, own.transaction)),
+      each.holds.some((hold) => endsWith(hold, each) && endsBefore(hold, own.transaction)),
   );
   const write = call && writeOf(sent);
   if (call === undefined || write === undefined || own.transaction?.isOfTest === true) return undefined;

@@ -29,6 +29,8 @@ export interface OwnTransaction {
   readonly begunAt?: number;
   /** Undefined while it can keep no lock. */
   readonly transaction?: Transaction | undefined;
+  /** Whether another library reports it too, as a transaction of its own. */
+  readonly isClaimed?: boolean;
   /** How a locked method gets into it, in the words of its client. */
   readonly cure: string;
   /** Why it must not be committed, also without a {@link transaction}. */

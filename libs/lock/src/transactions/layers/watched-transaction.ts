@@ -41,7 +41,8 @@ export function sendWatched<T>(sent: WatchedSent, send: () => Promise<T>): Promi
 export class WatchedTransaction implements OwnTransaction {
   readonly begunAt = performance.now();
   readonly cure =
-    'Take the lock first, and begin the transaction inside the method. Or call the method inside the callback of that transaction.';
+    'Take the lock first, and begin the transaction inside the method. Or call the method inside the callback of that transaction, ' +
+    'and give a listener that transaction in its event. During a flush of MikroORM, use em.fork().';
   /** Set once a locked call or `afterCommit()` has begun in it. */
   transaction: Transaction | undefined;
   readonly family: SqlFamily | undefined;
@@ -76,7 +77,7 @@ export class WatchedTransaction implements OwnTransaction {
 
   send<T>(given: Sent, send: () => Promise<T>): Promise<T> {
     const sent = { ...given, ask: given.ask ?? this.begun.ask };
-    const end = endOf(sent.statement);
+    const end = endOf(sent.statement, this.family ?? 'postgres');
     if (end !== undefined) return this.sendEnd(end === 'commit', sent.ask, send);
     return sendGuarded(sent, () => this.watch(textOf(sent.statement), send));
   }
