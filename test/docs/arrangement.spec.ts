@@ -7,10 +7,10 @@ import { sectionsOf } from './readme-parts';
 import { WAY_IN } from './way-in';
 
 describe('the way in', () => {
-  it('is the README and four pages, with at most 2,600 words', () => {
+  it('is the README and four pages, with fewer than 2,400 words', () => {
     const words = WAY_IN.flatMap((page) => readFileSync(join(ROOT, page), 'utf8').match(/\S+/g) ?? []);
     expect(WAY_IN).toHaveLength(5);
-    expect(words.length).toBeLessThanOrEqual(2_600);
+    expect(words.length).toBeLessThan(2_400);
   });
 
   it('links to no edge case', () => {

@@ -6,7 +6,7 @@ import { ROOT } from './page';
 const PROMISED = {
   'edge-cases/events': ['## When memory is short'],
   'edge-cases/pools': ['## The reserved connection', 'query_timeout'],
-  'edge-cases/tenants': ['## A tenant set in a nested transaction'],
+  'edge-cases/tenants': ['## The rule'],
   'guides/events': ['## A set-up that loses nothing'],
   'guides/http': ['throwIfAborted'],
   'guides/jobs': ['edge-cases/jobs.md#outages'],
