@@ -133,7 +133,7 @@ describeRunners('A query runner inside a transactional call', (bench) => {
       const both = () =>
         Promise.all([bench.source.transaction(failing).catch(ignore), begun.passed.then(lockOrders)]);
       const end = await bench.call(() => both().then(isLocked)).catch(String);
-      expect(String(end)).toMatch(/^true$|Await the nested transaction first/);
+      expect(String(end)).toMatch(/^true$|after that transaction has ended/);
     });
 
     it("lets the method's own runner roll back around it", async () => {

@@ -165,8 +165,8 @@ export class SavepointStack {
 
 function undidOthers(owner: Owner): Error {
   return owner.misuse(
-    'a nested transaction was rolled back, and with it the work of code that ran beside it. Await the nested transaction first, or ' +
-      `send that work through ${owner.wording.handle}`,
+    'a nested transaction was rolled back, and with it the work of code that ran beside it. Send that work through ' +
+      `${owner.wording.handle}, or start it after that transaction has ended`,
   );
 }
 
