@@ -540,10 +540,11 @@ describeOnDatabases(`the entities of a call on MikroORM ${Utils.getORMVersion()}
           'both have warned',
           () => ((lead += 5_000), ['A flush waits', 'A call waits'].every(hasWarned)),
         );
+        // The clock must not go back while a call has its lock.
+        await Promise.all([call.end(), waiters]);
       } finally {
         for (const spy of [clock, warn]) spy.mockRestore();
       }
-      await Promise.all([call.end(), waiters]);
       expect(await stocks()).toEqual([98, 100]);
     });
 
