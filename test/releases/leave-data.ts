@@ -19,7 +19,7 @@ import {
 } from './stored-data';
 
 /** The migration of the last release that creates the most. */
-const FULL_MIGRATION = 'SpeedUpDistributedLockCommits1798416000000';
+const FULL_MIGRATION = 'SpeedUpDistributedLockRows1798329600000';
 
 /** Lets a release create its table and use it, and kills its processes. */
 export async function leaveTable(
@@ -54,7 +54,7 @@ async function fence(release: InstalledRelease, store: Store): Promise<void> {
   // The killed processes of an earlier check may hold the key until its lease expires.
   await fencing.ask('run', 'fenced', { transaction: true, waitTime: 60_000 });
   // A call returns before Redis has its release. The answer to a later call shows that it has, so the kill leaves no lock.
-  await fencing.ask('run', `after:${randomUUID()}`, {});
+  await fencing.ask('run', `after:${randomUUID()}`, { transaction: false });
   await release.kill();
 }
 
