@@ -30,12 +30,16 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   layerThat(
     'without one, commits a first write after a lost lock',
     ['../transactions/guards/lost-lock', 'if (writes === undefined) return', 'if (writes !== null) return'],
-    test('watched-clients', 'of Drizzle', 'refuses a write that awaits its commit'),
+    test('watched-clients', 'of Drizzle under a lock that is lost', 'refuses a write that awaits its commit'),
   ),
   layerThat(
     'without one, takes a function that reads for the first write',
     ['../transactions/guards/sent', 'functions === undefined ||', 'true ||'],
-    test('watched-clients', 'of Prisma', 'refuses a write that follows a function that only reads'),
+    test(
+      'watched-clients',
+      'of Prisma under a lock that is lost',
+      'refuses a write that follows a function that only reads',
+    ),
   ),
   layerThat(
     'without one, overlooks a function that writes',
@@ -45,7 +49,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   layerThat(
     'without one, announces what PostgreSQL has rolled back',
     ['../transactions/layers/watched-transaction', 'this.hasFailedQuery = true;', ''],
-    test('watched-clients', 'of Knex', 'after a caught error only if the rows are stored'),
+    test('watched-clients', 'of Knex', 'runs afterCommit() after a caught error only if the rows are stored'),
   ),
   layerThat(
     'without one, announces a savepoint that was rolled back',
@@ -54,12 +58,15 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       'watchRawLevel(this.savepoint)',
       'watchRawLevel(undefined)',
     ],
-    test('watched-clients', 'of Sequelize', 'of a savepoint that is rolled back'),
+    test('watched-clients', 'of Sequelize', 'drops only the afterCommit() of a savepoint'),
   ),
   layerThat(
     'without one, announces what a deadlock has rolled back',
     ['../transactions/layers/watched-transaction', "=== 'transaction';", "=== 'level';"],
-    { ...test('watched-clients', '', 'after a caught deadlock'), within: 'MariaDB of Knex' },
+    {
+      ...test('watched-clients', '', 'drops afterCommit() after a caught deadlock'),
+      within: 'MariaDB of Knex',
+    },
   ),
   layerThat(
     'without one, overlooks the level of a transaction of MikroORM',
@@ -76,6 +83,8 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
     {
       ...test('', '', 'is refused beside a subscriber that hears of entities'),
       file: 'test/transactions/guarded-writes.spec.ts',
+      within: 'PostgreSQL',
+      isOfEveryOrm: true,
     },
   ),
 ];
