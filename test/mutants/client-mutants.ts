@@ -10,7 +10,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   layerThat(
     "without one, misses the callback of a client's transaction",
     ['../transactions/layers/watched-orm', '[...open, { orm: this, own }]', 'open'],
-    test('watched-clients', 'of Prisma', 'is found in a field'),
+    { ...test('watched-clients', 'of Prisma', 'is found in a field'), because: /begun before its lock/ },
   ),
   layerThat(
     'without one, takes a lock after an old snapshot',

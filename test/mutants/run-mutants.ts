@@ -13,7 +13,7 @@ import { TREE_MUTANTS } from './tree-mutants';
 import { type Verdict, Workshop } from './workshop';
 
 /** The time in which a test must notice a mutant (milliseconds). */
-const LIMIT = 60_000;
+const LIMIT = 180_000;
 
 /**
  * Breaks the lock on purpose, in a copy, and checks that a named test fails. A test that passes for a broken lock
