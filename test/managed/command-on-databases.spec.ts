@@ -29,11 +29,11 @@ describe.each([
   beforeAll(async () => (server = await open()));
   afterAll(() => server.stop());
 
-  it('creates no table, and says that it sees no locks of typeormLock', async () => {
+  it('creates no table, and says that it finds that of neither strategy', async () => {
     for (const args of [['list'], ['release', 'job', '--yes']]) {
       const { code, printed, said } = await run(...args);
       expect([code, printed]).toEqual([3, '']);
-      expect(said).toMatch(/not those of typeormLock.*misses the table.*creates it.*live page/s);
+      expect(said).toMatch(/no usable table of sqlLock.* or typeormLock.*misses the table.*creates it/s);
     }
   });
 
@@ -77,7 +77,9 @@ describe.each([
   it('says in its first line which locks it can’t see', async () => {
     await (await hold('job')).release();
     for (const args of [['list'], ['list', 'export'], ['inspect', 'export'], ['release', 'export', '--yes']])
-      expect((await run(...args)).printed).toMatch(/^.*only sqlLock.*can't see.*typeormLock/);
+      expect((await run(...args)).printed).toMatch(
+        /^.*only sqlLock.*typeormLock.*can't see.*other strategies/,
+      );
   });
 
   it('inspects and releases a lock, whose holder notices', async () => {
