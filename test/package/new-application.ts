@@ -28,6 +28,9 @@ async function build(folder: string, tarball: string): Promise<string> {
   const nest = join(ROOT, 'node_modules/.bin/nest');
   // The skills for coding agents are downloaded, and are no part of the application.
   await run({ file: nest, args: ['new', 'shop', '--skip-install', '--skip-skills'], cwd: folder, limit });
+  // Nor is the linter, whose newest packages don't always fit each other.
+  const linter = ['devDependencies.oxlint', 'devDependencies.oxlint-tsgolint'];
+  await run({ file: 'npm', args: ['pkg', 'delete', ...linter], cwd, limit });
   await run({ file: 'npm', args: ['install', '--no-audit', tarball, ...PACKAGES], cwd, limit });
   addSale(join(cwd, 'src'));
   await run({ file: 'npm', args: ['run', 'build'], cwd, limit });
