@@ -37,16 +37,17 @@ describeOnDatabases('a query that takes long under typeormLock', (bench, isPostg
 
   it('keeps the lock for three times its ttl', async () => {
     const dataSource = await openThroughProxy();
+    const ttl = 3 * TTL;
     proxy.slowDown(() => 50); // The transaction begins later than we think.
-    const lease = await bench.strategy({}, dataSource).acquire(wish('long', { ttl: TTL }));
+    const lease = await bench.strategy({}, dataSource).acquire(wish('long', { ttl }));
     proxy.slowDown(undefined);
     let isRunning = true;
     let least = Infinity;
-    const query = lease.transaction?.run(() => dataSource.query(sleepFor((3 * TTL) / 1_000)));
+    const query = lease.transaction?.run(() => dataSource.query(sleepFor((3 * ttl) / 1_000)));
     const done = query?.finally(() => {
       isRunning = false;
     });
-    const other = outcome(bench.strategy().acquire(wish('long', { waitTime: 2 * TTL })));
+    const other = outcome(bench.strategy().acquire(wish('long', { waitTime: 2 * ttl })));
     await eventually('the query is answered', () => {
       least = Math.min(least, lease.remaining);
       return !isRunning;
