@@ -4,7 +4,7 @@ import { DataSource } from 'typeorm';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { anyPostgres, LockBench, outcome } from '../support/typeorm/lock-bench';
 
-const TTL = 3_000;
+const TTL = 6_000;
 const LONG_QUERY = 'SELECT pg_sleep(60)';
 
 let bench: LockBench;
