@@ -11,6 +11,7 @@ import { guardClass } from '../shared/guard-class.js';
 import type { ClientWatch } from '../../contracts/database-client.js';
 import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { begunByHand } from '../../transactions/layers/watched-orm.js';
 import { WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { familyOf, KNEX, type Knex } from './client.js';
@@ -73,6 +74,7 @@ function watchTransactions({ context }: Knex, transactions: ClientTransactions):
       return transactions.run(begin, args, (tx: Knex) => trackKnex(tx, isolation));
     return (begin(...args) as Promise<Knex>).then((tx) => {
       const own = transactions.note(tx, trackKnex(tx, isolation));
+      begunByHand.set(tx, own);
       own.endWith(tx.executionPromise).catch(() => undefined);
       wrapMethod(tx, 'commit', (commit, values) => {
         const ending = (commit(...values) as Promise<unknown>).then((answer) =>

@@ -13,6 +13,7 @@ import { hasMethods } from '../../contracts/private-members.js';
 import { ownerOf } from '../../contracts/proxied-providers.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import { wrapMethod } from '../../contracts/wrap-method.js';
+import { begunByHand } from '../../transactions/layers/watched-orm.js';
 import { sendWatched, WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { familyOf, KYSELY, rawQueryOf, tapKysely, type Executor, type Kysely, type Tap } from './client.js';
@@ -89,7 +90,7 @@ function watchTransactions(client: Kysely): void {
     const manual = methods.startTransaction?.call(client);
     wrapMethod(Object.getPrototypeOf(manual ?? {}) as object, 'execute', async (begin, args) => {
       const tx = (await begin(...args)) as Kysely;
-      if (watchedAdapters.has(tx.getExecutor().adapter)) trackKysely(tx);
+      if (watchedAdapters.has(tx.getExecutor().adapter)) begunByHand.set(tx, trackKysely(tx));
       return tx;
     });
   });
