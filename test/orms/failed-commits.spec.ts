@@ -208,6 +208,20 @@ describe.each(Object.entries(SETUPS))('with %s', (_name, setUp) => {
     expect(ending).not.toBe('released early');
     await expectEnd(false);
   });
+
+  it('runs no afterCommit() of a savepoint that is rolled back because its release was refused', async () => {
+    const run = await setUp();
+    await outcome(
+      run(async (send) => {
+        await send('SAVEPOINT own');
+        await send('INSERT INTO seat VALUES (2)');
+        afterCommit(confirm);
+        for (const sql of ['SELECT 1 / 0', 'RELEASE SAVEPOINT own']) await outcome(send(sql));
+        await send('ROLLBACK TO SAVEPOINT own');
+      }),
+    );
+    await expectEnd(false);
+  });
 });
 
 it('leaves the class of the connection of MikroORM, so that a later spy works', async () => {

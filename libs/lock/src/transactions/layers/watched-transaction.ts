@@ -83,12 +83,15 @@ export class WatchedTransaction implements OwnTransaction {
   }
 
   private async watch<T>(sql: string, send: () => Promise<T>): Promise<T> {
-    const { family } = this;
+    const { family, savepoint } = this;
     this.noteRead(sql);
-    if (isSavepointStatement(sql)) this.noteSavepoint(sql);
+    const isOfSavepoint = isSavepointStatement(sql);
+    if (isOfSavepoint) this.noteSavepoint(sql);
     try {
       return await send();
     } catch (error) {
+      // PostgreSQL refuses a RELEASE after a failed query, and a ROLLBACK TO follows.
+      if (isOfSavepoint) this.savepoint = savepoint;
       this.hasFailedQuery = true;
       this.isRolledBack ||= family !== undefined && damageOf(error, family) === 'transaction';
       throw error;
