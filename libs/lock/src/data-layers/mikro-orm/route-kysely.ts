@@ -84,8 +84,8 @@ function handleOf({ tx, keep, undo }: OpenSavepoint<Kysely>, outer: Kysely, save
     async (name) => {
       await (isLeftToKysely() ? rollbackToSavepoint(savepoint.sentName).execute() : undo());
       isRolledBack = true;
-      // After a deadlock, only the failure of this statement keeps MikroORM from reporting a commit.
-      if (isLeftToKysely()) await savepoint.rollback;
+      // After a deadlock or a raw ROLLBACK, only the failure of this statement keeps MikroORM from reporting a commit.
+      if (isLeftToKysely()) await (savepoint.rollback ??= rollbackToSavepoint(savepoint.sentName).execute());
       if (name !== savepoint.name) await outer.rollbackToSavepoint(name).execute();
     },
   );
