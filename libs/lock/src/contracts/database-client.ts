@@ -65,7 +65,7 @@ export interface KnownClient extends DatabaseClient {
   /** Whether its queries must run one at a time even without a lock. */
   readonly needsOrder?: boolean;
   /** Whether a handle still sends queries after the end of its transaction, on a connection that others may have by then. */
-  readonly sendsAfterEnd?: boolean;
+  readonly sendsAfterEnd?: (client: never) => boolean;
   /** Makes the savepoints of locked calls, if the client can't work with those that it doesn't know of. */
   readonly nest?: NestedTransaction<never, unknown>['begin'];
   /** Known before any query. Undefined for a database whose SQL the library doesn't know. */

@@ -11,7 +11,8 @@ export const DRIZZLE: KnownClient = {
   query: send,
   readCommitted: { isolationLevel: 'read committed' },
   sendsGivenText: true,
-  sendsAfterEnd: true,
+  // Only postgres.js 4 refuses, and only that driver has `identifier`.
+  sendsAfterEnd: ({ session }: Drizzle) => !('identifier' in Object(session['client'])),
   // postgres.js fails a transaction for each failed query, unless that was sent through a savepoint of its own.
   nest: (tx: Drizzle, callback) => nest(tx, tx, callback as Work),
   familyOf,
