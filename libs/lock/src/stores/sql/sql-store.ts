@@ -33,6 +33,7 @@ import {
   isAnswerOfServer,
   isOverHourlyLimit,
   isRefusedLogin,
+  NO_PUBLIC_KEY,
   isServerFull,
   requiresTls,
 } from '../../sql/failures.js';
@@ -288,7 +289,8 @@ function adviceOnLogin(error: unknown): string | undefined {
   if (errorText(error).includes('pg_hba.conf'))
     return `If the server takes only encrypted connections, ${turnOnTls} Otherwise allow this host, user and database in pg_hba.conf.`;
   const check = 'Check the URL or options of sqlLock(): the database, the user and the password.';
-  return hasCode(error, ACCESS_DENIED) ? `${check} If the server requires TLS, turn it on there.` : check;
+  const mayLackTls = hasCode(error, ACCESS_DENIED) || hasCode(error, NO_PUBLIC_KEY);
+  return mayLackTls ? `${check} If the server requires TLS, turn it on there.` : check;
 }
 
 function isOpenFor(owner: string, row: LeaseRow | undefined): boolean {

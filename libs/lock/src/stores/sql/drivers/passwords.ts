@@ -1,10 +1,11 @@
+import { NO_PUBLIC_KEY } from '../../../sql/failures.js';
 import type { StoreKind } from '../../store-url.js';
 import type { DriverSource, SqlDriver } from './driver.js';
 
 type Options = Readonly<Record<string, unknown>>;
 
 /** The codes of a wrong password: of MySQL, PostgreSQL and PgBouncer. */
-const DENIED: readonly unknown[] = ['ER_ACCESS_DENIED_ERROR', '28P01', '28000', '08P01'];
+const DENIED: readonly unknown[] = ['ER_ACCESS_DENIED_ERROR', NO_PUBLIC_KEY, '28P01', '28000', '08P01'];
 
 /**
  * Lets each connection read the password from the application's own options, of which the source may have a copy. The last password
