@@ -1,8 +1,8 @@
 /**
  * Runs steps of `LockModule` before or after all hooks of their kind in the application.
  *
- * Nest has no hook for that. It orders modules by their `distance` from the root, and the direction depends on the hook and on its
- * version. So one empty module stands at each end, and both take each step.
+ * Nest has no hook for that. It orders modules by their `hooksPriority`, if it has that, and by their `distance` from the root. The
+ * direction depends on the hook and on its version. So one empty module stands at each end, and both take each step.
  */
 import {
   Inject,
@@ -40,11 +40,12 @@ export function setFirstHooks(modules: ModulesContainer, hooks: FirstHooks): voi
   onEachServer(modules, () => hooks.beforeInit());
 }
 
-function moduleAt(distance: number): Type {
+function moduleAt(rank: number): Type {
   @Module({})
   class LockHooksModule implements OnApplicationBootstrap, OnModuleDestroy, OnApplicationShutdown {
     constructor(@Inject(ModulesContainer) private readonly modules: ModulesContainer) {
-      for (const each of modules.values()) if (each.metatype === LockHooksModule) each.distance = distance;
+      for (const each of modules.values())
+        if (each.metatype === LockHooksModule) each.distance = each.hooksPriority = rank;
     }
 
     onModuleInit(): void {
