@@ -22,7 +22,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
-        with: { node-version: 22, cache: npm }
+        with: { node-version: 26, cache: npm }
       - run: npm ci
       - run: npm run tools
       - run: npm run manifest:check
@@ -34,31 +34,25 @@ jobs:
 
   # The tests start their servers themselves. GitHub sets CI=true, so a missing one is a failure.
   test:
-    name: Quick tier on Node ${{ matrix.node }}
+    name: Quick tier
     runs-on: ubuntu-latest
     timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        node: ['20.19', '22', '24', '26']
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
-        with: { node-version: '${{ matrix.node }}', cache: npm }
+        with: { node-version: 26, cache: npm }
       - uses: ./.github/actions/servers
       - run: npm ci
       - run: npm test
 
-  # soak.yml runs it on the other Nodes.
   slow:
     uses: ./.github/workflows/slow.yml
-    with: { node: '20.19' }
 
   # Unlike Ubuntu's MariaDB, it has innodb_snapshot_isolation on.
   mariadb:
     name: Slow tier on MariaDB 11.8
     uses: ./.github/workflows/slow.yml
-    with: { node: '22', mariadb: '11.8' }
+    with: { mariadb: '11.8' }
 
   # The contract of the strategies on the servers that people run. These files need only the server of the variable.
   redis:
@@ -79,7 +73,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
-        with: { node-version: 22, cache: npm }
+        with: { node-version: 26, cache: npm }
       - run: npm run tools
       - run: npx jest test/contract/redis.contract.spec.ts test/contract/redis-ioredis5.contract.slow.spec.ts
 
@@ -102,7 +96,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
-        with: { node-version: 22, cache: npm }
+        with: { node-version: 26, cache: npm }
       - run: npm run tools
       - run: npx jest test/contract/typeorm-postgres.contract.spec.ts libs/lock/src/sql/tenant-catalog.spec.ts
 
@@ -125,7 +119,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
-        with: { node-version: 22, cache: npm }
+        with: { node-version: 26, cache: npm }
       - run: npm run tools
       - run: npx jest test/contract/typeorm-mysql.contract.slow.spec.ts
 
@@ -142,7 +136,7 @@ jobs:
       - uses: actions/checkout@v4
         with: { fetch-depth: 0 } # check:releases packs the last release
       - uses: actions/setup-node@v4
-        with: { node-version: '20.19', cache: npm }
+        with: { node-version: 26, cache: npm }
       - uses: ./.github/actions/servers
       - run: npm ci
       - run: npm run check:${{ matrix.check }}
@@ -154,7 +148,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
-        with: { node-version: 22, cache: npm }
+        with: { node-version: 26, cache: npm }
       - uses: ./.github/actions/servers
       - run: npm ci
       - run: npm run demo
@@ -167,6 +161,6 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
-        with: { node-version: 22, cache: npm }
+        with: { node-version: 26, cache: npm }
       - run: npm ci
       - run: npm run demo

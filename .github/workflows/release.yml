@@ -21,7 +21,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
-        with: { node-version: 24, cache: npm }
+        with: { node-version: 26, cache: npm }
       - run: npm ci
       - name: The tag is the version
         run: test "v$(node -p "require('./libs/lock/package.json').version")" = "$GITHUB_REF_NAME"

@@ -1,10 +1,9 @@
-# The slow tier on one Node, in shards. ci.yml and soak.yml call it.
+# The slow tier, in shards. ci.yml calls it.
 name: Slow tier
 
 on:
   workflow_call:
     inputs:
-      node: { type: string, required: true }
       mariadb: { type: string, default: '' }
 
 permissions:
@@ -12,7 +11,7 @@ permissions:
 
 jobs:
   shard:
-    name: Node ${{ inputs.node }}, shard ${{ matrix.shard }}
+    name: Shard ${{ matrix.shard }}
     runs-on: ubuntu-latest
     timeout-minutes: 45
     strategy:
@@ -22,7 +21,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
-        with: { node-version: '${{ inputs.node }}', cache: npm }
+        with: { node-version: 26, cache: npm }
       - uses: ./.github/actions/servers
         with: { mariadb: '${{ inputs.mariadb }}' }
       - run: npm ci

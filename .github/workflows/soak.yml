@@ -19,7 +19,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
-        with: { node-version: 22, cache: npm }
+        with: { node-version: 26, cache: npm }
       - uses: ./.github/actions/servers
       - run: npm ci
       - run: npm run tools
@@ -28,32 +28,28 @@ jobs:
           MINUTES: ${{ inputs.minutes || '60' }}
           SEED: ${{ inputs.seed || github.run_number }}
 
-  slow:
-    strategy:
-      fail-fast: false
-      matrix:
-        node: ['22', '24', '26']
-    uses: ./.github/workflows/slow.yml
-    with: { node: '${{ matrix.node }}' }
-
   mutants:
     runs-on: ubuntu-latest
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
-        with: { node-version: 22, cache: npm }
+        with: { node-version: 26, cache: npm }
       - uses: ./.github/actions/servers
       - run: npm ci
       - run: npm run test:mutants
 
-  newest-peers:
+  peers:
     runs-on: ubuntu-latest
     timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        peers: [newest, older]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
-        with: { node-version: 24, cache: npm }
+        with: { node-version: 26, cache: npm }
       - uses: ./.github/actions/servers
       - run: npm ci
-      - run: npm run test:newest-peers
+      - run: npm run test:${{ matrix.peers }}-peers

@@ -1,7 +1,7 @@
 import { execFile } from 'node:child_process';
 import { join } from 'node:path';
 import { promisify } from 'node:util';
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import { escapeSegment } from 'nestjs-distributed-lock';
 import { compiledWorker } from '../support/compiled-worker';
 
@@ -11,10 +11,10 @@ it('refuses a value of 20 MB in a process with little memory', async () => {
   expect(stdout).toBe('LockKeyError\n'.repeat(5));
 });
 
-it('escapes a long value as it escapes its parts', () => {
+it('escapes a long value as it escapes its parts', async () => {
   const parts = fc.string({ unit: fc.constantFrom(...':%a\né😀'), minLength: 1 });
   const property = fc.property(parts, fc.integer({ min: 1, max: 3_000 }), (part, times) => {
     expect(escapeSegment(part.repeat(times))).toBe(escapeSegment(part).repeat(times));
   });
-  fc.assert(property, { seed: 1 });
+  await fc.assert(property, { seed: 1 });
 });

@@ -4,6 +4,7 @@ import { schemaScript } from '../../libs/lock/src/cli/schema-script';
 import { jobStoreOf, type JobStore } from '../../libs/lock/src/contracts/job-store';
 import { command } from '../managed/support';
 import { eventually } from '../support/eventually';
+import { cachePassword } from '../support/servers/mysql-server';
 import { startPgbouncer } from '../support/servers/pgbouncer-server';
 import { describeOnSql, query } from '../support/sql-locks';
 import { outcome, wish } from '../support/typeorm/lock-bench';
@@ -37,6 +38,7 @@ describeOnSql('the records of jobs', (scene) => {
       ...(isPostgres ? ['REVOKE CREATE ON SCHEMA public FROM PUBLIC'] : []),
     );
     const url = Object.assign(new URL(scene.url), { username: user, password: 'secret' }).href;
+    if (scene.id === 'mysql') await cachePassword(url);
     return { user, url };
   }
 

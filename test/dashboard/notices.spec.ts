@@ -25,6 +25,7 @@ import { command } from '../managed/support';
 import { compiledWorker } from '../support/compiled-worker';
 import { eventually } from '../support/eventually';
 import { printed } from '../support/printed';
+import { cachePassword } from '../support/servers/mysql-server';
 import { startPgbouncer } from '../support/servers/pgbouncer-server';
 import type { ServerCommand } from '../support/servers/server-process';
 import { ThrowawayServer } from '../support/servers/throwaway-server';
@@ -151,9 +152,9 @@ describeOnDatabases('the troubled locks of another server with typeormLock', (be
     await sql(`CREATE USER shop ${isPostgres ? 'PASSWORD' : 'IDENTIFIED BY'} 'sesame'`);
     const { printed: script } = await command(['schema', bench.dataSource.options.type, '--user', 'shop']);
     for (const [grant] of script.matchAll(/^ *GRANT .*?(?=;|$)/gm)) await sql(grant);
-    await showsAndReleases(
-      Object.assign(new URL(bench.server.url), { username: 'shop', password: 'sesame' }).href,
-    );
+    const url = Object.assign(new URL(bench.server.url), { username: 'shop', password: 'sesame' }).href;
+    if (isMysql) await cachePassword(url);
+    await showsAndReleases(url);
   });
 
   if (isPostgres) {
@@ -282,6 +283,7 @@ describeOnDatabases('the troubled locks of another server with typeormLock', (be
     await sql(`CREATE USER reader ${isPostgres ? 'PASSWORD' : 'IDENTIFIED BY'} 'sesame'`);
     await sql('GRANT SELECT ON distributed_lock TO reader');
     const url = Object.assign(new URL(bench.server.url), { username: 'reader', password: 'sesame' }).href;
+    if (isMysql) await cachePassword(url);
     expect((await run('inspect', 'job', '--url', url)).code).toBe(3);
     const { orders } = await server();
     const holder = await hang((work) => orders.pay(1, work));

@@ -65,7 +65,7 @@ describe('the pages of data layers', () => {
     const load = loaderOf(page);
     // MikroORM's CLI is not installed. Its first migration has the same statements.
     const orm = await MikroORM.init((loaderOf(page)('./mikro-orm.config')['default'] as () => Options)());
-    await orm.schema.updateSchema().finally(() => orm.close());
+    await orm.schema.update().finally(() => orm.close());
     await expectToSellOut(page, load);
   });
 

@@ -9,6 +9,7 @@ import { sql } from 'drizzle-orm';
 import * as postgresJs from 'drizzle-orm/postgres-js';
 import type { PostgresJsDatabase } from 'drizzle-orm/postgres-js';
 import { Client } from 'pg';
+import postgres from 'postgres';
 import { runCommand } from '../../libs/lock/src/cli/command';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { sharedPostgres, sharedRedis, type SharedServer } from '../support/servers/shared-server';
@@ -17,11 +18,11 @@ import { withUrlsInEnvFile } from './env-file';
 import { drizzleTablesOf, prismaTablesOf, statementsOf } from './model-tables';
 import { blocksOf, loaderOf, PRISMA_FOLDER } from './page';
 
-/** The page tells users of this driver to leave out the listener. */
+/** The page tells users of this driver to leave out the listener, and to make the client. */
 const ON_POSTGRES_JS = {
   'drizzle-orm/node-postgres': {
     drizzle(url: string) {
-      const db = postgresJs.drizzle(url);
+      const db = postgresJs.drizzle(postgres(url));
       Object.assign(db.$client, { on: () => undefined });
       return db;
     },

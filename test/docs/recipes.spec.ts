@@ -1,9 +1,9 @@
+import { execFileSync } from 'node:child_process';
 import type { IncomingMessage } from 'node:http';
 import { PassThrough, Readable } from 'node:stream';
 import type { INestApplication, Type } from '@nestjs/common';
 import { ScheduleModule } from '@nestjs/schedule';
 import { Test, type TestingModule } from '@nestjs/testing';
-import { PodSpec, type IPodSpec } from 'kubernetes-models/v1/PodSpec';
 import { currentLease, LockEvents, LockService, outsideLocks } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
@@ -395,7 +395,14 @@ describe('the settings of a pod', () => {
   const [shown = ''] = blocksOf('docs/production.md', 'yaml');
 
   it('fit the schema of Kubernetes', () => {
-    const validate = (yaml: string) => () => new PodSpec(parse(yaml) as IPodSpec).validate();
+    // Only `import` finds that package, so it gets a process of its own.
+    const code =
+      "new (await import('kubernetes-models/v1/PodSpec')).PodSpec(JSON.parse(process.argv[1])).validate()";
+    const validate = (yaml: string) => () =>
+      execFileSync(process.execPath, ['--eval', code, JSON.stringify(parse(yaml))], {
+        cwd: __dirname,
+        stdio: 'pipe',
+      });
     expect(validate(shown)).not.toThrow();
     expect(validate(shown.replace("'5'", '5'))).toThrow('preStop');
   });

@@ -20,6 +20,9 @@ import { lockOnce, useStrategies } from './support';
 
 const { start, warnings } = useStrategies();
 
+/** Lets mysql2 log in to MySQL as a new user. */
+const WITHOUT_TLS = '?allowPublicKeyRetrieval=true';
+
 async function failureOf(factory: LockStrategyFactory): Promise<string> {
   const error = await (await start(factory)).acquire(wish()).catch((thrown: unknown) => thrown);
   expect(error).toMatchObject({ code: 'LOCK_UNAVAILABLE' });
@@ -71,7 +74,11 @@ describeOnDatabases('sqlLock', (bench, isPostgres) => {
     it("doesn't doubt the address or password of a locked account", async () => {
       bench.needsOwnServer();
       await bench.dataSource.query("CREATE USER gone IDENTIFIED BY 'right' ACCOUNT LOCK");
-      const url = Object.assign(new URL(bench.server.url), { username: 'gone', password: 'right' });
+      const url = Object.assign(new URL(bench.server.url), {
+        username: 'gone',
+        password: 'right',
+        search: WITHOUT_TLS,
+      });
       expect(await failureOf(sqlLock({ url: url.href }))).toMatch(
         /Unlock that account, or give sqlLock\(\) another\.$/,
       );
@@ -85,6 +92,7 @@ describeOnDatabases('sqlLock', (bench, isPostgres) => {
         const url = Object.assign(new URL(bench.server.url), {
           username: limit.toLowerCase(),
           password: 'right',
+          search: WITHOUT_TLS,
         });
         await bench.dataSource.query(
           `CREATE USER ${url.username} IDENTIFIED BY 'right' WITH MAX_${limit}_PER_HOUR 1`,

@@ -45,7 +45,7 @@ class StockResolver {
 
 @Module({
   imports: [
-    // Without its cache, because mercurius imports an ES module for it, and Jest can't on Node 20.
+    // Without its cache, because mercurius imports an ES module for it, which Jest can't without a flag.
     GraphQLModule.forRoot<MercuriusDriverConfig>({
       driver: MercuriusDriver,
       autoSchemaFile: true,

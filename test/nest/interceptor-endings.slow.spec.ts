@@ -140,7 +140,7 @@ describe('a file behind take(1)', () => {
     // The 3 s don't pass, so that the result doesn't depend on the machine's speed.
     const clock = jest
       .spyOn(globalThis, 'setTimeout')
-      .mockImplementation((run, ms, ...rest) => real(run, ms === 3_000 ? 600_000 : ms, ...rest));
+      .mockImplementation((run, ms, ...rest: unknown[]) => real(run, ms === 3_000 ? 600_000 : ms, ...rest));
     const answer = await fetch(`${await app.getUrl()}/${transfer.id}`).finally(() => clock.mockRestore());
     await eventually('it is committed', () => transfer.mails === 1, 10_000);
     expect(await storedBy(transfer.id)).toBe('debit');

@@ -61,12 +61,13 @@ const requestOf = (context: ExecutionContext) => context.switchToHttp().getReque
 
 describe('a lock above a decorator of @toss/nestjs-aop', () => {
   it('keeps the guards below, and the aspect', async () => {
-    @Aspect('audit')
     class Audit {
       wrap({ method }: { method: () => Promise<string> }) {
         return async () => `audited ${await method()}`;
       }
     }
+    // As a decorator, it would replace the class: Nest 12.9 passes on what its uncalled `Injectable` returns.
+    Aspect('audit')(Audit);
     @Controller()
     class Refunds {
       @Get()

@@ -1,6 +1,6 @@
 import { sql } from 'drizzle-orm';
 import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import { rowsOf } from '../../libs/lock/src/sql/rows';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { INJECTED, injectedOn, type InjectedOrm } from '../support/orms/injected-clients';
@@ -67,7 +67,7 @@ describe.each(injectedOn(true))('a local setting with %s', (name) => {
       minLength: 1,
       maxLength: 3,
     });
-    const isSame = fc.asyncProperty(programs, async (steps) =>
+    const isSame = fc.property(programs, async (steps) =>
       expect(await locked(() => run(steps))).toEqual(await run(steps)),
     );
     await fc.assert(isSame, { seed: 1, numRuns: 40, includeErrorInReport: true, endOnFailure: true });

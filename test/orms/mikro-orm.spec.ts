@@ -12,7 +12,7 @@ import { afterCommit, DistributedLock, outsideLocks } from 'nestjs-distributed-l
 import { LockTableSchema, mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
 import { outsideFailed } from '../../libs/lock/src/nest/schedules/tick-context';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
-import { CreateRequestContext, Transactional } from '../support/orms/mikro-orm-decorators';
+import { CreateRequestContext, Transactional } from '@mikro-orm/decorators/legacy';
 import { startWithOrm, times, type OrmApplication } from '../support/orms/orm-application';
 import { mikroOrmOptions } from '../support/orms/orms';
 import { CONFLICT, describeWithTwin, orConflict } from '../support/typeorm/lock-bench';

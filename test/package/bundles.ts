@@ -42,7 +42,7 @@ export async function trace(project: string, entry: string, folder: string): Pro
 
 async function bundleWithEsbuild(entry: string, outfile: string): Promise<void> {
   const { warnings } = await build({
-    ...{ entryPoints: [entry], outfile, bundle: true, platform: 'node', target: 'node20' },
+    ...{ entryPoints: [entry], outfile, bundle: true, platform: 'node', target: 'node26' },
     // Identifiers are not minified: see below.
     ...{ minifyWhitespace: true, minifySyntax: true },
     logLevel: 'silent',

@@ -4,7 +4,6 @@ import { commandExplains, commandWorks } from './command-check.js';
 import { ConsumerProject } from './consumer-project.js';
 import type { Consumer, Format } from './consumers.js';
 import type { Findings } from './findings.js';
-import type { NodeVersion } from './node-versions.js';
 import { commitLibrary, type PackedLibrary } from './packed-library.js';
 import type { SceneServers } from './scene-servers.js';
 
@@ -12,7 +11,6 @@ import type { SceneServers } from './scene-servers.js';
 export interface Surroundings {
   readonly folder: string;
   readonly library: PackedLibrary;
-  readonly nodes: readonly NodeVersion[];
   readonly servers: SceneServers;
   readonly findings: Findings;
 }
@@ -63,11 +61,9 @@ class FormatCheck {
   }
 
   async run(): Promise<void> {
-    const { project, format, surroundings } = this;
+    const { project, format } = this;
     if (!(await this.checkTypes())) return;
-    for (const { name, file } of surroundings.nodes) {
-      await this.look(name, async () => project.play(format, file, await this.environment()));
-    }
+    await this.look('node', async () => project.play(project.main(format), await this.environment()));
     await this.look('jest', async () => project.jest(format, await this.environment()));
     if (this.isBundled) await this.checkBundles();
     if (project.consumer.isTraced) await this.look('@vercel/nft', () => this.playTraced());
@@ -100,7 +96,7 @@ class FormatCheck {
         const folder = join(surroundings.folder, `bundle-${bundler}-${format}`);
         const file = await bundle(bundler, project.main(format), folder);
         const environment = await this.environment();
-        return project.withoutModules(() => project.playFile(file, process.execPath, environment));
+        return project.withoutModules(() => project.play(file, environment));
       });
     }
   }
@@ -109,7 +105,7 @@ class FormatCheck {
     const { project, format } = this;
     const folder = `${project.folder}-traced-${format}`;
     const file = await trace(project.folder, project.main(format), folder);
-    return project.playFile(file, process.execPath, await this.environment(), folder);
+    return project.play(file, await this.environment(), folder);
   }
 
   private environment() {

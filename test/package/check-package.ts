@@ -5,7 +5,6 @@ import { CONSUMERS } from './consumers.js';
 import { Findings, tableOf } from './findings.js';
 import { checkLibrary } from './library-checks.js';
 import { checkNewApplication, NEW_APPLICATION } from './new-application.js';
-import { type NodeVersion, nodeVersions } from './node-versions.js';
 import { checkOldJest, OLD_JEST } from './old-jest.js';
 import { packLibrary, type PackedLibrary, removeWorkFolder, workFolder } from './packed-library.js';
 import { endPrograms } from './program.js';
@@ -14,7 +13,6 @@ import { SceneServers, stopSceneServers } from './scene-servers.js';
 /** The results of earlier tasks, which later ones need. */
 interface Context {
   library: PackedLibrary;
-  nodes: readonly NodeVersion[];
   servers: SceneServers;
 }
 
@@ -71,12 +69,6 @@ function tasks(
         },
       },
       {
-        title: 'Get other Nodes from npm',
-        task: async (context) => {
-          context.nodes = await nodeVersions(`${folder}/nodes`);
-        },
-      },
-      {
         title: 'Install the package and run',
         task: (context, task) =>
           task.newListr(
@@ -118,7 +110,7 @@ function report(findings: Findings, broken: readonly string[]): void {
   if (failed > 0) process.exitCode = 1;
 }
 
-/** The first lines are enough, because the same problem repeats for each Node. */
+/** The first lines are enough, because the same problem repeats for each format. */
 function startOf(problem = ''): string {
   return problem.split('\n').slice(0, 25).join('\n');
 }

@@ -110,19 +110,10 @@ export class ConsumerProject {
   }
 
   /** Runs the scene in a process of its own, which must end by itself. */
-  async play(format: Format, node: string, environment: SceneEnvironment): Promise<string> {
-    return this.playFile(this.main(format), node, environment);
-  }
-
-  async playFile(
-    file: string,
-    node: string,
-    environment: SceneEnvironment,
-    cwd = this.folder,
-  ): Promise<string> {
+  async play(file: string, environment: SceneEnvironment, cwd = this.folder): Promise<string> {
     const started = performance.now();
     const output = await run({
-      file: node,
+      file: process.execPath,
       args: [file],
       cwd,
       env: { ...environment, NODE_OPTIONS: '--unhandled-rejections=strict' },
@@ -141,7 +132,7 @@ export class ConsumerProject {
       rootDir: join(this.folder, folderOf(format)),
       testRegex: 'play\\.jest\\.js$',
       transform: compiles ? { '^.+\\.js$': swc } : {},
-      transformIgnorePatterns: ['/node_modules/(?!@nestjs/)'],
+      transformIgnorePatterns: ['/node_modules/(?!@nestjs/|@mikro-orm/)'],
     };
     await run({
       file: process.execPath,

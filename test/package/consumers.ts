@@ -72,11 +72,11 @@ const NEST_10 = {
 };
 const NEST_11 = {
   ...{ '@nestjs/common': '^11.0.0', '@nestjs/core': '^11.0.0' },
-  ...{ 'reflect-metadata': '^0.2.0', rxjs: '^7.8.0', typescript: '~5.9.0', '@types/node': '^22.0.0' },
+  ...{ 'reflect-metadata': '^0.2.0', rxjs: '^7.8.0', typescript: '~5.9.0', '@types/node': '^26.0.0' },
 };
 const NEST_12 = {
   ...{ '@nestjs/common': '^12.0.0', '@nestjs/core': '^12.0.0' },
-  ...{ 'reflect-metadata': '^0.2.0', rxjs: '^7.8.0', typescript: '~6.0.0', '@types/node': '^24.0.0' },
+  ...{ 'reflect-metadata': '^0.2.0', rxjs: '^7.8.0', typescript: '~6.0.0', '@types/node': '^26.0.0' },
 };
 
 const NO_TYPEORM = ['typeorm', '@nestjs/typeorm', 'redlock'];
@@ -98,8 +98,8 @@ const EVERYTHING: Consumer = {
   dependencies: {
     ...NEST_12,
     ...{ '@nestjs/terminus': '^12.0.0', '@nestjs/typeorm': '^12.0.0', '@opentelemetry/api': '^1.9.0' },
-    ...{ '@nestjs-cls/transactional': '^3.3.0', 'nestjs-cls': '^6.3.0' },
-    ...{ '@mikro-orm/core': '^6.5.0', sequelize: '^6.0.0' },
+    ...{ '@nestjs-cls/transactional': '^4.0.0', 'nestjs-cls': '^7.0.0' },
+    ...{ '@mikro-orm/core': '^7.0.0', sequelize: '^6.0.0' },
     ...{ ioredis: '^5.4.0', pg: '^8.0.0', redlock: '5.0.0-beta.2', typeorm: '^1.0.0' },
   },
   without: [],

@@ -1,4 +1,4 @@
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { dealtTo, isShortMatrix } from '../support/servers/twins';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
@@ -51,7 +51,7 @@ export function describePrograms(title: string, isBlind: boolean): void {
           ? RARE_DUPLICATE_PROGRAMS
           : [...RARE_PROGRAMS, ...(hasTypeorm ? RARE_TYPEORM_PROGRAMS : [])];
         const spellings = fc.constantFrom('plain' as const, ...SPELLINGS);
-        const keepsPromise = fc.asyncProperty(
+        const keepsPromise = fc.property(
           programsOf(hasTypeorm, hasDuplicates),
           spellings,
           async (program, spelling) => {

@@ -3,7 +3,7 @@
  * then commits. So a snapshot from before that wait lacks the delivery, and the sale would overwrite it.
  */
 import { Test } from '@nestjs/testing';
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import type { Connection } from 'mysql2';
 import { LockModule, LockTargetNotFoundError } from 'nestjs-distributed-lock';
 import { lockedRow, typeormLock } from 'nestjs-distributed-lock/typeorm';
@@ -213,7 +213,7 @@ describeWithTwin('MariaDB', 'generated sales beside writers without a key', (ben
       }
 
       try {
-        await fc.assert(fc.asyncProperty(SALES, check), {
+        await fc.assert(fc.property(SALES, check), {
           numRuns: numRuns + FIRST_SALES.length,
           examples: FIRST_SALES.map((sale) => [sale]),
           seed: seed * 100 + setups.indexOf(setup),

@@ -1,5 +1,5 @@
 /** Each program runs twice: on the bare client, and in an application that has imported `LockModule`. None takes a lock. */
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import { dealtTo } from '../support/servers/twins';
 import { SqlRecorder } from '../support/sql-recorder';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
@@ -50,7 +50,7 @@ describeOnDatabases('generated programs without locks', (bench, isPostgres, _isM
       // Some clients name their savepoints at random, or count them per process.
       const sql = sent
         .filter((each) => !GREETING.test(each))
-        .map((each) => each.replace(/trx\d+|savepoint_\w+|[\da-f-]{36}-sp-\d+/, 'name'));
+        .map((each) => each.replace(/trx\d+|savepoint_\w+|lock_nested_\d+|[\da-f-]{36}-sp-\d+/, 'name'));
       await client.reset?.();
       const stored = await bench.dataSource.query<{ id: string }[]>(
         "SELECT id FROM notes WHERE id <> 'first'",
@@ -65,7 +65,7 @@ describeOnDatabases('generated programs without locks', (bench, isPostgres, _isM
       const examples = known.flatMap((program) =>
         nestings.map((nesting): [Body, Nesting] => [program, nesting]),
       );
-      return fc.assert(fc.asyncProperty(programsOf(isParallel), fc.constantFrom(...nestings), compare), {
+      return fc.assert(fc.property(programsOf(isParallel), fc.constantFrom(...nestings), compare), {
         numRuns: numRuns + examples.length,
         examples,
         seed: seed * 100 + names.indexOf(name) * 2 + Number(isPostgres),

@@ -1,4 +1,4 @@
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 
 /** Text that can break keys: their special characters, and those of Unicode. */
 export const hostileText: fc.Arbitrary<string> = fc.oneof(

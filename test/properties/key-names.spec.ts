@@ -1,4 +1,4 @@
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import { LockConfigurationError, LockKeyError } from 'nestjs-distributed-lock';
 import {
   checkKey,
@@ -89,8 +89,8 @@ const alikeInputs = templateAndValues.chain(({ source, values }) => {
 });
 
 describe('keys', () => {
-  it('differ for different inputs', () => {
-    fc.assert(
+  it('differ for different inputs', async () => {
+    await fc.assert(
       fc.property(alikeInputs, ({ source, inputs }) => {
         const compiled = compile(source);
         expectApart(inputs.map((input) => bytesOf(() => compiled.resolve({}, input))));
@@ -107,8 +107,8 @@ describe('keys', () => {
     },
   );
 
-  it('keep each value inside its segment', () => {
-    fc.assert(
+  it('keep each value inside its segment', async () => {
+    await fc.assert(
       fc.property(templateAndValues, ({ source, values }) => {
         const compiled = compile(source);
         const name = compiled.resolve({}, values);
@@ -128,8 +128,8 @@ describe('keys', () => {
     },
   );
 
-  it('are rejected when UTF-8 would make two keys equal', () => {
-    fc.assert(
+  it('are rejected when UTF-8 would make two keys equal', async () => {
+    await fc.assert(
       fc.property(alikeTexts, (texts) => {
         expectApart(texts.map((text) => bytesOf(() => text)));
         expectApart(texts.map((text) => bytesOf(() => `stock:${escapeSegment(text)}`)));
@@ -148,8 +148,8 @@ describe('keys', () => {
     expectApart([one, other].map((text) => bytesOf(() => `stock:${text}`)));
   });
 
-  it('can be unescaped', () => {
-    fc.assert(
+  it('can be unescaped', async () => {
+    await fc.assert(
       fc.property(hostileText, (text) => {
         expect(unescapeSegment(escapeSegment(text))).toBe(text);
         expect(escapeSegment(text)).not.toMatch(/[:<>{}\p{Cc}]/u);
@@ -164,8 +164,8 @@ describe("a lock's keys in Redis", () => {
   const name = hostileText.filter(isName);
   const prefix = fc.constantFrom('', 'lock:', 'my shop:');
 
-  it('are in one slot of a Cluster, with the whole key as hash tag', () => {
-    fc.assert(
+  it('are in one slot of a Cluster, with the whole key as hash tag', async () => {
+    await fc.assert(
       fc.property(prefix, name, (start, text) => {
         const state = stateKey(start, text);
         expect(hashTag(state)).toBe(state.slice(start.length + 1, -1));
@@ -175,8 +175,8 @@ describe("a lock's keys in Redis", () => {
     );
   });
 
-  it('differ from those of another lock', () => {
-    fc.assert(
+  it('differ from those of another lock', async () => {
+    await fc.assert(
       fc.property(prefix, alikeTexts, (start, [one, other]) => {
         fc.pre(isName(one) && isName(other));
         const keys = [one, other].map((text) => stateKey(start, text));

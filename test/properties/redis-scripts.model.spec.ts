@@ -1,4 +1,4 @@
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import { readReport } from '../../libs/lock/src/stores/redis/core/wire';
 import { processNamed, type Said, ScriptBench } from '../support/script-bench';
 import { type SharedServer, sharedRedis } from '../support/servers/shared-server';
@@ -260,7 +260,7 @@ describe('the scripts of the Redis lock, against a model', () => {
     let [runs, grants] = [0, 0];
     const steps = fc.array(step, { minLength: 60, maxLength: 100, size: 'max' });
     await fc.assert(
-      fc.asyncProperty(steps, async (sequence) => {
+      fc.property(steps, async (sequence) => {
         const play = new Play(bench);
         await play.run(sequence);
         runs += 1;

@@ -20,6 +20,7 @@ import { MYSQL } from '../../libs/lock/src/sql/mysql/mysql';
 import { POSTGRES } from '../../libs/lock/src/sql/postgres/postgres';
 import { play } from '../../libs/lock/src/sql/script';
 import { eventually } from '../support/eventually';
+import { cachePassword } from '../support/servers/mysql-server';
 import { requireServer } from '../support/servers/server-package';
 import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
 import {
@@ -83,7 +84,9 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     await sql(
       isPostgres ? `CREATE USER "${name}" PASSWORD 'secret'` : `CREATE USER '${name}' IDENTIFIED BY 'secret'`,
     );
-    return { name, url: Object.assign(new URL(url), { username: name, password: 'secret' }).href };
+    const own = Object.assign(new URL(url), { username: name, password: 'secret' }).href;
+    if (isMysql) await cachePassword(own);
+    return { name, url: own };
   }
 
   async function script(...args: string[]) {

@@ -47,7 +47,7 @@ async function load<T>(file: string, edits: readonly Edit[]): Promise<T> {
     write: false,
     platform: 'node',
     format: 'cjs',
-    target: 'node20',
+    target: 'node26',
     plugins: [
       {
         name: 'edits',

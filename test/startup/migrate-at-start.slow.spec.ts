@@ -77,7 +77,7 @@ const SET_UPS = {
     return {
       providers: [{ provide: MikroORM, useValue: orm }],
       options: { strategy: leases(scene), transactions: mikroOrmTransactions() },
-      migrate: () => orm.schema.createSchema(),
+      migrate: () => orm.schema.create(),
       close: () => orm.close(),
     };
   },

@@ -11,7 +11,7 @@ const OPTIONS: BuildOptions = {
   write: false,
   keepNames: true,
   platform: 'node',
-  target: 'node20',
+  target: 'node26',
   supported: { 'dynamic-import': false },
   tsconfig: join(ROOT, 'tsconfig.json'),
   external: [

@@ -58,11 +58,11 @@ export class SqlRecorder {
     for (const socket of [near, far]) this.sockets.add(socket.setNoDelay().on('error', () => undefined));
     near.on('close', () => far.destroy());
     far.on('close', () => near.end());
-    far.on('data', (chunk) => {
+    far.on('data', (chunk: Buffer) => {
       protocol.fromServer?.(chunk);
       near.write(chunk);
     });
-    near.on('data', (chunk) => {
+    near.on('data', (chunk: Buffer) => {
       unread = Buffer.concat([unread, chunk]);
       for (;;) {
         const size = protocol.sizeOf(unread);

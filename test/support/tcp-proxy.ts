@@ -143,7 +143,7 @@ class Pair {
     const { near, far } = this;
     const isDelivered = way.endsWith('delivery');
     for (const each of this.ways) each.stop();
-    if (isDelivered) near.on('data', (chunk) => far.write(chunk));
+    if (isDelivered) near.on('data', (chunk: Buffer) => far.write(chunk));
     else far.destroy();
     if (way.startsWith('reset')) (isDelivered ? far : near).once('data', () => near.resetAndDestroy());
   }
@@ -169,7 +169,7 @@ class Way {
     from: Socket,
     private readonly to: Socket,
   ) {
-    from.on('data', (chunk) => this.take(chunk));
+    from.on('data', (chunk: Buffer) => this.take(chunk));
     from.on('end', () => this.take('end'));
   }
 

@@ -4,13 +4,9 @@ import type { EnvironmentContext, JestEnvironmentConfig } from '@jest/environmen
 import { TestEnvironment } from 'jest-environment-node';
 import { isCi, NotRun, notRun } from './not-run';
 import { catchPrinted } from './printed';
-import { disableAsyncStorages } from './sandbox/async-storages';
 import { declareBuiltIns } from './sandbox/built-ins';
 import { reuseCompiledModules } from './sandbox/compiled-modules';
-import { optimizeLate } from './sandbox/late-optimizer';
 import { stopServersOf } from './servers/throwaway-server';
-
-optimizeLate();
 
 /**
  * Jest's environment for Node, with four additions:
@@ -72,7 +68,6 @@ export default class LockTestEnvironment extends TestEnvironment {
 
   override async teardown(): Promise<void> {
     await stopServersOf(this.global);
-    disableAsyncStorages();
     await super.teardown();
   }
 

@@ -1,7 +1,7 @@
 /** The rule for tenants, with every data layer. The view `invoice` shows only the row of the connection's tenant. */
 import { AsyncResource } from 'node:async_hooks';
 import { TransactionHost } from '@nestjs-cls/transactional';
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import type { Knex } from 'knex';
 import { Sequelize } from 'sequelize';
 import type { EntityManager } from 'typeorm';
@@ -153,7 +153,7 @@ describeOnDatabases('a tenant in a locked call', (bench, isPostgres, _isMysql, n
       }
 
       let refused = 0;
-      const isSame = fc.asyncProperty(partOf(stepOf(2)), fc.boolean(), async (program, isCareful) => {
+      const isSame = fc.property(partOf(stepOf(2)), fc.boolean(), async (program, isCareful) => {
         const locked = await run(program, true, isCareful).catch(String);
         if (!isCareful && /has changed/i.test(String(locked))) refused += 1;
         else expect(locked).toEqual(await run(program, false, isCareful));

@@ -97,7 +97,7 @@ function ratioOf(turns: Turns, way: string, figure: 'busy' | 'others'): number {
 
 function tableOf(database: string, turns: Turns): Table {
   return {
-    title: `${database}, Node ${parseInt(process.versions.node)}: sales per second, and their ratio to a hand-written row lock`,
+    title: `${database}: sales per second, and their ratio to a hand-written row lock`,
     columns: ['', ...GOALS.flatMap(({ what }) => [what, 'ratio']), 'p50 ms of other products'],
     rows: [...turns].map(([way, results]) => [
       way,

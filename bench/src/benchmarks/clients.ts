@@ -5,7 +5,6 @@ import { SqlRecorder } from '../../../test/support/sql-recorder';
 import type { Benchmark, Report, Settings, Target } from '../benchmark';
 import { median, medianRatio, quantile } from '../measuring/statistics';
 import { digits, times } from '../report/tables';
-import { GOAL_NODE, measuredNodes } from '../workers/nodes';
 import { Worker } from '../workers/team';
 import type { ClientsInput } from './clients.worker';
 
@@ -64,7 +63,7 @@ async function run(settings: Settings): Promise<Report> {
   }
   const rows = Object.entries(ROWS).map(([title, cell]) => [title, ...results.map(cell)]);
   return {
-    tables: [{ title: `Processor time and round trips on ${GOAL_NODE}`, columns: ['', ...CLIENTS], rows }],
+    tables: [{ title: 'Processor time and round trips', columns: ['', ...CLIENTS], rows }],
     targets: results.flatMap(targetsOf),
     plots: [],
   };
@@ -108,8 +107,7 @@ async function createTables(url: string): Promise<void> {
 }
 
 async function withWorkers<T>(setUp: SetUp, work: (workers: ByWay<Worker>) => Promise<T>): Promise<T> {
-  const node = (await measuredNodes()).at(-1);
-  const workers = byWay(() => new Worker('benchmarks/clients.worker', [], node?.file));
+  const workers = byWay(() => new Worker('benchmarks/clients.worker'));
   try {
     for (const way of WAYS) await workers[way].ask('open', { ...setUp, way } satisfies ClientsInput);
     return await work(workers);

@@ -1,33 +1,31 @@
-import type { NodeVersion } from '../../../test/package/node-versions';
 import { startPostgres } from '../../../test/support/servers/postgres-server';
 import { isWanted, type Benchmark, type Report, type Settings } from '../benchmark';
 import { median, medianRatio } from '../measuring/statistics';
 import { digits, times } from '../report/tables';
-import { GOAL_NODE, measuredNodes } from '../workers/nodes';
 import { Worker } from '../workers/team';
 import type { Counts, MeasureInput, OpenInput, Way } from './one-sale.worker';
 import { checkBooks, openBooks, resetBooks } from './sale-books';
 import { PEER, type Stores } from './sale-shop';
 
 const BASE = 'row lock';
-/** The most processor time on {@link GOAL_NODE}, in multiples of that by hand. */
+/** The most processor time, in multiples of that by hand. */
 const GOALS: readonly (readonly [Way, number])[] = [
   ['lockedRow', 1.15],
   ['typeormLock', 1.25],
   ['mapped row', 1.35],
   ['redisLock', 1.6],
 ];
-/** How often each way gets a new process on {@link GOAL_NODE}. The ratios of two processes can differ by a third. */
-const GOAL_RUNS = 3;
+/** How often each way gets a new process. The ratios of two processes can differ by a third. */
+const RUNS = 3;
 const TURN: MeasureInput = { keys: 64, salesPerKey: 8 };
 const SALES_PER_TURN = TURN.keys * TURN.salesPerKey;
-/** After 8,000 sales, Node 24 still spends a tenth of its time on compiling. */
+/** After 8,000 sales, Node still spends a tenth of its time on compiling. */
 const WARM_UP_ROUNDS = Math.ceil(24_000 / SALES_PER_TURN);
 
 export const cost: Benchmark = {
   name: 'cost',
   subject: 'the processor time of a sale on 64 keys, against the row lock by hand, on PostgreSQL',
-  seconds: 120,
+  seconds: 90,
   run,
 };
 
@@ -40,10 +38,6 @@ interface Cost {
 type Costs = ReadonlyMap<Way, Cost>;
 
 async function run(settings: Settings): Promise<Report> {
-  const nodes = await measuredNodes();
-  const runs = nodes.flatMap((node) =>
-    Array<NodeVersion>(node.name === GOAL_NODE ? GOAL_RUNS : 1).fill(node),
-  );
   const goals = GOALS.filter(([way]) => isWanted(settings, way));
   const ways: readonly Way[] = [
     BASE,
@@ -52,43 +46,38 @@ async function run(settings: Settings): Promise<Report> {
   ];
   const redis = await settings.startRedis();
   const server = await startPostgres();
-  const costs = new Map<string, Costs[]>(nodes.map(({ name }) => [name, []]));
+  const runs: Costs[] = [];
   try {
-    for (const node of runs) {
-      settings.progress(node.name);
+    while (runs.length < RUNS) {
+      settings.progress(`run ${runs.length + 1} of ${RUNS}`);
       const stores = { database: await server.createDatabase(), redis: redis.url };
-      costs.get(node.name)?.push(await play(node, ways, stores, settings.seconds / runs.length));
+      runs.push(await play(ways, stores, settings.seconds / RUNS));
     }
   } finally {
     await server.stop();
   }
-  const runsOn = (node: string): readonly Costs[] => costs.get(node) ?? [];
-  const micros = (node: string, way: Way): number =>
-    median(runsOn(node).flatMap((each) => each.get(way)?.micros ?? []));
-  const ratios = (node: string, way: Way): readonly number[] =>
-    runsOn(node).map((each) => medianRatio(each.get(way)?.micros ?? [], each.get(BASE)?.micros ?? []));
-  const ratio = (node: string, way: Way): number => median(ratios(node, way));
+  const micros = (way: Way): number => median(runs.flatMap((each) => each.get(way)?.micros ?? []));
+  const ratios = (way: Way): readonly number[] =>
+    runs.map((each) => medianRatio(each.get(way)?.micros ?? [], each.get(BASE)?.micros ?? []));
+  const ratio = (way: Way): number => median(ratios(way));
   const counted = (way: Way, what: keyof Counts): number =>
-    median(runsOn(GOAL_NODE).map((each) => each.get(way)?.counts[what] ?? NaN));
+    median(runs.map((each) => each.get(way)?.counts[what] ?? NaN));
   return {
     tables: [
       {
         title: 'Processor time per sale',
-        columns: [
-          '',
-          ...nodes.flatMap(({ name }) => [`${name}, µs`, 'ratio']),
-          `ratios of the runs on ${GOAL_NODE}`,
-        ],
+        columns: ['', 'µs', 'ratio', 'ratios of the runs'],
         rows: ways.map((way) => [
           way,
-          ...nodes.flatMap(({ name }) => [digits(micros(name, way)), digits(ratio(name, way))]),
-          ratios(GOAL_NODE, way)
+          digits(micros(way)),
+          digits(ratio(way)),
+          ratios(way)
             .map((each) => digits(each))
             .join(', '),
         ]),
       },
       {
-        title: `Promises, timers and heap memory allocated per sale, on ${GOAL_NODE}`,
+        title: 'Promises, timers and heap memory allocated per sale',
         columns: ['', 'promises', 'timers', 'allocated KB'],
         rows: ways.map((way) => [
           way,
@@ -100,26 +89,21 @@ async function run(settings: Settings): Promise<Report> {
     ],
     targets: goals.map(([way, goal]) => ({
       benchmark: 'cost',
-      what: `${way} on ${GOAL_NODE}`,
+      what: way,
       goal: `<= ${goal} x`,
-      measured: times(ratio(GOAL_NODE, way)),
-      met: ratio(GOAL_NODE, way) <= goal,
+      measured: times(ratio(way)),
+      met: ratio(way) <= goal,
     })),
     plots: [],
   };
 }
 
 /** Each way has a process of its own, and ten connections. */
-async function play(
-  node: NodeVersion,
-  ways: readonly Way[],
-  stores: Stores,
-  seconds: number,
-): Promise<Costs> {
+async function play(ways: readonly Way[], stores: Stores, seconds: number): Promise<Costs> {
   const books = await openBooks(stores.database, TURN.keys);
   const contestants = ways.map((way) => ({
     way,
-    worker: new Worker('benchmarks/one-sale.worker', [], node.file),
+    worker: new Worker('benchmarks/one-sale.worker'),
     costs: [] as number[],
   }));
   const round = async (): Promise<void> => {

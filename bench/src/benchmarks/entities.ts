@@ -2,7 +2,6 @@ import { startPostgres } from '../../../test/support/servers/postgres-server';
 import type { Benchmark, Report, Settings } from '../benchmark';
 import { median, medianRatio } from '../measuring/statistics';
 import { digits, times } from '../report/tables';
-import { GOAL_NODE, measuredNodes } from '../workers/nodes';
 import { Worker } from '../workers/team';
 import type { CallCost, EntitiesInput } from './entities.worker';
 
@@ -17,9 +16,8 @@ export const entities: Benchmark = {
 };
 
 async function run(settings: Settings): Promise<Report> {
-  const node = (await measuredNodes()).at(-1);
   const [redis, postgres] = [await settings.startRedis(), await startPostgres()];
-  const workers = [0, 1].map(() => new Worker('benchmarks/entities.worker', [], node?.file));
+  const workers = [0, 1].map(() => new Worker('benchmarks/entities.worker'));
   const results: { size: number; plain: number; locked: number; time: number; processor: number }[] = [];
   try {
     for (const [index, redisUrl] of [undefined, redis.url].entries())
@@ -49,7 +47,7 @@ async function run(settings: Settings): Promise<Report> {
   return {
     tables: [
       {
-        title: `A sale with MikroORM 6 on ${GOAL_NODE}`,
+        title: 'A sale with MikroORM 7',
         columns: ['loaded rows', 'transactional(), ms', 'locked, ms', 'ratio', 'ratio of processor time'],
         rows: results.map(({ size, plain, locked, time, processor }) => [
           size.toLocaleString('en'),

@@ -61,7 +61,7 @@ serve({
       redisUrl === undefined ? [] : [(await import('nestjs-distributed-lock/mikro-orm')).LockTableSchema];
     const entities = [new EntitySchema({ class: Stock, tableName, properties }), ...ofLibrary];
     orm = await MikroORM.init({ driver: PostgreSqlDriver, clientUrl: url, entities });
-    await orm.schema.createSchema();
+    await orm.schema.create();
     await orm.em
       .getConnection()
       .execute(`INSERT INTO ${tableName} SELECT n, 0, 'note' FROM generate_series(1, ${rows}) n; ANALYZE`);

@@ -1,9 +1,7 @@
-import type { NodeVersion } from '../../../test/package/node-versions';
 import { startPostgres } from '../../../test/support/servers/postgres-server';
 import type { Benchmark, Report, Settings } from '../benchmark';
 import { median, medianRatio } from '../measuring/statistics';
 import { digits, times } from '../report/tables';
-import { GOAL_NODE, measuredNodes } from '../workers/nodes';
 import { Worker } from '../workers/team';
 import type { LocklessInput } from './lockless.worker';
 
@@ -18,57 +16,43 @@ export const lockless: Benchmark = {
   run,
 };
 
-/** The microseconds per transaction on one Node, and the median ratio of the rounds. */
+/** The microseconds per transaction, and the median ratio of the rounds. */
 interface Costs {
-  readonly node: string;
   readonly bare: number;
   readonly beside: number;
   readonly ratio: number;
 }
 
 async function run({ seconds, progress }: Settings): Promise<Report> {
-  const nodes = await measuredNodes();
   const server = await startPostgres();
-  const costs: Costs[] = [];
-  try {
-    for (const node of nodes) {
-      progress(`${node.name}: rounds of ${digits(TRANSACTIONS)} transactions each`);
-      costs.push(await play(node, server.url, seconds / nodes.length));
-    }
-  } finally {
-    await server.stop();
-  }
+  progress(`rounds of ${digits(TRANSACTIONS)} transactions each`);
+  const { bare, beside, ratio } = await play(server.url, seconds).finally(() => server.stop());
   return {
     tables: [
       {
         title: 'An empty transaction: microseconds of processor time',
         columns: ['', 'TypeORM alone', 'with LockModule', 'ratio'],
-        rows: costs.map(({ node, bare, beside, ratio }) => [
-          node,
-          digits(bare),
-          digits(beside),
-          digits(ratio),
-        ]),
+        rows: [['PostgreSQL', digits(bare), digits(beside), digits(ratio)]],
       },
     ],
-    targets: costs
-      .filter(({ node }) => node === GOAL_NODE)
-      .map(({ ratio }) => ({
+    targets: [
+      {
         benchmark: 'lockless',
         what: 'an empty transaction, against TypeORM alone',
-        goal: `<= ${GOAL} x on ${GOAL_NODE}`,
+        goal: `<= ${GOAL} x`,
         measured: times(ratio),
         met: ratio <= GOAL,
-      })),
+      },
+    ],
     plots: [],
   };
 }
 
 /** Each contestant has a process of its own, because the library patches TypeORM's classes. */
-async function play(node: NodeVersion, url: string, seconds: number): Promise<Costs> {
+async function play(url: string, seconds: number): Promise<Costs> {
   const contestants = [false, true].map((hasLibrary) => ({
     input: { url, hasLibrary } satisfies LocklessInput,
-    worker: new Worker('benchmarks/lockless.worker', [], node.file),
+    worker: new Worker('benchmarks/lockless.worker'),
     costs: [] as number[],
   }));
   try {
@@ -84,5 +68,5 @@ async function play(node: NodeVersion, url: string, seconds: number): Promise<Co
     for (const { worker } of contestants) await worker.kill();
   }
   const [bare = [], beside = []] = contestants.map(({ costs }) => costs);
-  return { node: node.name, bare: median(bare), beside: median(beside), ratio: medianRatio(beside, bare) };
+  return { bare: median(bare), beside: median(beside), ratio: medianRatio(beside, bare) };
 }

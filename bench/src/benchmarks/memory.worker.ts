@@ -65,6 +65,6 @@ function ours(limit: number): Run {
 }
 
 function theirs(limit: number): Run {
-  const lock = limit === 1 ? new Mutex() : new Semaphore(limit);
+  const lock: { runExclusive: Run } = limit === 1 ? new Mutex() : new Semaphore(limit);
   return (work) => lock.runExclusive(work);
 }

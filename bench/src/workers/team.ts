@@ -20,14 +20,10 @@ export class Worker {
   private errors = '';
   private end: Error | undefined;
 
-  /**
-   * @param file the worker's file, relative to this benchmark's folder, without its ending.
-   * @param execPath the Node that runs it
-   */
-  constructor(file: string, nodeOptions: readonly string[] = [], execPath = process.execPath) {
+  /** @param file the worker's file, relative to this benchmark's folder, without its ending. */
+  constructor(file: string, nodeOptions: readonly string[] = []) {
     this.process = fork(join(__dirname, '..', `${file}.js`), [], {
       serialization: 'advanced',
-      execPath,
       execArgv: [...NODE_OPTIONS, ...nodeOptions],
       env: { ...process.env, NODE_ENV: 'production', NODE_OPTIONS: '' },
       stdio: ['ignore', 'ignore', 'pipe', 'ipc'],

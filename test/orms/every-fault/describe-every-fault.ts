@@ -3,6 +3,7 @@ import { setTimeout as pause } from 'node:timers/promises';
 import { npmVersion } from 'drizzle-orm/version';
 import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
 import { databaseTextOf } from '../../../libs/lock/src/transactions/failures';
+import postgresJs from '../../../node_modules/postgres/package.json';
 import { eventually } from '../../support/eventually';
 import { printed } from '../../support/printed';
 import type { Mishap } from './message-relay';
@@ -21,10 +22,12 @@ const WRONG_CELLS: Readonly<Record<string, Readonly<Record<string, Promised>>>> 
       'delay BEGIN': 'no transaction stays open',
     },
   }),
-  'Drizzle on postgres.js through nestjs-cls': {
-    'reset before SET TRANSACTION': 'the pool is whole',
-    'reset after SET TRANSACTION': 'the pool is whole',
-  },
+  ...(postgresJs.version.startsWith('3.') && {
+    'Drizzle on postgres.js through nestjs-cls': {
+      'reset before SET TRANSACTION': 'the pool is whole',
+      'reset after SET TRANSACTION': 'the pool is whole',
+    },
+  }),
   MikroORM: { 'delay BEGIN': 'no transaction stays open' },
   Kysely: { 'delay BEGIN': 'no transaction stays open' },
 };

@@ -193,11 +193,17 @@ type Drizzle = NodePgDatabase & { $client: { end(options?: object): Promise<void
 const sendOnDrizzle = async (on: unknown, sql: string) => (on as Drizzle).execute(sql);
 
 /** The page says to leave out the listeners for the other drivers. */
+const OWN_CLIENT: readonly Change[] = [
+  [/drizzle\((.*)\);/g, 'drizzle(postgres($1));'],
+  ['function connect', "import postgres from 'postgres';\n$&"],
+];
+
 function drizzle(driver: 'pg' | 'postgres.js' | 'mysql2'): SetUp {
   return {
     ...onDriver(driver === 'pg' ? 'PostgreSQL' : 'MySQL', [
       ['drizzle-orm/node-postgres', `drizzle-orm/${driver.replace('.', '-')}`],
       [/db\.\$client\.on\(.*/g, ''],
+      ...(driver === 'postgres.js' ? OWN_CLIENT : []),
     ]),
     name: `Drizzle on ${driver}`,
     pages: ['docs/orms/drizzle.md'],

@@ -1,6 +1,7 @@
 /** More programs in which a query of `pg` meets its `query_timeout`, so that the statements behind it time out unsent. */
 import { setTimeout as pause } from 'node:timers/promises';
 import type { Type } from '@nestjs/common';
+import { Utils } from '@mikro-orm/core';
 import { PrismaPg } from '@prisma/adapter-pg';
 import { TransactionHost } from '@nestjs-cls/transactional';
 import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
@@ -17,6 +18,8 @@ import { LIMITS } from './time-outs';
 const SET_UPS = setUpsOn('PostgreSQL')
   .filter(({ name }) => /TypeORM|MikroORM|Prisma|Drizzle on pg|Knex/.test(name))
   .toReversed();
+
+const ON_KNEX = Utils.getORMVersion().startsWith('6.') ? ['Knex', 'MikroORM'] : ['Knex'];
 
 describeSetUps(
   'PostgreSQL',
@@ -129,8 +132,7 @@ describeSetUps(
           tx.$transaction(async (inner) => {
             for (const sql of [scene.insert(id), scene.blockedQuery]) await inner.$queryRawUnsafe(sql);
           });
-        const method = () =>
-          db.$transaction((tx) => nested(tx as never).catch(unblock), { timeout: 120_000 });
+        const method = () => db.$transaction((tx) => nested(tx).catch(unblock), { timeout: 120_000 });
         const outcome = outcomeOf(scene.shop.withoutTransaction(KEY, method));
         await scene.untilBlocked();
         for (const what of ['the query', 'its rollback'])
@@ -154,7 +156,7 @@ describeSetUps(
       });
     }
 
-    if (['Knex', 'MikroORM'].includes(scene.setUp.name)) {
+    if (ON_KNEX.includes(scene.setUp.name)) {
       it('stores nothing if the ROLLBACK times out after the 5 s that Knex waits', async () => {
         const id = scene.newId();
         const { send } = scene.client;

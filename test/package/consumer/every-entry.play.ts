@@ -133,7 +133,7 @@ export async function play(): Promise<void> {
     assert.equal(await withoutLocks(books).count('8'), '8');
     if (process.env.JEST_WORKER_ID === undefined) {
       hasOneCopyOfEachClass();
-      // Its CommonJS package requires Nest, whose ES modules jest can't require on Node 20.
+      // Its CommonJS package requires Nest, whose ES modules jest can't require without a flag.
       const { clsTransactions } = await import('nestjs-distributed-lock/cls');
       assert.equal(typeof clsTransactions(), 'function');
     }

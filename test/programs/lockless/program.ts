@@ -1,4 +1,4 @@
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 
 /** One statement inside a transaction that takes no lock. */
 export type Step =

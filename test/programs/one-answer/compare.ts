@@ -1,4 +1,4 @@
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import { endOnFailure } from '../generated-programs';
 import type { Application } from './setups';
 
@@ -18,7 +18,7 @@ export function compare<Program>(
   }: { readonly numRuns: number; readonly seed: number; readonly rare: readonly Program[] },
 ): Promise<void> {
   let asked = applications;
-  const hasOneAnswer = fc.asyncProperty(programs, async (program) => {
+  const hasOneAnswer = fc.property(programs, async (program) => {
     const failures: { application: Application; text: string }[] = [];
     for (const application of asked) {
       const faults = await run(application, program);

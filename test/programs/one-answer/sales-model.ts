@@ -7,7 +7,8 @@ export const CAUSES = {
   'the program throws': /^Thrown/m,
   // TypeORM has errors of its own for a transaction that the library has ended.
   'a lock is lost': /^(LockLost|QueryRunnerProviderAlreadyReleased|TransactionNotStarted)Error/m,
-  'PostgreSQL has aborted the transaction': /transaction is aborted|25P02|division by zero|rolled back/,
+  'PostgreSQL has aborted the transaction':
+    /transaction (is|was) aborted|25P02|division by zero|rolled back/i,
   'the lock would end before the commit': /begun before its lock|whose commit the library can't see/,
 };
 

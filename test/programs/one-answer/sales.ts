@@ -1,5 +1,5 @@
 /** Programs of one request that sells. A sale counts the rows of its key, and adds one with that number. */
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import type { Setup } from './setups';
 
 /** `many` has a `limit`. */

@@ -1,5 +1,5 @@
 /** Programs of one transactional call whose parts choose tenants, and read the invoices that they may see. */
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import type { Setup } from './setups';
 
 /** How the database tells its tenants apart. */

@@ -19,6 +19,13 @@ export async function startMysql({
   return server;
 }
 
+/** Logs in once over TLS, so that MySQL caches the password. Without that, mysql2 refuses a login without TLS. */
+export async function cachePassword(url: string): Promise<void> {
+  // Without its database, for which a new user has no rights yet.
+  const uri = new URL('/', url).href;
+  await (await createConnection({ uri, ssl: { rejectUnauthorized: false } })).end();
+}
+
 /** Small and fast. Only a crash of the machine loses data. */
 const SETTINGS = [
   '--no-defaults',
@@ -67,10 +74,9 @@ export class MysqlServer extends ThrowawayServer {
     await super.stop();
   }
 
-  /** Logs in once over TLS, so that the server caches the password. Without that, mysql2 3.27 refuses a login without TLS. */
   protected override async launch(): Promise<void> {
     await super.launch();
-    await (await createConnection({ uri: this.url, ssl: { rejectUnauthorized: false } })).end();
+    await cachePassword(this.url);
   }
 
   protected override async prepare(): Promise<void> {

@@ -11,6 +11,7 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { command } from 'test/managed/support';
+import { cachePassword } from 'test/support/servers/mysql-server';
 import { sharedRedis, type SharedServer } from 'test/support/servers/shared-server';
 import { StatementProxy } from 'test/support/statement-proxy';
 import { describeOnDatabases, outcome, wish } from 'test/support/typeorm/lock-bench';
@@ -289,6 +290,7 @@ describeOnDatabases('clear-typeorm', (bench, isPostgres, isMysql) => {
     expect([unknown.code, unknown.said]).toEqual([3, expect.not.stringContaining('sesame')]);
     await sql(`CREATE USER reader ${isPostgres ? 'PASSWORD' : 'IDENTIFIED BY'} 'open-sesame'`);
     await sql('GRANT SELECT ON distributed_lock TO reader');
+    if (isMysql) await cachePassword(url);
     const refused = await clear('--yes', '--url', url);
     expect([refused.code, refused.said]).toEqual([3, expect.stringContaining('SELECT, UPDATE and DELETE')]);
     await sql('GRANT UPDATE, DELETE ON distributed_lock TO reader');

@@ -36,8 +36,8 @@ describe('the options of a lock', () => {
     [{ shared: true, transaction: 'shop' }, /limit or shared can't have a transaction/],
     [{ permits: 5 }, /It is called "limit" here/],
   ])('refuses %j', (options, message) => {
-    expect(() => checkLockOptions(options as LockOptions, 'Shop.sell')).toThrow(LockConfigurationError);
-    expect(() => checkLockOptions(options as LockOptions, 'Shop.sell')).toThrow(message);
+    expect(() => checkLockOptions(options, 'Shop.sell')).toThrow(LockConfigurationError);
+    expect(() => checkLockOptions(options, 'Shop.sell')).toThrow(message);
   });
 
   it.each<LockOptions>([

@@ -104,8 +104,7 @@ class Cleaning {
 
   private remember(password: unknown): void {
     if (typeof password !== 'string' || password === '' || password === MASK) return;
-    const literal = password.replace(/[^\w\s]/g, '\\$&');
-    this.passwords.push(new RegExp(`(?<![\\w-])${literal}(?![\\w-])`, 'g'));
+    this.passwords.push(new RegExp(`(?<![\\w-])${RegExp.escape(password)}(?![\\w-])`, 'g'));
   }
 }
 

@@ -1,9 +1,9 @@
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import { Random } from 'test/support/random';
 import { checkKey, escapeSegment } from './lock-key.js';
 import { storedKey } from './stored-key.js';
 
-const check = <Values extends [unknown, ...unknown[]]>(property: fc.IProperty<Values>) =>
+const check = <Values extends [unknown, ...unknown[]]>(property: fc.Property<Values>) =>
   fc.assert(property, { seed: 20270104, numRuns: 3_000 });
 
 /** What a template makes of a value. */
@@ -76,7 +76,7 @@ describe('the stored key', () => {
       ),
     ));
 
-  it('is the key itself for a plain value, so that its lock stays in place', () => {
+  it('is the key itself for a plain value, so that its lock stays in place', async () => {
     const plain = fc.oneof(
       fc.bigInt().map(String),
       fc.uuid(),
@@ -87,7 +87,7 @@ describe('the stored key', () => {
       fc.stringMatching(/^[a-z]{1,8}(?:[ +._-][a-z]{1,8})?(?:[1-9]\d?)?(?:@[a-z]{1,8}\.com)?$/),
       fc.ipV4(),
     );
-    check(
+    await check(
       fc.property(template, plain, (keyOf, value) => void expect(storedKey(keyOf(value))).toBe(keyOf(value))),
     );
   });
@@ -194,8 +194,8 @@ describe('a long generated id', () => {
   });
 });
 
-it('is the same with a space at its end, which spares no step of the rule', () => {
+it('is the same with a space at its end, which spares no step of the rule', async () => {
   const parts = fc.constantFrom(...'0012aF_-:Z', 'abcdef01', 'ABCD-', '0123456789abcdef', '007');
   const keys = fc.array(parts, { minLength: 1, maxLength: 12 }).map((each) => each.join(''));
-  check(fc.property(keys, (key) => void expect(storedKey(key)).toBe(storedKey(`${key} `))));
+  await check(fc.property(keys, (key) => void expect(storedKey(key)).toBe(storedKey(`${key} `))));
 });

@@ -51,7 +51,7 @@ export function batchMethodOf(
   }
   if (!canEmptyContext()) {
     throw new LockConfigurationError(
-      `${label} has batch, but this runtime can't run a method outside its caller's async context. Use Node 20 to 26, or drop the option.`,
+      `${label} has batch, but this runtime can't run a method outside its caller's async context. Use Node 26, or drop the option.`,
     );
   }
   return {

@@ -128,7 +128,7 @@ describe('an ObjectId in a key', () => {
 });
 
 describe('the advice for a refused value', () => {
-  it.each([
+  it.each<[string, unknown]>([
     ['order:<order>', new Order(id())],
     ['order:<0>', { id: HEX }],
     ['order:<this.order>', new Order(id())],

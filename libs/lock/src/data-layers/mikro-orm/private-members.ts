@@ -10,6 +10,7 @@ import {
   WrappedEntity,
   type EntityManager,
   type EntityMetadata,
+  type EntityName,
   type EntityProperty,
 } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -206,8 +207,8 @@ export function sampleBuilder(em: EntityManager): object | undefined {
 }
 
 /** MikroORM 6 finds an entity by the name of its class, and 7 by the class. */
-export function nameOf(meta: EntityMetadata): string {
-  return (IS_VERSION_6 ? meta.className : meta.class) as string;
+export function nameOf(meta: EntityMetadata): EntityName<object> {
+  return (IS_VERSION_6 ? meta.className : meta.class) as EntityName<object>;
 }
 
 /** @throws {LockConfigurationError} this version of MikroORM lacks a member. */

@@ -56,9 +56,9 @@ export function routeKnexTx(
  * Under a lock, a second rollback to that savepoint does nothing.
  */
 function handleOf({ tx, keep, undo }: OpenSavepoint<Knex>): KnexTx {
-  return endWith(tx as KnexTx, keep, (error) => {
+  return endWith(tx, keep, (error) => {
     endWith(
-      tx as KnexTx,
+      tx,
       () => undo().then(() => (error === undefined ? undefined : Promise.reject(error as Error))),
       undo,
     );

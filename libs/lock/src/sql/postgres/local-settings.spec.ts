@@ -1,4 +1,4 @@
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import { localSettingsOf, MODES } from './local-settings';
 
 describe('the local settings of a statement', () => {
@@ -37,7 +37,7 @@ describe('the local settings of a statement', () => {
     expect(localSettingsOf(sql, ['App.Tenant', 'FALSE'])).toEqual(['app.tenant']);
   });
 
-  it('are found whatever their value is', () => {
+  it('are found whatever their value is', async () => {
     const pieces = fc.constantFrom(
       "''",
       '"',
@@ -54,6 +54,6 @@ describe('the local settings of a statement', () => {
     const isFound = fc.property(fc.array(pieces), (value) => {
       expect(localSettingsOf(`SELECT set_config('a.a', '${value.join('')}', true)`, [])).toEqual(['a.a']);
     });
-    fc.assert(isFound, { seed: 1 });
+    await fc.assert(isFound, { seed: 1 });
   });
 });

@@ -149,7 +149,7 @@ export class PollingCall {
     const [waited, patience] = [now - this.askedAt, Math.max(0, this.endsAt - now)];
     let elapsed = stopwatch();
     this.isInDoubt = true;
-    // Only for one ttl, because the store may get this after the call has given up. A spread here costs 10 µs on Node 20.
+    // Only for one ttl, because the store may get this after the call has given up.
     const answer = await store.take({
       key,
       owner: stored.owner,

@@ -1,4 +1,5 @@
 import { randomBytes } from 'node:crypto';
+import { cachePassword } from 'test/support/servers/mysql-server';
 import { describeOnSql, query } from 'test/support/sql-locks';
 import { outcome, wish } from 'test/support/typeorm/lock-bench';
 import { schemaScript } from '../../cli/schema-script.js';
@@ -18,7 +19,9 @@ describeOnSql('the table of sqlLock', (scene) => {
       `GRANT SELECT ON other TO ${name}`,
       ...(isPostgres ? ['REVOKE CREATE ON SCHEMA public FROM PUBLIC'] : []),
     );
-    return { name, url: Object.assign(new URL(scene.url), { username: name, password: 'secret' }).href };
+    const url = Object.assign(new URL(scene.url), { username: name, password: 'secret' }).href;
+    if (scene.id === 'mysql') await cachePassword(url);
+    return { name, url };
   }
 
   it('is created once when ten servers start their jobs together', async () => {

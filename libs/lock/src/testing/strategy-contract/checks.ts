@@ -89,9 +89,8 @@ export async function inTime(
 
 /** A promise that is resolved from outside: `passed` resolves when `open` is called. */
 export function gate<T = void>(): { readonly passed: Promise<T>; readonly open: (value: T) => void } {
-  let open: (value: T) => void = () => undefined;
-  const passed = new Promise<T>((resolve) => (open = resolve));
-  return { passed, open };
+  const { promise, resolve } = Promise.withResolvers<T>();
+  return { passed: promise, open: resolve };
 }
 
 /** How a call ends: 'granted', or the code of its error. `tryAcquire` resolves to null when the lock is busy. */

@@ -24,7 +24,7 @@ export function startInEmptyContext(job: () => void): void {
   wake();
 }
 
-/** Whether this runtime keeps its contexts where Node 20 to 26 do. */
+/** Whether this runtime keeps its contexts where Node 26 does. */
 export function canEmptyContext(): boolean {
   const storage = new AsyncLocalStorage<true>();
   const isEmpty = storage.run(true, () => emptyResource().runInAsyncScope(() => !storage.getStore()));

@@ -359,7 +359,7 @@ function strangersAmong(
   const given = args
     .flat()
     .filter((arg): arg is object => Utils.isEntity(arg) && isLoaded(arg) && !isNew(arg))
-    .filter((entity) => caller.getMetadata().find(nameOf(metaOf(entity)) as never) === metaOf(entity));
+    .filter((entity) => caller.getMetadata().find(nameOf(metaOf(entity))) === metaOf(entity));
   const known = new Set(given.length === 0 ? [] : own);
   return given.filter((entity) => !known.has(entity));
 }

@@ -1,5 +1,5 @@
 import { Test, type TestingModule } from '@nestjs/testing';
-import fc from 'fast-check';
+import * as fc from 'fast-check';
 import {
   DistributedLock,
   escapeSegment,
@@ -509,7 +509,7 @@ describeOnDatabases('a row by several columns', (bench, isPostgres, isMysql) => 
       });
 
       it('gives each row its own lock, whatever signs its values have', async () => {
-        const property = fc.asyncProperty(text, text, text, async (x, y, z) => {
+        const property = fc.property(text, text, text, async (x, y, z) => {
           const pairs = [
             { a: `${x}:${y}`, b: z, latin: 'a' },
             { a: x, b: `${y}:${z}`, latin: 'a' },

@@ -164,7 +164,7 @@ async function find(
   options: LoadOptions,
 ): Promise<void> {
   if (targets.length === 0) return;
-  const key = Reflect.get(property, 'targetKey') as string | undefined;
+  const key = property.targetKey;
   const where =
     key === undefined ? targets : { [key]: targets.map((each): unknown => Reflect.get(each, key)) };
   await em.find<object>(nameOf(metaOf(targets[0]).root), where, {

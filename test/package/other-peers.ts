@@ -1,16 +1,15 @@
 /**
- * Runs the tests with the packages that the manual's `npm i` lines bring today. Some of them need a newer Node than the project, so it
- * installs them into a copy of the project, and tests on Node 24.
+ * Runs the tests of the peers with other versions than those of the lock file, in a copy of the project.
  *
- *     npm run test:newest-peers [-- ARGUMENTS OF JEST]
+ *     npm run test:newest-peers [-- ARGUMENTS OF JEST]    what the manual's `npm i` lines bring today
+ *     npm run test:older-peers [-- ARGUMENTS OF JEST]     older versions that users still have
  */
 import { execFileSync, spawnSync } from 'node:child_process';
 import { cpSync, existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { tmpdir } from 'node:os';
-import { delimiter, dirname, join } from 'node:path';
+import { join } from 'node:path';
 import provideAll from '../support/servers/provide-all.js';
-import { nodeVersions } from './node-versions.js';
 
 const ROOT = join(__dirname, '../..');
 
@@ -18,8 +17,12 @@ const ROOT = join(__dirname, '../..');
 const PEERS =
   /^(@mikro-orm\/.*|@nestjs-cls\/.*|@prisma\/.*|@nestjs\/(?!cli).*|@opentelemetry\/api|nestjs-cls|typeorm.*|sequelize.*|drizzle-orm|knex|kysely|mongoose|ioredis|pg|postgres|mysql2)$/;
 
-/** Jest has to compile these. */
-const ES_MODULES = '@mikro-orm|kysely|postgres';
+const OLDER = [
+  ...['core', 'mariadb', 'migrations', 'mysql', 'nestjs', 'postgresql'].map((name) => `@mikro-orm/${name}@6`),
+  ...['nestjs-cls@6', '@nestjs-cls/transactional@3'],
+  ...['drizzle-orm', 'prisma', 'typeorm'].map((name) => `@nestjs-cls/transactional-adapter-${name}@1`),
+  ...['kysely@0.28', 'postgres@3', 'typeorm-transactional@0.5'],
+];
 
 const SPECS = [
   'test/contract/(redis|quorum|sql-postgres|typeorm-postgres).contract',
@@ -38,7 +41,7 @@ function copyProject(folder: string): void {
 }
 
 /** The copy has one manifest, so that no package is installed in two versions. */
-function install(folder: string, env: NodeJS.ProcessEnv): void {
+function install(folder: string, isOlder: boolean): void {
   const read = (file: string): Record<string, object> =>
     JSON.parse(readFileSync(join(folder, file), 'utf8')) as Record<string, object>;
   const top = read('package.json');
@@ -47,59 +50,37 @@ function install(folder: string, env: NodeJS.ProcessEnv): void {
     join(folder, 'package.json'),
     JSON.stringify({ ...top, devDependencies, workspaces: undefined }),
   );
-  const peers = [...Object.keys(devDependencies).filter((name) => PEERS.test(name)), '@mikro-orm/decorators'];
-  const args = [
-    'install',
-    '--save-dev',
-    '--ignore-scripts',
-    '--loglevel=error',
-    ...peers.map((name) => `${name}@latest`),
-  ];
-  execFileSync('npm', args, { cwd: folder, env, stdio: 'inherit' });
-  for (const name of peers) console.log(name, read(`node_modules/${name}/package.json`)['version']);
+  const newest = Object.keys(devDependencies).flatMap((name) => (PEERS.test(name) ? `${name}@latest` : []));
+  const peers = isOlder ? OLDER : newest;
+  const args = ['install', '--save-dev', '--ignore-scripts', '--loglevel=error', ...peers];
+  execFileSync('npm', args, { cwd: folder, stdio: 'inherit' });
+  for (const name of peers.map((peer) => peer.slice(0, peer.lastIndexOf('@'))))
+    console.log(name, read(`node_modules/${name}/package.json`)['version']);
 }
 
-function configOf(folder: string): object {
+function configOf(folder: string, isOlder: boolean): object {
   const ours = createRequire(join(folder, 'package.json'))('./jest.config.js') as {
     readonly moduleNameMapper: object;
-    readonly transformIgnorePatterns: readonly string[];
   };
-  const mikroOrm = join(folder, 'node_modules/@mikro-orm');
-  return {
-    ...ours,
-    projects: undefined,
-    moduleNameMapper: {
-      'mikro-orm-decorators$': join(mikroOrm, 'decorators/legacy/index.js'),
-      '^@mikro-orm/([a-z]+)$': join(mikroOrm, '$1/index.js'),
-      ...ours.moduleNameMapper,
-    },
-    transformIgnorePatterns: ours.transformIgnorePatterns.map(
-      (pattern) => `^(?!.*/node_modules/(${ES_MODULES})/).*${pattern}`,
-    ),
-  };
+  // MikroORM 6 has its decorators in its core.
+  const decorators = isOlder ? { '^@mikro-orm/decorators/legacy$': '@mikro-orm/core' } : {};
+  return { ...ours, projects: undefined, moduleNameMapper: { ...decorators, ...ours.moduleNameMapper } };
 }
 
 async function test(folder: string): Promise<number> {
+  const [versions, ...given] = process.argv.slice(2);
+  const isOlder = versions === 'older';
   await provideAll();
-  const nodes = process.version.startsWith('v24.') ? [] : await nodeVersions(join(folder, 'nodes'));
-  const node = nodes.find(({ name }) => name === 'Node 24')?.file ?? process.execPath;
-  const env = { ...process.env, PATH: dirname(node) + delimiter + process.env['PATH'] };
   copyProject(folder);
-  install(folder, env);
-  const given = process.argv.slice(2);
+  install(folder, isOlder);
   const specs = given.every((each) => each.startsWith('-')) ? SPECS : [];
-  const args = [
-    'node_modules/jest/bin/jest.js',
-    '--config',
-    JSON.stringify(configOf(folder)),
-    ...specs,
-    ...given,
-  ];
-  return spawnSync(node, args, { cwd: folder, env, stdio: 'inherit' }).status ?? 1;
+  const config = JSON.stringify(configOf(folder, isOlder));
+  const args = ['node_modules/jest/bin/jest.js', '--config', config, ...specs, ...given];
+  return spawnSync(process.execPath, args, { cwd: folder, stdio: 'inherit' }).status ?? 1;
 }
 
 async function main(): Promise<void> {
-  const folder = mkdtempSync(join(tmpdir(), 'newest-peers-'));
+  const folder = mkdtempSync(join(tmpdir(), 'other-peers-'));
   process.exitCode = await test(folder).finally(() => rmSync(folder, { recursive: true }));
 }
 
