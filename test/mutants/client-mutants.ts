@@ -13,6 +13,16 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
     { ...test('watched-clients', 'of Prisma', 'is found in a field'), because: /begun before its lock/ },
   ),
   layerThat(
+    'without one, refuses a write in a transaction that nestjs-cls has begun by hand',
+    ['knex/watch', 'begunByHand.set(tx, own);', ''],
+    {
+      file: 'test/orms/failed-commits.spec.ts',
+      within: 'with nestjs-cls and Knex by hand',
+      title: 'frees the key and runs afterCommit() after a commit',
+      because: /LOCK_CONFIGURATION/,
+    },
+  ),
+  layerThat(
     'without one, takes a lock after an old snapshot',
     ['../transactions/layers/watched-transaction', 'throw oldSnapshot(label, key)', 'void label'],
     test('watched-clients', 'of Kysely', 'refuses a lock after a read under REPEATABLE READ'),
@@ -53,11 +63,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'without one, announces a savepoint that was rolled back',
-    [
-      '../transactions/layers/watched-transaction',
-      'watchRawLevel(this.savepoint)',
-      'watchRawLevel(undefined)',
-    ],
+    ['../transactions/raw-savepoints', 'if (each.isUndone) return true;', 'if (each.isUndone) return false;'],
     test('watched-clients', 'of Sequelize', 'drops only the afterCommit() of a savepoint'),
   ),
   layerThat(

@@ -4,8 +4,9 @@ import { MikroORM, TransactionContext, type EventSubscriber } from '@mikro-orm/c
 import type { EntityManager } from '@mikro-orm/postgresql';
 import { Injectable } from '@nestjs/common';
 import type { TestingModule } from '@nestjs/testing';
-import { TransactionHost } from '@nestjs-cls/transactional';
+import { TransactionHost, type TransactionalAdapter } from '@nestjs-cls/transactional';
 import { TransactionalAdapterTypeOrm } from '@nestjs-cls/transactional-adapter-typeorm';
+import type { Knex } from 'knex';
 import { afterCommit, DistributedLock, LockService, memoryLock } from 'nestjs-distributed-lock';
 import { Sequelize, type Transaction } from 'sequelize';
 import { DataSource } from 'typeorm';
@@ -145,6 +146,22 @@ async function withHost(
   return (work) => host.withTransaction(() => locked(undefined, () => work((sql) => query(host.tx, sql))));
 }
 
+/** Knex resolves such a `commit()` even if the server refuses it. */
+const KNEX_BY_HAND: TransactionalAdapter<Knex, Knex, object> = {
+  connectionToken: 'CLIENT',
+  optionsFactory: (knex) => ({
+    getFallbackInstance: () => knex,
+    async wrapWithTransaction(_options, work, setTx) {
+      const tx = await knex.transaction();
+      setTx(tx);
+      await work().then(
+        () => tx.commit(),
+        (error: Error) => tx.rollback().then(() => Promise.reject(error)),
+      );
+    },
+  }),
+};
+
 const STYLES = Object.keys(MIKRO_ORM_STYLES) as (keyof typeof MIKRO_ORM_STYLES)[];
 
 const SETUPS: Record<string, () => Promise<Run>> = {
@@ -161,6 +178,11 @@ const SETUPS: Record<string, () => Promise<Run>> = {
       },
       (tx: DataSource['manager'], sql) => tx.query(sql),
     ),
+  'nestjs-cls and Knex by hand'() {
+    const layer = DATA_LAYERS.Knex(bench.server.url);
+    cleanUps.push(() => layer.close());
+    return withHost({ ...layer, adapter: KNEX_BY_HAND });
+  },
   ...Object.fromEntries(
     Object.entries({ ...DATA_LAYERS, ...VARIANTS }).map(([name, open]) => [
       `nestjs-cls and ${name}`,

@@ -160,6 +160,23 @@ export function endingCases(bench: ApplicationBench, database: string): void {
     });
   }
 
+  it('drops the afterCommit() of a savepoint in raw SQL that is rolled back', async () => {
+    const announced: number[] = [];
+    await locked(async () => {
+      for (const id of [1, 2, 3]) {
+        await bench.query('SAVEPOINT mine');
+        await note(id);
+        afterCommit(() => void announced.push(id));
+        await bench.query(id === 2 ? 'ROLLBACK TO SAVEPOINT mine' : 'RELEASE SAVEPOINT mine');
+      }
+    });
+    await eventually('the last one is announced', () => announced.includes(3));
+    expect([await notes(), announced]).toEqual([
+      [1, 3],
+      [1, 3],
+    ]);
+  });
+
   if (isPostgres) {
     it('rejects with the database’s error when that refuses the COMMIT', async () => {
       const ran = jest.fn();

@@ -1,8 +1,8 @@
 /**
  * The savepoints that the application begins by SQL of its own, which the library only sees in the texts. `RawSavepoints` lets a call go
- * on after a failed query in one. `RawLevel` tells `afterCommit()` that its savepoint was rolled back.
+ * on after a failed query in one. `RawLevels` tells `afterCommit()` that its savepoint was rolled back.
  */
-import { statementsOf, type SqlFamily } from '../sql/statements.js';
+import { isSavepointStatement, statementsOf, type SqlFamily } from '../sql/statements.js';
 
 const MAY_NAME_ONE = /\b(?:SAVEPOINT|RELEASE|ROLLBACK)\b/i;
 
@@ -40,22 +40,40 @@ export class RawSavepoints {
 }
 
 /** A savepoint that the application has begun by SQL, at any time, and on any database. */
-export interface RawLevel {
+interface RawLevel {
   readonly name: string;
   readonly outer: RawLevel | undefined;
   isUndone?: boolean;
 }
 
-/** Returns a function that tells whether this one, or one around it, was rolled back by then. */
-export function watchRawLevel(level: RawLevel | undefined): () => boolean {
-  return () => {
-    for (let each = level; each !== undefined; each = each.outer) if (each.isUndone) return true;
-    return false;
-  };
+/** Follows the statements of one transaction. */
+export class RawLevels {
+  private newest: RawLevel | undefined;
+
+  /** Takes a text that has just been sent. If that fails, its savepoint stays, as when PostgreSQL refuses a RELEASE. */
+  follow(sql: string, family: SqlFamily, answer: Promise<unknown>): void {
+    if (!isSavepointStatement(sql)) return;
+    const before = this.newest;
+    this.note(sql, family);
+    answer.catch(() => (this.newest = before));
+  }
+
+  note(sql: string, family: SqlFamily): void {
+    this.newest = afterRawStatement(this.newest, sql.replace(/["`]/g, ''), family);
+  }
+
+  /** Returns a function that tells whether the newest one of now, or one around it, was rolled back by then. */
+  watch(): () => boolean {
+    const { newest } = this;
+    return () => {
+      for (let each = newest; each !== undefined; each = each.outer) if (each.isUndone) return true;
+      return false;
+    };
+  }
 }
 
 /** Returns the newest one after a text. */
-export function afterRawStatement(
+function afterRawStatement(
   before: RawLevel | undefined,
   sql: string,
   family: SqlFamily,

@@ -1,6 +1,6 @@
 import { isPromise } from 'node:util/types';
 import { rowsOf } from '../../sql/rows.js';
-import { isSavepointStatement, type SqlFamily } from '../../sql/statements.js';
+import type { SqlFamily } from '../../sql/statements.js';
 import { damageOf } from '../failures.js';
 import { commitGuarded, sendGuarded, type Ask, type OwnTransaction, type Sent } from '../guards/guards.js';
 import {
@@ -12,7 +12,7 @@ import {
 } from '../guards/isolation.js';
 import { ownFrame, runAsOwn } from '../own-frame.js';
 import { endOf, textOf } from '../query-gate.js';
-import { afterRawStatement, watchRawLevel, type RawLevel } from '../raw-savepoints.js';
+import { RawLevels } from '../raw-savepoints.js';
 import type { Transaction } from '../transaction.js';
 
 /** What a client without a data layer tells of one of its transactions. */
@@ -55,12 +55,12 @@ export class WatchedTransaction implements OwnTransaction {
   /** Why it must not be committed. */
   flaw: Error | undefined;
   isCommitted = false;
+  readonly rawLevels = new RawLevels();
   /** Whether it stores nothing or only a part, though its client may report a commit. */
   private isRolledBack = false;
   private hasFailedQuery = false;
   private mayHaveRead: boolean;
   private defaultIsolation: Promise<unknown> | undefined;
-  private savepoint: RawLevel | undefined;
   private nested = 0;
   /** The keys that it has got after its snapshot. */
   private lateKeys: Set<string> | undefined;
@@ -83,15 +83,13 @@ export class WatchedTransaction implements OwnTransaction {
   }
 
   private async watch<T>(sql: string, send: () => Promise<T>): Promise<T> {
-    const { family, savepoint } = this;
+    const { family } = this;
     this.noteRead(sql);
-    const isOfSavepoint = isSavepointStatement(sql);
-    if (isOfSavepoint) this.noteSavepoint(sql);
     try {
-      return await send();
+      const answer = Promise.resolve(send());
+      this.rawLevels.follow(sql, family ?? 'postgres', answer);
+      return await answer;
     } catch (error) {
-      // PostgreSQL refuses a RELEASE after a failed query, and a ROLLBACK TO follows.
-      if (isOfSavepoint) this.savepoint = savepoint;
       this.hasFailedQuery = true;
       this.isRolledBack ||= family !== undefined && damageOf(error, family) === 'transaction';
       throw error;
@@ -138,7 +136,7 @@ export class WatchedTransaction implements OwnTransaction {
   }
 
   private noteSavepoint(sql: string): void {
-    this.savepoint = afterRawStatement(this.savepoint, sql.replace(/["`]/g, ''), this.family ?? 'postgres');
+    this.rawLevels.note(sql, this.family ?? 'postgres');
   }
 
   /** Runs a nested transaction whose savepoint the client sends past {@link send}. */
@@ -151,8 +149,6 @@ export class WatchedTransaction implements OwnTransaction {
       .catch((error: unknown) => (this.noteSavepoint(`ROLLBACK TO ${name}`), Promise.reject(error)))
       .finally(() => this.noteSavepoint(`RELEASE ${name}`));
   }
-
-  readonly watchRawSavepoints = (): (() => boolean) => watchRawLevel(this.savepoint);
 
   /** @throws {LockConfigurationError} the lock comes after its snapshot, and its reads can't be told. */
   async noteNewLock(label: string, key: string): Promise<void> {
