@@ -46,6 +46,8 @@ function install(folder: string, isOlder: boolean): void {
     JSON.parse(readFileSync(join(folder, file), 'utf8')) as Record<string, object>;
   const top = read('package.json');
   const devDependencies = { ...top['devDependencies'], ...read('tools/package.json')['devDependencies'] };
+  // MikroORM 6 refuses to start beside it.
+  if (isOlder) Reflect.deleteProperty(devDependencies, '@mikro-orm/decorators');
   writeFileSync(
     join(folder, 'package.json'),
     JSON.stringify({ ...top, devDependencies, workspaces: undefined }),
