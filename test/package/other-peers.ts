@@ -18,8 +18,8 @@ const PEERS =
   /^(@mikro-orm\/.*|@nestjs-cls\/.*|@prisma\/.*|@nestjs\/(?!cli).*|@opentelemetry\/api|nestjs-cls|typeorm.*|sequelize.*|drizzle-orm|knex|kysely|mongoose|ioredis|pg|postgres|mysql2)$/;
 
 const OLDER = [
-  ...['core', 'mariadb', 'migrations', 'mysql', 'nestjs', 'postgresql'].map((name) => `@mikro-orm/${name}@6`),
-  ...['nestjs-cls@6', '@nestjs-cls/transactional@3'],
+  ...['core', 'mariadb', 'migrations', 'mysql', 'postgresql'].map((name) => `@mikro-orm/${name}@6.6.17`),
+  ...['@mikro-orm/nestjs@6', 'nestjs-cls@6', '@nestjs-cls/transactional@3'],
   ...['drizzle-orm', 'prisma', 'typeorm'].map((name) => `@nestjs-cls/transactional-adapter-${name}@1`),
   ...['kysely@0.28', 'postgres@3', 'typeorm-transactional@0.5'],
 ];
