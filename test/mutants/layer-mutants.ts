@@ -117,7 +117,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'sends the queries of MikroORM past the gate',
-    ['mikro-orm/route-knex', '\n  route(tx, gate);', ''],
+    ['mikro-orm/route-kysely', '  routeKysely(tx, kysely, gate as ClientGate<Kysely>);\n', ''],
     test(
       'contract/transactions/postgres/other-clients',
       'a statement that would commit is refused',
