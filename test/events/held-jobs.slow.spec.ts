@@ -44,7 +44,10 @@ describe.each([
 
   async function start(options: LockModuleOptions = ROW_LOCK, wrap = (queue: object) => queue) {
     const address = { connection: { host: redis.host, port: redis.port }, prefix: randomUUID() };
-    const queue = wrap(keep(new Queue('mails', address))) as bullmq6.Queue;
+    const [own, other] = [keep(new Queue('mails', address)), keep(new Queue('mails', address))];
+    // A queue that is closed while it connects emits an error.
+    await Promise.all([own.waitUntilReady(), other.waitUntilReady()]);
+    const queue = wrap(own) as bullmq6.Queue;
     const providers = [
       { provide: getQueueToken('mails'), useValue: queue },
       { provide: DataSource, useValue: bench.dataSource },
@@ -58,7 +61,7 @@ describe.each([
       ran,
       call,
       /** What another process sees. */
-      other: keep(new Queue('mails', address)),
+      other,
       sell: <T>(work: () => Promise<T>) => call(() => write().then(work)),
       events: () => keep(new QueueEvents('mails', address)),
       work(process: (job: Job) => Promise<unknown> = () => Promise.resolve(), more = {}) {
