@@ -19,6 +19,8 @@ export const RARE_SALES: readonly Step[] = [
   // A transaction that is only an argument has a listener beside it, or a call that throws.
   transaction('argument', call(false, sell(EMIT))),
   transaction('argument', caught(call(true, sell(), THROW))),
+  // The lock is lost before the commit of a transaction that was begun elsewhere, once the layer has had a transactional call.
+  call(false, transaction('closure', sell(), { do: 'lose' })),
   // A function follows a read under READ COMMITTED, which keeps no snapshot.
   transaction(
     'callback',
