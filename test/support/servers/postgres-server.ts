@@ -43,6 +43,11 @@ export class PostgresServer extends ThrowawayServer {
   readonly user = 'postgres';
   readonly password: string;
   readonly database = 'postgres';
+  /**
+   * `end()` of a pool of `pg` resolves before its sessions have ended. After SIGINT, those would send an error, which a pool without a
+   * listener throws. After SIGQUIT, they send only a warning.
+   */
+  protected override readonly finalSignal = 'SIGQUIT';
   private readonly data: string;
   private readonly programs = postgresPrograms();
 
@@ -140,9 +145,11 @@ export async function createPostgresDatabase(url: string, name: string): Promise
   return address.href;
 }
 
-/** Drops a database, and ends its connections. */
+/** Drops a database, and ends its connections. The server first gives them five seconds, so that closing ones get no error. */
 export function dropPostgresDatabase(url: string, name: string): Promise<void> {
-  return administer(url, (client) => `DROP DATABASE ${client.escapeIdentifier(name)} WITH (FORCE)`);
+  const drop = (options: string): Promise<void> =>
+    administer(url, (client) => `DROP DATABASE ${client.escapeIdentifier(name)} ${options}`);
+  return drop('').catch(() => drop('WITH (FORCE)'));
 }
 
 async function administer(url: string, statement: (client: Client) => string): Promise<void> {

@@ -91,10 +91,10 @@ export class ServerProcess {
   }
 
   /** Ends the server. Kills it if it doesn't end by itself. */
-  async stop(): Promise<void> {
+  async stop(signal = this.stopSignal): Promise<void> {
     if (this.isEnded) return;
     const limit = setTimeout(() => this.signal('SIGKILL'), STOP_LIMIT);
-    this.signal(this.stopSignal);
+    this.signal(signal);
     await this.waitForExit();
     clearTimeout(limit);
   }

@@ -3,7 +3,9 @@ import { once } from 'node:events';
 import { chmodSync, mkdtempSync, readdirSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
+import { Pool } from 'pg';
 import { eventually } from '../eventually';
+import { startPostgres } from './postgres-server';
 import { childrenOf, isAlive } from './process-tree';
 import { requireServer } from './server-package';
 
@@ -28,6 +30,22 @@ it.each([
   await eventually('all processes end', () => !pids.some(isAlive));
   await eventually('their data is removed', () => serverFoldersIn(folder).length === 0);
   rmSync(folder, { recursive: true });
+});
+
+it('a throwaway PostgreSQL sends no error to a pool that has just ended', async () => {
+  const server = await startPostgres();
+  const pool = new Pool({ connectionString: server.url });
+  const onError = jest.fn();
+  pool.on('error', onError);
+  const closed = new Promise((resolve) => pool.once('remove', resolve));
+  const client = await pool.connect();
+  // As on a busy machine, the session gets the signal before it reads the goodbye.
+  client.connection.query('DO $$ BEGIN PERFORM pg_sleep(60); END $$');
+  client.release();
+
+  await pool.end();
+  await Promise.all([server.stop(), closed]);
+  expect(onError).not.toHaveBeenCalled();
 });
 
 /** tsx keeps its cache in the same place. */

@@ -13,6 +13,8 @@ const REGISTRY = Symbol.for('nestjs-distributed-lock:throwaway-servers');
  */
 export abstract class ThrowawayServer {
   readonly host: string = '127.0.0.1';
+  /** Ends it for good, instead of the `stopSignal` of its command. */
+  protected readonly finalSignal?: NodeJS.Signals;
   private currentPort: number | undefined;
   private process: ServerProcess | undefined;
   private starting: Promise<void> | undefined;
@@ -54,7 +56,7 @@ export abstract class ThrowawayServer {
     if (!startedServers(globalThis).delete(this)) return;
     await this.starting?.catch(() => undefined);
     this.process?.resume();
-    await this.process?.stop();
+    await this.process?.stop(this.finalSignal);
     await this.undertaker.finish();
   }
 
