@@ -124,6 +124,7 @@ async function endAfter(manual: Manual | undefined, work: (tx: unknown) => Promi
 
 describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, isPostgres, isMysql) => {
   const READING = isPostgres ? "SELECT date_trunc('day', now())::text" : "SELECT md5('a')";
+  const STOCK = isPostgres ? '"Stock"' : 'Stock';
   beforeAll(() =>
     bench.dataSource.query(
       isPostgres
@@ -257,6 +258,7 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
       type Work = (lose: () => Promise<unknown>) => PromiseLike<unknown>;
       const write = () => db.count(db.client);
       const raw = async (sql: string) => await db.raw(db.client, sql);
+      const failedWrite = () => outcome(raw(`INSERT INTO ${STOCK} VALUES (1, 0)`));
       const after = async (work: Work, options?: LockModuleOptions) => {
         await start(options);
         return [
@@ -271,9 +273,18 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         ['awaits its commit', (lose) => own((tx) => db.count(tx).then(lose))],
         ['is made by a function', (lose) => lose().then(() => raw('SELECT restock()'))],
         ['follows a function that only reads', (lose) => raw(READING).then(lose).then(write)],
+        ['follows a failed one', (lose) => failedWrite().then(lose).then(write)],
       ])('refuses a write that %s', async (_when, work) => {
         expect(await after(work)).toEqual(['LOCK_LOST', 0]);
       });
+
+      if (isPostgres)
+        it('refuses a write that follows a failed COMMIT', async () => {
+          await bench.dataSource.query('ALTER TABLE "Stock" ADD UNIQUE (quantity) INITIALLY DEFERRED');
+          const failed = () =>
+            outcome(own(async (tx) => await db.raw(tx, 'INSERT INTO "Stock" VALUES (2, 0)')));
+          expect(await after((lose) => failed().then(lose).then(write))).toEqual(['LOCK_LOST', 0]);
+        });
 
       it.each<[string, Work, number]>([
         ['follows an earlier one', (lose) => write().then(lose).then(write), 2],
@@ -281,6 +292,14 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
           'follows a transaction',
           (lose) =>
             own((tx) => db.count(tx))
+              .then(lose)
+              .then(write),
+          2,
+        ],
+        [
+          'follows one beside a failed one',
+          (lose) =>
+            Promise.all([failedWrite(), raw(`UPDATE ${STOCK} SET quantity = 1`)])
               .then(lose)
               .then(write),
           2,

@@ -314,6 +314,7 @@ describeWithTwin('MariaDB', 'a write', (bench, isPostgres) => {
     it.each<[string, () => Promise<unknown>]>([
       ['write', () => sell()],
       ['transaction', () => db.transaction(sell)],
+      ['transactional call', () => running().locks.run('other', () => sell(), { transaction: true })],
     ])('is stored after an earlier %s, so that no work is cut in half', async (_what, first) => {
       const work = (lease: Lease) =>
         first()

@@ -21,6 +21,9 @@ export const RARE_SALES: readonly Step[] = [
   transaction('argument', caught(call(true, sell(), THROW))),
   // The lock is lost before the commit of a transaction that was begun elsewhere, once the layer has had a transactional call.
   call(false, transaction('closure', sell(), { do: 'lose' })),
+  // A write has failed or was rolled back, so the one after the loss is still the first.
+  call(false, { do: 'fail' }, sell({ do: 'lose' })),
+  call(false, caught(call(true, sell(), THROW)), sell({ do: 'lose' })),
   // A function follows a read under READ COMMITTED, which keeps no snapshot.
   transaction(
     'callback',

@@ -45,6 +45,8 @@ export class SalesModel {
   readonly aborted = new Set<Step>();
   /** The statements that no cause may fail. */
   readonly harmless = new Set<Step>();
+  /** The failing queries that are writes. Those are all outside transactions. */
+  readonly failedWrites = new Set<Step>();
   readonly causes = new Set<Cause>();
   readonly succeeds: boolean;
 
@@ -185,7 +187,8 @@ export class SalesModel {
       case 'look':
         return void (around.some(({ flaw }) => flaw) || this.harmless.add(step));
       case 'fail':
-        if (this.isPostgres && transaction !== undefined) {
+        if (transaction === undefined) this.failedWrites.add(step);
+        else if (this.isPostgres) {
           const level = formOf(around) === 'closure' ? transaction : levels.at(-1);
           this.spoil('PostgreSQL has aborted the transaction', level, levels.at(-1));
           if (level?.step.do === 'transaction') this.aborted.add(level.step);

@@ -212,7 +212,7 @@ export class SalesRun {
 
   private async step(step: Step, place: Place): Promise<unknown> {
     const { client } = this.application;
-    const { isPostgres } = this.shop;
+    const { isPostgres, table } = this.shop;
     switch (step.do) {
       case 'call': {
         const work = () => this.body(step.body, { ...place, key: step.key });
@@ -235,10 +235,11 @@ export class SalesRun {
           if (this.model.harmless.has(step)) this.faults.add(`a harmless statement fails: ${textOf(error)}`);
           throw error;
         });
-      case 'fail':
-        return client
-          .query(isPostgres ? 'SELECT 1 / 0' : 'SELECT missing', place.handle)
-          .catch(() => undefined);
+      case 'fail': {
+        const read = isPostgres ? 'SELECT 1 / 0' : 'SELECT missing';
+        const sql = this.model.failedWrites.has(step) ? `INSERT INTO ${table} VALUES (0, NULL)` : read;
+        return client.query(sql, place.handle).catch(() => undefined);
+      }
       case 'lose':
         return this.lose(place.key as Key);
       case 'emit':

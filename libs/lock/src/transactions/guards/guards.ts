@@ -7,8 +7,8 @@
 import { currentFrame } from '../../core/tree/frames.js';
 import { isSlot } from '../connection-queue.js';
 import { refusalOfEarlyRelease } from './early-release.js';
-import { refusalOfFirstCommit, refusalOfFirstWrite } from './lost-lock.js';
-import type { Refusal, Sent } from './sent.js';
+import { commitUnlessFirstWrite, sendUnlessFirstWrite } from './lost-lock.js';
+import { unlessRefused, type Sent } from './sent.js';
 import { refusalOfStrayWrite } from './stray-writes.js';
 
 export type { Ask, OwnTransaction, Sent } from './sent.js';
@@ -23,15 +23,10 @@ export function sendGuarded<T>(sent: Sent, send: () => Promise<T>): Promise<T> {
 /** For a gate, whose statements can't be stray. */
 export function sendToGate<T>(sent: Sent, send: () => Promise<T>): Promise<T> {
   if (currentFrame() === undefined) return send();
-  return unlessRefused(refusalOfEarlyRelease(sent), () => unlessRefused(refusalOfFirstWrite(sent), send));
+  return unlessRefused(refusalOfEarlyRelease(sent), () => sendUnlessFirstWrite(sent, send));
 }
 
 /** For the COMMIT of an own transaction. If it is refused, the caller must roll back. */
 export function commitGuarded<T>(sent: Omit<Sent, 'statement'>, commit: () => Promise<T>): Promise<T> {
-  return unlessRefused(refusalOfFirstCommit(sent), commit);
-}
-
-function unlessRefused<T>(refusal: Refusal, send: () => Promise<T>): Promise<T> {
-  if (refusal === undefined) return send();
-  return Promise.resolve(refusal).then((error) => (error === undefined ? send() : Promise.reject(error)));
+  return commitUnlessFirstWrite(sent, commit);
 }

@@ -2,60 +2,69 @@
  * Keeps a call without a transaction from beginning to write once it knows that it has lost its lock. The next holder may have read
  * and written by then, and a value from before the loss would undo that.
  *
- * Only the first write is refused. After a stored debit, a refused credit would leave half of the method's work.
+ * Only the first write is refused. After a stored debit, a refused credit would leave half of the method's work. A write that has
+ * failed doesn't count as the first, nor does one whose transaction was rolled back.
  */
 import { LockLostError } from '../../contracts/lock-error.js';
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 import { callsAround, type HoldingCall } from '../../core/calls/calls-around.js';
 import { currentFrame } from '../../core/tree/frames.js';
-import { askWhichWrite, SURE_WRITE, writeOf, type OwnTransaction, type Refusal, type Sent } from './sent.js';
+import { askWhichWrite, SURE_WRITE, unlessRefused, writeOf, type Refusal, type Sent } from './sent.js';
+import { writesOf } from './writes.js';
 
-/** What each call has stored, and what the COMMIT of each own transaction would store: see `writeOf`. */
-const writesOf = sharedByCopies('writes', () => new WeakMap<HoldingCall | OwnTransaction, Set<string>>());
-
-export function refusalOfFirstWrite(sent: Sent): Refusal {
-  const calls = callsWithoutWrite();
+export function sendUnlessFirstWrite<T>(sent: Sent, send: () => Promise<T>): Promise<T> {
+  const calls = runningCalls();
   const write = calls.length === 0 ? undefined : writeOf(sent);
-  if (write === undefined) return undefined;
-  const { own, isJoined } = sent;
-  return admit([write], calls, sent, own === undefined || isJoined === true ? calls : [own]);
+  if (write === undefined) return send();
+  return unlessRefused(refusalOf([write], calls, sent), async () => {
+    const { joined, own } = sent;
+    const transaction = joined ?? own;
+    const owners = transaction === undefined ? calls : [transaction];
+    if (joined !== undefined) for (const call of calls) writesOf(call).include(joined);
+    for (const owner of owners) writesOf(owner).count(write, 1);
+    try {
+      return await send();
+    } catch (error) {
+      for (const owner of owners) writesOf(owner).count(write, -1);
+      throw error;
+    }
+  });
 }
 
 /** The writes of an own transaction are stored only now. */
-export function refusalOfFirstCommit(sent: Omit<Sent, 'statement'>): Refusal {
-  const writes = sent.own && writesOf.get(sent.own);
-  if (writes === undefined) return undefined;
-  const calls = callsWithoutWrite();
-  return admit([...writes], calls, sent, calls);
+export function commitUnlessFirstWrite<T>(
+  sent: Omit<Sent, 'statement'>,
+  commit: () => Promise<T>,
+): Promise<T> {
+  const { own } = sent;
+  const calls = runningCalls();
+  if (own === undefined || calls.length === 0) return commit();
+  return unlessRefused(refusalOf(writesOf(own).all, calls, sent), () => {
+    for (const call of calls) writesOf(call).include(own);
+    return commit();
+  });
 }
 
-function callsWithoutWrite(): readonly HoldingCall[] {
+function runningCalls(): readonly HoldingCall[] {
   // A strategy may keep its locks in the application's database.
   if (currentFrame()?.isAskingStore === true) return [];
-  return callsAround().filter((call) => !call.isDone && writesOf.get(call)?.has(SURE_WRITE) !== true);
+  return callsAround().filter(({ isDone }) => !isDone);
 }
 
-/** @param owners - those who have these writes, unless they are refused */
-function admit(
+function refusalOf(
   writes: readonly string[],
   calls: readonly HoldingCall[],
   sent: Omit<Sent, 'statement'>,
-  owners: readonly (HoldingCall | OwnTransaction)[],
 ): Refusal {
-  const note = (): undefined => {
-    for (const owner of owners)
-      writesOf.set(
-        owner,
-        writes.reduce((all, write) => all.add(write), writesOf.get(owner) ?? new Set<string>()),
-      );
-  };
-  const lost = calls.find(({ isLost, options }) => isLost && options.whenLost === 'throw');
+  const lost = calls.find(
+    (call) => call.isLost && call.options.whenLost === 'throw' && !writesOf(call).all.includes(SURE_WRITE),
+  );
+  if (lost === undefined || writes.length === 0) return undefined;
   // A transactional call fails by itself, and is rolled back.
-  if (lost === undefined || (sent.isJoined === true && lost.options.transaction !== false)) return note();
-  const earlier = [...(writesOf.get(lost) ?? [])];
+  if (sent.joined !== undefined && lost.options.transaction !== false) return undefined;
+  const earlier = writesOf(lost).all;
   if (earlier.length === 0 && writes.includes(SURE_WRITE)) return refusalAfter(lost);
   return askWhichWrite(sent).then((isWrite) =>
-    writes.some(isWrite) && !earlier.some(isWrite) ? refusalAfter(lost) : note(),
+    writes.some(isWrite) && !earlier.some(isWrite) ? refusalAfter(lost) : undefined,
   );
 }
 

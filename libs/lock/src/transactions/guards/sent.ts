@@ -5,6 +5,7 @@ import { namesIn, type SqlFamily } from '../../sql/statements.js';
 import { runAsOwn } from '../own-frame.js';
 import type { Transaction } from '../transaction.js';
 import { effectOf } from './effects.js';
+import type { Storing } from './writes.js';
 
 /** Sends a statement of the library as it is, and resolves to an answer that `rowsOf` can read. */
 export type Ask = (sql: string) => Promise<unknown>;
@@ -18,13 +19,13 @@ export interface Sent {
   readonly ask?: Ask | undefined;
   /** The open transaction that the application has begun on that connection. */
   readonly own?: OwnTransaction | undefined;
-  /** Whether it runs in the transaction of a transactional call. */
-  readonly isJoined?: boolean;
+  /** The transaction of a transactional call, if it runs in one. */
+  readonly joined?: Transaction | undefined;
   /** Whether it comes from the client of a data layer, or from a copy of that. It gets `LayerSource.client`. */
   isOf?(client: object): boolean;
 }
 
-export interface OwnTransaction {
+export interface OwnTransaction extends Storing {
   /** By `performance.now()`, if that is before the begin of its {@link transaction}. */
   readonly begunAt?: number;
   /** Undefined while it can keep no lock. */
@@ -39,6 +40,11 @@ export interface OwnTransaction {
 
 /** A guard's answer. It is a promise only if the database must be asked. */
 export type Refusal = Error | Promise<Error | undefined> | undefined;
+
+export function unlessRefused<T>(refusal: Refusal, send: () => Promise<T>): Promise<T> {
+  if (refusal === undefined) return send();
+  return Promise.resolve(refusal).then((error) => (error === undefined ? send() : Promise.reject(error)));
+}
 
 export const SURE_WRITE = '';
 

@@ -96,7 +96,7 @@ export function sendQuery(
   if (currentFrame() === undefined || family === undefined || !isPatched) return route();
   const own = sender.isTransactionActive ? applicationLinkOf(sender) : undefined;
   const ask: Ask = (text) => (isJoined(sender) ? sender.sendNow(text) : runner.query(text));
-  const sent = { statement: sql, family, own, ask, isJoined: joined !== undefined };
+  const sent = { statement: sql, family, own, ask, joined };
   const end = plainEndOf(sql, family);
   if (end === 'ROLLBACK') return route();
   if (end === undefined) {
