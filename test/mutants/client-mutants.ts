@@ -39,7 +39,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'without one, commits a first write after a lost lock',
-    ['../transactions/guards/lost-lock', 'refusalOf(writesOf(own).all,', 'refusalOf([],'],
+    ['../transactions/guards/lost-lock', 'if (writes.length === 0) return', 'if (writes !== null) return'],
     test('watched-clients', 'of Drizzle under a lock that is lost', 'refuses a write that awaits its commit'),
   ),
   layerThat(

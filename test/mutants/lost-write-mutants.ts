@@ -95,21 +95,21 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     'guards a second write under a lost lock, too',
-    ['transactions/guards/lost-lock', 'count(write, 1)', 'all'],
+    ['transactions/guards/writes', 'if (!isRefused)', 'if (false)'],
     [GUARDED, 'PostgreSQL of a call without a transaction that has lost its lock'],
     'is stored after an earlier write',
   ),
   mutant(
     'takes a failed write for the first',
-    ['transactions/guards/lost-lock', 'count(write, -1)', 'all'],
+    ['transactions/guards/writes', 'if (!isRefused)', 'if (true)'],
     ['orms/watched-clients', 'PostgreSQL of Knex under a lock that is lost'],
     'refuses a write that follows a failed one',
   ),
   mutant(
-    'takes a failed COMMIT for the first write',
-    ['transactions/guards/writes', 'if (transaction.isStored) for', 'for'],
-    ['orms/watched-clients', 'PostgreSQL of Knex under a lock that is lost'],
-    'refuses a write that follows a failed COMMIT',
+    'takes a call that was rolled back for the first write',
+    ['transactions/guards/writes', 'transaction.isCommitted ||', 'true ||'],
+    [GUARDED, 'PostgreSQL of a call without a transaction that has lost its lock'],
+    'is refused if it follows a transactional call that was rolled back',
   ),
   mutant(
     "hides TypeORM's rollback",

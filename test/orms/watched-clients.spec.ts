@@ -25,6 +25,7 @@ import {
   type OrmApplication,
 } from '../support/orms/orm-application';
 import { openSequelize } from '../support/orms/orms';
+import { StatementProxy } from '../support/statement-proxy';
 import { describeWithTwin, outcome } from '../support/typeorm/lock-bench';
 
 @Injectable()
@@ -132,6 +133,14 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         : 'CREATE FUNCTION restock() RETURNS int DETERMINISTIC BEGIN UPDATE Stock SET quantity = quantity + 1; RETURN 1; END',
     ),
   );
+  beforeAll(() => {
+    const [update, fail] = [`UPDATE ${STOCK} SET quantity = 1`, `INSERT INTO ${STOCK} VALUES (1, 0)`];
+    return bench.dataSource.query(
+      isPostgres
+        ? `CREATE PROCEDURE half() LANGUAGE plpgsql AS $$ BEGIN ${update}; COMMIT; ${fail}; END $$`
+        : `CREATE PROCEDURE half() BEGIN ${update}; ${fail}; END`,
+    );
+  });
 
   describe.each(NAMES)('of %s', (name) => {
     let db: Client;
@@ -278,14 +287,6 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         expect(await after(work)).toEqual(['LOCK_LOST', 0]);
       });
 
-      if (isPostgres)
-        it('refuses a write that follows a failed COMMIT', async () => {
-          await bench.dataSource.query('ALTER TABLE "Stock" ADD UNIQUE (quantity) INITIALLY DEFERRED');
-          const failed = () =>
-            outcome(own(async (tx) => await db.raw(tx, 'INSERT INTO "Stock" VALUES (2, 0)')));
-          expect(await after((lose) => failed().then(lose).then(write))).toEqual(['LOCK_LOST', 0]);
-        });
-
       it.each<[string, Work, number]>([
         ['follows an earlier one', (lose) => write().then(lose).then(write), 2],
         [
@@ -304,6 +305,11 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
               .then(write),
           2,
         ],
+        [
+          'follows a procedure that failed halfway',
+          (lose) => outcome(raw('CALL half()')).then(lose).then(write),
+          2,
+        ],
         ['follows a function that writes', (lose) => raw('SELECT restock()').then(lose).then(write), 2],
         [
           'follows a read',
@@ -320,6 +326,18 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         ],
       ])('stores a write that %s', async (_when, work, stored) => {
         expect(await after(work)).toEqual(['LOCK_LOST', stored]);
+      });
+
+      it('stores a write that follows one whose reply was lost', async () => {
+        const proxy = await StatementProxy.open(bench.server.url);
+        await db.close();
+        db = open(name, proxy.url);
+        proxy.cause('lose the reply', /SET quantity = 1/);
+        const unanswered = () => outcome(raw(`UPDATE ${STOCK} SET quantity = 1`));
+        const end = await after((lose) => unanswered().then(lose).then(write));
+        await db.close().finally(() => proxy.close());
+        db = open(name, bench.server.url);
+        expect([end, proxy.pending]).toEqual([['LOCK_LOST', 2], 0]);
       });
 
       if (name === 'Knex')

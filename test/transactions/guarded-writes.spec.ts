@@ -272,13 +272,24 @@ describeWithTwin('MariaDB', 'a write', (bench, isPostgres) => {
       await eventually('the loss is known', () => lease.isLost);
     };
 
+    const transactional = (work: () => Promise<unknown>) =>
+      running().locks.run('other', work, { transaction: true });
+    const sellAndThrow = () => {
+      db.subscribers.push({ afterQuery: () => (db.subscribers.pop(), Promise.reject(new Error('thrown'))) });
+      return db.manager.update(Stock, 1, { quantity: 4 });
+    };
+
     it.each<[string, (lost: () => Promise<void>) => Promise<unknown>]>([
       ['is its first', (lost) => lost().then(() => sell())],
       ['follows a refusal that is caught', (lost) => lost().then(() => outcome(sell()).then(() => order()))],
       ['awaits its commit', (lost) => db.transaction((manager) => sell(manager).then(lost))],
+      ['is in a nested transactional call', (lost) => lost().then(() => transactional(() => sell()))],
       [
-        'is in a nested transactional call',
-        (lost) => lost().then(() => running().locks.run('other', () => sell(), { transaction: true })),
+        'follows a transactional call that was rolled back',
+        (lost) =>
+          outcome(transactional(() => sell().then(() => fails())))
+            .then(lost)
+            .then(() => sell()),
       ],
       [
         "follows a server's own function",
@@ -314,13 +325,26 @@ describeWithTwin('MariaDB', 'a write', (bench, isPostgres) => {
     it.each<[string, () => Promise<unknown>]>([
       ['write', () => sell()],
       ['transaction', () => db.transaction(sell)],
-      ['transactional call', () => running().locks.run('other', () => sell(), { transaction: true })],
+      ['transactional call', () => transactional(() => sell())],
+      ['write whose subscriber throws', () => outcome(sellAndThrow())],
     ])('is stored after an earlier %s, so that no work is cut in half', async (_what, first) => {
       const work = (lease: Lease) =>
         first()
           .then(() => lose(lease))
           .then(() => order());
       expect(await after(locked(work))).toEqual(['LOCK_LOST', 4, 1]);
+    });
+
+    it('is stored beside a transactional call that has written and still runs', async () => {
+      const [written, goOn] = [gate(), gate()];
+      const work = async (lease: Lease) => {
+        const running = outcome(transactional(() => sell().then(() => (written.open(), goOn.passed))));
+        await written.passed;
+        await lose(lease);
+        await order().finally(() => (goOn.open(), running));
+      };
+      const [end, , orders] = await after(locked(work));
+      expect([end, orders]).toEqual(['LOCK_LOST', 1]);
     });
 
     it("is stored with whenLost: 'ignore', or in outsideLocks()", async () => {

@@ -2,52 +2,45 @@
  * Keeps a call without a transaction from beginning to write once it knows that it has lost its lock. The next holder may have read
  * and written by then, and a value from before the loss would undo that.
  *
- * Only the first write is refused. After a stored debit, a refused credit would leave half of the method's work. A write that has
- * failed doesn't count as the first, nor does one whose transaction was rolled back.
+ * Only the first write is refused. After a stored debit, a refused credit would leave half of the method's work. A statement that the
+ * server has refused doesn't count as the first, nor does a transactional call that was rolled back.
  */
 import { LockLostError } from '../../contracts/lock-error.js';
 import { callsAround, type HoldingCall } from '../../core/calls/calls-around.js';
 import { currentFrame } from '../../core/tree/frames.js';
 import { askWhichWrite, SURE_WRITE, unlessRefused, writeOf, type Refusal, type Sent } from './sent.js';
-import { writesOf } from './writes.js';
+import { Writes, writesOf } from './writes.js';
 
 export function sendUnlessFirstWrite<T>(sent: Sent, send: () => Promise<T>): Promise<T> {
-  const calls = runningCalls();
+  const { joined, own } = sent;
+  const calls = callsWithoutWrite(joined);
   const write = calls.length === 0 ? undefined : writeOf(sent);
   if (write === undefined) return send();
-  return unlessRefused(refusalOf([write], calls, sent), async () => {
-    const { joined, own } = sent;
-    const transaction = joined ?? own;
-    const owners = transaction === undefined ? calls : [transaction];
-    if (joined !== undefined) for (const call of calls) writesOf(call).include(joined);
-    for (const owner of owners) writesOf(owner).count(write, 1);
-    try {
-      return await send();
-    } catch (error) {
-      for (const owner of owners) writesOf(owner).count(write, -1);
-      throw error;
-    }
+  return unlessRefused(refusalOf([write], calls, sent), () => {
+    if (joined === undefined) return Writes.sendFor((own ? [own] : calls).map(writesOf), write, sent, send);
+    for (const call of calls) writesOf(call).addJoined(write, joined);
+    return send();
   });
 }
 
-/** The writes of an own transaction are stored only now. */
+/** The writes of an own transaction are stored only now. They count even if the COMMIT fails, because its answer may be lost. */
 export function commitUnlessFirstWrite<T>(
   sent: Omit<Sent, 'statement'>,
   commit: () => Promise<T>,
 ): Promise<T> {
-  const { own } = sent;
-  const calls = runningCalls();
-  if (own === undefined || calls.length === 0) return commit();
-  return unlessRefused(refusalOf(writesOf(own).all, calls, sent), () => {
-    for (const call of calls) writesOf(call).include(own);
+  const calls = callsWithoutWrite();
+  const writes = sent.own === undefined || calls.length === 0 ? [] : writesOf(sent.own).all;
+  if (writes.length === 0) return commit();
+  return unlessRefused(refusalOf(writes, calls, sent), () => {
+    for (const call of calls) writesOf(call).add(writes);
     return commit();
   });
 }
 
-function runningCalls(): readonly HoldingCall[] {
+function callsWithoutWrite(joined?: Sent['joined']): readonly HoldingCall[] {
   // A strategy may keep its locks in the application's database.
   if (currentFrame()?.isAskingStore === true) return [];
-  return callsAround().filter(({ isDone }) => !isDone);
+  return callsAround().filter((call) => !call.isDone && !writesOf(call).isSure(joined));
 }
 
 function refusalOf(
@@ -58,9 +51,9 @@ function refusalOf(
   const lost = calls.find(
     (call) => call.isLost && call.options.whenLost === 'throw' && !writesOf(call).all.includes(SURE_WRITE),
   );
-  if (lost === undefined || writes.length === 0) return undefined;
   // A transactional call fails by itself, and is rolled back.
-  if (sent.joined !== undefined && lost.options.transaction !== false) return undefined;
+  if (lost === undefined || (sent.joined !== undefined && lost.options.transaction !== false))
+    return undefined;
   const earlier = writesOf(lost).all;
   if (earlier.length === 0 && writes.includes(SURE_WRITE)) return refusalAfter(lost);
   return askWhichWrite(sent).then((isWrite) =>

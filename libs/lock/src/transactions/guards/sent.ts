@@ -5,7 +5,6 @@ import { namesIn, type SqlFamily } from '../../sql/statements.js';
 import { runAsOwn } from '../own-frame.js';
 import type { Transaction } from '../transaction.js';
 import { effectOf } from './effects.js';
-import type { Storing } from './writes.js';
 
 /** Sends a statement of the library as it is, and resolves to an answer that `rowsOf` can read. */
 export type Ask = (sql: string) => Promise<unknown>;
@@ -25,7 +24,7 @@ export interface Sent {
   isOf?(client: object): boolean;
 }
 
-export interface OwnTransaction extends Storing {
+export interface OwnTransaction {
   /** By `performance.now()`, if that is before the begin of its {@link transaction}. */
   readonly begunAt?: number;
   /** Undefined while it can keep no lock. */

@@ -1,41 +1,77 @@
-/** Keeps count of what a call or a transaction has written, for `lost-lock.ts`. A write counts from its sending until it has failed. */
+/** What a call or an own transaction may have stored, by the answers of `writeOf`. A write counts unless it is undone for certain. */
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { statementsOf } from '../../sql/statements.js';
+import { isRefusalOfServer } from '../failures.js';
+import type { Transaction } from '../transaction.js';
+import { SURE_WRITE, type Sent } from './sent.js';
 
-export interface Storing {
-  /** Undefined until the transaction has ended. */
-  readonly isStored: boolean | undefined;
-}
-
-class Writes {
-  /** By the answers of `writeOf`. */
-  private readonly counts = new Map<string, number>();
-  /** Their writes count too, unless they end without storing them. */
-  private transactions: Set<Storing> | undefined;
+export class Writes {
+  private readonly kept = new Set<string>();
+  /** The statements without an answer yet. */
+  private running: Map<Sent, string> | undefined;
+  /** Those in the transactions of transactional calls, which may still be rolled back. */
+  private joined: Map<Transaction, Set<string>> | undefined;
 
   get all(): readonly string[] {
-    this.dropEnded();
-    const own = [...this.counts].flatMap(([write, count]) => (count > 0 ? [write] : []));
-    return [...own, ...[...(this.transactions ?? [])].flatMap((each) => writesOf(each).all)];
+    this.settleEnded();
+    const joined = [...(this.joined?.values() ?? [])].flatMap((writes) => [...writes]);
+    return [...this.kept, ...(this.running?.values() ?? []), ...joined];
   }
 
-  count(write: string, change: 1 | -1): void {
-    this.counts.set(write, (this.counts.get(write) ?? 0) + change);
+  /** Whether a further write in that transaction, or outside all, needs no record. */
+  isSure(joined: Transaction | undefined): boolean {
+    return (
+      this.kept.has(SURE_WRITE) ||
+      (joined !== undefined && this.joined?.get(joined)?.has(SURE_WRITE) === true)
+    );
   }
 
-  include(transaction: Storing): void {
-    if (this.transactions?.has(transaction) === true) return;
-    this.dropEnded();
-    (this.transactions ??= new Set()).add(transaction);
+  add(writes: Iterable<string>): void {
+    for (const write of writes) this.kept.add(write);
   }
 
-  /** A long job may run millions of transactions. */
-  private dropEnded(): void {
-    for (const transaction of this.transactions ?? []) {
-      if (transaction.isStored === undefined) continue;
-      if (transaction.isStored) for (const write of writesOf(transaction).all) this.count(write, 1);
-      this.transactions?.delete(transaction);
+  addJoined(write: string, transaction: Transaction): void {
+    this.settleEnded();
+    const joined = (this.joined ??= new Map<Transaction, Set<string>>());
+    joined.set(transaction, (joined.get(transaction) ?? new Set<string>()).add(write));
+  }
+
+  /** Sends a write, which counts for each owner unless the server refuses it. */
+  static async sendFor<T>(
+    owners: readonly Writes[],
+    write: string,
+    sent: Sent,
+    send: () => Promise<T>,
+  ): Promise<T> {
+    let isRefused = false;
+    for (const owner of owners) (owner.running ??= new Map()).set(sent, write);
+    try {
+      return await send();
+    } catch (error) {
+      isRefused = isRefusalOfServer(error) && isAtomic(sent);
+      throw error;
+    } finally {
+      for (const owner of owners) {
+        owner.running?.delete(sent);
+        if (!isRefused) owner.kept.add(write);
+      }
     }
   }
+
+  private settleEnded(): void {
+    for (const [transaction, writes] of this.joined ?? []) {
+      if (!transaction.hasEnded) continue;
+      if (transaction.isCommitted || !transaction.ending.isUndone(transaction.root)) this.add(writes);
+      this.joined?.delete(transaction);
+    }
+  }
+}
+
+/** A procedure, or a text of several statements, may have stored a part before its error. */
+function isAtomic({ statement, family }: Sent): boolean {
+  if (typeof statement !== 'string') return true;
+  const parts = family === undefined ? [] : statementsOf(statement, family);
+  return parts.length === 1 && /^(?:INSERT|UPDATE|DELETE|REPLACE|MERGE|WITH|SELECT)\b/i.test(parts[0]);
 }
 
 const byOwner = sharedByCopies('writes', () => new WeakMap<object, Writes>());

@@ -75,10 +75,6 @@ export class WatchedTransaction implements OwnTransaction {
     return !this.hasEnded && !this.isAnswered;
   }
 
-  get isStored(): boolean | undefined {
-    return this.isOpen ? undefined : this.isCommitted && !this.isRolledBack;
-  }
-
   send<T>(given: Sent, send: () => Promise<T>): Promise<T> {
     const sent = { ...given, ask: given.ask ?? this.begun.ask };
     const end = endOf(sent.statement, this.family ?? 'postgres');
