@@ -36,7 +36,8 @@ export async function play(): Promise<void> {
     entities,
   });
   const warnings: string[] = [];
-  const note = (line: string) => warnings.push(line);
+  // On a busy machine, Nest 10 warns that one of its own modules is slow to serialize.
+  const note = (line: string) => /ms to serialize/.test(line) || warnings.push(line);
   const strategy = redisLock({ url: process.env.REDIS_URL, prefix: process.env.LOCK_PREFIX });
   const app = await NestFactory.createApplicationContext(
     {
