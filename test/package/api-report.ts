@@ -1,6 +1,11 @@
 import { cpSync, mkdirSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
-import { Extractor, ExtractorConfig, ExtractorMessageCategory } from '@microsoft/api-extractor';
+import {
+  CompilerState,
+  Extractor,
+  ExtractorConfig,
+  ExtractorMessageCategory,
+} from '@microsoft/api-extractor';
 import { ROOT } from './packed-library.js';
 import { run } from './program.js';
 
@@ -15,12 +20,13 @@ const BUILD = join(ROOT, 'dist/api');
  */
 async function main(mode: string | undefined): Promise<void> {
   const writes = mode === '--write';
-  await buildDeclarations();
-  const changed: string[] = [];
-  for (const entry of entries()) {
-    const { apiReportChanged } = extract(entry, writes);
-    if (apiReportChanged) changed.push(`libs/lock/api/${entry.report}`);
-  }
+  await buildPackage();
+  const compilerState = CompilerState.create(configOf(entries()[0]), {
+    additionalEntryPoints: entries().map(({ types }) => join(BUILD, types)),
+  });
+  const changed = entries()
+    .filter((entry) => hasChanged(entry, compilerState, writes))
+    .map(({ report }) => `libs/lock/api/${report}`);
   if (writes) return print(changed.length === 0 ? 'Nothing has changed.' : `Written: ${changed.join(', ')}`);
   print(`${entries().length - changed.length} passed, ${changed.length} failed`);
   if (changed.length === 0) return;
@@ -57,22 +63,21 @@ function entries(): readonly Entry[] {
   return all.filter((entry) => entry === all.find(({ types }) => types === entry.types));
 }
 
-async function buildDeclarations(): Promise<void> {
+async function buildPackage(): Promise<void> {
   rmSync(BUILD, { recursive: true, force: true });
   mkdirSync(BUILD, { recursive: true });
   cpSync(join(LIBRARY, 'package.json'), join(BUILD, 'package.json'));
-  const options = ['--emitDeclarationOnly', '--outDir', join(BUILD, 'dist/esm')];
   await run({
     file: process.execPath,
-    args: [require.resolve('typescript/bin/tsc'), '-p', join(LIBRARY, 'tsconfig.package.json'), ...options],
+    args: [join(LIBRARY, 'build-package.mjs'), join(BUILD, 'dist')],
     cwd: ROOT,
     limit: 300_000,
   });
 }
 
-function extract({ types, report }: Entry, writes: boolean) {
+function configOf({ types, report }: Entry): ExtractorConfig {
   const entry = join(BUILD, types);
-  const config = ExtractorConfig.prepare({
+  return ExtractorConfig.prepare({
     configObject: {
       projectFolder: BUILD,
       mainEntryPointFilePath: entry,
@@ -103,12 +108,16 @@ function extract({ types, report }: Entry, writes: boolean) {
     configObjectFullPath: undefined,
     packageJsonFullPath: join(BUILD, 'package.json'),
   });
-  return Extractor.invoke(config, {
+}
+
+function hasChanged(entry: Entry, compilerState: CompilerState, writes: boolean): boolean {
+  return Extractor.invoke(configOf(entry), {
+    compilerState,
     localBuild: writes,
     messageCallback: (message) => {
       message.handled = message.category !== ExtractorMessageCategory.Compiler;
     },
-  });
+  }).apiReportChanged;
 }
 
 function print(text: string): void {
