@@ -3,6 +3,7 @@ import prettier from 'eslint-config-prettier';
 import globals from 'globals';
 import tseslint from 'typescript-eslint';
 
+// The rules that need types are in `.oxlintrc.json`: ESLint would take five times as long for them.
 export default tseslint.config(
   // The tests of the manual compile `docs/examples` with their pages, whose files they import.
   {
@@ -16,29 +17,16 @@ export default tseslint.config(
     ],
   },
   js.configs.recommended,
-  ...tseslint.configs.recommendedTypeChecked,
+  ...tseslint.configs.recommended,
   {
-    languageOptions: {
-      globals: globals.node,
-      parserOptions: {
-        project: ['./tsconfig.json', './libs/lock/src/observe/dashboard/page/tsconfig.json'],
-        tsconfigRootDir: import.meta.dirname,
-      },
-    },
+    languageOptions: { globals: globals.node },
     rules: {
       '@typescript-eslint/no-explicit-any': 'error',
       '@typescript-eslint/no-non-null-assertion': 'error',
-      '@typescript-eslint/no-floating-promises': 'error',
       '@typescript-eslint/no-unused-vars': ['error', { argsIgnorePattern: '^_' }],
-      // What a method threw is passed on as it is.
-      '@typescript-eslint/prefer-promise-reject-errors': ['error', { allowThrowingUnknown: true }],
       eqeqeq: ['error', 'always'],
       'no-console': 'error',
     },
-  },
-  {
-    files: ['**/*.spec.ts', 'test/**/*.ts'],
-    rules: { '@typescript-eslint/unbound-method': 'off', '@typescript-eslint/require-await': 'off' },
   },
   {
     files: ['libs/lock/src/**/*.ts'],
@@ -56,11 +44,6 @@ export default tseslint.config(
     },
   },
   { files: ['demo/**/*.ts', 'test/**/*.ts', 'bench/**/*.ts', 'docs/*.mjs'], rules: { 'no-console': 'off' } },
-  // The dependencies of the benchmarks and of the site are their own: where they are not installed, nothing can know their types.
-  {
-    files: ['**/*.js', '**/*.cjs', '**/*.mjs', 'bench/**/*.ts', 'docs/.vitepress/**/*.{ts,mts}'],
-    ...tseslint.configs.disableTypeChecked,
-  },
   { files: ['**/*.js', '**/*.cjs'], rules: { '@typescript-eslint/no-require-imports': 'off' } },
   prettier,
 );

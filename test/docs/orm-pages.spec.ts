@@ -75,7 +75,7 @@ describe('the pages of data layers', () => {
     // In a new Nest application, a `.js` file is an ES module.
     expect(migration).toMatch(/^\/\/ migrations\/\S+\.cjs\n/);
     const file = { exports: undefined as unknown as SequelizeMigration };
-    // eslint-disable-next-line @typescript-eslint/no-implied-eval -- the code is a page of ours
+    // oxlint-disable-next-line typescript/no-implied-eval -- the code is a page of ours
     const run = new Function('module', 'require', migration) as (...scope: unknown[]) => void;
     run(file, require);
     const sequelize = openSequelize(postgres.url);

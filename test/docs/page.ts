@@ -83,7 +83,7 @@ export function loaderOf(
     if (known !== undefined) return known;
     const exports = {};
     loaded.set(path, exports);
-    // eslint-disable-next-line @typescript-eslint/no-implied-eval -- the code is a page of ours
+    // oxlint-disable-next-line typescript/no-implied-eval -- the code is a page of ours
     const run = new Function('require', 'exports', compile(snippet)) as (
       ...scope: readonly unknown[]
     ) => void;

@@ -224,7 +224,7 @@ describe.each(['redisLock', 'typeormLock'])('with %s,', (strategy) => {
 
   it('a caught duplicate is counted, as the edge cases show', async () => {
     const [shown] = blocksOf('docs/edge-cases/transactions.md', 'typescript');
-    // eslint-disable-next-line @typescript-eslint/no-implied-eval -- the code is a page of ours
+    // oxlint-disable-next-line typescript/no-implied-eval -- the code is a page of ours
     const use = new Function('code', 'id', `return (async () => { ${shown} })()`) as Methods[string];
     await query(`CREATE TABLE used_code (code text PRIMARY KEY);
       ALTER TABLE wallet ADD id int, ADD failures int; INSERT INTO wallet VALUES (1, 0, 1, 0)`);

@@ -55,7 +55,14 @@ export interface Excuses {
 }
 
 export type Promised =
-  'exclusion' | 'tokens' | 'order' | 'progress' | 'renewal' | 'errors' | 'residue' | 'data';
+  | 'exclusion'
+  | 'tokens'
+  | 'order'
+  | 'progress'
+  | 'renewal'
+  | 'errors'
+  | 'residue'
+  | 'data';
 
 /** A promise that a history breaks. */
 export interface Violation {

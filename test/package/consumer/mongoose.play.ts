@@ -1,4 +1,4 @@
-/* eslint-disable @typescript-eslint/no-unsafe-call, @typescript-eslint/no-unsafe-return -- only the consumer has the manual's file */
+/* oxlint-disable typescript/no-unsafe-call, typescript/no-unsafe-return -- only the consumer has the manual's file */
 import 'reflect-metadata';
 import assert from 'node:assert/strict';
 import { NestFactory } from '@nestjs/core';

@@ -1,4 +1,4 @@
-/* eslint-disable @typescript-eslint/no-unsafe-assignment, @typescript-eslint/no-unsafe-call, @typescript-eslint/no-unsafe-return, @typescript-eslint/no-unsafe-member-access -- only the consumer generates the types of its clients */
+/* oxlint-disable typescript/no-unsafe-assignment, typescript/no-unsafe-call, typescript/no-unsafe-return, typescript/no-unsafe-member-access -- only the consumer generates the types of its clients */
 import 'reflect-metadata';
 import assert from 'node:assert/strict';
 import { fork } from 'node:child_process';

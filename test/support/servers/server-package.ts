@@ -23,7 +23,15 @@ export interface ServerPackage {
 }
 
 export type ServerKind =
-  'redis' | 'postgresql' | 'mariadb' | 'mysql' | 'mongodb' | 'rabbitmq' | 'pgbouncer' | 'pgpool' | 'chromium';
+  | 'redis'
+  | 'postgresql'
+  | 'mariadb'
+  | 'mysql'
+  | 'mongodb'
+  | 'rabbitmq'
+  | 'pgbouncer'
+  | 'pgpool'
+  | 'chromium';
 
 export const SERVER_PACKAGES: Readonly<Record<ServerKind, ServerPackage>> = {
   redis: { name: 'Redis', debianPackage: 'redis-server', brewPackage: 'redis', programs: ['redis-server'] },

@@ -12,7 +12,8 @@ const Client = NamedRedis ?? (exportOf(ioredis, 'default') as typeof Redis);
 
 /** What tells the versions apart. */
 const Command = exportOf(ioredis, 'Command') as
-  { readonly prototype: object; checkFlag?(flag: string, command: string): boolean } | undefined;
+  | { readonly prototype: object; checkFlag?(flag: string, command: string): boolean }
+  | undefined;
 
 export function newRedis(options: RedisOptions): Redis {
   return new Client(options);

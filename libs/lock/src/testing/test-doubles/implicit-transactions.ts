@@ -117,6 +117,7 @@ class MissingTransactions extends LockTransactions {
 
 function isUsable(transactions: LockTransactions): boolean {
   const source = transactions.typeormSourceOf?.() as
-    { readonly options: { readonly type: string } } | undefined;
+    | { readonly options: { readonly type: string } }
+    | undefined;
   return source !== undefined && TYPES.includes(source.options.type);
 }

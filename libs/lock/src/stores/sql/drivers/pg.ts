@@ -100,7 +100,8 @@ export function pgDriver(source: DriverSource): SqlDriver {
 /** A function for pg's `password` that looks into `.pgpass` first, because pg reads that file only if it has no password. */
 function afterPgpass(client: Client, password: string | PasswordFunction): PasswordFunction {
   const pgpass = loadPgpass().exports as
-    ((login: Client, done: (found?: string) => void) => void) | undefined;
+    | ((login: Client, done: (found?: string) => void) => void)
+    | undefined;
   return async (parameters) => {
     const found = pgpass && (await new Promise<string | undefined>((resolve) => pgpass(client, resolve)));
     return found ?? (typeof password === 'function' ? password.call(client, parameters) : password);
