@@ -22,7 +22,9 @@ export function findTypeorm(onFound: (prototypes: Prototypes) => void): void {
   }
   // Through `Module`, because webpack replaces a `createRequire` that is imported by name.
   const { cache } = Module.createRequire(process.execPath);
-  for (const path of Object.keys(cache).filter((each) => /[\\/]typeorm[\\/]index\.js$/.test(each))) {
+  // Jest's cache is a proxy, which `Object.keys()` would ask about each of thousands of modules.
+  const paths = Object.getOwnPropertyNames(cache);
+  for (const path of paths.filter((each) => /[\\/]typeorm[\\/]index\.js$/.test(each))) {
     const { DataSource, EntityManager } = Object(cache[path]?.exports) as Partial<
       Record<string, { readonly prototype: never }>
     >;
