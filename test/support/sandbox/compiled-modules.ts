@@ -1,6 +1,9 @@
 import vm from 'node:vm';
 
-const scripts = new Map<string, { readonly source: string; readonly script: vm.Script }>();
+const scripts = new Map<
+  string,
+  { readonly head: string; readonly code: string; readonly script: vm.Script }
+>();
 const sandboxes = new WeakSet<vm.Context>();
 const { compileFunction } = vm;
 
@@ -17,10 +20,10 @@ vm.compileFunction = (code, parameters = [], options = {}) => {
   const { parsingContext: sandbox, filename } = options;
   if (sandbox === undefined || !sandboxes.has(sandbox) || filename === undefined || code.startsWith('#!'))
     return compileFunction(code, parameters, options);
-  const source = `(function (${parameters.join()}) {\n${code}\n})`;
+  const head = `(function (${parameters.join()}) {`;
   let compiled = scripts.get(filename);
-  if (compiled?.source !== source) {
-    compiled = { source, script: new vm.Script(source, { filename, lineOffset: -1 }) };
+  if (compiled?.code !== code || compiled.head !== head) {
+    compiled = { head, code, script: new vm.Script(`${head}\n${code}\n})`, { filename, lineOffset: -1 }) };
     scripts.set(filename, compiled);
   }
   return compiled.script.runInContext(sandbox) as ReturnType<typeof compileFunction>;
