@@ -1,4 +1,5 @@
 const { existsSync, readFileSync, renameSync, writeFileSync } = require('node:fs');
+const { enableCompileCache } = require('node:module');
 const { Script } = require('node:vm');
 
 const DIGEST_LENGTH = 64;
@@ -8,6 +9,7 @@ const DIGEST_LENGTH = 64;
  * ones. V8 doesn't notice a changed source, so both files end with its digest.
  */
 module.exports = (main, load) => {
+  enableCompileCache(); // for the packages outside the bundle
   const [bundle, cache] = [`${main.filename}.bundle`, `${main.filename}.cache`];
   const source = readFileSync(bundle, 'utf8');
   const digest = Buffer.from(source.slice(-DIGEST_LENGTH));

@@ -39,6 +39,9 @@ function hasRoomInMemory(): boolean {
   return bavail * bsize >= ROOM_IN_MEMORY;
 }
 
+/** Most of a new server's data is zeros. GNU's `cp` makes holes of them, which later copies skip. */
+const SPARSE = process.platform === 'linux' ? ['--sparse=always'] : [];
+
 /** All that the data of a new server depends on. */
 interface Recipe {
   readonly name: string;
@@ -57,7 +60,7 @@ export async function copyEmptyData(
   make: () => Promise<unknown>,
 ): Promise<void> {
   const { ctimeMs } = statSync(recipe.program);
-  const digest = createHash('sha256').update(JSON.stringify([recipe, ctimeMs, process.getuid?.()]));
+  const digest = createHash('sha256').update(JSON.stringify([recipe, SPARSE, ctimeMs, process.getuid?.()]));
   const kept = join(CACHE, `${recipe.name}-data-${digest.digest('hex').slice(0, 12)}`);
   if (existsSync(kept)) return copy(kept, data);
   await make();
@@ -69,7 +72,7 @@ async function keep(data: string, kept: string): Promise<void> {
   mkdirSync(CACHE, { recursive: true });
   const draft = mkdtempSync(`${kept}-`);
   try {
-    await copy(data, join(draft, 'data'));
+    await copy(data, join(draft, 'data'), SPARSE);
     renameSync(join(draft, 'data'), kept);
   } finally {
     rmSync(draft, { recursive: true, force: true });
@@ -77,6 +80,6 @@ async function keep(data: string, kept: string): Promise<void> {
 }
 
 /** Unlike Node's `cp`, this one keeps the owner. */
-async function copy(from: string, to: string): Promise<void> {
-  await runTool({ file: 'cp', args: ['-Rp', from, to] });
+async function copy(from: string, to: string, options: readonly string[] = []): Promise<void> {
+  await runTool({ file: 'cp', args: ['-Rp', ...options, from, to] });
 }
