@@ -6,7 +6,6 @@ import { isCi, NotRun, notRun } from './not-run';
 import { catchPrinted } from './printed';
 import { declareBuiltIns } from './sandbox/built-ins';
 import { reuseCompiledModules } from './sandbox/compiled-modules';
-import { lendMysqlTo } from './servers/lent-mysql';
 import { stopServersOf } from './servers/throwaway-server';
 
 /**
@@ -45,7 +44,6 @@ export default class LockTestEnvironment extends TestEnvironment {
     this.printed = catchPrinted(this.global);
     // `describeLockStrategy` finds it among the globals.
     this.global.notRun = notRun;
-    lendMysqlTo(this.global);
   }
 
   async handleTestEvent(event: Circus.Event, state: Circus.State): Promise<void> {

@@ -1,7 +1,7 @@
 import { randomBytes } from 'node:crypto';
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { createConnection, type RowDataPacket } from 'mysql2/promise';
+import { createConnection } from 'mysql2/promise';
 import { runTool } from '../../../demo/databases/run-tool';
 import { requireChosen } from './chosen-databases';
 import { copyEmptyData, serverFolder } from './server-data';
@@ -48,19 +48,8 @@ const SETTINGS = [
   ],
 ];
 
-/** Each selects the statements that remove one kind of thing which a test can leave. Users go first, so that no session follows. */
-const REMOVALS = [
-  "SELECT CONCAT('DROP USER ', QUOTE(user), '@', QUOTE(host)) FROM mysql.user WHERE user NOT REGEXP '^(root|admin|mysql[.].*)$'",
-  "SELECT CONCAT('KILL ', id) FROM information_schema.PROCESSLIST WHERE user NOT IN ('admin', 'event_scheduler')",
-  `SELECT CONCAT('DROP DATABASE ', sys.quote_identifier(schema_name)) FROM information_schema.SCHEMATA
-    WHERE schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')`,
-];
-
-const newPassword = (): string => randomBytes(12).toString('hex');
-
 export class MysqlServer extends ThrowawayServer {
-  private password = newPassword();
-  private readonly adminPassword = newPassword();
+  private readonly password = randomBytes(12).toString('hex');
 
   constructor(
     private readonly program: string,
@@ -80,29 +69,6 @@ export class MysqlServer extends ThrowawayServer {
     await this.launch();
   }
 
-  /** Makes it as it was after its start. Its {@link url} changes, so that earlier clients stay out. */
-  async empty(): Promise<void> {
-    const admin = await createConnection({
-      uri: `mysql://admin:${this.adminPassword}@${this.host}:${this.port}`,
-      ssl: { rejectUnauthorized: false },
-      rowsAsArray: true,
-      multipleStatements: true,
-    });
-    try {
-      await admin.query('SET lock_wait_timeout = 30');
-      for (const removal of REMOVALS)
-        for (const row of (await admin.query<RowDataPacket[]>(removal))[0])
-          await admin.query(String(row[0])).catch((error: NodeJS.ErrnoException) => {
-            if (error.code !== 'ER_NO_SUCH_THREAD') throw error;
-          });
-      this.password = newPassword();
-      await admin.query(this.users);
-    } finally {
-      admin.destroy();
-    }
-    await cachePassword(this.url);
-  }
-
   /** A shutdown takes seconds, to save data that is removed next. */
   override async stop(): Promise<void> {
     await this.kill();
@@ -120,18 +86,15 @@ export class MysqlServer extends ThrowawayServer {
     await copyEmptyData({ name: 'mysql', program: this.program, args }, data, () =>
       runTool({ file: this.program, args: [...args, `--datadir=${data}`] }),
     );
-    writeFileSync(join(this.folder, 'users.sql'), this.users);
-  }
-
-  private get users(): string {
-    return `CREATE DATABASE IF NOT EXISTS \`lock\`;
+    writeFileSync(
+      join(this.folder, 'users.sql'),
+      `CREATE DATABASE IF NOT EXISTS \`lock\`;
 CREATE USER IF NOT EXISTS 'lock' IDENTIFIED BY '${this.password}';
 GRANT ALL ON \`lock\`.* TO 'lock' WITH GRANT OPTION;
 GRANT ALL ON \`db_%\`.* TO 'lock' WITH GRANT OPTION;
 GRANT PROCESS, CREATE USER ON *.* TO 'lock';
-CREATE USER IF NOT EXISTS 'admin' IDENTIFIED BY '${this.adminPassword}';
-GRANT ALL ON *.* TO 'admin' WITH GRANT OPTION;
-`;
+`,
+    );
   }
 
   protected command(port: number): ServerCommand {

@@ -1,7 +1,7 @@
 import { randomBytes } from 'node:crypto';
 import { requireChosen } from './chosen-databases';
-import { borrowMysql } from './lent-mysql';
 import { createMariadbDatabase, dropMariadbDatabase, startMariadb } from './mariadb-server';
+import { startMysql } from './mysql-server';
 import { createPostgresDatabase, dropPostgresDatabase, startPostgres } from './postgres-server';
 import { startRedis } from './redis-server';
 import { startedServers } from './throwaway-server';
@@ -37,7 +37,7 @@ export async function sharedMariadb(): Promise<SharedServer> {
 /** A new database on the MySQL of MYSQL_URL, or on a throwaway one. */
 export async function sharedMysql(): Promise<SharedServer> {
   requireChosen('mysql');
-  return MYSQL_URL ? newDatabase(MYSQL_URL, createMariadbDatabase, dropMariadbDatabase) : borrowMysql();
+  return MYSQL_URL ? newDatabase(MYSQL_URL, createMariadbDatabase, dropMariadbDatabase) : startMysql();
 }
 
 /** It is dropped by `stop()`, or at the end of the test file. */

@@ -13,8 +13,8 @@ import {
 } from 'nestjs-distributed-lock/typeorm';
 import type { DataSource } from 'typeorm';
 import { eventually } from '../eventually';
-import { borrowMysql } from '../servers/lent-mysql';
 import { type MariadbServerOptions, startMariadb } from '../servers/mariadb-server';
+import { startMysql } from '../servers/mysql-server';
 import { startPostgres } from '../servers/postgres-server';
 import { canStart, MissingServer, requireServer, type ServerKind } from '../servers/server-package';
 import { sharedMariadb, sharedMysql, sharedPostgres, type SharedServer } from '../servers/shared-server';
@@ -46,7 +46,7 @@ export async function anyMariadb(options?: MariadbServerOptions): Promise<Databa
 
 /** A throwaway MySQL. Where none is installed, a database on the one of MYSQL_URL. */
 export async function anyMysql(): Promise<DatabaseServer> {
-  return canStart('mysql') ? borrowMysql() : unbreakable('mysql', await sharedMysql());
+  return canStart('mysql') ? startMysql() : unbreakable('mysql', await sharedMysql());
 }
 
 /** A test that tries to break a shared server is reported as not run. */
