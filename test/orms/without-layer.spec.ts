@@ -4,7 +4,7 @@ import { afterCommit, DistributedLock, type LockModuleOptions } from 'nestjs-dis
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { createStock, quantityOf, startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { ORM_NAMES, ORMS, type Orm } from '../support/orms/orms';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
+import { describeWithTwin } from '../support/typeorm/lock-bench';
 
 @Injectable()
 class Shop {
@@ -14,7 +14,7 @@ class Shop {
   }
 }
 
-describeOnDatabases('without a data layer', (bench, isPostgres) => {
+describeWithTwin('MariaDB', 'without a data layer', (bench, isPostgres) => {
   describe.each(ORM_NAMES)('%s', (name) => {
     const option = { MikroORM: 'mikroOrm', Sequelize: 'sequelize' }[name];
     let orm: Orm;
