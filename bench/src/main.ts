@@ -2,7 +2,7 @@ import { mkdir, readFile, writeFile } from 'node:fs/promises';
 import { loadavg } from 'node:os';
 import { basename, dirname, join, resolve } from 'node:path';
 import { parseArgs } from 'node:util';
-import { format, resolveConfig } from 'prettier';
+import { format, type FormatConfig } from 'oxfmt';
 import { startRedis, type RedisServer } from '../../test/support/servers/redis-server';
 import { provideServer } from '../../test/support/servers/provide-servers';
 import type { Benchmark, Report, Settings } from './benchmark';
@@ -61,13 +61,14 @@ async function main(): Promise<void> {
 async function publish(results: Results, out: string | undefined): Promise<void> {
   const figures = writeFigures(await readFile(FIGURES, 'utf8'), results);
   const targets = writeTargets(await readFile(TARGETS, 'utf8'), figures, results);
+  const style = JSON.parse(await readFile(join(ROOT, '.oxfmtrc.json'), 'utf8')) as FormatConfig;
   if (out !== undefined) await mkdir(out, { recursive: true });
   for (const [page, text] of [
     [FIGURES, figures],
     [TARGETS, targets],
   ] as const) {
-    const formatted = await format(text, { parser: 'markdown', ...(await resolveConfig(page)) });
-    await writeFile(out === undefined ? page : join(out, basename(page)), formatted);
+    const { code } = await format(page, text, style);
+    await writeFile(out === undefined ? page : join(out, basename(page)), code);
   }
   await draw(
     Object.values(results.reports).flatMap(({ plots }) => plots),
