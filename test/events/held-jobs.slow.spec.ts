@@ -1,8 +1,11 @@
-/** A BullMQ job that a transactional call adds after a write. Apart from its start, it must behave as without the library. */
+/** A job of BullMQ or Bull that a transactional call adds after a write. Apart from its start, it must behave as without the library. */
 import { randomUUID } from 'node:crypto';
+import { setImmediate } from 'node:timers/promises';
+import Bull from 'bull';
 import * as bullmq6 from 'bullmq';
 import * as bullmq5 from 'bullmq5';
 import { getQueueToken } from '@nestjs/bullmq';
+import { Controller, type ModuleMetadata } from '@nestjs/common';
 import { outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
@@ -63,7 +66,8 @@ describe.each([
       /** What another process sees. */
       other,
       sell: <T>(work: () => Promise<T>) => call(() => write().then(work)),
-      events: () => keep(new QueueEvents('mails', address)),
+      /** From the first event on, because a job can end before it has begun to read. */
+      events: () => keep(new QueueEvents('mails', { ...address, lastEventId: '0' })),
       work(process: (job: Job) => Promise<unknown> = () => Promise.resolve(), more = {}) {
         keep(new Worker('mails', (job) => (ran.push(job.name), process(job)), { ...address, ...more }));
       },
@@ -206,6 +210,38 @@ describe.each([
     expect([asked, result]).toEqual([['waiting', 2], 'done']);
   });
 
+  it('lets the method await a job that it has fetched by its id, and ask whether one waits', async () => {
+    const app = await start();
+    const isWaiting = await app.sell(async () => (await app.queue.add('a', {})).isWaiting());
+    app.work(() => Promise.resolve('done'));
+    const events = app.events();
+    const result: unknown = await app.sell(async () => {
+      await app.queue.add('b', {}, { jobId: 'x' });
+      return (await app.queue.getJob('x'))?.waitUntilFinished(events, 30_000) as Promise<string>;
+    });
+    expect([isWaiting, result]).toEqual([true, 'done']);
+  });
+
+  it('keeps a job held that the method only looks up', async () => {
+    const app = await start();
+    const before = await app.sell(async () => {
+      await app.queue.add('a', {}, { jobId: 'x' });
+      await app.queue.getJob('x');
+      return waiting(app);
+    });
+    expect([before, await waiting(app)]).toEqual(['', 'a']);
+  });
+
+  it('starts the jobs of an ended call before their queue closes', async () => {
+    const app = await start();
+    await app.sell(() => app.queue.add('a', {}, { jobId: 'x' }).then(() => redis.pause()));
+    const closing = app.queue.close();
+    await setImmediate();
+    redis.resume();
+    await closing;
+    expect(await waiting(app)).toBe('a');
+  });
+
   it('keeps the backoff of a job that has failed before the commit', async () => {
     const app = await start();
     app.work(fail);
@@ -246,4 +282,152 @@ describe.each([
     await sell(() => queue.add('a', {}).then(() => redis.pause())).finally(() => redis.resume());
     expect(await bench.dataSource.manager.count(Order)).toBe(1);
   });
+});
+
+describe("with BullMQ's back end for PostgreSQL", () => {
+  it('keeps the order of the jobs of one call, and of the next holder', async () => {
+    const connection = { connectionString: bench.server.url, schema: 'held_jobs', migrate: true };
+    const queue = new bullmq6.Queue('mails', { connection }, bullmq6.createPostgresBackend);
+    opened.push(queue);
+    await queue.waitUntilReady();
+    const providers = [
+      { provide: getQueueToken('mails'), useValue: queue },
+      { provide: DataSource, useValue: bench.dataSource },
+    ];
+    const { module, locks } = await startWithOrm(ROW_LOCK, { providers });
+    opened.push(module);
+    const names = Array.from({ length: 41 }, (_, index) => `job${index}`);
+    const sell = (some: readonly string[]) =>
+      locks.run('order:1', async () => {
+        await write();
+        for (const name of some) await queue.add(name, {}, { jobId: name });
+      });
+    await Promise.all([sell(names.slice(0, -1)), sell(names.slice(-1))]);
+    await eventually('all jobs wait', async () => (await queue.getWaitingCount()) === names.length, 30_000);
+    expect(namesOf(await queue.getWaiting())).toBe(names.join());
+  });
+});
+
+describe('with Bull', () => {
+  async function start(options: Bull.QueueOptions = {}) {
+    const address = { redis: { host: redis.host, port: redis.port }, prefix: randomUUID() };
+    const [queue, other] = [new Bull('mails', { ...address, ...options }), new Bull('mails', address)];
+    opened.push(queue, other);
+    const providers = [
+      { provide: getQueueToken('mails'), useValue: queue },
+      { provide: DataSource, useValue: bench.dataSource },
+    ];
+    const { module, locks } = await startWithOrm(ROW_LOCK, { providers });
+    opened.push(module);
+    return {
+      queue,
+      other,
+      sell: <T>(work: () => Promise<T>) => locks.run('order:1', () => write().then(work)),
+      waiting: async () => (await other.getWaiting()).map(({ data }) => String(data)).join(),
+    };
+  }
+
+  it.each<[string, (queue: Bull.Queue) => Promise<unknown>]>([
+    ['without a name', (queue) => queue.add(1)],
+    ['with a name', (queue) => queue.add('mail', 1)],
+    ['with a number as its id', (queue) => queue.add(1, { jobId: 7 })],
+    ['with a debounce', (queue) => queue.add('mail', 1, { debounce: { id: 'x', ttl: 9_000 } })],
+    ['of addBulk()', (queue) => queue.addBulk([{ data: 1 }])],
+  ])('a job %s waits for the commit, and no longer', async (_title, add) => {
+    const { queue, sell, waiting } = await start();
+    const before = await sell(() => add(queue).then(waiting));
+    expect([before, await waiting()]).toEqual(['', '1']);
+  });
+
+  it('keeps the order of jobs, also with lifo', async () => {
+    const { queue, sell, waiting } = await start();
+    await queue.add(1);
+    await sell(async () => {
+      for (const data of [2, 3]) await queue.add(data);
+      await queue.add(9, { lifo: true });
+    });
+    expect(await waiting()).toBe('9,1,2,3');
+  });
+
+  it("keeps the queue's default delay", async () => {
+    const { queue, other, sell } = await start({ defaultJobOptions: { delay: 600_000 } });
+    await sell(() => queue.add(1));
+    expect((await other.getDelayed()).map(({ opts }) => opts.delay)).toEqual([600_000]);
+  });
+
+  it('answers with a job that has its options, and shows no delay', async () => {
+    const { queue, sell } = await start();
+    const job = await sell(() => queue.add(1, { attempts: 3 }));
+    expect(job.toJSON()).toMatchObject({ data: 1, delay: 0, opts: { attempts: 3, delay: 0 } });
+  });
+
+  it('lets the method await its job, also one that it has fetched by its id', async () => {
+    const { queue, other, sell } = await start();
+    void other.process(({ data }) => Promise.resolve(data));
+    const results = await sell(async () => {
+      const [first, second] = [await queue.add(1), await queue.add(2)];
+      const answers: unknown[] = [await first.finished(), await (await queue.getJob(second.id))?.finished()];
+      // A job that stays held runs too, but only when its delay has ended.
+      const jobs = await other.getCompleted();
+      return [answers, jobs.every(({ processedOn = 0, timestamp }) => processedOn < timestamp + 59_993)];
+    });
+    expect(results).toEqual([[1, 2], true]);
+  });
+});
+
+describe('a job waits for the commit if its queue is', () => {
+  type Keep = (queue: () => bullmq6.Queue) => ModuleMetadata;
+  const inProvider =
+    (useValue: (queue: () => bullmq6.Queue) => unknown): Keep =>
+    (queue) => ({ providers: [{ provide: 'Mails', useValue: useValue(queue) }] });
+  const madeIn = (hook: string): Keep =>
+    inProvider((queue) => ({
+      [hook](this: { queue?: object }) {
+        this.queue = queue();
+      },
+    }));
+  const inController: Keep = (queue) => {
+    @Controller()
+    class Orders {
+      readonly queue = queue();
+    }
+    return { imports: [{ module: class OrdersModule {}, controllers: [Orders] }] };
+  };
+  const { proxy: revoked, revoke } = Proxy.revocable({}, {});
+  revoke();
+
+  it.each<[string, Keep]>([
+    ['a provider with a token of the application', inProvider((queue) => queue())],
+    ["in a provider's field", inProvider((queue) => ({ queue: queue() }))],
+    ["in a controller's field", inController],
+    ['in a Map that is a provider', inProvider((queue) => new Map([['mails', queue()]]))],
+    ['in a Map in a field', inProvider((queue) => ({ queues: new Map([['mails', queue()]]) }))],
+    ['in an array in a field', inProvider((queue) => ({ queues: [queue()] }))],
+    ['in a plain object in a field', inProvider((queue) => ({ queues: { mails: queue() } }))],
+    ['beside a field that throws', inProvider((queue) => ({ revoked, queue: queue() }))],
+    ['made in onModuleInit', madeIn('onModuleInit')],
+    ['made in onApplicationBootstrap', madeIn('onApplicationBootstrap')],
+  ])('%s', async (_title, keep) => {
+    const address = { connection: { host: redis.host, port: redis.port }, prefix: randomUUID() };
+    const [queue, other] = [new bullmq6.Queue('mails', address), new bullmq6.Queue('mails', address)];
+    opened.push(queue, other);
+    const { imports, providers = [] } = keep(() => queue);
+    const database = { provide: DataSource, useValue: bench.dataSource };
+    const { module, locks } = await startWithOrm(ROW_LOCK, { imports, providers: [...providers, database] });
+    opened.push(module);
+    const before = await locks.run('order:1', async () => {
+      await write();
+      await queue.add('a', {});
+      return other.getWaitingCount();
+    });
+    expect([before, await other.getWaitingCount()]).toEqual([0, 1]);
+  });
+});
+
+it('reads no getter of a provider in its search for queues', async () => {
+  const connect = jest.fn();
+  const useValue = Object.defineProperty({}, 'queue', { get: connect, enumerable: true });
+  const { module } = await startWithOrm({}, { providers: [{ provide: 'Mails', useValue }] });
+  opened.push(module);
+  expect(connect).not.toHaveBeenCalled();
 });

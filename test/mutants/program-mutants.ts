@@ -32,7 +32,7 @@ export const PROGRAM_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     'starts a job before the commit',
-    ['nest/module/held-jobs', "!Object.hasOwn(queue, 'add')", 'false'],
+    ['nest/queues/held-jobs', "!Object.hasOwn(queue, 'add')", 'false'],
     SALES,
     /a worker misses a row/,
   ),

@@ -7,7 +7,7 @@
  * | `close` of each microservice's server   | No hook tells when a consumer closes, and a user's transport has no `status`   |
  * | a locked gateway hook or queue listener | A decorator above the lock makes a new promise, which the emitter never catches |
  *
- * `emitters.ts` and `held-jobs.ts` wrap the emitters and queues among the providers.
+ * `emitters.ts` and `../queues` wrap the emitters and queues among the providers.
  */
 import { MetadataScanner, type ModulesContainer } from '@nestjs/core';
 import type { Observable } from 'rxjs';

@@ -1,0 +1,47 @@
+/**
+ * Finds the queues of an application. A queue counts if it is a provider, or in a field of a provider or controller. It may also be in an
+ * array, a `Map`, a `Set` or a plain object there, as in `private readonly queues = { mails: new Queue('mails') }`.
+ */
+import { types } from 'node:util';
+import type { ModulesContainer } from '@nestjs/core';
+import { attempt, ownValue } from '../../contracts/proxied-providers.js';
+import { providedBy } from '../module/locked-methods.js';
+import { packageOf, type Queue, type QueuePackage } from './queue-packages.js';
+
+/** How many entries of one collection are searched. A cache of millions would slow the startup. */
+const MAX_SEARCHED_ENTRIES = 1_000;
+
+export function findQueues(modules: ModulesContainer): ReadonlyMap<Queue, QueuePackage> {
+  const providers = new Set(providedBy(modules));
+  const fields = new Set(providers.values().flatMap(objectsIn));
+  const entries = fields.values().filter(isCollection).flatMap(objectsIn);
+  const queues = new Map<Queue, QueuePackage>();
+  for (const value of [...providers, ...fields, ...entries]) {
+    const found = attempt(() => packageOf(value));
+    if (found !== undefined) queues.set(value as Queue, found);
+  }
+  return queues;
+}
+
+/** A proxy, such as a proxy provider of nestjs-cls, may work only inside a request. */
+function isCollection(value: object): boolean {
+  if (types.isProxy(value)) return false;
+  const prototype = Reflect.getPrototypeOf(value);
+  return isList(value) || prototype === null || Reflect.getPrototypeOf(prototype) === null;
+}
+
+function isList(value: object): value is { values(): IteratorObject<unknown> } {
+  return Array.isArray(value) || types.isMap(value) || types.isSet(value);
+}
+
+/** It reads no getter, because that may open a connection. */
+function objectsIn(owner: object): readonly object[] {
+  if (ArrayBuffer.isView(owner)) return [];
+  const values = attempt(() => {
+    const all = isList(owner)
+      ? owner.values()
+      : Iterator.from(Object.keys(owner)).map((name) => ownValue(owner, name));
+    return all.take(MAX_SEARCHED_ENTRIES).toArray();
+  });
+  return (values ?? []).filter((value) => typeof value === 'object' && value !== null);
+}
