@@ -1,7 +1,8 @@
 /** Listeners that their sender can't await. Each sale reads the quantity, and writes one more. */
 import { setTimeout as sleep } from 'node:timers/promises';
+import { Injectable } from '@nestjs/common';
 import { CqrsModule, EventBus } from '@nestjs/cqrs';
-import { EventEmitter2, EventEmitterModule } from '@nestjs/event-emitter';
+import { EventEmitter2, EventEmitterModule, OnEvent } from '@nestjs/event-emitter';
 import { outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
@@ -11,6 +12,22 @@ import { describeWithTwin, outcome } from '../support/typeorm/lock-bench';
 import { Stock } from '../support/typeorm/stock.entity';
 
 type Work = () => Promise<unknown>;
+
+@Injectable()
+class LaterListeners {
+  @OnEvent('async', { async: true })
+  @OnEvent('nextTick', { nextTick: true })
+  @OnEvent('promisify', { async: true, promisify: true })
+  async listen({ work }: { readonly work: Work }): Promise<unknown> {
+    return await work();
+  }
+
+  @OnEvent('async')
+  @OnEvent('nextTick')
+  async slower({ begun }: { readonly begun: Promise<void> }): Promise<void> {
+    await begun;
+  }
+}
 
 describeWithTwin('MariaDB', 'a listener', (bench) => {
   let app: OrmApplication;
@@ -35,7 +52,7 @@ describeWithTwin('MariaDB', 'a listener', (bench) => {
     const imports = [EventEmitterModule.forRoot(), CqrsModule.forRoot()];
     app = await startWithOrm(options, {
       imports,
-      providers: [{ provide: DataSource, useValue: bench.dataSource }],
+      providers: [{ provide: DataSource, useValue: bench.dataSource }, LaterListeners],
     });
     const listen = (event: unknown) => {
       heard.push(outcome((event as { work: Work }).work()));
@@ -81,6 +98,38 @@ describeWithTwin('MariaDB', 'a listener', (bench) => {
       expect([await Promise.all(heard), await quantity()]).toEqual([['fine', 'fine'], 1]);
     });
 
+    it.each(['async', 'nextTick'])(
+      'with %s runs after the method that awaits emitAsync(), also beside a slower listener',
+      async (name) => {
+        const begun = gate();
+        const work = async () => void (heard.push(outcome(locked(sell))), begun.open());
+        const send = () => app.module.get(EventEmitter2).emitAsync(name, { work, begun: begun.passed });
+        await locked(() => sell(() => send().then(() => sleep(50))));
+        expect([await Promise.all(heard), await quantity()]).toEqual([['fine'], 2]);
+      },
+    );
+
+    it('that makes its call only after emitAsync() has settled runs after that method', async () => {
+      const settled = gate();
+      const work = async () => void heard.push(outcome(settled.passed.then(() => locked(sell))));
+      const send = () => app.module.get(EventEmitter2).emitAsync('sold', { work });
+      await locked(() =>
+        sell(() =>
+          send()
+            .then(settled.open)
+            .then(() => sleep(50)),
+        ),
+      );
+      expect([await Promise.all(heard), await quantity()]).toEqual([['fine', 'fine'], 2]);
+    });
+
+    it('with promisify, or with async on an async function, gives emitAsync() its result', async () => {
+      const emitter = app.module.get(EventEmitter2);
+      const work = () => locked(() => sell().then(quantity));
+      emitter.on('promisify', (async () => await work()) as () => void, { async: true });
+      expect(await locked(() => emitter.emitAsync('promisify', { work }))).toEqual([1, 2]);
+    });
+
     it('in outsideLocks() waits for the release', async () => {
       await locked(saleBeside((work) => emit(() => outsideLocks(work))));
       expect([await Promise.all(heard), await quantity()]).toEqual([['fine'], 2]);
@@ -93,6 +142,14 @@ describeWithTwin('MariaDB', 'a listener', (bench) => {
         await Promise.all(heard);
         expect(await quantity()).toBe(0);
       });
+  });
+
+  it('with async can be removed by off()', async () => {
+    await start({});
+    const [emitter, listener] = [app.module.get(EventEmitter2), () => undefined];
+    emitter.on('other', listener, { async: true });
+    emitter.off('other', listener);
+    expect(emitter.listenerCount('other')).toBe(0);
   });
 
   it('runs at once under a plain lock if its event has the manager of a transaction', async () => {
