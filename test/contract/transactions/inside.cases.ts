@@ -69,6 +69,17 @@ export function insideCases(bench: ApplicationBench): void {
     expect([await notes(), await counter()]).toEqual([[2], 0]);
   });
 
+  it.each<[string, () => Promise<unknown>]>([
+    ['a write through the ORM', () => bench.app.count()],
+    ['a transaction', () => bench.app.transaction(bump)],
+    ['a nested call', () => locked(bump)],
+  ])('the rollback waits for %s that is not awaited, and undoes it', async (_title, work) => {
+    let unawaited: Promise<string> | undefined;
+    const method = () => ((unawaited = outcome(work())), fails());
+    await expect(locked(method)).rejects.toThrow('no');
+    expect([await unawaited, await counter()]).toEqual(['fine', 0]);
+  });
+
   it('a savepoint that fails leaves its siblings alone', async () => {
     const item = (id: number) =>
       bench.app.transaction(() => note(id).then(() => (id === 0 ? fails() : counter())));

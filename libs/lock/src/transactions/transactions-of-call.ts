@@ -133,6 +133,13 @@ export class TransactionsOfCall implements CallTransactions {
     return this.ofLock?.settle(this.call.options.ttl);
   }
 
+  beforeRollback(): Promise<unknown> | undefined {
+    if (this.levels.size === 0) return undefined;
+    return Promise.all(
+      this.levels.entries().map(([transaction, level]) => transaction.beforeRollback(level)),
+    );
+  }
+
   async commit(holds: readonly Hold[]): Promise<void> {
     const { standIn } = this;
     if (standIn !== undefined) await standIn.complete(() => Promise.resolve());

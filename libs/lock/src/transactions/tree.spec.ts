@@ -10,6 +10,7 @@ import {
 } from '../index.js';
 import { LockTestingModule, TestLocks } from '../entries/testing.js';
 import { gate } from '../testing/strategy-contract/checks.js';
+import { asListeners } from '../core/calls/senders.js';
 import { Transaction } from './transaction.js';
 
 const nextTurn = realTurn;
@@ -144,6 +145,43 @@ describe('a transaction', () => {
     expect(await store.isHeld('a')).toBe(false);
   });
 
+  describe('with listeners that have its key', () => {
+    const listener = (work: () => Promise<unknown>) => asListeners([], () => inTransaction(work));
+
+    it.each([1, 3])('commits after 20 of them, which each make %d calls of 3.5 seconds', async (calls) => {
+      let ended = 0;
+      const listen = async () => {
+        for (let call = 0; call < calls; call += 1) await inTransaction(() => sleep(3_500));
+        ended += 1;
+      };
+      const send = async () => void Array.from({ length: 20 }, () => asListeners([], listen));
+      await inVirtualTime(inTransaction(send));
+      expect(ended).toBe(20);
+    });
+
+    it('fails if one does not end, although that has not written yet', async () => {
+      const never = gate();
+      const send = async () => void listener(() => never.passed).catch(String);
+      await expect(inVirtualTime(inTransaction(send))).rejects.toThrow('afterCommit(() => this.events.emit');
+      never.open();
+    });
+
+    it('fails if one emits its own event for ever', async () => {
+      const send = async (): Promise<void> => void listener(() => sleep(500).then(send)).catch(String);
+      await expect(inVirtualTime(inTransaction(send))).rejects.toThrow('did not end in time');
+    });
+
+    it.each([
+      ['another key', 'mail', true],
+      ['no transaction', 'order', false],
+    ])('commits without a slow one that has %s', async (_title, key, transaction) => {
+      const never = gate();
+      const slow = () => void locks.run(key, () => never.passed, { transaction }).catch(String);
+      expect(await inVirtualTime(inTransaction(async () => (asListeners([], slow), 'sold')))).toBe('sold');
+      never.open();
+    });
+  });
+
   describe('whose work does not end', () => {
     let transaction: Transaction;
     const write = () =>
@@ -167,6 +205,14 @@ describe('a transaction', () => {
         'did not end in time',
       );
       never.open();
+    });
+
+    it('rolls back after a throw, although a loop of writes would go on', async () => {
+      const loop = (): Promise<unknown> => write().then(loop);
+      const looping = transaction.enter(loop).catch(String);
+      await inVirtualTime(transaction.beforeRollback(transaction.root));
+      transaction.abandon();
+      expect(await inVirtualTime(looping)).toContain('was rolled back');
     });
 
     it('commits, and lets a loop of queries go on outside', async () => {
