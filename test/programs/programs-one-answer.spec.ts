@@ -1,11 +1,12 @@
 /** One program, one answer: each runs with every client, with and without its data layer. `setups.ts` has all that may differ. */
+import type { LockDefaults } from 'nestjs-distributed-lock';
 import { startPostgres } from '../support/servers/postgres-server';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { dealtTo, isShortMatrix } from '../support/servers/twins';
 import { DATABASES, describeOnDatabases } from '../support/typeorm/lock-bench';
 import { numRuns, seed } from './generated-programs';
 import { compare } from './one-answer/compare';
-import { RARE_SALES, RARE_TENANTS } from './one-answer/rare-programs';
+import { RARE_SALES, RARE_TENANTS, SLOW_IMPORT } from './one-answer/rare-programs';
 import { SALES } from './one-answer/sales';
 import { SalesRun, Shop } from './one-answer/sales-run';
 import { setupsOn, type Application, type Setup } from './one-answer/setups';
@@ -24,11 +25,12 @@ async function withApplications(
   setups: readonly Setup[],
   owner: Shop | Invoices,
   work: (applications: readonly Application[]) => Promise<void>,
+  defaults?: LockDefaults,
 ): Promise<void> {
   const applications: Application[] = [];
   try {
     await owner.createTables();
-    for (const setup of setups) applications.push(await owner.start(setup));
+    for (const setup of setups) applications.push(await owner.start(setup, defaults));
     await work(applications);
   } finally {
     for (const each of [...applications, owner]) await each.close();
@@ -57,6 +59,18 @@ describeOnDatabases(
       },
       limit,
     );
+
+    if (isPostgres)
+      it('store the sales of all listeners of an import, however long those take together', () => {
+        const shop = new Shop(bench.dataSource, servers(), isPostgres);
+        const layers = setups.filter((setup) => !setup.differs('has no transactional calls'));
+        const runAll = async (all: readonly Application[]) => {
+          const faults = await Promise.all(all.map((each) => new SalesRun(shop, each, SLOW_IMPORT).run()));
+          expect(faults.flat()).toEqual([]);
+        };
+        // A longer ttl would also lengthen the wait of the commit.
+        return withApplications(layers, shop, runAll, { ttl: 10_000 });
+      });
 
     if (isPostgres)
       it.each(TENANCIES)(

@@ -6,7 +6,8 @@ const call = (transaction: boolean, ...body: Body): Step => ({ do: 'call', key: 
 const transaction = (form: Form, ...body: Body): Step => ({ do: 'transaction', form, body });
 const sell = (...body: Body): Step => ({ do: 'sell', by: 'sql', body });
 const caught = (...body: Body): Step => ({ do: 'catch', body });
-const EMIT: Step = { do: 'emit', by: 'emit', key: 'a', transaction: false };
+const EMIT = { do: 'emit', by: 'emit', key: 'a', transaction: false } as const;
+const ABANDON: Step = { do: 'abandon' };
 const THROW: Step = { do: 'throw' };
 
 export const RARE_SALES: readonly Step[] = [
@@ -30,7 +31,18 @@ export const RARE_SALES: readonly Step[] = [
     { ...call(false, sell()), key: 'b' } as Step,
     call(false, { do: 'sell', by: 'function', body: [] }),
   ),
+  // emitAsync() doesn't wait for these listeners.
+  call(true, sell({ ...EMIT, by: 'async' }), sell({ ...EMIT, by: 'nextTick', transaction: true })),
+  // A sale is still running when its savepoint, its nested call or its call throws.
+  call(true, caught(transaction('callback', ABANDON)), caught(call(true, ABANDON)), sell()),
+  call(true, ABANDON),
 ];
+
+/** The listeners of this import need twelve seconds in all, which is longer than a commit waits for one. */
+export const SLOW_IMPORT: Step = call(
+  true,
+  ...Array.from({ length: 12 }, () => sell({ ...EMIT, transaction: true, pause: 1_000 })),
+);
 
 const [A, B] = (['a', 'b'] as const).map((value): Setting => ({ do: 'set', name: 'tenant', value }));
 const [ON, ADMIN] = (['on', 'admin'] as const).map((value): Setting => ({

@@ -138,6 +138,13 @@ export class SalesModel {
     // The rollback of a savepoint, or a failed query, may take along what a listener does beside it.
     const hasListener = this.listeners.some(({ sender }) => sender?.hasEnded !== false);
     if (step.do === 'throw') return !hasListener || levels.length < 2;
+    if (step.do === 'abandon')
+      return (
+        !hasListener &&
+        formOf(around) === 'lock' &&
+        around.at(-1)?.isLevel === true &&
+        !around.some(({ flaw }) => flaw)
+      );
     // Clients differ in what they do if a savepoint of their own can't be released.
     if (step.do === 'fail') return !hasListener && (levels.length < 2 || levels.at(-1)?.step.do === 'call');
     // They also differ in their errors for what follows a failed query.
@@ -179,6 +186,9 @@ export class SalesModel {
         return this.scope(step, true, around);
       case 'catch':
         return void this.attempt(() => this.body(step.body, around));
+      case 'abandon':
+        this.sales.push({ step, around });
+        return this.fail('the program throws');
       case 'throw':
         return this.fail('the program throws');
       case 'sell':

@@ -1,10 +1,17 @@
 /** Runs a program of `sales.ts` in one application, and compares what it did with the model. */
+import { setTimeout as sleep } from 'node:timers/promises';
 import { getQueueToken } from '@nestjs/bullmq';
 import { Injectable, type ModuleMetadata } from '@nestjs/common';
 import { CqrsModule, EventBus } from '@nestjs/cqrs';
 import { EventEmitter2, EventEmitterModule, OnEvent } from '@nestjs/event-emitter';
 import { Queue, Worker } from 'bullmq';
-import { afterCommit, currentLease, DistributedLock, type LockOptions } from 'nestjs-distributed-lock';
+import {
+  afterCommit,
+  currentLease,
+  DistributedLock,
+  type LockDefaults,
+  type LockOptions,
+} from 'nestjs-distributed-lock';
 import type { DataSource } from 'typeorm';
 import { eventually } from '../../support/eventually';
 import type { Servers } from '../applications';
@@ -38,6 +45,9 @@ const METHODS = {
   limited: methodsWith({ limit: 3, transaction: false }),
 };
 
+/** Keeps `emitAsync()` from settling until the other listener has made its call. */
+const slowerListener = ({ heard }: { readonly heard: Promise<void> }) => heard;
+
 /** What all applications on a database share. */
 export class Shop {
   readonly table: string;
@@ -70,14 +80,16 @@ export class Shop {
       ? `LANGUAGE sql AS $$ ${insert}; SELECT 1 $$`
       : `DETERMINISTIC BEGIN ${insert}; RETURN 1; END`;
     for (const sql of [
+      'DROP FUNCTION IF EXISTS sell',
+      `DROP TABLE IF EXISTS ${this.table}`,
       `CREATE TABLE ${this.table} (id int NOT NULL PRIMARY KEY, quantity int NOT NULL)`,
       `CREATE FUNCTION sell(i int, n int) RETURNS int ${body}`,
-      ...(this.isPostgres ? ['CREATE SEQUENCE numbers'] : []),
+      ...(this.isPostgres ? ['CREATE SEQUENCE IF NOT EXISTS numbers'] : []),
     ])
       await this.source.query(sql);
   }
 
-  async start(setup: Setup): Promise<Application> {
+  async start(setup: Setup, defaults?: LockDefaults): Promise<Application> {
     const { plain, transactional, limited } = METHODS;
     const metadata: ModuleMetadata = {
       imports: [EventEmitterModule.forRoot(), CqrsModule.forRoot()],
@@ -87,9 +99,14 @@ export class Shop {
         ...(setup.differs('has only transactional calls') ? [] : [plain, limited]),
       ],
     };
-    const application = await startApplication(setup, this.servers, metadata);
+    const application = await startApplication(setup, this.servers, metadata, defaults);
     const listen = (event: unknown) => (event as { listen(): void }).listen();
-    application.module.get(EventEmitter2).on('sold', listen);
+    const emitter = application.module.get(EventEmitter2);
+    emitter.on('sold', listen);
+    for (const option of ['async', 'nextTick']) {
+      emitter.on(option, listen, { [option]: true });
+      emitter.on(option, slowerListener as (event: unknown) => void);
+    }
     application.module.get(EventBus).subscribe(listen);
     return application;
   }
@@ -139,7 +156,7 @@ export class SalesRun {
   private readonly acknowledged: Step[] = [];
   private readonly hooks = new Map<Step, number>();
   private readonly jobs: { step: Step; id: string | undefined; after: readonly Step[] }[] = [];
-  private readonly listeners: Promise<unknown>[] = [];
+  private readonly unawaited: Promise<unknown>[] = [];
   private readonly faults = new Set<string>();
 
   constructor(
@@ -157,7 +174,7 @@ export class SalesRun {
     const { model, shop, faults } = this;
     const succeeds = await asRequest(this.application, () => this.attempt(this.body(this.program, {})));
     if (succeeds !== model.succeeds) faults.add(`the request ${succeeds ? 'succeeds' : 'fails'}`);
-    await Promise.all(this.listeners);
+    await Promise.all(this.unawaited);
     const isDue = ([step, runs]: [Step, number]) => runs === 0 && model.isAnnounced(step) === true;
     const hasEnded = () => this.jobs.every(({ id }) => shop.found.has(id)) && ![...this.hooks].some(isDue);
     // A held job that nothing starts comes after a minute.
@@ -179,7 +196,7 @@ export class SalesRun {
     for (const step of stepsOf(this.program))
       if (model.isStored(step) === !isStored(step))
         faults.add(
-          `${step.do === 'sell' ? 'a sale' : "a listener's sale"} is ${isStored(step) ? 'stored' : 'missing'}`,
+          `${step.do === 'emit' ? "a listener's sale" : 'a sale'} is ${isStored(step) ? 'stored' : 'missing'}`,
         );
     for (const [step, runs] of this.hooks)
       if (runs > (model.isAnnounced(step) === false ? 0 : 1))
@@ -228,6 +245,12 @@ export class SalesRun {
       }
       case 'catch':
         return this.attempt(this.body(step.body, place));
+      case 'abandon': {
+        // Without this handler, the rejection would end the process.
+        const note = (error: unknown) => this.faults.add(`an un-awaited sale fails: ${textOf(error)}`);
+        this.unawaited.push(this.sell(place, step).catch(note));
+        throw new Thrown();
+      }
       case 'throw':
         throw new Thrown();
       case 'look':
@@ -243,7 +266,7 @@ export class SalesRun {
       case 'lose':
         return this.lose(place.key as Key);
       case 'emit':
-        this.emit(step);
+        await this.emit(step);
         // A listener that starts at once has read by then.
         return elsewhere(() => this.shop.source.query('SELECT 1'));
       case 'afterCommit':
@@ -262,7 +285,7 @@ export class SalesRun {
     await between?.();
     const id = first + (this.saleCount += 1);
     if (step !== undefined) this.ids.set(step, id);
-    const by = step?.do === 'sell' ? step.by : 'sql';
+    const by = step?.do === 'sell' ? step.by : step?.do === 'abandon' ? 'builder' : 'sql';
     if (by === 'builder') await client.insert({ id, quantity: length }, handle);
     else if (by === 'function') await client.query(`SELECT sell(${id}, ${length}) AS sold`, handle);
     else await client.query(`INSERT INTO ${table} VALUES (${id}, ${length})`, handle);
@@ -297,19 +320,23 @@ export class SalesRun {
     }
   }
 
-  private emit(step: Extract<Step, { do: 'emit' }>): void {
+  private async emit(step: Extract<Step, { do: 'emit' }>): Promise<void> {
     const { module } = this.application;
+    const heard = Promise.withResolvers<void>();
     const listen = () => {
       const method = step.by === 'handler' ? 'handler' : 'call';
-      const call = this.methodsFor(step)[method](this.nameOf(step.key), () =>
-        this.sell({ key: step.key }, step),
-      );
+      const call = this.methodsFor(step)[method](this.nameOf(step.key), async () => {
+        if (step.pause !== undefined) await sleep(step.pause);
+        await this.sell({ key: step.key }, step);
+      });
       const mustSucceed = this.model.isStored(step) === true;
       const note = (error: unknown) => mustSucceed && this.faults.add(`a listener fails: ${textOf(error)}`);
-      this.listeners.push(call.catch(note));
+      this.unawaited.push(call.catch(note));
+      heard.resolve();
     };
     if (step.by === 'publish') module.get(EventBus).publish({ listen });
-    else module.get(EventEmitter2).emit('sold', { listen });
+    else if (step.by === 'emit' || step.by === 'handler') module.get(EventEmitter2).emit('sold', { listen });
+    else await module.get(EventEmitter2).emitAsync(step.by, { listen, heard: heard.promise });
   }
 
   private async lose(key: Key): Promise<void> {

@@ -17,13 +17,20 @@ export type Step =
   /** Inside another, it is a savepoint. */
   | { readonly do: 'transaction'; readonly form: Form; readonly body: Body }
   | { readonly do: 'catch'; readonly body: Body }
-  /** Its listener makes a call that sells. That of a `handler` has `@OnEvent`. */
+  /**
+   * Its listener makes a call that sells. That of a `handler` has `@OnEvent`. `async` and `nextTick` are options of a listener, whose
+   * sender awaits `emitAsync()` and a second, slower listener.
+   */
   | {
       readonly do: 'emit';
-      readonly by: 'emit' | 'publish' | 'handler';
+      readonly by: 'emit' | 'publish' | 'handler' | 'async' | 'nextTick';
       readonly key: Key;
       readonly transaction: boolean;
+      /** Milliseconds for which the call waits before its sale, as for another service. */
+      readonly pause?: number;
     }
+  /** Starts a sale, and throws without awaiting it. */
+  | { readonly do: 'abandon' }
   /** A statement that stores no row. */
   | { readonly do: 'look'; readonly at: 'date' | 'sequence' | 'setting' }
   /** The lock of the call around it is released by force, and another request sells. */
@@ -36,12 +43,12 @@ export type Body = readonly Step[];
 
 const weighted = (...all: [number, fc.Arbitrary<Step>][]) =>
   fc.oneof(...all.map(([weight, arbitrary]) => ({ weight, arbitrary })));
-const plain = (name: 'lose' | 'fail' | 'job' | 'afterCommit' | 'throw') =>
+const plain = (name: 'lose' | 'fail' | 'job' | 'afterCommit' | 'throw' | 'abandon') =>
   fc.record({ do: fc.constant(name) });
 
 const EMIT = fc.record({
   do: fc.constant('emit'),
-  by: fc.constantFrom('emit', 'publish', 'handler'),
+  by: fc.constantFrom('emit', 'publish', 'handler', 'async', 'nextTick'),
   key: fc.constantFrom('a', 'a', 'b'),
   transaction: fc.boolean(),
 });
@@ -51,6 +58,12 @@ const SELL = fc.record({
   by: fc.constantFrom('sql', 'builder', 'builder', 'function'),
   body: fc.array(weighted([3, plain('lose')], [3, EMIT], [2, LOOK]), { maxLength: 1 }),
 });
+
+/** Emits an event for each row. */
+const IMPORT = fc.array(
+  EMIT.map((emit): Step => ({ do: 'sell', by: 'sql', body: [emit] })),
+  { minLength: 2, maxLength: 4 },
+);
 
 const SAVEPOINT = { do: 'transaction', form: 'callback' } as const;
 
@@ -62,9 +75,13 @@ function callOf(depth: number): fc.Arbitrary<Step> {
     key: fc.constantFrom('a', 'a', 'a', 'a', 'b', 'b', 'many'),
     transaction: fc.boolean(),
     body: fc.oneof(
-      bodyOf(stepOf(depth, true)),
+      { weight: 4, arbitrary: bodyOf(stepOf(depth, true)) },
       // Most methods sell first.
-      fc.tuple(SELL, bodyOf(stepOf(depth, true))).map(([sale, rest]) => [sale, ...rest]),
+      {
+        weight: 4,
+        arbitrary: fc.tuple(SELL, bodyOf(stepOf(depth, true))).map(([sale, rest]) => [sale, ...rest]),
+      },
+      { weight: 1, arbitrary: IMPORT },
     ),
   });
 }
@@ -86,6 +103,7 @@ function stepOf(depth: number, isInCall: boolean): fc.Arbitrary<Step> {
     [2, EMIT],
     [2, LOOK],
     [isInCall ? 1 : 0, plain('lose')],
+    [isInCall ? 2 : 0, plain('abandon')],
   );
   const leaves: [number, fc.Arbitrary<Step>][] = isInCall
     ? [

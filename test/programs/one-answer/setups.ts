@@ -3,7 +3,7 @@ import { AsyncResource } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
 import type { ModuleMetadata } from '@nestjs/common';
 import { Test, type TestingModule } from '@nestjs/testing';
-import { LockModule, LockService } from 'nestjs-distributed-lock';
+import { LockModule, LockService, type LockDefaults } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import type { Servers } from '../applications';
@@ -92,6 +92,7 @@ export async function startApplication(
   setup: Setup,
   servers: Servers,
   { imports = [], providers = [], hook }: ModuleMetadata & { readonly hook?: StartHook },
+  defaults?: LockDefaults,
 ): Promise<Application> {
   const bare = await CLIENTS[setup.client](servers.database, hook);
   const client = setup.way === 'under nestjs-cls' ? underHost(bare, setup.client === 'Prisma') : bare;
@@ -99,7 +100,7 @@ export async function startApplication(
   const locks = LockModule.forRoot({
     strategy: isRowLock ? typeormLock() : redisLock({ url: servers.redis, prefix: `${randomUUID()}:` }),
     transactions: isRowLock || setup.way === 'alone' ? undefined : client.transactions,
-    defaults: { waitTime: 20_000, ttl: 60_000 },
+    defaults: { waitTime: 20_000, ttl: 60_000, ...defaults },
     shutdownTimeout: 100,
   });
   const module = await Test.createTestingModule({
