@@ -1,4 +1,5 @@
 /** Programs that only one in hundreds of generated ones resembles. Each run begins with them. */
+import { QUEUES } from './job-queues';
 import type { Body, Form, Step } from './sales';
 import type { Part, Setting, Tenancy } from './tenants';
 
@@ -36,6 +37,8 @@ export const RARE_SALES: readonly Step[] = [
   // A sale is still running when its savepoint, its nested call or its call throws.
   call(true, caught(transaction('callback', ABANDON)), caught(call(true, ABANDON)), sell()),
   call(true, ABANDON),
+  // Each kind of queue gets a job after a write.
+  call(true, sell(), ...QUEUES.map((queue): Step => ({ do: 'job', queue }))),
 ];
 
 /** The listeners of this import need twelve seconds in all, which is longer than a commit waits for one. */

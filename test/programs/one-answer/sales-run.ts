@@ -1,10 +1,8 @@
 /** Runs a program of `sales.ts` in one application, and compares what it did with the model. */
 import { setTimeout as sleep } from 'node:timers/promises';
-import { getQueueToken } from '@nestjs/bullmq';
 import { Injectable, type ModuleMetadata } from '@nestjs/common';
 import { CqrsModule, EventBus } from '@nestjs/cqrs';
 import { EventEmitter2, EventEmitterModule, OnEvent } from '@nestjs/event-emitter';
-import { Queue, Worker } from 'bullmq';
 import {
   afterCommit,
   currentLease,
@@ -15,6 +13,7 @@ import {
 import type { DataSource } from 'typeorm';
 import { eventually } from '../../support/eventually';
 import type { Servers } from '../applications';
+import { openQueue, QUEUES, type JobQueue, type QueueKind } from './job-queues';
 import { fitted, KEYS, type Body, type Key, type Step } from './sales';
 import { CAUSES, SalesModel } from './sales-model';
 import { asRequest, elsewhere, startApplication, textOf, type Application, type Setup } from './setups';
@@ -51,12 +50,9 @@ const slowerListener = ({ heard }: { readonly heard: Promise<void> }) => heard;
 /** What all applications on a database share. */
 export class Shop {
   readonly table: string;
-  readonly queue: Queue<number>;
+  readonly queues: Readonly<Record<QueueKind, JobQueue>>;
   /** The ids of the rows that each job's worker has found. */
-  readonly found = new Map<string | undefined, readonly number[]>();
-  private readonly worker: Worker<number>;
-  /** The library leaves it alone, because it is no provider. */
-  readonly sameQueue: Queue;
+  readonly found = new Map<string, readonly number[]>();
   private lastId = 0;
 
   constructor(
@@ -65,13 +61,11 @@ export class Shop {
     readonly isPostgres: boolean,
   ) {
     this.table = source.driver.escape('Stock');
-    const address = { connection: { url: servers.redis }, prefix: crypto.randomUUID() };
-    const defaultJobOptions = { removeOnComplete: true };
-    this.queue = new Queue('sales', { ...address, defaultJobOptions });
-    this.sameQueue = new Queue('sales', address);
-    const read = async ({ id, data }: { id?: string; data: number }) =>
-      void this.found.set(id, [...(await this.rowsFrom(data)).keys()]);
-    this.worker = new Worker('sales', read, address);
+    const open = (kind: QueueKind) =>
+      openQueue(kind, servers.redis, async (id, first) => {
+        this.found.set(`${kind}:${id}`, [...(await this.rowsFrom(first)).keys()]);
+      });
+    this.queues = Object.fromEntries(QUEUES.map((kind) => [kind, open(kind)])) as Shop['queues'];
   }
 
   async createTables(): Promise<void> {
@@ -94,7 +88,7 @@ export class Shop {
     const metadata: ModuleMetadata = {
       imports: [EventEmitterModule.forRoot(), CqrsModule.forRoot()],
       providers: [
-        { provide: getQueueToken('sales'), useValue: this.queue },
+        ...Object.values(this.queues).map(({ provider }) => provider),
         ...(setup.differs('has no transactional calls') ? [] : [transactional]),
         ...(setup.differs('has only transactional calls') ? [] : [plain, limited]),
       ],
@@ -125,7 +119,7 @@ export class Shop {
   }
 
   async close(): Promise<void> {
-    for (const each of [this.worker, this.queue, this.sameQueue]) await each.close();
+    for (const each of Object.values(this.queues)) await each.close();
   }
 }
 
@@ -155,7 +149,7 @@ export class SalesRun {
   private readonly ids = new Map<Step, number>();
   private readonly acknowledged: Step[] = [];
   private readonly hooks = new Map<Step, number>();
-  private readonly jobs: { step: Step; id: string | undefined; after: readonly Step[] }[] = [];
+  private readonly jobs: { step: Step; id: string; after: readonly Step[] }[] = [];
   private readonly unawaited: Promise<unknown>[] = [];
   private readonly faults = new Set<string>();
 
@@ -354,13 +348,14 @@ export class SalesRun {
     );
   }
 
-  private async addJob(step: Step): Promise<void> {
-    const { queue, sameQueue, found } = this.shop;
-    const { id } = await queue.add('sold', this.firstId);
+  private async addJob(step: Extract<Step, { do: 'job' }>): Promise<void> {
+    const queue = this.shop.queues[step.queue];
+    const added = await queue.add(this.firstId);
+    const id = `${step.queue}:${added}`;
     this.jobs.push({ step, id, after: [...this.acknowledged] });
     // The worker is faster than the rest of the request, unless its job is held.
-    if ((await sameQueue.getJobState(id ?? '')) !== 'delayed')
-      await eventually('the worker has read', () => found.has(id));
+    if (!(await queue.isDelayed(added)))
+      await eventually('the worker has read', () => this.shop.found.has(id));
   }
 
   private methodsFor({ key, transaction }: { key: Key; transaction: boolean }) {

@@ -1,5 +1,6 @@
 /** Programs of one request that sells. A sale counts the rows of its key, and adds one with that number. */
 import * as fc from 'fast-check';
+import { QUEUES, type QueueKind } from './job-queues';
 import type { Setup } from './setups';
 
 /** `many` has a `limit`. */
@@ -37,13 +38,14 @@ export type Step =
   | { readonly do: 'lose' }
   /** A query that the database refuses. Its error is caught. */
   | { readonly do: 'fail' }
-  | { readonly do: 'job' | 'afterCommit' | 'throw' };
+  | { readonly do: 'job'; readonly queue: QueueKind }
+  | { readonly do: 'afterCommit' | 'throw' };
 
 export type Body = readonly Step[];
 
 const weighted = (...all: [number, fc.Arbitrary<Step>][]) =>
   fc.oneof(...all.map(([weight, arbitrary]) => ({ weight, arbitrary })));
-const plain = (name: 'lose' | 'fail' | 'job' | 'afterCommit' | 'throw' | 'abandon') =>
+const plain = (name: 'lose' | 'fail' | 'afterCommit' | 'throw' | 'abandon') =>
   fc.record({ do: fc.constant(name) });
 
 const EMIT = fc.record({
@@ -52,6 +54,7 @@ const EMIT = fc.record({
   key: fc.constantFrom('a', 'a', 'b'),
   transaction: fc.boolean(),
 });
+const JOB = fc.record({ do: fc.constant('job'), queue: fc.constantFrom(...QUEUES) });
 const LOOK = fc.record({ do: fc.constant('look'), at: fc.constantFrom('date', 'sequence', 'setting') });
 const SELL = fc.record({
   do: fc.constant('sell'),
@@ -97,7 +100,7 @@ function transactionOf(depth: number, isInCall: boolean): fc.Arbitrary<Step> {
 function stepOf(depth: number, isInCall: boolean): fc.Arbitrary<Step> {
   const leaf = weighted(
     [3, plain('afterCommit')],
-    [3, plain('job')],
+    [3, JOB],
     [2, plain('throw')],
     [2, plain('fail')],
     [2, EMIT],
