@@ -91,6 +91,11 @@ const NEVER = Cron('0 2 29 2 *', { timeZone: 'UTC' });
 const RARELY = Interval(2_000_000_000);
 const LATE = Timeout(2_000_000_000);
 
+const TOMORROW = Math.ceil(Date.now() / 1_000) * 1_000 + 86_400_000;
+const WRITTEN_DATE = Cron(new Date(TOMORROW));
+/** As `new Date(Date.now() + delay)` gives it. */
+const COUNTED_DATE = Cron(new Date(TOMORROW + 123));
+
 const exclusive = (options = {}, key: string | string[] = 'report') => ExclusiveJob(key, options);
 const lock = (options = {}, key = 'stock') => DistributedLock(key, options);
 
@@ -119,6 +124,7 @@ describe('a scheduled method', () => {
       ['@Cron above it', job(NEVER, exclusive())],
       ['@Cron below it', job(exclusive(), NEVER)],
       ['@Interval', job(RARELY, exclusive())],
+      ['a date in whole seconds', job(WRITTEN_DATE, exclusive())],
       ['a monitor at each place', job(monitor, NEVER, monitor, exclusive(), monitor)],
       ['a second lock below', job(NEVER, exclusive(), lock())],
       ['a second lock above', job(NEVER, lock(), exclusive())],
@@ -145,6 +151,10 @@ describe('a scheduled method', () => {
       ['its own', job(NEVER, lock({ whenBusy: 'skip', holdAtLeast: '1h' }))],
       ['a default', job(NEVER, lock({ whenBusy: 'skip' })), { holdAtLeast: '1h' }],
       ["the upper lock's", job(NEVER, lock({ whenBusy: 'skip', holdAtLeast: '1h' }, 'report'), lock())],
+      [
+        'a date with milliseconds and its',
+        job(COUNTED_DATE, exclusive({ holdAtLeast: '1h', oncePerTick: false })),
+      ],
       ['@Timeout and its', job(LATE, exclusive({ holdAtLeast: '1h' }), lock())],
     ]),
   )('runs once by %s holdAtLeast', async (_title, given) => {
@@ -184,6 +194,15 @@ describe('a scheduled method', () => {
     await expect(startTwo([Job], defaults)).rejects.toThrow('would run once per server');
   });
 
+  it.each([{}, { holdAtLeast: '1h' }])(
+    'fails the start with %j at a date with milliseconds',
+    async (options) => {
+      await expect(startTwo([job(COUNTED_DATE, exclusive(options))])).rejects.toThrow(
+        /Report.run has @Cron with a date that has milliseconds.*oncePerTick: false.*whole seconds/,
+      );
+    },
+  );
+
   it('is told to keep its lock if each server must run it', async () => {
     await expect(startTwo([job(NEVER, lock())])).rejects.toThrow(
       'keep @DistributedLock and add holdAtLeast: 0',
@@ -199,6 +218,7 @@ describe('a scheduled method', () => {
     const providers = [
       job(NEVER, lock()),
       job(exclusive()),
+      job(COUNTED_DATE, exclusive({}, 'once')),
       job(
         NEVER,
         DistributedLock(() => 'stats'),

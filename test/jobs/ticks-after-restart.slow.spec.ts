@@ -10,7 +10,7 @@ it('runs a tick once that is due in the grace period of a restarted Redis', asyn
   const redis = await startRedis();
   const outcomes: string[] = [];
   class Job {
-    @Cron(new Date(Date.now() + 86_400_000), { name: 'job' })
+    @Cron('0 2 29 2 *', { name: 'job' })
     @ExclusiveJob('job')
     async run(): Promise<void> {
       outcomes.push('ran');
