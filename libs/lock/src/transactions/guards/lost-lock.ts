@@ -12,7 +12,9 @@ import { askWhichWrite, SURE_WRITE, unlessRefused, writeOf, type Refusal, type S
 import { Writes, writesOf } from './writes.js';
 
 export function sendUnlessFirstWrite<T>(sent: Sent, send: () => Promise<T>): Promise<T> {
-  const { joined, own } = sent;
+  const { own } = sent;
+  // A transactional call may have joined a transaction that the application has begun. Its writes then count at that COMMIT.
+  const joined = own !== undefined && sent.joined?.begunBy !== 'lock' ? undefined : sent.joined;
   const calls = callsWithoutWrite(joined);
   const write = calls.length === 0 ? undefined : writeOf(sent);
   if (write === undefined) return send();
