@@ -32,6 +32,10 @@ export const RARE_SALES: readonly Step[] = [
     { ...call(false, sell()), key: 'b' } as Step,
     call(false, { do: 'sell', by: 'function', body: [] }),
   ),
+  // The write of a nested transactional call is stored only by the COMMIT, which comes after the loss.
+  call(false, transaction('callback', { ...call(true, sell()), key: 'b' } as Step, sell(), { do: 'lose' })),
+  // A savepoint is released, and then rolled back with the one around it.
+  call(true, sell(), caught(transaction('callback', transaction('callback', { do: 'afterCommit' }), THROW))),
   // emitAsync() doesn't wait for these listeners.
   call(true, sell({ ...EMIT, by: 'async' }), sell({ ...EMIT, by: 'nextTick', transaction: true })),
   // A sale is still running when its savepoint, its nested call or its call throws.
