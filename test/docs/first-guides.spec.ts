@@ -172,14 +172,9 @@ describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %
     });
 
     it('mark no order as failed that another call has paid', async () => {
-      const [db, asked] = [apps[0].get(DataSource), jest.fn()];
-      const send = db.query.bind(db);
-      const spy = jest.spyOn(db, 'query').mockImplementation(async (sql, values) => {
-        if (sql.includes("'failed'")) await of('Billing', 1).pay(1, asked);
-        return send(sql, values);
-      });
-      await endOf(of('Billing').pay(1, () => Promise.reject(new ConflictException())));
-      spy.mockRestore();
+      const asked = jest.fn();
+      const refused = () => Promise.reject(new ConflictException());
+      await together(6, (index) => endOf(of('Billing', index).pay(1, index === 2 ? asked : refused)));
       expect([await status(), asked.mock.calls.length]).toEqual([[{ status: 'paid' }], 1]);
     });
   });

@@ -23,6 +23,7 @@ describe('the reference', () => {
       'limit',
       'shared',
       'normalize',
+      'noRollbackFor',
       'batch',
     ];
     expect([...namesIn('Options')].sort()).toEqual(options.sort());

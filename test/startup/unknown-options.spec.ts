@@ -43,7 +43,7 @@ async function refusalOf(place: Place, options: object): Promise<string | undefi
 }
 
 const HOLD = 'strategy waitTime ttl holdAtMost holdAtLeast normalize';
-const WORK = `${HOLD} whenLost whenUnavailable transaction`;
+const WORK = `${HOLD} whenLost whenUnavailable transaction noRollbackFor`;
 
 describe('an unknown option', () => {
   it.each<[Place, string]>([

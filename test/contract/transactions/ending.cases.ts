@@ -45,6 +45,23 @@ export function endingCases(bench: ApplicationBench, database: string): void {
     expect(await counter()).toBe(40);
   });
 
+  it('commits what the ORM has written before an error of noRollbackFor, unless the lock is lost', async () => {
+    const keeping = (work: () => Promise<unknown>) =>
+      endOf(
+        bench,
+        locked(() => work().then(fails), 'stock', { noRollbackFor: [Error] }),
+      );
+    expect(await keeping(() => bench.app.count().then(() => note(1)))).toMatchObject({
+      code: 'no',
+      stored: [1],
+    });
+    expect(await counter()).toBe(1);
+    expect(await keeping(() => note(2).then(() => bench.loseLock()))).toEqual({
+      ...ROLLED_BACK,
+      stored: [1],
+    });
+  });
+
   it('leaves the time-outs of the method’s queries as they were', async () => {
     const setting =
       { PostgreSQL: "current_setting('lock_timeout')" }[database] ?? '@@innodb_lock_wait_timeout';

@@ -4,6 +4,7 @@ import type { Body, Form, Step } from './sales';
 import type { Part, Setting, Tenancy } from './tenants';
 
 const call = (transaction: boolean, ...body: Body): Step => ({ do: 'call', key: 'a', transaction, body });
+const keeping = (...body: Body): Step => ({ ...call(true, ...body), keeps: true }) as Step;
 const transaction = (form: Form, ...body: Body): Step => ({ do: 'transaction', form, body });
 const sell = (...body: Body): Step => ({ do: 'sell', by: 'sql', body });
 const caught = (...body: Body): Step => ({ do: 'catch', body });
@@ -41,6 +42,9 @@ export const RARE_SALES: readonly Step[] = [
   // A sale is still running when its savepoint, its nested call or its call throws.
   call(true, caught(transaction('callback', ABANDON)), caught(call(true, ABANDON)), sell()),
   call(true, ABANDON),
+  // Each call decides for its own savepoint whether an error undoes it.
+  keeping(sell(), { do: 'afterCommit' }, caught(keeping(sell(), THROW)), call(true, sell(), THROW)),
+  call(true, sell(), keeping(sell(), { do: 'afterCommit' }, THROW)),
   // Each kind of queue gets a job after a write.
   call(true, sell(), ...QUEUES.map((queue): Step => ({ do: 'job', queue }))),
 ];

@@ -33,9 +33,15 @@ interface Event {
   readonly around: readonly Scope[];
 }
 
-class Failure extends Error {}
+class Failure extends Error {
+  /** @param isThrown - whether it is the program's own error */
+  constructor(readonly isThrown = false) {
+    super();
+  }
+}
 
 const keyOf = ({ step }: Scope) => (step.do === 'call' ? step.key : undefined);
+const keeps = ({ step }: Scope) => step.do === 'call' && step.keeps === true;
 const isUndone = (around: readonly Scope[]) => around.some((each) => each.isLevel && each.hasFailed);
 
 export class SalesModel {
@@ -61,7 +67,7 @@ export class SalesModel {
     private readonly setup: Setup,
     private readonly isPostgres: boolean,
   ) {
-    this.succeeds = this.attempt(() => this.body(program, []));
+    this.succeeds = this.attempt(() => this.body(program, [])) === undefined;
   }
 
   /** For a sale, or the event of a listener. */
@@ -105,19 +111,19 @@ export class SalesModel {
     );
   }
 
-  private attempt(work: () => void): boolean {
+  private attempt(work: () => void): Failure | undefined {
     try {
       work();
-      return true;
+      return undefined;
     } catch (error) {
-      if (error instanceof Failure) return false;
+      if (error instanceof Failure) return error;
       throw error;
     }
   }
 
   private fail(cause: Cause): never {
     this.causes.add(cause);
-    throw new Failure();
+    throw new Failure(cause === 'the program throws');
   }
 
   private spoil(cause: Cause, ...scopes: (Scope | undefined)[]): void {
@@ -143,7 +149,7 @@ export class SalesModel {
         !hasListener &&
         formOf(around) === 'lock' &&
         around.at(-1)?.isLevel === true &&
-        !around.some(({ flaw }) => flaw)
+        !around.some((each) => each.flaw ?? keeps(each))
       );
     // Clients differ in what they do if a savepoint of their own can't be released.
     if (step.do === 'fail') return !hasListener && (levels.length < 2 || levels.at(-1)?.step.do === 'call');
@@ -234,10 +240,14 @@ export class SalesModel {
 
   private scope(step: Scope['step'], isLevel: boolean, around: readonly Scope[]): void {
     const scope: Scope = { step, isLevel };
-    const hasReturned = this.attempt(() => this.body(step.body, [...around, scope]));
+    const failure = this.attempt(() => this.body(step.body, [...around, scope]));
+    const isKept = failure?.isThrown === true && keeps(scope);
     scope.hasEnded = true;
-    scope.hasFailed = !hasReturned || scope.flaw !== undefined;
-    if (scope.hasFailed && !this.aborted.has(step)) throw new Failure();
+    scope.hasFailed = (failure !== undefined && !isKept) || scope.flaw !== undefined;
+    if (this.aborted.has(step)) return;
+    // The listed error counts as a return, so the caller learns why the commit has failed.
+    if (scope.hasFailed && (isKept || failure === undefined)) throw new Failure();
+    if (failure !== undefined) throw failure;
   }
 
   private write(step: Step, around: readonly Scope[]): void {

@@ -20,11 +20,20 @@ import { asRequest, elsewhere, startApplication, textOf, type Application, type 
 
 type Work = () => Promise<unknown>;
 
+class Thrown extends Error {
+  override name = 'Thrown';
+}
+
 function methodsWith(options: LockOptions) {
   @Injectable()
   class Methods {
     @DistributedLock((key: string) => key, options)
     async call(_key: string, work: Work, _handle?: unknown): Promise<unknown> {
+      return await work();
+    }
+
+    @DistributedLock((key: string) => key, { ...options, noRollbackFor: [Thrown] })
+    async keeping(_key: string, work: Work, _handle?: unknown): Promise<unknown> {
       return await work();
     }
 
@@ -136,10 +145,6 @@ interface Place {
   readonly sold?: Set<Key>;
 }
 
-class Thrown extends Error {
-  override name = 'Thrown';
-}
-
 export class SalesRun {
   private readonly program: Body;
   private readonly model: SalesModel;
@@ -227,7 +232,8 @@ export class SalesRun {
     switch (step.do) {
       case 'call': {
         const work = () => this.body(step.body, { ...place, key: step.key });
-        return this.methodsFor(step).call(this.nameOf(step.key), work, place.argument);
+        const method = step.keeps === true ? 'keeping' : 'call';
+        return this.methodsFor(step)[method](this.nameOf(step.key), work, place.argument);
       }
       case 'sell':
         await this.sell(place, step, () => this.body(step.body, place));

@@ -12,7 +12,14 @@ export type Key = (typeof KEYS)[number];
 export type Form = 'callback' | 'argument' | 'closure';
 
 export type Step =
-  | { readonly do: 'call'; readonly key: Key; readonly transaction: boolean; readonly body: Body }
+  /** With `keeps`, its `noRollbackFor` lists the error that the program throws. */
+  | {
+      readonly do: 'call';
+      readonly key: Key;
+      readonly transaction: boolean;
+      readonly keeps?: boolean;
+      readonly body: Body;
+    }
   /** For the key of the call around it. Its body runs between the count and the write. */
   | { readonly do: 'sell'; readonly by: 'sql' | 'builder' | 'function'; readonly body: Body }
   /** Inside another, it is a savepoint. */
@@ -77,6 +84,7 @@ function callOf(depth: number): fc.Arbitrary<Step> {
     do: fc.constant('call'),
     key: fc.constantFrom('a', 'a', 'a', 'a', 'b', 'b', 'many'),
     transaction: fc.boolean(),
+    keeps: fc.constantFrom(false, false, true),
     body: fc.oneof(
       { weight: 4, arbitrary: bodyOf(stepOf(depth, true)) },
       // Most methods sell first.
@@ -120,9 +128,10 @@ function stepOf(depth: number, isInCall: boolean): fc.Arbitrary<Step> {
     do: fc.constant('catch'),
     body: fc.tuple(fc.oneof(nested, ...(isInCall ? [SELL] : []))),
   });
-  const undone = fc.tuple(fc.boolean(), bodyOf(stepOf(depth - 1, isInCall))).map(([isCall, steps]): Step => {
+  const inner = bodyOf(stepOf(depth - 1, isInCall));
+  const undone = fc.tuple(fc.boolean(), fc.boolean(), inner).map(([isCall, keeps, steps]): Step => {
     const body: Body = [...steps, { do: 'throw' }];
-    const scope = isCall ? ({ do: 'call', key: 'a', transaction: true } as const) : SAVEPOINT;
+    const scope = isCall ? ({ do: 'call', key: 'a', transaction: true, keeps } as const) : SAVEPOINT;
     return { do: 'catch', body: [{ ...scope, body }] };
   });
   return weighted(...leaves, [isInCall ? 3 : 6, nested], [2, caught], [2, undone]);

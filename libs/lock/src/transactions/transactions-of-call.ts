@@ -36,9 +36,17 @@ export class TransactionsOfCall implements CallTransactions {
   }
 
   get hasWritten(): boolean {
-    return [...this.levels].some(
-      ([{ hasWritten, root }, level]) => hasWritten && (level === root || level.hasWrites),
-    );
+    return this.levels.values().some(({ rows }) => rows !== 'none');
+  }
+
+  async otherRollback(): Promise<'inside' | 'around' | undefined> {
+    for (const [{ root }, level] of this.levels) {
+      if (level.rows === 'undone') return 'inside';
+      if (level.rows === 'none') continue;
+      await root.ended.promise;
+      if (level.isUndone) return 'around';
+    }
+    return undefined;
   }
 
   get hooks(): MethodHooks | undefined {

@@ -25,6 +25,13 @@ export function withoutBatch<Options extends BatchOption>(settings: Options): Om
   return others;
 }
 
+export function batchKeepsNoWrites(label: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} has both batch and noRollbackFor. All callers of one run would get the error, although some of their items were ` +
+      'stored. Remove noRollbackFor, and return a refusal as the result of its item instead of throwing it.',
+  );
+}
+
 /**
  * Undefined for a method without `batch`.
  *

@@ -3,6 +3,7 @@
  * `afterCommit()` take them for locked calls.
  */
 import { AsyncLocalStorage, AsyncResource } from 'node:async_hooks';
+import { keepsWrites, type LockOptions } from '../../contracts/lock-call-options.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
 
 /** The locks that a method would have. */
@@ -37,16 +38,16 @@ export function outsidePretendedLocks<T>(work: () => T): T {
 /** Runs a method. The work that waits for its end begins before its caller goes on, so that a test needs no further wait. */
 export async function pretendCall<T>(
   keys: () => readonly string[],
-  isTransactional: boolean,
+  options: LockOptions,
   method: () => Promise<T> | T,
 ): Promise<T> {
-  const call: PretendedCall = { isTransactional, state: 'running', atEnd: [] };
+  const call: PretendedCall = { isTransactional: Boolean(options.transaction), state: 'running', atEnd: [] };
   try {
     const result = await pretendLocks({ keys, isOver: () => call.state !== 'running', call }, method);
     call.state = 'succeeded';
     return result;
   } catch (error) {
-    call.state = 'failed';
+    call.state = keepsWrites(error, options) ? 'succeeded' : 'failed';
     throw error;
   } finally {
     for (const work of call.atEnd.splice(0)) work();
