@@ -128,6 +128,10 @@ export class LayerTransactions extends LockTransactions {
     }
   }
 
+  override isOnMysql(): boolean {
+    return this.layers.values().some((layer) => layer.isOnMysql);
+  }
+
   override isActive(dataSource?: string): boolean {
     return this.layers.get(dataSource)?.isActive ?? false;
   }
