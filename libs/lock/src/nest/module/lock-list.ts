@@ -91,7 +91,9 @@ function describeKey(strategies: LockStrategyProvider, lock: ListedLock, key: st
   const requested = lock.options.strategy;
   const known = isFixed ? strategies.nameForResource(resource, requested) : requested;
   const names = known === undefined ? strategies.names : [known];
-  const withRows = names.map((name): RowStrategy => strategies.get(name)).filter(({ entityOf }) => entityOf);
+  const withRows = names
+    .map((name): RowStrategy => strategies.get(name))
+    .filter((strategy) => 'entityOf' in strategy);
   if (withRows.length === 0) return { names, row: undefined };
   const entities = withRows.flatMap((strategy) =>
     (isFixed ? [resource] : (strategy.resources ?? [])).flatMap((each) => strategy.entityOf?.(each) ?? []),

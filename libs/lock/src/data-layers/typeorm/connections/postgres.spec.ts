@@ -82,7 +82,7 @@ describe('typeormLock on PostgreSQL', () => {
       await new Promise((resolve) => setImmediate(resolve));
       expect(await outcome(lease.transaction?.commit() ?? Promise.resolve())).toBe('fine');
       await lease.release();
-      expect(await next).toBe('LOCK_KEY');
+      expect(await next).toBe('LOCK_TARGET_NOT_FOUND');
     }
     expect(await latin.getRepository(Place).count()).toBe(2);
   });

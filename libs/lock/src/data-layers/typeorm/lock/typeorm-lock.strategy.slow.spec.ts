@@ -182,13 +182,13 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       await lease.release();
     });
 
-    it.each(['stock:abc', 'stock:1abc', 'stock:', 'stock', 'stock:1:2', 'stock:1.5'])(
-      'refuses %s before the database sees it',
-      async (key) => {
-        const strategy = bench.strategy({ resources });
-        await expect(strategy.acquire(wish(key))).rejects.toMatchObject({ code: 'LOCK_KEY', key });
-      },
-    );
+    it.each([
+      ...['stock:abc', 'stock:1abc', 'stock:1.5'].map((key) => [key, 'LOCK_TARGET_NOT_FOUND']),
+      ...['stock:', 'stock', 'stock:1:2'].map((key) => [key, 'LOCK_KEY']),
+    ])('refuses %s before the database sees it', async (key, code) => {
+      const strategy = bench.strategy({ resources });
+      await expect(strategy.acquire(wish(key))).rejects.toMatchObject({ code, key });
+    });
 
     it('throws when there is no such row, and keeps no connection', async () => {
       const dataSource = await bench.openDataSource({ poolSize: 1 });

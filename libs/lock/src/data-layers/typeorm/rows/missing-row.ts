@@ -1,0 +1,68 @@
+/** The errors for a key that names no row: because the row doesn't exist, or because its column can't hold the key's value. */
+import { inspect, types } from 'node:util';
+import type { EntityMetadata } from 'typeorm';
+import {
+  LockConfigurationError,
+  LockTargetNotFoundError,
+  type LockKeyError,
+} from '../../../contracts/lock-error.js';
+import { printable, resourceOf, unescapeSegment } from '../../../contracts/lock-key.js';
+import { withMissingRow } from '../../../core/calls/missing-rows.js';
+import { isSameColumn } from './column-values.js';
+import { type KeyColumn, TRANSFORMED_VALUES, uniqueKeysOf } from './key-columns.js';
+
+/** The option `notFound` of a resource. */
+export type NotFound = (values: Readonly<Record<string, string>>) => Error;
+
+interface Resource {
+  readonly columns: readonly KeyColumn[];
+  readonly reader: { readonly metadata: EntityMetadata };
+  readonly notFound?: NotFound | undefined;
+}
+
+/**
+ * The application's error for a missing row. Undefined if its resource has no `notFound`.
+ *
+ * @throws what `notFound` throws.
+ */
+export function ownErrorOf({ columns, notFound }: Resource, key: string): Error | undefined {
+  if (notFound === undefined) return undefined;
+  const [resource, ...segments] = key.split(':');
+  const values = columns.map(({ property }, at) => [property, unescapeSegment(segments[at])] as const);
+  const error: unknown = notFound(Object.fromEntries(values));
+  if (error instanceof Error || types.isNativeError(error)) return error;
+  return new LockConfigurationError(
+    `typeormLock: resources.${resource}.notFound must return an error, such as new NotFoundException('Book not found.'), but it ` +
+      `returned ${inspect(error, { depth: -1, maxStringLength: 40 })}.`,
+    { key },
+  );
+}
+
+export function missingRow(resource: Resource, key: string, error: LockTargetNotFoundError): Error {
+  return withMissingRow(error, { ownError: () => ownErrorOf(resource, key) });
+}
+
+/** A client may send `tea` as an integer id, which names no row. But so does every call if `by` is missing, so it is logged. */
+export function impossibleValue(resource: Resource, key: string, cause: LockKeyError): Error {
+  const { name } = resource.reader.metadata;
+  const columns = resource.columns.map(({ property }) => `${name}.${property}`).join(' or ');
+  const transformer = resource.columns.some(({ metadata }) => metadata.transformer) ? TRANSFORMER : '';
+  const error = new LockTargetNotFoundError(
+    `"${key}" can't be locked: there is no such row, because ${columns} can't hold that value.${transformer}`,
+    { key, strategy: cause.strategy, cause },
+  );
+  const warning =
+    `got the key "${printable(key)}", whose value ${columns} can't hold, so the call failed as for a missing row. If a client has sent ` +
+    'a bad id, nothing is wrong. If the value belongs to another column, name that column in typeormLock(): ' +
+    `resources: { ${resourceOf(key)}: { entity: ${name}, by: '${otherUniqueProperty(resource) ?? '…'}' } }.` +
+    `${transformer} This is logged once per method.`;
+  return withMissingRow(error, { ownError: () => ownErrorOf(resource, key), warning });
+}
+
+const TRANSFORMER = ` If the value is valid, the column's transformer may be the cause. ${TRANSFORMED_VALUES}`;
+
+function otherUniqueProperty({ columns, reader }: Resource): string | undefined {
+  return uniqueKeysOf(reader.metadata).find(
+    (key) => key.length === 1 && !columns.some(({ metadata }) => isSameColumn(metadata, key[0])),
+  )?.[0].propertyPath;
+}

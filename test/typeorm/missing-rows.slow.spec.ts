@@ -1,0 +1,111 @@
+/** What a caller gets if its key names no row of a mapped entity. */
+import {
+  ConsoleLogger,
+  Controller,
+  NotFoundException,
+  Param,
+  Post,
+  type INestApplication,
+} from '@nestjs/common';
+import { Test } from '@nestjs/testing';
+import { DistributedLock, LockModule, LockService } from 'nestjs-distributed-lock';
+import { lockedRow, typeormLock, type TypeormLockSettings } from 'nestjs-distributed-lock/typeorm';
+import { DataSource } from 'typeorm';
+import { printed } from '../support/printed';
+import { describeWithTwin } from '../support/typeorm/lock-bench';
+import { Stock } from '../support/typeorm/stock.entity';
+
+@Controller()
+class Shop {
+  @Post(':id')
+  @DistributedLock('stock:<id>')
+  async sell(@Param('id') id: string): Promise<string> {
+    return id;
+  }
+}
+
+const notFound = (values: object) => new NotFoundException(`No stock ${JSON.stringify(values)}.`);
+
+describeWithTwin('MySQL', 'a key that names no row', (bench) => {
+  let app: INestApplication;
+
+  async function start(resources: TypeormLockSettings['resources']): Promise<LockService> {
+    const module = await Test.createTestingModule({
+      imports: [LockModule.forRoot({ strategy: typeormLock({ resources }) })],
+      providers: [{ provide: DataSource, useValue: bench.dataSource }],
+      controllers: [Shop],
+    }).compile();
+    module.useLogger(new ConsoleLogger());
+    await (app = module.createNestApplication()).listen(0, '127.0.0.1');
+    return app.get(LockService);
+  }
+
+  async function post(id: string): Promise<string> {
+    const response = await fetch(`${await app.getUrl()}/${encodeURIComponent(id)}`, { method: 'POST' });
+    return `${response.status} ${response.ok ? '' : ((await response.json()) as Error).message}`;
+  }
+
+  beforeEach(async () => {
+    await bench.dataSource.createQueryBuilder().delete().from(Stock).execute();
+    await bench.dataSource.manager.insert(Stock, { id: 1, sku: 'tea', quantity: 0 });
+  });
+  afterEach(() => app.close());
+
+  const IDS = ['2', 'tea', '1abc', '1.0', '2147483648', '9'.repeat(25), 'a:b'];
+
+  it('gives status 404, also if the column can’t hold its value', async () => {
+    await start({ stock: Stock });
+    expect(await Promise.all(['1', ...IDS].map(post))).toEqual(['201 ', ...IDS.map(() => '404 Not found.')]);
+  });
+
+  it('gives the error of notFound, which gets the values by their properties', async () => {
+    await start({ stock: { entity: Stock, notFound } });
+    expect(await Promise.all(IDS.map(post))).toEqual(IDS.map((id) => `404 No stock {"id":"${id}"}.`));
+  });
+
+  it('is logged once per method, with a column for by, if the column can’t hold its value', async () => {
+    await start({ stock: { entity: Stock, notFound } });
+    await post('2');
+    expect(printed()).not.toContain('WARN');
+    for (const id of ['tea', 'cup']) await post(id);
+    expect(printed().match(/WARN.*/g)).toEqual([
+      expect.stringMatching(
+        /Shop.sell got the key "stock:tea", .*\{ stock: \{ entity: Stock, by: 'sku' \} \}/,
+      ),
+    ]);
+  });
+
+  it('gives that error for a later key, a nested call, several columns, acquire() and lockedRow()', async () => {
+    const locks = await start({
+      stock: { entity: Stock, notFound },
+      item: { entity: Stock, by: ['id', 'sku'], notFound },
+    });
+    const never = () => Promise.reject(new Error('It ran.'));
+    const deleting = () => bench.dataSource.manager.delete(Stock, 1).then(() => lockedRow(Stock));
+    const calls = {
+      '{"id":"2"}': () => locks.run(['cart:1', 'stock:1', 'stock:2'], never),
+      '{"id":"x"}': () => locks.run(['cart:1', 'stock:x'], never),
+      '{"id":"3"}': () => locks.run('cart:1', () => locks.run('stock:3', never)),
+      '{"id":"1","sku":"cup"}': () => locks.run('item:1:cup', never),
+      '{"id":"4"}': () => locks.acquire('stock:4'),
+      '{"id":"1"}': () => locks.run('stock:1', deleting),
+    };
+    for (const [values, call] of Object.entries(calls))
+      await expect(call()).rejects.toThrow(`No stock ${values}.`);
+    expect(await post('1')).toBe('201 ');
+  });
+
+  it('stays a LockKeyError if it has too many or too few values', async () => {
+    const locks = await start({ stock: { entity: Stock, notFound } });
+    for (const key of ['stock', 'stock:1:reviews'])
+      await expect(locks.run(key, () => 1)).rejects.toMatchObject({ code: 'LOCK_KEY' });
+  });
+
+  it('says what notFound must be, if that is a class or returns no error', async () => {
+    const withClass = () =>
+      typeormLock({ resources: { stock: { entity: Stock, notFound: NotFoundException as never } } });
+    expect(withClass).toThrow('notFound must be a function that returns an error');
+    const locks = await start({ stock: { entity: Stock, notFound: () => 'Not found.' as never } });
+    await expect(locks.run('stock:2', () => 1)).rejects.toThrow('notFound must return an error');
+  });
+});
