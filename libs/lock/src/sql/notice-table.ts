@@ -1,82 +1,36 @@
 /**
- * The notices of `typeormLock()`, as rows of the lock table. Format 1:
+ * The notices of `typeormLock()`, as rows of the lock table. Beside the columns of `notice-rows.ts`, format 1 has:
  *
- * | column      | value                                                                                              |
- * | ----------- | -------------------------------------------------------------------------------------------------- |
- * | `id`        | `notice`, 16 digits for the writer, 16 of the key's digest, and 3 for the part. All are hexadecimal |
- * | `name`      | a part of the text, encoded as a job's record is. Only a long key needs several parts              |
- * | `token`     | the fencing token of the holder, or 0                                                              |
- * | `fenced_by` | `notice`                                                                                           |
- * | `taken_at`  | when it was last posted                                                                            |
- * | `caller`    | a token whose release another process asks for. The writer answers with its negative, or with 0    |
- *
- * The ids of locks are hexadecimal, so notices sort after them, and the primary key finds them. Each statement commits by itself.
+ * | column      | value                                                                                           |
+ * | ----------- | ----------------------------------------------------------------------------------------------- |
+ * | `token`     | the fencing token of the holder, or 0                                                           |
+ * | `fenced_by` | `notice`                                                                                        |
+ * | `caller`    | a token whose release another process asks for. The writer answers with its negative, or with 0 |
  */
-import { randomBytes } from 'node:crypto';
-import { unescape } from 'node:querystring';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { LockUnavailableError } from '../contracts/lock-error.js';
-import type { Notice, PostedNotice } from '../contracts/lock-notices.js';
-import { encodeRecord } from './job-table.js';
-import { lockIdentity, MAX_NAME_LENGTH } from './lock-table.js';
+import {
+  digestOf,
+  HAS_NOTICE_ID,
+  MAX_AGE_MS,
+  MAX_TABLE_WAIT_SECONDS,
+  NoticeRows,
+  overwritingNotices,
+  type NoticeRow,
+} from './notice-rows.js';
+import { BEAT_MS } from './notice-timer.js';
 import type { StatementResult } from './script.js';
 import type { PurgedDatabase } from './table-purge.js';
-
-/** Milliseconds between two posts of a process. */
-export const BEAT_MS = 2_000;
-
-/** An older notice is of a process that has ended or is paused. */
-const MAX_AGE_MS = 3 * BEAT_MS;
 
 /** How long a release waits for the holder's process. Less than the default `--timeout` of the command. */
 const MAX_ANSWER_MS = 2 * BEAT_MS;
 const POLL_INTERVAL_MS = 100;
 
-/** During a backup, statements that wait for the table would fill the server, also after their connections are closed. */
-const MAX_TABLE_WAIT_SECONDS = 1;
+const IS_NOTICE = `${HAS_NOTICE_ID} AND fenced_by = 'notice'`;
 
-const IS_NOTICE = "id > 'notice' AND id < 'noticf' AND fenced_by = 'notice'";
-
-export class NoticeTable {
-  private readonly prefix = `notice${randomBytes(8).toString('hex')}`;
-  /** The ids of the last post. */
-  private posted: ReadonlySet<string> = new Set();
-
-  constructor(private readonly database: () => PurgedDatabase) {}
-
-  async read(): Promise<readonly PostedNotice[]> {
-    const { sql, table } = this.database();
-    const rows = await this.query(
-      `SELECT id, name, ${sql.now} - taken_at AS age FROM ${table.path} WHERE ${this.isFresh} ORDER BY id`,
-    );
-    const notices = new Map<string, PostedNotice>();
-    for (const { id, name, age } of rows) {
-      const notice = String(id).slice(0, -3);
-      notices.set(notice, { text: (notices.get(notice)?.text ?? '') + String(name), age: Number(age) });
-    }
-    return [...notices.values()].map(({ text, age }) => ({ text: unescape(text), age: Math.max(0, age) }));
-  }
-
-  /** Replaces this writer's notices. When one of them goes, so do those that dead processes have left. */
-  async post(notices: readonly Notice[]): Promise<void> {
-    const rows = new Map(notices.flatMap((notice) => this.rowsOf(notice)));
-    const over = [...this.posted].filter((id) => !rows.has(id));
-    this.posted = new Set(rows.keys());
-    if (rows.size + over.length === 0) return;
-    const { sql, table } = this.database();
-    if (rows.size > 0) {
-      const update = (given: (column: string) => string): string =>
-        ['name', 'token', 'taken_at'].map((column) => `${column} = ${given(column)}`).join();
-      await this.query(
-        `INSERT INTO ${table.path} (id, name, token, fenced_by, taken_at) VALUES ${[...rows.values()].join()} ` +
-          (sql.family === 'postgres'
-            ? `ON CONFLICT (id) DO UPDATE SET ${update((column) => `excluded.${column}`)}`
-            : `ON DUPLICATE KEY UPDATE ${update((column) => `VALUES(${column})`)}`),
-      );
-    }
-    if (over.length === 0) return;
-    const isOver = `id IN ('${over.join("','")}') OR taken_at < ${sql.now} - ${MAX_AGE_MS}`;
-    await this.query(sql.deleteUnlocked(table, `${IS_NOTICE} AND (${isOver})`));
+export class NoticeTable extends NoticeRows {
+  constructor(private readonly database: () => PurgedDatabase) {
+    super();
   }
 
   /** The releases that others have asked this writer for. `answer` tells them whether that holder still had its lock. */
@@ -110,14 +64,26 @@ export class NoticeTable {
     });
   }
 
-  private rowsOf({ key, token = 0, text }: Notice): readonly (readonly [id: string, values: string])[] {
-    const encoded = encodeRecord(text);
-    const start = this.prefix + digestOf(key);
-    return Array.from({ length: Math.ceil(encoded.length / MAX_NAME_LENGTH) }, (_, part) => {
-      const id = start + part.toString(16).padStart(3, '0');
-      const name = encoded.slice(part * MAX_NAME_LENGTH, (part + 1) * MAX_NAME_LENGTH);
-      return [id, `('${id}', '${name}', ${token}, 'notice', ${this.database().sql.now})`];
-    });
+  protected select(): Promise<StatementResult['rows']> {
+    const { sql, table } = this.database();
+    return this.query(
+      `SELECT id, name, ${sql.now} - taken_at AS age FROM ${table.path} WHERE ${this.isFresh} ORDER BY id`,
+    );
+  }
+
+  protected upsert(rows: readonly NoticeRow[]): Promise<unknown> {
+    const { sql, table } = this.database();
+    const values = rows.map(({ id, name, token }) => `('${id}', '${name}', ${token}, 'notice', ${sql.now})`);
+    return this.query(
+      `INSERT INTO ${table.path} (id, name, token, fenced_by, taken_at) VALUES ${values.join()} ${overwritingNotices(sql.family)}`,
+    );
+  }
+
+  /** Also deletes the notices that dead processes have left. */
+  protected delete(ids: readonly string[]): Promise<unknown> {
+    const { sql, table } = this.database();
+    const isOver = `id IN ('${ids.join("','")}') OR taken_at < ${sql.now} - ${MAX_AGE_MS}`;
+    return this.query(sql.deleteUnlocked(table, `${IS_NOTICE} AND (${isOver})`));
   }
 
   private get isFresh(): string {
@@ -146,8 +112,4 @@ export class NoticeTable {
         : `/*M! SET STATEMENT ${limit} FOR */ ${statement.replace(' ', ` /*+ SET_VAR(${limit}) */ `)}`,
     );
   }
-}
-
-function digestOf(key: string): string {
-  return lockIdentity(key).id.slice(0, 16);
 }

@@ -1,23 +1,17 @@
-import { clearTimeout, setTimeout } from 'node:timers';
-import { LockConfigurationError, LockError } from '../../../contracts/lock-error.js';
+import { LockError } from '../../../contracts/lock-error.js';
 import type { LockNotices, Notice, PostedNotice } from '../../../contracts/lock-notices.js';
-import { Logger } from '../../../contracts/logger.js';
-import { BEAT_MS, NoticeTable } from '../../../sql/notice-table.js';
+import { NoticeTable } from '../../../sql/notice-table.js';
+import { NoticeTimer } from '../../../sql/notice-timer.js';
 import { inOrder } from '../../../sql/script.js';
 import type { PurgedDatabase } from '../../../sql/table-purge.js';
 import type { LockDatabase } from '../connections/lock-database.js';
 
-/** Read at load, so that the fake timers of a test don't run for ever. */
-const timers = { clearTimeout, setTimeout };
-
 /** Posts the troubled locks of this process in the lock table, and releases the holders that other processes ask for. */
 export class NoticeBoard implements LockNotices {
   private readonly table: NoticeTable;
-  private timer: NodeJS.Timeout | undefined;
+  private readonly timer = new NoticeTimer();
   /** Up to two of the drivers through which calls have locked. */
   private readonly drivers = new Set<object>();
-  private isClosed = false;
-  private hasWarned = false;
 
   /** @param takeAway - releases a holder of this process, and resolves to whether it still had its lock */
   constructor(
@@ -37,10 +31,7 @@ export class NoticeBoard implements LockNotices {
   }
 
   join(current: () => readonly Notice[]): void {
-    timers.clearTimeout(this.timer);
-    if (this.isClosed) return;
-    const beat = (): Promise<void> => this.beat(current).catch((error: unknown) => this.fail(error));
-    this.timer = timers.setTimeout(() => void beat().then(() => this.join(current)), BEAT_MS).unref();
+    this.timer.start(() => this.beat(current));
   }
 
   /** A proxy of the data source may stand for the database of each tenant. The keys of one must not be stored in that of another. */
@@ -63,10 +54,8 @@ export class NoticeBoard implements LockNotices {
     return this.table.release(key, token);
   }
 
-  /** Its notices stay, because the data source may be destroyed already. Readers skip them after a few seconds. */
   close(): void {
-    this.isClosed = true;
-    timers.clearTimeout(this.timer);
+    this.timer.stop();
   }
 
   /** The answers come last, so that a process that reads one also reads the notice of the loss. */
@@ -74,16 +63,7 @@ export class NoticeBoard implements LockNotices {
     const requests = await this.table.requests();
     const wereHeld = await Promise.all(requests.map(({ token }) => this.takeAway(token)));
     const isOwn = [...this.drivers].every((driver) => driver === this.database().dataSource.driver);
-    if (!this.isClosed) await this.table.post(isOwn ? current() : []);
+    if (!this.timer.isStopped) await this.table.post(isOwn ? current() : []);
     for (const [place, request] of requests.entries()) await request.answer(wereHeld[place]);
-  }
-
-  /** The next beat tries again. Only a missing right needs a person. */
-  private fail(error: unknown): void {
-    if (this.hasWarned || !(error instanceof LockConfigurationError)) return;
-    this.hasWarned = true;
-    new Logger('DistributedLock').warn(
-      `Other servers and the command can't show the troubled locks of this process. ${error.message}`,
-    );
   }
 }

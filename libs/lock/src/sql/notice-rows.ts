@@ -1,0 +1,88 @@
+/**
+ * Notices as rows of a table that is there anyway, so they need no migration and no further right. `typeormLock()` uses the lock
+ * table (`notice-table.ts`), and `sqlLock()` its lease table (`lease-table.ts`). In format 1, both have these columns:
+ *
+ * | column     | value                                                                                               |
+ * | ---------- | --------------------------------------------------------------------------------------------------- |
+ * | `id`       | `notice`, 16 digits for the writer, 16 of the key's digest, and 3 for the part. All are hexadecimal |
+ * | `name`     | a part of the text, encoded as a job's record is. Only a long key needs several parts               |
+ * | `taken_at` | when it was last posted                                                                             |
+ *
+ * The ids of locks are hexadecimal, so notices sort after them, and the primary key finds them. Each statement commits by itself.
+ */
+import { randomBytes } from 'node:crypto';
+import { unescape } from 'node:querystring';
+import type { Notice, PostedNotice } from '../contracts/lock-notices.js';
+import { encodeRecord } from './job-table.js';
+import { lockIdentity, MAX_NAME_LENGTH } from './lock-table.js';
+import { BEAT_MS } from './notice-timer.js';
+import type { StatementResult } from './script.js';
+
+/** An older notice is of a process that has ended or is paused. */
+export const MAX_AGE_MS = 3 * BEAT_MS;
+
+/** During a backup, statements that wait for the table would fill the server, also after their connections are closed. */
+export const MAX_TABLE_WAIT_SECONDS = 1;
+
+export const HAS_NOTICE_ID = "id > 'notice' AND id < 'noticf'";
+
+/** One part of a notice. Its texts are ASCII without quotes or backslashes. */
+export interface NoticeRow {
+  readonly id: string;
+  readonly name: string;
+  /** The fencing token of the holder, or 0. */
+  readonly token: number;
+}
+
+/** Splits the notices of one writer into rows, and joins those of all writers. A subclass has the statements for its table. */
+export abstract class NoticeRows {
+  protected readonly prefix: string = `notice${randomBytes(8).toString('hex')}`;
+  /** The ids of the last post. */
+  protected posted: ReadonlySet<string> = new Set();
+
+  /** Answers the `id`, `name` and `age` of the rows that are younger than {@link MAX_AGE_MS}, in the order of their ids. */
+  protected abstract select(): Promise<StatementResult['rows']>;
+  protected abstract upsert(rows: readonly NoticeRow[]): Promise<unknown>;
+  protected abstract delete(ids: readonly string[]): Promise<unknown>;
+
+  async read(): Promise<readonly PostedNotice[]> {
+    const notices = new Map<string, PostedNotice>();
+    for (const { id, name, age } of await this.select()) {
+      const notice = String(id).slice(0, -3);
+      notices.set(notice, { text: (notices.get(notice)?.text ?? '') + String(name), age: Number(age) });
+    }
+    return [...notices.values()].map(({ text, age }) => ({ text: unescape(text), age: Math.max(0, age) }));
+  }
+
+  /** Replaces this writer's notices. */
+  async post(notices: readonly Notice[]): Promise<void> {
+    const rows = new Map(notices.flatMap((notice) => this.rowsOf(notice)).map((row) => [row.id, row]));
+    const over = [...this.posted].filter((id) => !rows.has(id));
+    this.posted = new Set(rows.keys());
+    if (rows.size > 0) await this.upsert([...rows.values()]);
+    if (over.length > 0) await this.delete(over);
+  }
+
+  private rowsOf({ key, token = 0, text }: Notice): readonly NoticeRow[] {
+    const encoded = encodeRecord(text);
+    const start = this.prefix + digestOf(key);
+    return Array.from({ length: Math.ceil(encoded.length / MAX_NAME_LENGTH) }, (_, part) => ({
+      id: start + part.toString(16).padStart(3, '0'),
+      name: encoded.slice(part * MAX_NAME_LENGTH, (part + 1) * MAX_NAME_LENGTH),
+      token,
+    }));
+  }
+}
+
+/** The end of an INSERT that overwrites the rows of the last post. */
+export function overwritingNotices(family: 'postgres' | 'mysql'): string {
+  const update = (given: (column: string) => string): string =>
+    ['name', 'token', 'taken_at'].map((column) => `${column} = ${given(column)}`).join();
+  return family === 'postgres'
+    ? `ON CONFLICT (id) DO UPDATE SET ${update((column) => `excluded.${column}`)}`
+    : `ON DUPLICATE KEY UPDATE ${update((column) => `VALUES(${column})`)}`;
+}
+
+export function digestOf(key: string): string {
+  return lockIdentity(key).id.slice(0, 16);
+}
