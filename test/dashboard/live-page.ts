@@ -1,7 +1,7 @@
 import type { INestApplication, Provider } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { ScheduleModule } from '@nestjs/schedule';
-import { LockModule } from 'nestjs-distributed-lock';
+import { LockModule, type LockStrategyFactory } from 'nestjs-distributed-lock';
 import { LockDashboardModule } from 'nestjs-distributed-lock/dashboard';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
@@ -9,12 +9,17 @@ import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import type { Browser, Page } from 'playwright-core';
 import { DataSource } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
-import { type PostgresServer, startPostgres } from '../support/servers/postgres-server';
-import { type RedisServer, startRedis } from '../support/servers/redis-server';
+import { startPostgres } from '../support/servers/postgres-server';
+import { startRedis } from '../support/servers/redis-server';
+import type { DatabaseServer } from '../support/typeorm/lock-bench';
 import { openDataSource } from '../support/typeorm/lock-data-source';
 import { startBrowser } from './browser';
 
 type StrategyName = 'redisLock' | 'sqlLock' | 'typeormLock';
+
+interface Store extends Pick<DatabaseServer, 'url' | 'kill' | 'stop'> {
+  restart(options: { keepData: true }): Promise<void>;
+}
 
 export const PHONE = { width: 390, height: 800 } as const;
 
@@ -30,17 +35,19 @@ export function pass(seconds: number): void {
 /** A browser, a store, and the servers of one test. Create it in a `describe`, whose hooks it uses. */
 export class LivePage {
   page!: Page;
-  store!: RedisServer | PostgresServer;
+  store!: Store;
   private browser!: Browser;
   private readonly apps: INestApplication[] = [];
   private readonly dataSources: DataSource[] = [];
   private readonly gates: ReturnType<typeof gate>[] = [];
   private readonly calls: Promise<unknown>[] = [];
 
-  constructor(private readonly strategy: StrategyName) {
+  constructor(
+    private readonly strategy: StrategyName,
+    startStore: () => Promise<Store> = strategy === 'redisLock' ? startRedis : startPostgres,
+  ) {
     beforeAll(async () => {
-      const store = strategy === 'redisLock' ? startRedis() : startPostgres();
-      [this.browser, this.store] = await Promise.all([startBrowser(), store]);
+      [this.browser, this.store] = await Promise.all([startBrowser(), startStore()]);
     });
     beforeEach(async () => {
       this.page = await this.browser.newPage({ timezoneId: 'UTC' });
@@ -51,7 +58,9 @@ export class LivePage {
       for (const { open } of this.gates.splice(0)) open();
       await Promise.all(this.calls.splice(0));
       await Promise.all(this.apps.splice(0).map((app) => app.close()));
-      // The next test would see them for some seconds.
+      // The next test would see the notices for some seconds.
+      if (strategy === 'sqlLock')
+        await this.sql("DELETE FROM distributed_lock_lease WHERE id LIKE 'notice%'");
       await this.dataSources[0]?.query("DELETE FROM distributed_lock WHERE fenced_by = 'notice'");
       await Promise.all(this.dataSources.splice(0).map((dataSource) => dataSource.destroy()));
       jest.restoreAllMocks();
@@ -61,6 +70,12 @@ export class LivePage {
 
   restartStore(): Promise<void> {
     return this.store.restart({ keepData: true });
+  }
+
+  /** Runs a statement on a connection of its own. */
+  async sql<Rows>(statement: string): Promise<Rows> {
+    const dataSource = await openDataSource(this.store.url);
+    return dataSource.query<Rows>(statement).finally(() => dataSource.destroy());
   }
 
   /** Starts a server with the page and its release button, and at `/viewer` without the button. */
@@ -73,8 +88,12 @@ export class LivePage {
       providers.push({ provide: DataSource, useValue: dataSource });
     }
     const factories = { redisLock: () => redisLock({ url }), sqlLock: () => sqlLock({ url }), typeormLock };
+    return this.startWith(factories[this.strategy](), ...providers);
+  }
+
+  async startWith(strategy: LockStrategyFactory, ...providers: Provider[]): Promise<INestApplication> {
     const imports = [
-      LockModule.forRoot({ strategy: factories[this.strategy]() }),
+      LockModule.forRoot({ strategy }),
       LockDashboardModule.forRoot({ guards: 'none', release: true }),
       LockDashboardModule.forRoot({ guards: 'none', path: 'viewer' }),
       ScheduleModule.forRoot(),

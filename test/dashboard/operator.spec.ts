@@ -1,6 +1,7 @@
 import { ConflictException, type INestApplication, Injectable, NotFoundException } from '@nestjs/common';
 import { Cron } from '@nestjs/schedule';
 import { DistributedLock, ExclusiveJob, LockService } from 'nestjs-distributed-lock';
+import { DataSource } from 'typeorm';
 import { eventually } from '../support/eventually';
 import { outcome } from '../support/typeorm/lock-bench';
 import { LivePage, pass, PHONE } from './live-page';
@@ -89,11 +90,86 @@ describe('the page with typeormLock', () => {
     expect(await live.text('.card')).not.toContain('crowded');
   });
 
-  it('is calm while eight slow calls hinder no other', async () => {
+  it('warns while eight slow calls keep all connections, before another call comes', async () => {
     const app = await eightHang();
+    pass(10);
+    for (const server of [app, await live.start()]) {
+      await live.open(server);
+      await live.headline(/^8 slow calls keep the connections on web-1.* The next call there gets none/);
+    }
+  });
+
+  it('is calm while seven slow calls leave a connection free', async () => {
+    const app = await live.start(Shop);
+    for (let id = 1; id <= 7; id += 1) await sell(app, id).entered;
     pass(95);
     await live.open(app);
     await live.headline('Nothing is stuck.');
+  });
+
+  it('names the keys for which all connections of a server wait, and no free key', async () => {
+    const [first, second, waiting] = [await live.start(Shop), await live.start(Shop), await live.start(Shop)];
+    for (let id = 1; id <= 8; id += 1) await sell(id % 2 === 0 ? first : second, id).entered;
+    for (let id = 1; id <= 8; id += 1) sell(waiting, id);
+    await eventually('eight sessions wait', async () => {
+      return (await live.sql<unknown[]>('SELECT 1 FROM pg_locks WHERE NOT granted')).length === 8;
+    });
+    for (let call = 0; call < 3; call += 1) sell(waiting, 24);
+    await waitFor(waiting, 11);
+    pass(5);
+    for (const server of [waiting, first]) {
+      await live.open(server);
+      await live.headline(
+        /^8 slow calls keep the connections on web-1.* They wait for stock:1, stock:2, stock:3 and 5 more\. 3 other calls got none/,
+      );
+      expect(await live.text('.card')).not.toContain('crowded');
+    }
+  });
+
+  it('does not call a free key crowded while other queries use up the pool', async () => {
+    const app = await live.start(Shop);
+    await app.get(Shop).sell(1, nothing);
+    for (let query = 0; query < 10; query += 1)
+      await live.hang((work) => app.get(DataSource).transaction(work)).entered;
+    for (let call = 0; call < 3; call += 1) sell(app, 24);
+    await waitFor(app, 3);
+    pass(3);
+    await live.open(app);
+    await live.headline(/^3 calls wait for stock:24\. No holder was found/);
+  });
+
+  it('says what it lacks of a call that holds more keys than its server reports', async () => {
+    const [holding, looking] = [await live.start(), await live.start()];
+    const keys = Array.from({ length: 120 }, (_, id) => `import:${100 + id}`);
+    await live.hang((work) => holding.get(LockService).run(keys, work, LONG)).entered;
+    pass(5);
+    await live.open(looking);
+    await live.page.getByText('and 100 more', { exact: true }).waitFor();
+    expect(await live.text('footer')).toMatch(/web-1 \(\d+\) holds 70 more locks than it reports/);
+    live.hang((work) => looking.get(LockService).run('import:177', work, LONG));
+    await live.open(looking, '#lock=import:177');
+    await live.page.getByText(/No server has reported this holder.* this page can't release it/).waitFor();
+  });
+
+  it('counts no earlier failures for a full pool among those of an outage', async () => {
+    const app = await eightHang();
+    const failThree = async (): Promise<void> => {
+      for (const id of [21, 22, 23]) expect(await outcome(app.get(Shop).hurry(id))).toBe('LOCK_UNAVAILABLE');
+    };
+    await failThree();
+    pass(2);
+    await live.open(app);
+    await live.headline(/3 other calls got none/);
+    await live.store.kill();
+    try {
+      await live.headline('The database does not answer.');
+      await failThree();
+      await live.page
+        .getByText(/^3 calls failed with LOCK_UNAVAILABLE on this server in the last \d/)
+        .waitFor();
+    } finally {
+      await live.restartStore();
+    }
   });
 
   it('says that the database is down, and afterwards that calls have failed', async () => {
@@ -151,20 +227,6 @@ describe('the page with typeormLock', () => {
     await holders[0].end();
     await live.page.getByRole('link', { name: 'stock:61' }).waitFor({ state: 'detached' });
     expect(await live.text(':focus')).toBe('stock:62');
-  });
-});
-
-describe('the page with sqlLock', () => {
-  const { live, sell, waitFor } = operator('sqlLock');
-
-  it('says that it counts only some waiters of another server', async () => {
-    const [holding, waiting] = [await live.start(Shop), await live.start(Shop)];
-    await sell(holding, 7).entered;
-    for (let call = 0; call < 5; call += 1) sell(waiting, 7);
-    await waitFor(holding, 1);
-    pass(40);
-    await live.open(holding);
-    await live.headline('stock:7 is stuck. At least 1 call waits behind it.');
   });
 });
 
@@ -234,6 +296,43 @@ describe('the page with redisLock', () => {
     await release();
     await live.headline(/^stock:7 was released\. Shop\.sell on web-1 still runs without it/);
     await live.page.getByText('Released the lock').waitFor({ state: 'hidden' });
+  });
+
+  it('puts a failed job and a crowded lock before a release', async () => {
+    const app = await live.start(Shop);
+    await sell(app, 7).entered;
+    await live.open(app, '#lock=stock:7');
+    await release();
+    await sell(app, 8).entered;
+    expect(await outcome(app.get(Shop).hurry(8))).toBe('LOCK_BUSY');
+    await expect(app.get(Shop).report()).rejects.toThrow();
+    await live.open(app);
+    await live.headline('report failed.');
+    pass(2);
+    await live.page.locator('.card a').first().getByText('stock:8').waitFor();
+  });
+
+  it('does not call a key unused that the history has dropped', async () => {
+    const app = await live.start();
+    for (let id = 1; id <= 300; id += 1) await app.get(LockService).run(`import:${id}`, nothing);
+    for (const address of ['#find=import:44', '#find=import:4', '#lock=import:4']) {
+      await live.page.goto('about:blank');
+      await live.open(app, address);
+      await live.page.getByText('remembers only its last 256 calls').waitFor();
+      expect(await live.text('main')).not.toMatch(/not used lately|No lock matches/);
+    }
+  });
+
+  it('opens the first match of the typed text at Enter', async () => {
+    const app = await live.start(Shop);
+    for (const id of [7, 8, 81]) await sell(app, id).entered;
+    await live.open(app, '#find=stock:7');
+    await live.page.getByRole('link', { name: 'stock:7' }).waitFor();
+    await live.page.getByRole('searchbox').fill('stock:8');
+    await live.page.keyboard.press('Enter');
+    await live.headline('stock:8 is held');
+    await live.page.keyboard.press('Escape');
+    await live.page.getByRole('link', { name: 'stock:81' }).waitFor();
   });
 
   it('still names a released call when the next holder hangs, too', async () => {

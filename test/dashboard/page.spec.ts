@@ -194,6 +194,38 @@ describe('the live page', () => {
     await page.getByText('Nothing is stuck.').waitFor();
   });
 
+  it('gives the age of the earlier overview on the way back from a lock', async () => {
+    await page.clock.setFixedTime(new Date(2027, 0, 5, 3, 0, 0));
+    await page.goto(url);
+    await page.getByRole('link', { name: 'import:northwind' }).click();
+    await page.getByText('alive, renews its lease').waitFor();
+    await page.route('**/overview?*', () => undefined);
+    await page.getByRole('link', { name: 'All locks' }).click();
+    await page.getByRole('link', { name: 'catalog' }).waitFor();
+    expect(await page.locator('h1').innerText()).toContain('Last updated at 03:00:00');
+  });
+
+  it('stops saying that nothing is stuck while its server is frozen', async () => {
+    pictures.show(CALM);
+    await page.goto(url);
+    await page.getByText('Nothing is stuck.').waitFor();
+    // Requests then neither end nor time out.
+    await page.evaluate('window.fetch = () => new Promise(() => {}); 0');
+    await page.getByRole('heading', { name: /^Waiting for the server\. Last updated at / }).waitFor();
+    expect(await page.title()).toBe('Waiting for the server.');
+  });
+
+  it('gives no all-clear in the title of a tab that is hidden or paused', async () => {
+    pictures.show(CALM);
+    await page.goto(url);
+    await page.getByText('Nothing is stuck.').waitFor();
+    await hide(page, true);
+    expect(await page.title()).toBe('Locks (paused)');
+    await hide(page, false);
+    await page.keyboard.press('Space');
+    expect(await page.title()).toBe('Locks (paused)');
+  });
+
   it('keeps the last picture, with its time, while the store does not answer', async () => {
     await page.goto(url);
     await page.getByText('northwind is stuck.').waitFor();
@@ -306,7 +338,7 @@ describe('the live page', () => {
   });
 
   it('says released, not lost, after a forced release', async () => {
-    pictures.show({ ...OVERVIEW, troubled: [{ ...LOCK.lane, trouble: 'lost', isReleased: true }] });
+    pictures.show({ ...OVERVIEW, jobs: [], troubled: [{ ...LOCK.lane, trouble: 'lost', isReleased: true }] });
     await page.goto(url);
     await page.getByText('import:northwind was released.').waitFor();
     expect(await page.locator('body').innerText()).not.toContain('lost');
@@ -410,6 +442,37 @@ describe('the live page', () => {
     await page.locator('.single').waitFor();
     expect(await page.evaluate('document.documentElement.scrollWidth')).toBeLessThanOrEqual(width);
   });
+
+  it.each([
+    [320, 13],
+    [320, 24],
+    [900, 13],
+    [1280, 24],
+  ])(
+    'shows the count and the method of 41 waiters at a width of %d, in a font of %d',
+    async (width, size) => {
+      const [first] = OVERVIEW.troubled;
+      const waiters = [{ ...first.waiters[0], label: 'StockService.order', count: 41 }];
+      pictures.show({ ...OVERVIEW, troubled: [{ ...first, waiting: 41, waiters }] });
+      await page.setViewportSize({ width, height: 800 });
+      await page.goto(url);
+      await page.locator('.group').waitFor();
+      await page.evaluate(`document.querySelector('.group').style.font = '${size}px/1.4 system-ui'`);
+      const [count, label, wait] = await Promise.all(
+        ['.crowd', '.label', '.waited'].map(async (part) => {
+          const box = await page.locator(`.group ${part}`).boundingBox();
+          const { x, y, width, height } = box ?? { x: NaN, y: NaN, width: NaN, height: NaN };
+          return { left: x, right: x + width, top: y, bottom: y + height };
+        }),
+      );
+      expect(count.right <= label.left || count.bottom <= label.top + 1).toBe(true);
+      expect(count.right).toBeLessThanOrEqual(wait.left + 1);
+      expect(label.right).toBeLessThanOrEqual(wait.left + 1);
+      const isCut =
+        "(({ scrollWidth, clientWidth }) => scrollWidth > clientWidth)(document.querySelector('.group .label'))";
+      expect(await page.evaluate(isCut)).toBe(false);
+    },
+  );
 
   it('fits on a phone', async () => {
     await page.setViewportSize({ width: 390, height: 800 });

@@ -166,7 +166,7 @@ export const CALM: Overview = {
 
 export const STORE_AWAY: Overview = {
   ...OVERVIEW,
-  store: { name: 'Redis', isAvailable: false, failures: 48 },
+  store: { name: 'Redis', isAvailable: false, failures: 48, failingFor: 95_000 },
 };
 
 export const LOCK: LockPicture = {

@@ -1,4 +1,5 @@
 import { LockUnavailableError } from '../contracts/lock-error.js';
+import type { PostedNotice } from '../contracts/lock-notices.js';
 import { isTableError } from '../contracts/table-errors.js';
 import { postersOf, stateFrom } from '../observe/watch/notices.js';
 import { errorText } from '../sql/failures.js';
@@ -14,7 +15,7 @@ import { databaseAt, strategyOf, type Store } from './store.js';
 /** The least that the strategy takes (milliseconds). */
 const MIN_TIMEOUT = 100;
 
-/** The locks of `sqlLock()`, and the notices of `typeormLock()`. One of their tables is enough, and the command creates none. */
+/** The locks and notices of `sqlLock()`, and the notices of `typeormLock()`. One of their tables is enough, and the command creates none. */
 export function sqlStore(address: StoreAddress, timeLimit: number): Store {
   const { hosts, schema } = address;
   const { url, options } = databaseAt(address);
@@ -49,12 +50,18 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
     (await answer?.catch((error: Error) => (isForgiven(error) ? none : Promise.reject(error)))) ?? none;
   const [inspect, list] = [leases.inspect.bind(leases), leases.list?.bind(leases)];
   const [forceRelease, close] = [leases.forceRelease.bind(leases), leases.close.bind(leases)];
+  const { notices: ofLeases } = leases;
+  const readLeaseNotices = (): Promise<readonly PostedNotice[]> => orElse(ofLeases?.read(), []);
   const both: Partial<Store['strategy']> = {
-    notices,
+    notices: { read: async () => [...(await notices.read()), ...(await readLeaseNotices())] },
     list: (wanted) => orElse(list?.(wanted), []),
     async inspect(key) {
       const noticed = stateFrom(postersOf(await notices.read()), key);
-      return noticed.waiters.length + noticed.holders.length > 0 ? noticed : orElse(inspect(key), noticed);
+      if (noticed.waiters.length + noticed.holders.length > 0) return noticed;
+      const stored = await orElse(inspect(key), noticed);
+      // The row of a lease names one waiter at most.
+      const { waiters } = stateFrom(postersOf(await readLeaseNotices()), key);
+      return waiters.length > 0 ? { ...stored, waiters } : stored;
     },
     forceRelease: async (key, token) =>
       (await notices.release(key, token ?? 0)) || orElse(forceRelease(key, token), false),
@@ -71,7 +78,7 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
         lockTable === 'schema'
           ? 'This user may not read the table distributed_lock, so the locks of typeormLock() are missing.'
           : 'A lock of typeormLock() shows once it is held or awaited for about five seconds.';
-      return `${ofTypeorm} One of sqlLock() shows its next waiter at most.`;
+      return `${ofTypeorm} The waiters of sqlLock() show after about five seconds.`;
     },
   };
 }

@@ -3,6 +3,9 @@ import type { LockHolder } from './lock-strategy.js';
 /** The most locks that {@link LockListOptions.limit} takes. */
 export const MAX_LISTED = 1_000;
 
+/** How many ended calls of one key template a process remembers. */
+export const MAX_REMEMBERED_CALLS = 256;
+
 /** The options of `LockService.list`. */
 export interface LockListOptions {
   /** Part of a key, method, server or trace id. */
@@ -58,10 +61,18 @@ export interface ListedLock {
   readonly holders: readonly ListedHolder[];
   /** How many calls wait. */
   readonly waiting: number;
-  /** Whether more calls may wait, because the store knows only one of another process. */
+  /** Whether more calls may wait, because their process has not reported them. */
   readonly isUndercounted?: boolean;
-  /** Set if slow `holders`, with this lock's, keep the connections of their process, so that other `calls` wait or fail. */
-  readonly starves?: { readonly holders: number; readonly calls: number };
+  /**
+   * Set if slow calls keep the connections of their process, and a call of this lock is one of them. `holders` counts the slow calls, and
+   * `calls` the others that wait or fail for that reason. With 0 `calls`, all connections are kept, but no call has needed one yet.
+   */
+  readonly starves?: {
+    readonly holders: number;
+    readonly calls: number;
+    /** That process, if its call waits for this lock. Otherwise it is the holder's process. */
+    readonly waitingOn?: ListedProcess;
+  };
   /** In the order of the queue, at most 100. */
   readonly waiters: readonly ListedWaiter[];
   /** Locks per second, lately. 0 while its queue stands still. */

@@ -136,12 +136,12 @@ describe('the page after refused double clicks', () => {
     await expectHeadline(only, headline);
   });
 
-  it('gives its all-clear with quorumLock', async () => {
+  it('finds no trouble with quorumLock', async () => {
     const masters = await Masters.start(3);
     try {
       const servers = await several(2, () => quorumLock({ nodes: masters.urls, nodeTimeout: '30s' }));
       await clickTwice(servers, 1_000);
-      await expectAllClear(servers);
+      for (const each of servers) await expectHeadline(each, 'Other servers were not checked.');
     } finally {
       await closeAll();
       await masters.stop();

@@ -25,6 +25,8 @@ export interface Overview {
   readonly limitation?: string;
   /** Whether a stuck lock may have been missed. `limitation` says why. */
   readonly isPartial?: boolean;
+  /** The least that a strategy shows of other servers. Absent if all can ask each other. */
+  readonly coverage?: Coverage;
   /** The name of a store that doesn't answer. */
   readonly outage?: string;
   /** Calls of the last minute that got a `LockUnavailableError`. */
@@ -51,14 +53,22 @@ export interface Overview {
   readonly foundRows?: readonly string[];
 }
 
+/**
+ * What a server knows of other servers that it can't ask.
+ * - `slow locks`: those that are held or awaited for seconds, but no short wait and no history.
+ * - `this server`: only the locks that its own calls use.
+ */
+export type Coverage = 'slow locks' | 'this server';
+
 export interface StoreState {
   /** "Redis", "PostgreSQL", "memory". */
   readonly name: string;
   readonly isAvailable: boolean;
   /** Milliseconds that it took to answer. */
   readonly latency?: number;
-  /** Calls that failed since it stopped answering. */
+  /** Calls that failed since it was last seen to answer, and the age of the first such failure. */
   readonly failures: number;
+  readonly failingFor?: number;
 }
 
 /** One lock, with what it did in the last 15 minutes. */
@@ -68,6 +78,8 @@ export interface LockLane extends Omit<ListedLock, 'waiters'> {
   /** Earlier holds, the oldest first, and those of now. Empty when there are too many for a picture: see `activity`. */
   readonly holds: readonly Hold[];
   readonly activity: Activity;
+  /** Whether only the store tells of its holder, where processes can't ask each other. */
+  readonly isUnreported?: boolean;
   /** Calls that were busy, or skipped. */
   readonly turnedAway: number;
 }
@@ -157,7 +169,10 @@ export interface LockPicture {
   readonly age?: number;
   readonly store: StoreState;
   readonly limitation?: string;
+  readonly coverage?: Coverage;
   readonly lane: LockLane;
+  /** Whether another server may hold it, although `lane` has no holder, because the store can't be asked. */
+  readonly mayBeHeld?: boolean;
   /** The jobs that take this lock. */
   readonly jobs?: readonly JobRow[];
   /** In the order of the queue, at most 100. */

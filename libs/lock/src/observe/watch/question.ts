@@ -1,5 +1,4 @@
 import type { RunEnding } from '../../core/calls/call-history.js';
-import type { ListedLock } from '../../contracts/lock-list.js';
 import type { LockHolder } from '../../contracts/lock-strategy.js';
 
 /*
@@ -46,8 +45,9 @@ export interface Answer {
 export interface Summary extends Answer {
   /** How far its history goes back. */
   readonly age?: number;
-  /** Calls that failed since the store stopped answering. */
+  /** Calls that failed since the store was last seen to answer, and the age of the first such failure. */
   readonly failures: number;
+  readonly failingFor?: number;
   /** Calls of the last minute that got a `LockUnavailableError`. */
   readonly recentFailures?: number;
   /** Keys and how much they matter, the worst first. */
@@ -121,6 +121,16 @@ export interface KeysAnswer extends Answer {
   readonly keys: readonly KeyReport[];
   /** Only in a notice: the name of the strategy. */
   readonly strategy?: string;
+  /** Only in a notice: how many more keys the process has held for seconds. Absent if the store lists them. */
+  readonly unreportedHolds?: number;
+  /** Only in a notice: whether calls of the process want more keys than it has room for. */
+  readonly hasDroppedKeys?: boolean;
+}
+
+/** See `ListedLock.starves`. */
+export interface StarvationCounts {
+  readonly holders: number;
+  readonly calls: number;
 }
 
 /** What a process knows of one key. */
@@ -147,8 +157,11 @@ export interface KeyReport {
   readonly lost?: AgedCall;
   /** Whether all its losses were forced releases. */
   readonly isForced?: boolean;
-  readonly starves?: ListedLock['starves'];
-  /** Whether its calls wait for a connection that slow holders of other keys keep. */
+  /** Set if its holder is one of the slow calls that keep the connections of the process. */
+  readonly starves?: StarvationCounts;
+  /** The same for its first waiter. */
+  readonly waiterStarves?: StarvationCounts;
+  /** Whether its calls wait for a connection that slow calls of other keys keep. */
   readonly isStarved?: boolean;
   /** Only in a notice, whose reader may not know the template: see `Template.normalHold`. */
   readonly normalHold?: number;

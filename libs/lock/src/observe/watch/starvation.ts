@@ -1,29 +1,23 @@
-import type { ListedLock } from '../../contracts/lock-list.js';
-import type { CallHistory } from '../../core/calls/call-history.js';
+import { RECENT, type CallHistory } from '../../core/calls/call-history.js';
+import type { LockCall } from '../../core/calls/lock-call.js';
 import type { RunningCalls } from '../../core/calls/running-calls.js';
 import type { PooledStrategy } from '../../core/calls/wait-advice.js';
+import type { StarvationCounts } from './question.js';
 import { MIN_CROWDED } from './trouble.js';
 
-/** Slow holders keep most connections of a process, so that calls of other keys wait or fail. No queue of a key shows that. */
+/** Slow calls keep most connections of a process, so that calls of other keys wait or fail, or soon will. No queue of a key shows that. */
 export interface Starvation {
-  readonly counts: NonNullable<ListedLock['starves']>;
-  /** The keys of those holders, one per connection. */
-  readonly causes: ReadonlySet<string>;
+  readonly counts: StarvationCounts;
+  /** The keys that those calls hold or wait for, one per connection. */
+  readonly causes: ReadonlyMap<string, 'held' | 'awaited'>;
   /** The keys whose calls wait for a connection. */
   readonly victims: ReadonlySet<string>;
 }
 
 export function starvationOf(calls: RunningCalls, history: CallHistory, now: number): Starvation | undefined {
-  const causes = new Set<string>();
-  let strategy: PooledStrategy | undefined;
-  for (const call of calls.holding.before(now - MIN_CROWDED)) {
-    const transaction = call.lease?.transaction;
-    if (call.history !== history || transaction === undefined || transaction.isForeign || call.isLost)
-      continue;
-    causes.add(call.facts.event.key);
-    strategy = call.facts.strategy;
-  }
-  if (causes.size <= (strategy?.connections ?? Infinity) / 2) return undefined;
+  const { causes, strategy } = slowCallsOf(calls, history, now);
+  const connections = strategy?.connections ?? Infinity;
+  if (causes.size <= connections / 2) return undefined;
   const victims = new Set<string>();
   // The failures since the last grant count at any age, because the next call would fail, too.
   let starved = Math.max(history.failures, history.unavailable.recentRefusals(now));
@@ -34,5 +28,39 @@ export function starvationOf(calls: RunningCalls, history: CallHistory, now: num
     victims.add(key);
     starved += 1;
   }
-  return starved === 0 ? undefined : { counts: { holders: causes.size, calls: starved }, causes, victims };
+  if (starved === 0 && causes.size < connections) return undefined;
+  return { counts: { holders: causes.size, calls: starved }, causes, victims };
+}
+
+/** The calls that keep a connection for long: holders, and calls that wait in the database for the holder of another process. */
+function slowCallsOf(
+  calls: RunningCalls,
+  history: CallHistory,
+  now: number,
+): Pick<Starvation, 'causes'> & { readonly strategy: PooledStrategy | undefined } {
+  const causes = new Map<string, 'held' | 'awaited'>();
+  /** A call with several keys has one connection for all of them. */
+  const counted = new Set<LockCall>();
+  let strategy: PooledStrategy | undefined;
+  for (const call of calls.holding.before(now - MIN_CROWDED)) {
+    const transaction = call.lease?.transaction;
+    if (call.history !== history || transaction === undefined || transaction.isForeign || call.isLost)
+      continue;
+    causes.set(call.facts.event.key, 'held');
+    counted.add(call.facts.call);
+    strategy = call.facts.strategy;
+  }
+  calls.waiting.forEach(({ facts, history: own, startedAt }) => {
+    const { key } = facts.event;
+    const pooled: PooledStrategy = facts.strategy;
+    if (own !== history || pooled.waitsWithConnection === undefined) return;
+    // When a waiter times out, the next one takes over its connection, and is young.
+    const refusedAt = history.contended.get(key)?.openRefusalAt ?? -Infinity;
+    const isSlow = now - startedAt > MIN_CROWDED || now - refusedAt < RECENT;
+    if (!isSlow || causes.has(key) || counted.has(facts.call) || !pooled.waitsWithConnection(key)) return;
+    causes.set(key, 'awaited');
+    counted.add(facts.call);
+    strategy = pooled;
+  });
+  return { causes, strategy };
 }

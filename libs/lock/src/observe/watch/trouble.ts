@@ -6,6 +6,7 @@ import { LEADER, RECENT, STEP } from '../../core/calls/call-history.js';
 import { isBehind, waitingBehind, type LockTrouble } from '../../contracts/lock-list.js';
 import { HELD_AT_LEAST } from '../../contracts/lock-strategy.js';
 import type { Lane } from './lane.js';
+import { wasReleased } from './words.js';
 
 /** A hold is stuck when it has lasted for longer than this (milliseconds), and longer than three normal ones. */
 export const MIN_STUCK = 30_000;
@@ -32,11 +33,11 @@ export function troubled(...strategies: readonly ReadonlyMap<string, Lane>[]): r
   const calls = new Map(found.map((lane) => [lane, waitingBehind(lane, blocked)]));
   const sorted = found.sort(
     (one, other) =>
-      RANKS.indexOf(one.trouble) - RANKS.indexOf(other.trouble) ||
+      rankOf(one) - rankOf(other) ||
       starvingFor(other) - starvingFor(one) ||
       (calls.get(other) ?? 0) - (calls.get(one) ?? 0) ||
-      // The locks of a deadlock are all alike, and would take turns at the top.
-      (one.behind === undefined ? 0 : one.key.localeCompare(other.key)),
+      // The locks of a deadlock or of a full pool are all alike, and would take turns at the top.
+      ((one.behind ?? one.starves) === undefined ? 0 : one.key.localeCompare(other.key)),
   );
   const behind = sorted.filter((lane) => lane.behind !== undefined);
   const inOrder = new Set<Lane>();
@@ -82,9 +83,14 @@ export function needsStore(lane: Lane, isAlone: boolean): boolean {
   return isWanted(lane) && !isMoving && !isFollowed(lane);
 }
 
-/** For how long its holder has kept a connection that other calls lack. Otherwise 0. */
+/** A release is the operator's own cure, and stays listed for 15 minutes. So it comes after all trouble that goes on. */
+function rankOf(lane: Lane & { readonly trouble: LockTrouble }): number {
+  return wasReleased(lane) ? RANKS.length : RANKS.indexOf(lane.trouble);
+}
+
+/** For how long it has been held, if it keeps a connection that other calls lack. Otherwise 0. */
 function starvingFor({ starves, holders }: Lane): number {
-  return starves === undefined ? 0 : (holders[0]?.held ?? 0);
+  return starves === undefined || starves.calls === 0 ? 0 : (holders[0]?.held ?? 1);
 }
 
 function isFollowed({ queue }: Lane): boolean {

@@ -38,7 +38,7 @@ it('names the worst lock, with the calls behind it', () => {
     key: 'import',
     strategy: 'default',
     trouble: 'stuck',
-    holders: [],
+    holders: [{ process: { host: 'web-1', pid: 7, answers: true } }],
     waiting: 7,
     rate: 0,
   } as const;
@@ -61,7 +61,9 @@ it('says that nothing is stuck, and how long calls wait', () => {
   const calm = { troubled: [], templates: [], jobs: [], found: [], longestWait: 0 };
   expect(headlineOf(calm).rest).toBe('No call waits.');
   expect(headlineOf({ ...calm, longestWait: 4_230 }).rest).toBe('The longest wait is 4.2 s.');
-  expect(headlineOf({ ...calm, found: undefined }).rest).toBe('No lock was used in the last 15 minutes.');
+  expect(headlineOf({ ...calm, found: undefined }).rest).toBe(
+    'The connected servers have not used a lock yet.',
+  );
 });
 
 it('counts the waiters of other servers, whose wait is unknown', () => {

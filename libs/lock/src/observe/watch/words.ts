@@ -5,7 +5,7 @@ import {
   type LockTrouble,
 } from '../../contracts/lock-list.js';
 import type { LockHolder } from '../../contracts/lock-strategy.js';
-import type { JobRow, JobTrouble, LockLane, Overview } from './picture.types.js';
+import type { Coverage, JobRow, JobTrouble, LockLane, Overview } from './picture.types.js';
 
 /*
  * What people read about locks, on the live page and in the terminal.
@@ -15,6 +15,8 @@ const SECOND = 1_000;
 const MINUTE = 60 * SECOND;
 const HOUR = 60 * MINUTE;
 const DAY = 24 * HOUR;
+/** Keys that one headline names. */
+const MAX_NAMED_KEYS = 3;
 
 /** A length of time with at most two units: "240 ms", "4.2 s", "6 min 12 s", "3 d 4 h". */
 export function duration(milliseconds: number): string {
@@ -117,10 +119,15 @@ const STATES: Readonly<Record<LockTrouble, string>> = {
   lost: 'was lost',
 };
 
+/** Whether its only trouble is that it was released by force. */
+export function wasReleased({ trouble, isReleased }: Pick<Lock, 'trouble' | 'isReleased'>): boolean {
+  return trouble === 'lost' && isReleased === true;
+}
+
 /** One lock: "catalog is stuck behind import:northwind". */
-export function stateOf({ key, trouble, isReleased, behind = '', holders }: Lock): Headline {
-  if (trouble === 'lost' && isReleased === true)
-    return { mood: 'waiting', answer: `${key} was released`, rest: '' };
+export function stateOf(lock: Lock): Headline {
+  const { key, trouble, behind = '', holders } = lock;
+  if (wasReleased(lock)) return { mood: 'waiting', answer: `${key} was released`, rest: '' };
   const calm = holders.length === 0 ? 'is free' : 'is held';
   return {
     mood: trouble === undefined ? 'calm' : trouble === 'crowded' ? 'waiting' : 'stuck',
@@ -134,14 +141,21 @@ export function troubleOf(locks: readonly Lock[]): Headline | undefined {
   const [worst] = locks;
   if (worst?.trouble === undefined) return undefined;
   const { mood, answer } = stateOf(worst);
-  const starvation = worst.trouble === 'stuck behind' ? undefined : starvationText(worst);
-  if (starvation !== undefined) return { mood, ...starvation };
   const calls = waitingBehind(worst, locks);
+  // Calls that wait behind a stuck lock are worse than a full pool that has hindered no call yet.
+  const hasOwnVictims = worst.trouble === 'stuck' && calls > 0 && worst.starves?.calls === 0;
+  const starvation =
+    worst.trouble === 'stuck behind' || hasOwnVictims ? undefined : starvationText(worst, locks);
+  if (starvation !== undefined) return { mood, ...starvation };
   const { turnedAway = 0, isUndercounted = false } = worst;
   const isRefusing = calls === 0 && turnedAway > 0;
   const waiting = isRefusing
     ? `${count(turnedAway, 'call was', 'calls were')} turned away`
     : waitingText(calls, isUndercounted);
+  if (worst.trouble === 'crowded' && worst.holders.length === 0 && worst.rate === 0 && calls > 0) {
+    const rest = 'No holder was found, so they may be waiting for a connection or for another lock.';
+    return { mood, answer: `${waiting} for ${worst.key}.`, rest };
+  }
   const behind = isRefusing ? `${waiting}.` : `${waiting} behind it.`;
   const rest = {
     stuck: behind,
@@ -155,18 +169,32 @@ export function troubleOf(locks: readonly Lock[]): Headline | undefined {
   return { mood, answer: `${answer}.`, rest: rest[worst.trouble] };
 }
 
-/** The slow holders that keep the connections of a process, if this lock's is among them. */
-export function starvationText({
-  key,
-  starves,
-  holders: [holder],
-}: Lock): Omit<Headline, 'mood'> | undefined {
+/** The slow calls that keep the connections of a process, if a call of this lock is among them. */
+export function starvationText(
+  lock: Lock,
+  locks: readonly Lock[] = [lock],
+): Omit<Headline, 'mood'> | undefined {
+  const { key, starves } = lock;
+  const [holder] = lock.holders;
   if (starves === undefined || holder === undefined) return undefined;
-  const held = `${callerOf(holder)} has held ${key} for ${duration(holder.held ?? 0)}.`;
-  return {
-    answer: `${count(starves.holders, 'slow call keeps', 'slow calls keep')} the connections${onHost(holder.process)}.`,
-    rest: `${count(starves.calls, 'other call')} got none. ${held}`,
-  };
+  const { holders, calls, waitingOn } = starves;
+  const answer = `${count(holders, 'slow call keeps', 'slow calls keep')} the connections${onHost(waitingOn ?? holder.process)}.`;
+  const victims =
+    calls === 0
+      ? 'The next call there gets none until one is free.'
+      : `${count(calls, 'other call')} got none.`;
+  if (waitingOn === undefined)
+    return {
+      answer,
+      rest: `${victims} ${callerOf(holder)} has held ${key} for ${duration(holder.held ?? 0)}.`,
+    };
+  const keys = locks
+    .filter((each) => each.starves?.waitingOn && serverOf(each.starves.waitingOn) === serverOf(waitingOn))
+    .map((each) => each.key)
+    .sort();
+  const who = keys.length === holders && holders > 1 ? 'They wait' : count(keys.length, 'waits', 'wait');
+  const more = keys.length > MAX_NAMED_KEYS ? ` and ${keys.length - MAX_NAMED_KEYS} more` : '';
+  return { answer, rest: `${who} for ${keys.slice(0, MAX_NAMED_KEYS).join(', ')}${more}. ${victims}` };
 }
 
 /** What has become of the call that lost a lock. Empty if there is none. */
@@ -195,6 +223,7 @@ type Locks = Pick<
   | 'found'
   | 'longestWait'
   | 'isPartial'
+  | 'coverage'
   | 'outage'
   | 'recentFailures'
 >;
@@ -221,7 +250,7 @@ function troubleOfJobs(jobs: readonly JobRow[]): Headline | undefined {
   return { ...state, answer: `${state.answer}.`, rest };
 }
 
-/** Whether a lock is worse news than a job in trouble, which a monthly job stays for weeks. */
+/** Whether a lock has worse trouble than a queue. */
 export function isUrgent({ trouble }: Pick<Lock, 'trouble'>): boolean {
   return trouble !== undefined && trouble !== 'crowded';
 }
@@ -241,24 +270,43 @@ function failuresOf({ outage, recentFailures = 0 }: Locks): Headline | undefined
 
 /** The worst lock, failure or job, or that nothing is wrong. */
 export function headlineOf(overview: Locks): Headline {
-  const { troubled, held = [], longestWait } = overview;
-  // The store counts the waiters of other servers, but doesn't say how long they have waited.
-  const calls = held.reduce((sum, { waiting }) => sum + waiting, 0);
-  const rest = isUnused(overview)
-    ? 'No lock was used in the last 15 minutes.'
-    : longestWait < 50
-      ? `${waitingText(
-          calls,
-          held.some(({ isUndercounted }) => isUndercounted),
-        )}.`
-      : `The longest wait is ${duration(longestWait)}.`;
-  const isCause = troubled.some(isUrgent) || troubled[0]?.starves !== undefined;
+  const { troubled } = overview;
+  // A monthly job stays in trouble for weeks, so it must not hide a lock that is stuck or was lost.
+  const isCause =
+    troubled.some((lock) => isUrgent(lock) && !wasReleased(lock)) || (troubled[0]?.starves?.calls ?? 0) > 0;
   const other = isCause ? undefined : (failuresOf(overview) ?? troubleOfJobs(overview.jobs));
-  const calm: Headline =
-    overview.isPartial === true
-      ? { mood: 'waiting', answer: UNCHECKED, rest: 'No stuck lock was found.' }
-      : { mood: 'calm', answer: 'Nothing is stuck.', rest };
-  return other ?? troubleOf(troubled) ?? calm;
+  return other ?? troubleOf(troubled) ?? allClearOf(overview);
+}
+
+/** The headline without trouble. It claims no more than the server could see. */
+function allClearOf(overview: Locks): Headline {
+  if (overview.isPartial === true)
+    return { mood: 'waiting', answer: UNCHECKED, rest: 'No stuck lock was found.' };
+  if (overview.coverage === 'this server')
+    return {
+      mood: 'waiting',
+      answer: 'Other servers were not checked.',
+      rest: 'This server sees no stuck lock.',
+    };
+  return { mood: 'calm', answer: 'Nothing is stuck.', rest: waitsText(overview) };
+}
+
+function waitsText(overview: Locks): string {
+  const { held = [], longestWait, coverage } = overview;
+  if (isUnused(overview))
+    return coverage === undefined
+      ? 'The connected servers have not used a lock yet.'
+      : 'This server has not used a lock yet.';
+  if (longestWait >= 50) return `The longest wait${scopeText(coverage)} is ${duration(longestWait)}.`;
+  // `longestWait` lacks the calls of servers that can't be asked.
+  const calls = held.reduce((sum, { waiting }) => sum + waiting, 0);
+  if (calls === 0) return `No call waits${scopeText(coverage)}.`;
+  return `${waitingText(calls, coverage !== undefined)}.`;
+}
+
+/** " on this server", where the short waits of other servers are unknown. */
+export function scopeText(coverage: Coverage | undefined): string {
+  return coverage === undefined ? '' : ' on this server';
 }
 
 /** Whether there is nothing to show. */

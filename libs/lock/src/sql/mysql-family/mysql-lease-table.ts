@@ -1,6 +1,7 @@
 import { NOW, quote } from './mysql-family.js';
 import { accountOf } from './mysql-family-schema.js';
 import { LeaseTable, listOf, type RowTake } from '../lease-table.js';
+import { overwritingNotices } from '../notice-rows.js';
 
 /** Answers the `home` of the table: the connection's database. */
 export const FIND_MYSQL_SCHEMA = 'SELECT DATABASE() AS home';
@@ -19,6 +20,7 @@ export const OUT_OF_RANGE = 1690;
 export class MysqlLeaseTable extends LeaseTable {
   protected readonly now = NOW;
   protected readonly unlessPresent: string = 'ON DUPLICATE KEY UPDATE id = id';
+  protected readonly overwritingNotices: string = overwritingNotices('mysql');
 
   constructor(schema?: string) {
     super(schema, quote);

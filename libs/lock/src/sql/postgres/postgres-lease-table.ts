@@ -1,6 +1,7 @@
 import { NOW, POSTGRES } from './postgres.js';
 import { hideFromWeb } from './postgres-schema.js';
 import { LEASE_TABLE, LeaseTable, listOf, type RowTake } from '../lease-table.js';
+import { MAX_TABLE_WAIT_SECONDS, overwritingNotices } from '../notice-rows.js';
 
 /** Answers the `home` of the table: the schema in which the search path finds it, or else would create it. */
 export const FIND_POSTGRES_SCHEMA = `SELECT coalesce((SELECT nspname FROM pg_namespace n JOIN pg_class c ON c.relnamespace = n.oid
@@ -18,6 +19,7 @@ export function grantRows(schema: string | undefined, path: string, user: string
 export class PostgresLeaseTable extends LeaseTable {
   protected readonly now = NOW;
   protected readonly unlessPresent: string = 'ON CONFLICT (id) DO NOTHING';
+  protected readonly overwritingNotices: string = overwritingNotices('postgres');
 
   constructor(schema?: string) {
     super(schema, (name) => POSTGRES.quote(name));
@@ -42,6 +44,11 @@ END $lease$`;
       WHERE l.owner = excluded.owner
         OR l.expires_at <= excluded.taken_at AND (l.next_until <= excluded.taken_at OR l.next_owner = excluded.owner)
       RETURNING id, token`;
+  }
+
+  /** Under a stricter default level, a notice could make the statement of a lock fail to serialize. */
+  protected override guardNotices(statement: string): string {
+    return `SET TRANSACTION ISOLATION LEVEL READ COMMITTED;SET LOCAL lock_timeout = '${MAX_TABLE_WAIT_SECONDS}s';${statement}`;
   }
 
   protected change(ids: readonly string[], condition: string, assignments?: string): string {

@@ -1,6 +1,6 @@
 import {
   leaseRowOf,
-  noticeIdOf,
+  forcedIdOf,
   type LeaseRow,
   type LeaseTable,
   type RowChange,
@@ -36,11 +36,11 @@ export class LeaseRows {
     this.renew = connection.batched<RowChange, Renewal>(async (changes, run) => {
       const { count } = await run(table.renew(changes));
       if (count === changes.length) return () => 'renewed';
-      const ids = changes.flatMap(({ id, owner }) => [id, noticeIdOf(owner)]);
+      const ids = changes.flatMap(({ id, owner }) => [id, forcedIdOf(owner)]);
       const rows = await this.rowsOf(ids, run);
       return ({ id, owner }) => {
         if (rows.get(id)?.owner === owner) return 'renewed';
-        return rows.has(noticeIdOf(owner)) ? 'forced' : 'lost';
+        return rows.has(forcedIdOf(owner)) ? 'forced' : 'lost';
       };
     });
     this.release = connection.batched((changes, run) => run(table.release(changes)).then(() => nothing));

@@ -4,6 +4,9 @@
  * **Two connections.** Renewals have their own, so that waiters can't delay them. All else shares the other. They never join a
  * transaction of the application.
  *
+ * **Notices** (`lease-notices.ts`) use the connection of the renewals, so no take or release waits for one. A third connection could be
+ * the one that the server then lacks for a lock. If a notice blocks a renewal, that renewal uses the other connection.
+ *
  * **Both close while no lock is held or awaited**, so that a serverless database can pause. Each opens again at its next statement.
  *
  * **A free lock** is one statement to take it, and one to release it.
@@ -15,6 +18,7 @@ import {
   LockConfigurationError,
   LockError,
   LockLostError,
+  LockUnavailableError,
   RELEASED_BY_FORCE,
 } from '../../contracts/lock-error.js';
 import { HELD_AT_LEAST, type LockHolder, type LockState } from '../../contracts/lock-strategy.js';
@@ -39,9 +43,10 @@ import {
 } from '../../sql/failures.js';
 import { LEASE_TABLE, leaseRowOf, type LeaseRow, type LeaseTable } from '../../sql/lease-table.js';
 import { lockIdentity } from '../../sql/lock-table.js';
-import { failureIn, type SqlDriver } from './drivers/driver.js';
-import { SerialConnection } from './serial-connection.js';
+import { failureIn, type SqlDriver, type SqlResult } from './drivers/driver.js';
+import { SerialConnection, type Run } from './serial-connection.js';
 import { IdleTimer } from './idle-timer.js';
+import { LeaseNotices } from './lease-notices.js';
 import { LeasePurge } from './lease-purge.js';
 import { LeaseRows } from './lease-rows.js';
 import { SqlJobStore } from './sql-job-store.js';
@@ -75,6 +80,10 @@ export class SqlStore implements AdvisingStore {
   readonly fencing = true;
   readonly queues = true;
   readonly jobs: SqlJobStore;
+  readonly notices: LeaseNotices = new LeaseNotices({
+    read: (statement) => this.readNotices(statement),
+    write: (statement) => this.writeNotices(statement),
+  });
   private readonly connection: SerialConnection;
   private readonly renewalConnection: SerialConnection;
   private readonly purge: LeasePurge;
@@ -204,8 +213,8 @@ export class SqlStore implements AdvisingStore {
     return this.withTable(async ({ table, rows }) => {
       const row = await rows.read(id);
       if (row === undefined || row.remaining <= 0 || (token ?? row.token) !== row.token) return false;
-      // The notice comes first, because the holder may renew between the two.
-      if (row.owner !== '') await this.connection.do((run) => run(table.addNotice(row)));
+      // The marker comes first, because the holder may renew between the two.
+      if (row.owner !== '') await this.connection.do((run) => run(table.markForced(row)));
       await this.connection.do((run) => run(table.free(id, row.token)));
       return true;
     });
@@ -219,9 +228,33 @@ export class SqlStore implements AdvisingStore {
     this.idle.stop();
     this.purge.stop();
     this.jobs.close();
+    this.notices.close();
     this.connection.close();
     this.renewalConnection.close();
     return Promise.resolve();
+  }
+
+  /** @throws {LockUnavailableError} the database can't be reached. */
+  private async readNotices(statement: (table: LeaseTable) => string): Promise<SqlResult> {
+    try {
+      return await this.withTable(({ table }) => {
+        const read = (run: Run): Promise<SqlResult> => run(statement(table));
+        return this.renewalConnection.do(read).catch((error: unknown) => {
+          // Locks work with a single connection, so the dashboard must, too.
+          if (!isServerFull(error)) throw error;
+          return this.connection.do(read);
+        });
+      });
+    } catch (cause) {
+      if (cause instanceof LockError) throw cause;
+      throw new LockUnavailableError(errorText(cause), { strategy: this.settings.strategy, cause });
+    }
+  }
+
+  /** Never sets the table up, because that would use the connection of the takes. */
+  private async writeNotices(statement: (table: LeaseTable) => string): Promise<void> {
+    if (this.ready === undefined) return;
+    await this.withTable(({ table }) => this.renewalConnection.do((run) => run(statement(table))), false);
   }
 
   /** Sends nothing more until the next operation. */

@@ -1,4 +1,5 @@
 import { html, nothing, svg, type SVGTemplateResult, type TemplateResult } from 'lit-html';
+import { MAX_REMEMBERED_CALLS } from '../../../contracts/lock-list.js';
 import type { Activity, Hold, Span } from '../../watch/picture.types.js';
 import { count, duration } from '../../watch/words.js';
 
@@ -36,6 +37,13 @@ export function more(amount: number): TemplateResult | typeof nothing {
   if (amount <= 0) return nothing;
   return html`<div class="row head"><span class="name">and ${amount.toLocaleString('en')} more</span></div>`;
 }
+
+/** Stands wherever a key may be missing, although it was used a moment ago. */
+export const HISTORY_LIMIT = html`<p class="second history-limit">
+  A key can be missing from the history although it was just used. A server remembers only its last
+  ${MAX_REMEMBERED_CALLS} calls of each key template, for up to 15 minutes, and only
+  <code>redisLock()</code> shows the history of other running servers.
+</p>`;
 
 /** Behind all rows: the thirds of the axis, and now. */
 export const AXIS_LINES = html`<div class="row lines" aria-hidden="true"><i class="time"></i></div>`;

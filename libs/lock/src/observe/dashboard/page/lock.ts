@@ -11,10 +11,12 @@ import {
   isUrgent,
   limitText,
   lossText,
+  scopeText,
   sentences,
   serverOf,
   starvationText,
   stateOf,
+  wasReleased,
   type Headline,
 } from '../../watch/words.js';
 import {
@@ -45,8 +47,13 @@ import type { Actions, PageState } from './state.js';
 const PITCH = 28;
 
 /** The job speaks for its lock, unless the lock itself is the news. */
-export function lockHeadline({ lane, jobs = [] }: LockPicture): Headline {
-  const headline = (isUrgent(lane) ? undefined : jobHeadline(jobs, lane)) ?? stateOf(lane);
+export function lockHeadline({ lane, jobs = [], mayBeHeld }: LockPicture): Headline {
+  const state: Headline =
+    mayBeHeld === true && lane.trouble === undefined
+      ? { mood: 'waiting', answer: `${lane.key} is not held by this server`, rest: '' }
+      : stateOf(lane);
+  const isNews = isUrgent(lane) && !wasReleased(lane);
+  const headline = (isNews ? undefined : jobHeadline(jobs, lane)) ?? state;
   const starvation = starvationText(lane);
   const loss = lane.trouble === 'lost' || lane.lostBy?.isRunning ? lossText(lane) : '';
   const rest = sentences([starvation?.answer, loss]) ?? '';
@@ -65,14 +72,15 @@ export function lockIntroduction(
   const mayRelease =
     picture.mayRelease &&
     (releasedToken === undefined || (holder?.token !== releasedToken && isHolderStuck(lane)));
-  // While the store doesn't answer, the page can't know whether a call holds the lock.
-  if (holder === undefined && !store.isAvailable)
+  // Without an answer of the store, the page can't know whether a call holds the lock.
+  if (holder === undefined && (!store.isAvailable || picture.mayBeHeld === true))
     return html`${headline}${jobs.map((job) => jobFacts(job, now))}`;
   return html`
     <div class="introduction">
       <div>
         ${headline}
         ${holder === undefined && jobs.length > 0 ? nothing : html`<p>${holderSentence(lane)}</p>`}
+        ${lane.isUnreported === true ? unreportedSentence(holder) : nothing}
         ${picture.mayRelease || !isHolderStuck(lane) ? nothing : nextStep(picture)}
       </div>
       <button @click=${() => actions.copy(lockText(picture, now))}>Copy as text</button>
@@ -80,6 +88,13 @@ export function lockIntroduction(
     </div>
     ${jobs.map((job) => jobFacts(job, now))} ${holder === undefined ? nothing : facts(holder, actions, now)}
   `;
+}
+
+function unreportedSentence(holder: ListedHolder | undefined): TemplateResult {
+  const release = holder?.token === undefined ? " Without that report, this page can't release it." : '';
+  return html`<p>
+    No server has reported this holder, so its method is unknown, and more calls may wait.${release}
+  </p>`;
 }
 
 /** For a stuck holder that has no button. */
@@ -137,13 +152,13 @@ export function isIdleJob({ jobs = [], lane, siblings }: LockPicture): boolean {
   return jobs.length > 0 && !hasHolds && holders.length + waiters.length + siblings.length === 0;
 }
 
-export function lockCard({ lane, queue, moreQueued, siblings }: LockPicture): TemplateResult {
+export function lockCard({ lane, queue, moreQueued, siblings, coverage }: LockPicture): TemplateResult {
   const turnedAway = lane.waiters.filter(({ turnedAwayCount }) => turnedAwayCount > 0);
   const hasWaiters = queue.length > 0 || turnedAway.length > 0;
   return html`<section class="card single" aria-label="One lock">
     ${AXIS_LINES}
     <div class="row axis"><span class="name">Holders</span>${axisLabels()}<b class="who">Now</b></div>
-    ${lane.holds.length === 0 ? crowdedRow(lane) : holderRows(lane)}
+    ${lane.holds.length === 0 ? crowdedRow(lane, coverage === undefined ? 'all servers' : 'this server') : holderRows(lane)}
     ${hasWaiters ? heading('Waiters') : nothing} ${queue.map(queueRow)} ${more(moreQueued)}
     ${turnedAway.map(
       ({ label, turnedAway: ages, turnedAwayCount }) =>
@@ -232,9 +247,9 @@ function holderNow({ held, process, remaining }: ListedHolder, trouble: LockLane
 }
 
 /** In place of {@link holderRows}, when there are too many holds to tell them apart. */
-function crowdedRow({ activity: steps, usualHold }: LockLane): TemplateResult {
+function crowdedRow({ activity: steps, usualHold }: LockLane, servers: string): TemplateResult {
   return html`<div class="row sibling">
-    <span class="name">all servers</span>
+    <span class="name">${servers}</span>
     ${time(activity(steps, { height: 52, line: 25.5, above: 20, below: 19, class: 'hold' }), 52)}
     <span class="who second"
       >${usualHold === undefined ? nothing : `usually held ${duration(usualHold)}`}</span
@@ -283,7 +298,7 @@ export function releaseDialog(
     <p class="second">
       ${
         next === undefined
-          ? 'No call waits for it.'
+          ? `No call waits for it${scopeText(lock.coverage)}.`
           : `Next in line: ${callText(next)}. It may hang at the same place.`
       }
     </p>
@@ -317,7 +332,7 @@ export function lockText(picture: LockPicture, now: number): string {
     rest === '' ? `${answer}.` : `${answer} ${rest}`,
     ...jobs.flatMap((job) => jobText(job, now)),
     ...holders,
-    ...(waiters.length === 0 ? ['No call waits.'] : ['Waiting:', ...waiters]),
+    ...(waiters.length === 0 ? [`No call waits${scopeText(picture.coverage)}.`] : ['Waiting:', ...waiters]),
     ...(moreQueued === 0 ? [] : [`and ${moreQueued} more`]),
   ].join('\n');
 }

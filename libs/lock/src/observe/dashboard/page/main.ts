@@ -60,7 +60,8 @@ function update(change: Partial<PageState>): void {
   if (now > (state.noticeUntil ?? 0)) state = { ...state, notice: undefined };
   const left = lock && state.route.lock === undefined ? lockAddress(lock.key, lock.strategy) : undefined;
   const { title, mood, body } = viewOf(state, actions);
-  document.title = title;
+  // The title would go on saying that nothing is stuck, while the page asks no more.
+  document.title = document.hidden || state.isPaused ? 'Locks (paused)' : title;
   showIcon(mood);
   keepingFocus(() => render(body, document.body), left);
   const dialog = document.querySelector('dialog');
@@ -81,8 +82,12 @@ function showIcon(mood: string): void {
   )}`;
 }
 
-/** Asks for what the address wants, unless the page is hidden or paused. */
-async function ask(): Promise<void> {
+/**
+ * Asks for what the address wants, unless the page is hidden or paused.
+ *
+ * @param onAnswer - runs when the answer is drawn, unless a later question has replaced this one
+ */
+async function ask(onAnswer?: () => void): Promise<void> {
   clearTimeout(timer);
   question?.abort();
   if (document.hidden || isStill()) return;
@@ -90,7 +95,8 @@ async function ask(): Promise<void> {
   question = mine;
   const change = await answerTo(state.route, mine.signal);
   if (mine.signal.aborted || isStill()) return;
-  update(change);
+  update({ ...change, hasNavigated: false });
+  onAnswer?.();
   // After each 401 the browser would ask for the password again, and a wrong address stays wrong.
   if (state.fault === 'signed out' || state.fault === 'refused') return;
   timer = window.setTimeout(() => void ask(), state.fault === undefined ? INTERVAL : RETRY_PAUSE);
@@ -239,7 +245,7 @@ function follow(delay = 0): void {
     releasedToken: undefined,
     places: undefined,
     fault: state.fault === 'refused' ? undefined : state.fault,
-    ...(isSameLock ? {} : { lock: undefined, lockAt: undefined }),
+    ...(isSameLock ? {} : { lock: undefined, lockAt: undefined, hasNavigated: true }),
   });
   question?.abort();
   clearTimeout(timer);
@@ -257,6 +263,11 @@ function press(event: KeyboardEvent): void {
     location.hash = state.route.lock === undefined || lastSearch === '' ? '' : searchAddress(lastSearch);
     return;
   }
+  if (key === 'Enter' && target === search && !event.isComposing && state.route.search.trim() !== '') {
+    // The rows on the page may be the matches of an earlier text.
+    update({ isPaused: false, places: undefined });
+    void ask(openFirstMatch);
+  }
   // In the search field a key is text, and on a button the space bar presses it.
   if (target === search || (key === ' ' && target.matches('a, button'))) return;
   if (key === '/') search?.focus();
@@ -265,6 +276,13 @@ function press(event: KeyboardEvent): void {
   else if (key === ' ') actions.pause();
   else return;
   event.preventDefault();
+}
+
+function openFirstMatch(): void {
+  if (state.fault !== undefined || state.overview?.store.isAvailable !== true) return;
+  const link = document.querySelector<HTMLAnchorElement>('.card a');
+  link?.focus();
+  link?.click();
 }
 
 /** Moves the focus to the next lock, or the one before. */
@@ -276,7 +294,10 @@ function walk(step: number): void {
 
 addEventListener('hashchange', () => follow());
 addEventListener('keydown', press);
-document.addEventListener('visibilitychange', () => void ask());
+document.addEventListener('visibilitychange', () => {
+  update({});
+  void ask();
+});
 // Updates the clock, and the age of an old picture.
 setInterval(() => {
   if (!document.hidden) update({});

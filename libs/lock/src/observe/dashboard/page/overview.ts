@@ -48,7 +48,7 @@ export function overviewCard(overview: Overview, lanes: readonly LockLane[], now
     ${AXIS_LINES} ${axis(turnsAway)}
     ${repeat(lanes, idOf, (lane, place) => (place === 0 && isUrgent(lane) ? openedLane(lane) : laneRow(lane)))}
     ${more(isSearch ? moreFound : moreTroubled)} ${jobRows('Jobs in trouble', troubledJobs)}
-    ${isSearch && lanes.length + jobs.length === 0 ? html`<p class="row head"><span class="name">No lock matches.</span></p>` : nothing}
+    ${isSearch && lanes.length + jobs.length === 0 ? html`<p class="row head"><span class="name">No lock was found.</span></p>` : nothing}
     ${held.length > 0 ? [heading(heldTitle), repeat(held, idOf, laneRow), more(moreHeld)] : nothing}
     ${(hasTrouble || held.length > 0) && templates.length > 0 ? heading('As usual') : nothing}
     ${repeat(templates, nameOf, templateRow)} ${more(moreTemplates)} ${jobRows('Jobs', otherJobs)}
@@ -126,8 +126,10 @@ function lostRow({ lostBy, isReleased }: LockLane): TemplateResult | typeof noth
 function troubleLine(lane: LockLane): string {
   const { key, trouble, lostBy, starves, rate: perSecond } = lane;
   if (trouble === 'lost' && lostBy !== undefined) return lossLine(lane);
-  if (trouble === 'stuck') return starves === undefined ? 'stuck' : 'stuck, and keeps a connection';
-  if (trouble === 'crowded' && starves !== undefined) return 'keeps a connection';
+  const keeps = `${starves?.waitingOn === undefined ? '' : 'its waiter '}keeps a connection`;
+  if (trouble === 'stuck') return starves === undefined ? 'stuck' : `stuck, and ${keeps}`;
+  if (trouble === 'crowded' && starves !== undefined) return keeps;
+  if (trouble === 'crowded' && perSecond === 0 && lane.holders.length === 0) return 'calls wait';
   if (trouble === 'crowded')
     return perSecond === 0 ? 'crowded' : ['crowded, but moving', rate(perSecond)].filter(Boolean).join(': ');
   return trouble === 'stuck behind' || trouble === 'lost' ? stateOf(lane).answer.slice(key.length + 1) : '';

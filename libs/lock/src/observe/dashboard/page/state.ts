@@ -13,11 +13,13 @@ export interface PageState {
   readonly overview?: Overview;
   /** Locks in trouble, or those that were found, in the order in which they are shown. */
   readonly lanes: readonly LockLane[];
-  /** One lock; 'gone' when it is free and was not used lately. */
+  /** One lock; 'gone' when it is free and the history has no call for it. */
   readonly lock?: LockPicture | 'gone';
   /** When each of the two pictures came, by the browser's clock. */
   readonly overviewAt?: number;
   readonly lockAt?: number;
+  /** Whether the visitor has opened or left a lock since the last answer. */
+  readonly hasNavigated?: boolean;
   /** Now, by the same clock. */
   readonly now: number;
   readonly isPaused: boolean;

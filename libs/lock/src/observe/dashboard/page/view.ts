@@ -1,7 +1,7 @@
 import { html, nothing, svg, type TemplateResult } from 'lit-html';
 import type { LockLane, Overview, StoreState } from '../../watch/picture.types.js';
-import { ago, clock, count, headlineOf, isUnused, type Headline } from '../../watch/words.js';
-import { fitAxis, HATCHING, legend } from './drawing.js';
+import { ago, clock, count, duration, headlineOf, isUnused, type Headline } from '../../watch/words.js';
+import { fitAxis, HATCHING, HISTORY_LIMIT, legend } from './drawing.js';
 import { isIdleJob, lockCard, lockHeadline, lockIntroduction, releaseDialog } from './lock.js';
 import { overviewCard } from './overview.js';
 import { timeOfPicture, type Actions, type PageState } from './state.js';
@@ -24,6 +24,9 @@ interface Content {
   readonly footer?: unknown;
 }
 
+/** An older picture is marked as old. The page asks every two seconds, and gives up on an answer only after eight. */
+const MAX_PICTURE_AGE_MS = 5_000;
+
 const LOOKING: Content = {
   headline: { mood: 'calm', answer: 'Looking…', rest: '' },
   draw: (headline) => headline,
@@ -35,7 +38,7 @@ export function viewOf(state: PageState, actions: Actions): PageView {
   const { name, store, headline, draw, footer } = route.lock
     ? lockContent(state, actions)
     : allContent(state);
-  const fault = faultOf(state, store);
+  const fault = faultOf(state, store) ?? outdatedOf(state, headline);
   const { mood, answer, rest } = headline;
   const place = route.lock
     ? html`<span class="slash">/</span><span class="place">${route.lock.key}</span>`
@@ -79,7 +82,11 @@ function allContent({ overview, lanes, overviewAt = 0 }: PageState): Content {
       headline,
       isUnused(overview)
         ? html`<p class="second">A lock appears here as soon as a method takes it.</p>`
-        : [overviewCard(matching(overview), lanes, overviewAt), legend(hasElsewhere)],
+        : [
+            overviewCard(matching(overview), lanes, overviewAt),
+            overview.found ? HISTORY_LIMIT : nothing,
+            legend(hasElsewhere),
+          ],
     ],
     footer: [
       processes === 1 && limitation ? nothing : html`<span>${count(processes, 'server')} connected</span>`,
@@ -93,7 +100,10 @@ function lockContent(state: PageState, actions: Actions): Content {
   if (lock === undefined) return LOOKING;
   if (lock === 'gone') {
     const answer = `${route.lock?.key} is free.`;
-    return { ...LOOKING, headline: { mood: 'calm', answer, rest: 'It was not used lately.' } };
+    return {
+      headline: { mood: 'calm', answer, rest: 'The history has no call for it.' },
+      draw: (headline) => [headline, HISTORY_LIMIT],
+    };
   }
   fitAxis(oldestOf(lock.age, [lock.lane]));
   return {
@@ -120,17 +130,32 @@ function matching(overview: Overview): Overview {
   return { ...overview, templates: templates.filter(matches), jobs: jobs.filter(matches) };
 }
 
-/** The headline when the picture is an old one. */
+/** The headline when no new picture can be had. */
 function faultOf(state: PageState, store: StoreState | undefined): Headline | undefined {
-  const { fault, refusal = '', now } = state;
-  const drawnAt = timeOfPicture(state);
+  const { fault, refusal = '' } = state;
   if (fault === 'refused') return { mood: 'waiting', answer: "This address can't be shown.", rest: refusal };
   if (fault === 'signed out')
     return { mood: 'waiting', answer: 'You are not signed in any more.', rest: 'Load the page again.' };
   const silent = fault === 'no answer' ? 'The server' : store?.isAvailable === false ? store.name : undefined;
   if (silent === undefined) return undefined;
-  const rest = drawnAt === 0 ? '' : `Last updated at ${clock(drawnAt)}, ${ago(now - drawnAt)}.`;
-  return { mood: 'waiting', answer: `${silent} does not answer.`, rest };
+  return { mood: 'waiting', answer: `${silent} does not answer.`, rest: ageText(state) };
+}
+
+/** The headline while a newer picture is due. Trouble stays, with its age, but an old all-clear doesn't. */
+function outdatedOf(state: PageState, { mood, answer }: Headline): Headline | undefined {
+  const { hasNavigated = false, isPaused, isReleasing, now } = state;
+  const drawnAt = timeOfPicture(state);
+  // The clock of a paused page shows the time of its picture.
+  if (drawnAt === 0 || isPaused || isReleasing) return undefined;
+  if (!hasNavigated && now - drawnAt <= MAX_PICTURE_AGE_MS) return undefined;
+  const rest = ageText(state);
+  if (mood === 'calm') return { mood: 'waiting', answer: 'Waiting for the server.', rest };
+  return { mood, answer: answer.endsWith('.') ? answer : `${answer}.`, rest };
+}
+
+function ageText(state: PageState): string {
+  const drawnAt = timeOfPicture(state);
+  return drawnAt === 0 ? '' : `Last updated at ${clock(drawnAt)}, ${ago(state.now - drawnAt)}.`;
 }
 
 function headlineView({ mood, answer, rest }: Headline): TemplateResult {
@@ -171,10 +196,11 @@ function logo(mood: Headline['mood']): TemplateResult {
 
 /** How the store is, and what is missing. */
 function sources({ store, limitation }: Pick<Overview, 'store' | 'limitation'>): TemplateResult {
-  const { name, isAvailable, latency, failures } = store;
+  const { name, isAvailable, latency, failures, failingFor = 0 } = store;
   const state = isAvailable
     ? latency && `${name} answers in ${Number(latency.toPrecision(2))} ms`
-    : `${count(failures, 'call')} failed with LOCK_UNAVAILABLE during this outage`;
+    : failures > 0 &&
+      `${count(failures, 'call')} failed with LOCK_UNAVAILABLE on this server in the last ${duration(failingFor)}`;
   return html`${state ? html`<span>${state}</span>` : nothing}
   ${limitation ? html`<span>${limitation}</span>` : nothing}`;
 }
