@@ -79,9 +79,9 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'serves the last first, in memory',
     edits: [
       {
-        file: `${LOCK}/contracts/fifo-mutex.ts`,
-        find: 'admitWaiters(): void {\n    for (const waiter of this.waiters ?? []) {',
-        replace: 'admitWaiters(): void {\n    for (const waiter of [...(this.waiters ?? [])].reverse()) {',
+        file: `${LOCK}/contracts/arrival-queue.ts`,
+        find: 'return this.head?.item;',
+        replace: 'return this.tail?.item;',
       },
     ],
     caughtBy: {

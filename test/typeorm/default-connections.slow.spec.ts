@@ -174,6 +174,50 @@ describeOnDatabases('checkouts that wait for one busy product', (bench) => {
     expect((await here.list()).locks.filter(({ waiting }) => waiting > 0)).toEqual([]);
   });
 
+  it('pass the buyers of that product that came after them', async () => {
+    const [releaseSale, releaseProduct] = [await hold(here, 'sale:1'), await hold(here, 'stock:1')];
+    const served: string[] = [];
+    const calls = [here.run('stock:1', () => served.push('earlier'), LONG)];
+    await untilWaiting('stock:1', 1);
+    calls.push(here.run(['sale:1', 'stock:1'], () => served.push('checkout'), LONG));
+    await untilWaiting('sale:1', 1);
+    calls.push(here.run('stock:1', () => served.push('later'), LONG));
+    await untilWaiting('stock:1', 2);
+    await releaseSale();
+    await untilWaiting('stock:1', 3);
+    await releaseProduct();
+    await Promise.all(calls);
+    expect(served).toEqual(['earlier', 'checkout', 'later']);
+  });
+
+  it('are busy after a wait in vain, and run nothing beside the holder, though the pool is full', async () => {
+    const release = await hold(here, 'stock:1');
+    const db = apps[1].module.get(DataSource);
+    const free = gate();
+    const others = many(9, () => db.transaction(() => free.passed));
+    await eventually('the pool is full', () => connectionsInUse(db as never) >= 10);
+    const options = { waitTime: 200, whenUnavailable: 'run' } as const;
+    const outcomes = await many(20, (index) =>
+      outcome(here.run([`sale:${index}`, 'stock:1'], nothing, options)),
+    );
+    free.open();
+    await Promise.all([others, release()]);
+    expect(new Set(outcomes)).toEqual(new Set(['LOCK_BUSY']));
+  });
+
+  it('get an error and an event with that key as it was typed', async () => {
+    const release = await hold(here, 'user:Ann');
+    const busy: string[] = [];
+    apps[1].module.get(LockEvents).on('busy', ({ key }) => busy.push(key));
+    const refusal: unknown = await here
+      .run(['sale:1', 'user:Ann'], nothing, { waitTime: 200 })
+      .catch((error: unknown) => error);
+    await release();
+    expect(refusal).toMatchObject({ code: 'LOCK_BUSY', key: 'user:Ann' });
+    expect(busy).toEqual(['user:Ann']);
+    expect((await here.list()).locks.filter(({ waiting }) => waiting > 0)).toEqual([]);
+  });
+
   it('keep their place at their other keys, and are named as the cause there', async () => {
     const release = await hold(here, 'stock:1');
     const steps: string[] = [];

@@ -1,3 +1,5 @@
+import { ArrivalQueue } from './arrival-queue.js';
+
 /** How long to wait for a turn, and what ends the waiting. */
 export interface TurnRequest {
   /** Milliseconds; 0 tries once, `Infinity` waits for ever. */
@@ -5,6 +7,8 @@ export interface TurnRequest {
   readonly signal?: AbortSignal;
   /** How many may have the turn together: as in `LockRequest`. */
   readonly limit?: number;
+  /** The caller's place in the queue: as in `LockRequest`. By default, it arrives now. */
+  readonly arrivedAt?: number;
 }
 
 /**
@@ -17,7 +21,7 @@ export class FifoMutex {
   /** The limits of the callers that share the turn, the smallest first. Made on demand, because it would make a free lock 40 % slower. */
   private limits: number[] | undefined;
   /** Made for the first waiter, because most turns are free. */
-  private waiters: Set<PendingTurn> | undefined;
+  private waiters: ArrivalQueue<PendingTurn> | undefined;
 
   get isTaken(): boolean {
     return !this.admits(1);
@@ -41,7 +45,7 @@ export class FifoMutex {
    * @returns whether the turn is the caller's; false when `waitTime` is over.
    * @throws the signal's reason when it aborts first, and what {@link rejectWaiters} was given.
    */
-  enter({ waitTime, signal, limit = 1 }: TurnRequest): Promise<boolean> {
+  enter({ waitTime, signal, limit = 1, arrivedAt }: TurnRequest): Promise<boolean> {
     if (signal?.aborted) return Promise.reject(signal.reason as Error);
     if (this.tryEnter(limit)) return Promise.resolve(true);
     if (waitTime <= 0) return Promise.resolve(false);
@@ -53,8 +57,8 @@ export class FifoMutex {
         stopListening: undefined,
         timer: undefined,
       };
-      this.waiters ??= new Set();
-      this.waiters.add(waiter);
+      this.waiters ??= new ArrivalQueue();
+      this.waiters.add(waiter, arrivedAt ?? performance.now());
       if (waitTime !== Infinity) {
         waiter.timer = setTimeout(() => {
           this.forget(waiter);
@@ -71,6 +75,8 @@ export class FifoMutex {
         signal.addEventListener('abort', onAbort, { once: true });
         waiter.stopListening = () => signal.removeEventListener('abort', onAbort);
       }
+      // A reader that has passed a waiting writer can join the readers that have the turn.
+      this.admitWaiters();
     });
   }
 
@@ -108,7 +114,7 @@ export class FifoMutex {
 
   /** Several waiters may get a turn at once: readers behind a writer that left or gave up. */
   private admitWaiters(): void {
-    for (const waiter of this.waiters ?? []) {
+    for (let waiter = this.waiters?.first; waiter !== undefined; waiter = this.waiters?.first) {
       if (!this.admits(waiter.limit)) return;
       this.take(waiter.limit);
       this.forget(waiter);
@@ -117,7 +123,7 @@ export class FifoMutex {
   }
 
   private endWaits(end: (waiter: PendingTurn) => void): void {
-    for (const waiter of this.waiters ?? []) {
+    for (let waiter = this.waiters?.first; waiter !== undefined; waiter = this.waiters?.first) {
       this.forget(waiter);
       end(waiter);
     }

@@ -1,3 +1,4 @@
+import { LockError } from '../../contracts/lock-error.js';
 import type { LaterKeys, LockStrategy } from '../../contracts/lock-strategy.js';
 import { lenderOf } from '../tree/lending.js';
 import type { CallKey } from './call-keys.js';
@@ -65,6 +66,11 @@ export class LaterWaits implements LaterKeys {
     if (current === undefined || current === this.waits.get(key.key)) return;
     this.waits.set(key.key, (this.current = this.resume(key) ?? this.begin(key)));
     this.calls.pause(current);
+  }
+
+  /** The later key that an error of the request for the first key names, if any. */
+  keyOf(error: unknown): CallKey | undefined {
+    return error instanceof LockError && error.key !== undefined ? this.later.get(error.key) : undefined;
   }
 
   /** Goes on with the wait for a key, if the call has waited for it before. */

@@ -6,6 +6,9 @@ it('waits for turns only in rising order, so that two carts never wait for each 
   const names = ['stock:9', 'stock:1', 'stock:8'];
   for (const name of names) gate.tryEnter(name);
   const awaited: string[] = [];
-  await new LaterTurns(gate, 'stock:7').take(names, async (name) => awaited.push(name) > 0);
+  await new LaterTurns(gate, 'stock:7').take(
+    names.map((name) => ({ name })),
+    async ({ name }) => awaited.push(name),
+  );
   expect(awaited).toEqual(['stock:8', 'stock:9']);
 });

@@ -10,7 +10,8 @@ const KEEP_MS = 100;
  *     take ───────────► noteConnection ───────────► use, per key
  *     waits in memory   the rest ends in 100 ms     the turn ends with the database's answer
  *
- * So while one call has a busy key, the next waits for it in the database, and all others in memory.
+ * So while one call has a busy key, the next waits for it in the database, and all others in memory. A call whose time ends
+ * in memory is refused there. If hundreds of them asked the database instead, they would fill the pool, and be told that it is unavailable.
  *
  * No deadlock comes of that. Turns are taken in rising order, by calls that hold nothing in the database. And a call that is kept waiting
  * there passes its later turns on, because the holder of its key may need one of them.
@@ -25,20 +26,22 @@ export class LaterTurns {
     private readonly first: string,
   ) {}
 
-  /**
-   * After a wait in vain the call goes on without the other turns, and the database refuses it.
-   *
-   * @param enter - waits for one turn, and resolves to whether it came
-   */
-  async take(later: Iterable<string>, enter: (name: string) => Promise<boolean>): Promise<void> {
+  /** @param enter - waits for one turn, and rejects if the turn doesn't come */
+  async take<Key extends { readonly name: string }>(
+    later: readonly Key[],
+    enter: (key: Key) => Promise<unknown>,
+  ): Promise<void> {
     const { gate, first, names } = this;
     // The order of keys can differ: `stock:07` is sorted before `stock:1`, but its lock is `stock:7`.
-    const rising = [...later].filter((name) => name > first).sort();
+    const rising = later.filter(({ name }) => name > first).sort((a, b) => (a.name < b.name ? -1 : 1));
     const unmarked = [first];
-    for (const name of rising) {
+    for (const key of rising) {
+      const { name } = key;
+      // Two spellings of one row have one lock.
+      if (names.has(name)) continue;
       if (!gate.tryEnter(name)) {
         for (const earlier of unmarked.splice(0)) gate.advance(earlier, 'queued');
-        if (!(await enter(name))) break;
+        await enter(key);
       }
       names.add(name);
       unmarked.push(name);
