@@ -1,0 +1,334 @@
+/** On MySQL and MariaDB, a `save()` in the method's own transaction must not undo another session's change in silence. */
+import { randomUUID } from 'node:crypto';
+import { setTimeout as sleep } from 'node:timers/promises';
+import type { Connection } from 'mysql2';
+import { LockConfigurationError, outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
+import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
+import {
+  AfterLoad,
+  Column,
+  DataSource,
+  Entity,
+  PrimaryColumn,
+  UpdateDateColumn,
+  type EntityManager,
+  type QueryRunner,
+  type UpdateEvent,
+} from 'typeorm';
+import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
+import { databasesWith, describeOnDatabases } from '../support/typeorm/lock-bench';
+
+class Place {
+  @Column({ type: 'int', default: 1 }) floor!: number;
+}
+
+@Entity({ name: 'item' })
+class Item {
+  @PrimaryColumn('int') id!: number;
+  @Column('int') price!: number;
+  @Column('int') stock = 0;
+  @Column({ type: 'float', default: 0.1 }) weight!: number;
+  @Column({ type: 'timestamp', default: '2020-01-01 00:00:00' }) due!: Date;
+  @Column(() => Place) place!: Place;
+  @UpdateDateColumn() changed!: Date;
+  @Column({ type: 'varchar', nullable: true }) token!: string | null;
+  @Column({ type: 'varchar', default: 'a', transformer: { from: salted, to: unsalted } }) link!: string;
+
+  @AfterLoad()
+  fill(): void {
+    this.token ??= randomUUID();
+  }
+}
+
+/** A second view of the table, whose setter gives each load another value. */
+@Entity({ name: 'item', synchronize: false })
+class SaltedItem {
+  @PrimaryColumn('int') id!: number;
+  @Column('int') price!: number;
+  private secret = '';
+
+  @Column('varchar')
+  get token(): string {
+    return this.secret;
+  }
+
+  set token(token: string) {
+    this.secret = salted(token);
+  }
+}
+
+function salted(text: string): string {
+  return `${text}?${randomUUID()}`;
+}
+
+function unsalted(text?: string): string | undefined {
+  return text?.split('?')[0];
+}
+
+type Work = (manager: EntityManager) => Promise<unknown>;
+
+const SALE = 'UPDATE item SET stock = stock - 1 WHERE id = 1';
+const ONE = { id: 1 };
+const SCHEMA = [
+  'CREATE TABLE line (amount int)',
+  'CREATE TRIGGER sold AFTER INSERT ON line FOR EACH ROW UPDATE item SET stock = stock - NEW.amount',
+  `CREATE FUNCTION sell() RETURNS int DETERMINISTIC BEGIN ${SALE}; RETURN 1; END`,
+  'CREATE VIEW selling AS SELECT sell() AS sold',
+];
+
+describeOnDatabases(
+  "save() in a locked method's own transaction",
+  (bench) => {
+    let app: OrmApplication;
+    let db: DataSource;
+
+    async function start(options: LockModuleOptions = { strategy: typeormLock() }, more = {}): Promise<void> {
+      db = await bench.openDataSource({ more: { entities: [Item, SaltedItem], ...more } });
+      app = await startWithOrm(options, { providers: [{ provide: DataSource, useValue: db }] });
+    }
+
+    const elsewhere = <T>(sql: string): Promise<T> => outsideLocks(() => bench.dataSource.query<T>(sql));
+    const stored = async (): Promise<unknown> =>
+      (await elsewhere<unknown[]>('SELECT price, stock FROM item WHERE id = 1'))[0];
+    const load = (manager: EntityManager): Promise<Item> => manager.findOneByOrFail(Item, ONE);
+    const reprice = (manager: EntityManager, item: object): Promise<unknown> =>
+      manager.save(Object.assign(item, { price: 7 }));
+    const inOwn = (work: Work): Promise<unknown> => app.locks.run('item:1', () => db.transaction(work));
+    const repricesAround =
+      (between: Work): Work =>
+      async (manager) => {
+        const item = await load(manager);
+        await between(manager);
+        await reprice(manager, item);
+      };
+    const besideSale = repricesAround(() => elsewhere(SALE));
+
+    /** With a query runner that calls `connect()` first, as TypeORM's manual does. */
+    function byRunner(
+      work: (runner: QueryRunner, connection: Connection) => Promise<unknown>,
+    ): Promise<unknown> {
+      return app.locks.run('item:1', async () => {
+        const runner = db.createQueryRunner();
+        const connection = (await runner.connect()) as Connection;
+        await runner.startTransaction();
+        try {
+          await work(runner, connection);
+          await runner.commitTransaction();
+        } catch (error) {
+          await runner.rollbackTransaction();
+          throw error;
+        } finally {
+          await runner.release();
+        }
+      });
+    }
+
+    async function expectRefused(call: Promise<unknown>): Promise<void> {
+      await expect(call).rejects.toThrow(LockConfigurationError);
+      await expect(call).rejects.toThrow('would undo what another session has written to Item.stock since');
+      expect(await stored()).toEqual({ price: 5, stock: 9 });
+    }
+
+    beforeAll(async () => {
+      await (await bench.openDataSource({ more: { entities: [Item] } })).synchronize();
+      for (const sql of SCHEMA) await elsewhere(sql);
+    });
+
+    beforeEach(async () => {
+      for (const table of ['item', 'line', 'distributed_lock']) await elsewhere(`DELETE FROM ${table}`);
+      await elsewhere('INSERT INTO item (id, price, stock) VALUES (1, 5, 10)');
+    });
+
+    afterEach(() => app.module.close());
+
+    describe('fails the call instead of undoing a sale', () => {
+      it('with typeormLock()', async () => {
+        await start();
+        await expectRefused(inOwn(besideSale));
+      });
+
+      it('with a lock in another store', async () => {
+        await start({ transactions: typeormTransactions(), defaults: { transaction: true } });
+        await expectRefused(inOwn(besideSale));
+      });
+
+      it('with a query runner that has called connect()', async () => {
+        await start();
+        await expectRefused(byRunner(({ manager }) => besideSale(manager)));
+      });
+
+      it('if the method catches the error', async () => {
+        await start();
+        await expectRefused(app.locks.run('item:1', () => db.transaction(besideSale).catch(() => undefined)));
+      });
+
+      it('after a write before the load, and after reads, savepoints and a renewal of the lock', async () => {
+        await start();
+        const call = app.locks.run('item:1', (lease) =>
+          db.transaction(async (manager) => {
+            await manager.insert(Item, { id: 2, price: 1, stock: 1 });
+            await repricesAround(async () => {
+              await manager.transaction((inner) => inner.count(Item));
+              await lease.extend(60_000);
+              await elsewhere(SALE);
+            })(manager);
+          }),
+        );
+        await expectRefused(call);
+        expect(await elsewhere('SELECT * FROM item WHERE id = 2')).toEqual([]);
+      });
+
+      it('and names each column, also dates and those of embedded entities', async () => {
+        await start();
+        const change = () => elsewhere("UPDATE item SET due = '2021-01-01', placeFloor = 2");
+        await expect(inOwn(repricesAround(change))).rejects.toThrow('to Item.due, Item.place.floor since');
+      });
+    });
+
+    describe('stores both changes by the advice of its error', () => {
+      it('to use update()', async () => {
+        await start();
+        await inOwn(async (manager) => {
+          await load(manager);
+          await elsewhere(SALE);
+          await manager.update(Item, 1, { price: 7 });
+        });
+        expect(await stored()).toEqual({ price: 7, stock: 9 });
+      });
+
+      it.each([
+        ['to lock the read', {}, { mode: 'pessimistic_write' as const }, () => elsewhere(SALE)],
+        [
+          'to share the key',
+          {},
+          undefined,
+          () => outsideLocks(() => app.locks.run('item:1', () => db.query(SALE))),
+        ],
+        ['to map the row', { resources: { item: Item } }, undefined, () => elsewhere(SALE)],
+      ])('%s', async (_, settings, lock, sell) => {
+        await start({ strategy: typeormLock(settings) });
+        let sale: Promise<unknown> | undefined;
+        await inOwn(async (manager) => {
+          const item = await manager.findOneOrFail(Item, { where: ONE, lock });
+          // A sale that is not kept waiting gets the time to come first.
+          await Promise.race([(sale = sell()), sleep(100)]);
+          await reprice(manager, item);
+        });
+        await sale;
+        expect(await stored()).toEqual({ price: 7, stock: 9 });
+      });
+    });
+
+    describe('writes as TypeORM does', () => {
+      const query = (sql: string): Work => repricesAround((manager) => manager.query(sql));
+      const saves =
+        (loadOddly: (manager: EntityManager) => Promise<object>): Work =>
+        async (manager) =>
+          reprice(manager, await loadOddly(manager));
+      const builder = (manager: EntityManager) => manager.createQueryBuilder(Item, 'item');
+
+      it.each<[string, Work, number]>([
+        ['with floats, dates, a salting transformer and @AfterLoad()', saves(load), 10],
+        ['with a salting setter', saves((manager) => manager.findOneByOrFail(SaltedItem, ONE)), 10],
+        ['after its own update', query(SALE), 10],
+        ['after its own trigger', query('INSERT INTO line VALUES (1)'), 10],
+        ['after its own function', query('SELECT `id`, sell() FROM (SELECT 1 AS `id`) AS one'), 10],
+        ['after its own function in a view', query('SELECT * FROM selling'), 10],
+        ['after it has changed the time zone', query("SET time_zone = '+05:00'"), 10],
+        [
+          'if a column was not selected',
+          saves((manager) => manager.findOneOrFail(Item, { where: ONE, select: { id: true } })),
+          0,
+        ],
+        [
+          'if the query has computed a column',
+          saves((manager) => builder(manager).addSelect('3', 'item_stock').getOneOrFail()),
+          3,
+        ],
+        [
+          'if a common table expression stands for the table',
+          saves((manager) => {
+            const rows =
+              'SELECT id, price, 3 AS stock, weight, due, placeFloor, changed, token, link FROM item';
+            return builder(manager).addCommonTableExpression(rows, 'item').getOneOrFail();
+          }),
+          3,
+        ],
+        [
+          'if the entity is from a savepoint that was rolled back',
+          saves(async (manager) => {
+            let item = {};
+            const undone = manager.transaction(async (inner) => {
+              await inner.query(SALE);
+              item = await load(inner);
+              throw new Error('undo');
+            });
+            return undone.then(undefined, () => item);
+          }),
+          9,
+        ],
+        [
+          'if the entity is saved under the id of another row',
+          saves(async (manager) => {
+            await manager.insert(Item, { id: 2, price: 1, stock: 3 });
+            return Object.assign(await manager.findOneByOrFail(Item, { id: 2 }), ONE);
+          }),
+          3,
+        ],
+        [
+          'if a nested lock may have read the row again',
+          repricesAround(async () => {
+            await elsewhere(SALE);
+            await app.locks.run('stock:1', () => undefined, { transaction: false });
+          }),
+          10,
+        ],
+        [
+          'if both sessions set the same column',
+          repricesAround(() => elsewhere('UPDATE item SET price = 6')),
+          10,
+        ],
+      ])('%s', async (_, work, stock) => {
+        await start({ transactions: typeormTransactions(), defaults: { transaction: true } });
+        await inOwn(work);
+        expect(await stored()).toEqual({ price: 7, stock });
+      });
+
+      it.each(['query', 'execute'] as const)(
+        "after a write by %s() of the driver's connection",
+        async (method) => {
+          await start();
+          await byRunner(({ manager }, connection) =>
+            repricesAround(() => connection.promise()[method as 'query'](SALE))(manager),
+          );
+          expect(await stored()).toEqual({ price: 7, stock: 10 });
+        },
+      );
+
+      it('if a subscriber takes the newer value over', async () => {
+        await start();
+        const beforeUpdate = async ({ entity, databaseEntity }: UpdateEvent<Item>): Promise<void> => {
+          await sleep(1);
+          Object.assign(entity ?? {}, { stock: databaseEntity.stock });
+        };
+        db.subscribers.push({ beforeUpdate });
+        await inOwn(besideSale);
+        expect(await stored()).toEqual({ price: 7, stock: 9 });
+      });
+
+      it('if the transaction names READ COMMITTED', async () => {
+        await start();
+        await app.locks.run('item:1', () => db.transaction('READ COMMITTED', besideSale));
+        expect(await stored()).toEqual({ price: 7, stock: 10 });
+      });
+
+      it("if READ COMMITTED is the session's default", async () => {
+        await start(undefined, { poolSize: 1 });
+        await db.query('SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED');
+        await inOwn(besideSale);
+        expect(await stored()).toEqual({ price: 7, stock: 10 });
+      });
+    });
+  },
+  databasesWith('MySQL').slice(1),
+);
