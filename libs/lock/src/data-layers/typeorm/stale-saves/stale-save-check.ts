@@ -12,7 +12,6 @@
  * The check never changes what is written. It fails the call if only another session can explain the difference, and does nothing in doubt.
  * `read-periods.ts` says whether the transaction itself may have changed the row, and `loaded-values.ts` compares the columns.
  */
-import type { EntityMetadata } from 'typeorm';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { carriers, levelOf } from '../../../transactions/carriers.js';
 import { ASK_ISOLATION, keepsSnapshot } from '../../../transactions/guards/isolation.js';
@@ -20,8 +19,8 @@ import type { Level } from '../../../transactions/level.js';
 import { chainOf } from '../../../transactions/tenants/setting-values.js';
 import { isInsideLock, type Transaction } from '../../../transactions/transaction.js';
 import { isJoined, type DataSourceRecord } from '../data-source-record.js';
-import type { Runner, SelectBuilder } from '../private-members.js';
-import { LoadedValues, readsWholeRows, type Column } from './loaded-values.js';
+import type { Column, EntityMetadata, Runner, SelectBuilder } from '../private-members.js';
+import { LoadedValues, readsWholeRows } from './loaded-values.js';
 import { mayHaveWritten, ReadPeriods, type ReadPeriod } from './read-periods.js';
 
 /** What the check needs of a locked call's link. */
