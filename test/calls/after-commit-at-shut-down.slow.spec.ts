@@ -78,7 +78,7 @@ describe('a shut-down', () => {
     expect(printed().match(/abandons.*?run/g)).toEqual([
       'abandons unfinished work of afterCommit(): 2 of LockService.run',
     ]);
-    expect(printed()).toContain('Make it shorter');
+    expect(printed()).toContain('Make the work shorter');
     expect(printed()).not.toContain('has not begun');
   });
 
@@ -96,7 +96,7 @@ describe('a shut-down', () => {
     await app.close();
     expect(steps).toEqual(['after the step', 'outside', 'closed']);
     expect(printed()).toMatch(/1 of LockService\.run\. .* has not begun.* outermost lock.* outsideLocks\(\)/);
-    expect(printed()).not.toContain('Make it shorter');
+    expect(printed()).not.toContain('Make the work shorter');
   });
 
   it('follows the fake timers that a test advances', async () => {

@@ -28,5 +28,5 @@ it.each([
     await call;
   }
   await app.close();
-  expect(printed().includes('The shut-down ends the locks of LockService.run')).toBe(!ends);
+  expect(printed().includes('The shutdown ends the locks of LockService.run')).toBe(!ends);
 });

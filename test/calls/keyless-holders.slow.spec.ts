@@ -74,7 +74,7 @@ describeOnDatabases('a row that a transaction without its key holds', (bench, is
       await call;
       const warning = /has waited.*/.exec(printed())?.[0];
       expect(warning).toContain(CAUSE);
-      expect(warning).not.toContain('make the work shorter');
+      expect(warning).not.toContain('move slow work out of the locked method');
     });
 
     it('is named by inspect(), and outlives a forced release', async () => {

@@ -48,7 +48,7 @@ describeOnDatabases('a long wait', (bench, isPostgres) => {
 
     const lease = await locks.acquire(key, options);
     const waiting = locks.run(key, () => undefined, { waitTime: '4s' }).catch(String);
-    expect(await warning()).toMatch(/held by .* make the work shorter/);
+    expect(await warning()).toMatch(/held by .* move slow work out of the locked method/);
     await lease.release();
     await waiting;
   });

@@ -107,7 +107,7 @@ describe('an application warns', () => {
     await Promise.all(waiting);
     await app.close();
     expect(warnings[1]).toMatch(
-      /^Shop\.slow has waited \d+\.\d s for slow:<id>, 3 in the queue, held by process \d+ .*make the work shorter/,
+      /^Shop\.slow has waited \d+\.\d s for slow:<id>, 3 in the queue, held by process \d+ .*move slow work out of the locked method/,
     );
   });
 });

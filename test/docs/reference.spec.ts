@@ -41,7 +41,7 @@ describe('the reference', () => {
     const refusals = parts.map((part: (options: never) => unknown) =>
       messageOf(() => part({ unknown: true } as never)),
     );
-    const options = refusals.flatMap((refusal) => /There are ([^;.]+)/.exec(refusal)?.[1]?.split(', '));
+    const options = refusals.flatMap((refusal) => /The options are ([^;.]+)/.exec(refusal)?.[1]?.split(', '));
     expect(new Set(namesIn('Options of strategies and transactions', 1))).toEqual(new Set(options));
   });
 

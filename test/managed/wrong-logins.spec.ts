@@ -249,7 +249,9 @@ describe('a server that answers', () => {
     process.kill(parseInt(readFileSync(pidFile, 'utf8')), 'SIGTERM');
     await eventually('it stops', () => readFileSync(pidFile, 'utf8').includes('stopping'));
     const text = await failureOf(sqlLock({ url: server.url }));
-    expect(text).toMatch(/shutting down\. Calls work again when PostgreSQL does\.$/);
+    expect(text).toMatch(
+      /shutting down\. Check that PostgreSQL is reachable and healthy\. Calls work again when PostgreSQL does\.$/,
+    );
   });
 });
 

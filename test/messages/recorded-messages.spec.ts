@@ -12,6 +12,7 @@ import { BUSY } from './faults/busy';
 import { LOST } from './faults/lost';
 import { MISTAKES } from './faults/mistakes';
 import { ROUTES } from './faults/routes';
+import { ROWS } from './faults/rows';
 import { RUNNERS } from './faults/runners';
 import { SHUTDOWN } from './faults/shutdown';
 import { START } from './faults/start';
@@ -34,6 +35,7 @@ describe.each(
     shutdown: SHUTDOWN,
     mistakes: MISTAKES,
     routes: ROUTES,
+    rows: ROWS,
     runners: RUNNERS,
     start: START,
     stores: STORES,

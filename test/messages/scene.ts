@@ -4,6 +4,7 @@ import { Test } from '@nestjs/testing';
 import { LockModule, type LockModuleSettings, LockService } from 'nestjs-distributed-lock';
 import { DataSource } from 'typeorm';
 import { eventually } from '../support/eventually';
+import { type MariadbServer, startMariadb } from '../support/servers/mariadb-server';
 import { type PostgresServer, startPostgres } from '../support/servers/postgres-server';
 import { type RedisServer, startRedis } from '../support/servers/redis-server';
 import { openDataSource, prepareDatabase } from '../support/typeorm/lock-data-source';
@@ -55,7 +56,17 @@ export class Scene {
 
   /** A database, whose data source the applications get. */
   async postgres({ hasTables = true } = {}): Promise<PostgresServer> {
-    const server = await startPostgres();
+    return this.open(await startPostgres(), hasTables);
+  }
+
+  async mariadb(): Promise<MariadbServer> {
+    return this.open(await startMariadb(), true);
+  }
+
+  private async open<Server extends PostgresServer | MariadbServer>(
+    server: Server,
+    hasTables: boolean,
+  ): Promise<Server> {
     this.cleanUps.push(() => server.stop());
     const dataSource = (this.dataSource = await openDataSource(server.url));
     this.cleanUps.push(() => dataSource.destroy());

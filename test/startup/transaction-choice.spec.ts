@@ -88,8 +88,8 @@ describe('a method', () => {
     ['no option beside transactions', LAYER, lock(), 'must say whether to run in a transaction'],
     ['a key function', LAYER, lock({}, () => 'stock:1'), 'must say whether to run in a transaction'],
     ['a job under a default of true', { ...LAYER, defaults: YES }, job(), 'whether the whole job'],
-    ['false under typeormLock()', ROW_LOCK, lock(NO), 'lock it with sqlLock()'],
-    ['false for one key of typeormLock()', MIXED, lock(NO, ['job:1', 'stock:1']), 'lock it with sqlLock()'],
+    ['false under typeormLock()', ROW_LOCK, lock(NO), 'add a second strategy'],
+    ['false for one key of typeormLock()', MIXED, lock(NO, ['job:1', 'stock:1']), 'add a second strategy'],
   ])('fails the start with %s', async (_, settings, decorator, message) => {
     await expect(start(settings, { providers: [shop(decorator)] })).rejects.toThrow(message);
   });
@@ -126,8 +126,8 @@ it('a call that only its key leads to typeormLock() is refused with transaction:
   const Shop = shop(lock(NO, () => 'stock:1'));
   const module = await start(MIXED, { providers: [Shop] });
   const [work, locks] = [jest.fn(), module.get(LockService)];
-  await expect(module.get(Shop).run(work)).rejects.toThrow('lock it with sqlLock()');
-  await expect(locks.run('stock:1', work, NO)).rejects.toThrow('lock it with sqlLock()');
+  await expect(module.get(Shop).run(work)).rejects.toThrow('add a second strategy');
+  await expect(locks.run('stock:1', work, NO)).rejects.toThrow('add a second strategy');
   expect([work.mock.calls, await outcome(locks.run('job:1', work, NO))]).toEqual([
     [expect.anything()],
     'fine',

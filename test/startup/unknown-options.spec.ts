@@ -56,7 +56,7 @@ describe('an unknown option', () => {
     ['observe', `${HOLD} limit shared signal transaction`],
     ['lead', 'strategy ttl retryDelay normalize signal'],
   ])('is answered with the options of %s', async (place, names) => {
-    const list = /There are (.+)\.$/.exec((await refusalOf(place, { maxItems: 1 })) ?? '')?.[1];
+    const list = /The options are (.+)\.$/.exec((await refusalOf(place, { maxItems: 1 })) ?? '')?.[1];
     expect(list?.split(', ').sort()).toEqual(names.split(' ').sort());
   });
 

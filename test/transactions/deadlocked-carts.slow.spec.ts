@@ -71,7 +71,7 @@ describeWithTwin('MariaDB', 'opposite carts', (bench, isPostgres) => {
 
   it('are told of a possible deadlock, in the error and in the log', async () => {
     const [message] = await crossCarts({}, 4_000);
-    expect(message).toMatch(new RegExp(`may be a deadlock.*${CURE}\\. Otherwise`));
+    expect(message).toMatch(new RegExp(`may be a deadlock.*${CURE}: @DistributedLock[^.]+\\. Otherwise`));
     expect(printed()).toMatch(new RegExp(`has waited .* may be a deadlock.*${CURE}`));
     expect(printed()).not.toContain('a query outside');
   });

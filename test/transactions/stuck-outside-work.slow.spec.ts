@@ -94,7 +94,9 @@ it('names only the methods whose transaction and outside query both stand still'
     await eventually('both are named', () => named().length >= 2);
     await sleep(1_500);
     expect(named().sort()).toEqual(['Payments.hangs', 'Payments.hangsInOwnTransaction']);
-    expect(printed()).toMatch(/Start the query with afterCommit\(\).* from the method's caller/);
+    expect(printed()).toMatch(
+      /start the query with afterCommit\(.* from the method's caller.* a key outside resources/,
+    );
   } finally {
     end.open();
     await Promise.allSettled([...calls, ...started]);

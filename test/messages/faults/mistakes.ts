@@ -1,5 +1,7 @@
-import { DistributedLock, LockModule, memoryLock } from 'nestjs-distributed-lock';
+import { DistributedLock, ExclusiveJob, LockModule, memoryLock } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
+import { sqlLock } from 'nestjs-distributed-lock/sql';
+import { withoutLocks } from 'nestjs-distributed-lock/testing';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import type { Faults } from '../scene';
 import { withRedisLock, withTypeormLock } from '../strategies';
@@ -43,6 +45,30 @@ export const MISTAKES: Faults = {
       { providers: [BuyUseCase] },
     );
     await app.sell();
+  },
+
+  async 'A unit test makes an object with new'(scene) {
+    await scene.refused(() => new BuyUseCase().execute(42));
+    expect(await withoutLocks(new BuyUseCase()).execute(42)).toBe(42);
+  },
+
+  async 'A job has transaction: false with typeormLock()'(scene) {
+    class Reports {
+      @ExclusiveJob('job:report', { transaction: false })
+      async run(): Promise<string> {
+        return Promise.resolve('written');
+      }
+    }
+    const { settings } = await withTypeormLock(scene);
+    const more = { providers: [Reports] };
+    await scene.refused(() => scene.start(settings, {}, more));
+    // The line of the message.
+    const app = await scene.start(
+      { ...settings, strategies: { jobs: sqlLock({ dataSource: 'default', resources: ['job'] }) } },
+      {},
+      more,
+    );
+    expect(await app.get(Reports).run()).toBe('written');
   },
 
   async 'A factory provides an object that holds the one with the locked method'(scene) {

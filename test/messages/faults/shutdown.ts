@@ -11,7 +11,7 @@ export const SHUTDOWN: Faults = {
     const selling = app.sell();
     await eventually('it waits', async () => (await holder.locks.inspect('stock:42')).waiters.length > 0);
     await Promise.all([app.close(), selling]);
-    await scene.logged(/shut-down refuses/);
+    await scene.logged(/shutdown refuses/);
   },
 
   async 'The application closes while a job holds its lock'(scene) {
@@ -24,7 +24,7 @@ export const SHUTDOWN: Faults = {
     const job = scene.refused(() => app.locks.run('import', work));
     await eventually('it runs', () => isRunning);
     await Promise.all([app.close(), job]);
-    await scene.logged(/shut-down ends/);
+    await scene.logged(/shutdown ends/);
   },
 
   async 'The application closes before the work of afterCommit() has ended'(scene) {
@@ -34,6 +34,6 @@ export const SHUTDOWN: Faults = {
     await app.sell();
     await eventually('it runs', () => isRunning);
     await app.close();
-    await scene.logged(/shut-down abandons/);
+    await scene.logged(/shutdown abandons/);
   },
 };

@@ -89,6 +89,10 @@ export const START: Faults = {
     classWith('Seed', Timeout(1_000), ExclusiveJob('seed', { oncePerTick: true })),
   ]),
 
+  'A job has @Cron with a date from the clock': providing(() => [
+    classWith('Seed', Cron(new Date('2040-01-01T00:00:00.123Z')), ExclusiveJob('seed')),
+  ]),
+
   'A job has catchUp, and no schedule': providing(() => [
     classWith('Report', ExclusiveJob('report', { catchUp: '1h' })),
   ]),

@@ -1,4 +1,9 @@
 import { AsyncResource } from 'node:async_hooks';
+import { BadRequestException, UnauthorizedException } from '@nestjs/common';
+import { EventEmitter2, EventEmitterModule, OnEvent } from '@nestjs/event-emitter';
+import { DistributedLock, LockModule } from 'nestjs-distributed-lock';
+import { typeormLock } from 'nestjs-distributed-lock/typeorm';
+import { DataSource } from 'typeorm';
 import type { Faults, Scene } from '../scene';
 import { withFencedTransactions, withTypeormLock } from '../strategies';
 
@@ -10,6 +15,15 @@ async function sellInTransaction(scene: Scene, work: () => Promise<unknown>): Pr
 async function catchDuplicate(scene: Scene): Promise<void> {
   await scene.write();
   await scene.write().catch(() => undefined);
+}
+
+async function askForRepeatableRead(scene: Scene) {
+  const app = await scene.start({ strategy: typeormLock() });
+  const db = app.get(DataSource);
+  const read = () => db.transaction('REPEATABLE READ', (manager) => manager.query('SELECT * FROM stock'));
+  const lockedMethod = () => app.locks.run('stock:42', read);
+  await scene.refused(lockedMethod);
+  return { db, lockedMethod };
 }
 
 export const TRANSACTIONS: Faults = {
@@ -49,6 +63,50 @@ export const TRANSACTIONS: Faults = {
     const app = await scene.start(settings, { options: { transaction: true, ttl: '10s' }, work });
     await app.sell();
     end('late');
+  },
+
+  async "A listener with its sender's key does not end"(scene) {
+    const end = Promise.withResolvers<void>();
+    class Totals {
+      @OnEvent('sold')
+      @DistributedLock('stock:42')
+      async update(): Promise<void> {
+        await end.promise;
+      }
+    }
+    const { settings } = await withTypeormLock(scene);
+    const imports = [LockModule.forRoot(settings), EventEmitterModule.forRoot()];
+    const work = (): unknown => app.get(EventEmitter2).emit('sold');
+    const app = await scene.start(undefined, { work }, { imports, providers: [Totals] });
+    await app.sell();
+    end.resolve();
+  },
+
+  async 'A method writes, and then refuses its request'(scene) {
+    const work = () => scene.write().then(() => Promise.reject(new UnauthorizedException()));
+    await (await scene.start((await withTypeormLock(scene)).settings, { work })).sell();
+    await scene.logged(/writes were undone/);
+  },
+
+  async 'A transaction inside a method undoes the writes that noRollbackFor should keep'(scene) {
+    const refuse = () => scene.write().then(() => Promise.reject(new BadRequestException()));
+    const work = (): Promise<unknown> => app.get(DataSource).transaction(refuse);
+    const { settings } = await withTypeormLock(scene);
+    const app = await scene.start(settings, { options: { noRollbackFor: [BadRequestException] }, work });
+    await app.sell();
+    await scene.logged(/noRollbackFor/);
+  },
+
+  async 'A method begins a transaction with REPEATABLE READ, on PostgreSQL'(scene) {
+    await scene.postgres();
+    await askForRepeatableRead(scene);
+  },
+
+  async 'A method begins a transaction with REPEATABLE READ, on MariaDB'(scene) {
+    await scene.mariadb();
+    const { db, lockedMethod } = await askForRepeatableRead(scene);
+    // The cure of the message.
+    expect(await db.transaction('REPEATABLE READ', () => lockedMethod())).toEqual([]);
   },
 
   'A method sends COMMIT itself': (scene) => sellInTransaction(scene, () => scene.query('COMMIT')),

@@ -7,7 +7,7 @@ export const RULES = {
   'nested code has only some settings of its own': /and still has the \S+ of the method/,
   'a read on a second connection would miss a write of its lock':
     /may have written that table under the same lock/,
-  'a second connection would wait for the rows of a lock': /but belongs to another transaction/,
+  'a second connection would wait for the rows of a lock': /it belongs to a second transaction/,
   "a runner has replaced another's role": /share one connection/,
 };
 

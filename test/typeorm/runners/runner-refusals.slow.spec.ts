@@ -78,7 +78,7 @@ describeRunners('A transactional call', (bench) => {
 
     it("is refused if events are collected in a runner's data", async () => {
       collect();
-      await expectRefusal(() => onRunner('a'), 'Use dataSource.transaction()');
+      await expectRefusal(() => onRunner('a'), 'use dataSource.transaction((manager) => …)');
     });
 
     it('publishes the events of transaction() instead', async () => {

@@ -47,7 +47,8 @@ export function checkKnownOptions<Options extends object>(
   if (isClient) throw notOptions('a client');
   const connection = CONNECTION.test(unknown) ? usage?.connection : undefined;
   throw new LockConfigurationError(
-    `${where}: there is no option "${unknown}".${sentence(connection)} There are ${Object.keys(names).join(', ')}${elsewhere && !connection ? `; ${elsewhere}` : ''}.`,
+    `${where}: there is no option "${unknown}".${sentence(connection)} The options are ` +
+      `${Object.keys(names).join(', ')}${elsewhere && !connection ? `; ${elsewhere}` : ''}.`,
   );
 }
 

@@ -23,7 +23,7 @@ describe('the options of a lock', () => {
     [{ transaction: '' }, /transaction must be/],
     [{ leaseTime: 5_000 }, /no option "leaseTime"\. It is called "holdAtMost" here/],
     [{ lockAtMostFor: 5_000 }, /It is called "ttl" here/],
-    [{ whatever: 1 }, /no option "whatever"\. There are waitTime, ttl/],
+    [{ whatever: 1 }, /no option "whatever"\. The options are waitTime, ttl/],
     [{ holdAtLeast: 2_000, holdAtMost: 1_000 }, /holdAtLeast must not be above holdAtMost, which is 1000/],
     [{ whenUnavailable: 'run', transaction: true }, /contradict each other/],
     [{ limit: 0 }, /limit must be a whole number from 1, got 0/],

@@ -86,7 +86,7 @@ export class LockBusyError extends LockError {
     const { key, waited, queueLength, holder, remainingGracePeriod } = details;
     const facts = [
       holder === undefined ? undefined : `held by ${holder}`,
-      queueLength === undefined ? undefined : `${queueLength} waiting`,
+      queueLength ? `${queueLength} ${queueLength === 1 ? 'call' : 'calls'} waiting` : undefined,
     ].filter((fact) => fact !== undefined);
     const state =
       remainingGracePeriod === undefined
@@ -95,7 +95,7 @@ export class LockBusyError extends LockError {
           'earlier holder may still be running';
     super(
       `"${key}" ${state} (waited ${Math.round(waited)} ms${facts.map((fact) => `, ${fact}`).join('')}). ` +
-        (remainingGracePeriod === undefined ? USUAL_ADVICE : 'Try again later, or raise waitTime.'),
+        (remainingGracePeriod === undefined ? USUAL_ADVICE : GRACE_ADVICE),
       details,
     );
     this.waited = waited;
@@ -107,7 +107,14 @@ export class LockBusyError extends LockError {
   }
 }
 
-const USUAL_ADVICE = 'Try again later, raise waitTime, or say with whenBusy what to do instead.';
+/** The cure for a wait that was too short. */
+export const RAISE_WAIT_TIME = "raise waitTime, as in @DistributedLock(key, { waitTime: '30s' })";
+
+const USUAL_ADVICE =
+  `Try again later, or ${RAISE_WAIT_TIME}. If a locked method may be skipped while its lock is busy, add whenBusy: ` +
+  "'skip', and the call returns undefined instead of throwing.";
+
+const GRACE_ADVICE = `No new call gets the lock until this grace period ends by itself. Try again later, or ${RAISE_WAIT_TIME}.`;
 
 /** The cure for calls that take their keys in opposite orders. */
 export const ONE_ORDER = 'lock all keys in the outer call, as an array';
@@ -157,7 +164,7 @@ export class LockLostError extends LockError {
   declare readonly result: unknown;
   /** Whether it is certain that the call's transaction was rolled back. */
   readonly isRolledBack: boolean;
-  /** What to do, where a plain retry is not the answer. The message ends with it. */
+  /** What to do, where a plain retry is not the answer. The message has it in place of the advice on a retry. */
   readonly remedy: string | undefined;
 
   constructor(
@@ -169,13 +176,7 @@ export class LockLostError extends LockError {
     } = {},
   ) {
     const { key, isRolledBack = false, remedy } = context;
-    const [outcome, usualAdvice] = isRolledBack
-      ? ['Its transaction was rolled back', 'so you can retry what the call did in it.']
-      : [
-          'The work may be done, wholly or in part',
-          "so don't retry blindly: check first, or use fenced transactions.",
-        ];
-    const advice = remedy === undefined ? `${outcome}, ${usualAdvice}` : `${outcome}. ${remedy}`;
+    const advice = adviceOnLoss(String(reason), isRolledBack, remedy);
     const failure = isByQuery(reason)
       ? `The call with the lock on "${key}" failed`
       : `The lock on "${key}" was lost`;
@@ -198,6 +199,59 @@ export const DEADLOCKED_QUERY = 'a deadlock ended its transaction';
 export const BROKEN_TRANSACTION = 'its transaction takes no more statements';
 export const UNCONFIRMED_COMMIT = 'the COMMIT was not confirmed';
 export const ENDING_STATEMENT = 'a statement ended its transaction';
+
+/** How the `reason` of a {@link LockLostError} begins if an option can prevent the loss. The core of `redisLock` has the last two. */
+export const HELD_TOO_LONG = 'it was held for holdAtMost';
+const NOT_RENEWED = 'it could not be renewed before its lease ended';
+const SHUT_DOWN = 'the application shut down and did not wait any longer';
+
+/** What the `reason` of a {@link LockLostError} gains if the error rejects a query that comes after the loss. */
+export const LATER_QUERY_REFUSED = 'A later query was refused';
+export const FIRST_WRITE_REFUSED = "The call's first write was refused";
+
+/** The cure for calls that a shutdown cuts off. */
+export const RAISE_SHUTDOWN_TIMEOUT =
+  "To let such calls finish, raise shutdownTimeout in LockModule.forRoot(), as in { shutdownTimeout: '1m' }";
+
+const PREVENTIONS = [
+  [
+    HELD_TOO_LONG,
+    "If the method needs more time, raise holdAtMost, as in @DistributedLock(key, { holdAtMost: '5m' }).",
+  ],
+  [
+    NOT_RENEWED,
+    "If the process pauses or blocks its event loop, raise ttl, as in @DistributedLock(key, { ttl: '1m' }).",
+  ],
+  [SHUT_DOWN, `${RAISE_SHUTDOWN_TIMEOUT}.`],
+] as const;
+
+const ADD_TRANSACTION =
+  'If a short method writes without a transaction, give it one, so that a lost lock rolls its writes back: ' +
+  '@DistributedLock(key, { transaction: true }).';
+
+const KEEP_LATER_QUERY =
+  'Only if the later query must outlive the rollback, as a log entry must, send it in outsideLocks(() => …).';
+
+/** What the message of a {@link LockLostError} says after its reason: what is stored, then the usual cure, then the rare one. */
+function adviceOnLoss(reason: string, isRolledBack: boolean, remedy: string | undefined): string {
+  // After a failed query, the method may want to record the failure. After a lost lock, it must not write at all.
+  const wayOut = isByQuery(reason) && reason.includes(LATER_QUERY_REFUSED) ? ` ${KEEP_LATER_QUERY}` : '';
+  const outcome = isRolledBack
+    ? "The call's transaction was rolled back"
+    : 'The work may be done, wholly or in part';
+  // The remedy of a refused first write says itself which work may be done.
+  if (remedy !== undefined)
+    return reason.endsWith(FIRST_WRITE_REFUSED) && !isRolledBack ? remedy : `${outcome}. ${remedy}${wayOut}`;
+  const retry = isRolledBack
+    ? 'so you can retry the call. A retry repeats any work outside the transaction, such as a mail.'
+    : "so don't retry blindly: check first what is stored.";
+  const prevention = PREVENTIONS.find(([start]) => reason.startsWith(start))?.[1];
+  const mayLackTransaction = !isRolledBack && !isByQuery(reason) && !reason.startsWith(BROKEN_TRANSACTION);
+  return (
+    [`${outcome}, ${retry}`, prevention, mayLackTransaction && ADD_TRANSACTION].filter(Boolean).join(' ') +
+    wayOut
+  );
+}
 
 /** Whether this `reason` of a {@link LockLostError} is that of a failed query or a deadlock. */
 export function isByQuery(reason: string): boolean {
@@ -292,6 +346,8 @@ const CLASSES: Readonly<Record<LockErrorCode, unknown>> = {
 
 /** The error of calls that wait, or begin, when the application shuts down. */
 export function shutdownError(key: string, strategy: string): LockShutdownError {
-  const message = `"${key}" can't be locked: the application is shutting down.`;
+  const message =
+    `"${key}" can't be locked: the application is shutting down. Try again on another server, or after the restart. ` +
+    'If a timer or a consumer makes such calls, stop it in onModuleDestroy().';
   return new LockShutdownError(message, { key, strategy });
 }

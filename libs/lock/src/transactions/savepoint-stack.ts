@@ -10,7 +10,8 @@ import type { Wording } from './transaction-source.js';
 
 /** For work that a transaction's code has not awaited. `afterCommit()` comes first, because only that waits for the commit. */
 export const UNAWAITED_ADVICE =
-  'Await it, or start it with afterCommit(). Use outsideLocks() only for work that must also run after a rollback, such as a retry';
+  'Await that work before the method returns, or start it with afterCommit(() => …). Use outsideLocks() only for ' +
+  'work that must also run after a rollback, such as a retry';
 
 /** What a {@link SavepointStack} needs of its transaction. */
 interface Owner {

@@ -32,8 +32,9 @@ export class HiddenLosses {
     if ((isByQuery(reason) && !isCancelled) || !this.throttle.allows(label)) return;
     // The template where there is one, because keys can have personal data.
     new Logger('DistributedLock').warn(
-      `${label} lost its lock on ${template ?? printable(key)}: ${printable(reason, Infinity)}. ` +
-        "Its caller gets the method's own error instead of a LockLostError: see docs/guides/http.md.",
+      `${label} lost its lock on ${template ?? printable(key)}: ${printable(reason, Infinity)}. Its caller gets the ` +
+        "method's own error instead of a LockLostError. To throw the LockLostError, call " +
+        'currentLease()?.signal.throwIfAborted() in a catch block of the method: see docs/guides/http.md.',
     );
   }
 }

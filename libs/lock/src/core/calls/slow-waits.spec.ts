@@ -52,9 +52,27 @@ describe('the warning of a slow wait', () => {
 
   it.each([
     ['batch for a long queue behind a new holder', 20, ['a', 'b'], true, /queue moves.* option batch/],
-    ['no batch for a single waiter behind a new holder', 20, ['a'], true, /calls fail sooner\.$/],
-    ['nothing about the holder of a free lock', undefined, ['a', 'b'], false, /calls fail sooner\.$/],
-    ['no batch behind a slow holder, and guesses no cause', 2_400, ['a', 'b'], true, /calls fail sooner\.$/],
+    [
+      'no batch for a single waiter behind a new holder',
+      20,
+      ['a'],
+      true,
+      /calls fail sooner instead, lower waitTime, [^.]+\.$/,
+    ],
+    [
+      'nothing about the holder of a free lock',
+      undefined,
+      ['a', 'b'],
+      false,
+      /calls fail sooner instead, lower waitTime, [^.]+\.$/,
+    ],
+    [
+      'no batch behind a slow holder, and guesses no cause',
+      2_400,
+      ['a', 'b'],
+      true,
+      /calls fail sooner instead, lower waitTime, [^.]+\.$/,
+    ],
   ])('advises %s', async (_, heldFor, waiters, held, advice) => {
     waits = new SlowWaits(calls.waiting, calls.holding);
     const holders = () => (heldFor ? [{ name: 'server 1', since: new Date(Date.now() - heldFor) }] : []);
@@ -102,7 +120,9 @@ describe('the warning of a slow wait', () => {
       { isMethod: false },
     );
     await jest.advanceTimersByTimeAsync(2_500);
-    expect(warn.mock.calls).toEqual([[expect.stringMatching(/calls fail sooner\.$/)]]);
+    expect(warn.mock.calls).toEqual([
+      [expect.stringMatching(/calls fail sooner instead, lower waitTime, [^.]+\.$/)],
+    ]);
   });
 
   it("keeps a reader's age after another reader has left", async () => {
@@ -112,7 +132,7 @@ describe('the warning of a slow wait', () => {
     calls.taken(reader, {} as never);
     calls.ended(reader, false);
     await jest.advanceTimersByTimeAsync(100);
-    expect(warn.mock.calls).toEqual([[expect.stringContaining('for 2.4 s. If that is usual')]]);
+    expect(warn.mock.calls).toEqual([[expect.stringContaining('for 2.4 s. If such waits are usual')]]);
   });
 
   it('names no holder if the call has got the lock before the store answers', async () => {
@@ -121,7 +141,9 @@ describe('the warning of a slow wait', () => {
       5_000,
     );
     await jest.advanceTimersByTimeAsync(2_500);
-    expect(warn).toHaveBeenCalledWith(expect.stringContaining('2.5 s for stock:<id>. If that is usual'));
+    expect(warn).toHaveBeenCalledWith(
+      expect.stringContaining('2.5 s for stock:<id>. If such waits are usual'),
+    );
   });
 
   it('comes once in a while, however many wait', async () => {

@@ -217,7 +217,7 @@ describe('the host of a locked method', () => {
     const call = new Stock().find(1);
     await expect(call).rejects.toThrow(LockConfigurationError);
     await expect(call).rejects.toThrow(
-      /^Stock\.find .*withoutLocks\(new Stock\(…\)\), or withoutLocksByDefault\(\) in a setup file, both from 'nestjs-distributed-lock\/testing'/,
+      /^Stock\.find .*withoutLocks\(new Stock\(…\)\), or call withoutLocksByDefault\(\) in a setup file, both from 'nestjs-distributed-lock\/testing'/,
     );
   });
 

@@ -212,6 +212,8 @@ describe('a misspelled property in a key', () => {
     ['<order.owner>', new Row()],
     ['<order.productId>', undefined],
   ])('is not suspected in %s (%#)', (template, order) => {
-    expect(messageOf(template, order)).toMatch(/one lock\. Pass a value\. [^@]+ as the key\.$/);
+    expect(messageOf(template, order)).toMatch(
+      /one lock\. Pass a value in the call\. [^@]+ as the key: @DistributedLock\([^@]+\)\.$/,
+    );
   });
 });

@@ -94,8 +94,10 @@ export class StoreAccess {
   }
 
   unavailable(key: string | undefined, reason: string, cause?: unknown): LockUnavailableError {
+    const name = this.store.name ?? 'the store';
     const advice =
-      this.store.adviceOn?.(cause) ?? `Calls work again when ${this.store.name ?? 'the store'} does.`;
+      this.store.adviceOn?.(cause) ??
+      `Check that ${name} is reachable and healthy. Calls work again when ${name} does.`;
     const message = `${reason.replace(/\.$/, '')}. ${advice}`;
     return new LockUnavailableError(message, { key, strategy: this.strategy, cause });
   }

@@ -793,8 +793,10 @@ describe('the lock in Redis', () => {
       await expect(a.acquire(request({ waitTime: 0 }))).rejects.toThrow(closed);
       await expect(a.acquire(request({ waitTime: 500 }))).rejects.toThrow(closed);
       expect((await a.inspect?.('stock:1'))?.holders[0]?.name).toMatch(/^grace period: Redis lost data/);
-      expect(warnings.filter((line) => line.includes('stay closed'))).toEqual([
-        expect.stringMatching(/^Redis restarted or lost data. Any lock can stay closed .*even an unused one/),
+      expect(warnings.filter((line) => line.includes('during a grace period, even'))).toEqual([
+        expect.stringMatching(
+          /^Redis restarted or lost data. .*no new call gets a lock .*even for a key that was not in use/,
+        ),
       ]);
       warn.mockRestore();
     });

@@ -60,15 +60,26 @@ export function oldSnapshot(label: string, key: string): LockConfigurationError 
  * @param wanted - the level of a nested transaction, in any client's spelling
  * @param actual - that of the transaction around it. Undefined counts as READ COMMITTED.
  * @param option - the option of the client that the wanted level comes from. Undefined if the transaction names its level.
+ * @param mayBeginAround - whether the call works inside a transaction of TypeORM with the wanted level. On PostgreSQL, the statement of
+ * `typeormLock()` takes that transaction's snapshot before it has the lock, so the method's reads would be refused.
  * @throws {LockConfigurationError} the wanted level is REPEATABLE READ or SERIALIZABLE, and stricter than the actual one.
  */
-export function refuseStricterIsolation(wanted: unknown, actual: unknown, option?: string): void {
+export function refuseStricterIsolation(
+  wanted: unknown,
+  actual: unknown,
+  option?: string,
+  mayBeginAround = false,
+): void {
   const rank = rankOf(wanted);
   if (rank <= rankOf(actual)) return;
+  const around = mayBeginAround
+    ? 'If the method needs the level, begin the outermost transaction with it, around the locked call: ' +
+      `dataSource.transaction('${LEVELS[rank]}', () => this.lockedMethod()). `
+    : '';
   const advice =
     option === undefined
-      ? 'Remove the level if the lock covers all rows that the method reads, and all code that writes such rows takes the lock. ' +
-        'Otherwise run the transaction before or after the locked method, or on another data source.'
+      ? 'Remove the level if the lock covers all rows that the method reads, and all code that writes such rows takes ' +
+        `the lock. ${around}Otherwise run the transaction before or after the locked method, or on another data source.`
       : `Its level comes from ${option}. Remove the level there, or begin this transaction with READ COMMITTED.`;
   throw new LockConfigurationError(
     `A transaction can't be ${LEVELS[rank]} inside the lock's transaction, which is ${LEVELS[rankOf(actual)]}. It was not begun. ${advice}`,

@@ -105,11 +105,11 @@ export class JoinedFailures {
     const { failure, transaction } = this;
     if (failure?.joined === undefined || !this.mayLoseWrites) return;
     throw new LockConfigurationError(
-      `Your transaction around ${failure.joined.label} was rolled back at its COMMIT, and none of its writes are stored. A query on the ` +
-        `injected client had joined the ${transaction.name}, and its error was caught (${databaseTextOf(failure.error)}). ` +
-        'PostgreSQL ends a transaction after any failed query. Wrap that query in a nested transaction. With TypeORM, begin ' +
-        "that on your transaction's manager, and query through the callback's manager. " +
-        'Or move the lock out of your transaction, and take it first: see rule 5 in docs/rules.md.',
+      `Your transaction around ${failure.joined.label} was rolled back at its COMMIT, and none of its writes are ` +
+        `stored. A query on the injected client had joined the ${transaction.name}, and its error was caught ` +
+        `(${databaseTextOf(failure.error)}). PostgreSQL ends a transaction after any failed query. Wrap that query in a ` +
+        "nested transaction. With TypeORM, begin it on your transaction's manager: await manager.transaction((nested) => " +
+        'nested.insert(…)). Or move the lock out of your transaction, and take it first: see rule 5 in docs/rules.md.',
       { key: transaction.firstKey },
     );
   }

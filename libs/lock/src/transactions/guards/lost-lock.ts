@@ -5,7 +5,7 @@
  * Only the first write is refused. After a stored debit, a refused credit would leave half of the method's work. A statement that the
  * server has refused doesn't count as the first, nor does a transactional call that was rolled back.
  */
-import { LockLostError } from '../../contracts/lock-error.js';
+import { FIRST_WRITE_REFUSED, LockLostError } from '../../contracts/lock-error.js';
 import { callsAround, type HoldingCall } from '../../core/calls/calls-around.js';
 import { currentFrame } from '../../core/tree/frames.js';
 import { askWhichWrite, SURE_WRITE, unlessRefused, writeOf, type Refusal, type Sent } from './sent.js';
@@ -68,7 +68,9 @@ function refusalAfter({ signal }: HoldingCall): Error {
   if (!(loss instanceof LockLostError)) return loss;
   const { key, strategy, reason } = loss;
   const remedy =
-    "To store such a write anyway, as the record of a payment, send it in outsideLocks(), or set whenLost: 'ignore'.";
+    'The write could have overwritten the data of the next holder. You can retry the call, but check first what else ' +
+    'the method has done, such as a payment or a mail. If the write must be stored even without the lock, as the ' +
+    "record of a payment must, send it in outsideLocks(() => …), or add whenLost: 'ignore' to the lock's options.";
   const context = { key, strategy, remedy, cause: loss };
-  return new LockLostError(`${reason}. The call's first write was refused`, context);
+  return new LockLostError(`${reason}. ${FIRST_WRITE_REFUSED}`, context);
 }

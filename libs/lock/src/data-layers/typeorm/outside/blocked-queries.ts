@@ -44,7 +44,8 @@ export async function failIfBlocked<T>(
     const cancelled = await cancelling;
     if (!Array.isArray(cancelled) || cancelled.length === 0) throw cause;
     throw new LockConfigurationError(
-      `A query would wait for its own caller: the transaction around it has locked its row on another connection. ${advice}`,
+      'A query would wait for its own caller: the query runs on another connection, and needs a row that the ' +
+        `transaction around it has locked. So the query was cancelled. ${advice}`,
       { key: transaction.firstKey, cause },
     );
   } finally {

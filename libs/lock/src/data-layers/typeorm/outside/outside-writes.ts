@@ -63,9 +63,10 @@ export function refusalOfOutsideWrite(
   }
   return call.node.refuse(
     new LockConfigurationError(
-      `${label} writes through a query runner that is outside its transaction, so a rollback would leave that write. It was ` +
-        "refused. Use an injected repository, or call the method inside that runner's manager.transaction(…). If the write must " +
-        'outlive a rollback, send it in outsideLocks(). If Nest provides a proxy or copy of the data source, provide the data source itself.',
+      `${label} writes through a query runner that is outside its transaction, so a rollback would leave that write. ` +
+        "The write was refused. Use an injected repository, or call the method inside that runner's " +
+        'manager.transaction(…). If the write must outlive a rollback, send it in outsideLocks(). If Nest provides a ' +
+        'proxy or copy of the data source, provide the data source itself.',
       { key },
     ),
   );
@@ -88,8 +89,8 @@ export function markingSave<T>(manager: Manager, save: () => T): T {
 export function refusalOfLateWrite(transaction: Transaction): Error {
   if (!transaction.isCommitted) return transaction.refusal();
   return new LockNotOwnedError(
-    `A write came too late: it uses the manager or query runner of the ${transaction.name}, which has ended. Await it inside ` +
-      'the locked method. To write after the commit, use an injected repository in afterCommit().',
+    `A write came too late: it uses the manager or query runner of the ${transaction.name}, which has ended. Await ` +
+      'the write inside the locked method. To write after the commit, use an injected repository in afterCommit().',
     { key: transaction.firstKey },
   );
 }

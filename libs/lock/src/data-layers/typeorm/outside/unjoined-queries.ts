@@ -35,9 +35,9 @@ export interface UnjoinedQuery<T> {
 const CONTROL = /^(?:START|SET|COMMIT|ROLLBACK)\b/;
 
 const USE_MANAGER =
-  "Send it through that transaction's manager, or give the locked method transaction: true.";
+  "Send the query through that transaction's manager, or give the locked method transaction: true.";
 const USE_CALL =
-  "Send it through the data source of the locked method's transaction, or one of its repositories.";
+  "Send the query through the data source of the locked method's transaction, or one of its repositories.";
 
 /** The runners that have made a setting of their own. On the connection of another transaction, they would have that one's tenant. */
 const withSettings = new WeakSet<Runner>();
@@ -249,8 +249,9 @@ function outlivesRead(key: string): LockConfigurationError {
 
 function wouldJoin(key: string | undefined): LockConfigurationError {
   return new LockConfigurationError(
-    `A write was refused: it needs a table that a call under "${key}" has changed in the transaction around it, but belongs to another ` +
-      "transaction. Send it through the outer transaction's manager, or start it with afterCommit().",
+    `A write was refused: it belongs to a second transaction, and needs a table that a call under "${key}" has ` +
+      "changed in the outer transaction, which is not committed yet. Send the write through the outer transaction's " +
+      'manager, as in manager.save(…), or start it with afterCommit(() => …).',
     { key },
   );
 }

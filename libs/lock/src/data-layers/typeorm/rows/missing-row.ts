@@ -48,7 +48,9 @@ export function impossibleValue(resource: Resource, key: string, cause: LockKeyE
   const columns = resource.columns.map(({ property }) => `${name}.${property}`).join(' or ');
   const transformer = resource.columns.some(({ metadata }) => metadata.transformer) ? TRANSFORMER : '';
   const error = new LockTargetNotFoundError(
-    `"${key}" can't be locked: there is no such row, because ${columns} can't hold that value.${transformer}`,
+    `"${key}" can't be locked: there is no such row, because ${columns} can't hold that value. If a client has sent a ` +
+      "bad id, nothing is wrong. If the value belongs to another column, name that column with the resource's option " +
+      `by in typeormLock().${transformer}`,
     { key, strategy: cause.strategy, cause },
   );
   const warning =

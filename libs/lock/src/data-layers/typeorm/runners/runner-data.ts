@@ -122,13 +122,14 @@ export function showData(save: RunningSave, on: Runner, data: object): void {
 }
 
 export const COMMIT_REPLACED =
-  'commitTransaction() was replaced on a query runner inside it, and would run too early or never. Publish in afterCommit() or ' +
-  'afterTransactionCommit instead';
+  'commitTransaction() was replaced on a query runner inside it, and the replacement would run too early or never. ' +
+  "To publish events after the commit, use afterCommit(() => …) or a subscriber's afterTransactionCommit() instead";
 
 export const WRAPPER_MISSES_DATA =
-  "a query runner has collected values in its data, and your wrapper of commitTransaction() or release() runs only for the call's own " +
-  'runner. Use dataSource.transaction() in place of that runner';
+  'a query runner has collected values in its data property, but your wrapper of commitTransaction() or release() ' +
+  "runs only for the runner of the lock's transaction, and would miss those values. In the locked method, use " +
+  'dataSource.transaction((manager) => …) in place of dataSource.createQueryRunner()';
 
 export const ROLLBACK_BEFORE_COMMIT =
-  'a query runner has committed one transaction and rolled back the next, so subscribers would drop the events of both. Create a new ' +
-  'query runner for each transaction';
+  'a query runner has committed one transaction and rolled back the next, so subscribers would drop the events of ' +
+  'both. Create a new query runner for each transaction, with dataSource.createQueryRunner()';

@@ -38,8 +38,9 @@ export function sourceOfUrl(
     const place = ignored.find((name) => name !== 'user');
     if (place !== undefined) {
       throw new LockConfigurationError(
-        `sqlLock: pg ignores options.${place} beside a url, so the locks would be elsewhere than it says. ` +
-          'Remove it, which leaves them there. Or stop all servers, and put it into the url.',
+        `sqlLock: pg ignores options.${place} beside a url, so the locks would not be where that option says. To keep the ` +
+          `locks where the url says, remove options.${place}. To move the locks, stop all servers, and put the option's ` +
+          'value into the url.',
       );
     }
     return {
@@ -70,7 +71,7 @@ function joinedTls(ofMode: object | undefined, ssl: unknown): unknown {
   if (typeof ssl === 'object') return { ...ofMode, ...ssl };
   throw new LockConfigurationError(
     "sqlLock: the url asks to check the server's name, which mysql2 can't do with a named profile as options.ssl. " +
-      'Write ssl: { ca } with the certificate, or put ssl-mode=VERIFY_CA into the url.',
+      "Write ssl: { ca } with the authority's certificate. To check only the certificate, and not the name, put ssl-mode=VERIFY_CA into the url.",
   );
 }
 
