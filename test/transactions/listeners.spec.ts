@@ -1,12 +1,13 @@
 /** Listeners that their sender can't await. Each sale reads the quantity, and writes one more. */
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Injectable } from '@nestjs/common';
+import { Injectable, Logger } from '@nestjs/common';
 import { CqrsModule, EventBus } from '@nestjs/cqrs';
 import { EventEmitter2, EventEmitterModule, OnEvent } from '@nestjs/event-emitter';
 import { outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { eventually } from '../support/eventually';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { describeWithTwin, outcome } from '../support/typeorm/lock-bench';
 import { Stock } from '../support/typeorm/stock.entity';
@@ -108,6 +109,41 @@ describeWithTwin('MariaDB', 'a listener', (bench) => {
         expect([await Promise.all(heard), await quantity()]).toEqual([['fine'], 2]);
       },
     );
+
+    it.each(['prependListener', 'once'] as const)(
+      'with async of %s() runs after its sender too',
+      async (add) => {
+        const [emitter, begun] = [app.module.get(EventEmitter2), gate()];
+        emitter[add]('async', () => void (heard.push(outcome(locked(sell))), begun.open()), { async: true });
+        const send = () => emitter.emitAsync('async', { work: async () => undefined, begun: begun.passed });
+        await locked(() => sell(() => send().then(() => sleep(50))));
+        expect([await Promise.all(heard), await quantity()]).toEqual([['fine'], 2]);
+      },
+    );
+
+    it('of an emitAsync() that a listener of emit() awaits runs after the first sender', async () => {
+      const forward = (work: Work) => emit(() => app.module.get(EventEmitter2).emitAsync('sold', { work }));
+      await locked(saleBeside(forward));
+      expect([await Promise.all(heard), await quantity()]).toEqual([['fine', 'fine'], 2]);
+    });
+
+    if (transaction)
+      it('with async that returns its call is logged if its sender throws', async () => {
+        const [emitter, begun] = [app.module.get(EventEmitter2), gate()];
+        const logged = jest.spyOn(Logger.prototype, 'error').mockImplementation(() => undefined);
+        emitter.on('other', (() => (begun.open(), locked(sell))) as () => void, { async: true });
+        const method = () =>
+          emitter
+            .emitAsync('other')
+            .then(() => begun.passed)
+            .then(() => Promise.reject(new Error('no')));
+        await expect(locked(method)).rejects.toThrow('no');
+        await eventually('it is logged', () =>
+          logged.mock.calls.join().includes('its sender was rolled back'),
+        );
+        logged.mockRestore();
+        expect(await quantity()).toBe(0);
+      });
 
     it('that makes its call only after emitAsync() has settled runs after that method', async () => {
       const settled = gate();

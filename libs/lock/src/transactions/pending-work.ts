@@ -9,16 +9,22 @@ import type { Level } from './level.js';
 export type Member = Pick<CallNode, 'label' | 'isDone' | 'commitsWithSender'>;
 
 /**
- * How often the commit's time limit may start again, for each member that is pending when the commit begins to wait. A listener may
- * make several locked calls in a row, or emit further events. But an endless loop of calls must not keep the lock for ever.
+ * How often the commit's time limit may start again, for each of the calls that are pending at once. A listener may make several locked
+ * calls in a row, or emit further events. But an endless loop of calls must not keep the lock for ever.
  */
-const MAX_RESTARTS_PER_MEMBER = 10;
+const MAX_RESTARTS_PER_CALL = 10;
+
+/** For how long after the start of the commit's wait those calls are counted. A listener may read a row before it makes its call. */
+const MAX_COUNTING_MS = 10_000;
 
 export class PendingWork {
   /** Only an operation has a `level`. */
   private readonly members = new Map<Member, { hasWritten: boolean; readonly level?: Level }>();
-  private progressAt: number | undefined;
-  private restartsLeft = 0;
+  private calls = 0;
+  /** Set once the commit waits. Its times are by `performance.now()`. */
+  private wait:
+    | { readonly since: number; progressAt: number; mostCalls: number; restarts: number }
+    | undefined;
 
   /** @param onEnd - called when a member has ended */
   constructor(private readonly onEnd: () => void) {}
@@ -31,7 +37,11 @@ export class PendingWork {
     const known = this.members.get(call);
     if (known !== undefined) return void (known.hasWritten ||= hasWritten);
     this.members.set(call, { hasWritten });
-    void call.done().then(() => this.end(call));
+    this.calls += 1;
+    const { wait } = this;
+    if (wait !== undefined && performance.now() - wait.since < MAX_COUNTING_MS)
+      wait.mostCalls = Math.max(wait.mostCalls, this.calls);
+    void call.done().then(() => this.endCall(call));
   }
 
   /** The operation is pending until the returned function is called. */
@@ -46,22 +56,27 @@ export class PendingWork {
     this.members.delete(call);
   }
 
-  private end(member: Member): void {
-    if (!this.members.delete(member)) return;
-    if (this.restartsLeft > 0) {
-      this.restartsLeft -= 1;
-      this.progressAt = performance.now();
+  private endCall(call: CallNode): void {
+    const { wait } = this;
+    this.calls -= 1;
+    if (wait !== undefined && wait.restarts < wait.mostCalls * MAX_RESTARTS_PER_CALL) {
+      wait.restarts += 1;
+      wait.progressAt = performance.now();
     }
-    this.onEnd();
+    this.end(call);
+  }
+
+  private end(member: Member): void {
+    if (this.members.delete(member)) this.onEnd();
   }
 
   /**
-   * The time from which the commit's limit counts, by `performance.now()`: the first call of this method, and then the end of each member.
+   * The time from which the commit's limit counts, by `performance.now()`: the first call of this method, and then the end of each call.
    * The listeners of an import all start when its method ends, and take turns at its key, so together they may need minutes.
    */
   lastProgress(): number {
-    if (this.progressAt === undefined) this.restartsLeft = this.members.size * MAX_RESTARTS_PER_MEMBER;
-    return (this.progressAt ??= performance.now());
+    const now = performance.now();
+    return (this.wait ??= { since: now, progressAt: now, mostCalls: this.calls, restarts: 0 }).progressAt;
   }
 
   hasOperationIn(outer: Level): boolean {

@@ -10,7 +10,8 @@ import {
 } from '../index.js';
 import { LockTestingModule, TestLocks } from '../entries/testing.js';
 import { gate } from '../testing/strategy-contract/checks.js';
-import { asListeners } from '../core/calls/senders.js';
+import { asAwaitedListeners, asListeners } from '../core/calls/senders.js';
+import { Level } from './level.js';
 import { Transaction } from './transaction.js';
 
 const nextTurn = realTurn;
@@ -166,9 +167,36 @@ describe('a transaction', () => {
       never.open();
     });
 
+    it('commits after 30 of them that make their calls only while it waits for the first', async () => {
+      let ended = 0;
+      const listen = (delay: number) => sleep(delay).then(() => inTransaction(() => sleep(2_000)));
+      const send = async () => {
+        void listener(() => sleep(2_000));
+        for (let index = 0; index < 30; index += 1)
+          void asListeners([], () => listen(500)).then(() => (ended += 1));
+      };
+      await inVirtualTime(inTransaction(send));
+      expect(ended).toBe(30);
+    });
+
+    it.each<[string, (listen: () => unknown) => unknown]>([
+      ['an emitAsync() that is not awaited', (listen) => void asAwaitedListeners([], listen)],
+      [
+        'a nested call that has ended',
+        (listen) => locks.run('stock', () => asListeners([], () => void sleep(0).then(listen))),
+      ],
+    ])('fails if one of %s does not end', async (title, send) => {
+      const never = gate();
+      const key = title.includes('nested') ? 'stock' : 'order';
+      const listen = () => locks.run(key, () => never.passed, { transaction: true }).catch(String);
+      const method = async () => (await send(listen), sleep(500));
+      await expect(inVirtualTime(inTransaction(method))).rejects.toThrow('was still running');
+      never.open();
+    });
+
     it('fails if one emits its own event for ever', async () => {
       const send = async (): Promise<void> => void listener(() => sleep(500).then(send)).catch(String);
-      await expect(inVirtualTime(inTransaction(send))).rejects.toThrow('did not end in time');
+      await expect(inVirtualTime(inTransaction(send))).rejects.toThrow('was still running');
     });
 
     it.each([
@@ -205,6 +233,13 @@ describe('a transaction', () => {
         'did not end in time',
       );
       never.open();
+    });
+
+    it('rolls a savepoint back without waiting for an operation outside it', async () => {
+      const stopWaiting = transaction.enter(() => transaction.waitFor('save()'));
+      // The fake timers stand still, so a wait would never end.
+      await expect(transaction.beforeRollback(new Level(transaction.root))).resolves.toBeUndefined();
+      stopWaiting();
     });
 
     it('rolls back after a throw, although a loop of writes would go on', async () => {
