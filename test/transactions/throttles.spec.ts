@@ -80,6 +80,11 @@ describe('in a transactional call', () => {
     expect(runs).toBe(count);
   });
 
+  it('runs one of several parallel calls whose waitTime ends before the holdAtLeast', async () => {
+    await inOrder(() => Promise.all([1, 2, 3].map(() => mail({ ...ONCE, waitTime: 20_000 }))));
+    expect(runs).toBe(1);
+  });
+
   it('runs a call again when the holdAtLeast is over', async () => {
     const again = () => mail({ ...ONCE, holdAtLeast: 50 }).then(() => runs === 2);
     await inOrder(() => eventually('the second call runs', again));
