@@ -4,6 +4,7 @@ import { Controller, Inject, Module, type Provider } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { ClientProxyFactory, MessagePattern, Transport } from '@nestjs/microservices';
 import { DistributedLock, LockModule, memoryLock, LockService } from 'nestjs-distributed-lock';
+import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { firstValueFrom } from 'rxjs';
 import { DataSource } from 'typeorm';
 import { DATA_LAYERS } from '../support/cls/data-layers';
@@ -62,6 +63,18 @@ it("keeps a consumer's lock until its commit with TypeORM, before onModuleInit",
   const transaction: Transaction = (work) =>
     dataSource.transaction((manager) => work(() => manager.query('SELECT 1')));
   expect(await isHeldBeforeCommit({ provide: DataSource, useValue: dataSource }, transaction)).toBe(true);
+});
+
+it('makes no data layer for its consumers, because a hook may still make its pool', async () => {
+  const transactions = jest.fn(typeormTransactions());
+  const providers = [{ provide: DataSource, useValue: bench.dataSource }];
+  @Module({ imports: [LockModule.forRoot({ strategy: memoryLock(), transactions })], providers })
+  class Root {}
+  const app = await NestFactory.create(Root, { abortOnError: false });
+  app.connectMicroservice({ transport: Transport.TCP, options: { host: '127.0.0.1', port: 0 } });
+  const before = transactions.mock.calls.length;
+  await app.init().finally(() => app.close());
+  expect([before, transactions.mock.calls.length]).toEqual([0, 1]);
 });
 
 describe.each(CLIENT_NAMES)('with %s', (name) => {
