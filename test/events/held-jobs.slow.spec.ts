@@ -270,6 +270,18 @@ describe.each([
     expect(add.mock.calls).toEqual([['a', {}]]);
   });
 
+  it('holds the job of a subclass, whose add() keeps its default options and its own answer', async () => {
+    class Mails extends Queue {
+      override async add(name: string, data: unknown, options = { attempts: 3 }): Promise<never> {
+        return (await super.add(name, data, options)).id as never;
+      }
+    }
+    const app = await start(ROW_LOCK, (queue) => Object.setPrototypeOf(queue, Mails.prototype) as Mails);
+    const before = await app.sell(async () => [await app.queue.add('a', {}), await waiting(app)]);
+    const [job] = await app.other.getJobs(['waiting']);
+    expect([before, job.opts.attempts]).toEqual([['1', ''], 3]);
+  });
+
   it('leaves the mock of a queue alone', async () => {
     const add = jest.fn();
     const { sell, queue } = await start(ROW_LOCK, () => ({ add }));

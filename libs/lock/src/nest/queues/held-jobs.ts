@@ -10,10 +10,11 @@
 import type { ModulesContainer } from '@nestjs/core';
 import { atMost } from '../../contracts/at-most.js';
 import { attempt } from '../../contracts/proxied-providers.js';
-import { wrapMethod, type Method } from '../../contracts/wrap-method.js';
+import { isFirstPatch } from '../../contracts/wrap-method.js';
 import { levelsAround, type Transaction } from '../../transactions/transaction.js';
 import { HOLD_MS, JobStarter } from './job-starter.js';
 import { findQueues } from './queue-finder.js';
+import { wrapBelowOverrides, wrapUnlessSpied } from './queue-wrappers.js';
 import type { Job, JobOptions, Queue, QueuePackage } from './queue-packages.js';
 
 /** How long the end of a call waits for the start of its jobs. */
@@ -35,9 +36,10 @@ const heldJobs = new WeakMap<Transaction, Map<Job, JobStarter>>();
 const lookers = new WeakSet<Transaction>();
 
 export function holdJobsOfQueues(modules: ModulesContainer): void {
-  // An own `add` is a spy, or the wrapper of an earlier search. A frozen queue can't be wrapped.
+  // An own `add` is a spy. A frozen queue can't be wrapped.
   for (const [queue, found] of findQueues(modules))
-    if (!Object.hasOwn(queue, 'add')) attempt(() => new JobHolder(queue, found).wrapQueue());
+    if (!Object.hasOwn(queue, 'add') && isFirstPatch(queue, 'held jobs'))
+      attempt(() => new JobHolder(queue, found).wrapQueue());
 }
 
 /** There is one for each queue. */
@@ -53,14 +55,14 @@ class JobHolder {
 
   wrapQueue(): void {
     const { queue } = this;
-    wrapMethod(queue, 'add', (add, args) => {
+    wrapBelowOverrides(queue, 'add', (add, args) => {
       const transaction = writingTransaction();
       const index = this.queuePackage.optionsIndex(args);
       const options = this.optionsToSend(args[index] as JobOptions | undefined, transaction);
       if (options === args[index]) return add(...args);
       return this.holdAdded(add(...Object.assign([...args], { [index]: options })), transaction);
     });
-    wrapUnlessSpied(queue, 'addBulk', (addBulk, [given, ...rest]) => {
+    wrapBelowOverrides(queue, 'addBulk', (addBulk, [given, ...rest]) => {
       if (!Array.isArray(given)) return addBulk(given, ...rest);
       const transaction = writingTransaction();
       const jobs = given.map((job: { readonly opts?: JobOptions }) => {
@@ -130,14 +132,6 @@ class JobHolder {
 
 function hasHoldDelay(job: unknown): job is Job {
   return (job as Partial<Job> | null | undefined)?.opts?.delay === HOLD_MS;
-}
-
-function wrapUnlessSpied(
-  object: object,
-  name: string,
-  wrapper: (method: Method, args: unknown[]) => unknown,
-): void {
-  if (!Object.hasOwn(object, name)) wrapMethod(object, name, wrapper);
 }
 
 /** Makes methods of an object wait for `first`, if that returns a promise. */

@@ -11,6 +11,9 @@ import { packageOf, type Queue, type QueuePackage } from './queue-packages.js';
 /** How many entries of one collection are searched. A cache of millions would slow the startup. */
 const MAX_SEARCHED_ENTRIES = 1_000;
 
+/** Plain objects with more entries than that. Listing a million keys takes half a second, so they are searched only once. */
+const oversized = new WeakSet<object>();
+
 export function findQueues(modules: ModulesContainer): ReadonlyMap<Queue, QueuePackage> {
   const providers = new Set(providedBy(modules));
   const fields = new Set(providers.values().flatMap(objectsIn));
@@ -36,12 +39,13 @@ function isList(value: object): value is { values(): IteratorObject<unknown> } {
 
 /** It reads no getter, because that may open a connection. */
 function objectsIn(owner: object): readonly object[] {
-  if (ArrayBuffer.isView(owner)) return [];
+  if (ArrayBuffer.isView(owner) || oversized.has(owner)) return [];
   const values = attempt(() => {
     const all = isList(owner)
       ? owner.values()
       : Iterator.from(Object.keys(owner)).map((name) => ownValue(owner, name));
     return all.take(MAX_SEARCHED_ENTRIES).toArray();
   });
+  if (values?.length === MAX_SEARCHED_ENTRIES && !isList(owner)) oversized.add(owner);
   return (values ?? []).filter((value) => typeof value === 'object' && value !== null);
 }

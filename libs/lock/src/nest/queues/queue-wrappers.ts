@@ -1,0 +1,29 @@
+/** Wraps the methods of one queue or job, without disturbing a test's spies or an application's subclass. */
+import { isFirstPatch, wrapMethod, type Method } from '../../contracts/wrap-method.js';
+
+type Wrapper = (method: Method, args: unknown[]) => unknown;
+
+export function wrapUnlessSpied(object: object, name: string, wrapper: Wrapper): void {
+  if (!Object.hasOwn(object, name)) wrapMethod(object, name, wrapper);
+}
+
+/** The wrappers of queues whose class overrides a method, by the method's name. */
+const belowOverrides = new WeakMap<object, Map<string, Wrapper>>();
+
+/**
+ * A subclass may give `add()` default options, or return only the job's id. So its override gets the application's arguments, and the
+ * wrapper runs where the override calls the package's method. Other queues of that package pass through unchanged.
+ */
+export function wrapBelowOverrides(queue: object, name: string, wrapper: Wrapper): void {
+  const owners: object[] = [];
+  for (let each = Reflect.getPrototypeOf(queue); each !== null; each = Reflect.getPrototypeOf(each))
+    if (Object.hasOwn(each, name)) owners.push(each);
+  if (owners.length < 2) return wrapUnlessSpied(queue, name, wrapper);
+  belowOverrides.set(queue, (belowOverrides.get(queue) ?? new Map<string, Wrapper>()).set(name, wrapper));
+  const ofPackage = owners[owners.length - 1];
+  if (!isFirstPatch(ofPackage, name)) return;
+  wrapMethod(ofPackage, name, (method, args, self) => {
+    const own = belowOverrides.get(self)?.get(name);
+    return own === undefined ? method(...args) : own(method, args);
+  });
+}
