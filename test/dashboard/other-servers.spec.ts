@@ -2,6 +2,7 @@ import { once, setMaxListeners } from 'node:events';
 import { type INestApplication, Injectable } from '@nestjs/common';
 import { DistributedLock, leaseLock, LockService } from 'nestjs-distributed-lock';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
+import { LeaseTable } from '../../libs/lock/src/sql/lease-table';
 import { command } from '../managed/support';
 import { eventually } from '../support/eventually';
 import { DATABASES, outcome, wish } from '../support/typeorm/lock-bench';
@@ -74,6 +75,24 @@ describe.each(DATABASES)('the calls of another server with sqlLock on $database'
     } finally {
       await silent.close?.();
     }
+  });
+
+  it('no longer count as waiting once their lock is free, although their notice is still there', async () => {
+    const [holding, looking] = [await live.start(Exports), await live.start(Exports)];
+    const waiting = async () => (await looking.get(LockService).list()).locks.map((lock) => lock.waiting);
+    const lease = await holding.get(LockService).acquire('report', LONG);
+    const calls = [1, 2, 3].map(() => holding.get(LockService).run('report', () => undefined, LONG));
+    pass(5);
+    await eventually('three wait', async () => (await waiting()).join() === '3');
+    const deleting = jest.spyOn(LeaseTable.prototype, 'deleteNotices').mockReturnValue('SELECT 1');
+    await Promise.all([lease.release(), ...calls]);
+    await eventually(
+      'the lock is free',
+      async () => !(await looking.get(LockService).inspect('report')).held,
+    );
+    expect([await countNotices(), (await waiting()).filter(Boolean)]).toEqual([1, []]);
+    deleting.mockRestore();
+    await live.sql(`DELETE FROM ${NOTICES}`);
   });
 
   it('keep their locks and take others while their notices are blocked, and leave no row', async () => {

@@ -9,6 +9,7 @@
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import type { DataSource } from 'typeorm';
+import { NoticeTimer } from '../../libs/lock/src/sql/notice-timer';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { dealtTo } from '../support/servers/twins';
 import { anyMariadb, DATABASES } from '../support/typeorm/lock-bench';
@@ -19,6 +20,8 @@ import { record } from './recording';
 
 let redis: SharedServer;
 beforeAll(async () => (redis = await sharedRedis()));
+// On a busy machine, a set-up runs for long enough to post the notice of a lost lock, in the middle of a later scenario.
+beforeAll(() => void jest.spyOn(NoticeTimer.prototype, 'start').mockReturnValue());
 afterAll(() => redis.stop());
 
 function differsInConnectionsOnly(...both: [string[], string[]]): boolean {

@@ -57,6 +57,32 @@ class SaltedItem {
   }
 }
 
+/** A third view, whose setter gives another column a new value at each load. */
+@Entity({ name: 'item', synchronize: false })
+class StampedItem {
+  @PrimaryColumn('int') id!: number;
+  @Column('int') price!: number;
+  @Column('varchar') token!: string;
+  private left = 0;
+
+  @Column('int')
+  get stock(): number {
+    return this.left;
+  }
+
+  set stock(stock: number) {
+    [this.left, this.token] = [stock, randomUUID()];
+  }
+}
+
+/** A fourth view, whose column `in_stock` gets the same alias as the column `stock` of a join `item_in`. */
+@Entity({ name: 'item', synchronize: false })
+class AliasedItem {
+  @PrimaryColumn('int') id!: number;
+  @Column('int') price!: number;
+  @Column('int', { name: 'in_stock' }) inStock!: number;
+}
+
 function salted(text: string): string {
   return `${text}?${randomUUID()}`;
 }
@@ -70,6 +96,8 @@ type Work = (manager: EntityManager) => Promise<unknown>;
 const SALE = 'UPDATE item SET stock = stock - 1 WHERE id = 1';
 const ONE = { id: 1 };
 const SCHEMA = [
+  'ALTER TABLE item ADD in_stock int NOT NULL DEFAULT 1',
+  'CREATE TABLE audit (id int)',
   'CREATE TABLE line (amount int)',
   'CREATE TRIGGER sold AFTER INSERT ON line FOR EACH ROW UPDATE item SET stock = stock - NEW.amount',
   `CREATE FUNCTION sell() RETURNS int DETERMINISTIC BEGIN ${SALE}; RETURN 1; END`,
@@ -83,7 +111,9 @@ describeOnDatabases(
     let db: DataSource;
 
     async function start(options: LockModuleOptions = { strategy: typeormLock() }, more = {}): Promise<void> {
-      db = await bench.openDataSource({ more: { entities: [Item, SaltedItem], ...more } });
+      db = await bench.openDataSource({
+        more: { entities: [Item, SaltedItem, StampedItem, AliasedItem], ...more },
+      });
       app = await startWithOrm(options, { providers: [{ provide: DataSource, useValue: db }] });
     }
 
@@ -178,6 +208,14 @@ describeOnDatabases(
         expect(await elsewhere('SELECT * FROM item WHERE id = 2')).toEqual([]);
       });
 
+      it('after a read with a semicolon in a value, and beside a subscriber that writes an audit row', async () => {
+        await start();
+        db.subscribers.push({ beforeUpdate: ({ manager }) => manager.query('INSERT INTO audit VALUES (1)') });
+        const between: Work = (manager) =>
+          elsewhere(SALE).then(() => manager.countBy(Item, { token: 'a; b' }));
+        await expectRefused(inOwn(repricesAround(between)));
+      });
+
       it('and names each column, also dates and those of embedded entities', async () => {
         await start();
         const change = () => elsewhere("UPDATE item SET due = '2021-01-01', placeFloor = 2");
@@ -230,6 +268,28 @@ describeOnDatabases(
       it.each<[string, Work, number]>([
         ['with floats, dates, a salting transformer and @AfterLoad()', saves(load), 10],
         ['with a salting setter', saves((manager) => manager.findOneByOrFail(SaltedItem, ONE)), 10],
+        [
+          'with a setter that stamps another column',
+          saves((manager) => manager.findOneByOrFail(StampedItem, ONE)),
+          10,
+        ],
+        [
+          'if a column of a join has the alias of one of its own',
+          saves((manager) =>
+            manager
+              .createQueryBuilder(AliasedItem, 'item')
+              .leftJoinAndMapOne('item.other', Item, 'item_in', 'item_in.id = item.id')
+              .getOneOrFail(),
+          ),
+          10,
+        ],
+        [
+          'if a locking read may have shown it the newest row',
+          repricesAround((manager) =>
+            elsewhere(SALE).then(() => manager.query('SELECT * FROM item FOR UPDATE')),
+          ),
+          10,
+        ],
         ['after its own update', query(SALE), 10],
         ['after its own trigger', query('INSERT INTO line VALUES (1)'), 10],
         ['after its own function', query('SELECT `id`, sell() FROM (SELECT 1 AS `id`) AS one'), 10],

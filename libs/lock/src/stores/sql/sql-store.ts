@@ -44,7 +44,7 @@ import {
 import { LEASE_TABLE, leaseRowOf, type LeaseRow, type LeaseTable } from '../../sql/lease-table.js';
 import { lockIdentity } from '../../sql/lock-table.js';
 import { failureIn, type SqlDriver, type SqlResult } from './drivers/driver.js';
-import { SerialConnection, type Run } from './serial-connection.js';
+import { SerialConnection } from './serial-connection.js';
 import { IdleTimer } from './idle-timer.js';
 import { LeaseNotices } from './lease-notices.js';
 import { LeasePurge } from './lease-purge.js';
@@ -237,14 +237,8 @@ export class SqlStore implements AdvisingStore {
   /** @throws {LockUnavailableError} the database can't be reached. */
   private async readNotices(statement: (table: LeaseTable) => string): Promise<SqlResult> {
     try {
-      return await this.withTable(({ table }) => {
-        const read = (run: Run): Promise<SqlResult> => run(statement(table));
-        return this.renewalConnection.do(read).catch((error: unknown) => {
-          // Locks work with a single connection, so the dashboard must, too.
-          if (!isServerFull(error)) throw error;
-          return this.connection.do(read);
-        });
-      });
+      // On the main connection, as `list` does. The other one could take the server's last free connection from the locks.
+      return await this.withTable(({ table }) => this.connection.do((run) => run(statement(table))));
     } catch (cause) {
       if (cause instanceof LockError) throw cause;
       throw new LockUnavailableError(errorText(cause), { strategy: this.settings.strategy, cause });

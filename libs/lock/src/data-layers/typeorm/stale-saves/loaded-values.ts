@@ -15,7 +15,11 @@ export class LoadedValues {
     entity: object,
   ) {
     this.tablePath = metadata.tablePath;
-    this.values = metadata.columns.map((column) => valueOf(column, entity));
+    // A column's setter may change another column at each load, as `set status()` does that stamps `changedAt`.
+    const hasSetter = metadata.columns.some(
+      ({ propertyName }) => propertyName in Object.getPrototypeOf(entity),
+    );
+    this.values = hasSetter ? [] : metadata.columns.map((column) => valueOf(column, entity));
   }
 
   /**
@@ -60,8 +64,15 @@ export function readsWholeRows({ expressionMap: query }: SelectBuilder): boolean
     mainAlias.metadata.columns.some(
       (column) => isComparable(column) && mapToProperty === `${mainAlias.name}.${column.propertyPath}`,
     );
+  // The join `sale_customer` names its column `name` as `sale` names its column `customer_name`.
+  const sharesAlias = ({ selection }: (typeof selects)[number]): boolean =>
+    selection !== mainAlias.name &&
+    mainAlias.metadata.columns.some(({ databaseName }) =>
+      `${mainAlias.name}_${databaseName}`.startsWith(`${selection}_`),
+    );
   return (
     selects.some(({ selection }) => selection === mainAlias.name) &&
+    !selects.some(sharesAlias) &&
     selects.every(({ selection, aliasName }) => aliasName === undefined && /^\w+$/.test(selection)) &&
     ![...joinAttributes, ...relationIdAttributes, ...relationCountAttributes].some(fillsColumn)
   );

@@ -4,7 +4,7 @@
  */
 import { mayCall } from '../../../sql/functions.js';
 import { rowsOf } from '../../../sql/rows.js';
-import { isRead, locksRows, mayRead, namesIn, readsNothing } from '../../../sql/statements.js';
+import { isRead, locksRows, mayRead, namesIn, readsNothing, statementsOf } from '../../../sql/statements.js';
 import type { Transaction } from '../../../transactions/transaction.js';
 import { listenToStatements } from '../drivers/mysql2-statements.js';
 
@@ -41,7 +41,8 @@ export class ReadPeriods {
 
 /** After a locking read, the method may have taken the row's newest values over. */
 function isPlainRead(sql: string): boolean {
-  return isRead(sql) && !locksRows(sql) && !/;|\bLOCK\s+IN\s+SHARE\s+MODE\b/i.test(sql);
+  const isSingle = !sql.includes(';') || statementsOf(sql, 'mysql').length === 1;
+  return isSingle && isRead(sql) && !locksRows(sql) && !/\bLOCK\s+IN\s+SHARE\s+MODE\b/i.test(sql);
 }
 
 /** A new or released savepoint, or a renewal of the lock. A setting counts as a change, because `SET time_zone` changes the dates of a row. */

@@ -105,26 +105,29 @@ export class StaleSaveCheck {
 
   /** Makes a suspect update wait for the verdict. All other updates go on at once. */
   checkUpdate(event: UpdateEvent): void {
+    const [{ promises }, , entity] = event;
+    // The row was reloaded in this period. A later write, such as that of an audit subscriber, can't explain its values.
+    const period = this.periods.current;
+    if (entity === undefined || this.loadedIn.get(entity) !== period) return;
     if (this.staleColumnsOf(event).length === 0) return;
-    const [{ promises }] = event;
     // The application's hooks come first, because a subscriber may take the newer value over.
-    const judging = Promise.all(promises).then(() => this.judge(event));
+    const judging = Promise.all(promises).then(() => this.judge(event, period));
     // TypeORM awaits nothing if the hook of a later entity throws at once.
     judging.catch(() => undefined);
     promises.push(judging);
   }
 
   private staleColumnsOf([, , entity, reloaded, written = []]: UpdateEvent): readonly Column[] {
-    if (entity === undefined || this.loadedIn.get(entity) !== this.periods.current) return [];
+    if (entity === undefined) return [];
     const row = reloaded && this.loads.get(reloaded);
     return (row && this.loads.get(entity)?.staleColumns(entity, row, written)) ?? [];
   }
 
   /** Fails the whole call, because a method that catches the error would succeed without its edit. */
-  private async judge(event: UpdateEvent): Promise<void> {
+  private async judge(event: UpdateEvent, period: ReadPeriod): Promise<void> {
     if (this.staleColumnsOf(event).length === 0) return;
-    const isCertain = await this.isCertain().catch(() => false);
-    // Parallel code may have written while the database was asked.
+    const isCertain = await this.isCertain(period).catch(() => false);
+    // Parallel code may have changed the entity while the database was asked.
     const stale = this.staleColumnsOf(event);
     if (!isCertain || stale.length === 0) return;
     const { transaction } = this.link;
@@ -134,11 +137,10 @@ export class StaleSaveCheck {
   }
 
   /** Asks what the statements don't show. It asks only now, so that other calls send nothing for the check. */
-  private async isCertain(): Promise<boolean> {
+  private async isCertain(period: ReadPeriod): Promise<boolean> {
     const { link } = this;
     const { source, transaction } = link;
     const ask = (sql: string): Promise<unknown> => transaction.sendFirst(() => link.send(sql));
-    const period = this.periods.current;
     const isolation = knownIsolationOf(source) ?? (source.defaultIsolation = await ask(ASK_ISOLATION.mysql));
     return keepsSnapshot(isolation, 'mysql') && !(await mayHaveWritten(period, transaction, ask));
   }
