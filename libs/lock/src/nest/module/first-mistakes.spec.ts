@@ -116,7 +116,7 @@ describe('the name of a strategy', () => {
       strategy: (nest) => leaseLock(() => store)(nest),
       strategies: { local: memoryLock() },
     });
-    expect(log).toMatch(/default = leaseLock\(\) .*; local = memoryLock\(\) /);
+    expect(log).toMatch(/leaseLock locks .*; memoryLock "local" locks /);
   });
 
   it.each([
