@@ -76,7 +76,7 @@ describe('a shut-down', () => {
     for (let count = 0; count < 2; count += 1) await order(() => new Promise((done) => setTimeout(done, 10)));
     await app.close();
     expect(printed().match(/abandons.*?run/g)).toEqual([
-      'abandons unfinished work of afterCommit(): 2 of LockService.run',
+      'abandons unfinished work of afterCommit(): 2 callbacks of LockService.run',
     ]);
     expect(printed()).toContain('Make the work shorter');
     expect(printed()).not.toContain('has not begun');
@@ -95,7 +95,7 @@ describe('a shut-down', () => {
     });
     await app.close();
     expect(steps).toEqual(['after the step', 'outside', 'closed']);
-    expect(printed()).toMatch(/1 of LockService\.run\. .* has not begun.* outermost lock.* outsideLocks\(\)/);
+    expect(printed()).toMatch(/1 callback of LockService\.run\. .* has not begun.* outermost lock.* outsideLocks\(\)/);
     expect(printed()).not.toContain('Make the work shorter');
   });
 

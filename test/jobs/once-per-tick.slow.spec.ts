@@ -304,7 +304,7 @@ describe('a job with oncePerTick', () => {
     'is refused if written without @Cron or @Interval',
     async (decorator) => {
       await expect(start([job(decorator, run, { oncePerTick: true })])).rejects.toThrow(
-        /Job.run has oncePerTick, but no @Cron or @Interval/,
+        /Job.run has the option oncePerTick, but no @Cron or @Interval/,
       );
     },
   );

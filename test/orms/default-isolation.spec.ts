@@ -37,7 +37,7 @@ async function outcomesOf(locks: LockService, nested: Nested, levels: readonly s
 function naming(option: string): unknown[] {
   return [
     expect.stringContaining(option),
-    expect.stringContaining('not begun. Remove the level if the lock covers'),
+    expect.stringContaining('not begun. Usually you can remove the level'),
     'ran',
   ];
 }

@@ -263,7 +263,7 @@ export function endingCases(bench: ApplicationBench, database: string): void {
     const work = jest.fn(() => note(2));
     await locked(async () => {
       await expect(bench.app.serializable(work)).rejects.toThrow(
-        /can't be SERIALIZABLE.* Remove the level if the lock covers all rows/,
+        /can't be SERIALIZABLE.* Usually you can remove the level/,
       );
       await bench.app.transaction(() => note(1));
     });

@@ -15,7 +15,7 @@ afterEach(() => void warn.mockClear());
 describeRunners('A tenant in a transactional call', (bench, isPostgres) => {
   const SET = isPostgres ? "SELECT set_config('app.tenant', $1, true)" : 'SET @tenant = ?';
   const READ = `SELECT ${isPostgres ? "current_setting('app.tenant', true)" : '@tenant'} AS name`;
-  const REFUSAL = 'Make that setting after await queryRunner.startTransaction()';
+  const REFUSAL = 'Send it after await queryRunner.startTransaction()';
   const subscribe = (subscriber: object) => bench.source.subscribers.push(subscriber);
   const set = ({ manager }: Pick<Event, 'manager'>, name = tenant.getStore()) => manager.query(SET, [name]);
   const current = (manager = bench.source.manager) =>

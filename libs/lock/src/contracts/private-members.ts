@@ -22,7 +22,7 @@ export function hasMethods(instance: unknown, ...names: readonly string[]): inst
 export function missingMembersText(packageName: string, missing: readonly string[], loss: string): string {
   return (
     `This version of ${packageName} has no ${missing.join(', ')}, which nestjs-distributed-lock uses. ${loss} ` +
-    'Go back to the version that you had, or update nestjs-distributed-lock.'
+    `Go back to the version of ${packageName} that you had, or update nestjs-distributed-lock.`
   );
 }
 

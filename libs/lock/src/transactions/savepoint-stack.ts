@@ -10,8 +10,8 @@ import type { Wording } from './transaction-source.js';
 
 /** For work that a transaction's code has not awaited. `afterCommit()` comes first, because only that waits for the commit. */
 export const UNAWAITED_ADVICE =
-  'Await that work before the method returns, or start it with afterCommit(() => …). Use outsideLocks() only for ' +
-  'work that must also run after a rollback, such as a retry';
+  'An await is probably missing. Await that work before the method returns, or start it after the commit, with ' +
+  'afterCommit(() => …). If it must also run after a rollback, start it in outsideLocks(() => …)';
 
 /** What a {@link SavepointStack} needs of its transaction. */
 interface Owner {

@@ -220,6 +220,6 @@ function standInAround(): Transaction | undefined {
 
 function transactionsMissing(label: string): LockConfigurationError {
   return new LockConfigurationError(
-    `${label} has transaction: true, but LockModule has no transactions. ${ADD_TRANSACTIONS}`,
+    `${label} has transaction: true, but LockModule has no transactions option. ${ADD_TRANSACTIONS}`,
   );
 }

@@ -32,9 +32,10 @@ export class HiddenLosses {
     if ((isByQuery(reason) && !isCancelled) || !this.throttle.allows(label)) return;
     // The template where there is one, because keys can have personal data.
     new Logger('DistributedLock').warn(
-      `${label} lost its lock on ${template ?? printable(key)}: ${printable(reason, Infinity)}. Its caller gets the ` +
-        "method's own error instead of a LockLostError. To throw the LockLostError, call " +
-        'currentLease()?.signal.throwIfAborted() in a catch block of the method: see docs/guides/http.md.',
+      `${label} lost its lock on ${template ?? printable(key)}: ${printable(reason, Infinity)}. The method then threw an error ` +
+        'of its own, so its caller gets that error instead of a LockLostError. Another call may have run at the same time, so ' +
+        'check what the method has stored outside a transaction. Nothing else needs to change. If callers need the ' +
+        'LockLostError, call currentLease()?.signal.throwIfAborted() in a catch block of the method: see docs/guides/http.md.',
     );
   }
 }

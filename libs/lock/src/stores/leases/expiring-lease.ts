@@ -94,7 +94,8 @@ export abstract class ExpiringLease implements StrategyLease {
       const [now, wallClock] = [performance.now(), Date.now()];
       const lasting = Math.max(duration, this.remaining);
       const isKnown = await this.extendInStore(lasting);
-      if (!isKnown) this.lose('the store no longer has it: it expired there, or was taken away');
+      if (!isKnown)
+        this.lose('the store no longer has it, because its ttl ran out or somebody released it by force');
       this.checkHeld();
       this.lasts(lasting, now, wallClock);
     });

@@ -78,8 +78,8 @@ export function refuseStricterIsolation(
     : '';
   const advice =
     option === undefined
-      ? 'Remove the level if the lock covers all rows that the method reads, and all code that writes such rows takes ' +
-        `the lock. ${around}Otherwise run the transaction before or after the locked method, or on another data source.`
+      ? 'Usually you can remove the level: if all code that writes the rows which the method reads takes this lock, they ' +
+        `can't change during the call. ${around}Otherwise run the transaction before or after the locked method, or on another data source.`
       : `Its level comes from ${option}. Remove the level there, or begin this transaction with READ COMMITTED.`;
   throw new LockConfigurationError(
     `A transaction can't be ${LEVELS[rank]} inside the lock's transaction, which is ${LEVELS[rankOf(actual)]}. It was not begun. ${advice}`,

@@ -106,7 +106,7 @@ export class JoinedFailures {
     if (failure?.joined === undefined || !this.mayLoseWrites) return;
     throw new LockConfigurationError(
       `Your transaction around ${failure.joined.label} was rolled back at its COMMIT, and none of its writes are ` +
-        `stored. A query on the injected client had joined the ${transaction.name}, and its error was caught ` +
+        `stored. A query of an injected repository or client ran in the ${transaction.name}, failed, and its error was caught ` +
         `(${databaseTextOf(failure.error)}). PostgreSQL ends a transaction after any failed query. Wrap that query in a ` +
         "nested transaction. With TypeORM, begin it on your transaction's manager: await manager.transaction((nested) => " +
         'nested.insert(…)). Or move the lock out of your transaction, and take it first: see rule 5 in docs/rules.md.',

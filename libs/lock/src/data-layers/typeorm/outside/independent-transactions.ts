@@ -27,10 +27,10 @@ export function unlessIndependent(transaction: Transaction, work: Work): Work {
     if (!isIndependent || !level.hasStored) return result;
     throw around.refuse(
       new LockConfigurationError(
-        `A transaction with REQUIRES_NEW or NESTED has written inside the ${transaction.name}, where it is only a ` +
-          'savepoint that a rollback would undo. That transaction was refused. For an independent transaction, call its ' +
-          'method in outsideLocks(), as in await outsideLocks(() => this.audit()). For a savepoint, use ' +
-          'dataSource.manager.transaction(…).',
+        `A transaction with REQUIRES_NEW or NESTED has written inside the ${transaction.name}, where it can't commit ` +
+          'on its own: a rollback of the locked call would undo it too. So the inner transaction was rolled back. If it must ' +
+          'commit on its own, call its method in outsideLocks(), as in await outsideLocks(() => this.audit()). If it may ' +
+          'share the fate of the locked call, use dataSource.manager.transaction(…) instead.',
         { key: transaction.firstKey },
       ),
     );

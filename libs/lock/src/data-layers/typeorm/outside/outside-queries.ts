@@ -66,12 +66,10 @@ export function watchIfOutside<T>(runner: Runner, answer: Promise<T>): Promise<T
 
 function warn(label: string, stillFor: number): void {
   new Logger('DistributedLock').warn(
-    `${label} has a query in outsideLocks() that has run for ${Math.round(stillFor / 1_000)} s, while its transaction ` +
-      'stood still. If the method awaits that query, and the query needs a row that the transaction has written or ' +
-      'locked, they wait for each other. If the method has written that row, start the query with afterCommit(() => …) ' +
-      "instead. If the query must also run after a rollback, send it from the method's caller, after the call. A key " +
-      'in the resources of typeormLock() locks its row even without a write. To update that row while the method runs, ' +
-      "as for its progress, use a key outside resources, such as 'upload-run:<id>' instead of 'upload:<id>', in every " +
-      'method that takes this lock.',
+    `${label} has a query in outsideLocks() that has run for ${Math.round(stillFor / 1_000)} s. This may be a deadlock: the ` +
+      'query waits for a row that this call has locked, and the call waits for the query. If the method has written that ' +
+      'row, start the query with afterCommit(() => …) instead, or in the caller if it must also run after a rollback. If it ' +
+      "is the key's own row, which typeormLock() locks even without a write, use a key prefix that is not in resources, " +
+      "such as 'upload-run:<id>' instead of 'upload:<id>', in every method that takes this lock.",
   );
 }

@@ -63,10 +63,10 @@ export function refusalOfOutsideWrite(
   }
   return call.node.refuse(
     new LockConfigurationError(
-      `${label} writes through a query runner that is outside its transaction, so a rollback would leave that write. ` +
+      `${label} writes through a query runner that is outside the lock's transaction, so a rollback would leave that write. ` +
         "The write was refused. Use an injected repository, or call the method inside that runner's " +
-        'manager.transaction(…). If the write must outlive a rollback, send it in outsideLocks(). If Nest provides a ' +
-        'proxy or copy of the data source, provide the data source itself.',
+        'manager.transaction(…). If the write must outlive a rollback, send it in outsideLocks(). If you do use an ' +
+        'injected repository, its provider may wrap the data source in a proxy or copy: provide the data source itself.',
       { key },
     ),
   );

@@ -47,17 +47,16 @@ export function impossibleValue(resource: Resource, key: string, cause: LockKeyE
   const { name } = resource.reader.metadata;
   const columns = resource.columns.map(({ property }) => `${name}.${property}`).join(' or ');
   const transformer = resource.columns.some(({ metadata }) => metadata.transformer) ? TRANSFORMER : '';
+  const advice =
+    'If a client has sent a bad id, nothing needs fixing. To find the row by another column, write ' +
+    `typeormLock({ resources: { ${resourceOf(key)}: { entity: ${name}, by: '${otherUniqueProperty(resource) ?? '…'}' } } }).${transformer}`;
   const error = new LockTargetNotFoundError(
-    `"${key}" can't be locked: there is no such row, because ${columns} can't hold that value. If a client has sent a ` +
-      "bad id, nothing is wrong. If the value belongs to another column, name that column with the resource's option " +
-      `by in typeormLock().${transformer}`,
+    `"${key}" can't be locked: there is no such row, because ${columns} can't hold that value. ${advice}`,
     { key, strategy: cause.strategy, cause },
   );
   const warning =
-    `got the key "${printable(key)}", whose value ${columns} can't hold, so the call failed as for a missing row. If a client has sent ` +
-    'a bad id, nothing is wrong. If the value belongs to another column, name that column in typeormLock(): ' +
-    `resources: { ${resourceOf(key)}: { entity: ${name}, by: '${otherUniqueProperty(resource) ?? '…'}' } }.` +
-    `${transformer} This is logged once per method.`;
+    `got the key "${printable(key)}", whose value ${columns} can't hold, so the call failed as for a missing row. ` +
+    `${advice} This is logged once per method.`;
   return withMissingRow(error, { ownError: () => ownErrorOf(resource, key), warning });
 }
 

@@ -122,14 +122,17 @@ export function showData(save: RunningSave, on: Runner, data: object): void {
 }
 
 export const COMMIT_REPLACED =
-  'commitTransaction() was replaced on a query runner inside it, and the replacement would run too early or never. ' +
-  "To publish events after the commit, use afterCommit(() => …) or a subscriber's afterTransactionCommit() instead";
+  'your code or a library has replaced commitTransaction() on a query runner of the locked method. The real commit ' +
+  'comes when the method returns, so the replacement would run too early or never. All writes were rolled back. Remove ' +
+  "the replacement, and move its work, such as publishing events, to afterCommit(() => …) or a subscriber's afterTransactionCommit()";
 
 export const WRAPPER_MISSES_DATA =
-  'a query runner has collected values in its data property, but your wrapper of commitTransaction() or release() ' +
-  "runs only for the runner of the lock's transaction, and would miss those values. In the locked method, use " +
-  'dataSource.transaction((manager) => …) in place of dataSource.createQueryRunner()';
+  'the locked method has created a query runner, and stored values in queryRunner.data. Your code or a library ' +
+  "overrides commitTransaction() or release(), but that override runs only for the lock's own runner, and would miss " +
+  'those values. All writes were rolled back. In the locked method, use dataSource.transaction((manager) => …) in ' +
+  'place of dataSource.createQueryRunner()';
 
 export const ROLLBACK_BEFORE_COMMIT =
-  'a query runner has committed one transaction and rolled back the next, so subscribers would drop the events of ' +
-  'both. Create a new query runner for each transaction, with dataSource.createQueryRunner()';
+  'a query runner has committed one transaction and rolled back the next. Subscribers hear of the real commit only ' +
+  'when the locked method returns, so that rollback would also drop the events that they have collected for the ' +
+  'first. All writes were rolled back. Create a new query runner for each transaction, with dataSource.createQueryRunner()';

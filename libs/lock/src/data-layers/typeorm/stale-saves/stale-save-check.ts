@@ -159,9 +159,9 @@ function staleSave(
   const columns = stale.map(({ propertyPath }) => `${entity}.${propertyPath}`).join(', ');
   return new LockConfigurationError(
     `save() would undo what another session has written to ${columns} since the entity was loaded, so the locked call was rolled back. ` +
-      'Inside a locked call, your transaction has READ COMMITTED instead of REPEATABLE READ, and save() then writes old values back. ' +
-      `Use update() for only the columns that you change: manager.update(${entity}, id, { … }). Or load the entity with ` +
-      "lock: { mode: 'pessimistic_write' }, give the other writer the same key, or map the row in the resources of typeormLock().",
+      `Use update() for only the columns that you change: manager.update(${entity}, id, { … }). Or keep the other writer out: ` +
+      "load the entity with lock: { mode: 'pessimistic_write' }, or give that writer the same lock key. The cause is that a " +
+      'locked call uses READ COMMITTED, where save() takes the newer value for a change of yours, and writes the old one back.',
     { key },
   );
 }

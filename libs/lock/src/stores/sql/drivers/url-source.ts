@@ -71,7 +71,7 @@ function joinedTls(ofMode: object | undefined, ssl: unknown): unknown {
   if (typeof ssl === 'object') return { ...ofMode, ...ssl };
   throw new LockConfigurationError(
     "sqlLock: the url asks to check the server's name, which mysql2 can't do with a named profile as options.ssl. " +
-      "Write ssl: { ca } with the authority's certificate. To check only the certificate, and not the name, put ssl-mode=VERIFY_CA into the url.",
+      "Replace the profile with options: { ssl: { ca } }, where ca is the CA certificate from your database's provider. To check only the certificate, and not the name, put ssl-mode=VERIFY_CA into the url.",
   );
 }
 
