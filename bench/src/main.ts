@@ -51,10 +51,12 @@ async function main(): Promise<void> {
   const targets = Object.values(reports).flatMap((report) => report.targets);
   console.log(forTerminal(targetTable(targets)));
   if (Object.keys(errors).length > 0) process.exitCode = 1;
-  // A part of the benchmarks, or of the contestants, is for looking at: the results are those of a whole run.
-  if (commandLine.out === undefined && !isWhole(commandLine)) return;
+  // A part of the benchmarks, or of the contestants, is only for looking at, unless `--update` asks for more.
+  const isUpdate = commandLine.update && names.length > 0;
+  if (isUpdate && process.exitCode === 1) return;
+  if (commandLine.out === undefined && !isUpdate && !isWhole(commandLine)) return;
   const machine = describeMachine(loadBefore);
-  await publish({ date: new Date().toISOString(), machine, reports, errors }, commandLine.out);
+  await publish({ date: new Date().toISOString(), machine, reports, errors, isUpdate }, commandLine.out);
 }
 
 /** @param out - the folder for the pages and pictures, in place of their own */
@@ -88,6 +90,8 @@ interface CommandLine {
   readonly against: string | undefined;
   /** The folder for the pages and their pictures, in place of their own. */
   readonly out: string | undefined;
+  /** Whether the named benchmarks replace their figures and targets in the pages. Those of the others stay. */
+  readonly update: boolean;
 }
 
 function readCommandLine(args: readonly string[], known: readonly string[]): CommandLine {
@@ -101,11 +105,12 @@ function readCommandLine(args: readonly string[], known: readonly string[]): Com
       delay: { type: 'string', default: String(DELAY) },
       against: { type: 'string' },
       out: { type: 'string' },
+      update: { type: 'boolean', default: false },
     },
   });
   const unknown = positionals.filter((name) => !known.includes(name));
   if (unknown.length > 0) throw new Error(`No benchmark "${unknown.join('", "')}": ${known.join(', ')}.`);
-  return {
+  const commandLine = {
     names: positionals,
     seconds: values.seconds === undefined ? undefined : positive('seconds', values.seconds),
     strategies: values.strategies?.split(','),
@@ -113,7 +118,11 @@ function readCommandLine(args: readonly string[], known: readonly string[]): Com
     delay: positive('delay', values.delay),
     against: values.against,
     out: values.out && resolve(values.out),
+    update: values.update,
   };
+  if (commandLine.update && !hasUsualSettings(commandLine))
+    throw new Error('--update publishes figures, so it takes only the names of benchmarks, and --out.');
+  return commandLine;
 }
 
 function positive(option: string, text: string): number {
@@ -122,9 +131,12 @@ function positive(option: string, text: string): number {
   return value;
 }
 
-function isWhole({ names, strategies, seconds, bypass, delay, against }: CommandLine): boolean {
+function isWhole(commandLine: CommandLine): boolean {
+  return commandLine.names.length === 0 && hasUsualSettings(commandLine);
+}
+
+function hasUsualSettings({ strategies, seconds, bypass, delay, against }: CommandLine): boolean {
   return (
-    names.length === 0 &&
     against === undefined &&
     strategies === undefined &&
     seconds === undefined &&

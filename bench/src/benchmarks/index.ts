@@ -18,6 +18,7 @@ import { pool } from './pool';
 import { readers } from './readers';
 import { recovery } from './recovery';
 import { sale } from './sale';
+import { scenes } from './scenes/scenes';
 import { trips } from './trips';
 import { uncontended } from './uncontended';
 
@@ -44,4 +45,5 @@ export const ALL_BENCHMARKS: readonly Benchmark[] = [
   lease,
   pool,
   recovery,
+  scenes,
 ];
