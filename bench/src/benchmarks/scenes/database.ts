@@ -16,7 +16,6 @@ export interface Session {
   findStocks(count: number): Promise<readonly unknown[]>;
   select<Row>(sql: string): Promise<readonly Row[]>;
   execute(sql: string): Promise<unknown>;
-  /** Inside a transaction, this is a savepoint. */
   transaction<T>(work: (session: Session) => Promise<T>): Promise<T>;
 }
 
