@@ -55,6 +55,11 @@ class Orders {
     afterCommit(this.mail);
     await work();
   }
+
+  @DistributedLock('login', { batch: 5 })
+  async logIn(names: string[]): Promise<string[]> {
+    return refuse(names[0], new UnauthorizedException());
+  }
 }
 
 @Controller()
@@ -144,11 +149,25 @@ describe.each<[string, () => LockModuleSettings]>([
     expect([await stored(), warnings()]).toEqual([['failed'], []]);
   });
 
+  it('is advised for a subclass if the error is a plain HttpException, and not for a batch', async () => {
+    await outcome(run('order:1', () => refuse('ann', new HttpException('Slow down.', 429))));
+    await outcome(orders.logIn(['ann']));
+    expect(printed().match(/If they must stay.*/g)).toEqual([
+      expect.stringContaining(
+        'your own subclass of HttpException, and add { noRollbackFor: [YourException] }',
+      ),
+      expect.stringContaining('return the refusal as the result of its item'),
+    ]);
+  });
+
   const unauthorized = () => refuse('ann', new UnauthorizedException());
+  const inSavepointThenRefuse = () =>
+    bench.dataSource.transaction(() => write('ann')).then(() => Promise.reject(new BadRequestException()));
   it.each<[string, string, () => Promise<unknown>]>([
     ['a transaction', 'inside', () => orders.pay(() => bench.dataSource.transaction(() => refuse('ann')))],
     ['a lock without it', 'inside', () => orders.pay(() => run('wallet:1', () => refuse('ann')))],
     ['a transaction', 'around', () => bench.dataSource.transaction(() => orders.pay(() => refuse('ann')))],
+    ['a transaction', 'around', () => bench.dataSource.transaction(() => orders.pay(inSavepointThenRefuse))],
     ['a lock without it', 'around', () => run('cart:1', () => orders.pay(unauthorized))],
   ])('is logged once if %s %s the call undoes its writes', async (_title, where, call) => {
     for (let round = 0; round < 2; round += 1) await expect(call()).rejects.toThrow(HttpException);

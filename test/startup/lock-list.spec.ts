@@ -10,6 +10,7 @@ import {
   memoryLock,
   type LockModuleSettings,
 } from 'nestjs-distributed-lock';
+import { replaceLocks } from 'nestjs-distributed-lock/testing';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { printed } from '../support/printed';
@@ -84,8 +85,21 @@ it('says which locks of a data layer have a transaction, and lists a method with
   ).toEqual([
     'memoryLock locks in this process only',
     'Locked Wallets.pay {wallet:1}: memoryLock, transaction',
-    'Locked Wallets.mail {mail:1}: memoryLock, transaction on "default"; {mail}: memoryLock, no transaction',
+    'Locked Wallets.mail {mail}: memoryLock, no transaction; {mail:1}: memoryLock, transaction on "default"',
   ]);
+});
+
+it('lists no lock under a test double, which knows neither rows nor transactions', async () => {
+  const builder = Test.createTestingModule({
+    imports: [LockModule.forRoot({ strategy: typeormLock() })],
+    providers: [Sales, { provide: DataSource, useValue: bench.dataSource }],
+  });
+  replaceLocks(builder);
+  app = await builder.compile();
+  app.useLogger(new ConsoleLogger({ colors: false }));
+  await app.init();
+  expect(printed()).toContain('TestLocks locks');
+  expect(printed()).not.toContain('Locked ');
 });
 
 it('lists routes, jobs and leaders, each with the strategy that its key chooses', async () => {
@@ -94,6 +108,14 @@ it('lists routes, jobs and leaders, each with the strategy that its key chooses'
     @Post(':id')
     @UseInterceptors(DistributedLockInterceptor.of('stock:<params.id>'))
     sell(): void {}
+  }
+  @Controller('carts')
+  @UseInterceptors(DistributedLockInterceptor.of('cart:<params.id>'))
+  class Carts {
+    @Post(':id')
+    fill(): void {}
+
+    helper(): void {}
   }
   class Work {
     readonly region = 'eu';
@@ -111,11 +133,12 @@ it('lists routes, jobs and leaders, each with the strategy that its key chooses'
     strategy: typeormLock({ resources: { stock: Stock } }),
     strategies: { jobs: memoryLock({ resources: ['job'] }) },
   };
-  expect(await linesOf(settings, { providers: [Work], controllers: [Routes] })).toEqual([
+  expect(await linesOf(settings, { providers: [Work], controllers: [Routes, Carts] })).toEqual([
     'typeormLock locks across all servers; memoryLock "jobs" locks in this process only',
     'Locked Work.report {job:report}: memoryLock "jobs", no transaction',
     'Locked Work.any {key function}: typeormLock or memoryLock "jobs", row depends on the key, transaction depends on the key',
     'Locked Routes.sell {stock:<params.id>}: typeormLock, row of Stock, transaction',
+    'Locked Carts.fill {cart:<params.id>}: typeormLock, no row, transaction',
     'Locked Work.feed {job:feed:eu}: memoryLock "jobs", no transaction',
   ]);
 });

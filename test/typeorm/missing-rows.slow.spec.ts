@@ -26,7 +26,7 @@ class Shop {
 
 const notFound = (values: object) => new NotFoundException(`No stock ${JSON.stringify(values)}.`);
 
-describeWithTwin('MySQL', 'a key that names no row', (bench) => {
+describeWithTwin('MySQL', 'a key that names no row', (bench, isPostgres) => {
   let app: INestApplication;
 
   async function start(resources: TypeormLockSettings['resources']): Promise<LockService> {
@@ -95,6 +95,23 @@ describeWithTwin('MySQL', 'a key that names no row', (bench) => {
     expect(await post('1')).toBe('201 ');
   });
 
+  it('rolls back a caller that lists the class of that error in noRollbackFor', async () => {
+    const throwing = (values: object): never => {
+      throw notFound(values);
+    };
+    const locks = await start({
+      stock: { entity: Stock, notFound },
+      item: { entity: Stock, notFound: throwing },
+    });
+    const { manager } = bench.dataSource;
+    for (const target of ['stock:2', 'item:2']) {
+      const transfer = () => manager.update(Stock, 1, { quantity: 5 }).then(() => locks.run(target, () => 1));
+      const call = locks.run('cart:1', transfer, { noRollbackFor: [NotFoundException] });
+      await expect(call).rejects.toThrow('No stock');
+      expect(await manager.findOneBy(Stock, { id: 1 })).toMatchObject({ quantity: 0 });
+    }
+  });
+
   it('stays a LockKeyError if it has too many or too few values', async () => {
     const locks = await start({ stock: { entity: Stock, notFound } });
     for (const key of ['stock', 'stock:1:reviews'])
@@ -108,4 +125,27 @@ describeWithTwin('MySQL', 'a key that names no row', (bench) => {
     const locks = await start({ stock: { entity: Stock, notFound: () => 'Not found.' as never } });
     await expect(locks.run('stock:2', () => 1)).rejects.toThrow('notFound must return an error');
   });
+
+  it('leaves no unhandled rejection if notFound is async', async () => {
+    const rejecting = (values: object) => Promise.reject(notFound(values)) as never;
+    const locks = await start({ stock: { entity: Stock, notFound: rejecting } });
+    await expect(locks.run('stock:2', () => 1)).rejects.toThrow('notFound must return an error');
+  });
+
+  if (isPostgres) {
+    it('is no missing row if a policy can’t read its own setting', async () => {
+      const locks = await start({ stock: { entity: Stock, notFound } });
+      const table = bench.dataSource.getMetadata(Stock).tableName;
+      // A view stands in for the policy, which the owner of a table would bypass.
+      await bench.dataSource.query(
+        `ALTER TABLE "${table}" RENAME TO all_stock; CREATE VIEW "${table}" AS SELECT * FROM all_stock ` +
+          "WHERE coalesce(current_setting('app.tenant', true), '')::int > 0",
+      );
+      try {
+        await expect(locks.run('stock:1', () => 1)).rejects.toThrow('invalid input syntax');
+      } finally {
+        await bench.dataSource.query(`DROP VIEW "${table}"; ALTER TABLE all_stock RENAME TO "${table}"`);
+      }
+    });
+  }
 });

@@ -30,6 +30,8 @@ const READ_COMMITTED =
 
 export function listLocks(app: ListedApplication, places: readonly ListedPlace[]): readonly string[] {
   const { strategies, transactions } = app;
+  // A test double doesn't know the rows and transactions of the strategy that it replaces.
+  if (strategies.names.some((name) => strategies.get(name).isOfTest)) return [describeStrategies(strategies)];
   const lines = places.map(
     ([label, locks]) => `Locked ${label} ${locks.map((lock) => describeLock(app, lock)).join('; ')}`,
   );

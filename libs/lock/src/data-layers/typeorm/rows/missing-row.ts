@@ -1,6 +1,7 @@
 /** The errors for a key that names no row: because the row doesn't exist, or because its column can't hold the key's value. */
 import { inspect, types } from 'node:util';
 import type { EntityMetadata } from 'typeorm';
+import { inPlaceOfLockError } from '../../../contracts/lock-call-options.js';
 import {
   LockConfigurationError,
   LockTargetNotFoundError,
@@ -20,17 +21,20 @@ interface Resource {
   readonly notFound?: NotFound | undefined;
 }
 
-/**
- * The application's error for a missing row. Undefined if its resource has no `notFound`.
- *
- * @throws what `notFound` throws.
- */
+/** The application's error for a missing row, which `notFound` returns or throws. Undefined if the resource has no such option. */
 export function ownErrorOf({ columns, notFound }: Resource, key: string): Error | undefined {
   if (notFound === undefined) return undefined;
   const [resource, ...segments] = key.split(':');
   const values = columns.map(({ property }, at) => [property, unescapeSegment(segments[at])] as const);
-  const error: unknown = notFound(Object.fromEntries(values));
-  if (error instanceof Error || types.isNativeError(error)) return error;
+  let error: unknown;
+  try {
+    error = notFound(Object.fromEntries(values));
+  } catch (thrown) {
+    error = thrown;
+  }
+  if (error instanceof Error || types.isNativeError(error)) return inPlaceOfLockError(error);
+  // The rejection of an async function would end the process.
+  if (types.isPromise(error)) error.catch(() => undefined);
   return new LockConfigurationError(
     `typeormLock: resources.${resource}.notFound must return an error, such as new NotFoundException('Book not found.'), but it ` +
       `returned ${inspect(error, { depth: -1, maxStringLength: 40 })}.`,
@@ -44,6 +48,7 @@ export function missingRow(resource: Resource, key: string, error: LockTargetNot
 
 /** A client may send `tea` as an integer id, which names no row. But so does every call if `by` is missing, so it is logged. */
 export function impossibleValue(resource: Resource, key: string, cause: LockKeyError): Error {
+  if (isAboutOtherValue(cause, key)) return cause;
   const { name } = resource.reader.metadata;
   const columns = resource.columns.map(({ property }) => `${name}.${property}`).join(' or ');
   const transformer = resource.columns.some(({ metadata }) => metadata.transformer) ? TRANSFORMER : '';
@@ -58,6 +63,14 @@ export function impossibleValue(resource: Resource, key: string, cause: LockKeyE
     `got the key "${printable(key)}", whose value ${columns} can't hold, so the call failed as for a missing row. ` +
     `${advice} This is logged once per method.`;
   return withMissingRow(error, { ownError: () => ownErrorOf(resource, key), warning });
+}
+
+/** PostgreSQL has the same error code if a row-level security policy can't read a setting. Its text then quotes that setting's value. */
+function isAboutOtherValue({ cause }: LockKeyError, key: string): boolean {
+  const quoted = cause instanceof Error ? /: "(.*)"$/s.exec(cause.message)?.[1].toLowerCase() : undefined;
+  return (
+    quoted !== undefined && !key.split(':').some((each) => unescapeSegment(each).toLowerCase() === quoted)
+  );
 }
 
 const TRANSFORMER = ` If the value is valid, the column's transformer may be the cause. ${TRANSFORMED_VALUES}`;
