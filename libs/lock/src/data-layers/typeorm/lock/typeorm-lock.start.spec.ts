@@ -72,7 +72,7 @@ describe('typeormLock on a data source that can’t lock', () => {
       expect.objectContaining({
         code: 'LOCK_CONFIGURATION',
         message: expect.stringMatching(
-          /typeormLock: there is no option "resource"\. There are .*resources/,
+          /typeormLock: there is no option "resource"\. The options are .*resources/,
         ) as string,
       }) as Error,
     );
@@ -84,7 +84,7 @@ describe('typeormLock on a data source that can’t lock', () => {
       expect.objectContaining({
         code: 'LOCK_CONFIGURATION',
         message: expect.stringMatching(
-          /typeormTransactions: there is no option "timeToLive"\. There are .*ttl/,
+          /typeormTransactions: there is no option "timeToLive"\. The options are .*ttl/,
         ) as string,
       }) as Error,
     );
