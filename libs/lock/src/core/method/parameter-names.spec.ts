@@ -22,10 +22,16 @@ function describeNames(target: object, member: string | symbol): unknown {
 }
 
 describe('the names of parameters', () => {
-  it('of all methods come from one reading of their class', () => {
+  it('of all replaced methods come from one reading of their class', () => {
     const owner = runInThisContext('(class { sell(id) {} refund(order) {} static sell(sku) {} })') as {
       readonly prototype: object;
     };
+    for (const [target, name] of [
+      [owner.prototype, 'sell'],
+      [owner.prototype, 'refund'],
+      [owner, 'sell'],
+    ] as const)
+      Reflect.set(target, name, (...args: unknown[]) => args);
     const read = jest.spyOn(Function.prototype, 'toString');
     const names = [
       describeNames(owner.prototype, 'sell'),
@@ -36,6 +42,20 @@ describe('the names of parameters', () => {
     read.mockRestore();
     expect(names).toEqual([['id 0'], ['order 0'], ['sku 0']]);
     expect(readings).toBe(1);
+  });
+
+  it('are those of the class, if a decorator has put another method of the same name there', () => {
+    const owner = runInThisContext('(class { sell(id, order) {} })') as { readonly prototype: object };
+    Object.assign(owner.prototype, runInThisContext('({ sell(order, id) {} })'));
+    expect(describeNames(owner.prototype, 'sell')).toEqual(['id 0', 'order 1']);
+  });
+
+  it('are read past a default value that looks like the start of the body', () => {
+    expect(namesOf('class { method(done = function () { }, note = ") {", id) {} }')).toEqual([
+      'done 0',
+      'note 1',
+      'id 2',
+    ]);
   });
 
   it('are read with defaults, destructuring and rest', () => {
