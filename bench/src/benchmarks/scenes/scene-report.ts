@@ -18,7 +18,7 @@ export interface Column {
   readonly scenes: ReadonlyMap<SceneOutline, SceneTimes>;
 }
 
-/** A cost that is proportional to the input has a growth of 1. The rest allows for noise. */
+/** A cost that is proportional to the input has a growth of at most 1. The rest allows for noise. */
 const MAX_GROWTH = 1.25;
 
 interface Cell {
@@ -82,8 +82,8 @@ function growthCell({ byHand, locked }: SceneTimes, sizes: readonly number[]): C
   return { value: ours / Math.max(1, theirs), text: `${digits(ours)} (${digits(theirs)})` };
 }
 
-/** The cost of a further unit of input at the largest size, divided by that at the second size. The smallest gives the fixed cost. */
+/** The cost per unit of input at the largest size, divided by that at the second size. At the smallest, the lock's fixed cost would hide any growth. */
 function growthOf(rounds: Times, sizes: readonly number[]): number {
-  const perUnit = (at: number): number => (median(rounds[at]) - median(rounds[0])) / (sizes[at] - sizes[0]);
-  return perUnit(sizes.length - 1) / perUnit(1);
+  const last = sizes.length - 1;
+  return medianRatio(rounds[last], rounds[1]) / (sizes[last] / sizes[1]);
 }

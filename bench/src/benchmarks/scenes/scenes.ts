@@ -33,7 +33,7 @@ export const scenes: Benchmark = {
   subject:
     'statements, results, nested calls, keys, jobs, the interceptor and the startup, against the work by hand',
   // The startups come on top.
-  seconds: 80,
+  seconds: 70,
   run,
 };
 
@@ -90,6 +90,7 @@ async function playScenes(stage: Stage, seconds: number): Promise<Map<SceneOutli
     for (const name of names) {
       const turn: Turn = (size, hasLibrary) => play(hasLibrary, { name, size, milliseconds: TURN_MS });
       const share = (seconds * (1 - WARM_UP_SHARE)) / names.length;
+      // The first quarter warms this scene's own code up.
       await playRounds(SCENES[name], share / 4, turn, 1);
       times.set(SCENES[name], await playRounds(SCENES[name], (share * 3) / 4, turn));
     }
