@@ -28,7 +28,16 @@ const WORDS = [
 
 const TEXTS = fc
   .tuple(
-    fc.constantFrom('', 'SELECT ', '\n insert ', 'WITH ', 'SET '),
+    fc.constantFrom(
+      '',
+      'SELECT ',
+      'SELECT sell',
+      'SELECT sell(7) ',
+      'SELECT * FROM ',
+      '\n insert ',
+      'WITH ',
+      'SET ',
+    ),
     fc.array(fc.tuple(fc.constantFrom(...WORDS), fc.constantFrom(' ', ' ', '')), { maxLength: 12 }),
   )
   .map(([start, words]) => start + words.flat().join(''));
@@ -94,6 +103,16 @@ describe('a generated statement', () => {
           endingStatementOf(text, family),
         ];
         expect(classOf(sql)).toEqual(classOf(bare));
+      }),
+      RUNS,
+    ));
+
+  it('is a read by its first words only if it is one as a whole', () =>
+    fc.assert(
+      fc.property(TEXTS, (sql) => {
+        fc.pre(!/^SELECT ["`]/.test(sql));
+        // No shortcut matches after a space.
+        expect(isRead(sql)).toBe(isRead(` ${sql}`));
       }),
       RUNS,
     ));
