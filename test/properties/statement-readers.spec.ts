@@ -18,7 +18,7 @@ import {
 import { effectOf } from '../../libs/lock/src/transactions/guards/effects';
 
 const WORDS = [
-  ...'SELECT select WITH INSERT UPDATE DELETE INTO FROM FOR CALL SET RESET reset USE DO COMMIT ROLLBACK TO SAVEPOINT'.split(
+  ...'SELECT select WITH INSERT UPDATE DELETE INTO FROM WHERE FOR CALL SET RESET reset USE DO COMMIT ROLLBACK TO SAVEPOINT'.split(
     ' ',
   ),
   ...'set_config GET_LOCK TEMPORARY offset undo sell count a.b E e 7 @a := * ( ( ) , ; ;'.split(' '),
