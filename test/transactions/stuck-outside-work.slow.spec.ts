@@ -95,7 +95,7 @@ it('names only the methods whose transaction and outside query both stand still'
     await sleep(1_500);
     expect(named().sort()).toEqual(['Payments.hangs', 'Payments.hangsInOwnTransaction']);
     expect(printed()).toMatch(
-      /start the query with afterCommit\(.* in the caller.* a key prefix that is not in resources/,
+      /start the query with afterCommit\(.* after the locked call.* a key prefix that is not in its resources/,
     );
   } finally {
     end.open();

@@ -66,10 +66,10 @@ export function watchIfOutside<T>(runner: Runner, answer: Promise<T>): Promise<T
 
 function warn(label: string, stillFor: number): void {
   new Logger('DistributedLock').warn(
-    `${label} has a query in outsideLocks() that has run for ${Math.round(stillFor / 1_000)} s. This may be a deadlock: the ` +
+    `${label} has a query in outsideLocks() that has run for ${Math.round(stillFor / 1_000)} s. Unless it is just slow, this is a deadlock: the ` +
       'query waits for a row that this call has locked, and the call waits for the query. If the method has written that ' +
-      'row, start the query with afterCommit(() => …) instead, or in the caller if it must also run after a rollback. If it ' +
-      "is the key's own row, which typeormLock() locks even without a write, use a key prefix that is not in resources, " +
+      'row, start the query with afterCommit(() => …) instead, or after the locked call if it must also run after a rollback. If it ' +
+      "is the key's own row, which typeormLock() locks even without a write, use a key prefix that is not in its resources, " +
       "such as 'upload-run:<id>' instead of 'upload:<id>', in every method that takes this lock.",
   );
 }

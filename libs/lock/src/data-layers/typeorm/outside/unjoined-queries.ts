@@ -37,7 +37,7 @@ const CONTROL = /^(?:START|SET|COMMIT|ROLLBACK)\b/;
 const USE_MANAGER =
   "Send the query through that transaction's manager, or give the locked method transaction: true.";
 const USE_CALL =
-  "Send the query through the data source of the locked method's transaction, or one of its repositories.";
+  'Look for a second DataSource in the locked method. Send the query through the data source of the lock instead, or one of its repositories.';
 
 /** The runners that have made a setting of their own. On the connection of another transaction, they would have that one's tenant. */
 const withSettings = new WeakSet<Runner>();
