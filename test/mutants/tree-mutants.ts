@@ -132,7 +132,7 @@ export const TREE_MUTANTS: readonly Mutant[] = [
   ),
   batchThat(
     'joins a call inside another lock',
-    ['lock-executor', '.some(isInside)) return false;', '.some(isInside)) return true;'],
+    ['lock-runtime', '.some(isInside)) return false;', '.some(isInside)) return true;'],
     'no call inside another lock, which runs alone and in its context',
   ),
 ];
