@@ -98,7 +98,7 @@ jobs:
       - uses: actions/setup-node@v4
         with: { node-version: 26, cache: npm }
       - run: npm run tools
-      - run: npx jest test/contract/typeorm-postgres.contract.spec.ts libs/lock/src/sql/tenant-catalog.spec.ts
+      - run: npx jest test/contract/typeorm-postgres.contract.spec.ts test/sql/tenant-catalog.spec.ts
 
   mysql:
     name: Contract on MySQL ${{ matrix.version }}
@@ -121,7 +121,7 @@ jobs:
       - uses: actions/setup-node@v4
         with: { node-version: 26, cache: npm }
       - run: npm run tools
-      - run: npx jest test/contract/typeorm-mysql.contract.slow.spec.ts
+      - run: npx jest test/contract/typeorm-mysql.contract.guard.spec.ts
 
   # The library as it would be published, installed in projects of users.
   package:

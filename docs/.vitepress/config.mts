@@ -1,7 +1,7 @@
 import { readFileSync } from 'node:fs';
 import { defineConfig, type MarkdownRenderer } from 'vitepress';
 
-/** The chapters of the sidebar. `test/docs/links.spec.ts` fails when a page is missing. */
+/** The chapters of the sidebar. `test/docs/links.slow.spec.ts` fails when a page is missing. */
 const CHAPTERS = {
   Start: [
     'README',

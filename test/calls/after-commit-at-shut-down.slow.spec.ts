@@ -95,7 +95,9 @@ describe('a shut-down', () => {
     });
     await app.close();
     expect(steps).toEqual(['after the step', 'outside', 'closed']);
-    expect(printed()).toMatch(/1 callback of LockService\.run\. .* has not begun.* outermost lock.* outsideLocks\(\)/);
+    expect(printed()).toMatch(
+      /1 callback of LockService\.run\. .* has not begun.* outermost lock.* outsideLocks\(\)/,
+    );
     expect(printed()).not.toContain('Make the work shorter');
   });
 

@@ -13,7 +13,9 @@ it.each([...STORES, 'typeorm'])(
   (strategy) => {
     const specs = [...readdirSync(__dirname), ...readdirSync(join(ROOT, 'test/fault/rounds'))];
     const isTestedBy = (suite: string): boolean =>
-      specs.some((file) => file.startsWith(strategy) && file.endsWith(`.${suite}.spec.ts`));
+      specs.some(
+        (file) => file.startsWith(strategy) && file.includes(`.${suite}.`) && !file.endsWith('.slow.spec.ts'),
+      );
     expect(['contract', 'fault'].filter((suite) => !isTestedBy(suite))).toEqual([]);
   },
 );

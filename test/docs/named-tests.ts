@@ -38,7 +38,7 @@ export function missingTestsOf(sections: readonly Section[], folder = 'docs'): r
     .flatMap(({ links }) => links)
     .filter(isTest)
     .filter(({ target, title }) => {
-      const isNamed = title !== '' || target.endsWith('.fault.spec.ts');
+      const isNamed = title !== '' || target.endsWith('.fault.guard.spec.ts');
       return !isNamed || !exists({ file: posix.join(folder, target), title });
     });
 }

@@ -53,7 +53,7 @@ function planOf(page: string): { stage: number; pages: readonly string[] } {
   };
 }
 
-/** Without tests, which `testing.spec.ts` runs, and without the files that belong to another ORM's application. */
+/** Without tests, which `testing.slow.spec.ts` runs, and without the files that belong to another ORM's application. */
 function filesOf(page: string): readonly Snippet[] {
   return snippetsOf(page).filter(({ file = '' }) => !/\.spec\.ts$|^(prisma|drizzle)-/.test(file));
 }

@@ -3,7 +3,12 @@ import { layerThat } from './layer-mutants';
 import type { Mutant, NamedTest } from './mutants';
 
 function test(spec: string, within: string, title: string): NamedTest {
-  return { file: `test/orms/${spec}.spec.ts`, within: `PostgreSQL ${within}`, title, because: /expect\(/ };
+  return {
+    file: `test/orms/${spec}.guard.spec.ts`,
+    within: `PostgreSQL ${within}`,
+    title,
+    because: /expect\(/,
+  };
 }
 
 export const CLIENT_MUTANTS: readonly Mutant[] = [
@@ -16,7 +21,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
     'without one, refuses a write in a transaction that nestjs-cls has begun by hand',
     ['knex/watch', 'begunByHand.set(tx, own);', ''],
     {
-      file: 'test/orms/failed-commits.spec.ts',
+      file: 'test/orms/failed-commits.guard.spec.ts',
       within: 'with nestjs-cls and Knex by hand',
       title: 'frees the key and runs afterCommit() after a commit',
       because: /LOCK_CONFIGURATION/,
@@ -88,7 +93,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
     ],
     {
       ...test('', '', 'is refused beside a subscriber that hears of entities'),
-      file: 'test/transactions/guarded-writes.spec.ts',
+      file: 'test/transactions/guarded-writes.guard.spec.ts',
       within: 'PostgreSQL',
       isOfEveryOrm: true,
     },

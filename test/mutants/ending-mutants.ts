@@ -10,7 +10,7 @@ function endingThat(
     name: `ending: ${name}`,
     edits: [{ file: `libs/lock/src/transactions/${file}.ts`, find, replace }],
     caughtBy: {
-      file: `test/contract/transactions/${within === 'MariaDB' ? 'mariadb.slow.spec.ts' : 'postgres/'}`,
+      file: `test/contract/transactions/${within === 'MariaDB' ? 'mariadb.guard.spec.ts' : 'postgres/'}`,
       within,
       title,
       because: /deep equality|number of calls/,

@@ -4,7 +4,7 @@ import type { Mutant, NamedTest } from './mutants';
 
 function test([spec, within]: readonly [string, string], title: string): NamedTest {
   return {
-    file: `test/orms/${spec}.spec.ts`,
+    file: `test/orms/${spec}.guard.spec.ts`,
     within,
     title,
     because: /equality|resolved instead of rejected/,

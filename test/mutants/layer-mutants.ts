@@ -44,7 +44,7 @@ function pastTheGate(orm: string, file: string, find: string, testFile: string):
 }
 
 const EVENTS = test(
-  'typeorm/runners/runner-events.slow',
+  'typeorm/runners/runner-events.guard',
   'publish one event per stored row',
   'with typeormLock that is outermost',
 );
@@ -53,12 +53,12 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   layerThat(
     'reuses a connection after a failed end hook',
     ['typeorm/connections/ended-connection', 'if (this.isUnclean) this', 'if (false) this'],
-    test('typeorm/tenants/clean-up.slow', 'is not reused after a failed'),
+    test('typeorm/tenants/clean-up.guard', 'is not reused after a failed'),
   ),
   layerThat(
     'releases a lent connection',
     ['typeorm/connections/ended-connection', 'if (this.loans > 0) return undefined;', ''],
-    test('typeorm/tenants/clean-up.slow', 'stays out of the pool while un-awaited work'),
+    test('typeorm/tenants/clean-up.guard', 'stays out of the pool while un-awaited work'),
   ),
   layerThat(
     'keeps an aborted waiter in the queue of the reserve',
@@ -73,13 +73,13 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   layerThat(
     "releases a runner outside its caller's context",
     ['typeorm/connections/checkouts', 'context.runInAsyncScope(', '((work) => work())('],
-    test('typeorm/tenants/clean-up.slow', "is released in its caller's context"),
+    test('typeorm/tenants/clean-up.guard', "is released in its caller's context"),
   ),
   layerThat(
     'lets a wrapped copy join',
     ['typeorm/patched/source-methods', ' && copy.createQueryRunner === original.createQueryRunner', ''],
     test(
-      'typeorm/tenants/copies.slow',
+      'typeorm/tenants/copies.guard',
       'gives a wrapper of its own a connection',
       '',
       /share one connection/,
@@ -94,7 +94,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
     'lets an end hook wait for ever',
     ['typeorm/patched/source-methods', 'waitsForPool(runner)', 'false'],
     test(
-      'typeorm/tenants/full-pools.slow',
+      'typeorm/tenants/full-pools.guard',
       'succeed if an end hook awaits a query',
       'beside other code',
       /still waits/,
@@ -103,7 +103,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   layerThat(
     'takes the connection of a hook in a pool that moves',
     ['typeorm/data-source-record', 'nextRequestOf(dataSource)', 'dataSource'],
-    test('typeorm/tenants/full-pools.slow', 'keep the tenant of a hook that waits in', 'beside other code'),
+    test('typeorm/tenants/full-pools.guard', 'keep the tenant of a hook that waits in', 'beside other code'),
   ),
   pastTheGate('Prisma', 'prisma/client', 'gate.query(', 'prisma'),
   pastTheGate('Drizzle', 'drizzle/client', 'return gate.query(\n          query.sql', 'drizzle'),

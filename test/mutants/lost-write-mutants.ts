@@ -10,11 +10,11 @@ function mutant(
   return {
     name: `lost write: ${name}`,
     edits: [{ file: `libs/lock/src/${file}.ts`, find, replace }],
-    caughtBy: { file: `test/${spec}.spec.ts`, within, title, because: /equality/ },
+    caughtBy: { file: `test/${spec}.guard.spec.ts`, within, title, because: /equality/ },
   };
 }
 
-const TYPEORM = ['typeorm/ordinary-programs.slow', 'MariaDB'] as const;
+const TYPEORM = ['typeorm/ordinary-programs', 'MariaDB'] as const;
 const GUARDED = 'transactions/guarded-writes';
 const BATCHES = ['orms/prisma-batches', 'the injected client'] as const;
 

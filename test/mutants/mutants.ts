@@ -32,7 +32,7 @@ const SCRIPTS = `${REDIS}/core/scripts`;
 const QUORUM = `${LOCK}/stores/quorum`;
 
 const ROUND = {
-  file: 'test/fault/rounds/redis.fault.spec.ts',
+  file: 'test/fault/rounds/redis.fault.guard.spec.ts',
   title: 'keeps exclusion, order, tokens and progress under all faults',
 };
 
@@ -55,7 +55,7 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'publishes a grant on the former master, too',
     edits: [{ file: `${SCRIPTS}/includes/hand-off.lua`, find: 'redis.REPL_NONE', replace: 'redis.REPL_ALL' }],
     caughtBy: {
-      file: 'test/maintenance/redis-topology.spec.ts',
+      file: 'test/maintenance/redis-topology.guard.spec.ts',
       title: 'stores the grant of a waiter on the former master',
       because: /Expected substring: "\d{16}"/,
     },
@@ -70,7 +70,7 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: 'test/maintenance/published-grants.spec.ts',
+      file: 'test/maintenance/published-grants.guard.spec.ts',
       title: 'saves every published grant while its slot moves',
       because: /"isUnsaved": true/,
     },
@@ -85,7 +85,7 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: 'test/fault/rounds/memory.fault.spec.ts',
+      file: 'test/fault/rounds/memory.fault.guard.spec.ts',
       title: ROUND.title,
       because: OVERTAKEN,
     },
@@ -156,7 +156,7 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: `${SCRIPTS}/scripts.spec.ts`,
+      file: 'test/stores/redis/scripts.spec.ts',
       title: 'leave the next holder alone when a release arrives late, and twice',
       because: /Expected: "B_+1"\nReceived: undefined/,
     },
@@ -211,7 +211,7 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: `${REDIS}/redis-lock.strategy.spec.ts`,
+      file: 'test/stores/redis/redis-lock.strategy.spec.ts',
       title: 'hands the lock off when a wait ends during its grant',
       because: /LockBusyError: /,
     },
@@ -252,7 +252,7 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: `${SCRIPTS}/scripts.spec.ts`,
+      file: 'test/stores/redis/scripts.spec.ts',
       title: 'grant nothing for one ttl when a process has a ticket that Redis never gave',
       because: /Expected: true\nReceived: false/,
     },
@@ -267,7 +267,7 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: `${SCRIPTS}/scripts.spec.ts`,
+      file: 'test/stores/redis/scripts.spec.ts',
       title: 'leave a released lock free when an extension arrives late',
       because: /Expected: "X"\nReceived: "E"/,
     },
@@ -282,7 +282,7 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: 'test/properties/redis-scripts.model.spec.ts',
+      file: 'test/properties/redis-scripts.model.guard.spec.ts',
       title: 'do the same as the model, in any order, repeated, with a jumping clock',
       // The same reply, except for the end of the lease.
       because: /- +"reply": "(E[-+]\d{13})\d{13}",\n- +"state": .+\n\+ +"reply": "\1\d{13}",/,
@@ -298,7 +298,7 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: `${SCRIPTS}/scripts.spec.ts`,
+      file: 'test/stores/redis/scripts.spec.ts',
       title: 'lose one lease, not one per entry, to a machine that vanished with open sockets',
       because: /Expected: \[2\]\nReceived: undefined/,
     },
@@ -318,7 +318,7 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: `${SCRIPTS}/scripts.spec.ts`,
+      file: 'test/stores/redis/scripts.spec.ts',
       title: 'let no non-waiting call pass the queue when a lease expired',
       because: /Expected: "B_+1"\nReceived: undefined/,
     },
@@ -333,7 +333,7 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: `${REDIS}/redis-lock.strategy.spec.ts`,
+      file: 'test/stores/redis/redis-lock.strategy.spec.ts',
       title: 'aborts the signal before other calls can get the lock, when Redis is down',
       because: /Expected: true\s+Received: false/,
     },
@@ -350,7 +350,7 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: 'test/fault/rounds/quorum.fault.spec.ts',
+      file: 'test/fault/rounds/quorum.fault.guard.spec.ts',
       title: ROUND.title,
       because: TWO_HOLDERS,
     },
@@ -365,7 +365,7 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: 'test/fault/rounds/typeorm-postgres.fault.spec.ts',
+      file: 'test/fault/rounds/typeorm-postgres.fault.guard.spec.ts',
       title: ROUND.title,
       because: TWO_HOLDERS,
     },

@@ -11,7 +11,7 @@ function mutant(
   because: RegExp,
 ): Mutant {
   const caughtBy: NamedTest = {
-    file: 'test/programs/programs-one-answer.spec.ts',
+    file: 'test/programs/programs-one-answer.guard.spec.ts',
     within: 'PostgreSQL',
     title,
     because,

@@ -2,9 +2,9 @@ import type { Mutant } from './mutants';
 
 const REDIS = 'libs/lock/src/stores/redis';
 const CORE = `${REDIS}/core/lock-core.ts`;
-const YOUNG = 'test/fault/young-redis.spec.ts';
+const YOUNG = 'test/fault/young-redis.guard.spec.ts';
 const PROMOTED = {
-  file: 'test/fault/replicas.spec.ts',
+  file: 'test/fault/replicas.guard.spec.ts',
   title: 'has lost its lock before a promoted replica grants it, though its process keeps asking',
   because: /Expected: 0\nReceived: \d/,
 };

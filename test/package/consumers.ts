@@ -290,8 +290,8 @@ export const CONSUMERS: readonly Consumer[] = [
     without: NO_REDIS,
     // Runs every kind of query on every database, because TypeORM 0.3 passes them to the driver in another way.
     specs: [
-      'libs/lock/src/data-layers/typeorm/joining/joined-queries.slow.spec.ts',
-      'libs/lock/src/data-layers/typeorm/rows/rows-by-columns.slow.spec.ts',
+      'test/typeorm/joining/joined-queries.guard.spec.ts',
+      'test/typeorm/rows/rows-by-columns.guard.spec.ts',
     ],
   },
   {

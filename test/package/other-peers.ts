@@ -30,7 +30,7 @@ const SPECS = [
   'test/nest/health',
   'test/typeorm/(outer-transactions|typeorm-layer)',
   'test/orms',
-  'test/programs/programs.spec',
+  'test/programs/programs.guard',
   'open-telemetry',
 ];
 

@@ -1,7 +1,7 @@
 import { startPostgres } from './postgres-server';
 import { startRedis } from './redis-server';
 
-/** Starts two servers, sends their process ids, and never stops them. throwaway-server.spec.ts starts it. */
+/** Starts two servers, sends their process ids, and never stops them. throwaway-server.slow.spec.ts starts it. */
 async function main(): Promise<void> {
   const [redis, postgres] = await Promise.all([startRedis(), startPostgres()]);
   if (process.argv.includes('paused')) postgres.pause();

@@ -163,7 +163,7 @@ function installOnDemand(kind: ServerKind): void {
 export function requireServer(kind: ServerKind): string {
   if ('IS_QUICK_TIER' in globalThis && !QUICK_SERVERS.includes(kind))
     throw new Error(
-      `"npm test" must run without ${SERVER_PACKAGES[kind].name}. Name this file *.slow.spec.ts.`,
+      `"npm test" must run without ${SERVER_PACKAGES[kind].name}. Name this file *.guard.spec.ts or *.slow.spec.ts.`,
     );
   installOnDemand(kind);
   const file = programOf(kind);
