@@ -23,7 +23,7 @@ const WORDS = [
   ),
   ...'set_config GET_LOCK TEMPORARY offset undo sell count a.b E e 7 @a := * ( ( ) , ; ;'.split(' '),
   ...["'", "'", "''", "E'", '"', '`', '\\', "\\'", '$$', '$a$', '--', '#', '/*', '*/', '/*!50', '\n', '\t'],
-  ...["'a; COMMIT'", "'sell(1)'", '"a"', '/* DELETE */', '-- INTO\n'],
+  ...["'a; COMMIT'", "'sell(1)'", "'a\\\\'", '"a"', '/* DELETE */', '-- INTO\n'],
 ];
 
 const TEXTS = fc
@@ -32,6 +32,7 @@ const TEXTS = fc
       '',
       'SELECT ',
       'SELECT sell',
+      'SELECT a FROM `b` /*!50',
       'SELECT sell(7) ',
       'SELECT * FROM ',
       '\n insert ',

@@ -89,6 +89,19 @@ it('says which locks of a data layer have a transaction, and lists a method with
   ]);
 });
 
+it('lists the locks of an override before those of the method that it calls', async () => {
+  class Retail extends Sales {
+    @DistributedLock('shop:1')
+    @DistributedLock('till:1')
+    override async sell(id: number): Promise<number> {
+      return super.sell(id);
+    }
+  }
+  expect(await linesOf({ strategy: memoryLock() }, { providers: [Retail] })).toContainEqual(
+    expect.stringMatching(/Retail.sell \{shop:1\}.*\{till:1\}.*\{stock:<id>\}/),
+  );
+});
+
 it('lists no lock under a test double, which knows neither rows nor transactions', async () => {
   const builder = Test.createTestingModule({
     imports: [LockModule.forRoot({ strategy: typeormLock() })],

@@ -112,6 +112,16 @@ describeWithTwin('MySQL', 'a key that names no row', (bench, isPostgres) => {
     }
   });
 
+  it('leaves noRollbackFor in force for another call that throws the same error object', async () => {
+    const shared = new NotFoundException();
+    const locks = await start({ stock: { entity: Stock, notFound: () => shared } });
+    const { manager } = bench.dataSource;
+    await expect(locks.run('stock:2', () => 1)).rejects.toBe(shared);
+    const count = () => manager.update(Stock, 1, { quantity: 5 }).then(() => Promise.reject(shared));
+    await expect(locks.run('cart:1', count, { noRollbackFor: [NotFoundException] })).rejects.toBe(shared);
+    expect(await manager.findOneBy(Stock, { id: 1 })).toMatchObject({ quantity: 5 });
+  });
+
   it('stays a LockKeyError if it has too many or too few values', async () => {
     const locks = await start({ stock: { entity: Stock, notFound } });
     for (const key of ['stock', 'stock:1:reviews'])

@@ -1,6 +1,7 @@
 /** Answers a call whose key names a row that doesn't exist. Only `typeormLock()` has such keys, and only a call knows its method. */
 import { Logger } from '../../contracts/logger.js';
 import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { callsAround } from './calls-around.js';
 import { Throttle } from './throttle.js';
 
 /** What a strategy adds to its `LockTargetNotFoundError`. */
@@ -15,6 +16,15 @@ const missingRows = sharedByCopies('missing-rows', () => new WeakMap<object, Mis
 
 export function withMissingRow(error: Error, row: MissingRow): Error {
   missingRows.set(error, row);
+  return error;
+}
+
+/**
+ * Notes that the calls around the running code get this error of the application instead of a `LockError`. They then roll back as
+ * after that, even if `noRollbackFor` lists its class. Otherwise `notFound` would commit half of a transfer to a missing account.
+ */
+export function inPlaceOfLockError(error: Error): Error {
+  for (const call of callsAround()) (call.notFoundErrors ??= new Set()).add(error);
   return error;
 }
 

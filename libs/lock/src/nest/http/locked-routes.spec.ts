@@ -2,6 +2,7 @@ import {
   Controller,
   Get,
   Injectable,
+  SetMetadata,
   UseInterceptors,
   type CallHandler,
   type INestApplication,
@@ -77,6 +78,20 @@ it.each<[string, () => Places, string]>([
   ],
 ])('runs an interceptor %s', async (_, places, expected) => {
   expect(await answer(places())).toBe(expected);
+});
+
+it('refuses an interceptor after of() on a handler that is no route', async () => {
+  @Controller()
+  @UseInterceptors(lock(), Other)
+  class Orders {
+    @SetMetadata('microservices:pattern', ['order'])
+    order(): void {}
+  }
+  const imports = [LockModule.forRoot({ strategy: memoryLock() })];
+  app = (
+    await Test.createTestingModule({ imports, controllers: [Orders] }).compile()
+  ).createNestApplication();
+  await expect(app.init()).rejects.toThrow('Orders.order has the interceptor Other after');
 });
 
 it('tells interceptors that are plain objects apart', async () => {

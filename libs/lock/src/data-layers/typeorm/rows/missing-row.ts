@@ -1,14 +1,13 @@
 /** The errors for a key that names no row: because the row doesn't exist, or because its column can't hold the key's value. */
 import { inspect, types } from 'node:util';
 import type { EntityMetadata } from 'typeorm';
-import { inPlaceOfLockError } from '../../../contracts/lock-call-options.js';
 import {
   LockConfigurationError,
   LockTargetNotFoundError,
   type LockKeyError,
 } from '../../../contracts/lock-error.js';
 import { printable, resourceOf, unescapeSegment } from '../../../contracts/lock-key.js';
-import { withMissingRow } from '../../../core/calls/missing-rows.js';
+import { inPlaceOfLockError, withMissingRow } from '../../../core/calls/missing-rows.js';
 import { isSameColumn } from './column-values.js';
 import { type KeyColumn, TRANSFORMED_VALUES, uniqueKeysOf } from './key-columns.js';
 
@@ -37,7 +36,7 @@ export function ownErrorOf({ columns, notFound }: Resource, key: string): Error 
   if (types.isPromise(error)) error.catch(() => undefined);
   return new LockConfigurationError(
     `typeormLock: resources.${resource}.notFound must return an error, such as new NotFoundException('Book not found.'), but it ` +
-      `returned ${inspect(error, { depth: -1, maxStringLength: 40 })}.`,
+      `returned or threw ${inspect(error, { depth: -1, maxStringLength: 40 })}.`,
     { key },
   );
 }
@@ -48,7 +47,6 @@ export function missingRow(resource: Resource, key: string, error: LockTargetNot
 
 /** A client may send `tea` as an integer id, which names no row. But so does every call if `by` is missing, so it is logged. */
 export function impossibleValue(resource: Resource, key: string, cause: LockKeyError): Error {
-  if (isAboutOtherValue(cause, key)) return cause;
   const { name } = resource.reader.metadata;
   const columns = resource.columns.map(({ property }) => `${name}.${property}`).join(' or ');
   const transformer = resource.columns.some(({ metadata }) => metadata.transformer) ? TRANSFORMER : '';
@@ -63,14 +61,6 @@ export function impossibleValue(resource: Resource, key: string, cause: LockKeyE
     `got the key "${printable(key)}", whose value ${columns} can't hold, so the call failed as for a missing row. ` +
     `${advice} This is logged once per method.`;
   return withMissingRow(error, { ownError: () => ownErrorOf(resource, key), warning });
-}
-
-/** PostgreSQL has the same error code if a row-level security policy can't read a setting. Its text then quotes that setting's value. */
-function isAboutOtherValue({ cause }: LockKeyError, key: string): boolean {
-  const quoted = cause instanceof Error ? /: "(.*)"$/s.exec(cause.message)?.[1].toLowerCase() : undefined;
-  return (
-    quoted !== undefined && !key.split(':').some((each) => unescapeSegment(each).toLowerCase() === quoted)
-  );
 }
 
 const TRANSFORMER = ` If the value is valid, the column's transformer may be the cause. ${TRANSFORMED_VALUES}`;
