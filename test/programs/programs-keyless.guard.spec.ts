@@ -104,6 +104,7 @@ describeWithTwin('MariaDB', 'generated sales beside writers without a key', (ben
   }
 
   const driverOf = async (manager: EntityManager) =>
+    // oxlint-disable-next-line no-unsafe-optional-chaining -- the manager of a transaction has a runner
     ((await manager.queryRunner?.connect()) as Connection).promise();
 
   /** TypeORM doesn't see it. */

@@ -394,6 +394,7 @@ describe.each(DATABASES.filter(({ database }) => database !== 'PostgreSQL'))(
       if (client === 'TypeORM' && mode !== 'a plain lock') {
         it("loses no update after a read on the connection of the transaction's runner", async () => {
           const readUnseen = async ({ tx }: Own): Promise<unknown> =>
+            // oxlint-disable-next-line no-unsafe-optional-chaining -- the manager of a transaction has a runner
             ((await (tx as EntityManager).queryRunner?.connect()) as Connection).promise().execute(SELECT);
           await race(readUnseen, count);
           await race((own) => locked(() => readUnseen(own), `cart:${randomUUID()}`), count);

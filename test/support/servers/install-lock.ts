@@ -18,6 +18,7 @@ export function isInstalling(): boolean {
 export async function withInstallLock<T>(install: () => Promise<T>, say: (line: string) => void): Promise<T> {
   const own = `${process.pid}-${randomUUID()}`;
   mkdirSync(FOLDER, { recursive: true });
+  // oxlint-disable-next-line no-useless-assignment -- the next round of the loop reads it
   for (let attempt = 1; ; attempt += 1) {
     writeFileSync(join(FOLDER, own), '');
     try {

@@ -1,4 +1,4 @@
-/* eslint-disable @typescript-eslint/no-explicit-any -- applications wrap members that have no types */
+/* oxlint-disable typescript/no-explicit-any -- applications wrap members that have no types */
 /* oxlint-disable typescript/no-unsafe-assignment, typescript/no-unsafe-call, typescript/no-unsafe-member-access, typescript/no-unsafe-return, typescript/no-unsafe-argument */
 // The ways in which applications give a connection or transaction the tenant of its request.
 import { AsyncLocalStorage } from 'node:async_hooks';

@@ -31,6 +31,7 @@ class CountingLogger extends ConsoleLogger {
 function createService(index: number, decorators: readonly MethodDecorator[]): Type {
   const others = Array.from({ length: OTHER_METHODS }, (_, at) => `async find${at}(id) { ${METHOD_BODY} }`);
   const source = `return class Service${index} { async sell(id, order) { ${METHOD_BODY} } ${others.join(' ')} }`;
+  // oxlint-disable-next-line typescript/no-implied-eval -- each service needs code of its own, as in an application
   const service = (new Function(source) as () => Type<object>)();
   const prototype = service.prototype as object;
   const declared = Object.getOwnPropertyDescriptor(prototype, 'sell');

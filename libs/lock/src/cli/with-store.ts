@@ -1,4 +1,4 @@
-import { Logger } from '@nestjs/common';
+import { Logger } from '@nestjs/common'; // oxlint-disable-line no-restricted-imports
 import { LockConfigurationError, LockUnavailableError } from '../contracts/lock-error.js';
 import { isTableError } from '../contracts/table-errors.js';
 import { type Command, UsageError } from './command-line.js';

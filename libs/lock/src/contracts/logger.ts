@@ -1,4 +1,4 @@
-import { Logger as NestLogger } from '@nestjs/common';
+import { Logger as NestLogger } from '@nestjs/common'; // oxlint-disable-line no-restricted-imports
 
 /**
  * The logger of the whole library. The application's own logger may throw, as `JSON.stringify` does at a circular error. That must

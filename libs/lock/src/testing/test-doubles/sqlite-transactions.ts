@@ -70,6 +70,7 @@ class SqliteTransactions extends LockTransactions {
   private runInTest<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> | undefined {
     const testRunner = this.configured.runnerOfTest?.(request.dataSource);
     if (testRunner === undefined) return undefined;
+    // oxlint-disable-next-line no-unsafe-optional-chaining -- a strategy with `runnerOfTest` has this method, too
     const { options } = this.configured.typeormSourceOf?.(request.dataSource) as Pick<
       SqliteSource,
       'options'
